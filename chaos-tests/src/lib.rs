@@ -10,22 +10,22 @@
 //! * [`wire`] is a stock client, independent of the server's code.
 //! * [`workload`] has senders and recipients that move between nodes and record what they see.
 //! * [`mod@checker`] gives verdicts.
-//! * [`trial`] puts a cluster, a workload and a verdict together.
+//! * [`scenario`] puts a cluster, a workload and a verdict together.
 //! * [`mod@run`] does that by a profile, and [`report`] tells what came of it: the `chaos` program.
-//! * [`namespace`] is a network of our own, [`descriptors`] as many files as may be.
+//! * [`namespace`] is a network of our own, [`fd_limit`] as many files as may be.
 //! * [`load`] measures how much, how fast, how much memory.
 
 pub mod checker;
 pub mod clock;
 pub mod cluster;
-pub mod descriptors;
 pub mod faults;
+pub mod fd_limit;
 pub mod history;
 pub mod load;
 pub mod namespace;
 pub mod report;
 pub mod run;
+pub mod scenario;
 mod svg;
-pub mod trial;
 pub mod wire;
 pub mod workload;

@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use heliograph_chaos_tests::faults::{FaultyDisk, PowerCutReport, UnsyncedWrites, power, preload};
+use heliograph_chaos_tests::faults::{FaultyDisk, PowerCutReport, UnsyncedWrites, disk, power_cut};
 use rand::{SeedableRng as _, rngs::SmallRng};
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -96,7 +96,7 @@ fn assert_injected_errors(dir: &Path) {
 fn run_child(disk: &FaultyDisk, step: &str) -> Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--exact", "child", "--nocapture"]).envs(disk.environment(7));
-    command.env("LD_PRELOAD", preload::preload_library()?);
+    command.env("LD_PRELOAD", disk::preload_library()?);
     let status = command.env(DIR_ENV, &disk.data_dir).env(STEP_ENV, step).status()?;
     ensure!(status.success(), "{step}: {status}");
     Ok(())
@@ -119,7 +119,7 @@ fn power_cut_preserves_only_synced_data() -> Result<()> {
     let base = tempfile::tempdir()?;
     let disk = create_disk(base.path())?;
     run_child(&disk, "writes")?;
-    let report = power::simulate(&disk, UnsyncedWrites::Lost, &mut SmallRng::seed_from_u64(1))?;
+    let report = power_cut::simulate(&disk, UnsyncedWrites::Lost, &mut SmallRng::seed_from_u64(1))?;
     assert_eq!(
         report,
         PowerCutReport { unsynced_bytes: 4 + 5 + 3 + TORN_WRITE_BYTES as u64, surviving_bytes: 0 }
@@ -147,7 +147,7 @@ fn unsynced_data_outlives_process_and_is_torn_or_preserved() -> Result<()> {
     run_child(&torn, "writes")?;
     run_child(&torn, "goes on")?;
     let mut rng = SmallRng::seed_from_u64(3);
-    let report = power::simulate(&torn, UnsyncedWrites::Torn, &mut rng)?;
+    let report = power_cut::simulate(&torn, UnsyncedWrites::Torn, &mut rng)?;
     let remaining = read_file(&torn, "torn").unwrap_or_default().len();
     ensure!(
         remaining > 0 && remaining < TORN_WRITE_BYTES && remaining.is_multiple_of(512),
@@ -160,7 +160,7 @@ fn unsynced_data_outlives_process_and_is_torn_or_preserved() -> Result<()> {
     let base = tempfile::tempdir()?;
     let intact = create_disk(base.path())?;
     run_child(&intact, "writes")?;
-    power::simulate(&intact, UnsyncedWrites::Kept, &mut rng)?;
+    power_cut::simulate(&intact, UnsyncedWrites::Kept, &mut rng)?;
     assert_eq!(read_file(&intact, "unsynced").as_deref(), Some("gone"));
     assert_eq!(read_file(&intact, "nameless").as_deref(), Some("synced"));
     assert_eq!(read_file(&intact, "sub/renamed").as_deref(), Some("there"));
@@ -187,7 +187,7 @@ fn later_sync_does_not_restore_data_lost_by_failed_sync() -> Result<()> {
     let disk = create_disk(base.path())?;
     disk.set_rules("sync lost EIO count=1")?;
     run_child(&disk, "loses")?;
-    power::simulate(&disk, UnsyncedWrites::Lost, &mut SmallRng::seed_from_u64(1))?;
+    power_cut::simulate(&disk, UnsyncedWrites::Lost, &mut SmallRng::seed_from_u64(1))?;
     // Its length may be known; its content is not there.
     let remaining = read_file(&disk, "lost").unwrap_or_default();
     ensure!(remaining.bytes().all(|byte| byte == 0), "{remaining}");

@@ -18,7 +18,7 @@ use heliograph_chaos_tests::{
     faults::UnsyncedWrites,
     history::Fault,
     namespace,
-    trial::Scenario,
+    scenario::Scenario,
     wire::{Device, RestClient, register},
     workload::WorkloadConfig,
 };

@@ -11,10 +11,9 @@ use heliograph_storage::{BlobStore, Keyring, LogStore, SnapshotStore, StateStore
 use heliograph_transport::NodeId;
 
 use crate::{
-    features::SUPPORTED_FEATURES,
+    metadata::{features::SUPPORTED_FEATURES, topology::ClusterSettings},
+    node::traces::Tracer,
     raft::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL},
-    topology::ClusterSettings,
-    traces::Tracer,
 };
 
 /// Longer than an upgrade of a node takes with its restart, and far shorter than it takes on

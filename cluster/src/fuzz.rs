@@ -5,12 +5,14 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    delivery::wire::{self, RelayNotice, RelayRequest, RelayResponse},
-    envelope,
     machine::CommandBatch,
-    meta::MetadataCommand,
-    node_wire::{self, Heartbeat, NodeRequest, NodeResponse},
+    metadata::MetadataCommand,
     raft,
+    relay::wire::{self, RelayNotice, RelayRequest, RelayResponse},
+    rpc::{
+        node_wire::{self, Heartbeat, NodeRequest, NodeResponse},
+        service_tag,
+    },
 };
 
 /// What decodes must encode to bytes that say the same.
@@ -49,8 +51,8 @@ pub fn delivery_wire(input: &[u8]) {
 
 /// Reads the input as a call of Raft, envelope first, and as its answers.
 pub fn rpc(input: &[u8]) {
-    let Some((tag, body)) = envelope::split(Bytes::copy_from_slice(input)) else { return };
-    if tag == envelope::RAFT {
+    let Some((tag, body)) = service_tag::split(Bytes::copy_from_slice(input)) else { return };
+    if tag == service_tag::RAFT {
         raft::fuzz_rpc(body);
     }
 }

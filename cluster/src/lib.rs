@@ -9,84 +9,56 @@
 //! - `actors`: shard, checkpointer, pulse, mailbox, and the node that supervises them.
 //! - `admin`: how operators are answered.
 //! - `integrity`: detection of rolled-back disks and diverged replicas, and salvage.
-//! - [`recovery`]: new quorums out of what is left, offline.
+//! - [`quorum_recovery`]: new quorums out of what is left, offline.
 //! - `delivery`: router, subscriptions, live frames, key leases.
 
-mod actors;
 mod admin;
-#[cfg(test)]
-mod allocations_test;
 pub mod backup;
 mod blobs;
-#[cfg(test)]
-mod capacity_test;
 mod config;
-mod context;
-mod delivery;
-mod detector;
-mod disk_mark;
-mod disk_watchdog;
-mod drain;
-mod envelope;
-mod fail_safe;
-mod failure;
-mod features;
-mod fitness;
-#[cfg(test)]
-mod fixtures_test;
-mod formation;
+mod entities;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-mod groups;
-mod health;
-mod health_monitor;
-mod holds;
-mod inspect;
 mod integrity;
-mod key_retirement;
 pub mod machine;
-mod member;
-mod meta;
+mod mailbox;
+mod maintenance;
+mod membership;
+mod metadata;
 pub mod metrics;
 pub mod model;
-mod neighbours;
 mod node;
-mod node_handler;
-mod node_wire;
-mod peer_client;
 mod placement;
+pub mod quorum_recovery;
 mod raft;
-mod readiness;
-mod reconcile;
-pub mod recovery;
-mod registry;
-mod replica;
-mod residence;
-mod shape;
-mod shard_handle;
-mod terms;
-mod topology;
-mod traces;
-pub mod watch;
+mod relay;
+mod rpc;
+mod shard;
+#[cfg(test)]
+mod tests;
 
 pub use heliograph_transport::NodeId;
 
 pub use config::{
     CheckpointConfig, Config, ConfigError, InitialMember, RaftConfig, ScrubConfig, Stores,
 };
-pub use failure::{JoinRejection, NodeFailure};
-pub use features::{Feature, SUPPORTED_FEATURES};
-pub use inspect::{ReplicaDigest, applied_index, group_name, replica_digests};
-pub use member::{Member, MemberState};
-pub use node::{Node, StartError};
-pub use replica::{Placement, Replica};
-pub use shape::RuntimeSettings;
-pub use shard_handle::{
+pub use integrity::inspect::{ReplicaDigest, applied_index, group_name, replica_digests};
+pub use metadata::{
+    client_limits::ClientLimits,
+    features::{Feature, SUPPORTED_FEATURES},
+    group_placement::{Placement, Replica},
+    member::{Member, MemberState},
+    runtime_settings::RuntimeSettings,
+    topology::{ClusterSettings, LeaderTable, LocalShards, Topology},
+};
+pub use node::{
+    Node, StartError,
+    failure::{JoinRejection, NodeFailure},
+    traces::Tracer,
+};
+pub use shard::handle::{
     Fence, Leadership, ProposeError, Role, ShardBackend, ShardHandle, ShardObserver, ShardUsage,
 };
-pub use terms::ClientLimits;
-pub use topology::{ClusterSettings, LeaderTable, LocalShards, Topology};
-pub use traces::Tracer;
 
 /// What deterministic simulations need beyond a node's public face.
 pub mod simulation {

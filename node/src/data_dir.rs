@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster_id,
-    files::{self, FileMode},
+    fs_util::{self, FileMode},
 };
 
 /// The version of the directory's layout. A binary opens its own version alone.
@@ -135,7 +135,7 @@ impl DataDir {
     /// # Errors
     /// When another process has it, it belongs to somebody else, or cannot be used.
     pub(crate) fn open(path: &Path, owner: DataDirOwner) -> Result<Self, DataDirError> {
-        files::create_private_dir(path).map_err(io_error(path))?;
+        fs_util::create_private_dir(path).map_err(io_error(path))?;
         let lock = acquire_lock(path)?;
         if path.join(RESTORE_MARKER_FILE).exists() {
             return Err(DataDirError::RestoreIncomplete(path.to_owned()));
@@ -181,7 +181,7 @@ impl DataDir {
             return Err(DataDirError::NotEmpty(self.path.clone()));
         }
         let path = self.path.join(RESTORE_MARKER_FILE);
-        files::write_atomic(&path, b"", FileMode::Public).map_err(io_error(&path))
+        fs_util::write_atomic(&path, b"", FileMode::Public).map_err(io_error(&path))
     }
 
     /// Notes that the restore has come to its end.
@@ -289,7 +289,7 @@ fn write_identity(dir: &Path, owner: DataDirOwner) -> Result<u32, DataDirError> 
     let mut bytes = serde_json::to_vec_pretty(&identity)
         .map_err(|source| DataDirError::CorruptIdentity { path: path.clone(), source })?;
     bytes.push(b'\n');
-    files::write_atomic(&path, &bytes, FileMode::Public).map_err(io_error(&path))?;
+    fs_util::write_atomic(&path, &bytes, FileMode::Public).map_err(io_error(&path))?;
     Ok(INITIAL_INCARNATION)
 }
 

@@ -1,55 +1,40 @@
 //! The `heliograph` binary: composition of the crates, configuration, command line.
 //!
 //! - [`serve`]: one node of a cluster.
-//! - [`dev`]: a cluster of real processes on this machine, for people who try it.
+//! - [`cli::dev`]: a cluster of real processes on this machine, for people who try it.
 //! - [`pki`]: `init-tls`, certificates for nodes and the client port.
-//! - [`client`]: `send` and `receive`.
-//! - [`cluster`]: `cluster`, for operators; [`devices`]: who gets in.
-//! - [`mesh`]: radios that are gateways; [`radio`]: one for whoever has none.
-//! - [`doors`]: what a node speaks, and the one place that says so.
-//! - [`doctor`]: what keeps a node from doing its work.
-//! - [`backup`]: `backup` and `restore`.
-//! - [`verify`]: whether the data of a stopped node is sound.
-//! - [`manual`]: what packages bring along for shells and `man`.
+//! - [`cli::client`]: `send` and `receive`.
+//! - [`cli::cluster`]: `cluster`, for operators; [`cli::devices`]: who gets in.
+//! - [`cli::mesh`]: radios that are gateways; [`cli::radio`]: one for whoever has none.
+//! - [`frontends`]: what a node speaks, and the one place that says so.
+//! - [`cli::doctor`]: what keeps a node from doing its work.
+//! - [`cli::backup`]: `backup` and `restore`.
+//! - [`cli::verify`]: whether the data of a stopped node is sound.
+//! - [`cli::generate`]: what packages bring along for shells and `man`.
 //! - [`config`]: the configuration file of `serve`.
 //!
 //! Every failure ends in an [`exit::ExitError`]: a sentence for a person and an exit code for a
 //! script.
 
-mod backup;
 mod cli;
-mod client;
 mod clock;
-mod cluster;
 mod cluster_id;
 mod config;
-mod console;
 mod data_dir;
-mod dev;
-mod devices;
-mod doctor;
-mod doors;
 mod exit;
-mod files;
-mod manual;
-mod mesh;
-mod metrics;
-mod mosaic;
+mod frontends;
+mod fs_util;
 mod pki;
-mod radio;
 mod serve;
 mod signals;
-mod state_digest;
 mod telemetry;
-mod verify;
 
 use std::process::ExitCode;
 
 use clap::Parser;
 
 use crate::{
-    cli::{Cli, Command},
-    dev::DevArgs,
+    cli::{Cli, Command, dev::DevArgs},
     exit::ExitError,
 };
 
@@ -72,27 +57,27 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<(), ExitError> {
     match command {
         Command::Serve(args) => serve::run(&args),
-        Command::Dev(args) => dev::run(&args),
-        Command::Radio(args) => radio::run(&args),
-        Command::InitTls(args) => pki::init_tls::run(&args),
-        Command::Send(args) => client::send::run(&args),
-        Command::Receive(args) => client::receive::run(&args),
-        Command::File(args) => client::file::run(&args),
-        Command::Contact(args) => client::contacts::run(&args),
-        Command::Link(args) => client::linked::run(&args),
-        Command::Recovery(args) => client::recovery::run(&args),
-        Command::Verify(args) => verify::run(&args),
-        Command::Doctor(args) => doctor::run(&args),
-        Command::Backup(args) => backup::take(&args),
-        Command::Restore(args) => backup::restore(&args),
-        Command::Cluster(args) => cluster::run(&args),
-        Command::Top(args) => cluster::top(&args.admin),
-        Command::Devices(args) => devices::run(&args),
-        Command::Mesh(args) => mesh::run(&args),
-        Command::Mosaic(args) => mosaic::run(&args),
-        Command::Completions(args) => manual::print_completions(&args),
-        Command::Manual(args) => manual::write_man_pages(&args),
-        Command::StateDigest(args) => state_digest::run(&args),
+        Command::Dev(args) => cli::dev::run(&args),
+        Command::Radio(args) => cli::radio::run(&args),
+        Command::InitTls(args) => cli::init_tls::run(&args),
+        Command::Send(args) => cli::client::send::run(&args),
+        Command::Receive(args) => cli::client::receive::run(&args),
+        Command::File(args) => cli::client::file::run(&args),
+        Command::Contact(args) => cli::client::contact::run(&args),
+        Command::Link(args) => cli::client::link::run(&args),
+        Command::Recovery(args) => cli::client::recovery_code::run(&args),
+        Command::Verify(args) => cli::verify::run(&args),
+        Command::Doctor(args) => cli::doctor::run(&args),
+        Command::Backup(args) => cli::backup::take(&args),
+        Command::Restore(args) => cli::backup::restore(&args),
+        Command::Cluster(args) => cli::cluster::run(&args),
+        Command::Top(args) => cli::cluster::top(&args.admin),
+        Command::Devices(args) => cli::devices::run(&args),
+        Command::Mesh(args) => cli::mesh::run(&args),
+        Command::Mosaic(args) => cli::mosaic::run(&args),
+        Command::Completions(args) => cli::generate::print_completions(&args),
+        Command::Manual(args) => cli::generate::write_man_pages(&args),
+        Command::StateDigest(args) => cli::state_digest::run(&args),
     }
 }
 

@@ -9,21 +9,19 @@
 //! - snapshot files: a group's rows at one applied position, streamed to lagging peers.
 //! - [`BlobStore`]: what is too large for a row, in pieces.
 
-mod background;
 mod blobs;
+mod encryption;
 mod error;
+mod file_cache;
+mod file_lock;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-mod lock;
-mod log_store;
-mod memory_log;
+pub mod injected_bug;
+mod log;
+mod low_priority;
 pub mod metrics;
-pub mod mutant;
-mod open_files;
 mod rows;
 mod scrub;
-mod seal;
-mod segment_log;
 mod snapshot;
 mod state;
 
@@ -31,17 +29,17 @@ pub use blobs::{
     BLOB_KEY_BYTES, BlobId, BlobKey, BlobStore, Checksum, FileBlobStore, MAX_BLOB_CHUNK_BYTES,
     MemoryBlobDisk, MemoryBlobStore, checksum_of, compute_root_checksum,
 };
+pub use encryption::{KeyEntropy, KeyStatus, Keyring, MemoryKeyDisk, RetirementProgress};
 pub use error::{Error, is_disk_failure};
-pub use log_store::{GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback};
-pub use memory_log::{MemoryLog, MemoryLogDisk, WriteNotifier};
-pub use rows::{MemoryRows, RowsRead, RowsWrite};
-pub use scrub::ScrubStep;
-pub use seal::{KeyEntropy, KeyStatus, Keyring, MemoryKeyDisk, RetirementProgress};
-pub use segment_log::{
+pub use log::{
     Corruption, DEFAULT_SEGMENT_BYTES, LogExpectations, MAX_APPEND_BYTES, MAX_SEGMENT_BYTES,
     MAX_VOTE_BYTES, MIN_SEGMENT_BYTES, RecoveryReport, SegmentLog, SegmentLogConfig, TornWrite,
     inspect_log,
+    memory::{MemoryLog, MemoryLogDisk, WriteNotifier},
+    store::{GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback},
 };
+pub use rows::{MemoryRows, RowsRead, RowsWrite};
+pub use scrub::ScrubStep;
 pub use snapshot::{
     FileSnapshots, MAX_SNAPSHOT_CHUNK_BYTES, MemorySnapshotDisk, MemorySnapshots, SnapshotInfo,
     SnapshotReceiver, SnapshotReport, SnapshotStore, inspect_snapshots,
@@ -59,7 +57,7 @@ use serde::{Deserialize, Serialize};
 /// now and again, a snapshot of each group, and what is written, synced, locked or
 /// received, pieces of blobs too.
 pub const fn max_file_descriptors(groups: usize) -> usize {
-    2 * open_files::MAX_OPEN_FILES + groups + 96
+    2 * file_cache::MAX_OPEN_FILES + groups + 96
 }
 
 /// A Raft group. Group 0 is `meta`; the shards follow.

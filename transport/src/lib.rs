@@ -5,10 +5,10 @@
 //! the same contract suite.
 
 #[cfg(test)]
-mod allocations_test;
+mod allocation_tests;
 mod backoff;
 #[cfg(test)]
-mod fixtures_test;
+mod fixture_tests;
 mod frame;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;

@@ -5,10 +5,10 @@
 //! what it wants to see: the certificate, the account and what is to be shown are rows of an entity, which all nodes
 //! follow.
 
+mod entity;
+mod http01;
 mod order;
-mod plain;
-mod rules;
-mod shown;
+mod resolver;
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -22,10 +22,10 @@ use tokio::{
 };
 
 use crate::{
+    entity::{DesiredCert, LEASE_DURATION, acquire_lease, entity_id, next_renewal},
+    http01::Http01Server,
     order::{HttpsClient, deadline, order_certificate},
-    plain::Http01Server,
-    rules::{DesiredCert, LEASE_DURATION, acquire_lease, entity_id, next_renewal},
-    shown::CertResolver,
+    resolver::CertResolver,
 };
 
 /// Between two looks for the cluster.
@@ -143,7 +143,7 @@ impl AcmeFrontend {
 
 /// Who receives what its entities are told: each node has them, also one without the door.
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
-    vec![Arc::new(rules::CertificateHandler)]
+    vec![Arc::new(entity::CertificateHandler)]
 }
 
 impl Frontend for AcmeFrontend {
@@ -185,7 +185,7 @@ impl Inner {
     /// Shows what all nodes show.
     async fn reload(&self, entities: &Entities) {
         let state = |txn: &mut Transaction<'_>| {
-            Ok::<_, TxnError>((rules::certificate(txn)?, rules::challenges(txn)?))
+            Ok::<_, TxnError>((entity::certificate(txn)?, entity::challenges(txn)?))
         };
         let (issued, challenges) = loop {
             match entities.read(&entity_id(), deadline(), state).await {

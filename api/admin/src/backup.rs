@@ -9,7 +9,7 @@ use http::StatusCode;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::refusal::to_problem;
+use crate::error::to_problem;
 
 /// How long a group's leader may take to write a copy: at 20 MB/s it is one of 12 GB.
 pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);

@@ -9,17 +9,17 @@
 //! The paths are in `docs/reference/admin-http.md`.
 
 mod audit;
-mod authority;
 mod backup;
+mod ca;
 mod console;
 mod deadline;
-mod door;
+mod error;
 mod last_backup;
 mod metrics;
-mod refusal;
+mod routes;
 mod token;
 
-pub use authority::ClusterCa;
-pub use door::{AdminFrontend, entity_handlers};
+pub use ca::ClusterCa;
 pub use metrics::METRICS;
+pub use routes::{AdminFrontend, entity_handlers};
 pub use token::{AdminToken, AdminTokenError};

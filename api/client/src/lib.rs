@@ -23,57 +23,52 @@
 mod admin;
 mod connector;
 mod contact;
+mod crypto;
+mod device_link;
 mod endpoint;
 mod error;
-mod event;
 mod files;
-mod identity;
-mod journey;
-mod line;
-mod link;
-mod memory;
-mod mesh;
 mod mesh_user;
-mod mosaic;
-mod recovery;
+mod recovery_codes;
 mod rest;
 mod retry;
-mod seal;
-mod shared;
-mod socket;
 mod stream;
 mod types;
-mod upkeep;
+mod websocket;
 
 pub use admin::{
     AdminClient, AdminDeviceInfo, BanOutcome, DeviceList, ImportOutcome, Invitation, NodeChange,
     NodeChangeOutcome, RejectedImport, TakeoverRequest,
+    maintenance::AuditEntry,
+    mesh::{
+        GatewayCredentials, GatewayInfo, MeshMessageInfo, MeshStateChange, OrderInfo, WebhookInfo,
+    },
+    mosaic::{
+        BlocklistEntry, ModerationLogEntry, MosaicSelector, MosaicUsage, MosaicUsagePage,
+        MosaicUser, MosaicUserPage, UnapprovedRecord,
+    },
 };
 pub use contact::{Contact, ParseContactError};
+pub use crypto::{
+    device_key::{DeviceKey, KeyFileError},
+    encryption::{
+        CryptoError, DeviceEncryptionKey, EncryptingReader, FILE_MAGIC, FileMetadata, MESSAGE_MAGIC,
+    },
+};
+pub use device_link::{LinkCode, ParseLinkCodeError};
 pub use endpoint::{Endpoint, EndpointError};
 pub use error::{ApiError, ClientError};
-pub use event::{AuthMethod, ClientEvent};
 pub use files::{FileNotification, FileUpload, UploadStatus};
-pub use identity::{DeviceKey, KeyFileError};
-pub use link::{LinkCode, ParseLinkCodeError};
-pub use mesh::{
-    GatewayCredentials, GatewayInfo, MeshMessageInfo, MeshStateChange, OrderInfo, WebhookInfo,
-};
 pub use mesh_user::{MeshUser, RadioMessage};
-pub use mosaic::{
-    BlocklistEntry, ModerationLogEntry, MosaicSelector, MosaicUsage, MosaicUsagePage, MosaicUser,
-    MosaicUserPage, UnapprovedRecord,
-};
 pub use rest::{Client, ClientConfig};
 pub use retry::{retry_with_failover, send_until_accepted};
-pub use seal::{
-    CryptoError, DeviceEncryptionKey, EncryptingReader, FILE_MAGIC, FileMetadata, MESSAGE_MAGIC,
-};
-pub use socket::{EphemeralKind, EventStream, MessageSender};
 pub use types::{
     AckMode, Capabilities, DeliveryReport, GatewayStatus, OutgoingMessage, ReceiveOptions,
     ReceivedMessage, SendReceipt,
 };
+pub use websocket::{
+    EphemeralKind, EventStream, MessageSender,
+    event::{AuthMethod, ClientEvent},
+};
 
 pub use heliograph_contracts::{AckItem, ApiKey, RecoveryCode, RevokeScope};
-pub use upkeep::AuditEntry;

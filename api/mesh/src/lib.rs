@@ -7,35 +7,35 @@
 //! what is asked over HTTP.
 
 mod accounts;
-mod air;
 mod billing;
 mod blocks;
 mod codes;
 mod config;
-mod desk;
-mod door;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod gateways;
+mod lease;
+mod maintenance;
 mod messages;
 mod metrics;
-#[cfg(test)]
-mod month_test;
 mod mqtt;
+mod node_set;
 mod nodes;
-mod numbers;
-mod oversight;
+mod packets;
 mod plans;
 mod push;
-mod service;
-mod turn;
-mod webhooks;
+mod routes;
+mod service_node;
 #[cfg(test)]
-mod world_test;
+mod simulation_tests;
+mod state;
+#[cfg(test)]
+mod test_world;
+mod webhooks;
 
 pub use accounts::{ExternalIssuer, IssuerKeys};
 pub use billing::BillingConfig;
 pub use config::{MeshConfig, MeshConfigError};
-pub use door::{MeshFrontend, entity_handlers};
 pub use metrics::LONG_DURATION_HISTOGRAMS;
 pub use plans::Plan;
+pub use routes::{MeshFrontend, entity_handlers};

@@ -14,7 +14,7 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use crate::{
     accounts::{routes::invalid_field, rows::account_entity},
-    desk::MeshState,
+    state::MeshState,
 };
 
 /// Where an account keeps its browser's subscription.

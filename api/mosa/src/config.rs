@@ -5,7 +5,7 @@ use std::time::Duration;
 use heliograph_server::Subnet;
 use heliograph_websocket as websocket;
 
-use crate::calls::TurnSecret;
+use crate::ice_servers::TurnSecret;
 
 /// The MOSA gateway.
 #[derive(Debug, Clone)]

@@ -3,27 +3,30 @@
 
 use heliograph_contracts::ClientPolicy;
 
-use crate::{auth, fields::JsonObject, wire};
+use crate::{
+    auth::routes,
+    wire::{fields::JsonObject, message},
+};
 
 /// Judges the input as every request that has a body; what is good obeys the limits, and fields
 /// written again read the same.
 pub fn request(input: &[u8]) {
     let Ok(object) = JsonObject::parse(input) else { return };
     let policy = ClientPolicy::default();
-    if let Ok(request) = wire::MessageRequest::parse(&object, &policy) {
+    if let Ok(request) = message::MessageRequest::parse(&object, &policy) {
         assert!(!request.content.is_empty() && request.content.len() <= policy.max_content_bytes);
         assert!(request.ttl.is_none_or(|ttl| !ttl.is_zero() && ttl <= policy.max_ttl));
     }
-    if let Ok(items) = wire::parse_acknowledgement(&object) {
-        assert!(items.len() <= wire::MAX_ACK_ITEMS);
+    if let Ok(items) = message::parse_acknowledgement(&object) {
+        assert!(items.len() <= message::MAX_ACK_ITEMS);
     }
-    auth::fuzz(&object);
+    routes::fuzz(&object);
     let mut encoded = vec![b'{'];
     for (index, (name, value)) in object.fields().enumerate() {
         if index > 0 {
             encoded.push(b',');
         }
-        wire::write_json_string(&mut encoded, name);
+        message::write_json_string(&mut encoded, name);
         encoded.push(b':');
         encoded.extend_from_slice(value.get().as_bytes());
     }

@@ -17,16 +17,15 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    address::PublicUrls,
-    annex::{self, MessageMetadata},
+    auth::takeover_requests,
+    bandwidth::DeviceBandwidth,
     codes,
     config::MosaConfig,
+    devices::push::PushNotifier,
     files::{self, FileStore, UploadMatcher},
-    headers,
-    pace::DeviceBandwidth,
-    push::PushNotifier,
-    waiting,
-    wire::MessageRequest,
+    messages::metadata::{self, MessageMetadata},
+    public_urls::PublicUrls,
+    wire::{headers, message::MessageRequest},
 };
 
 /// Registrations from one source: a village behind one address comes in at once, and whoever wants all names
@@ -97,7 +96,7 @@ impl Gateway {
             let gateway = Arc::clone(&gateway);
             async move { gateway.update_takeover_gauge().await }
         };
-        context.watch_entity(waiting::list_entity(), update_gauge);
+        context.watch_entity(takeover_requests::list_entity(), update_gauge);
     }
 
     /// When the cluster must have answered a request that begins now.
@@ -219,7 +218,7 @@ impl Gateway {
             metadata.extra_fields = request.extra_fields.into();
         }
         let (content, metadata_bytes) = metadata.prepend_to(request.content);
-        let receipt = request.wants_receipt.then(|| annex::build_receipts(&message_id));
+        let receipt = request.wants_receipt.then(|| metadata::build_receipts(&message_id));
         NewMessage {
             sender: sender.device.clone(),
             is_new_device: sender.is_new_device(self.now_ms()),

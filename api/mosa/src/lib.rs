@@ -9,45 +9,28 @@
 //!
 //! The contract is published; what this gateway adds to it is in `docs/reference/mosa-http.md`.
 
-mod address;
-mod annex;
-mod arrivals;
 mod auth;
-mod base64;
-mod calls;
-mod challenge;
+mod bandwidth;
 pub mod codes;
 mod config;
-mod contacts;
-mod cursor;
 mod devices;
-mod door;
-mod fields;
+mod entity_list;
 mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod gateway;
-mod headers;
-mod import;
-mod invitations;
-mod key;
-mod linked;
-mod lists;
-mod looks;
+mod ice_servers;
 mod messages;
 mod metrics;
-mod pace;
-mod push;
-mod recovery;
-mod sealed_challenge;
+mod public_urls;
+mod routes;
 mod socket;
 mod status;
-mod waiting;
 mod wire;
 
-pub use calls::TurnSecret;
 pub use config::{MosaConfig, MosaConfigError, PushConfig, SocketConfig};
-pub use door::MosaFrontend;
+pub use ice_servers::TurnSecret;
+pub use routes::MosaFrontend;
 
 /// The sub-protocol of WebSocket, and the default where a client names none.
 pub const JSON_SUBPROTOCOL: &str = "mosa.v1.json";

@@ -12,13 +12,11 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::{
-    JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL,
-    calls::IceServers,
-    files,
+    JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL, files,
     gateway::Gateway,
-    headers,
-    messages::{MAX_RECEIVE_LIMIT, MAX_RECEIVE_WAIT},
-    wire::MAX_ACK_ITEMS,
+    ice_servers::IceServers,
+    messages::routes::{MAX_RECEIVE_LIMIT, MAX_RECEIVE_WAIT},
+    wire::{headers, message::MAX_ACK_ITEMS},
 };
 
 /// The version of the published contract.

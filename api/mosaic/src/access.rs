@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::{
-    desk::MosaicState,
     records::{
         rows::{
             AUTHOR, Audience, SubkeyRow, attestation_prefix, author_entity, revocation_key,
@@ -17,6 +16,7 @@ use crate::{
         },
         store::{MosaicError, StoredRecord},
     },
+    state::MosaicState,
 };
 
 /// Keys of which a reader remembers whether they are revoked: a page has fewer.

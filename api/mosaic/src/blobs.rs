@@ -26,12 +26,12 @@ use heliograph_mosaic_wire::{PublicKey, ResultCode, ServerRole};
 use crate::{
     access::ReaderContext,
     config::{InboxPolicy, UserPolicy},
-    connection::Client,
-    desk::MosaicState,
+    net::connection::Client,
     records::{
         rows::{AUTHOR, MarkerRow, RecordPosition, blob_link_prefix},
         store::MosaicError,
     },
+    state::MosaicState,
     storage::{
         DataClass,
         lease::{Expiry, Lease, blob_cost},

@@ -18,32 +18,22 @@
 //! `docs/reference/mosaic.md` says what is served, and what was decided where the specification leaves a choice.
 
 mod access;
-mod approval;
 mod blobs;
 mod config;
-mod connection;
-mod desk;
 mod dht;
-mod door;
-mod get;
-mod hidden;
+mod html;
 mod identity;
-mod input;
 mod metrics;
-mod page;
-mod piped;
-mod query;
+mod moderation;
+mod net;
 mod records;
+mod requests;
+mod routes;
+mod state;
 mod storage;
-mod stream;
-mod submit;
-mod subscribe;
 mod users;
 mod verifier;
-mod watching;
-mod websocket;
-mod withdraw;
 
 pub use config::{InboxPolicy, MosaicConfig, StorageLimits, UserPolicy};
-pub use door::{MosaicFrontend, entity_handlers};
-pub use piped::InProcessServer;
+pub use net::in_process::InProcessServer;
+pub use routes::{MosaicFrontend, entity_handlers};

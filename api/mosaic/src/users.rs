@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 use crate::{
     config::{InboxPolicy, UserPolicy},
-    desk::MosaicState,
     records::{
         rows::Audience,
         store::{MAX_INLINE_BYTES, MosaicError},
     },
+    state::MosaicState,
 };
 
 /// Whom operators have added.

@@ -2,7 +2,7 @@
 //! strangers, who could have a node call anything that it reaches: what [`EgressPolicy`] allows is connected to, under the
 //! address that was looked at, and no redirect is followed.
 
-mod reach;
+mod policy;
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use hyper_util::{
 use rustls::{RootCertStore, crypto::ring::default_provider};
 use tokio::sync::Semaphore;
 
-pub use reach::EgressPolicy;
+pub use policy::EgressPolicy;
 
 /// How long a connection may take to open.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

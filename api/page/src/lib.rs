@@ -2,7 +2,7 @@
 //! browser that talk over two nodes. Where the relay reaches radios, a second page writes to them. Static files in the
 //! binary; no build step, nothing from elsewhere.
 
-mod edition;
+mod localization;
 mod operator;
 
 use std::{fmt::Write as _, sync::Arc};
@@ -15,7 +15,7 @@ use heliograph_server::{
 use http::{HeaderValue, StatusCode, header};
 use qrcodegen::{QrCode, QrCodeEcc};
 
-use self::edition::LocalizedPage;
+use self::localization::LocalizedPage;
 pub use self::operator::{OperatorInfo, OperatorInfoError};
 
 /// Browsers load and run what is ours alone; the phones speak to other nodes of the cluster.

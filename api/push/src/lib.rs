@@ -5,8 +5,8 @@
 //! A well-kept crate does the same (`web-push-native`), and brings 160 others; what it adds to `ring` is the two small
 //! files here.
 
-mod content;
-mod identity;
+mod encryption;
+mod vapid;
 
 use std::{fmt, time::Duration};
 
@@ -17,7 +17,7 @@ use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 
 pub use heliograph_outgoing::{EgressClient, EgressPolicy};
-pub use identity::{VAPID_KEY, VapidKey};
+pub use vapid::{VAPID_KEY, VapidKey};
 
 /// How long a push service may keep the call for a phone that is away: a day. The message waits longer.
 const TTL: &str = "86400";
@@ -82,7 +82,7 @@ impl PushSubscription {
             // The published schema allows both alphabets within one value.
             heliograph_contracts::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
         };
-        let is_point = |key: &Vec<u8>| key.len() == content::PUBLIC_KEY_BYTES && key[0] == 4;
+        let is_point = |key: &Vec<u8>| key.len() == encryption::PUBLIC_KEY_BYTES && key[0] == 4;
         let key = decode(key).filter(is_point).ok_or(InvalidSubscription::Key)?;
         let secret = decode(secret)
             .filter(|secret| secret.len() == 16)
@@ -134,7 +134,7 @@ impl PushClient {
         now: u64,
     ) -> Result<(), PushError> {
         let uri: Uri = subscription.endpoint.parse().map_err(|_| PushError::Gone)?;
-        let payload = content::encrypt(
+        let payload = encryption::encrypt(
             PAYLOAD,
             &subscription.key,
             &subscription.secret,

@@ -9,7 +9,8 @@ use metrics_exporter_prometheus::PrometheusHandle;
 
 use crate::{
     Frontend, FrontendContext, HttpResponse, Port, Problem, RequestContext, ResponseBody,
-    ServerBuilder, Subnet, codes, departure::DrainController, watchers::ProberId,
+    ServerBuilder, Subnet, codes,
+    listener::{drain::DrainController, readiness_probers::ProberId},
 };
 
 /// Answers load balancers, orchestrators and Prometheus.

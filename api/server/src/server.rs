@@ -9,13 +9,17 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     DuplicateRegistration, Frontend, FrontendContext, ListenerConfig, Port, Security, ServerConfig,
     TlsError,
-    answers::Registrations,
-    departure::DrainController,
-    facts::ListenerState,
-    handler::HttpHandler,
-    port::{ListenerHandle, ListenerProtocols},
-    quic::QuicListener,
-    table::{Dispatcher, Router},
+    builder::Registrations,
+    http::{
+        handler::HttpHandler,
+        router::{Dispatcher, Router},
+    },
+    listener::{
+        drain::DrainController,
+        quic::QuicListener,
+        state::ListenerState,
+        tcp::{ListenerHandle, ListenerProtocols},
+    },
 };
 
 /// How long the last WebSocket that is sent away may take: its own last words and the closing

@@ -4,27 +4,27 @@
 //! (reads go through a buffer of the thread), and timers that exist once. What frames mean is a
 //! [`Protocol`]'s business; what the node may spare for them, and when it goes away, its [`ConnectionHost`]'s.
 
+mod buffer_pool;
 pub mod codec;
 mod config;
 mod connection;
-mod entropy;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 pub mod metrics;
-mod outbox;
 mod protocol;
-mod scratch;
+mod rng;
+mod send_buffer;
 mod tunnel;
 
 use base64::Engine as _;
 use sha1::{Digest as _, Sha1};
 
+pub use buffer_pool::{return_write_buffer, take_write_buffer, with_read_buffer};
 pub use config::WebSocketConfig;
 pub use connection::WebSocketConnection;
-pub use entropy::FastRng;
-pub use outbox::SendBuffer;
 pub use protocol::{ConnectionHost, Protocol};
-pub use scratch::{return_write_buffer, take_write_buffer, with_read_buffer};
+pub use rng::FastRng;
+pub use send_buffer::SendBuffer;
 pub use tunnel::{MessageLenFn, Tunnel};
 
 /// `Sec-WebSocket-Accept` for a client's key (RFC 6455 section 4.2.2).

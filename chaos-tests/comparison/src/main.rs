@@ -6,30 +6,20 @@ use std::{net::TcpListener, path::PathBuf, time::Duration};
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-mod counts;
-mod heliograph;
-mod kills;
-mod measure;
+mod stats;
+mod failover;
+mod resource_usage;
 mod message;
-mod nats;
-mod peer;
+mod cluster;
 mod process;
-mod rabbitmq;
 mod report;
 mod results;
-mod visit;
+mod runner;
 mod wait;
-mod work;
+mod workload;
+mod systems;
 
-use crate::{
-    heliograph::{HeliographCluster, Binaries},
-    nats::{NatsCluster, SyncMode},
-    peer::ClusterEnv,
-    rabbitmq::RabbitMqCluster,
-    report::Report,
-    results::RunResult,
-    visit::{RunPlan, ThirdParty, run_benchmark},
-};
+use crate::{systems::{heliograph::{HeliographCluster, Binaries}, nats::{NatsCluster, SyncMode}, rabbitmq::RabbitMqCluster}, cluster::ClusterEnv, report::Report, results::RunResult, runner::{RunPlan, ThirdParty, run_benchmark}};
 
 /// Where blocks of ports begin: below Linux' range for outgoing connections, so that no client
 /// socket sits on a node's port when the node comes back.

@@ -15,7 +15,7 @@ use rustix::{
     process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
 };
 
-use crate::measure::descendants;
+use crate::resource_usage::descendants;
 
 /// How long killed processes may take to be gone: the kernel frees their memory first.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);

@@ -243,11 +243,7 @@ fn add_memory_rows(runs: &[RunResult], row: &mut AddRow<'_>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        counts::LatencySummary,
-        measure::HostInfo,
-        results::{FailoverResult, LoadResult},
-    };
+    use crate::{stats::LatencySummary, resource_usage::HostInfo, results::{FailoverResult, LoadResult}};
 
     fn sample_run(system: &str, per_second: f64, kill_ms: f64) -> RunResult {
         let load = LoadResult {

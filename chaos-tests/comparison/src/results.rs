@@ -5,7 +5,7 @@ use std::{fs::File, io::Write as _, path::Path};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::{counts::LatencySummary, measure::HostInfo};
+use crate::{stats::LatencySummary, resource_usage::HostInfo};
 
 /// One cluster, from its start to its end.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -57,7 +57,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        checker::{Validity, histories::append_op},
+        checker::{Validity, test_histories::append_op},
         history::{Fault, NodeRoles},
     };
 

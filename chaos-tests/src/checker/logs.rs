@@ -23,7 +23,7 @@ pub fn check(history: &History) -> CheckResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{checker::histories::append_op, history::Phase};
+    use crate::{checker::test_histories::append_op, history::Phase};
 
     #[test]
     fn logged_error_is_reported_unless_expected() {

@@ -91,7 +91,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::{checker::histories::append_op, history::Phase};
+    use crate::{checker::test_histories::append_op, history::Phase};
 
     const EXPECTATION: Expectation =
         Expectation::three_nodes(Duration::from_secs(1), Duration::from_secs(1));

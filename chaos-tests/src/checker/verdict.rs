@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use serde::Serialize;
 
-use super::pause::Downtime;
+use super::availability::downtime::Downtime;
 use crate::history::{Balance, MailboxNumber, MessageNumber};
 
 /// How many findings of a check are kept in full; the rest is counted. Twenty show the pattern,

@@ -28,7 +28,7 @@ use super::{
     run_directory,
 };
 use crate::{
-    faults::{FaultyClock, FaultyDisk, LinkProxies, power, preload},
+    faults::{FaultyClock, FaultyDisk, LinkProxies, disk, power_cut},
     wire::{ClientEndpoint, TlsMode},
 };
 
@@ -198,7 +198,7 @@ impl LocalCluster {
     /// # Errors
     /// When it is one that cannot be made to fail.
     pub fn disk(&self, id: u16) -> Result<&FaultyDisk> {
-        self.disks.get(&id).with_context(|| match preload::preload_library() {
+        self.disks.get(&id).with_context(|| match disk::preload_library() {
             Err(error) => format!("{error:#}"),
             Ok(_) => format!("node {id} has no disk that can fail"),
         })
@@ -225,8 +225,8 @@ impl LocalCluster {
     /// # Errors
     /// When it cannot be removed.
     pub fn wipe_disk(&mut self, id: u16) -> Result<()> {
-        power::clear_dir(&self.node(id)?.data_dir)?;
-        self.disks.get(&id).map_or(Ok(()), |disk| power::clear_dir(&disk.shadow_dir))
+        power_cut::clear_dir(&self.node(id)?.data_dir)?;
+        self.disks.get(&id).map_or(Ok(()), |disk| power_cut::clear_dir(&disk.shadow_dir))
     }
 
     /// A hold on the process of node `id`.
@@ -348,7 +348,7 @@ impl LocalCluster {
         let mut command = Command::new(self.binaries.get(&id).context("a node has a binary")?);
         let mut preload = Vec::new();
         if let (Some(disk), DiskMode::Faulty { seed }) = (self.disks.get(&id), self.options.disks) {
-            preload.push(preload::preload_library()?);
+            preload.push(disk::preload_library()?);
             command.envs(disk.environment(seed ^ u64::from(id))).envs(FAULTY_DISK_SETTINGS);
         }
         if let Some(clock) = self.clocks.get(&id) {

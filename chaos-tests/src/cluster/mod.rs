@@ -7,31 +7,31 @@
 mod address;
 mod backup;
 mod binary;
-mod exposition;
+mod dev_manifest;
 mod layout;
 mod local;
-mod manifest;
+mod maintenance;
 mod membership;
+mod metrics;
 mod options;
 pub mod pods;
 mod ports;
 mod process;
 mod replicas;
 mod rollback;
-mod standing;
-mod upkeep;
+mod status;
 
 pub use self::{
     address::{node_ip, proxy_ip},
     binary::{heliograph_binary, run_directory},
-    exposition::metric_sum,
+    dev_manifest::{NodeInfo, read as read_manifest},
     local::LocalCluster,
-    manifest::{NodeInfo, read as read_manifest},
+    metrics::metric_sum,
     options::{ClientProtocol, ClockMode, ClusterOptions, DiskMode, PeerNetwork},
     process::{ProcessHandle, ProcessUsage, process_usage},
     replicas::ReplicaDigest,
-    standing::StatusSummary,
+    status::StatusSummary,
 };
 pub(crate) use layout::{LIMIT_OVERRIDES, run_checked};
 pub(crate) use options::READY_TIMEOUT;
-pub(crate) use standing::admin_client;
+pub(crate) use status::admin_client;

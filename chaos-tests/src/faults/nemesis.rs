@@ -13,15 +13,15 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Build, CorruptionKind, Fault, Impairment,
-    beat::{PeriodicFault, strobe_clock, throttle_process},
-    damage::{self, FileSnapshot},
+    connection_storm::ConnectionStorm,
+    corruption::{self, FileSnapshot},
     netfilter::{self, DropRules},
-    power,
-    storm::ConnectionStorm,
+    periodic::{PeriodicFault, strobe_clock, throttle_process},
+    power_cut,
 };
 use crate::{
     cluster::LocalCluster,
-    descriptors,
+    fd_limit,
     history::{NEMESIS_PROCESS, NodeRoles, Operation, Phase, Recorder},
     namespace,
     workload::Workload,
@@ -194,7 +194,7 @@ impl Nemesis {
         match fault {
             Fault::Overload { senders } => workload.overload(*senders).await?,
             Fault::Storm { clients } => {
-                if let Err(error) = descriptors::check_capacity(*clients) {
+                if let Err(error) = fd_limit::check_capacity(*clients) {
                     return Ok(InjectionResult::Skipped(format!("{error:#}")));
                 }
                 let started_at = Instant::now();
@@ -298,7 +298,7 @@ impl Nemesis {
                 for node in nodes {
                     // Each node's own, so that the nodes lose different things.
                     let mut rng = SmallRng::seed_from_u64(seed ^ u64::from(*node));
-                    let report = power::simulate(cluster.disk(*node)?, *unsynced, &mut rng)
+                    let report = power_cut::simulate(cluster.disk(*node)?, *unsynced, &mut rng)
                         .with_context(|| format!("the power cut of node {node}"))?;
                     reports.push(format!(
                         "node {node}: {} of {} unsynced bytes kept",
@@ -349,7 +349,7 @@ impl Nemesis {
             None => FileSnapshot::capture(data_dir)?,
         };
         let mut rng = SmallRng::seed_from_u64(seed);
-        Ok(match damage::corrupt_file(data_dir, kind, &snapshot, &mut rng)? {
+        Ok(match corruption::corrupt_file(data_dir, kind, &snapshot, &mut rng)? {
             Some(site) => InjectionResult::Installed(Some(format!(
                 "{} at byte {}",
                 site.file.display(),

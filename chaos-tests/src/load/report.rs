@@ -5,12 +5,14 @@ use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 use serde::Serialize;
 
 use super::{
-    counts::Counters,
-    node_use::ProcessStats,
-    reign::LeadershipChanges,
+    generator::{
+        counters::Counters,
+        traffic::{ClientTransport, TrafficConfig},
+    },
+    histogram::LatencySummary,
+    leadership::LeadershipChanges,
+    process_stats::ProcessStats,
     target::WindowStats,
-    times::LatencySummary,
-    traffic::{ClientTransport, TrafficConfig},
 };
 
 /// How a run sent.

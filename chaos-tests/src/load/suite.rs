@@ -9,16 +9,18 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    bars::{SuitePart, ThresholdResult, evaluate},
-    beside, closed, cold,
-    crowd::{ClientKind, Distribution},
-    disk, idle, idle_cpu, kill,
-    machine::HostInfo,
-    open,
+    benchmarks::{
+        closed_loop, cold_start, cpu_stalls, failover, fsync, idle_cpu, idle_memory, idle_overhead,
+        open_loop, stored_messages,
+    },
+    generator::{
+        idle_clients::{ClientKind, Distribution},
+        traffic::TrafficConfig,
+    },
+    host::HostInfo,
     report::{LoadReport, median},
-    stalls, stored,
     target::{ClusterSpec, SETTLE_DELAY, TargetCluster},
-    traffic::TrafficConfig,
+    thresholds::{SuitePart, ThresholdResult, evaluate},
 };
 use crate::cluster::ClientProtocol;
 
@@ -61,9 +63,9 @@ pub struct Params {
     /// How long an idle cluster is measured.
     pub idle_duration: Duration,
     /// Kills.
-    pub failover: kill::Params,
+    pub failover: failover::Params,
     /// Cold starts.
-    pub cold_start: cold::Params,
+    pub cold_start: cold_start::Params,
     /// Stored messages.
     pub stored_messages: u64,
 }
@@ -128,14 +130,23 @@ pub async fn run(params: &Params) -> SuiteReport {
 }
 
 impl Params {
-    fn closed_loop_params(&self, in_flight: u32, senders: u32, mailboxes: u32) -> closed::Params {
-        closed::Params { in_flight, senders, traffic: TrafficConfig { mailboxes, ..self.traffic } }
+    fn closed_loop_params(
+        &self,
+        in_flight: u32,
+        senders: u32,
+        mailboxes: u32,
+    ) -> closed_loop::Params {
+        closed_loop::Params {
+            in_flight,
+            senders,
+            traffic: TrafficConfig { mailboxes, ..self.traffic },
+        }
     }
 
-    fn default_load(&self) -> closed::Params {
+    fn default_load(&self) -> closed_loop::Params {
         self.closed_loop_params(
             THROUGHPUT_IN_FLIGHT,
-            closed::DEFAULT_SENDERS,
+            closed_loop::DEFAULT_SENDERS,
             self.traffic.mailboxes,
         )
     }
@@ -144,13 +155,13 @@ impl Params {
 async fn run_load(params: &Params) -> Result<Measurements> {
     let loads = [
         params.default_load(),
-        params.closed_loop_params(THROUGHPUT_IN_FLIGHT, closed::DEFAULT_SENDERS, 10_000),
-        params.closed_loop_params(1, closed::DEFAULT_SENDERS, 1),
-        params.closed_loop_params(16, closed::DEFAULT_SENDERS, 1),
+        params.closed_loop_params(THROUGHPUT_IN_FLIGHT, closed_loop::DEFAULT_SENDERS, 10_000),
+        params.closed_loop_params(1, closed_loop::DEFAULT_SENDERS, 1),
+        params.closed_loop_params(16, closed_loop::DEFAULT_SENDERS, 1),
         params.closed_loop_params(1_024, HOT_MAILBOX_SENDERS, 1),
     ];
-    let mut disks = vec![disk::run(FSYNC_SAMPLES).await?];
-    let stalls = stalls::run(STALL_SAMPLE_TIME).await?;
+    let mut disks = vec![fsync::run(FSYNC_SAMPLES).await?];
+    let stalls = cpu_stalls::run(STALL_SAMPLE_TIME).await?;
     let (mut closed_runs, mut open_runs) = (vec![Vec::new(); loads.len()], Vec::new());
     // Round by round, so that a disturbance of the machine does not hit one load alone; and each on
     // a cluster of its own, which does not write down what the load before it left.
@@ -158,17 +169,21 @@ async fn run_load(params: &Params) -> Result<Measurements> {
         for (load, runs) in loads.iter().zip(&mut closed_runs) {
             let (in_flight, mailboxes) = (load.in_flight, load.traffic.mailboxes);
             eprintln!("round {round}: {in_flight} in flight, {mailboxes} mailboxes");
-            runs.push(closed::run(&TargetCluster::start(&params.cluster).await?, *load).await?);
+            runs.push(
+                closed_loop::run(&TargetCluster::start(&params.cluster).await?, *load).await?,
+            );
         }
         eprintln!("round {round}: {LATENCY_RATE} a second");
-        let open_params = open::Params { rate: LATENCY_RATE, traffic: params.traffic };
-        open_runs
-            .push(open::run(&TargetCluster::start(&params.cluster).await?, open_params).await?);
-        disks.push(disk::run(FSYNC_SAMPLES).await?);
+        let open_params = open_loop::Params { rate: LATENCY_RATE, traffic: params.traffic };
+        open_runs.push(
+            open_loop::run(&TargetCluster::start(&params.cluster).await?, open_params).await?,
+        );
+        disks.push(fsync::run(FSYNC_SAMPLES).await?);
     }
     let mut long_run = params.default_load();
     long_run.traffic.duration = params.long_run_duration;
-    let long_run = closed::run(&TargetCluster::start(&params.cluster).await?, long_run).await?;
+    let long_run =
+        closed_loop::run(&TargetCluster::start(&params.cluster).await?, long_run).await?;
     let median_of =
         |runs: &[LoadReport], value: fn(&LoadReport) -> f64| median(runs.iter().map(value));
     let mut values: Vec<f64> =
@@ -187,7 +202,7 @@ async fn run_load(params: &Params) -> Result<Measurements> {
 
 async fn run_memory(params: &Params) -> Result<Measurements> {
     let target = TargetCluster::start(&params.cluster).await?;
-    let stored = stored::Params {
+    let stored = stored_messages::Params {
         baseline: 0,
         messages: u64::from(SINGLE_MESSAGE_MAILBOXES),
         mailboxes: SINGLE_MESSAGE_MAILBOXES,
@@ -195,7 +210,7 @@ async fn run_memory(params: &Params) -> Result<Measurements> {
         runs: 0,
         load: params.default_load(),
     };
-    let report = stored::run(&target, stored).await?;
+    let report = stored_messages::run(&target, stored).await?;
     let values = report.stages.iter().map(|stage| stage.resident_mib_most).collect();
     Ok((values, json!(report)))
 }
@@ -210,13 +225,13 @@ async fn run_connections(params: &Params) -> Result<Measurements> {
         let spec =
             ClusterSpec { client, radios: client_kind == ClientKind::Radios, ..params.cluster };
         let target = TargetCluster::start(&spec).await?;
-        let idle_params = idle::Params {
+        let idle_params = idle_memory::Params {
             connections: params.connections,
             client_kind,
             distribution: Distribution::First,
             hold_time: IDLE_HOLD_TIME,
         };
-        let report = idle::run(&target, idle_params).await?;
+        let report = idle_memory::run(&target, idle_params).await?;
         values.push(report.bytes_at_holder);
         reports.push(report);
     }
@@ -236,20 +251,20 @@ async fn run_idle_cpu(params: &Params) -> Result<Measurements> {
 }
 
 async fn run_failover(params: &Params) -> Result<Measurements> {
-    let report = kill::run(&params.cluster, params.failover).await?;
+    let report = failover::run(&params.cluster, params.failover).await?;
     let elections = report.calm.elections as f64;
     Ok((vec![report.again_p50_ms, report.again_max_ms, elections], json!(report)))
 }
 
 async fn run_cold_start(params: &Params) -> Result<Measurements> {
-    let report = cold::run(&params.cluster, params.cold_start).await?;
+    let report = cold_start::run(&params.cluster, params.cold_start).await?;
     let median_of = |expected| {
         let starts = report.starts.iter().filter(|(mode, _)| *mode == expected);
         median(starts.flat_map(|(_, seconds)| seconds.iter().copied()))
     };
     let values = vec![
-        median_of(cold::RestartMode::StopUncached),
-        median_of(cold::RestartMode::KillUncached),
+        median_of(cold_start::RestartMode::StopUncached),
+        median_of(cold_start::RestartMode::KillUncached),
     ];
     Ok((values, json!(report)))
 }
@@ -258,10 +273,11 @@ async fn run_scalability(params: &Params) -> Result<Measurements> {
     let (runs, load) = (params.runs, params.default_load());
     let target = TargetCluster::start(&params.cluster).await?;
     let connections = params.connections;
-    let idle_overhead = beside::run(&target, beside::Params { connections, runs, load }).await?;
+    let idle_overhead =
+        idle_overhead::run(&target, idle_overhead::Params { connections, runs, load }).await?;
     drop(target);
     let target = TargetCluster::start(&params.cluster).await?;
-    let stored = stored::Params {
+    let stored = stored_messages::Params {
         baseline: BASELINE_MESSAGES.min(params.stored_messages),
         messages: params.stored_messages,
         mailboxes: STORED_MAILBOXES,
@@ -269,7 +285,7 @@ async fn run_scalability(params: &Params) -> Result<Measurements> {
         runs,
         load,
     };
-    let stored = stored::run(&target, stored).await?;
+    let stored = stored_messages::run(&target, stored).await?;
     let loads = stored.stages.iter().flat_map(|stage| &stage.loads).chain(&idle_overhead.loads);
     let elections: u64 = loads.map(|load| load.leadership.elections).sum();
     let values = vec![stored.ratio.unwrap_or(f64::NAN), idle_overhead.ratio, elections as f64];

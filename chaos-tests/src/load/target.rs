@@ -6,9 +6,9 @@ use anyhow::{Context as _, Result};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    counts::Counters,
-    node_use::ProcessStats,
-    reign::{LeadershipChanges, LeadershipSnapshot},
+    generator::counters::Counters,
+    leadership::{LeadershipChanges, LeadershipSnapshot},
+    process_stats::ProcessStats,
 };
 use crate::{
     cluster::{

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::{HISTORY_FILE, RunReport, TIMELINE_FILE, series};
+use super::{HISTORY_FILE, RunReport, TIMELINE_FILE, time_series};
 use crate::checker::Validity;
 
 /// How many doubts and findings of a check are shown; the rest is in the verdict's file.
@@ -97,7 +97,7 @@ impl RunReport<'_> {
     fn write_faults(&self, out: &mut String) -> std::fmt::Result {
         writeln!(out, "## Faults\n\n| at | for | fault | outcome | hit | evidence |")?;
         writeln!(out, "|---|---|---|---|---|---|")?;
-        for span in series::fault_spans(self.history) {
+        for span in time_series::fault_spans(self.history) {
             writeln!(
                 out,
                 "| {:.1} s | {:.1} s | {} | {} | {} | {} |",

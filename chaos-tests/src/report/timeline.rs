@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::series::{FaultSpan, TimeSeries};
+use super::time_series::{FaultSpan, TimeSeries};
 use crate::svg::{self, escape, polyline};
 
 /// The picture's size.
@@ -65,7 +65,7 @@ pub(super) fn render(series: &TimeSeries, spans: &[FaultSpan]) -> String {
     });
     // Waits from a millisecond to a minute: on a scale of powers.
     let log = |ms: u32| (f64::from(ms.max(1)).log10() / 60_000f64.log10()).min(1.0);
-    let worst = |f: fn(&super::series::SecondStats) -> u32| -> Vec<(f64, f64)> {
+    let worst = |f: fn(&super::time_series::SecondStats) -> u32| -> Vec<(f64, f64)> {
         chunks().map(|(at, c)| (at, log(c.iter().map(f).max().unwrap_or(0)))).collect()
     };
     draw_axis(&mut svg, top[1], "until accepted: p50, longest (logarithmic)", "60 s", "1 ms");

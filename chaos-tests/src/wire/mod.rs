@@ -5,20 +5,22 @@
 //! stock Meshtastic node's MQTT, as far as it is idle. (Mosaic's, which only measures, does use the server's codec.)
 
 mod device;
-mod door;
+mod endpoint;
 mod error;
 pub(crate) mod mosaic;
 mod radio;
 mod rest;
-mod security;
-mod socket;
+mod tls;
+mod websocket;
 
 pub use self::{
     device::{Device, register, register_with_secret},
-    door::ClientEndpoint,
+    endpoint::ClientEndpoint,
     error::WireError,
     radio::RadioClient,
     rest::{JsonResponse, RawResponse, RestClient},
-    security::TlsMode,
-    socket::{AckMode, DeliveredMessage, DialOptions, ServerFrame, WsClient, WsReader, WsWriter},
+    tls::TlsMode,
+    websocket::{
+        AckMode, DeliveredMessage, DialOptions, ServerFrame, WsClient, WsReader, WsWriter,
+    },
 };

@@ -9,7 +9,7 @@ use tokio_tungstenite::{
     tungstenite::{self, ClientRequestBuilder, protocol::WebSocketConfig},
 };
 
-use super::{DialOptions, security::BoxedStream, socket::READ_BUFFER_BYTES};
+use super::{DialOptions, tls::BoxedStream, websocket::READ_BUFFER_BYTES};
 
 /// One connection, without a key. Whoever uses it has the deadlines.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{DialOptions, WireError, security::BoxedStream};
+use super::{DialOptions, WireError, tls::BoxedStream};
 
 /// After which a node says something, in seconds.
 const KEEP_ALIVE_SECONDS: u8 = 15;

@@ -13,8 +13,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    beside::{LiveStream, RegistrationWorkload},
-    letter::MessageGenerator,
+    background::{LiveStream, RegistrationWorkload},
+    generator::MessageGenerator,
     progress::{Progress, ResumeCounts},
     recipient::{self, ReadIdAllocator, ReceiveMode, Recipient},
     sender::{SendMode, Sender},

@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{letter::MessageGenerator, progress::Progress};
+use super::{generator::MessageGenerator, progress::Progress};
 use crate::{
     history::{Integrity, MailboxNumber, MessageNumber, Operation, Phase, ReadId, Recorder},
     wire::{

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{letter::MessageGenerator, progress::Progress};
+use super::{generator::MessageGenerator, progress::Progress};
 use crate::{
     history::{MailboxNumber, MessageNumber, Operation, Phase, Recorder},
     wire::{AckMode, Device, DialOptions, RestClient, ServerFrame, WireError, WsClient},

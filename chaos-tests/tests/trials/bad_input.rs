@@ -9,7 +9,7 @@ use heliograph_chaos_tests::{
     checker::Expectation,
     clock::unix_seconds,
     cluster::ClusterOptions,
-    trial::Scenario,
+    scenario::Scenario,
     wire::{AckMode, Device, DialOptions, RestClient, ServerFrame, WireError, WsClient, register},
     workload::WorkloadConfig,
 };

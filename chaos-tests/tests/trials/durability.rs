@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use heliograph_chaos_tests::{
     checker::Expectation, cluster::ClusterOptions, faults::UnsyncedWrites, history::Fault,
-    trial::Scenario, workload::WorkloadConfig,
+    scenario::Scenario, workload::WorkloadConfig,
 };
 use rand::Rng as _;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use heliograph_chaos_tests::{
-    checker::Expectation, cluster::ClusterOptions, history::Fault, trial::Scenario,
+    checker::Expectation, cluster::ClusterOptions, history::Fault, scenario::Scenario,
     workload::WorkloadConfig,
 };
 

@@ -2,21 +2,21 @@
 //! compiled and linked for itself.
 
 mod bad_input;
-mod clocks;
-mod conversation;
-mod damage;
-mod detects;
+mod checker_sensitivity;
+mod clock_jumps;
+mod corruption;
+mod disk_failure;
+mod disk_full;
+mod disk_rollback;
+mod disk_stall;
 mod durability;
-mod exhaustion;
-mod fail_safe;
 mod kill;
-mod load;
-mod log_end;
-mod low_space;
+mod load_generator;
+mod log_truncation;
 mod mesh;
-mod rollback;
-mod rolling;
-mod stall;
-mod subscribers;
+mod messaging;
+mod mosaic_subscribers;
+mod resource_exhaustion;
+mod rolling_restart;
 #[path = "../support/mod.rs"]
 mod support;

@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
 
-use crate::surroundings::Entropy;
+use crate::env::Entropy;
 
 /// What every join token begins with: whoever finds one knows what it is.
 const PREFIX: &str = "hgj1_";

@@ -6,41 +6,41 @@
 //! - [`blobs`]: what is too large for rows.
 //! - [`admin`]: what operators see and ask.
 //! - [`model`]: identifiers, priorities, messages.
-//! - [`twins`]: all of it in memory, for tests.
+//! - [`fakes`]: all of it in memory, for tests.
 
 pub mod admin;
 pub mod base64;
 pub mod blobs;
+mod client_policy;
 mod cluster;
+mod device_link;
 pub mod entities;
+mod env;
+pub mod fakes;
 mod features;
 mod join_token;
-mod link;
 pub mod model;
 mod quota;
-mod recovery;
+mod recovery_codes;
 mod relay;
 mod settings;
 mod size;
 mod subnet;
-mod surroundings;
-mod terms;
 mod traces;
-pub mod twins;
 
 pub use futures_util::future::BoxFuture;
 
 pub use features::{Feature, SUPPORTED_FEATURES};
 
+pub use client_policy::ClientPolicy;
 pub use cluster::Cluster;
+pub use device_link::DeviceLink;
+pub use env::{Clock, Entropy, Env};
 pub use join_token::{JoinToken, ParseJoinTokenError};
-pub use link::DeviceLink;
 pub use quota::Quota;
-pub use recovery::{RecoveryCode, RecoveryCodes, RecoveryProof, SetCodeError};
+pub use recovery_codes::{RecoveryCode, RecoveryCodes, RecoveryProof, SetCodeError};
 pub use relay::*;
 pub use settings::{Acknowledgement, RegistrationPolicy, Setting, SettingError};
 pub use size::{Size, SizeError};
 pub use subnet::{ParseSubnetError, Subnet};
-pub use surroundings::{Clock, Entropy, Env};
-pub use terms::ClientPolicy;
 pub use traces::{AttributeValue, Span, TraceSink, TraceStage};

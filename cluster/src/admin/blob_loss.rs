@@ -8,15 +8,14 @@ use heliograph_transport::Lane;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    ask::call_leader,
+    client::call_leader,
     wire::{AdminRequest, AdminResponse},
 };
 use crate::{
-    context::Context,
-    features::Feature,
-    groups::group_of,
     machine::{Command, Outcome},
+    metadata::{features::Feature, group_ids::group_of},
     model::ShardId,
+    node::context::Context,
 };
 
 /// Blobs that one request writes off per shard. Each is first confirmed with every replica, which

@@ -8,16 +8,15 @@ use heliograph_transport::Lane;
 use tokio::time::Instant;
 
 use super::{
-    ask::call_leader,
+    client::call_leader,
     wire::{AdminRequest, AdminResponse},
 };
 use crate::{
-    actors::time::WallClocks,
-    context::Context,
-    features::Feature,
-    groups::group_of,
     machine::{ClockCommand, Command, Outcome},
+    metadata::{features::Feature, group_ids::group_of},
     model::ShardId,
+    node::context::Context,
+    shard::time::WallClocks,
 };
 
 /// Sends `action` to the leader of every shard. Returns the number of shards that changed.

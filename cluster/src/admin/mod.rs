@@ -12,27 +12,27 @@
 //! - `wire`: what nodes ask each other for it.
 //! - `service`: the node's `ClusterAdmin`.
 
-mod ask;
+mod backup;
 mod blob_loss;
-mod change;
+mod client;
 mod clock;
-mod command;
-mod compose;
-mod copy;
-mod reasons;
+mod dead_letters;
+mod execute;
+mod health_reasons;
+mod meta_command;
+mod node_report;
 mod rebalance;
-mod report;
 mod service;
-mod stuck;
+mod status;
 mod upgrade;
-mod voters;
+mod voter_health;
 mod wire;
 
 use std::time::Duration;
 
-pub(crate) use copy::BackupSnapshots;
+pub(crate) use backup::BackupSnapshots;
 pub(crate) use service::{AdminService, handle_rpc};
-pub(crate) use voters::{VoterChange, check_voter_changes};
+pub(crate) use voter_health::{VoterChange, check_voter_changes};
 
 /// The pause before a group's leader is looked for again: an election takes a few of them.
 const LEADER_RETRY_BACKOFF: Duration = Duration::from_millis(100);

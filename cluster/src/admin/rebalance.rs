@@ -7,10 +7,10 @@ use heliograph_transport::Lane;
 use tokio::time::Instant;
 
 use super::{
-    ask::call_leader,
+    client::call_leader,
     wire::{AdminRequest, AdminResponse},
 };
-use crate::{context::Context, groups::METADATA_GROUP};
+use crate::{metadata::group_ids::METADATA_GROUP, node::context::Context};
 
 /// Has the node that leads meta even the load out now.
 pub(super) async fn rebalance(context: &Arc<Context>, deadline: Instant) -> Result<(), AdminError> {

@@ -13,19 +13,18 @@ use heliograph_transport::{BoxFuture, Lane, NodeId};
 use tokio::time::Instant;
 
 use super::{
-    LEADER_RETRY_BACKOFF,
-    ask::call_node,
-    blob_loss,
-    change::execute_command,
-    clock,
-    compose::{NodeObservation, StatusInputs, build_status},
-    copy, rebalance,
-    report::build_node_report,
-    stuck,
+    LEADER_RETRY_BACKOFF, backup, blob_loss,
+    client::call_node,
+    clock, dead_letters,
+    execute::execute_command,
+    node_report::build_node_report,
+    rebalance,
+    status::{NodeObservation, StatusInputs, build_status},
     wire::{self, AdminRequest, AdminResponse, NodeReport},
 };
 use crate::{
-    context::Context, delivery::RelayService, integrity, model::ShardId, topology::Topology,
+    integrity, metadata::topology::Topology, model::ShardId, node::context::Context,
+    relay::RelayService,
 };
 
 /// How long a node may take to tell how it does. A busy one answers in milliseconds; one that
@@ -127,7 +126,7 @@ impl ClusterAdmin for AdminService {
         &self,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<PendingIssues, AdminError>> {
-        Box::pin(stuck::pending_issues(&self.context, deadline))
+        Box::pin(dead_letters::pending_issues(&self.context, deadline))
     }
 
     fn resolve_dead_letters(
@@ -136,7 +135,7 @@ impl ClusterAdmin for AdminService {
         action: DeadLetterAction,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, AdminError>> {
-        Box::pin(stuck::resolve(&self.context, message, action, deadline))
+        Box::pin(dead_letters::resolve(&self.context, message, action, deadline))
     }
 
     fn accept_blob_loss(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, AdminError>> {
@@ -156,7 +155,7 @@ impl ClusterAdmin for AdminService {
         &self,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<PendingSnapshot>, AdminError>> {
-        Box::pin(copy::start_backup(&self.context, deadline))
+        Box::pin(backup::start_backup(&self.context, deadline))
     }
 
     fn wait_for_snapshot(
@@ -164,7 +163,7 @@ impl ClusterAdmin for AdminService {
         cut: PendingSnapshot,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<BackupSnapshot, AdminError>> {
-        Box::pin(copy::wait_for_snapshot(&self.context, cut, deadline))
+        Box::pin(backup::wait_for_snapshot(&self.context, cut, deadline))
     }
 
     fn read_snapshot_chunk(
@@ -173,7 +172,7 @@ impl ClusterAdmin for AdminService {
         offset: u64,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
-        Box::pin(copy::read_snapshot_chunk(&self.context, snapshot, offset, deadline))
+        Box::pin(backup::read_snapshot_chunk(&self.context, snapshot, offset, deadline))
     }
 
     fn read_blob_chunk(
@@ -181,7 +180,7 @@ impl ClusterAdmin for AdminService {
         chunk: BlobChunkRef,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
-        Box::pin(copy::read_blob_chunk(&self.context, chunk, deadline))
+        Box::pin(backup::read_blob_chunk(&self.context, chunk, deadline))
     }
 }
 
@@ -241,19 +240,21 @@ pub(super) async fn handle_request(
         // Only peers send this request, and `answer` handles it.
         AdminRequest::Status => return None,
         AdminRequest::Rebalance => rebalance::rebalance_local(context),
-        AdminRequest::WaitUntilIdle { group } => copy::wait_until_idle_local(context, group).await,
-        AdminRequest::PauseOutbox { group } => {
-            copy::pause_outbox_local(context, group, deadline).await
+        AdminRequest::WaitUntilIdle { group } => {
+            backup::wait_until_idle_local(context, group).await
         }
-        AdminRequest::Freeze { group } => copy::freeze_local(context, group, deadline).await?,
+        AdminRequest::PauseOutbox { group } => {
+            backup::pause_outbox_local(context, group, deadline).await
+        }
+        AdminRequest::Freeze { group } => backup::freeze_local(context, group, deadline).await?,
         AdminRequest::ResumeOutbox { group } => {
-            copy::resume_outbox_local(context, group, deadline).await
+            backup::resume_outbox_local(context, group, deadline).await
         }
         AdminRequest::WaitForSnapshot { cut } => {
-            copy::wait_for_snapshot_local(context, &cut, deadline).await?
+            backup::wait_for_snapshot_local(context, &cut, deadline).await?
         }
         AdminRequest::ReadChunk { snapshot, offset } => {
-            copy::read_snapshot_chunk_local(context, &snapshot, offset).await
+            backup::read_snapshot_chunk_local(context, &snapshot, offset).await
         }
         AdminRequest::AcceptBlobLoss { shard } => {
             blob_loss::accept_local(context, ShardId(shard), deadline).await?
@@ -261,9 +262,9 @@ pub(super) async fn handle_request(
         AdminRequest::AdjustClock { shard, action } => {
             clock::adjust_local(context, shard, action, deadline).await?
         }
-        AdminRequest::ListPendingIssues => stuck::pending_issues_local(context),
+        AdminRequest::ListPendingIssues => dead_letters::pending_issues_local(context),
         AdminRequest::Resolve { shard, number, action } => {
-            stuck::resolve_local(context, shard, number, action, deadline).await?
+            dead_letters::resolve_local(context, shard, number, action, deadline).await?
         }
     })
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use heliograph_contracts::admin::{AdminError, UpgradeStatus};
 use heliograph_transport::NodeId;
 
-use super::{compose::NodeObservation, wire::NodeReport};
-use crate::{features, topology::Topology};
+use super::{status::NodeObservation, wire::NodeReport};
+use crate::metadata::{features, topology::Topology};
 
 /// The upgrade that waits for its operator, if one does.
 pub(super) fn pending_upgrade(

@@ -1,4 +1,4 @@
-//! What nodes ask each other for their operators. Behind the envelope [`envelope::ADMIN`] and a
+//! What nodes ask each other for their operators. Behind the envelope [`service_tag::ADMIN`] and a
 //! version byte: MessagePack with named fields, so that neighbouring releases understand each
 //! other's additions.
 
@@ -11,7 +11,7 @@ use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_bytes::ByteBuf;
 
-use crate::envelope;
+use crate::rpc::service_tag;
 
 /// The version of these messages.
 const VERSION: u8 = 1;
@@ -225,7 +225,7 @@ pub(crate) struct GroupReport {
 
 /// Encodes with the envelope.
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
-    let mut buffer = envelope::buffer(envelope::ADMIN, 64);
+    let mut buffer = service_tag::buffer(service_tag::ADMIN, 64);
     buffer.push(VERSION);
     let mut serializer = rmp_serde::Serializer::new(&mut buffer).with_struct_map();
     message.serialize(&mut serializer).expect("plain data encodes into memory");
@@ -252,8 +252,8 @@ mod tests {
         let bytes = encode(&AdminRequest::Report);
         assert_eq!(bytes.as_ref(), b"\x04\x01\xA6Report");
         let response = AdminResponse::Report(report());
-        let (kind, body) = envelope::split(encode(&response)).unwrap();
-        assert_eq!(kind, envelope::ADMIN);
+        let (kind, body) = service_tag::split(encode(&response)).unwrap();
+        assert_eq!(kind, service_tag::ADMIN);
         assert_eq!(decode::<AdminResponse>(&body), Some(response));
         assert_eq!(decode::<AdminRequest>(&[]), None);
         assert_eq!(decode::<AdminRequest>(&[2, 0x93]), None);

@@ -1,7 +1,7 @@
 //! Copies of a running cluster, and new clusters out of them.
 //!
 //! - [`manifest`](Manifest): what a backup holds, plain data.
-//! - [`tally`](BackupStats): counts what a group's rows say.
+//! - [`stats`](BackupStats): counts what a group's rows say.
 //! - `contents`: the blobs that the rows of a group name, which lie beside its copy.
 //! - `restore`: makes one node's stores out of a backup.
 //!
@@ -12,12 +12,13 @@
 //! the same list of first members: the same registry, the same positions in every log. Nodes whose
 //! backup or list differs have other terms, so that Raft finds their logs to differ.
 
-mod contents;
+pub(crate) mod barrier;
+mod blobs;
 mod manifest;
 mod restore;
-mod tally;
+mod stats;
 
-pub use contents::ReferencedBlob;
+pub use blobs::ReferencedBlob;
 pub use manifest::{BACKUP_FORMAT, Manifest, ManifestGroup};
 pub use restore::{RestoreError, RestoreSummary, restore, validate_restore};
-pub use tally::BackupStats;
+pub use stats::BackupStats;

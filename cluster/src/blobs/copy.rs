@@ -8,8 +8,8 @@ use super::{
     write::write,
 };
 use crate::{
-    context::Context,
     model::{Blob, ShardId, UploadedBlob},
+    node::context::Context,
 };
 
 /// Writes the content of a message, which `from` holds, for a row of `to` to hold. `None` where nobody has it any

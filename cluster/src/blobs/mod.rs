@@ -5,29 +5,29 @@
 //! - [`write`]: seals and sends pieces, until a majority has them on disk.
 //! - [`read`]: asks one replica after another.
 //! - [`copy`]: does one and the other, for linked devices.
-//! - [`shelf`]: answers both on the node of a replica.
-//! - [`port`]: what doors see of them.
-//! - [`keeper`]: fetches what a replica lacks, and removes what nobody holds.
-//! - [`voters`]: lets nobody vote who lacks blobs.
+//! - [`server`]: answers both on the node of a replica.
+//! - [`backend`]: what doors see of them.
+//! - [`repair`]: fetches what a replica lacks, and removes what nobody holds.
+//! - [`voter_change`]: lets nobody vote who lacks blobs.
 
+mod backend;
 mod copy;
-mod keeper;
-mod lease;
-mod port;
 mod read;
-mod shelf;
-mod voters;
+mod repair;
+mod server;
+mod shard_time;
+mod voter_change;
 mod wire;
 mod write;
 
 pub(crate) use self::{
+    backend::ClusterBlobs,
     copy::copy,
-    keeper::{BlobRepairer, run_repair_loop, scrub},
-    lease::shard_time_ms,
-    port::ClusterBlobs,
     read::{BlobReadError, read, read_chunk},
-    shelf::handle_rpc,
-    voters::prepare_voter_change,
+    repair::{BlobRepairer, run_repair_loop, scrub},
+    server::handle_rpc,
+    shard_time::shard_time_ms,
+    voter_change::prepare_voter_change,
     write::write,
 };
 
@@ -36,7 +36,7 @@ use std::time::Duration;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
-use crate::{context::Context, replica::Replica};
+use crate::{metadata::group_placement::Replica, node::context::Context};
 
 /// Between two rounds of questions to the same replicas.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);

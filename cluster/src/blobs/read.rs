@@ -11,9 +11,9 @@ use super::{
     wire::{BlobCall, BlobRequest, BlobResponse},
 };
 use crate::{
-    context::Context,
-    groups::group_of,
+    metadata::group_ids::group_of,
     model::{Blob, ShardId},
+    node::context::Context,
     raft::spawn_blocking,
 };
 

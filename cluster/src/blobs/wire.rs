@@ -7,8 +7,8 @@ use heliograph_transport::{BoxFuture, Lane, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
-use super::shelf;
-use crate::{context::Context, envelope};
+use super::server;
+use crate::{node::context::Context, rpc::service_tag};
 
 /// The version of what follows.
 const VERSION: u8 = 1;
@@ -72,13 +72,17 @@ pub(super) fn encode_request(request: &BlobRequest) -> Bytes {
         BlobRequest::Put { chunk, .. } => chunk.len(),
         _ => 0,
     };
-    envelope::encode_into(envelope::buffer(envelope::BLOBS, HEADER_BYTES + bytes), VERSION, request)
+    service_tag::encode_into(
+        service_tag::buffer(service_tag::BLOBS, HEADER_BYTES + bytes),
+        VERSION,
+        request,
+    )
 }
 
 /// The answer; peers read it without an envelope.
 pub(super) fn encode_response(response: &BlobResponse) -> Bytes {
     let bytes = if let BlobResponse::Chunk(chunk) = response { chunk.len() } else { 0 };
-    envelope::encode_into(Vec::with_capacity(HEADER_BYTES + bytes), VERSION, response)
+    service_tag::encode_into(Vec::with_capacity(HEADER_BYTES + bytes), VERSION, response)
 }
 
 /// Reads what follows the envelope; `None` for bytes this build does not know.
@@ -114,7 +118,7 @@ impl BlobCall {
         Box::pin(async move {
             match (local_request, remote_call) {
                 (Some(request), _) => {
-                    let response = shelf::handle_request(context, request);
+                    let response = server::handle_request(context, request);
                     tokio::time::timeout_at(deadline, response).await.ok()?
                 }
                 (None, Some(remote_call)) => decode(&remote_call.await.ok()?),

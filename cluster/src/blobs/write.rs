@@ -9,18 +9,19 @@ use heliograph_storage::{BLOB_KEY_BYTES, BlobId, BlobKey, checksum_of, compute_r
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    RETRY_BACKOFF,
-    lease::shard_time_ms,
-    replica_nodes,
+    RETRY_BACKOFF, replica_nodes,
+    shard_time::shard_time_ms,
     wire::{BlobCall, BlobRequest, BlobResponse},
 };
 use crate::{
-    context::Context,
-    groups::group_of,
     machine::blobs::blob_id,
+    metadata::{
+        group_ids::group_of,
+        group_placement::{Placement, Replica},
+    },
     model::{Blob, CHUNK_BYTES, ShardId, UploadedBlob},
+    node::context::Context,
     raft::{raft_id, spawn_blocking},
-    replica::{Placement, Replica},
 };
 
 /// How long a blob may be taken once its first piece is on its way. Far longer than any request takes, and

@@ -11,8 +11,10 @@ use tokio::time::{Instant, sleep};
 
 use super::wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse};
 use crate::{
-    actors::node_message::{NodeMessage, QuarantineReason},
-    context::Context,
+    node::{
+        context::Context,
+        message::{NodeMessage, QuarantineReason},
+    },
     raft::{RaftGroup, node_of},
 };
 

@@ -12,9 +12,11 @@ use tokio::time::Instant;
 
 use super::wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse, PeerHistory};
 use crate::{
-    actors::node_message::{NodeMessage, QuarantineReason},
-    context::Context,
-    groups::shard_of,
+    metadata::group_ids::shard_of,
+    node::{
+        context::Context,
+        message::{NodeMessage, QuarantineReason},
+    },
     raft::{AppliedHistory, GroupLog, RaftGroup, RpcKind, peek_vote},
 };
 

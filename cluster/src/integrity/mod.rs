@@ -2,7 +2,7 @@
 //!
 //! `docs/adr/0019-disk-rollback.md` explains the design. There are three lines of defense:
 //!
-//! - [`counter`]: peers remember each node's progress counter. A node that returns with a lower
+//! - [`progress_counter`]: peers remember each node's progress counter. A node that returns with a lower
 //!   counter is re-seeded before it votes.
 //! - [`divergence`]: a replica compares its history with a leader's before it follows that leader.
 //! - [`digests`]: running replicas compare digests of their rows.
@@ -10,10 +10,11 @@
 //! A diverged replica is copied by [`quarantine`] before it is re-seeded, and [`salvage`] replays
 //! the messages in the copy.
 
-mod counter;
 mod digests;
 mod divergence;
+pub(crate) mod inspect;
 mod monitor;
+mod progress_counter;
 mod quarantine;
 mod salvage;
 mod state;
@@ -34,7 +35,7 @@ pub(crate) use self::{
     salvage::salvage,
     state::{IntegrityState, clear_counters},
 };
-use crate::{context::Context, delivery::RelayService, node_wire};
+use crate::{node::context::Context, relay::RelayService, rpc::node_wire};
 
 /// Serves a peer's request. Returns `None` for an unknown request or a replica that is not running.
 pub(crate) async fn handle_rpc(
@@ -46,7 +47,7 @@ pub(crate) async fn handle_rpc(
 ) -> Option<Bytes> {
     let response = match node_wire::decode(&body)? {
         IntegrityRequest::Counter { storage_id, counter } => IntegrityResponse::Counter(
-            counter::record_peer_counter(&context, from, storage_id, counter),
+            progress_counter::record_peer_counter(&context, from, storage_id, counter),
         ),
         IntegrityRequest::History { group, index } => {
             let group = context.group(group)?;

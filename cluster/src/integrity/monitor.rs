@@ -6,8 +6,8 @@ use heliograph_contracts::admin::AlarmKind;
 use heliograph_transport::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::{counter, quarantine};
-use crate::{context::Context, features::Feature};
+use super::{progress_counter, quarantine};
+use crate::{metadata::features::Feature, node::context::Context};
 
 /// Time between two passes when no event wakes the task.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,20 +25,20 @@ const DISPUTED_DETAIL: &str = "The replica differs from another replica, and no 
 /// Runs until the node stops.
 pub(crate) async fn run_monitor(context: Arc<Context>) {
     let mut topology = context.topology.subscribe();
-    let mut writer = counter::CounterWriter::default();
+    let mut writer = progress_counter::CounterWriter::default();
     let ticks = async {
         loop {
             if context.is_feature_enabled(Feature::RollbackDetection) {
                 context.integrity.enable();
             }
-            counter::report_to_peers(&context);
-            counter::reseed_rolled_back(&context);
+            progress_counter::report_to_peers(&context);
+            progress_counter::reseed_rolled_back(&context);
             update_alarms(&context);
             if let Err(error) = writer.save(&context).await {
                 // The log reports its own failure, and the node then stops voting.
                 tracing::debug!(%error, "cannot save the progress counters");
             }
-            counter::report_to_peers(&context);
+            progress_counter::report_to_peers(&context);
             sleep(MIN_TICK_INTERVAL).await;
             tokio::select! {
                 biased; // All branches do the same; a fixed order keeps simulations deterministic.

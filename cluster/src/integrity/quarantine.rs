@@ -20,11 +20,10 @@ use super::{
 };
 use crate::{
     ShardObserver,
-    context::Context,
-    groups::{QUARANTINE_GROUPS, shard_of},
     machine::{RowKind, row_kind},
+    metadata::group_ids::{QUARANTINE_GROUPS, shard_of},
+    node::{context::Context, watch},
     raft::{GroupKind, GroupLog, Proposer, ReplicaState, spawn_blocking, write_durably},
-    watch,
 };
 
 /// Size at which a page is written. Each page costs one sync of the shared log, which the page

@@ -18,11 +18,11 @@ use super::{
     wire::{self, IntegrityRequest, IntegrityResponse},
 };
 use crate::{
-    context::Context,
-    delivery::RelayService,
     machine::queries::{self, StoredMessage},
     model::Blob,
+    node::context::Context,
     raft::spawn_blocking,
+    relay::RelayService,
 };
 
 type BoxError = Box<dyn Error + Send + Sync>;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    groups::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP},
+    metadata::group_ids::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP},
     raft::{ReplicaGate, RollbackGate, write_durably},
 };
 

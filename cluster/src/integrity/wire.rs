@@ -9,7 +9,10 @@ use heliograph_transport::{Lane, Network, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::{envelope, node_wire, raft::AppliedHistory};
+use crate::{
+    raft::AppliedHistory,
+    rpc::{node_wire, service_tag},
+};
 
 /// The version of these messages.
 const VERSION: u8 = 1;
@@ -59,7 +62,7 @@ pub(super) struct PeerHistory {
 
 /// Encodes a message with its envelope.
 pub(super) fn encode(message: &impl Serialize) -> Bytes {
-    envelope::encode_into(envelope::buffer(envelope::INTEGRITY, 64), VERSION, message)
+    service_tag::encode_into(service_tag::buffer(service_tag::INTEGRITY, 64), VERSION, message)
 }
 
 /// Sends a request. Returns `None` if the peer rejects it or does not respond in time.

@@ -3,64 +3,53 @@
 //! No clock, randomness, I/O or `async` here; every replica that applies the same commands holds
 //! the same rows.
 
+mod apply_context;
 pub mod blobs;
-mod bounds;
-mod calendar;
-mod clock;
-mod codec;
 mod command;
-mod current_rows;
-mod dedup;
+mod config;
 mod delivery;
-#[cfg(test)]
-mod delivery_model_test;
-mod deposit;
 mod devices;
 pub mod entities;
-mod fresh;
-mod layout;
-mod limits;
-mod linked;
-mod mailboxes;
-mod outcome;
-mod pending;
+mod mailbox;
 pub mod queries;
-mod recovery;
-mod room;
-mod rooms;
+mod quota;
 mod rows;
-mod senders;
 mod shard;
 #[cfg(test)]
-mod shard_model_test;
-mod tallies;
-mod target;
-#[cfg(test)]
 pub(crate) mod test_support;
+mod time;
 
 pub use blobs::{BlobOwner, BlobRow, ReleasedBlob};
-pub use bounds::ShardQuotas;
-pub use calendar::{Calendar, ClockCommand};
-pub use clock::{ClockReadings, JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, ShardClock};
-pub use codec::DecodeError;
-pub use command::*;
-pub use current_rows::MergedRows;
+pub use command::{
+    codec::DecodeError,
+    outcome::{Effect, Outcome, RemovalReason},
+    *,
+};
+pub use config::{SenderShares, ShardConfig};
 pub use delivery::{
     DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, PassivatedDelivery,
     SubscriptionId, SubscriptionResume,
 };
-pub use deposit::QuotaQuery;
+pub use devices::{
+    links::{LinkCommand, LinkRow, LinkedCopy, MAX_LINKS},
+    recovery_codes::{RecoveryCommand, RecoveryProofHash, SetRecoveryCode},
+};
 pub use entities::{
     EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,
 };
-pub use layout::{RowKind, row_kind};
-pub use limits::{SenderShares, ShardConfig};
-pub use linked::{LinkCommand, LinkRow, LinkedCopy, MAX_LINKS};
-pub use outcome::{Effect, Outcome, RemovalReason};
-pub use pending::{Gap, MailboxCounts, MessageSummary, QueueCounts, QueuePage};
-pub use recovery::{RecoveryCommand, RecoveryProofHash, SetRecoveryCode};
-pub use rooms::QuotaOverrides;
-pub use rows::{ApiKeyRow, DeviceRow, OwnershipProof};
-pub use senders::hash as sender_hash;
+pub use mailbox::senders::hash as sender_hash;
+pub use queries::types::{Gap, MailboxCounts, MessageSummary, QueueCounts, QueuePage};
+pub use quota::{
+    check::QuotaQuery, overrides::QuotaOverrides, sender_usage::UsageTotals,
+    shard_quotas::ShardQuotas,
+};
+pub use rows::{
+    ApiKeyRow, DeviceRow, OwnershipProof,
+    layout::{RowKind, row_kind},
+    merged::MergedRows,
+};
 pub use shard::{ApplyResult, ShardStateMachine};
-pub use tallies::UsageTotals;
+pub use time::{
+    calendar::{Calendar, ClockCommand},
+    clock::{ClockReadings, JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, ShardClock},
+};

@@ -9,12 +9,12 @@
 //!   are no majority;
 //! - steps only ever improve what is there: a balanced cluster plans nothing, and planning ends.
 
-mod balance;
-mod board;
+mod balance_leaders;
+mod balance_replicas;
 mod initial;
-mod leaders;
 mod observe;
 mod planner;
+mod planner_state;
 mod repair;
 mod view;
 
@@ -26,6 +26,6 @@ pub(crate) use view::{ClusterView, PlacementStatus, PlacementStep, PlannerLimits
 pub(crate) use view::{GroupView, NodeView};
 
 #[cfg(test)]
-mod planner_test;
+mod planner_tests;
 #[cfg(test)]
-mod storm_test;
+mod scale_tests;

@@ -6,10 +6,10 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
 use super::view::{ClusterView, GroupView, NodeView, PlacementStatus};
-use crate::{
-    groups::{METADATA_GROUP, group_of},
+use crate::metadata::{
+    group_ids::{METADATA_GROUP, group_of},
+    group_placement::Placement,
     member::{Member, MemberState},
-    replica::Placement,
     topology::Topology,
 };
 
@@ -102,7 +102,7 @@ fn group(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::topology::ClusterSettings;
+    use crate::metadata::topology::ClusterSettings;
 
     const REPLACE_AFTER: Duration = Duration::from_secs(600);
 

@@ -1,7 +1,7 @@
 //! What changes next.
 
 use super::{
-    board::{GroupIndex, PlannerState},
+    planner_state::{GroupIndex, PlannerState},
     view::{ClusterView, PlacementStep, PlannerLimits},
 };
 

@@ -2,7 +2,7 @@
 //! the right number, the best spread over zones.
 
 use super::{
-    board::{GroupIndex, NodeIndex, PlannerGroup, PlannerState},
+    planner_state::{GroupIndex, NodeIndex, PlannerGroup, PlannerState},
     view::{MoveReason, PlacementStatus},
 };
 

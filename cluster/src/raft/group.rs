@@ -16,18 +16,18 @@ use openraft::{Instant, Raft, async_runtime::WatchReceiver, raft::TransferLeader
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::{
-    core::ReplicaState,
-    gate::ReplicaGate,
-    log_adapter::GroupLog,
-    network_adapter::GroupNetworkFactory,
-    offload::spawn_blocking,
+    blocking::spawn_blocking,
+    log_store::GroupLog,
+    network::GroupNetworkFactory,
+    replica_state::ReplicaState,
+    rollback_gate::ReplicaGate,
     rpc::{self, RpcKind, SnapshotBegin, SnapshotChunk, SnapshotEnd, SnapshotOffset},
-    state_adapter::GroupStateMachine,
+    state_machine::GroupStateMachine,
     types::{EntryData, EntryResponse, TypeConfig, incarnation_of, node_of},
 };
 use crate::{
-    shard_handle::{Leadership, ProposeError, Role},
-    watch,
+    node::watch,
+    shard::handle::{Leadership, ProposeError, Role},
 };
 
 /// How long a leader's licence lasts after a quorum last answered it (design decision 4).
@@ -268,7 +268,7 @@ impl RaftGroup {
         let acked = metrics.borrow_watched().last_quorum_acked;
         let is_lease_valid = acked.is_some_and(|acked| acked.elapsed() < LEADER_LEASE_TTL);
         let is_lease_valid =
-            is_lease_valid || heliograph_storage::mutant::InjectedBug::NoFence.is_enabled();
+            is_lease_valid || heliograph_storage::injected_bug::InjectedBug::NoFence.is_enabled();
         (is_lease_valid || self.is_sole_voter()).then_some(leadership.term)
     }
 

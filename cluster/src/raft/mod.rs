@@ -1,50 +1,50 @@
 //! openraft over our log, rows and network.
 
-mod acquaintance;
 #[cfg(test)]
-pub(crate) mod allocations_test;
+pub(crate) mod allocations_tests;
+mod append_tracer;
 mod applied;
-mod backlog;
-mod bare_commits;
-mod confirmed;
-mod core;
-#[cfg(test)]
-mod core_test;
-mod gate;
+pub(crate) mod blocking;
+mod commit_piggyback;
+mod follower_progress;
 mod group;
 mod history;
-mod log_adapter;
-mod network_adapter;
-pub(crate) mod offload;
+mod log_reversion;
+mod log_store;
+mod network;
+mod replica_integrity;
+mod replica_state;
+#[cfg(test)]
+mod replica_state_tests;
+mod rollback_gate;
 mod rpc;
 mod runtime;
 mod runtime_watch;
 #[cfg(test)]
-pub(crate) mod samples_test;
-mod soundness;
-mod state_adapter;
+pub(crate) mod samples_tests;
+mod state_machine;
 #[cfg(test)]
-mod suite_test;
-mod trail;
+mod storage_suite_tests;
 mod types;
+mod write_stall;
 
 pub(crate) use self::{
     applied::AppliedState,
-    backlog::WriteStall,
-    confirmed::RevertedReplicas,
-    core::{GroupKind, Proposer, ReplicaState},
-    gate::{ReplicaGate, RollbackGate, supports_progress_counters},
+    blocking::spawn_blocking,
     group::{BlobPauseGuard, RaftGroup},
     history::AppliedHistory,
-    log_adapter::{GroupLog, log_id, position, write_durably},
-    network_adapter::GroupNetworkFactory,
-    offload::spawn_blocking,
+    log_reversion::RevertedReplicas,
+    log_store::{GroupLog, log_id, position, write_durably},
+    network::GroupNetworkFactory,
+    replica_integrity::ReplicaIntegrity,
+    replica_state::{GroupKind, Proposer, ReplicaState},
+    rollback_gate::{ReplicaGate, RollbackGate, supports_progress_counters},
     rpc::{RpcKind, decode_header, peek_vote},
     runtime::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL, seed_thread_rng},
-    soundness::ReplicaIntegrity,
     types::{
         EntryData, EntryResponse, Payload, forced_membership, incarnation_of, node_of, raft_id,
     },
+    write_stall::WriteStall,
 };
 #[cfg(any(test, fuzzing))]
-pub(crate) use self::{log_adapter::fuzz as fuzz_payload, rpc::fuzz as fuzz_rpc};
+pub(crate) use self::{log_store::fuzz as fuzz_payload, rpc::fuzz as fuzz_rpc};

@@ -9,7 +9,7 @@ use heliograph_storage::GroupId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::types::{TypeConfig, Vote};
-use crate::envelope;
+use crate::rpc::service_tag;
 
 /// Begins a head that carries an incarnation; no kind has this code.
 const HEADER_V2_TAG: u8 = 0x82;
@@ -110,7 +110,7 @@ pub(crate) fn encode_request(
     request: &impl Serialize,
     size_hint: usize,
 ) -> Bytes {
-    let mut buffer = envelope::buffer(envelope::RAFT, FRAMING_BYTES + size_hint);
+    let mut buffer = service_tag::buffer(service_tag::RAFT, FRAMING_BYTES + size_hint);
     if target.incarnation > 0 {
         buffer.put_u8(HEADER_V2_TAG);
     }
@@ -183,7 +183,7 @@ mod tests {
     fn round_trip_header(incarnation: u32) -> Vec<u8> {
         let target = RpcTarget { group: GroupId(258), incarnation };
         let bytes = encode_request(RpcKind::PreVote, target, &SnapshotOffset(7), 0);
-        let (_, body) = envelope::split(bytes.clone()).unwrap();
+        let (_, body) = service_tag::split(bytes.clone()).unwrap();
         let (kind, decoded, payload) = decode_header(body).unwrap();
         assert_eq!((kind, decoded), (RpcKind::PreVote, target));
         assert_eq!(decode::<SnapshotOffset>(&payload).unwrap().0, 7);

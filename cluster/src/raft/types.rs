@@ -6,7 +6,7 @@ use bytes::Bytes;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{machine::Outcome, meta::MetadataOutcome};
+use crate::{machine::Outcome, metadata::MetadataOutcome};
 
 /// The bytes of one log entry: an encoded batch of commands, opaque to Raft. Cloning shares them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub(crate) fn raft_id(node: NodeId, incarnation: u32) -> u64 {
     u64::from(node.0) << 32 | u64::from(incarnation)
 }
 
-/// A membership that no Raft agreed on: see [`crate::recovery`].
+/// A membership that no Raft agreed on: see [`crate::quorum_recovery`].
 pub(crate) fn forced_membership(
     voters: &BTreeSet<u64>,
     learners: &BTreeSet<u64>,

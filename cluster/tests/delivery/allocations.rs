@@ -8,7 +8,7 @@ use allocation_counter::measure;
 use futures_util::future::join_all;
 use heliograph_contracts::{AckItem, model::Priority};
 
-use crate::{
+use crate::support::{
     cluster::{Cluster, NODES, deadline, eventually},
     device::{Connection, Device, WINDOW},
 };

@@ -12,9 +12,11 @@ use heliograph_contracts::{
 };
 
 use crate::{
-    cluster::{Cluster, NODES, deadline, eventually},
-    device::{Device, WINDOW, ids},
     simulate,
+    support::{
+        cluster::{Cluster, NODES, deadline, eventually},
+        device::{Device, WINDOW, ids},
+    },
 };
 
 /// Longer than a replica takes to notice what it lacks or may remove.

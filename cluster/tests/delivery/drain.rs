@@ -9,10 +9,12 @@ use heliograph_contracts::{
 use heliograph_transport::NodeId;
 
 use crate::{
-    cluster::{Cluster, NODES, deadline, eventually},
-    device::{Connection, Device, PushQueue, WINDOW, ids},
     seeds::seeds_or,
     simulate,
+    support::{
+        cluster::{Cluster, NODES, deadline, eventually},
+        device::{Connection, Device, PushQueue, WINDOW, ids},
+    },
 };
 
 /// Longer than three rounds of balancing leaders.

@@ -23,9 +23,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    cluster::{Cluster, NODES, deadline, eventually},
-    device::Device,
     simulate,
+    support::{
+        cluster::{Cluster, NODES, deadline, eventually},
+        device::Device,
+    },
 };
 
 const LIST: EntityKind = EntityKind(1);

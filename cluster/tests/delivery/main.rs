@@ -4,31 +4,28 @@
 
 mod allocations;
 mod blobs;
-mod bulk;
-mod cluster;
-mod costs;
-mod crowd;
-mod device;
-mod devices;
+mod cpu_cost;
+mod device_admin;
+mod disk_space;
 mod drain;
 mod entities;
-mod linked;
-mod order;
-mod patience;
+mod failover;
+mod long_poll_overload;
+mod messaging;
+mod multi_device;
+mod ordering;
 mod receipts;
-mod recovery;
+mod recovery_codes;
+mod redelivery_and_push;
 mod restart;
 mod retention;
-mod rolling;
-mod scenarios;
+mod rolling_restart;
 #[path = "../sim/seeds.rs"]
 mod seeds;
 mod senders;
-mod slow_log;
 mod snapshots;
-mod space;
+mod support;
 mod traces;
-mod trouble;
 
 /// Runs `scenario` in a runtime of its own; everything random follows from `seed`.
 fn simulate<F: Future<Output = ()>>(seed: u64, scenario: impl FnOnce(u64) -> F) {

@@ -5,9 +5,11 @@ use std::time::Duration;
 use heliograph_contracts::{Receipt, RelayError, model::Priority};
 
 use crate::{
-    cluster::{Cluster, NODES, deadline},
-    device::{Device, ids},
     simulate,
+    support::{
+        cluster::{Cluster, NODES, deadline},
+        device::{Device, ids},
+    },
 };
 
 impl Device {

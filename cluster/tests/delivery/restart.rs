@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::{
-    cluster::{Cluster, eventually},
     simulate,
+    support::cluster::{Cluster, eventually},
 };
 
 /// Longer than a node waits before it looks again which replicas it should run.

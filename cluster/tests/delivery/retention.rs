@@ -11,10 +11,12 @@ use heliograph_contracts::{
 use tokio::time::sleep;
 
 use crate::{
-    bulk::BulkLaneFaults,
-    cluster::{Cluster, NODES, deadline},
-    device::{Connection, Device, WINDOW, by_id, ids},
     simulate,
+    support::{
+        bulk_faults::BulkLaneFaults,
+        cluster::{Cluster, NODES, deadline},
+        device::{Connection, Device, WINDOW, by_id, ids},
+    },
 };
 
 /// Simulated time in which an election ends and all updates are committed.

@@ -9,9 +9,11 @@ use heliograph_contracts::{
 };
 
 use crate::{
-    cluster::{Cluster, NODES, deadline, eventually},
-    device::{Device, WINDOW, by_id, ids},
     simulate,
+    support::{
+        cluster::{Cluster, NODES, deadline, eventually},
+        device::{Device, WINDOW, by_id, ids},
+    },
 };
 
 impl Device {

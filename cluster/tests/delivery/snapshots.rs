@@ -7,10 +7,12 @@ use heliograph_contracts::{NewMessage, model::Priority};
 use tokio::time::Instant;
 
 use crate::{
-    bulk::BulkLaneFaults,
-    cluster::{Cluster, NODES, deadline, eventually},
-    device::Device,
     simulate,
+    support::{
+        bulk_faults::BulkLaneFaults,
+        cluster::{Cluster, NODES, deadline, eventually},
+        device::Device,
+    },
 };
 
 /// Entries of one shard: more than a leader keeps for a follower that is a little behind (1,000), and

@@ -11,9 +11,11 @@ use heliograph_contracts::{AttributeValue, Span, TraceSink, TraceStage};
 use parking_lot::Mutex;
 
 use crate::{
-    cluster::{Cluster, NODES, eventually},
-    device::{Device, WINDOW, by_id},
     simulate,
+    support::{
+        cluster::{Cluster, NODES, eventually},
+        device::{Device, WINDOW, by_id},
+    },
 };
 
 /// What each node told.

@@ -11,7 +11,7 @@ use heliograph_contracts::{
 use rand::{Rng, rngs::SmallRng};
 use tokio::{sync::mpsc, time::Instant};
 
-use crate::ledger::DeliveryChecker;
+use crate::checker::DeliveryChecker;
 
 /// The nodes' relays; none where a node is down.
 pub(crate) type Relays = Rc<RefCell<Vec<Option<Arc<dyn Relay>>>>>;

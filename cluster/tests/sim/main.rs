@@ -6,14 +6,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
 
+mod bank;
+mod checker;
 mod clients;
 mod clocks;
 mod faults;
 mod health;
-mod ledger;
-mod life;
+mod lifecycle;
 mod membership;
-mod purses;
 mod rollback;
 mod seeds;
 mod world;

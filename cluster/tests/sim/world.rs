@@ -5,9 +5,9 @@ mod backup;
 mod blobs;
 mod clocks;
 mod health;
-mod life;
+mod lifecycle;
 mod rollback;
-mod work;
+mod workload;
 
 use std::{
     cell::{Cell, RefCell},
@@ -40,9 +40,9 @@ use tokio::{
 };
 
 use crate::{
+    bank::{self, AccountHandler, EntityClients, ObservedBalances, SharedTransferStats},
+    checker::DeliveryChecker,
     clients::{self, Relays, SharedChecker},
-    ledger::DeliveryChecker,
-    purses::{self, AccountHandler, EntityClients, ObservedBalances, SharedTransferStats},
 };
 
 /// Nodes of a simulated cluster, where its shape says nothing else.
@@ -458,8 +458,7 @@ impl World {
         if self.supports_entities() {
             let node = &self.running.iter().flatten().next().expect("a node is up").node;
             let transfers = self.transfers.borrow().clone();
-            purses::check(&node.entities(), node.relay().as_ref(), &transfers, SETTLE_TIMEOUT)
-                .await;
+            bank::check(&node.entities(), node.relay().as_ref(), &transfers, SETTLE_TIMEOUT).await;
         }
         for shard in (0..SHARDS).map(ShardId) {
             self.check_replicas(shard).await;

@@ -13,9 +13,8 @@ use figment::{
 };
 
 use super::{
-    Config,
-    check::{self, ValidationError},
-    drift, place,
+    Config, drift, location,
+    validate::{self, ValidationError},
 };
 
 /// What every variable that overrides a key begins with.
@@ -82,10 +81,13 @@ pub(crate) fn load(
         drift::BOOTSTRAP_KEYS.iter().copied().filter(|key| figment.contains(key)).collect();
     let base = path.parent().unwrap_or(Path::new("")).to_owned();
     config.paths_mut().for_each(|path| *path = base.join(&*path));
-    check::validate(&config).map_err(|problem| {
+    validate::validate(&config).map_err(|problem| {
         // Each names the key in question first.
         let key = problem.to_string().split('`').nth(1).unwrap_or_default().to_owned();
-        ConfigError::Invalid { location: place::locate_key(path, &text, key.split('.')), problem }
+        ConfigError::Invalid {
+            location: location::locate_key(path, &text, key.split('.')),
+            problem,
+        }
     })?;
     Ok(config)
 }
@@ -162,7 +164,7 @@ fn to_config_error(path: &Path, text: &str, errors: figment::Error) -> ConfigErr
                 Kind::UnknownField(field, _) if error.path.last() != Some(field) => Some(field),
                 _ => None,
             };
-            place::locate_key(path, text, error.path.iter().chain(unknown).map(String::as_str))
+            location::locate_key(path, text, error.path.iter().chain(unknown).map(String::as_str))
         }
     };
     ConfigError::Parse { location, problem: describe_error(&error) }

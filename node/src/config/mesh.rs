@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf};
 use heliograph_server::Subnet;
 use serde::{Deserialize, Serialize};
 
-use crate::doors::Plan;
+use crate::frontends::Plan;
 
 /// How web users reach the radios of a mesh.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use heliograph_mosaic_wire::ServerRole;
 use serde::{Deserialize, Serialize};
 
 use super::Size;
-use crate::doors::{InboxPolicy, StorageLimits, UserPolicy};
+use crate::frontends::{InboxPolicy, StorageLimits, UserPolicy};
 
 /// The Mosaic server.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{parts, renewal};
+use super::{certificate_renewal, components};
 use crate::{
     clock::{self, SECS_PER_DAY},
     config::{ClientTls, Config},
-    doors::AcmeFrontend,
     exit::{ExitError, ExitReason, OrExit as _},
-    metrics::CERTIFICATE_EXPIRY_TIME,
+    frontends::AcmeFrontend,
     pki::certificate::{self, EXPIRY_WARNING_DAYS},
+    telemetry::metrics::CERTIFICATE_EXPIRY_TIME,
 };
 
 /// How often the log warns of one that ends soon.
@@ -37,7 +37,7 @@ const EXPIRED_MESSAGE: &str = "The client certificate has expired, so clients ca
 
 /// The files with the certificates that a node serves with.
 pub(crate) fn certificate_files(config: &Config) -> Vec<(Kind, PathBuf)> {
-    let [peer_certificate, _] = renewal::peer_certificate_files(config);
+    let [peer_certificate, _] = certificate_renewal::peer_certificate_files(config);
     let mut files = vec![(Kind::Peer, peer_certificate), (Kind::Ca, config.peer.ca_file.clone())];
     if config.client.tls == ClientTls::Required {
         files.extend(config.client.certificate_file.clone().map(|path| (Kind::Client, path)));
@@ -94,12 +94,12 @@ impl CertificateMonitor {
         network: &QuicNetwork,
         server: &Server,
     ) -> Result<(), ExitError> {
-        let identity = parts::load_identity(config)?;
+        let identity = components::load_identity(config)?;
         let result = network.renew_identity(&identity).context("`peer.certificate-file`");
         result.or_exit(ExitReason::Configuration)?;
         let result = server.reload_tls(
-            &parts::client_security(config, self.acme.as_ref()),
-            &parts::admin_security(config, self.acme.as_ref()),
+            &components::client_security(config, self.acme.as_ref()),
+            &components::admin_security(config, self.acme.as_ref()),
         );
         result.context("`client.certificate-file`").or_exit(ExitReason::Configuration)?;
         self.read(config).or_exit(ExitReason::Configuration)

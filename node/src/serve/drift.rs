@@ -10,7 +10,7 @@ use crate::{
         Config,
         drift::{BOOTSTRAP_KEYS, Drift, EffectiveConfig},
     },
-    metrics::CONFIG_DRIFT,
+    telemetry::metrics::CONFIG_DRIFT,
 };
 
 /// The interval at which the node checks whether the cluster's metadata has changed.

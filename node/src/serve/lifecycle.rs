@@ -12,16 +12,18 @@ use tokio::{task::JoinHandle, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    certificate_renewal,
     certificates::CertificateMonitor,
-    disk::{self, DiskProbe},
+    components,
+    disk_recovery::{self, DiskProbe},
     host::LocalHost,
-    parts, renewal, service,
+    systemd,
 };
 use crate::{
     config::{Config, ShutdownSection},
     data_dir::DataDir,
-    doors,
     exit::{ExitError, ExitReason, OrExit as _},
+    frontends,
     signals::{SignalEvent, Signals},
     telemetry,
 };
@@ -105,7 +107,7 @@ pub(super) async fn run(
         StopCause::ShutdownRequested => {
             let ShutdownSection { deadline, notice } = config.shutdown;
             tracing::info!(?notice, ?deadline, "shutting down");
-            service::notify_stopping();
+            systemd::notify_stopping();
             let stop = async {
                 tokio::time::sleep(notice).await;
                 running.stop(config).await;
@@ -151,22 +153,25 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         "starting"
     );
     // The cheap and likely failures first: addresses, then the disk.
-    let acme = doors::build_acme(config)?;
-    let frontends = doors::build(config, recorder.clone(), acme.clone(), || {
-        parts::client_security(config, acme.as_ref())
+    let acme = frontends::build_acme(config)?;
+    let frontends = frontends::build(config, recorder.clone(), acme.clone(), || {
+        components::client_security(config, acme.as_ref())
     })?;
     let owned_config = config.clone();
     let data_dir =
-        disk::open_when_healthy(config, move || parts::open_data_dir(&owned_config)).await?;
+        disk_recovery::open_when_healthy(config, move || components::open_data_dir(&owned_config))
+            .await?;
     let data_dir = Arc::new(data_dir);
-    let network = parts::bind_network(config, &data_dir)?;
+    let network = components::bind_network(config, &data_dir)?;
     let (owned_config, dir) = (config.storage.clone(), Arc::clone(&data_dir));
-    let stores =
-        disk::open_when_healthy(config, move || parts::open_stores(&owned_config, &dir)).await?;
+    let stores = disk_recovery::open_when_healthy(config, move || {
+        components::open_stores(&owned_config, &dir)
+    })
+    .await?;
     let certificates = Arc::new(CertificateMonitor::new(acme.clone()));
     certificates.read(config).or_exit(ExitReason::Configuration)?;
-    let mut cluster = parts::cluster_config(config)?;
-    cluster.entity_handlers = doors::entity_handlers(&frontends)?;
+    let mut cluster = components::cluster_config(config)?;
+    cluster.entity_handlers = frontends::entity_handlers(&frontends)?;
     cluster.host = Arc::new(LocalHost::new(&config.node.data_dir, Arc::clone(&certificates)));
     let shutdown = CancellationToken::new();
     let traces =
@@ -189,7 +194,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         env: Env::system(),
     };
     let server = Server::start(
-        parts::server_config(config, acme.as_ref()),
+        components::server_config(config, acme.as_ref()),
         cluster,
         frontends,
         shutdown.clone(),
@@ -220,11 +225,11 @@ async fn serve(
     let mut becoming_ready = Some(Box::pin(running.node.ready()));
     let mut disk_recovery = std::pin::pin!(wait_for_disk_recovery(running, config));
     let mut drift = std::pin::pin!(super::drift::watch(&running.node, config));
-    let next_renewal = || Box::pin(renewal::wait_for_change(config, &running.entities));
+    let next_renewal = || Box::pin(certificate_renewal::wait_for_change(config, &running.entities));
     let mut renewal = next_renewal();
     let mut next_warning = Instant::now() + NOT_READY_LOG_INTERVAL;
     let mut warnings = 0;
-    let budget = parts::ShutdownBudget::new(config.shutdown.deadline);
+    let budget = components::ShutdownBudget::new(config.shutdown.deadline);
     let mut is_draining = false;
     let mut drain = None;
     loop {
@@ -252,12 +257,12 @@ async fn serve(
                     return StopCause::Failed(failure);
                 }
                 tracing::info!(address = %running.server.local_addr(), "ready");
-                service::notify_ready("ready");
+                systemd::notify_ready("ready");
             }
             // As for a shutdown, without its end: the node keeps its replicas.
             () = running.node.drain_requested(), if !is_draining => {
                 is_draining = true;
-                service::notify_status("draining");
+                systemd::notify_status("draining");
                 running.server.start_drain();
                 drain = Some(Box::pin(async {
                     running.node.transfer_leaderships(budget.leadership_transfer).await;
@@ -267,12 +272,12 @@ async fn serve(
             () = running.node.drain_canceled(), if is_draining => {
                 (is_draining, drain) = (false, None);
                 running.server.cancel_drain();
-                service::notify_status("ready");
+                systemd::notify_status("ready");
             }
             () = await_if_some(&mut drain) => {
                 drain = None;
                 tracing::info!("drained: no leadership and no client is left");
-                service::notify_status("drained");
+                systemd::notify_status("drained");
             }
             () = tokio::time::sleep_until(next_warning), if becoming_ready.is_some() => {
                 next_warning = Instant::now() + NOT_READY_LOG_INTERVAL;
@@ -280,9 +285,9 @@ async fn serve(
                 tracing::warn!(reason, "not ready yet");
                 warnings += 1;
                 if warnings == WARNINGS_BEFORE_NOTIFY_READY {
-                    service::notify_ready(reason);
+                    systemd::notify_ready(reason);
                 } else {
-                    service::notify_status(reason);
+                    systemd::notify_status(reason);
                 }
             }
         }
@@ -295,7 +300,7 @@ async fn wait_for_disk_recovery(running: &RunningNode, config: &Config) -> u32 {
     let started = Instant::now();
     let reason = running.node.disk_failed().await;
     tracing::error!(%reason, "fail-safe: clients are served through the other nodes");
-    let restarts = disk::restart_count(started.elapsed());
+    let restarts = disk_recovery::restart_count(started.elapsed());
     DiskProbe::new(config, restarts).wait_until_healthy().await;
     restarts
 }
@@ -315,7 +320,7 @@ impl RunningNode {
     /// other; requests under way are finished and the port closes; the rest is written. All
     /// within the deadline: past it the process ends regardless, and what was accepted is on disk.
     async fn stop(self, config: &Config) {
-        let budget = parts::ShutdownBudget::new(config.shutdown.deadline);
+        let budget = components::ShutdownBudget::new(config.shutdown.deadline);
         let stop = async {
             // Who asks over HTTP is told with the next answer; the port stays open until the end,
             // for balancers that have not noticed yet.
@@ -395,7 +400,7 @@ fn map_node_failure(failure: NodeFailure) -> ExitError {
 fn map_server_error(error: ServerStartError) -> ExitError {
     let reason = match &error {
         ServerStartError::Listen { source, .. }
-            if parts::is_transient_bind_error(source.kind()) =>
+            if components::is_transient_bind_error(source.kind()) =>
         {
             ExitReason::AddressInUse
         }

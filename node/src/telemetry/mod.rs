@@ -1,6 +1,7 @@
 //! Logging and the metrics recorder: installed once, before anything else runs. And traces.
 
 mod log_writer;
+pub(crate) mod metrics;
 pub(crate) mod traces;
 
 use std::{io::IsTerminal as _, time::Duration};
@@ -15,7 +16,7 @@ use tracing_subscriber::{
 
 use crate::{
     config::{LogFormat, LogSection},
-    doors::LONG_DURATION_HISTOGRAMS,
+    frontends::LONG_DURATION_HISTOGRAMS,
 };
 
 /// How often the recorder folds what was measured into its buckets: often enough that nothing

@@ -26,7 +26,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{config::TracesSection, metrics};
+use crate::{config::TracesSection, telemetry::metrics};
 
 /// What this module logs under: each span, at debug.
 const LOG_TARGET: &str = "heliograph::traces";

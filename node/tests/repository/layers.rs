@@ -240,7 +240,7 @@ fn frontend_crates_are_referenced_in_one_file() {
             }
         }
     }
-    assert_eq!(mentioning_files, BTreeSet::from(["node/src/doors.rs".into()]));
+    assert_eq!(mentioning_files, BTreeSet::from(["node/src/frontends.rs".into()]));
 }
 
 /// The Rust files below a folder.

@@ -3,10 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 mod alerts;
-mod build;
-mod chart;
 mod dependencies;
-mod helm;
+mod feature_unification;
+mod helm_chart;
+mod helm_template;
+mod helm_values;
 mod layers;
 mod metrics;
-mod template;

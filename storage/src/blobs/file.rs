@@ -13,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 
 use super::{
-    piece::{self, HEADER_BYTES},
+    chunk::{self, HEADER_BYTES},
     store::{BlobId, BlobStore, Checksum, MAX_BLOB_CHUNK_BYTES},
 };
 use crate::{
@@ -147,8 +147,8 @@ impl BlobStore for FileBlobStore {
         if self.failure.lock().is_some() {
             return Err(Error::FailSafe);
         }
-        let checksum = piece::checksum(blob, index, chunk);
-        let header = piece::header(chunk.len(), &checksum);
+        let checksum = chunk::checksum(blob, index, chunk);
+        let header = chunk::header(chunk.len(), &checksum);
         let temp_path = self
             .dir
             .join(STAGING_DIR)
@@ -171,7 +171,7 @@ impl BlobStore for FileBlobStore {
             Ok(content)
         });
         match result {
-            Ok(content) if piece::is_valid(blob, index, &content) => {
+            Ok(content) if chunk::is_valid(blob, index, &content) => {
                 return Some(Bytes::from(content).slice(HEADER_BYTES..));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
@@ -194,7 +194,7 @@ impl BlobStore for FileBlobStore {
         let mut file = File::open(self.path(group, blob, index)).ok()?;
         let mut header = [0; HEADER_BYTES];
         file.read_exact(&mut header).ok()?;
-        piece::decode_header(&header, file.metadata().ok()?.len())
+        chunk::decode_header(&header, file.metadata().ok()?.len())
     }
 
     fn is_absent(&self, group: GroupId, blob: BlobId, index: u32) -> bool {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{
-    piece::{self, HEADER_BYTES},
+    chunk::{self, HEADER_BYTES},
     store::{BlobId, BlobStore, Checksum, MAX_BLOB_CHUNK_BYTES},
 };
 use crate::{Error, GroupId, StoreHealth};
@@ -86,8 +86,8 @@ impl BlobStore for MemoryBlobStore {
         if self.is_crashed() {
             return Err(Error::Closed);
         }
-        let checksum = piece::checksum(blob, index, chunk);
-        let file = [&piece::header(chunk.len(), &checksum)[..], chunk].concat();
+        let checksum = chunk::checksum(blob, index, chunk);
+        let file = [&chunk::header(chunk.len(), &checksum)[..], chunk].concat();
         self.disk.files.lock().insert((group, blob, index), file.into());
         Ok(checksum)
     }
@@ -95,7 +95,7 @@ impl BlobStore for MemoryBlobStore {
     fn get(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Bytes> {
         let key = (group, blob, index);
         let file = self.disk.files.lock().get(&key).cloned()?;
-        if piece::is_valid(blob, index, &file) {
+        if chunk::is_valid(blob, index, &file) {
             return Some(file.slice(HEADER_BYTES..));
         }
         self.remove(group, blob, index);
@@ -104,7 +104,7 @@ impl BlobStore for MemoryBlobStore {
 
     fn checksum(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Checksum> {
         let file = self.disk.files.lock().get(&(group, blob, index)).cloned()?;
-        piece::decode_header(file.first_chunk()?, file.len() as u64)
+        chunk::decode_header(file.first_chunk()?, file.len() as u64)
     }
 
     fn is_absent(&self, group: GroupId, blob: BlobId, index: u32) -> bool {

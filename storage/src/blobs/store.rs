@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{Error, GroupId, StoreHealth};
 
 /// The largest piece: a mebibyte, and what sealing it adds.
-pub const MAX_BLOB_CHUNK_BYTES: usize = 1024 * 1024 + super::seal::ENCRYPTION_OVERHEAD_BYTES;
+pub const MAX_BLOB_CHUNK_BYTES: usize = 1024 * 1024 + super::encryption::ENCRYPTION_OVERHEAD_BYTES;
 
 /// The name of a blob, unique in its group. Given by whoever writes it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

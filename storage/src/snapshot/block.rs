@@ -8,15 +8,15 @@ use std::{io::ErrorKind, path::PathBuf, sync::Arc};
 use bytes::Bytes;
 
 use super::{
+    backend::{PendingFile, ReadAt},
     checksum::{BLOCK_BYTES, CRC_BYTES, PAYLOAD_BYTES, block_crc, has_valid_crc},
-    cover::{EncryptionHeader, HEADER_BYTES, HeaderError},
-    medium::{PendingFile, ReadAt},
+    encryption::{EncryptionHeader, HEADER_BYTES, HeaderError},
 };
 use crate::{
     Error, Keyring,
+    encryption::{ENCRYPTION_OVERHEAD_BYTES, Encryptor, KeyView, NO_KEY},
     error::io_error,
     metrics,
-    seal::{ENCRYPTION_OVERHEAD_BYTES, Encryptor, KeyView, NO_KEY},
 };
 
 const KEY_MISSING: &str = "block cannot be opened: its storage key is missing";

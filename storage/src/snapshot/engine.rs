@@ -12,17 +12,17 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{
+    backend::{ListedFile, SnapshotBackend},
     block::{BlockReader, BlockWriter, FinishedFile},
     checksum::BLOCK_BYTES,
-    medium::{ListedFile, SnapshotBackend},
     rows::{RowReader, RowWriter},
     store::{MAX_SNAPSHOT_CHUNK_BYTES, SnapshotInfo},
 };
 use crate::{
     Error, GroupId, GroupState, Keyring, PendingCheckpoint, ScrubStep,
+    encryption::{EncryptedStore, ReencryptProgress},
     error::io_error,
     metrics,
-    seal::{EncryptedStore, ReencryptProgress},
     state::{Digest, RowSource as _},
 };
 

@@ -14,15 +14,15 @@ use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 
 use super::{
+    backend::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
     engine::SnapshotEngine,
-    medium::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
     receiver::BlockReceiver,
     store::{SnapshotInfo, SnapshotReceiver, SnapshotStore},
 };
 use crate::{
     Error, GroupId, GroupState, Keyring, PendingCheckpoint, ScrubStep, StoreHealth,
-    background::run_low_priority,
     error::{io_error, sync_dir},
+    low_priority::run_low_priority,
 };
 
 /// Snapshot files in a directory.

@@ -9,10 +9,10 @@ use std::{
 use bytes::Bytes;
 
 use super::{
+    backend::ReadAt,
     block::BlockReader,
     engine::{check_first_and_last_block, parse_file_name},
     file::open,
-    medium::ReadAt,
 };
 use crate::{Error, GroupId, Keyring, error::io_error};
 

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{
+    backend::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
     engine::SnapshotEngine,
-    medium::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
     receiver::BlockReceiver,
     store::{SnapshotInfo, SnapshotReceiver, SnapshotStore},
 };

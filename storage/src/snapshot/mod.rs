@@ -2,24 +2,24 @@
 //! the state from, and to stream to a lagging peer. The layout is in
 //! `docs/reference/snapshot-format.md`.
 
+mod backend;
 mod block;
 mod checksum;
-mod cover;
+mod encryption;
 mod engine;
 mod file;
 mod inspect;
-mod medium;
 mod memory;
 mod receiver;
 mod rows;
 mod store;
 
 #[cfg(test)]
-mod fixtures_test;
+mod compatibility_tests;
 #[cfg(test)]
-mod sealed_test;
+mod encryption_tests;
 #[cfg(test)]
-mod snapshot_test;
+mod tests;
 
 pub use file::FileSnapshots;
 pub use inspect::{SnapshotReport, inspect_snapshots};

@@ -14,12 +14,11 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::{
     digest::Digest,
-    frozen::PendingCheckpoint,
-    gaps::NegativeCache,
-    group_rows::{GroupReadGuard, GroupWriteGuard},
+    guards::{GroupReadGuard, GroupWriteGuard},
     keys::{Generation, GroupMetaRow, PREFIX_BYTES, StoreKeyRange, successor},
-    layer::Memtable,
-    layers::MemtableSet,
+    memtable::{
+        Memtable, frozen::PendingCheckpoint, negative_cache::NegativeCache, set::MemtableSet,
+    },
     scrub::RowScrub,
     store::StateStore,
     verify::digest_mismatch_error,

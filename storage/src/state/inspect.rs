@@ -5,8 +5,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::{
-    sled_config::SledConfig,
-    sled_store::SledStore,
+    sled_store::{SledStore, config::SledConfig},
     verify::{check_group_rows, check_rows, log_expectations},
 };
 use crate::{Error, GroupId, Keyring, LogExpectations};

@@ -23,8 +23,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::{
     digest::Digest,
     disk_file::DiskFile,
-    row_seal::MAX_ENCODING_OVERHEAD_BYTES,
     store::{MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES},
+    value_codec::MAX_ENCODING_OVERHEAD_BYTES,
 };
 use crate::{Error, error::io_error};
 

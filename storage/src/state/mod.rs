@@ -15,58 +15,45 @@
 
 mod digest;
 mod disk_file;
-mod frozen;
-mod gaps;
-mod group_rows;
 mod group_state;
+mod guards;
 mod inspect;
 mod journal;
 mod keys;
-mod layer;
-mod layers;
 mod memory_store;
-mod page;
-mod row_seal;
+mod memtable;
 mod scrub;
-mod sled_collect;
-mod sled_commit;
-mod sled_config;
-mod sled_database;
-mod sled_log;
-mod sled_open;
-mod sled_pack;
-mod sled_pages;
-mod sled_record;
-mod sled_reseal;
 mod sled_store;
-mod sled_trust;
-mod sled_version;
 mod store;
-mod values;
+mod value_codec;
+mod value_log;
 mod verify;
 
 #[cfg(test)]
-mod contract_test;
+mod contract_tests;
 #[cfg(test)]
-mod group_state_test;
+mod group_state_tests;
 #[cfg(test)]
-mod model_test;
+mod model_tests;
+mod pages;
 #[cfg(test)]
-mod scrub_test;
+mod scrub_tests;
 
 pub(crate) use digest::Digest;
-pub use frozen::PendingCheckpoint;
-pub use group_rows::{GroupReadGuard, GroupWriteGuard};
 pub use group_state::GroupState;
 pub(crate) use group_state::RowSource;
+pub use guards::{GroupReadGuard, GroupWriteGuard};
 pub use inspect::{GroupStateReport, StateInspection, inspect_state};
 #[cfg(any(test, fuzzing))]
 pub(crate) use journal::fuzz as fuzz_journal;
 pub use keys::StoreKeyRange;
 pub use memory_store::{CrashOutcome, MemoryStateDisk, MemoryStore};
+pub use memtable::frozen::PendingCheckpoint;
 #[cfg(any(test, fuzzing))]
-pub(crate) use page::fuzz as fuzz_page;
-pub use sled_config::{SledConfig, StateOpenOutcome};
-pub use sled_store::SledStore;
+pub(crate) use pages::page::fuzz as fuzz_page;
+pub use sled_store::{
+    SledStore,
+    config::{SledConfig, StateOpenOutcome},
+};
 pub use store::{Lookup, MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, StateStore};
 pub use verify::log_expectations;

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
-mod damage;
+mod corruption;
 mod log_contract;
 mod log_crash;
 mod log_model;

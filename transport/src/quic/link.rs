@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use super::{
     CloseCode,
     hello::LinkKind,
-    lane::{self, LaneQueue, PushError},
-    pending::{PendingCalls, Reply},
+    pending_calls::{PendingCalls, Reply},
     reader::{self, InboundContext},
+    writer::{self, LaneQueue, PushError},
 };
 use crate::{
     frame::{FrameHeader, FrameKind},
@@ -231,7 +231,7 @@ impl Link {
     async fn write_lanes(self: Arc<Self>, streams: Vec<SendStream>) -> Option<CloseCode> {
         let lanes = self.lanes.iter().zip(streams);
         let mut writers: FuturesUnordered<_> =
-            lanes.map(|(lane, stream)| lane::write_loop(lane, stream, &self.metrics)).collect();
+            lanes.map(|(lane, stream)| writer::write_loop(lane, stream, &self.metrics)).collect();
         writers.next().await.flatten()
     }
 }

@@ -5,18 +5,18 @@
 //! `handshake` makes connections, `hello` is their first frame. The protocol is described in
 //! `docs/reference/node-protocol.md`.
 
-mod close;
+mod close_code;
 mod config;
 mod handshake;
 mod hello;
-mod lane;
 mod link;
 mod peer;
-mod pending;
+mod pending_calls;
 mod probe;
 mod reader;
 mod socket;
 mod tls;
+mod writer;
 
 use std::{collections::BTreeMap, future::ready, net::SocketAddr, sync::Arc};
 
@@ -37,7 +37,7 @@ pub(crate) use self::hello::fuzz as fuzz_hello;
 pub(crate) use self::hello::tests::samples as hello_samples;
 pub use self::probe::{ProbeError, probe};
 pub(crate) use self::{
-    close::CloseCode,
+    close_code::CloseCode,
     config::{IDLE_TIMEOUT, MAX_LANE_FRAMES},
 };
 use self::{

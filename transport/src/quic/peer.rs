@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     CloseCode, HANDSHAKE_TIMEOUT, Shared,
-    close::is_handshake_rejection,
+    close_code::is_handshake_rejection,
     handshake::{self, Established, HandshakeError, TripwireSource},
     hello::LinkKind,
     link::{Link, locate_lane},

@@ -10,7 +10,7 @@ use quinn::{ConnectionError, Endpoint};
 use tokio::time::timeout;
 
 use super::{
-    BindError, CloseCode, HANDSHAKE_TIMEOUT, QuicLimits, close::is_handshake_rejection, tls,
+    BindError, CloseCode, HANDSHAKE_TIMEOUT, QuicLimits, close_code::is_handshake_rejection, tls,
 };
 use crate::{
     identity::{Identity, node_dns_name},

@@ -16,7 +16,7 @@ use tokio::{
     time::{Duration, Instant, timeout_at},
 };
 
-use super::{CloseCode, link::Link, pending::Reply};
+use super::{CloseCode, link::Link, pending_calls::Reply};
 use crate::{
     frame::{
         Frame, FrameDecoder, FrameError, FrameHeader, FrameKind, REJECT_BUSY, REJECT_DECLINED,
@@ -128,8 +128,8 @@ async fn serve_call(
     if let Poll::Ready(response) = first_poll {
         let (header, payload) = reply_frame(id, response, &context.metrics);
         match link.reply_lane(index).push(header, payload, &context.metrics) {
-            Ok(()) | Err(super::lane::PushError::Closed) => {}
-            Err(super::lane::PushError::Full(payload)) => {
+            Ok(()) | Err(super::writer::PushError::Closed) => {}
+            Err(super::writer::PushError::Full(payload)) => {
                 let (link, metrics) = (Arc::clone(link), Arc::clone(&context.metrics));
                 tokio::spawn(async move {
                     send_reply(&link, index, (header, payload), deadline, &metrics).await;

@@ -15,8 +15,8 @@
 //! tests are for.
 
 mod connect;
+mod event_loop;
 mod network;
-mod pump;
 mod state;
 mod traffic;
 
@@ -115,7 +115,7 @@ impl SimFabric {
         let wake = Arc::new(Notify::new());
         let state = Mutex::new(State::new(seed, config));
         let inner = Arc::new(Inner { state, wake: Arc::clone(&wake) });
-        tokio::spawn(pump::run(Arc::downgrade(&inner), wake));
+        tokio::spawn(event_loop::run(Arc::downgrade(&inner), wake));
         Self { inner }
     }
 

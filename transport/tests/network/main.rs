@@ -3,7 +3,7 @@
 #![allow(missing_docs, clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 mod contract;
-mod hostile;
+mod protocol_violations;
 mod quic;
 mod sim;
 mod support;

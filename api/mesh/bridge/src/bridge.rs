@@ -10,28 +10,27 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use heliograph_mesh_wire::{
-    Envelope, NodeNum,
-    documents::OUTBOUND_TOPIC_PREFIX,
-    stream::{MqttProxyMessage, ToRadioPayload},
-};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_rustls::TlsConnector;
-use zeroize::Zeroizing;
-
 use crate::{
     args::Args,
     backlog::Backlog,
-    complaint::ThrottledLog,
+    failover::Failover,
+    plaintext::{self, PlaintextProxy},
     radio::{AckToken, RadioCommand, RadioEvent, RadioHandle, RadioInfo},
     random_u32,
     relay::{
         CaFileError, ConnectError, Credentials, MqttEvent, MqttSession, RelaySocket, RelayUrl,
         SessionError, tls_connector,
     },
-    rounds::Failover,
-    texts::{self, PlaintextProxy},
+    throttled_log::ThrottledLog,
 };
+use heliograph_mesh_wire::{
+    Envelope, NodeNum,
+    plaintext::OUTBOUND_TOPIC_PREFIX,
+    stream::{MqttProxyMessage, ToRadioPayload},
+};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_rustls::TlsConnector;
+use zeroize::Zeroizing;
 
 /// How long the relay may take to acknowledge the last envelopes when we go.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -238,7 +237,7 @@ impl Bridge {
             while session.can_publish()
                 && let Some((seq, message)) = self.backlog.next_unsent()
             {
-                session.publish(seq, texts::transcode_to_json(message), Instant::now());
+                session.publish(seq, plaintext::transcode_to_json(message), Instant::now());
             }
             let out = session.take_output();
             if !out.is_empty() {

@@ -12,11 +12,11 @@
 mod args;
 mod backlog;
 mod bridge;
-mod complaint;
+mod failover;
+mod plaintext;
 mod radio;
 mod relay;
-mod rounds;
-mod texts;
+mod throttled_log;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 

@@ -10,23 +10,25 @@
 //!
 //! Meshtastic is a registered trademark of Meshtastic LLC; this is not their software.
 
-mod air;
+mod client_api;
 #[cfg(test)]
-mod application_test;
-mod cable;
+mod client_api_tests;
 mod config;
-mod entropy;
+mod driver;
 mod gateway;
-mod line;
+mod link;
+mod medium;
 mod mqtt;
 mod node;
-mod radio;
+mod rng;
+mod simulator;
 #[cfg(test)]
-mod radio_test;
-mod run;
+mod simulator_tests;
 
 pub use config::{RadioSimConfig, RadioSimConfigError};
+pub use driver::{
+    Duplex, InvalidMqttUrl, RadioSimHandle, RadioSimStartError, attach, listen, start,
+};
 pub use mqtt::ConnectRejection;
 pub use node::SendTextError;
-pub use radio::{RadioSim, RadioSimEvent, Seed, TextFailure};
-pub use run::{Duplex, InvalidMqttUrl, RadioSimHandle, RadioSimStartError, attach, listen, start};
+pub use simulator::{RadioSim, RadioSimEvent, Seed, TextFailure};

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 
-use crate::line::{Link, LinkEvent, MAX_BACKLOG_LEN};
+use crate::link::{Link, LinkEvent, MAX_BACKLOG_LEN};
 
 /// How long it may be silent, in the protocol's seconds.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);

@@ -7,7 +7,7 @@ use heliograph_mesh_wire::{
     SecretKey, User,
 };
 
-use crate::entropy::{SeededRng, derive_secret};
+use crate::rng::{SeededRng, derive_secret};
 
 /// Others that a radio remembers.
 const MAX_PEERS: usize = 80;

@@ -18,7 +18,7 @@ use super::{
     rules::{self, CHALLENGE_TTL},
     token::TOKEN_TTL_SECS,
 };
-use crate::{codes, desk::MeshState, messages, nodes};
+use crate::{codes, messages, nodes, state::MeshState};
 
 /// The longest name: radios cut it at 24 bytes or later, and ours says where it writes from.
 const MAX_NAME_BYTES: usize = 32;
@@ -206,7 +206,7 @@ impl MeshState {
         let (token, now) = (self.authenticate(ctx).await?, self.now_ms() / 1000);
         let delete = |txn: &mut Transaction<'_>| {
             revocation::revoke_all(txn, &token, now)?;
-            messages::forget::delete_account(txn)
+            messages::deletion::delete_account(txn)
         };
         let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
         self.entities

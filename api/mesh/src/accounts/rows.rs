@@ -13,7 +13,7 @@ pub(crate) const ACCOUNT_KIND: EntityKind = EntityKind(20);
 /// Secrets of the gateway, one for all nodes: what signs tokens, and the key of its own node.
 pub(crate) const SECRET_KIND: EntityKind = EntityKind(21);
 
-/// The account of the relay's own node: see [`crate::service`]. The Base64 of a key is longer.
+/// The account of the relay's own node: see [`crate::service_node`]. The Base64 of a key is longer.
 pub(crate) const SERVICE_ACCOUNT: &str = "service";
 /// Whose the numbers are of accounts that have left: nobody gets them, since radios know their keys.
 pub(crate) const DELETED_ACCOUNT: &str = "gone";

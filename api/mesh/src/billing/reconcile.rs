@@ -8,7 +8,7 @@ use super::{
     rows::{OrderStatus, open_orders_entity, order_entity},
     rules,
 };
-use crate::desk::MeshState;
+use crate::state::MeshState;
 
 /// Failures in a row that end a round: then it is the server that is away, and each may take ten seconds of the minute.
 const MAX_CONSECUTIVE_FAILURES: u32 = 5;

@@ -13,7 +13,7 @@ use super::{
     rules,
 };
 use crate::{
-    accounts::routes::invalid_field, codes, desk::MeshState, plans::rules::MAX_GRANT_MONTHS,
+    accounts::routes::invalid_field, codes, plans::quota::MAX_GRANT_MONTHS, state::MeshState,
 };
 
 /// The largest webhook.

@@ -5,7 +5,7 @@ mod routes;
 
 use heliograph_contracts::entities::{Transaction, TxnError};
 
-use crate::numbers::NodeSet;
+use crate::node_set::NodeSet;
 
 /// Whom the entity wants nothing of.
 pub(crate) const BLOCKED_NODES: NodeSet = NodeSet("b/");

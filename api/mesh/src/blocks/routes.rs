@@ -8,8 +8,8 @@ use serde_json::json;
 
 use super::{BLOCKED_NODES, MAX_BLOCKED_NODES};
 use crate::{
-    accounts::rows::account_entity, codes, desk::MeshState, nodes::parse_node_id,
-    plans::routes::NodeIdRequest,
+    accounts::rows::account_entity, codes, nodes::parse_node_id, plans::routes::NodeIdRequest,
+    state::MeshState,
 };
 
 impl MeshState {

@@ -22,21 +22,21 @@ use tokio::{
 };
 
 use super::{
+    downlink::{DownlinkKind, DownlinkScheduler, SchedulerAction},
     gateway_entity,
-    out::{DownlinkKind, DownlinkScheduler, SchedulerAction},
     routes::hash_password,
     rows::PasswordHash,
     rules,
     uplink::RecentRadios,
 };
 use crate::{
-    air::{self, Uplink, UplinkPayload},
-    desk::MeshState,
     metrics::{
         CONNECTED_GATEWAYS, FAILED_LOGINS, PACKETS_RECEIVED, PACKETS_TRANSMITTED,
         QUEUE_WAIT_SECONDS,
     },
     mqtt::{Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, TopicFilters},
+    packets::{self, Uplink, UplinkPayload},
+    state::MeshState,
 };
 
 /// After a change that was not done.
@@ -295,7 +295,7 @@ impl ConnectedGateway {
         counter!(PACKETS_RECEIVED, "kind" => kind).increment(1);
         let (from, to, packet_id) = (uplink.from, uplink.to, uplink.packet_id);
         if let Some(ack_id) = self.on_uplink(uplink).await? {
-            let ack = air::ack_envelope((to, ack_id), (from, packet_id), &self.state.channel);
+            let ack = packets::ack_envelope((to, ack_id), (from, packet_id), &self.state.channel);
             self.scheduler.lock().enqueue_ack(ack);
             self.wakeup.notify_one();
         }

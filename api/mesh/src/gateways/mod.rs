@@ -1,9 +1,9 @@
 //! Radios that are on the Internet: what they are to transmit, and whom they hear.
 
 mod airtime;
+mod downlink;
 mod link;
 mod login_limiter;
-mod out;
 mod routes;
 pub(crate) mod rows;
 pub(crate) mod rules;

@@ -12,7 +12,7 @@ use super::{
     rows::{PasswordHash, gateway_list_entity},
     rules,
 };
-use crate::{codes, desk::MeshState, nodes::parse_node_id};
+use crate::{codes, nodes::parse_node_id, state::MeshState};
 
 /// Beyond guessing, in what fits into 31 letters.
 const PASSWORD_BYTES: usize = 12;

@@ -14,8 +14,8 @@ use super::rows::{
     gateway_list_entity,
 };
 use crate::{
+    node_set::parse_hex_number,
     nodes::{self, rows::DeliveryId},
-    numbers::parse_hex_number,
 };
 
 /// What may wait at one gateway, sealed and as much in clear, as it may take the one alone: some hours of airtime. What does
@@ -390,7 +390,7 @@ mod tests {
     use super::*;
     use crate::{
         gateways::gateway_entity, messages::rows::PacketContent, nodes::SenderInfo,
-        world_test::TestWorld,
+        test_world::TestWorld,
     };
 
     /// Has a gateway transmit what this web user wrote.

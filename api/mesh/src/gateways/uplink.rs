@@ -2,23 +2,11 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
-use heliograph_contracts::entities::{Transaction, TxnError};
-use heliograph_mesh_wire::documents;
-use parking_lot::Mutex;
-use tokio::time::Instant;
-
-use super::{
-    gateway_entity,
-    link::{ClusterError, ConnectedGateway},
-    rows::NeighborRow,
-    rules,
-};
 use crate::{
     accounts::{
         self,
         rows::{SERVICE_ACCOUNT, account_entity},
     },
-    air::{Uplink, UplinkPayload},
     messages::{
         rows::{PacketContent, RxMetadata},
         rules::{self as messages, InboundMessage},
@@ -28,6 +16,18 @@ use crate::{
         rows::{NodeRow, NodeUser},
         rules::{PacketOrigin, RadioIdentity},
     },
+    packets::{Uplink, UplinkPayload},
+};
+use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_mesh_wire::plaintext;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{
+    gateway_entity,
+    link::{ClusterError, ConnectedGateway},
+    rows::NeighborRow,
+    rules,
 };
 
 /// How often it is noted that a gateway hears a radio.
@@ -182,7 +182,7 @@ impl ConnectedGateway {
     }
 
     /// Somebody wrote to the gateway itself: to the relay, or to the web user who wrote to them there.
-    pub(super) async fn on_text(&self, text: documents::InboundText) -> Result<(), ClusterError> {
+    pub(super) async fn on_text(&self, text: plaintext::InboundText) -> Result<(), ClusterError> {
         let from = text.source_node_id.0;
         let rx = RxMetadata {
             gateway: self.number,
@@ -229,7 +229,7 @@ impl ConnectedGateway {
     /// A text that the gateway sent in its own name has arrived, or has not.
     pub(super) async fn on_text_status(
         &self,
-        status: &documents::TextStatus,
+        status: &plaintext::TextStatus,
     ) -> Result<(), ClusterError> {
         self.reports_status.store(true, Ordering::Relaxed);
         let error = u32::try_from(status.error).unwrap_or(u32::MAX);

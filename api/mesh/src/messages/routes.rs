@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    forget::{self, DeleteOutcome},
+    deletion::{self, DeleteOutcome},
     rows::{FailureReason, MessageRow, MessageState, PacketContent},
     rules::{self, MAX_MESSAGES, SendError, SendRequest},
 };
@@ -21,9 +21,8 @@ use crate::{
         routes::{decode_base64, invalid_field},
         rows::account_entity,
     },
-    codes,
-    desk::MeshState,
-    nodes, plans,
+    codes, nodes, plans,
+    state::MeshState,
 };
 
 /// Packets of one message: the further ones are for when the radio could not take the first.
@@ -242,7 +241,7 @@ impl MeshState {
     ) -> Result<HttpResponse, Problem> {
         let account_name = self.authorize(ctx).await?;
         let id = ctx.path_param("message").unwrap_or_default().to_owned();
-        let delete = |txn: &mut Transaction<'_>| forget::delete_message(txn, &id);
+        let delete = |txn: &mut Transaction<'_>| deletion::delete_message(txn, &id);
         let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
         match self
             .entities

@@ -154,7 +154,7 @@ pub(crate) struct MessageRow {
     pub(crate) charged_period: Option<u64>,
     /// Whether it took a turn of the account's, which sends one message in ten seconds.
     pub(crate) used_rate_limit: bool,
-    /// The number of its first change, by which it is in its talk ([`super::talks`]).
+    /// The number of its first change, by which it is in its talk ([`super::conversations`]).
     pub(crate) created_seq: u64,
     /// The number of its last change.
     pub(crate) change_seq: u64,

@@ -8,18 +8,17 @@ use heliograph_contracts::entities::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    forget,
+    conversations, deletion,
     rows::{
         FailureReason, InboundRateRow, MessageIdRow, MessageRow, MessageState, PacketContent,
         RxMetadata,
     },
-    talks,
 };
 use crate::{
     accounts::rows::{ACCOUNT_KIND, AccountRow, VirtualNode},
-    air::prefix_sender_name,
     blocks::is_blocked,
     nodes::{self, DeliveryRequest},
+    packets::prefix_sender_name,
     plans::{self, PlanCatalog, PlanGrant, grants, refunds},
 };
 
@@ -188,7 +187,7 @@ pub(crate) fn send(
         }
         periods.push(match plan {
             Some(plan) => {
-                let charged = plans::rules::charge_outbound(txn, &mut account, (plan, request.to))?;
+                let charged = plans::quota::charge_outbound(txn, &mut account, (plan, request.to))?;
                 Some(charged.map_err(SendError::Quota)?)
             }
             None => None,
@@ -314,7 +313,7 @@ pub(crate) fn receive(
         return Ok(ReceiveOutcome::default());
     }
     if let Some(plan) = plans.for_account(&account, now)
-        && !plans::rules::charge_inbound(&mut account, plan, now)
+        && !plans::quota::charge_inbound(&mut account, plan, now)
     {
         return Ok(ReceiveOutcome::default());
     }
@@ -393,7 +392,7 @@ fn insert_message(
 ) -> Result<(), TxnError> {
     account.message_count += 1;
     row.created_seq = account.last_change_seq + 1;
-    talks::add_message(txn, id, &row)?;
+    conversations::add_message(txn, id, &row)?;
     txn.set_timer(message_key(id), MESSAGE_TTL, &AccountMessage::ExpireMessage(id.to_owned()));
     record_change(txn, account, id, row);
     Ok(())
@@ -438,7 +437,7 @@ fn handle_message(
         AccountMessage::DelayChanged(id, is_delayed) => {
             update_message(txn, &id, |_, row, _| row.is_delayed = is_delayed)
         }
-        AccountMessage::ExpireMessage(id) => forget::remove_message(txn, &id),
+        AccountMessage::ExpireMessage(id) => deletion::remove_message(txn, &id),
         AccountMessage::ExpireChallenge(nonce) => {
             txn.delete(format!("s/{nonce}"));
             Ok(())
@@ -453,11 +452,11 @@ fn handle_message(
             Ok(())
         }
         AccountMessage::PlanShared(owner, grant) => {
-            plans::rules::set_shared_grant(txn, owner, grant)
+            plans::quota::set_shared_grant(txn, owner, grant)
         }
-        AccountMessage::SweepMessages(until_seq) => forget::sweep_messages(txn, until_seq),
+        AccountMessage::SweepMessages(until_seq) => deletion::sweep_messages(txn, until_seq),
         AccountMessage::DeleteConversation(node, before_seq) => {
-            forget::delete_conversation(txn, node, before_seq)
+            deletion::delete_conversation(txn, node, before_seq)
         }
     }
 }
@@ -489,7 +488,7 @@ fn refund(account: &mut AccountRow, row: &mut MessageRow) {
     // Neither has what was never on the air.
     let was_transmitted = row.history.iter().any(|(state, _)| *state == MessageState::Transmitted);
     if !was_transmitted && let Some(period) = row.charged_period.take() {
-        plans::rules::refund_to_period(account, period);
+        plans::quota::refund_to_period(account, period);
     }
 }
 
@@ -511,5 +510,4 @@ impl EntityHandler for AccountHandler {
 }
 
 #[cfg(test)]
-#[path = "rules_test.rs"]
 mod tests;

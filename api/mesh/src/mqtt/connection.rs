@@ -23,8 +23,8 @@ use tokio::{
 use super::{
     Downlink, GatewayLink, Login, MqttPeer, SessionRegistry,
     codec::{CONNACK_UNSUPPORTED_PROTOCOL, ConnAck, Connect, MqttCodec, Reason},
-    seats::SessionGuard,
     session::{CloseReason, MAX_PENDING_UPLINKS, MqttSession, SessionEvent, negotiate_keep_alive},
+    session_registry::SessionGuard,
 };
 
 /// What is read at once: a few packets of a node.

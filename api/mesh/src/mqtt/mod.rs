@@ -8,13 +8,13 @@
 mod codec;
 mod connection;
 #[cfg(test)]
-mod connection_test;
+mod connection_tests;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
-mod seats;
 mod session;
+mod session_registry;
 #[cfg(test)]
-mod session_test;
+mod session_tests;
 mod topics;
 pub(crate) mod websocket;
 
@@ -22,12 +22,12 @@ use std::{fmt, net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use heliograph_mesh_wire::{NodeNum, documents};
+use heliograph_mesh_wire::{NodeNum, plaintext};
 use heliograph_server::ClientAddr;
 use zeroize::Zeroizing;
 
 pub(crate) use connection::serve;
-pub(crate) use seats::SessionRegistry;
+pub(crate) use session_registry::SessionRegistry;
 #[cfg(test)]
 pub(crate) use topics::SubscriptionOptions;
 pub(crate) use topics::TopicFilters;
@@ -129,9 +129,9 @@ pub(crate) enum GatewayPublish {
     /// Something that it heard.
     Envelope(Bytes),
     /// A text that was written to it.
-    Text(documents::InboundText),
+    Text(plaintext::InboundText),
     /// What became of a text that it sent in its own name.
-    TextStatus(documents::TextStatus),
+    TextStatus(plaintext::TextStatus),
 }
 
 /// Something for a gateway.
@@ -140,7 +140,7 @@ pub(crate) struct Downlink {
     /// By which [`GatewayLink::on_downlink_acked`] names it.
     pub(crate) id: u64,
     /// `…/2/e/{channel}/{sender}`; what stands before is replaced by what the gateway has there. Texts that it sends in
-    /// its own name are under [`documents::OUTBOUND_TOPIC_PREFIX`].
+    /// its own name are under [`plaintext::OUTBOUND_TOPIC_PREFIX`].
     pub(crate) topic: String,
     /// What it is to transmit.
     pub(crate) payload: Bytes,

@@ -7,7 +7,7 @@ use std::{collections::VecDeque, num::NonZeroU16, time::Duration};
 use bytes::BytesMut;
 use heliograph_mesh_wire::{
     Envelope, NodeNum,
-    documents::{InboundText, TextStatus},
+    plaintext::{InboundText, TextStatus},
 };
 use tokio::time::Instant;
 

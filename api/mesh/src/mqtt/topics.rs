@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use heliograph_mesh_wire::{
     NodeNum, PKI_CHANNEL,
-    documents::{INBOUND_TOPIC, OUTBOUND_TOPIC_PREFIX, STATUS_TOPIC},
+    plaintext::{INBOUND_TOPIC, OUTBOUND_TOPIC_PREFIX, STATUS_TOPIC},
 };
 
 /// Filters of one gateway. A node has eight channels, and one filter for what is sealed.

@@ -15,7 +15,7 @@ use super::{
     node_entity,
     rows::{GeoPosition, NodeRow, NodeUser},
 };
-use crate::{accounts::routes::invalid_field, codes, desk::MeshState, gateways};
+use crate::{accounts::routes::invalid_field, codes, gateways, state::MeshState};
 
 /// Gateways that are asked at a time whom they hear.
 const MAX_CONCURRENT_READS: usize = 8;

@@ -6,7 +6,7 @@
 use heliograph_contracts::entities::{Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::{BILLING_MONTH, PlanGrant, QuotaUsage, members, rules::current_usage};
+use super::{BILLING_MONTH, PlanGrant, QuotaUsage, members, quota::current_usage};
 use crate::{accounts::rows::AccountRow, messages::AccountMessage};
 
 /// The timer that rings when the account's plan is over and another one rests.
@@ -181,7 +181,7 @@ mod tests {
     use heliograph_contracts::entities::{ClockOffsets, TestEntity};
 
     use super::*;
-    use crate::{accounts::rows::account_entity, world_test::TestWorld};
+    use crate::{accounts::rows::account_entity, test_world::TestWorld};
 
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

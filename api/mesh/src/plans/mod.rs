@@ -1,11 +1,11 @@
 //! Plans: how much a web user may write, and to whom. Without a table of plans everybody may write to all.
 
 pub(crate) mod grants;
+mod member_routes;
 pub(crate) mod members;
+pub(crate) mod quota;
 pub(crate) mod refunds;
 pub(crate) mod routes;
-pub(crate) mod rules;
-mod sharing;
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{accounts::rows::AccountRow, billing::Amount};
 
-pub(crate) use rules::{PlanGrant, QuotaError, QuotaUsage};
+pub(crate) use quota::{PlanGrant, QuotaError, QuotaUsage};
 
 /// What quotas are of: an account's own month, which begins with its plan.
 pub(crate) const BILLING_MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);

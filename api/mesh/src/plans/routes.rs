@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{
     Plan, grants,
-    rules::{self, MAX_GRANT_MONTHS, PlanGrant},
+    quota::{self, MAX_GRANT_MONTHS, PlanGrant},
 };
 use crate::{
     accounts::{
@@ -17,8 +17,8 @@ use crate::{
         rows::{AccountRow, account_entity},
     },
     codes,
-    desk::MeshState,
     nodes::parse_node_id,
+    state::MeshState,
     webhooks,
 };
 
@@ -64,7 +64,7 @@ impl MeshState {
         let read = |txn: &mut Transaction<'_>| {
             Ok::<_, TxnError>((
                 txn.get::<AccountRow>("")?.unwrap_or_default(),
-                rules::ALLOWED_NODES.list(txn)?,
+                quota::ALLOWED_NODES.list(txn)?,
                 webhooks::rules::count_disabled(txn)?,
                 txn.now()?,
             ))
@@ -72,7 +72,7 @@ impl MeshState {
         let read =
             self.entities.read(&account_entity(&account_name), self.deadline(), read).await?;
         let (account, nodes, disabled_webhooks, now_ms) = read;
-        let usage = rules::current_usage(&account, now_ms);
+        let usage = quota::current_usage(&account, now_ms);
         let (grant, plan) = (account.grant(now_ms), self.plans.for_account(&account, now_ms));
         let remaining = |monthly_limit: Option<u32>, used: u32| {
             monthly_limit
@@ -100,7 +100,7 @@ impl MeshState {
         let account_name = self.authorize(ctx).await?;
         let NodeIdRequest { node_id } = ctx.json("Send {\"node_id\": \"!a1b2c3d4\"}.").await?;
         let node = parse_node_id("node_id", &node_id)?;
-        let add = |txn: &mut Transaction<'_>| rules::allow_node(txn, &self.plans, node);
+        let add = |txn: &mut Transaction<'_>| quota::allow_node(txn, &self.plans, node);
         let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
         match self
             .entities
@@ -120,7 +120,7 @@ impl MeshState {
         let account_name = self.authorize(ctx).await?;
         let node = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
         let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            rules::ALLOWED_NODES.remove(txn, node);
+            quota::ALLOWED_NODES.remove(txn, node);
             Ok(())
         };
         let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
@@ -176,7 +176,7 @@ impl MeshState {
         let RefundRequest { account: account_name, messages } =
             ctx.json("Send {\"account\": \"…\", \"messages\": 1}.").await?;
         let account_name = self.resolve_account_or_subject(&account_name).await?;
-        let apply = |txn: &mut Transaction<'_>| rules::refund_messages(txn, messages);
+        let apply = |txn: &mut Transaction<'_>| quota::refund_messages(txn, messages);
         let (idempotency_key, deadline) =
             (ctx.idempotency_key("operator", &self.entities)?, self.deadline());
         self.entities

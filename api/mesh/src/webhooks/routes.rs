@@ -17,7 +17,7 @@ use crate::{
         rows::{AccountRow, account_entity},
     },
     codes,
-    desk::MeshState,
+    state::MeshState,
 };
 
 /// The longest address.

@@ -11,8 +11,8 @@ use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    messaging::{assert_round_trip, next_text},
     support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster},
-    talk::{assert_round_trip, next_text},
 };
 
 /// A bridge at the cable of simulated radios.

@@ -2,13 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod air;
+mod airtime;
 mod authentication;
 mod billing;
 mod bridge;
-mod documents;
-mod programs;
-mod repeats;
+mod idempotency;
+mod integrations;
+mod json_bridge;
+mod messaging;
 mod support;
-mod talk;
 mod websocket;

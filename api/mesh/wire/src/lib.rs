@@ -11,12 +11,12 @@
 //! Meshtastic is a registered trademark of Meshtastic LLC; this is not their software.
 
 mod channel;
-pub mod documents;
 mod hops;
 mod messages;
-mod number;
-mod packet;
+mod node_num;
+mod packet_builder;
 mod pki;
+pub mod plaintext;
 pub mod stream;
 
 pub use channel::{Channel, KeyTooLong};
@@ -24,8 +24,8 @@ pub use hops::with_hops;
 pub use messages::{
     Data, Envelope, Packet, Payload, PortNum, Position, Routing, RoutingError, User,
 };
-pub use number::{NodeNum, ParseNodeNumError};
-pub use packet::PacketBuilder;
+pub use node_num::{NodeNum, ParseNodeNumError};
+pub use packet_builder::PacketBuilder;
 pub use pki::{
     PKI_OVERHEAD_BYTES, PUBLIC_KEY_BYTES, PkiDecryptError, SecretKey, SharedKey, WeakPublicKey,
 };
@@ -56,4 +56,4 @@ impl From<prost::DecodeError> for MalformedPacket {
 }
 
 #[cfg(test)]
-mod vectors_test;
+mod vector_tests;

@@ -24,8 +24,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::Instant;
 
 use super::{
+    entity::{find_downloadable, record_download},
     rows,
-    rules::{find_downloadable, record_download},
     store::FileStore,
 };
 use crate::{codes, gateway::Gateway};

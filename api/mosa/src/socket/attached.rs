@@ -13,7 +13,7 @@ use heliograph_contracts::{
 use heliograph_server::{MemoryExhausted, MemoryReservation};
 use tokio::time::Instant;
 
-use super::mailbox::{SendQueue, StalledDevice};
+use super::send_queue::{SendQueue, StalledDevice};
 
 /// Devices of one connection: a village.
 pub(super) const MAX_ATTACHED_DEVICES: usize = 1_000;

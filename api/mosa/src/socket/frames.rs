@@ -8,7 +8,7 @@ use heliograph_server::Problem;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::{fields::JsonObject, wire::write_json_string};
+use crate::wire::{fields::JsonObject, message::write_json_string};
 
 /// What the device showed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,14 +1,14 @@
 //! MOSA over WebSocket: one device's connection.
 
 #[cfg(test)]
-mod allocations_test;
+mod allocation_tests;
 mod attached;
-mod events;
+mod connection;
 mod frames;
-mod mailbox;
-mod open;
-mod packed;
+mod msgpack;
 mod protocol;
+mod send_queue;
+mod sse;
 
 use std::sync::Arc;
 
@@ -43,6 +43,6 @@ mod tests {
     #[test]
     fn idle_connection_state_fits_size_limits() {
         assert!(size_of::<DeviceProtocol>() <= 96);
-        assert!(size_of::<open::DeviceConnection>() <= 384);
+        assert!(size_of::<connection::DeviceConnection>() <= 384);
     }
 }

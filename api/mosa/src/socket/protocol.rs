@@ -17,12 +17,15 @@ use heliograph_websocket::{
 use tokio::time::Instant;
 
 use super::{
+    connection::DeviceConnection,
     frames::{self, AuthMethod},
-    open::DeviceConnection,
-    packed::{msgpack_to_json, send_frame},
+    msgpack::{msgpack_to_json, send_frame},
 };
 use crate::{
-    address::PublicUrls, codes, fields::JsonObject, gateway::Gateway, wire::parse_received,
+    codes,
+    gateway::Gateway,
+    public_urls::PublicUrls,
+    wire::{fields::JsonObject, message::parse_received},
 };
 
 enum ConnectionState {

@@ -3,21 +3,21 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod attached;
+mod bandwidth;
 mod client;
 mod contacts;
 mod content;
+mod device_links;
 mod devices;
 mod drain;
-mod exhaustion;
 mod files;
-mod idle;
-mod idle_counted;
+mod idle_heap;
+mod idle_rss;
 mod invitations;
+mod isolation;
 mod limits;
-mod linked;
+mod msgpack;
 mod openapi;
-mod pace;
-mod packed;
 mod pong;
 mod push;
 mod recovery;
@@ -26,8 +26,8 @@ mod rest;
 mod revocation;
 mod settings;
 mod socket;
-mod socket_end;
-mod stream;
+mod socket_close;
+mod sse;
 mod support;
 
 /// Every code a client can meet is explained.

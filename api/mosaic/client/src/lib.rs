@@ -1,6 +1,6 @@
 //! A client of Mosaic servers, over QUIC or TCP. It knows a server by its key alone, and is known by its own where it has one.
 
-mod pinned;
+mod verifier;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use self::pinned::PinnedKeyVerifier;
+use self::verifier::PinnedKeyVerifier;
 
 /// By which the protocol is named in TLS.
 const ALPN: &[u8] = b"mosaic";

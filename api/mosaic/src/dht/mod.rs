@@ -4,9 +4,9 @@
 //! - `rows`: what is told, and when next.
 //! - `look`: it looks there for clients that cannot.
 
-mod look;
+mod lookup;
+mod publish;
 mod rows;
-mod tell;
 
 use std::{io, net::SocketAddrV4, time::Duration};
 
@@ -20,8 +20,8 @@ use mainline::{
 };
 use tokio::{sync::OnceCell, time::timeout};
 
-use self::look::LookupCache;
-pub(crate) use self::{rows::DHT_PUBLICATIONS, tell::spawn_publisher};
+use self::lookup::LookupCache;
+pub(crate) use self::{publish::spawn_publisher, rows::DHT_PUBLICATIONS};
 
 /// How long telling or looking may take.
 const DHT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,9 +1,9 @@
 //! What is kept of each user.
 
-pub(crate) mod part;
+pub(crate) mod key_schedule;
 pub(crate) mod rows;
 pub(crate) mod rules;
-pub(crate) mod schedule;
+pub(crate) mod scan_plan;
 pub(crate) mod store;
 
 use heliograph_contracts::entities::{

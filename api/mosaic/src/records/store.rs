@@ -17,14 +17,14 @@ use heliograph_server::{MemoryExhausted, Problem, codes};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
+    key_schedule::MAX_ATTESTED_SUBKEYS,
     rows::{
         AUTHOR, Audience, AuthorKey, RecordContent, RecordPosition, RecordRow, author_entity,
         ephemeral_key, record_key as key,
     },
     rules::{self, MAX_BATCH_RECORDS, StoreOptions, StoreResult},
-    schedule::MAX_ATTESTED_SUBKEYS,
 };
-use crate::desk::MosaicState;
+use crate::state::MosaicState;
 
 /// Records above are blobs: those are refused long before a disk is full, and no page of rows is large.
 pub(crate) const MAX_INLINE_BYTES: usize = 16 * 1024;

@@ -24,8 +24,8 @@ use heliograph_server::{FrontendContext, Port, ServerBuilder};
 use metrics::gauge;
 
 use crate::{
-    connection::Client, desk::MosaicState, metrics::ANONYMOUS_BYTES, records::store::MosaicError,
-    submit::error_to_outcome,
+    metrics::ANONYMOUS_BYTES, net::connection::Client, records::store::MosaicError,
+    requests::submit::error_to_outcome, state::MosaicState,
 };
 
 /// The part of the disk, in percent, that is reserved for each class above [`DataClass::Bulk`].

@@ -18,7 +18,6 @@ use serde_json::json;
 
 use crate::{
     blobs::{ANONYMOUS_OWNER, BLOB},
-    desk::MosaicState,
     records::{
         rows::{
             AUTHOR, ArrivalRow, MarkerRow, RecordContent, RecordPosition, RecordRow, arrival_key,
@@ -27,6 +26,7 @@ use crate::{
         rules,
         store::MosaicError,
     },
+    state::MosaicState,
 };
 
 /// Items that one request scans. Pruning this many records of one author takes a few seconds.

@@ -2,22 +2,22 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod anywhere;
+mod author_queries;
 mod blobs;
 mod dht;
-mod hidden;
 mod inbox;
-mod listen;
+mod index_queries;
+mod moderation;
+mod pipelining;
+mod rate_limit;
 mod storage;
 mod subkeys;
 mod submit;
 mod tags;
 mod tcp;
-mod together;
 mod users;
 mod web;
 mod withdraw;
-mod work;
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
@@ -32,7 +32,7 @@ use heliograph_contracts::{
     Env,
     admin::Alarms,
     entities::HandlerRegistry,
-    twins::{self, InMemoryRelay},
+    fakes::{self, InMemoryRelay},
 };
 use heliograph_mosaic::{MosaicConfig, MosaicFrontend};
 use heliograph_mosaic_client::{MessageStream, MosaicConnection};
@@ -87,7 +87,7 @@ impl TestNode {
         let frontend: Box<dyn Frontend> =
             Box::new(MosaicFrontend(configure(MosaicConfig::new(address))));
         let relay = Arc::default();
-        let cluster = twins::cluster_with(
+        let cluster = fakes::cluster_with(
             Arc::clone(&relay),
             HandlerRegistry::new(frontend.entity_handlers()).unwrap(),
         );

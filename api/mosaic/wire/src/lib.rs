@@ -18,17 +18,17 @@ mod filter;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod key;
+mod key_schedule;
 mod kind;
 mod message;
 mod printable;
 mod record;
 mod reference;
-mod schedule;
 mod signature;
 mod tag;
 mod timestamp;
 #[cfg(test)]
-mod vectors_test;
+mod vector_tests;
 
 pub use bootstrap::{
     Bootstrap, BootstrapKind, MAX_BOOTSTRAP_BYTES, ServerRole, ServerUsage, format_server_urls,
@@ -37,6 +37,7 @@ pub use bootstrap::{
 pub use certificate::{cert_public_key, self_signed_cert};
 pub use filter::{Filter, FilterElement, FilterMatcher, MAX_FILTER_BYTES};
 pub use key::{PublicKey, SecretKey, VerifyingKeyCache};
+pub use key_schedule::{attested_subkeys, subkeys};
 pub use kind::{DuplicateHandling, Kind, ReadAccess};
 pub use message::{
     HEADER_BYTES, MAX_BLOB_BYTES, MAX_REFERENCES, MessageHeader, MosaicMessage, QueryId,
@@ -45,7 +46,6 @@ pub use message::{
 pub use printable::ParsePrintableError;
 pub use record::{InvalidRecord, MAX_RECORD_BYTES, Record, RecordDraft};
 pub use reference::{RecordAddress, Reference};
-pub use schedule::{attested_subkeys, subkeys};
 pub use tag::{Tag, Tags};
 pub use timestamp::Timestamp;
 

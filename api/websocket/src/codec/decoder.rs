@@ -269,5 +269,337 @@ fn parse_close_code(payload: &[u8]) -> Result<Option<u16>, ProtocolError> {
 }
 
 #[cfg(test)]
-#[path = "decoder_test.rs"]
-mod tests;
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::codec::{CloseCode, write_close, write_frame, write_masked_frame};
+
+    const MAX_MESSAGE_BYTES: usize = 64 * 1024;
+
+    /// An event that owns its payload.
+    #[derive(Debug, Clone, PartialEq)]
+    enum OwnedEvent {
+        Text(String),
+        Binary(Vec<u8>),
+        Ping(Vec<u8>),
+        Pong(Vec<u8>),
+        Close(Option<u16>),
+    }
+
+    fn to_owned_event(event: DecodeEvent<'_>) -> OwnedEvent {
+        match event {
+            DecodeEvent::Text(text) => OwnedEvent::Text(text.to_owned()),
+            DecodeEvent::Binary(bytes) => OwnedEvent::Binary(bytes.to_vec()),
+            DecodeEvent::Ping(bytes) => OwnedEvent::Ping(bytes.to_vec()),
+            DecodeEvent::Pong(bytes) => OwnedEvent::Pong(bytes.to_vec()),
+            DecodeEvent::Close(code) => OwnedEvent::Close(code),
+        }
+    }
+
+    /// Feeds `bytes` in pieces of `piece`.
+    fn decode_in_chunks(
+        role: EndpointRole,
+        bytes: &[u8],
+        chunk_size: usize,
+    ) -> Result<Vec<OwnedEvent>, ProtocolError> {
+        let mut decoder = Decoder::new(role, MAX_MESSAGE_BYTES);
+        let mut events = Vec::new();
+        for chunk in bytes.chunks(chunk_size.max(1)) {
+            let mut chunk = chunk.to_vec();
+            let consumed = decoder.feed(&mut chunk, |event| {
+                events.push(to_owned_event(event));
+                Flow::Continue
+            })?;
+            assert_eq!(consumed, chunk.len());
+        }
+        Ok(events)
+    }
+
+    /// Decodes as a server, whole and in pieces; the outcome must not depend on that.
+    fn decode(bytes: &[u8]) -> Result<Vec<OwnedEvent>, ProtocolError> {
+        let expected = decode_in_chunks(EndpointRole::Server, bytes, usize::MAX);
+        for chunk_size in [1, 2, 3, 7, 64] {
+            assert_eq!(
+                decode_in_chunks(EndpointRole::Server, bytes, chunk_size),
+                expected,
+                "pieces of {chunk_size}"
+            );
+        }
+        expected
+    }
+
+    fn masked_frame(first_byte: u8, payload: &[u8]) -> Vec<u8> {
+        let mask = [0x12, 0x34, 0x56, 0x78];
+        let mut out = vec![first_byte, 0x80 | u8::try_from(payload.len()).unwrap().min(125)];
+        assert!(payload.len() <= 125);
+        out.extend_from_slice(&mask);
+        let start = out.len();
+        out.extend_from_slice(payload);
+        apply_mask(&mut out[start..], mask, 0);
+        out
+    }
+
+    const TEXT: u8 = 0x1;
+    const BINARY: u8 = 0x2;
+    const FIN: u8 = 0x80;
+
+    #[test]
+    fn rfc_examples_decode() {
+        // Section 5.7.
+        let hello = OwnedEvent::Text("Hello".into());
+        let masked = hex::decode("818537fa213d7f9f4d5158").unwrap();
+        assert_eq!(decode(&masked), Ok(vec![hello.clone()]));
+        let unmasked = hex::decode("810548656c6c6f").unwrap();
+        assert_eq!(decode_in_chunks(EndpointRole::Client, &unmasked, 1), Ok(vec![hello.clone()]));
+        let fragments = hex::decode("010348656c80026c6f").unwrap();
+        assert_eq!(decode_in_chunks(EndpointRole::Client, &fragments, 2), Ok(vec![hello]));
+        let pong = hex::decode("8a8537fa213d7f9f4d5158").unwrap();
+        assert_eq!(decode(&pong), Ok(vec![OwnedEvent::Pong(b"Hello".to_vec())]));
+    }
+
+    #[test]
+    fn fragments_are_reassembled_around_control_frames() {
+        let bytes = [
+            masked_frame(TEXT, b"one "),
+            masked_frame(FIN | 0x9, b"ping"),
+            masked_frame(0, b""),
+            masked_frame(FIN | 0xA, b"pong"),
+            masked_frame(FIN, b"two"),
+            masked_frame(FIN | BINARY, b""),
+        ]
+        .concat();
+        let expected = vec![
+            OwnedEvent::Ping(b"ping".to_vec()),
+            OwnedEvent::Pong(b"pong".to_vec()),
+            OwnedEvent::Text("one two".into()),
+            OwnedEvent::Binary(vec![]),
+        ];
+        assert_eq!(decode(&bytes), Ok(expected));
+    }
+
+    #[test]
+    fn utf8_character_split_across_fragments_decodes() {
+        let text = "κόσμε 😀".as_bytes();
+        let mut bytes = masked_frame(TEXT, &text[..1]);
+        for byte in &text[1..] {
+            bytes.extend(masked_frame(0, &[*byte]));
+        }
+        bytes.extend(masked_frame(FIN, b""));
+        assert_eq!(decode(&bytes), Ok(vec![OwnedEvent::Text("κόσμε 😀".into())]));
+    }
+
+    #[test]
+    fn malformed_frames_are_rejected() {
+        use ProtocolError as E;
+        let long_control = [vec![FIN | 0x9, 0xFE, 0, 126, 0, 0, 0, 0], vec![0; 126]].concat();
+        let cases: Vec<(Vec<u8>, ProtocolError)> = vec![
+            (masked_frame(FIN | 0x40 | TEXT, b"x"), E::ReservedBits),
+            (masked_frame(FIN | 0x20 | TEXT, b"x"), E::ReservedBits),
+            (masked_frame(FIN | 0x10 | 0x9, b"x"), E::ReservedBits),
+            (masked_frame(FIN | 0x3, b""), E::UnknownOpcode),
+            (masked_frame(FIN | 0x7, b""), E::UnknownOpcode),
+            (masked_frame(FIN | 0xB, b""), E::UnknownOpcode),
+            (masked_frame(FIN | 0xF, b""), E::UnknownOpcode),
+            (masked_frame(0x9, b"x"), E::FragmentedControl),
+            (masked_frame(0x8, b""), E::FragmentedControl),
+            (long_control, E::ControlTooLong),
+            (vec![FIN | TEXT, 0x01, b'x'], E::Unmasked),
+            (masked_frame(FIN, b"x"), E::UnexpectedContinuation),
+            (masked_frame(0, b"x"), E::UnexpectedContinuation),
+            (
+                [masked_frame(TEXT, b"a"), masked_frame(FIN | TEXT, b"b")].concat(),
+                E::ExpectedContinuation,
+            ),
+            (
+                [masked_frame(TEXT, b"a"), masked_frame(BINARY, b"b")].concat(),
+                E::ExpectedContinuation,
+            ),
+            (vec![FIN | TEXT, 0xFE, 0, 5, 0, 0, 0, 0], E::NonMinimalLength),
+            (vec![FIN | TEXT, 0xFF, 0, 0, 0, 0, 0, 0, 0xFF, 0xFF], E::NonMinimalLength),
+            (vec![FIN | TEXT, 0xFF, 0x80, 0, 0, 0, 0, 0, 0, 0], E::NonMinimalLength),
+            (masked_frame(FIN | TEXT, b"\xC0\x80"), E::InvalidUtf8),
+            (masked_frame(FIN | TEXT, b"\xED\xA0\x80"), E::InvalidUtf8),
+            (masked_frame(FIN | TEXT, b"abc\xE2\x82"), E::InvalidUtf8),
+            ([masked_frame(TEXT, b"a\xE2"), masked_frame(FIN, b"")].concat(), E::InvalidUtf8),
+            // Invalid before the message ends: refused at once.
+            ([masked_frame(TEXT, b"a\xFF")].concat(), E::InvalidUtf8),
+        ];
+        for (bytes, error) in cases {
+            assert_eq!(decode(&bytes), Err(error), "{}", hex::encode(&bytes));
+        }
+        let masked = masked_frame(FIN | TEXT, b"x");
+        assert_eq!(decode_in_chunks(EndpointRole::Client, &masked, 1), Err(E::Masked));
+    }
+
+    #[test]
+    fn close_codes_are_validated() {
+        let close = |payload: &[u8]| decode(&masked_frame(FIN | 0x8, payload));
+        assert_eq!(close(b""), Ok(vec![OwnedEvent::Close(None)]));
+        for code in [1000u16, 1001, 1003, 1007, 1011, 1012, 1013, 1014, 3000, 3999, 4000, 4999] {
+            assert_eq!(
+                close(&code.to_be_bytes()),
+                Ok(vec![OwnedEvent::Close(Some(code))]),
+                "{code}"
+            );
+        }
+        for code in [0u16, 999, 1004, 1005, 1006, 1015, 1016, 1100, 2000, 2999, 5000, 65535] {
+            assert_eq!(close(&code.to_be_bytes()), Err(ProtocolError::InvalidCloseFrame), "{code}");
+        }
+        assert_eq!(close(&[3]), Err(ProtocolError::InvalidCloseFrame));
+        assert_eq!(close(b"\x03\xE8\xFF"), Err(ProtocolError::InvalidUtf8));
+        let longest = [&[0x03, 0xE8][..], &[b'x'; 123]].concat();
+        assert_eq!(close(&longest), Ok(vec![OwnedEvent::Close(Some(1000))]));
+    }
+
+    #[test]
+    fn oversized_message_is_rejected_from_frame_header() {
+        let mut header = vec![FIN | TEXT, 0xFF];
+        header.extend_from_slice(&(1u64 << 40).to_be_bytes());
+        header.extend_from_slice(&[0; 4]);
+        assert_eq!(decode(&header), Err(ProtocolError::MessageTooLarge));
+        let fragment = |first_byte| {
+            let mut out = vec![];
+            write_masked_frame(
+                &mut out,
+                Opcode::Binary,
+                &vec![0; MAX_MESSAGE_BYTES / 2 + 1],
+                [1, 2, 3, 4],
+            );
+            out[0] = first_byte;
+            out
+        };
+        let bytes = [fragment(BINARY), fragment(FIN)].concat();
+        assert_eq!(
+            decode_in_chunks(EndpointRole::Server, &bytes, 4096),
+            Err(ProtocolError::MessageTooLarge)
+        );
+    }
+
+    #[test]
+    fn pause_leaves_remaining_input_unconsumed() {
+        let mut bytes = [masked_frame(FIN | TEXT, b"a"), masked_frame(FIN | TEXT, b"b")].concat();
+        let mut decoder = Decoder::new(EndpointRole::Server, MAX_MESSAGE_BYTES);
+        let mut events = Vec::new();
+        let consumed = decoder
+            .feed(&mut bytes, |event| {
+                events.push(to_owned_event(event));
+                Flow::Pause
+            })
+            .unwrap();
+        assert_eq!(consumed, bytes.len() / 2);
+        let result = decoder.feed(&mut bytes[consumed..], |event| {
+            events.push(to_owned_event(event));
+            Flow::Continue
+        });
+        assert_eq!(result, Ok(consumed));
+        assert_eq!(events, [OwnedEvent::Text("a".into()), OwnedEvent::Text("b".into())]);
+        assert!(decoder.is_idle());
+    }
+
+    #[test]
+    fn idle_decoder_holds_no_heap_memory() {
+        let mut decoder = Decoder::new(EndpointRole::Server, MAX_MESSAGE_BYTES);
+        let mut bytes = Vec::new();
+        write_masked_frame(&mut bytes, Opcode::Text, "x".repeat(5000).as_bytes(), [9, 8, 7, 6]);
+        for chunk in bytes.chunks_mut(1000) {
+            decoder.feed(chunk, |_| Flow::Continue).unwrap();
+        }
+        assert!(decoder.is_idle());
+        assert_eq!((decoder.data.capacity(), decoder.control.capacity()), (0, 0));
+    }
+
+    #[test]
+    fn encoded_close_frames_decode() {
+        let codes = [CloseCode::Restart, CloseCode::KeyRevoked, CloseCode::TooSlow];
+        for code in codes {
+            let mut out = Vec::new();
+            write_close(&mut out, code.code(), code.reason(), None);
+            let events = decode_in_chunks(EndpointRole::Client, &out, 3);
+            assert_eq!(events, Ok(vec![OwnedEvent::Close(Some(code.code()))]));
+        }
+    }
+
+    /// Pseudo-random bytes must never panic, loop, or hold more than the limit.
+    #[test]
+    fn random_input_does_not_panic_or_exceed_limits() {
+        let mut state = 0x2545_F491_4F6C_DD1D_u64;
+        let mut next = || {
+            state ^= state << 13;
+            state ^= state >> 7;
+            state ^= state << 17;
+            state
+        };
+        for _ in 0..20_000 {
+            let length = (next() % 200) as usize;
+            let mut bytes: Vec<u8> = (0..length).map(|_| next() as u8).collect();
+            // Half of them with a plausible start, to get past the header.
+            if length > 6 && next() % 2 == 0 {
+                bytes[0] = FIN | (next() % 3) as u8;
+                bytes[1] = 0x80 | (next() % 126) as u8;
+            }
+            let mut decoder = Decoder::new(EndpointRole::Server, 1024);
+            for chunk in bytes.chunks_mut(1 + (next() % 50) as usize) {
+                if decoder.feed(chunk, |_| Flow::Continue).is_err() {
+                    break;
+                }
+            }
+            assert!(
+                decoder.data.len() <= 1024 && decoder.control.len() <= MAX_CONTROL_PAYLOAD_BYTES
+            );
+        }
+    }
+
+    fn messages() -> impl Strategy<Value = Vec<OwnedEvent>> {
+        let control = || proptest::collection::vec(any::<u8>(), 0..=125);
+        let message = prop_oneof![
+            ".{0,300}".prop_map(OwnedEvent::Text),
+            proptest::collection::vec(any::<u8>(), 0..70_000 / 2).prop_map(OwnedEvent::Binary),
+            control().prop_map(OwnedEvent::Ping),
+            control().prop_map(OwnedEvent::Pong),
+        ];
+        proptest::collection::vec(message, 0..6)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(128))]
+
+        #[test]
+        fn encoded_messages_round_trip(
+            messages in messages(),
+            mask in any::<[u8; 4]>(),
+            chunk_size in 1usize..5000,
+        ) {
+            let mut masked = Vec::new();
+            let mut unmasked = Vec::new();
+            for message in &messages {
+                let (opcode, payload) = match message {
+                    OwnedEvent::Text(text) => (Opcode::Text, text.as_bytes()),
+                    OwnedEvent::Binary(bytes) => (Opcode::Binary, bytes.as_slice()),
+                    OwnedEvent::Ping(bytes) => (Opcode::Ping, bytes.as_slice()),
+                    OwnedEvent::Pong(bytes) => (Opcode::Pong, bytes.as_slice()),
+                    OwnedEvent::Close(_) => unreachable!("none is made"),
+                };
+                write_masked_frame(&mut masked, opcode, payload, mask);
+                write_frame(&mut unmasked, opcode, payload);
+            }
+            prop_assert_eq!(decode_in_chunks(EndpointRole::Server, &masked, chunk_size).unwrap(), messages.clone());
+            prop_assert_eq!(decode_in_chunks(EndpointRole::Client, &unmasked, chunk_size).unwrap(), messages);
+        }
+
+        #[test]
+        fn masking_twice_restores_input(
+            mut bytes in proptest::collection::vec(any::<u8>(), 0..200),
+            mask in any::<[u8; 4]>(),
+            split_at in 0usize..200,
+        ) {
+            let original = bytes.clone();
+            let split_at = split_at.min(bytes.len());
+            apply_mask(&mut bytes, mask, 0);
+            let (left, right) = bytes.split_at_mut(split_at);
+            apply_mask(left, mask, 0);
+            apply_mask(right, mask, split_at as u64);
+            prop_assert_eq!(bytes, original);
+        }
+    }
+}

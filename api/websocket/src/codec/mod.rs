@@ -1,10 +1,10 @@
 //! RFC 6455 on bytes: headers, masking, fragmentation, control frames, close codes. No I/O.
 
-mod close;
+mod close_code;
 mod decoder;
 mod frame;
 
-pub use close::{CloseCode, is_valid_close_code};
+pub use close_code::{CloseCode, is_valid_close_code};
 pub use decoder::{DecodeEvent, Decoder, EndpointRole, Flow};
 pub use frame::{
     Fin, FrameHeader, MAX_CONTROL_PAYLOAD_BYTES, MAX_HEADER_BYTES, Opcode, apply_mask, write_frame,

@@ -6,11 +6,11 @@ use clap::{Args, Parser, Subcommand, value_parser};
 use heliograph_chaos_tests::{
     cluster::ClientProtocol,
     load::{
-        bars::SuitePart,
-        cold,
-        crowd::{ClientKind, Distribution},
-        kill, suite,
+        benchmarks::{cold_start, failover},
+        generator::idle_clients::{ClientKind, Distribution},
+        suite,
         target::ClusterSpec,
+        thresholds::SuitePart,
     },
 };
 
@@ -236,10 +236,10 @@ pub(crate) struct SuiteArgs {
     #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
     idle_seconds: u64,
     /// Kills
-    #[arg(long, default_value_t = kill::Params::DEFAULT.kills, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = failover::Params::DEFAULT.kills, value_parser = value_parser!(u32).range(1..))]
     kills: u32,
     /// Content that waits before cold starts, in MiB
-    #[arg(long, default_value_t = cold::Params::DEFAULT.stored_bytes >> 20)]
+    #[arg(long, default_value_t = cold_start::Params::DEFAULT.stored_bytes >> 20)]
     cold_mib: u64,
     /// Messages that wait where the rate beside them is measured
     #[arg(long, default_value_t = 1_000_000)]
@@ -256,8 +256,11 @@ impl SuiteArgs {
             long_run_duration: Duration::from_secs(self.long),
             connections: self.connections,
             idle_duration: Duration::from_secs(self.idle_seconds),
-            failover: kill::Params { kills: self.kills, ..kill::Params::DEFAULT },
-            cold_start: cold::Params { stored_bytes: self.cold_mib << 20, ..cold::Params::DEFAULT },
+            failover: failover::Params { kills: self.kills, ..failover::Params::DEFAULT },
+            cold_start: cold_start::Params {
+                stored_bytes: self.cold_mib << 20,
+                ..cold_start::Params::DEFAULT
+            },
             stored_messages: self.stored,
         }
     }

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use heliograph_chaos_tests::load::{closed, cold, kill, sweep, traffic};
+use heliograph_chaos_tests::load::{
+    benchmarks::{closed_loop, cold_start, failover, rate_sweep},
+    generator::traffic,
+};
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct TrafficFlags {
@@ -43,16 +46,16 @@ pub(crate) struct ClosedLoopFlags {
     in_flight: u32,
     /// Sending devices that share them. Over WebSocket each has one connection, on which the relay
     /// takes up 1,024 messages at a time; over REST one for each message in flight
-    #[arg(long, default_value_t = closed::DEFAULT_SENDERS, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = closed_loop::DEFAULT_SENDERS, value_parser = value_parser!(u32).range(1..))]
     connections: u32,
     #[command(flatten)]
     traffic: TrafficFlags,
 }
 
 impl ClosedLoopFlags {
-    pub(crate) fn into_params(self) -> closed::Params {
+    pub(crate) fn into_params(self) -> closed_loop::Params {
         let Self { in_flight, connections, traffic } = self;
-        closed::Params { in_flight, senders: connections, traffic: traffic.into_config() }
+        closed_loop::Params { in_flight, senders: connections, traffic: traffic.into_config() }
     }
 }
 
@@ -75,7 +78,7 @@ pub(crate) struct RateFlags {
 impl RateFlags {
     pub(crate) fn into_rates(self) -> Vec<u32> {
         if self.rates.is_empty() {
-            sweep::geometric_rates(self.from, self.to, self.steps)
+            rate_sweep::geometric_rates(self.from, self.to, self.steps)
         } else {
             self.rates
         }
@@ -85,42 +88,42 @@ impl RateFlags {
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct FailoverFlags {
     /// How many, the nodes in turn; each takes some fifteen seconds
-    #[arg(long, default_value_t = kill::Params::DEFAULT.kills, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = failover::Params::DEFAULT.kills, value_parser = value_parser!(u32).range(1..))]
     kills: u32,
     /// Messages a second, of 96 senders to 48 mailboxes
-    #[arg(long, default_value_t = kill::Params::DEFAULT.rate, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = failover::Params::DEFAULT.rate, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
     /// Seconds of load before each kill, in which nobody is to be given up
-    #[arg(long, default_value_t = kill::Params::DEFAULT.steady_period.as_secs())]
+    #[arg(long, default_value_t = failover::Params::DEFAULT.steady_period.as_secs())]
     calm: u64,
 }
 
 impl FailoverFlags {
-    pub(crate) fn into_params(self) -> kill::Params {
+    pub(crate) fn into_params(self) -> failover::Params {
         let steady_period = Duration::from_secs(self.calm);
-        kill::Params { kills: self.kills, rate: self.rate, steady_period }
+        failover::Params { kills: self.kills, rate: self.rate, steady_period }
     }
 }
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct ColdStartFlags {
     /// Content that waits in mailboxes, in MiB
-    #[arg(long, default_value_t = cold::Params::DEFAULT.stored_bytes >> 20)]
+    #[arg(long, default_value_t = cold_start::Params::DEFAULT.stored_bytes >> 20)]
     mib: u64,
     /// Content of a message, before Base64
-    #[arg(long, default_value_t = cold::Params::DEFAULT.content_bytes)]
+    #[arg(long, default_value_t = cold_start::Params::DEFAULT.content_bytes)]
     content_bytes: usize,
     /// Mailboxes that messages go to, in turn
-    #[arg(long, default_value_t = cold::Params::DEFAULT.mailboxes, value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = cold_start::Params::DEFAULT.mailboxes, value_parser = value_parser!(u32).range(1..))]
     mailboxes: u32,
     /// Starts of each kind
-    #[arg(long, default_value_t = cold::Params::DEFAULT.starts)]
+    #[arg(long, default_value_t = cold_start::Params::DEFAULT.starts)]
     starts: u32,
 }
 
 impl ColdStartFlags {
-    pub(crate) fn into_params(self) -> cold::Params {
-        cold::Params {
+    pub(crate) fn into_params(self) -> cold_start::Params {
+        cold_start::Params {
             stored_bytes: self.mib << 20,
             content_bytes: self.content_bytes,
             mailboxes: self.mailboxes,

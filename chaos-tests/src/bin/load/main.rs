@@ -8,10 +8,16 @@ use std::{fs, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
 use heliograph_chaos_tests::{
-    descriptors,
+    fd_limit,
     load::{
-        beside, calls, closed, cold, crowd::IdleClients, disk, entities, file, idle, idle_cpu,
-        kill, open, records, stalls, stored, suite, sweep, target::TargetCluster,
+        benchmarks::{
+            calls, closed_loop, cold_start, cpu_stalls, entities, failover, file_transfer, fsync,
+            idle_cpu, idle_memory, idle_overhead, mosaic_records, open_loop, rate_sweep,
+            stored_messages,
+        },
+        generator::idle_clients::IdleClients,
+        suite,
+        target::TargetCluster,
     },
 };
 use serde::Serialize;
@@ -25,7 +31,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> Result<()> {
     // The nodes inherit it.
-    descriptors::raise_to_max();
+    fd_limit::raise_to_max();
     // One thread: the cores are for the nodes, and a second one would cost wake-ups between both.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let json = runtime.block_on(run(Cli::parse()))?;
@@ -36,12 +42,14 @@ fn main() -> Result<()> {
 async fn run(cli: Cli) -> Result<String> {
     let spec = cli.cluster_spec();
     match cli.command {
-        Command::Disk { writes } => to_pretty_json(&disk::run(writes).await?),
+        Command::Disk { writes } => to_pretty_json(&fsync::run(writes).await?),
         Command::Stalls { seconds } => {
-            to_pretty_json(&stalls::run(Duration::from_secs(seconds)).await?)
+            to_pretty_json(&cpu_stalls::run(Duration::from_secs(seconds)).await?)
         }
-        Command::Cold { cold } => to_pretty_json(&cold::run(&spec, cold.into_params()).await?),
-        Command::Kill { kill } => to_pretty_json(&kill::run(&spec, kill.into_params()).await?),
+        Command::Cold { cold } => {
+            to_pretty_json(&cold_start::run(&spec, cold.into_params()).await?)
+        }
+        Command::Kill { kill } => to_pretty_json(&failover::run(&spec, kill.into_params()).await?),
         Command::Entities { at_once: concurrency, seconds, kept: stored_count, starts } => {
             let (warm_up, duration) = (Duration::from_secs(3), Duration::from_secs(seconds));
             let params = entities::Params { concurrency, warm_up, duration, stored_count, starts };
@@ -50,9 +58,9 @@ async fn run(cli: Cli) -> Result<String> {
         Command::Records { in_flight, records, seconds, settle } => {
             let [duration, settle_delay] = [seconds, settle].map(Duration::from_secs);
             to_pretty_json(
-                &records::run(
+                &mosaic_records::run(
                     &spec,
-                    records::Params { in_flight, records, duration, settle_delay },
+                    mosaic_records::Params { in_flight, records, duration, settle_delay },
                 )
                 .await?,
             )
@@ -77,15 +85,16 @@ async fn run_on_target(cli: Cli) -> Result<String> {
                 0 => None,
                 count => Some(IdleClients::register_and_connect(&target, count).await?),
             };
-            to_pretty_json(&closed::run(&target, closed.into_params()).await?)
+            to_pretty_json(&closed_loop::run(&target, closed.into_params()).await?)
         }
         Command::Open { rate, traffic } => to_pretty_json(
-            &open::run(&target, open::Params { rate, traffic: traffic.into_config() }).await?,
+            &open_loop::run(&target, open_loop::Params { rate, traffic: traffic.into_config() })
+                .await?,
         ),
         Command::Sweep { rates, plot, traffic } => {
             let params =
-                sweep::Params { rates: rates.into_rates(), traffic: traffic.into_config() };
-            let report = sweep::run(&target, params).await?;
+                rate_sweep::Params { rates: rates.into_rates(), traffic: traffic.into_config() };
+            let report = rate_sweep::run(&target, params).await?;
             if let Some(path) = plot {
                 fs::write(&path, report.plot())
                     .with_context(|| format!("cannot write {}", path.display()))?;
@@ -95,9 +104,9 @@ async fn run_on_target(cli: Cli) -> Result<String> {
         Command::Idle { connections, who: client_kind, at: distribution, seconds } => {
             let hold_time = Duration::from_secs(seconds);
             to_pretty_json(
-                &idle::run(
+                &idle_memory::run(
                     &target,
-                    idle::Params { connections, client_kind, distribution, hold_time },
+                    idle_memory::Params { connections, client_kind, distribution, hold_time },
                 )
                 .await?,
             )
@@ -108,15 +117,15 @@ async fn run_on_target(cli: Cli) -> Result<String> {
                 &calls::run(&target, calls::Params { pairs, rate, bytes, duration }).await?,
             )
         }
-        Command::File { mib, at_once } => {
-            to_pretty_json(&file::run(&target, file::Params { mib, at_once }).await?)
-        }
+        Command::File { mib, at_once } => to_pretty_json(
+            &file_transfer::run(&target, file_transfer::Params { mib, at_once }).await?,
+        ),
         Command::IdleCpu { seconds } => {
             let shards = cli.cluster.is_none().then_some(cli.cluster_spec().shards);
             to_pretty_json(&idle_cpu::run(&target, shards, Duration::from_secs(seconds)).await?)
         }
         Command::Stored { messages, baseline, stored_in, settle, runs, closed } => {
-            let params = stored::Params {
+            let params = stored_messages::Params {
                 baseline,
                 messages,
                 mailboxes: stored_in,
@@ -124,12 +133,15 @@ async fn run_on_target(cli: Cli) -> Result<String> {
                 runs,
                 load: closed.into_params(),
             };
-            to_pretty_json(&stored::run(&target, params).await?)
+            to_pretty_json(&stored_messages::run(&target, params).await?)
         }
         Command::Beside { idle_connections, runs, closed } => {
-            let params =
-                beside::Params { connections: idle_connections, runs, load: closed.into_params() };
-            to_pretty_json(&beside::run(&target, params).await?)
+            let params = idle_overhead::Params {
+                connections: idle_connections,
+                runs,
+                load: closed.into_params(),
+            };
+            to_pretty_json(&idle_overhead::run(&target, params).await?)
         }
         Command::Disk { .. }
         | Command::Stalls { .. }

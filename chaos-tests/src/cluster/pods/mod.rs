@@ -6,12 +6,12 @@
 //! given. Needs to be root, `ip` and `helm`.
 
 mod container;
+mod control_plane;
 mod ingress;
-mod kubernetes;
 mod manifest;
 mod network;
 mod pod;
-mod tester;
+mod test_hook;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,8 +29,8 @@ use tokio::time::{Instant, timeout};
 pub use self::manifest::HelmRelease;
 use self::{
     container::{BindMount, ContainerInstance},
+    control_plane::ControlPlane,
     ingress::Ingress,
-    kubernetes::ControlPlane,
     manifest::{CHART_DIR, PodSpec, Volume, expand_vars},
     network::{GATEWAY, PodNetwork},
     pod::{Endpoints, Pod},

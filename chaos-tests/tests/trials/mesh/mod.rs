@@ -3,9 +3,9 @@
 //!
 //! `HELIOGRAPH_CHAOS_SEED` repeats a run's decisions, `HELIOGRAPH_CHAOS_ROUNDS` makes it longer.
 
-mod checks;
-mod place;
-mod shop;
+mod fake_btcpay;
+mod invariants;
+mod site;
 mod user;
 
 use std::{net::SocketAddr, time::Duration};
@@ -21,8 +21,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    place::{LinkState, Site},
-    shop::FakeBtcPay,
+    fake_btcpay::FakeBtcPay,
+    site::{LinkState, Site},
     user::{MONTHLY_QUOTA, Order, PLAN, SentMessage, User},
 };
 use crate::support::RunParams;
@@ -198,18 +198,18 @@ async fn check_round(round: &Round, billing: &FakeBtcPay) -> Result<()> {
         user.wait_for_final_states(sent, deadline).await?;
         let messages = user.fetch_histories(sent).await?;
         let account = user.wait_for_balance(orders, deadline).await?;
-        checks::check_quota_balance(&messages, account)?;
-        checks::check_months_granted(account)?;
+        invariants::check_quota_balance(&messages, account)?;
+        invariants::check_months_granted(account)?;
         for order in orders {
             let payments = paid.get(&order.id).map_or(&[][..], Vec::as_slice);
-            checks::check_paid_once(&order.id, payments, &format!("{}.00", order.months))?;
+            invariants::check_paid_once(&order.id, payments, &format!("{}.00", order.months))?;
         }
         all_messages.extend(messages);
     }
     let displayed: Vec<_> = round.sites.iter().flat_map(Site::displayed).collect();
-    checks::check_final_state(&all_messages)?;
-    checks::check_displayed_once(&all_messages, &displayed)?;
-    checks::check_radio_rate_limit(&all_messages)?;
+    invariants::check_final_state(&all_messages)?;
+    invariants::check_displayed_once(&all_messages, &displayed)?;
+    invariants::check_radio_rate_limit(&all_messages)?;
     let (count, displayed_count, elapsed) =
         (all_messages.len(), displayed.len(), healed_at.elapsed());
     let reasons: Vec<_> =

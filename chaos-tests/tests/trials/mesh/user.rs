@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    checks::{AccountBalance, MessageHistory},
-    shop::FakeBtcPay,
+    fake_btcpay::FakeBtcPay,
+    invariants::{AccountBalance, MessageHistory},
 };
 
 /// The plan that people buy.

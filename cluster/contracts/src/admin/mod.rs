@@ -2,11 +2,11 @@
 
 mod alarm;
 mod command;
+mod dead_letters;
 mod error;
 mod progress;
 mod salvage;
 mod status;
-mod stuck;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 pub use alarm::{Alarm, AlarmKind, Alarms};
 pub use command::{AdminCommand, AdminOutcome, ClockAction, DrainUntil};
+pub use dead_letters::*;
 pub use error::AdminError;
 pub use progress::RebalanceProgress;
 pub use salvage::{SalvageAction, SalvageReport};
 pub use status::*;
-pub use stuck::*;
 
 /// A node, as its operator numbers it.
 pub type NodeNumber = u16;

@@ -7,36 +7,36 @@
 //! at all; replicas put rows and never run a domain's code. What an entity is told by messages and timers
 //! its [`EntityHandler`] receives.
 
-mod change;
-mod domain;
-mod handle;
-mod hostile;
+mod backend;
+mod change_set;
+mod client;
+mod flaky_backend;
+mod handler;
 mod id;
 pub mod index;
-mod known;
-mod on_map;
-mod port;
+mod read_set;
 mod row;
-mod rows;
-mod shape;
+mod schema_version;
+mod test_entity;
 mod time;
+mod transaction;
 mod watch;
 
-pub use change::{
+pub use backend::{CommitOutcome, EntityBackend, EntityError, EntityProposal};
+pub use change_set::{
     ChangeSet, Increment, MAX_CHANGE_BYTES, MAX_CHANGE_OPS, MAX_RESPONSE_BYTES, MAX_ROW_BYTES,
     MAX_ROW_KEY_BYTES, MailboxMessage, OutboxMessage, TimerUpdate,
 };
-pub use domain::{
+pub use client::{ChangeError, Entities};
+pub use flaky_backend::FlakyBackend;
+pub use handler::{
     DuplicateKindError, EntityHandler, EntityMessage, HandlerError, HandlerPanicked,
     HandlerRegistry, NoopHandler,
 };
-pub use handle::{ChangeError, Entities};
-pub use hostile::FlakyBackend;
 pub use id::{ChangeCause, EntityId, EntityKind, IdempotencyKey};
-pub use known::{EntityView, RowRange};
-pub use on_map::TestEntity;
-pub use port::{CommitOutcome, EntityBackend, EntityError, EntityProposal};
+pub use read_set::{EntityView, RowRange};
 pub use row::{Row, Since, decode, encode};
-pub use rows::{Transaction, TxnError};
+pub use test_entity::TestEntity;
 pub use time::{ClockOffsets, time_until};
+pub use transaction::{Transaction, TxnError};
 pub use watch::EntityWatch;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{TxnError, shape::SchemaVersion};
+use super::{TxnError, schema_version::SchemaVersion};
 
 /// What a domain keeps in rows and says in messages: a struct or an enum of plain data.
 ///

@@ -9,13 +9,13 @@ use heliograph_storage::{self as storage, BlobId, RowsWrite};
 
 use super::{
     EntityAddress, EntityChange, EntityCommand, EntityOutcome, RoutedMessage, layout,
-    letters::{DeliveryFailure, Outbox},
+    outbox::{DeliveryFailure, Outbox},
     rows::{self, BlobRefRow, CountsRow, HeadRow, IdempotencyRow, TimerRow},
 };
 use crate::{
     machine::{
-        BlobOwner, Enqueue, LinkedCopy, blobs::BlobTracker, calendar::SkippedTime,
-        rows as shard_rows,
+        BlobOwner, Enqueue, LinkedCopy, blobs::BlobTracker, rows as shard_rows,
+        time::calendar::SkippedTime,
     },
     model::ShardId,
 };
@@ -26,20 +26,20 @@ pub(super) const IDEMPOTENCY_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// What applying a command did beside the rows of entities.
 #[derive(Debug)]
-pub(in crate::machine) struct EntityApplyResult {
-    pub(in crate::machine) outcome: EntityOutcome,
+pub(crate) struct EntityApplyResult {
+    pub(crate) outcome: EntityOutcome,
     /// Messages that are for mailboxes of this shard.
-    pub(in crate::machine) mailbox_messages: Vec<Enqueue>,
+    pub(crate) mailbox_messages: Vec<Enqueue>,
     /// Copies that are for mailboxes of this shard.
-    pub(in crate::machine) copies: Vec<LinkedCopy>,
+    pub(crate) copies: Vec<LinkedCopy>,
     /// Whether messages came that somebody has to see to.
-    pub(in crate::machine) needs_dispatch: bool,
+    pub(crate) needs_dispatch: bool,
     /// Whether an entity, or its index, has other rows than before.
-    pub(in crate::machine) is_changed: bool,
+    pub(crate) is_changed: bool,
 }
 
 /// Applies a command.
-pub(in crate::machine) fn apply(
+pub(crate) fn apply(
     target: &mut (impl RowsWrite + ?Sized),
     blobs: &mut BlobTracker,
     time_ms: u64,
@@ -330,7 +330,7 @@ fn apply_timer(
 }
 
 /// Notes on the timers that `change` has just set that they were set at `time_ms`.
-pub(in crate::machine) fn stamp_timers(
+pub(crate) fn stamp_timers(
     target: &mut (impl RowsWrite + ?Sized),
     change: &EntityChange,
     time_ms: u64,
@@ -347,7 +347,7 @@ pub(in crate::machine) fn stamp_timers(
 /// Fires the timers that were set before a confirmed clock jump and are due in the skipped time.
 ///
 /// Checks up to `limit` index entries, starting at the key `from`. Returns the key to continue at.
-pub(in crate::machine) fn fire_skipped_timers(
+pub(crate) fn fire_skipped_timers(
     target: &mut (impl RowsWrite + ?Sized),
     skipped: SkippedTime,
     from: &[u8],
@@ -377,15 +377,15 @@ pub(in crate::machine) fn fire_skipped_timers(
 
 /// What [`process_due`] did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::machine) struct DueResult {
+pub(crate) struct DueResult {
     /// Whether more is due.
-    pub(in crate::machine) has_more: bool,
+    pub(crate) has_more: bool,
     /// See [`EntityApplyResult`].
-    pub(in crate::machine) needs_dispatch: bool,
+    pub(crate) needs_dispatch: bool,
 }
 
 /// Does what is due, at most `limit` rows: timers become messages, what was done once is forgotten.
-pub(in crate::machine) fn process_due(
+pub(crate) fn process_due(
     target: &mut (impl RowsWrite + ?Sized),
     time_ms: u64,
     limit: usize,
@@ -432,9 +432,7 @@ impl Outbox {
 }
 
 /// See [`EntityCommand::StartEpoch`]: for who restores a shard, before anything is applied.
-pub(in crate::machine) fn start_epoch(
-    target: &mut (impl RowsWrite + ?Sized),
-) -> Result<(), storage::Error> {
+pub(crate) fn start_epoch(target: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
     let mut counts = rows::read_counts(target)?;
     counts.epoch += 1;
     rows::write(target, &layout::counts(), &counts);
@@ -442,9 +440,7 @@ pub(in crate::machine) fn start_epoch(
 }
 
 /// Counts a message that its mailbox did not take: it was full, as any sender may find it.
-pub(in crate::machine) fn count_rejected(
-    target: &mut (impl RowsWrite + ?Sized),
-) -> Result<(), storage::Error> {
+pub(crate) fn count_rejected(target: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
     let mut counts = rows::read_counts(target)?;
     counts.rejected += 1;
     rows::write(target, &layout::counts(), &counts);
@@ -453,17 +449,17 @@ pub(in crate::machine) fn count_rejected(
 
 /// What [`route`] left to be done.
 #[derive(Debug)]
-pub(in crate::machine) struct RouteResult {
+pub(crate) struct RouteResult {
     /// See [`EntityApplyResult`].
-    pub(in crate::machine) mailbox_messages: Vec<Enqueue>,
+    pub(crate) mailbox_messages: Vec<Enqueue>,
     /// See [`EntityApplyResult`].
-    pub(in crate::machine) copies: Vec<LinkedCopy>,
+    pub(crate) copies: Vec<LinkedCopy>,
     /// See [`EntityApplyResult`].
-    pub(in crate::machine) needs_dispatch: bool,
+    pub(crate) needs_dispatch: bool,
 }
 
 /// Sends a message that no entity sends; `to` another shard, or to itself.
-pub(in crate::machine) fn route(
+pub(crate) fn route(
     target: &mut (impl RowsWrite + ?Sized),
     to: Option<ShardId>,
     message: &RoutedMessage,
@@ -479,7 +475,7 @@ pub(in crate::machine) fn route(
 }
 
 /// When the next row is due.
-pub(in crate::machine) fn next_due(
+pub(crate) fn next_due(
     source: &(impl storage::RowsRead + ?Sized),
 ) -> Result<Option<u64>, storage::Error> {
     let first = source.scan(&layout::due_from(0), &layout::due_end(), 1)?;

@@ -1,4 +1,4 @@
-//! Where the rows of entities are: `docs/reference/rows.md`. Beside those of [`super::super::layout`].
+//! Where the rows of entities are: `docs/reference/rows.md`. Beside those of [`crate::machine::rows::layout`].
 //!
 //! All that an entity has stands together, under its slot: slot | 7 | kind | length of the key | key, and
 //! then a byte that says what the row is.
@@ -212,14 +212,14 @@ pub(super) fn receive_cursor(from: ShardId) -> Vec<u8> {
 }
 
 /// The shard-wide rows of entities: from here to there.
-pub(in crate::machine) fn shard_wide_range() -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn shard_wide_range() -> (Vec<u8>, Vec<u8>) {
     (counts(), shard_wide(RECEIVE_CURSOR + 1, &[]))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::layout::{MailboxRangeKind, classify_range};
+    use crate::machine::rows::layout::{MailboxRangeKind, classify_range};
 
     fn address(kind: u16, key: &str) -> EntityAddress {
         EntityAddress { slot: Slot(0x0aba), id: EntityId::new(EntityKind(kind), key).unwrap() }

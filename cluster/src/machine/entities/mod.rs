@@ -7,7 +7,7 @@
 mod apply;
 mod command;
 mod layout;
-mod letters;
+mod outbox;
 pub mod queries;
 mod rows;
 
@@ -22,4 +22,4 @@ pub(super) use apply::{
 pub(super) use layout::shard_wide_range;
 
 #[cfg(test)]
-mod entities_test;
+mod tests;

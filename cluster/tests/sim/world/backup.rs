@@ -19,7 +19,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tokio::time::Instant;
 
 use super::{ClusterSpec, SETTLE_TIMEOUT, SimEntropy, World, node_id};
-use crate::purses;
+use crate::bank;
 
 /// Those who give while a backup is taken: enough for something to be on its way at any time.
 const TRANSFER_CLIENTS: usize = 12;
@@ -82,7 +82,7 @@ impl World {
             let output = work.await;
             stop.set(true);
             let deadline = Instant::now() + SETTLE_TIMEOUT;
-            while purses::has_pending_transfers(&transfers) {
+            while bank::has_pending_transfers(&transfers) {
                 assert!(Instant::now() < deadline, "a gift is not answered");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -137,7 +137,7 @@ impl World {
     /// Waits until all gifts have arrived, and checks that they add up.
     pub(crate) async fn check_balances(&self) {
         let node = &self.running.iter().flatten().next().expect("a node is up").node;
-        purses::check_balances(&node.entities(), SETTLE_TIMEOUT).await;
+        bank::check_balances(&node.entities(), SETTLE_TIMEOUT).await;
     }
 }
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster::{
     Stores,
     model::ShardId,
-    recovery::{self, Survivor},
+    quorum_recovery::{self, Survivor},
 };
 use heliograph_contracts::{
     AckItem, FetchOptions, NewMessage, RelayError,
@@ -75,8 +75,10 @@ impl World {
             keys,
         };
         let survivors = [Survivor { node, storages }];
-        let plan = recovery::plan(&recovery::survey(&survivors).await.unwrap(), &[node]).unwrap();
-        recovery::apply(&plan, &survivors).await.unwrap();
+        let plan =
+            quorum_recovery::plan(&quorum_recovery::survey(&survivors).await.unwrap(), &[node])
+                .unwrap();
+        quorum_recovery::apply(&plan, &survivors).await.unwrap();
     }
 
     /// Adds a row with valid checksums to a stopped replica, as a nondeterministic bug would.

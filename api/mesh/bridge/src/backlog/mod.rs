@@ -4,7 +4,7 @@
 //! - `queue`: what waits. `ring`: the file.
 
 mod queue;
-mod ring;
+mod ring_file;
 
 use std::{io, path::PathBuf};
 
@@ -13,10 +13,10 @@ use tokio::{task::spawn_blocking, time::Instant};
 
 use self::{
     queue::{BacklogQueue, SpoolOp},
-    ring::RingFile,
+    ring_file::RingFile,
 };
 
-pub(crate) use ring::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
+pub(crate) use ring_file::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
 
 /// See the module.
 pub(crate) struct Backlog {

@@ -2,9 +2,9 @@
 //!
 //! - `port`: where it is. `serial`: a port as tokio reads. `conversation`: what we say to it; pure.
 
-mod conversation;
 mod port;
 mod serial;
+mod session;
 
 use std::{fmt, io, num::NonZeroU16, time::Duration};
 
@@ -21,8 +21,8 @@ use tokio::{
 
 pub(crate) use self::port::RadioPort;
 
-use self::conversation::{RadioSession, RadioSessionEvent, RadioTimeout};
-use crate::{Duplex, complaint::ThrottledLog, rounds::Failover};
+use self::session::{RadioSession, RadioSessionEvent, RadioTimeout};
+use crate::{Duplex, failover::Failover, throttled_log::ThrottledLog};
 
 /// What the radio said and nobody looked at yet: a minute of a busy mesh.
 const EVENT_QUEUE_CAPACITY: usize = 64;

@@ -2,8 +2,8 @@
 //!
 //! - `address`: where it is. `session`: what we say to it; pure.
 
-mod address;
 mod session;
+mod url;
 
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
@@ -24,8 +24,8 @@ use tokio_tungstenite::{
 };
 
 pub(crate) use self::{
-    address::RelayUrl,
     session::{Credentials, MqttEvent, MqttSession, SessionError},
+    url::RelayUrl,
 };
 
 use crate::Duplex;
@@ -103,7 +103,7 @@ impl RelaySocket {
     async fn dial(relay: &RelayUrl, tls: &TlsConnector) -> Result<Self, ConnectError> {
         let tcp = TcpStream::connect((relay.bare_host(), relay.port)).await?;
         tcp.set_nodelay(true)?;
-        if !relay.is_tls && !address::is_private(tcp.peer_addr()?.ip()) {
+        if !relay.is_tls && !url::is_private(tcp.peer_addr()?.ip()) {
             return Err(ConnectError::PlaintextToPublicAddress);
         }
         let stream: Box<dyn Duplex> = if relay.is_tls {

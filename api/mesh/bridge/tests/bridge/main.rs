@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
-mod cables;
-mod clear;
+mod backlog;
+mod plaintext;
+mod radio_transports;
+mod relay_connection;
 mod support;
-mod waiting;
-mod ways;

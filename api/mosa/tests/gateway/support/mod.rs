@@ -7,8 +7,8 @@ pub mod ws;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use heliograph_contracts::{
-    ContactChange, ContactState, RegistrationPolicy, Relay as _, entities::HandlerRegistry,
-    model::DeviceId, twins,
+    ContactChange, ContactState, RegistrationPolicy, Relay as _, entities::HandlerRegistry, fakes,
+    model::DeviceId,
 };
 use heliograph_mosa::MosaFrontend;
 use heliograph_server::{
@@ -19,7 +19,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub use twins::InMemoryRelay;
+pub use fakes::InMemoryRelay;
 
 /// How long anything in a test may take.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -73,7 +73,7 @@ pub fn open_server(
             .unwrap();
     let admin = ListenerConfig::internal("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
     let ports = ServerConfig { client: config.port, admin: Some(admin), health: None };
-    Server::start(ports, twins::cluster_with(Arc::clone(relay), handlers), frontends, shutdown)
+    Server::start(ports, fakes::cluster_with(Arc::clone(relay), handlers), frontends, shutdown)
 }
 
 impl TestServer {

@@ -1,0 +1,341 @@
+//! One connection of a client: the handshake, one half that reads, one that writes, neither waits
+//! for the other.
+
+use std::time::Duration;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use heliograph_contracts::model::{DeviceId, Priority};
+use heliograph_websocket::{
+    FastRng, accept_key,
+    codec::{self, Decoder, EndpointRole, Flow, Opcode, write_masked_frame},
+};
+use http::{Request, StatusCode, Uri, header};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf, split},
+    sync::{Notify, mpsc, oneshot},
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    ApiError, AuthMethod, Client, ClientError, ClientEvent, ReceivedMessage, SendReceipt,
+    stream::Stream, types::priority, websocket::shared::Shared,
+};
+
+/// What a gateway speaks with its clients.
+const SUBPROTOCOL: &str = "mosa.v1.json";
+/// The largest frame or body taken: a message of 1 MiB is 1.34 MiB, an answer has up to 2 MiB of them.
+const MAX_FRAME_BYTES: usize = 4 * 1024 * 1024;
+/// How long the last frame may take: nobody waits for it.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Bytes read at once.
+const READ_BUFFER_BYTES: usize = 64 * 1024;
+
+/// That the gateway let the client in, or why not.
+pub(crate) type AuthResponder = oneshot::Sender<Result<(), ClientError>>;
+
+/// A connection after its upgrade.
+pub(crate) struct Connection {
+    pub(crate) stream: Stream,
+    /// What was read beyond the upgrade.
+    pub(crate) read_buf: Bytes,
+    /// Frames to be sent before anything else.
+    pub(crate) initial_frames: Vec<Vec<u8>>,
+    /// What it shows.
+    pub(crate) auth_method: AuthMethod,
+    /// Who waits for the gateway's answer to that; nobody does where a connection goes on.
+    pub(crate) auth_responder: Option<AuthResponder>,
+}
+
+/// Where to go on.
+#[derive(Debug, Deserialize)]
+pub(crate) struct ResumeHint {
+    pub(crate) url: String,
+    pub(crate) ticket: String,
+}
+
+/// How a connection ended.
+pub(crate) struct ConnectionOutcome {
+    pub(crate) code: Option<u16>,
+    pub(crate) hint: Option<ResumeHint>,
+    /// Whether the gateway let the client in.
+    pub(crate) was_authenticated: bool,
+    /// Whether the application has dropped its last sender.
+    pub(crate) closed_by_app: bool,
+}
+
+/// Dials and upgrades.
+pub(crate) async fn dial(client: &Client, uri: &Uri) -> Result<(Stream, Bytes), ClientError> {
+    let stream =
+        client.connector.dial(uri).await.map_err(|error| ClientError::Connect(error.into()))?;
+    upgrade(uri, stream).await
+}
+
+async fn upgrade(uri: &Uri, stream: Stream) -> Result<(Stream, Bytes), ClientError> {
+    let lost = |_: hyper::Error| ClientError::ConnectionLost;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
+    // Ends with the upgrade, or with the request that was refused.
+    tokio::spawn(connection.with_upgrades().map(drop));
+    let mut nonce = [0; 16];
+    getrandom::fill(&mut nonce).expect("the operating system has randomness");
+    let key = STANDARD.encode(nonce);
+    let authority = uri.authority().ok_or(ClientError::InvalidResponse)?;
+    let request = Request::get(uri.path())
+        .header(header::HOST, authority.as_str())
+        .header(header::CONNECTION, "Upgrade")
+        .header(header::UPGRADE, "websocket")
+        .header(header::SEC_WEBSOCKET_VERSION, "13")
+        .header(header::SEC_WEBSOCKET_KEY, &key)
+        .header(header::SEC_WEBSOCKET_PROTOCOL, SUBPROTOCOL)
+        .body(Full::<Bytes>::default())
+        .map_err(|_| ClientError::InvalidResponse)?;
+    let response = sender.send_request(request).await.map_err(lost)?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, MAX_FRAME_BYTES).collect().await;
+        let body = body.map_err(|_| ClientError::ConnectionLost)?.to_bytes();
+        return Err(ClientError::Rejected(ApiError::from_response(
+            head.status,
+            &head.headers,
+            &body,
+        )));
+    }
+    let accept = response.headers().get(header::SEC_WEBSOCKET_ACCEPT);
+    if accept.is_none_or(|accept| accept != accept_key(key.as_bytes()).as_str()) {
+        return Err(ClientError::InvalidResponse);
+    }
+    let upgraded = hyper::upgrade::on(response).await.map_err(lost)?;
+    let parts = upgraded.downcast::<TokioIo<Stream>>().map_err(|_| ClientError::InvalidResponse)?;
+    Ok((parts.io.into_inner(), parts.read_buf))
+}
+
+#[derive(Default)]
+struct PingState {
+    /// The newest Ping not answered yet: one Pong answers all before it.
+    latest: Mutex<Option<Vec<u8>>>,
+    received: Notify,
+    /// The reader has ended: the writer says goodbye.
+    reader_done: CancellationToken,
+}
+
+/// Runs a connection to its end.
+pub(crate) async fn run(
+    connection: Connection,
+    shared: &Shared,
+    commands: &mut mpsc::Receiver<Vec<u8>>,
+    events: &mpsc::Sender<ClientEvent>,
+) -> ConnectionOutcome {
+    let (reader, writer) = split(connection.stream);
+    let pings = PingState::default();
+    let mut reader = Reader {
+        reader,
+        decoder: Decoder::new(EndpointRole::Client, MAX_FRAME_BYTES),
+        shared,
+        pings: &pings,
+        events,
+        auth: AuthState {
+            auth_responder: connection.auth_responder,
+            is_authenticated: false,
+            hint: None,
+        },
+    };
+    let (code, closed_by_app) = tokio::join!(
+        reader.run(&connection.read_buf),
+        write_loop(writer, connection.initial_frames, commands, &pings)
+    );
+    let AuthState { hint, is_authenticated: was_authenticated, .. } = reader.auth;
+    ConnectionOutcome { code, hint, was_authenticated, closed_by_app }
+}
+
+/// Writes commands and Pongs until the last sender is gone or the socket breaks; answers whether
+/// it was the former.
+async fn write_loop(
+    mut writer: WriteHalf<Stream>,
+    initial_frames: Vec<Vec<u8>>,
+    commands: &mut mpsc::Receiver<Vec<u8>>,
+    pings: &PingState,
+) -> bool {
+    let mut entropy = FastRng::from_os_rng();
+    let mut out = Vec::new();
+    for frame in initial_frames {
+        let mask = (entropy.next_u64() as u32).to_be_bytes();
+        write_masked_frame(&mut out, Opcode::Text, &frame, mask);
+    }
+    let closed_by_app = loop {
+        if writer.write_all(&out).await.is_err() || writer.flush().await.is_err() {
+            // The reader sees how it ends.
+            return false;
+        }
+        out.clear();
+        let mask = (entropy.next_u64() as u32).to_be_bytes();
+        tokio::select! {
+            // A late Pong costs the connection; a letter can wait for it.
+            biased;
+            () = pings.reader_done.cancelled() => break false,
+            () = pings.received.notified() => {
+                let ping = pings.latest.lock().take();
+                if let Some(payload) = ping {
+                    write_masked_frame(&mut out, Opcode::Pong, &payload, mask);
+                }
+            }
+            command = commands.recv() => match command {
+                Some(frame) => write_masked_frame(&mut out, Opcode::Text, &frame, mask),
+                None => break true,
+            },
+        }
+    };
+    let mask = (entropy.next_u64() as u32).to_be_bytes();
+    codec::write_close(&mut out, 1000, "", Some(mask));
+    // Going away either way; the reader sees how it ends.
+    let _ = timeout(CLOSE_TIMEOUT, writer.write_all(&out)).await;
+    let _ = timeout(CLOSE_TIMEOUT, writer.shutdown()).await;
+    closed_by_app
+}
+
+struct Reader<'a> {
+    reader: ReadHalf<Stream>,
+    decoder: Decoder,
+    shared: &'a Shared,
+    pings: &'a PingState,
+    events: &'a mpsc::Sender<ClientEvent>,
+    auth: AuthState,
+}
+
+/// How the client comes in and goes.
+struct AuthState {
+    auth_responder: Option<AuthResponder>,
+    is_authenticated: bool,
+    hint: Option<ResumeHint>,
+}
+
+#[derive(Deserialize)]
+struct SkippedFrame {
+    #[serde(deserialize_with = "priority")]
+    priority: Priority,
+    from: u64,
+    to: u64,
+    reason: String,
+}
+
+impl Reader<'_> {
+    /// Reads to the end; answers the gateway's close code.
+    async fn run(&mut self, buffered: &[u8]) -> Option<u16> {
+        let mut buffer = buffered.to_vec();
+        let mut bytes = buffer.len();
+        buffer.resize(READ_BUFFER_BYTES.max(bytes), 0);
+        let code = loop {
+            let (events, closed) = self.decode(&mut buffer[..bytes]);
+            for event in events {
+                // Nobody reads events any more: only answers to letters matter then.
+                let _ = self.events.send(event).await;
+            }
+            if let Some(code) = closed {
+                break code;
+            }
+            match self.reader.read(&mut buffer).await {
+                Ok(0) | Err(_) => break None,
+                Ok(read) => bytes = read,
+            }
+        };
+        self.pings.reader_done.cancel();
+        self.auth.auth_responder = None;
+        code
+    }
+
+    /// The events in `input`, and the close code if the connection is to end.
+    fn decode(&mut self, input: &mut [u8]) -> (Vec<ClientEvent>, Option<Option<u16>>) {
+        let Self { decoder, shared, pings, auth, .. } = self;
+        let mut events = Vec::new();
+        let mut closed = None;
+        let result = decoder.feed(input, |event| {
+            match event {
+                codec::DecodeEvent::Text(text) => {
+                    events.extend(handle_frame(text, shared, auth));
+                }
+                codec::DecodeEvent::Ping(payload) => {
+                    *pings.latest.lock() = Some(payload.to_vec());
+                    pings.received.notify_one();
+                }
+                codec::DecodeEvent::Close(code) => closed = Some(code),
+                codec::DecodeEvent::Pong(_) | codec::DecodeEvent::Binary(_) => {}
+            }
+            Flow::Continue
+        });
+        if result.is_err() {
+            closed = Some(None);
+        }
+        (events, closed)
+    }
+}
+
+fn handle_frame(text: &str, shared: &Shared, auth: &mut AuthState) -> Option<ClientEvent> {
+    let frame: Value = serde_json::from_str(text).ok()?;
+    let complete = |result: Result<SendReceipt, ClientError>| {
+        let id = frame["message_id"].as_str().unwrap_or_default();
+        let pending = shared.pending.lock().as_mut().and_then(|pending| pending.remove(id));
+        match pending {
+            // Who asked may have given up meanwhile.
+            Some(pending) => pending.responder.send(result).map_or((), drop),
+            None => return Some(result),
+        }
+        None
+    };
+    match frame["type"].as_str()? {
+        "message" | "file" | "receipt" => {
+            let message = ReceivedMessage::deserialize(&frame).ok()?;
+            shared.resume_state.lock().insert(&message).then_some(ClientEvent::Message(message))
+        }
+        "accepted" => {
+            complete(SendReceipt::deserialize(&frame).map_err(|_| ClientError::InvalidResponse));
+            None
+        }
+        "error" => {
+            match complete(Err(ClientError::Rejected(ApiError::parse(0, text.as_bytes(), None)))) {
+                Some(Err(ClientError::Rejected(rejection))) => {
+                    Some(ClientEvent::Rejected(rejection))
+                }
+                _ => None,
+            }
+        }
+        "auth_success" => {
+            let auth_method =
+                if frame["resumed"] == true { AuthMethod::Ticket } else { AuthMethod::ApiKey };
+            auth.is_authenticated = true;
+            match auth.auth_responder.take() {
+                // Who asked may have given up meanwhile.
+                Some(responder) => responder.send(Ok(())).map_or(None, |()| None),
+                None => Some(ClientEvent::Resumed(auth_method)),
+            }
+        }
+        "auth_error" => {
+            let rejection = ApiError::parse(0, text.as_bytes(), None);
+            auth.auth_responder
+                .take()
+                .map(|responder| responder.send(Err(ClientError::Rejected(rejection))));
+            None
+        }
+        "resume" => {
+            auth.hint = ResumeHint::deserialize(&frame).ok();
+            None
+        }
+        "skipped" => {
+            let SkippedFrame { priority, from, to, reason } =
+                SkippedFrame::deserialize(&frame).ok()?;
+            Some(ClientEvent::Skipped { priority, from, to, reason })
+        }
+        "unavailable" => {
+            DeviceId::new(frame["recipient_id"].as_str()?).ok().map(ClientEvent::Unavailable)
+        }
+        "audio_stream" | "video_signal" => Some(ClientEvent::Ephemeral(frame)),
+        // Frames of later versions.
+        _ => None,
+    }
+}

@@ -1,0 +1,166 @@
+//! A connection that outlives its nodes: when one goes away (1012) it goes on at the next.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use heliograph_websocket::{FastRng, codec::CloseCode};
+use http::{Uri, uri::Scheme};
+use serde_json::{Value, json};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep, timeout_at},
+};
+
+use crate::{
+    AckMode, AuthMethod, Client, ClientEvent,
+    stream::Stream,
+    types::{ack_frame, auth_frame},
+    websocket::{
+        connection::{self, Connection, ConnectionOutcome, ResumeHint},
+        shared::Shared,
+    },
+};
+
+/// Between two rounds of attempts to go on, before jitter.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// See the module.
+pub(crate) struct Reconnector {
+    pub(crate) client: Client,
+    pub(crate) ack_mode: AckMode,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) commands: mpsc::Receiver<Vec<u8>>,
+    pub(crate) events: mpsc::Sender<ClientEvent>,
+}
+
+impl Drop for Reconnector {
+    fn drop(&mut self) {
+        // Whoever waits for an answer learns that none comes.
+        *self.shared.pending.lock() = None;
+    }
+}
+
+impl Reconnector {
+    /// Runs from the first connection to the last.
+    pub(crate) async fn run(mut self, first: Connection) {
+        let mut connection = first;
+        let mut retry: Option<RetryState> = None;
+        let code = loop {
+            let auth_method = connection.auth_method;
+            let outcome =
+                connection::run(connection, &self.shared, &mut self.commands, &self.events).await;
+            let ConnectionOutcome { code, hint, was_authenticated, closed_by_app } = outcome;
+            if closed_by_app || self.events.is_closed() {
+                break code;
+            }
+            if was_authenticated {
+                if code != Some(CloseCode::Restart.code()) {
+                    break code;
+                }
+                retry = Some(RetryState::new(hint, self.client.timeout));
+            }
+            let is_rejected = code == Some(CloseCode::KeyRevoked.code())
+                || (auth_method == AuthMethod::ApiKey
+                    && code == Some(CloseCode::Unauthenticated.code()));
+            let Some(retry) = retry.as_mut().filter(|_| !is_rejected) else { break code };
+            match self.reconnect(retry).await {
+                Some(next) => connection = next,
+                None => break code,
+            }
+        };
+        *self.shared.pending.lock() = None;
+        // Nobody may read events any more.
+        let _ = self.events.send(ClientEvent::Closed(code)).await;
+    }
+
+    /// The next connection: by ticket where the hint says, else by key where the first one was.
+    async fn reconnect(&self, retry: &mut RetryState) -> Option<Connection> {
+        // A ticket is good for one attempt.
+        if let Some(hint) = retry.hint.take()
+            && let Some(uri) = self.redirect_uri(&hint.url)
+            && let Ok(Ok(dialed)) =
+                timeout_at(retry.deadline, connection::dial(&self.client, &uri)).await
+        {
+            return Some(self.build_connection(
+                dialed,
+                AuthMethod::Ticket,
+                json!({ "ticket": hint.ticket }),
+            ));
+        }
+        // The key goes where the application sent it, and nowhere else.
+        let uri = self.client.endpoint.join("/ws");
+        let key = self.client.key.as_ref()?;
+        loop {
+            retry.backoff().await?;
+            if let Ok(Ok(dialed)) =
+                timeout_at(retry.deadline, connection::dial(&self.client, &uri)).await
+            {
+                return Some(self.build_connection(
+                    dialed,
+                    AuthMethod::ApiKey,
+                    json!({ "token": key.expose() }),
+                ));
+            }
+        }
+    }
+
+    /// The address in a hint; none where it would be less safe than what the application chose.
+    fn redirect_uri(&self, url: &str) -> Option<Uri> {
+        let http = url.strip_prefix("ws").map(|rest| format!("http{rest}"))?;
+        let uri: Uri = http.parse().ok()?;
+        uri.host()?;
+        let is_tls = uri.scheme() == Some(&Scheme::HTTPS);
+        let must_be_tls = self.client.endpoint.uri.scheme() == Some(&Scheme::HTTPS);
+        (is_tls || !must_be_tls).then_some(uri)
+    }
+
+    /// Says who it is and what it has, then again what may not have arrived.
+    fn build_connection(
+        &self,
+        (stream, read_buf): (Stream, Bytes),
+        auth_method: AuthMethod,
+        mut auth: Value,
+    ) -> Connection {
+        let resume_state = self.shared.resume_state.lock();
+        auth["received"] = Value::Array(resume_state.received_positions());
+        let mut initial_frames = vec![auth_frame(auth, self.ack_mode)];
+        let items = resume_state.acks_to_resend();
+        drop(resume_state);
+        if !items.is_empty() {
+            initial_frames.push(ack_frame(&items).to_string().into_bytes());
+        }
+        if let Some(pending) = self.shared.pending.lock().as_ref() {
+            let mut messages: Vec<_> = pending.values().collect();
+            messages.sort_by_key(|message| message.seq);
+            initial_frames.extend(messages.into_iter().map(|message| message.frame.clone()));
+        }
+        Connection { stream, read_buf, initial_frames, auth_method, auth_responder: None }
+    }
+}
+
+/// Looking for a node to go on at, for as long as a call may take.
+struct RetryState {
+    hint: Option<ResumeHint>,
+    deadline: Instant,
+    backoff: Duration,
+    entropy: FastRng,
+}
+
+impl RetryState {
+    fn new(hint: Option<ResumeHint>, timeout: Duration) -> Self {
+        let deadline = Instant::now() + timeout;
+        Self { hint, deadline, backoff: Duration::ZERO, entropy: FastRng::from_os_rng() }
+    }
+
+    /// Waits before the next attempt; none before the first, none when the time is up.
+    async fn backoff(&mut self) -> Option<()> {
+        if Instant::now() + self.backoff >= self.deadline {
+            return None;
+        }
+        let percent = u32::try_from(self.entropy.next_in_range(50, 100)).unwrap_or(100);
+        sleep(self.backoff * percent / 100).await;
+        self.backoff = (self.backoff * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
+        Some(())
+    }
+}

@@ -1,0 +1,314 @@
+//! Texts in clear, which the radio sends and gets in its own name. The relay reads and writes them as JSON, the radio as
+//! packets. What waits for the relay is packets, too: those have a largest size, and JSON of the same text may be six
+//! times as long.
+
+use std::{
+    collections::VecDeque,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use heliograph_mesh_wire::{
+    Data, MAX_HOPS, MAX_PAYLOAD_BYTES, NodeNum, Packet, Payload,
+    plaintext::{INBOUND_TOPIC, InboundText, OutboundText, STATUS_TOPIC, TextStatus},
+    stream::MqttProxyMessage,
+};
+use prost::Message as _;
+
+use crate::backlog::MAX_DATA_BYTES;
+
+/// Texts of which the radio may still say that they did not arrive: it does so within minutes, and sends one in two
+/// seconds at most.
+const MAX_TRACKED_TEXTS: usize = 128;
+
+/// What the relay published, and no radio can send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OutboundError {
+    #[error("the relay gave out a text that is none, or is for nobody")]
+    Malformed,
+    #[error(
+        "the relay gave out a text of more than {MAX_PAYLOAD_BYTES} bytes, which no radio takes"
+    )]
+    TooLong,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct PlaintextProxy {
+    /// Ids and targets of what the radio was given to send, the newest first.
+    sent: VecDeque<(u32, NodeNum)>,
+}
+
+impl PlaintextProxy {
+    /// The packet that the radio with this number is to send. It has the id `spare` where the relay names none.
+    pub(crate) fn prepare_outbound(
+        &mut self,
+        json: &[u8],
+        radio: NodeNum,
+        fallback_id: u32,
+    ) -> Result<Packet, OutboundError> {
+        let outbound: OutboundText =
+            serde_json::from_slice(json).map_err(|_| OutboundError::Malformed)?;
+        let target = outbound.target_node_id;
+        if !target.is_unicast() {
+            return Err(OutboundError::Malformed);
+        }
+        if outbound.text.len() > MAX_PAYLOAD_BYTES {
+            return Err(OutboundError::TooLong);
+        }
+        let id = outbound.packet_id.filter(|id| *id != 0).unwrap_or(fallback_id);
+        self.sent.truncate(MAX_TRACKED_TEXTS - 1);
+        self.sent.push_front((id, target));
+        let hops = outbound.max_hops.min(MAX_HOPS);
+        // The radio's own settings say whether it may go to MQTT.
+        let data = Data { bitfield: None, ..Data::text(&outbound.text) };
+        Ok(Packet {
+            // It is the sender in any case, but some refusals go to whom this names.
+            from: radio.0,
+            to: target.0,
+            id,
+            hop_limit: hops,
+            hop_start: hops,
+            want_ack: outbound.want_ack,
+            payload: Some(Payload::Decoded(data)),
+            ..Packet::default()
+        })
+    }
+
+    /// For whom the packet with this id is, if it is one of those.
+    pub(crate) fn target(&self, id: u32) -> Option<NodeNum> {
+        self.sent.iter().find(|(sent_id, _)| *sent_id == id).map(|(_, target)| *target)
+    }
+
+    /// What the relay is to know of the text with this id, which the radio has no room for.
+    pub(crate) fn rejection_status(
+        &self,
+        id: u32,
+        radio: NodeNum,
+        error: i32,
+    ) -> Option<MqttProxyMessage> {
+        let status = TextStatus {
+            target_node_id: self.target(id)?,
+            gateway_node_id: radio,
+            packet_id: id,
+            error,
+        };
+        let data = serde_json::to_vec(&status).ok()?;
+        Some(MqttProxyMessage { topic: STATUS_TOPIC.into(), data: data.into() })
+    }
+
+    /// What the relay is to know of a packet that the radio got at that time, unix seconds: a text, or what became of one.
+    pub(crate) fn on_packet(&self, packet: &Packet, received_at: u32) -> Option<MqttProxyMessage> {
+        let (data, sender) = (packet.decoded()?, packet.sender());
+        let (topic, from) = match data.as_routing() {
+            Some((id, error)) => {
+                let target = match self.target(id) {
+                    // That somebody sent it on, which the radio tells as its own word, is no delivery.
+                    Some(target) if error != 0 || target == sender => target,
+                    // One from before we were started.
+                    None if sender != packet.recipient() => sender,
+                    _ => return None,
+                };
+                (STATUS_TOPIC, target)
+            }
+            None => {
+                // What came over MQTT is from the relay.
+                let is_for_relay = !packet.via_mqtt && sender != packet.recipient();
+                data.as_text().filter(|_| is_for_relay)?;
+                (INBOUND_TOPIC, sender)
+            }
+        };
+        let packet = Packet { from: from.0, rx_time: received_at, ..packet.clone() };
+        let data = packet.encode_to_vec();
+        let fits = data.len() <= MAX_DATA_BYTES;
+        fits.then(|| MqttProxyMessage { topic: topic.into(), data: data.into() })
+    }
+}
+
+/// What [`PlaintextProxy::on_packet`] made, as the relay reads it. Everything else stays as it is.
+pub(crate) fn transcode_to_json(message: MqttProxyMessage) -> MqttProxyMessage {
+    let json = match message.topic.as_str() {
+        INBOUND_TOPIC => {
+            Packet::decode(message.data.clone()).ok().and_then(|packet| inbound_json(&packet))
+        }
+        STATUS_TOPIC => {
+            Packet::decode(message.data.clone()).ok().and_then(|packet| status_json(&packet))
+        }
+        _ => None,
+    };
+    match json {
+        Some(json) => MqttProxyMessage { data: json.into(), ..message },
+        None => message,
+    }
+}
+
+fn inbound_json(packet: &Packet) -> Option<Vec<u8>> {
+    let received = UNIX_EPOCH + Duration::from_secs(packet.rx_time.into());
+    // No radio hears anything as loud as 0 dBm: then it did not come by radio.
+    let is_over_air = packet.rx_rssi != 0;
+    let inbound = InboundText {
+        message_id: format!("{:08x}{:08x}", packet.from, packet.id),
+        source_node_id: packet.sender(),
+        gateway_node_id: packet.recipient(),
+        text: packet.decoded()?.as_text()?.to_owned(),
+        hop_count: packet.hops(),
+        rssi: is_over_air.then_some(packet.rx_rssi),
+        snr: is_over_air.then_some(packet.rx_snr),
+        received_at: humantime::format_rfc3339_seconds(received).to_string(),
+    };
+    serde_json::to_vec(&inbound).ok()
+}
+
+fn status_json(packet: &Packet) -> Option<Vec<u8>> {
+    let (packet_id, error) = packet.decoded()?.as_routing()?;
+    let status = TextStatus {
+        target_node_id: packet.sender(),
+        gateway_node_id: packet.recipient(),
+        packet_id,
+        error,
+    };
+    serde_json::to_vec(&status).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_mesh_wire::RoutingError;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const RADIO: NodeNum = NodeNum(0x658e_a130);
+    const TARGET: NodeNum = NodeNum(0xa1b2_c3d4);
+    /// 2026-12-21 09:25 UTC.
+    const RECEIVED_AT: u32 = 1_797_845_100;
+
+    fn prepare_outbound(texts: &mut PlaintextProxy, json: &Value) -> Result<Packet, OutboundError> {
+        texts.prepare_outbound(json.to_string().as_bytes(), RADIO, 99)
+    }
+
+    fn hello_outbound() -> Value {
+        json!({"target_node_id": TARGET, "text": "Alice [web]: hello", "packet_id": 5, "max_hops": 9,
+            "want_ack": true})
+    }
+
+    fn packet(from: NodeNum, data: Data) -> Packet {
+        let payload = Some(Payload::Decoded(data));
+        Packet { from: from.0, to: RADIO.0, id: 0x1122_aa02, payload, ..Packet::default() }
+    }
+
+    /// What the relay reads, and where.
+    fn relay_message(texts: &PlaintextProxy, packet: &Packet) -> Option<(String, Value)> {
+        let message = transcode_to_json(texts.on_packet(packet, RECEIVED_AT)?);
+        Some((message.topic, serde_json::from_slice(&message.data).unwrap()))
+    }
+
+    #[test]
+    fn outbound_text_becomes_packet_from_radio() {
+        let mut texts = PlaintextProxy::default();
+        let packet = prepare_outbound(&mut texts, &hello_outbound()).unwrap();
+        let data = packet.decoded().unwrap();
+        assert_eq!((data.as_text(), data.bitfield), (Some("Alice [web]: hello"), None));
+        assert_eq!((packet.sender(), packet.recipient(), packet.id), (RADIO, TARGET, 5));
+        assert_eq!((packet.hop_limit, packet.hop_start, packet.want_ack), (7, 7, true));
+        let mut without_id = hello_outbound();
+        without_id["packet_id"].take();
+        assert_eq!(prepare_outbound(&mut texts, &without_id).unwrap().id, 99);
+        assert_eq!([5, 99, 6].map(|id| texts.target(id)), [Some(TARGET), Some(TARGET), None]);
+    }
+
+    #[test]
+    fn malformed_or_oversized_outbound_text_is_rejected() {
+        let mut texts = PlaintextProxy::default();
+        let mut prepare_with = |field: &str, value: Value| {
+            let mut json = hello_outbound();
+            json[field] = value;
+            prepare_outbound(&mut texts, &json).map(|_| ())
+        };
+        assert_eq!(prepare_with("text", "é".repeat(117).into()), Err(OutboundError::TooLong));
+        assert_eq!(prepare_with("text", "é".repeat(116).into()), Ok(()));
+        assert_eq!(prepare_with("text", 5.into()), Err(OutboundError::Malformed));
+        assert_eq!(
+            prepare_with("target_node_id", "!ffffffff".into()),
+            Err(OutboundError::Malformed)
+        );
+        assert_eq!(texts.prepare_outbound(b"hello", RADIO, 1), Err(OutboundError::Malformed));
+    }
+
+    #[test]
+    fn routing_result_is_reported_as_status() {
+        let mut texts = PlaintextProxy::default();
+        prepare_outbound(&mut texts, &hello_outbound()).unwrap();
+        let check_status = |from, id, error| {
+            let message = relay_message(&texts, &packet(from, Data::routing(id, error)))?;
+            let expected = json!({"target_node_id": TARGET, "gateway_node_id": RADIO, "packet_id": id,
+                "error": i32::from(error)});
+            assert_eq!(message, ("kosmo/mesh/status".into(), expected));
+            Some(())
+        };
+        use RoutingError::{MaxRetransmit, None as Arrived};
+        assert!(check_status(TARGET, 5, Arrived).is_some());
+        assert!(check_status(TARGET, 5, RoutingError::UnknownKey).is_some());
+        assert!(check_status(RADIO, 5, MaxRetransmit).is_some());
+        assert!(check_status(RADIO, 5, Arrived).is_none(), "somebody sent it on");
+        assert!(check_status(NodeNum(9), 5, Arrived).is_none(), "it was not for them");
+        // Of what it was given before we were started, its target alone can tell.
+        assert!(check_status(TARGET, 6, Arrived).is_some());
+        assert!(check_status(RADIO, 6, MaxRetransmit).is_none());
+    }
+
+    #[test]
+    fn text_addressed_to_radio_is_reported_as_inbound() {
+        let texts = PlaintextProxy::default();
+        let received = Packet {
+            hop_limit: 2,
+            hop_start: 3,
+            rx_rssi: -90,
+            rx_snr: 8.5,
+            ..packet(TARGET, Data::text("hello"))
+        };
+        let mut expected = json!({
+            "message_id": "a1b2c3d41122aa02", "source_node_id": TARGET, "gateway_node_id": RADIO,
+            "text": "hello", "hop_count": 1, "rssi": -90, "snr": 8.5, "received_at": "2026-12-21T09:25:00Z",
+        });
+        assert_eq!(
+            relay_message(&texts, &received),
+            Some(("kosmo/mesh/inbound".into(), expected.clone()))
+        );
+        let fields = expected.as_object_mut().unwrap();
+        fields.retain(|name, _| !["hop_count", "rssi", "snr"].contains(&name.as_str()));
+        let without_signal = packet(TARGET, Data::text("hello"));
+        assert_eq!(relay_message(&texts, &without_signal).unwrap().1, expected);
+
+        let from_web = Packet { via_mqtt: true, ..received.clone() };
+        let own = Packet { from: RADIO.0, ..received.clone() };
+        let encrypted = Packet { payload: Some(Payload::Encrypted("hello".into())), ..received };
+        let other = packet(TARGET, Data::position(&Default::default()));
+        for packet in [from_web, own, encrypted, other] {
+            assert_eq!(texts.on_packet(&packet, RECEIVED_AT), None);
+        }
+    }
+
+    #[test]
+    fn longest_text_fits_in_backlog_slot() {
+        // All that a radio can say of a packet, in as many bytes as it takes.
+        let largest = Packet {
+            channel: u32::MAX,
+            rx_snr: 1.0,
+            hop_limit: 7,
+            hop_start: 7,
+            want_ack: true,
+            priority: 127,
+            rx_rssi: -120,
+            public_key: vec![7; 32].into(),
+            pki_encrypted: true,
+            next_hop: 255,
+            relay_node: 255,
+            transport: 1,
+            ..packet(TARGET, Data { reply_id: 5, ..Data::text(&"\u{1}".repeat(MAX_PAYLOAD_BYTES)) })
+        };
+        let texts = PlaintextProxy::default();
+        let (_, inbound) = relay_message(&texts, &largest).unwrap();
+        assert_eq!(inbound["text"].as_str().unwrap().len(), MAX_PAYLOAD_BYTES);
+        let oversized = packet(TARGET, Data::text(&"a".repeat(450)));
+        assert_eq!(texts.on_packet(&oversized, RECEIVED_AT), None);
+    }
+}

@@ -1,0 +1,255 @@
+//! What a radio says to an application at its cable, or at its TCP port 4403, which speaks with the MQTT server for it.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use heliograph_mesh_wire::{
+    NodeNum, Packet, RoutingError,
+    stream::{
+        ChannelSettings, ChannelSlot, FrameDecoder, FromRadio, FromRadioPayload, ModuleConfig,
+        MqttModuleConfig, MqttProxyMessage, MyNodeInfo, QueueStatus, ToRadio, ToRadioPayload,
+        encode_frame,
+    },
+};
+
+use crate::{
+    link::{Link, LinkEvent, MAX_BACKLOG_LEN},
+    node::routing_packet,
+};
+
+/// After which it closes a connection on which nobody says anything.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Its queue of packets to send, which looks empty to whoever asks.
+pub(crate) const EMPTY_QUEUE_STATUS: QueueStatus =
+    QueueStatus { error: 0, free: 16, capacity: 16, packet_id: 0 };
+/// Between two texts that an application has it send.
+const MIN_TEXT_INTERVAL: Duration = Duration::from_secs(2);
+/// Packets of an application by whose ids it knows repeats: it drops them without a word.
+const MAX_SEEN_IDS: usize = 20;
+/// The role of its first channel.
+const ROLE_PRIMARY: i32 = 1;
+/// It prints what it does between what it says.
+const DEBUG_LOG_LINE: &[u8] = b"INFO  | 12:00:00 7 [SerialConsole] Client wants config\r\n";
+
+/// See the module.
+pub(crate) struct ClientApi {
+    number: NodeNum,
+    root_topic: String,
+    decoder: FrameDecoder,
+    output: Vec<u8>,
+    /// What it publishes, and what else it has to tell, as long as nobody takes it.
+    pending_publishes: VecDeque<FromRadioPayload>,
+    pending_other: VecDeque<FromRadioPayload>,
+    /// Whether the application knows how the radio is set: it is told nothing else before.
+    is_configured: bool,
+    /// Since when it said nothing, where there is one.
+    last_received_at: Option<Duration>,
+    has_sent_rebooted: bool,
+    last_id: u32,
+    /// Packets that applications had it send, the newest first.
+    seen: VecDeque<u32>,
+    /// When this one last did.
+    last_text_at: Option<Duration>,
+}
+
+impl ClientApi {
+    pub(crate) fn new(number: NodeNum, root_topic: String) -> Self {
+        Self {
+            number,
+            root_topic,
+            decoder: FrameDecoder::default(),
+            output: Vec::new(),
+            pending_publishes: VecDeque::new(),
+            pending_other: VecDeque::new(),
+            is_configured: false,
+            last_received_at: None,
+            has_sent_rebooted: false,
+            last_id: 0,
+            seen: VecDeque::new(),
+            last_text_at: None,
+        }
+    }
+
+    fn send(&mut self, payload: FromRadioPayload) {
+        self.last_id += 1;
+        self.output.extend(encode_frame(&FromRadio { id: self.last_id, payload: Some(payload) }));
+    }
+
+    /// Tells how it is set, as a radio in the mode of a proxy, and then what it heard meanwhile.
+    fn send_config(&mut self, config_id: u32) {
+        self.output.extend(DEBUG_LOG_LINE);
+        self.send(FromRadioPayload::MyInfo(MyNodeInfo { number: self.number.0 }));
+        let settings = Some(ChannelSettings { uplink_enabled: true, downlink_enabled: true });
+        self.send(FromRadioPayload::Channel(ChannelSlot {
+            index: 0,
+            settings,
+            role: ROLE_PRIMARY,
+        }));
+        self.send(FromRadioPayload::Channel(ChannelSlot { index: 1, ..ChannelSlot::default() }));
+        let root_topic = self.root_topic.clone();
+        let mqtt = MqttModuleConfig {
+            enabled: true,
+            encryption_enabled: true,
+            root: root_topic,
+            proxy_enabled: true,
+        };
+        self.send(FromRadioPayload::ModuleConfig(ModuleConfig { mqtt: Some(mqtt) }));
+        self.send(FromRadioPayload::ModuleConfig(ModuleConfig::default()));
+        self.send(FromRadioPayload::ConfigComplete(config_id));
+        self.is_configured = true;
+        let [publishes, other] =
+            [&mut self.pending_publishes, &mut self.pending_other].map(std::mem::take);
+        publishes.into_iter().chain(other).for_each(|payload| self.send(payload));
+    }
+
+    /// A packet that an application wants sent, unless it is a repeat or comes too soon. Of that it is told where the
+    /// packet says that it is from this radio: else the answer goes to nobody.
+    fn on_send_request(&mut self, packet: Packet, now: Duration) -> LinkEvent {
+        if packet.id != 0 {
+            if self.seen.contains(&packet.id) {
+                return LinkEvent::Handled;
+            }
+            self.seen.truncate(MAX_SEEN_IDS - 1);
+            self.seen.push_front(packet.id);
+        }
+        if self.last_text_at.is_none_or(|at| now >= at + MIN_TEXT_INTERVAL) {
+            self.last_text_at = Some(now);
+            return LinkEvent::SendRequest(packet);
+        }
+        self.send(FromRadioPayload::QueueStatus(QueueStatus {
+            packet_id: packet.id,
+            ..EMPTY_QUEUE_STATUS
+        }));
+        if packet.sender() == self.number {
+            let rejection = routing_packet(self.number, packet.id, RoutingError::RateLimited);
+            self.send(FromRadioPayload::Packet(Packet { id: self.last_id, ..rejection }));
+        }
+        LinkEvent::Handled
+    }
+}
+
+impl Link for ClientApi {
+    fn on_connected(&mut self, now: Duration) {
+        self.on_disconnected();
+        self.last_received_at = Some(now);
+        if !self.has_sent_rebooted {
+            self.has_sent_rebooted = true;
+            self.send(FromRadioPayload::Rebooted(true));
+        }
+    }
+
+    fn on_disconnected(&mut self) {
+        (self.decoder, self.output) = Default::default();
+        (self.is_configured, self.last_received_at, self.last_text_at) = (false, None, None);
+    }
+
+    fn handle_input(&mut self, bytes: &[u8]) {
+        self.decoder.feed(bytes);
+    }
+
+    fn take_output(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.output)
+    }
+
+    fn publish(&mut self, topic: String, envelope: Bytes, _: Duration) {
+        self.send_to_app(FromRadioPayload::MqttProxy(MqttProxyMessage { topic, data: envelope }));
+    }
+
+    fn send_to_app(&mut self, payload: FromRadioPayload) {
+        if self.is_configured {
+            return self.send(payload);
+        }
+        let backlog = match payload {
+            FromRadioPayload::MqttProxy(_) => &mut self.pending_publishes,
+            _ => &mut self.pending_other,
+        };
+        if backlog.len() == MAX_BACKLOG_LEN {
+            backlog.pop_front();
+        }
+        backlog.push_back(payload);
+    }
+
+    fn deadline(&self) -> Option<Duration> {
+        self.last_received_at.map(|last_received_at| last_received_at + IDLE_TIMEOUT)
+    }
+
+    fn poll_event(&mut self, now: Duration) -> Option<LinkEvent> {
+        let last_received_at = self.last_received_at?;
+        let Some(message) = self.decoder.next_message::<ToRadio>() else {
+            return (now >= last_received_at + IDLE_TIMEOUT).then_some(LinkEvent::Closed);
+        };
+        self.last_received_at = Some(now);
+        Some(match message.payload {
+            Some(ToRadioPayload::WantConfig(config_id)) => {
+                self.send_config(config_id);
+                LinkEvent::Connected
+            }
+            Some(ToRadioPayload::Disconnect(_)) => LinkEvent::Closed,
+            Some(ToRadioPayload::MqttProxy(published)) => LinkEvent::Envelope(published.data),
+            Some(ToRadioPayload::Heartbeat(())) => {
+                self.send(FromRadioPayload::QueueStatus(EMPTY_QUEUE_STATUS));
+                LinkEvent::Handled
+            }
+            Some(ToRadioPayload::Packet(packet)) => self.on_send_request(packet, now),
+            None => LinkEvent::Handled,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START: Duration = Duration::ZERO;
+
+    fn api() -> ClientApi {
+        let mut api = ClientApi::new(NodeNum(7), "msh/EU_868".into());
+        api.on_connected(START);
+        api
+    }
+
+    fn receive(api: &mut ClientApi, payload: ToRadioPayload) -> Option<LinkEvent> {
+        api.handle_input(&encode_frame(&ToRadio { payload: Some(payload) }));
+        api.poll_event(START)
+    }
+
+    fn sent_payloads(api: &mut ClientApi) -> Vec<FromRadioPayload> {
+        let mut decoder = FrameDecoder::default();
+        decoder.feed(&api.take_output());
+        std::iter::from_fn(|| decoder.next_message::<FromRadio>())
+            .filter_map(|message| message.payload)
+            .collect()
+    }
+
+    #[test]
+    fn messages_are_buffered_until_config_is_sent() {
+        let mut api = api();
+        for number in 0..=MAX_BACKLOG_LEN {
+            api.publish(format!("t{number}"), Bytes::new(), START);
+        }
+        assert_eq!(sent_payloads(&mut api), [FromRadioPayload::Rebooted(true)]);
+        assert_eq!(receive(&mut api, ToRadioPayload::WantConfig(9)), Some(LinkEvent::Connected));
+        let sent = sent_payloads(&mut api);
+        assert_eq!(sent[0], FromRadioPayload::MyInfo(MyNodeInfo { number: 7 }));
+        let end = sent
+            .iter()
+            .position(|payload| *payload == FromRadioPayload::ConfigComplete(9))
+            .unwrap();
+        let oldest = MqttProxyMessage { topic: "t1".into(), data: Bytes::new() };
+        assert_eq!(
+            (sent.len() - end - 1, &sent[end + 1]),
+            (MAX_BACKLOG_LEN, &FromRadioPayload::MqttProxy(oldest))
+        );
+    }
+
+    #[test]
+    fn heartbeat_gets_queue_status_and_idle_connection_closes() {
+        let mut api = api();
+        api.take_output();
+        assert_eq!(receive(&mut api, ToRadioPayload::Heartbeat(())), Some(LinkEvent::Handled));
+        assert_eq!(sent_payloads(&mut api), [FromRadioPayload::QueueStatus(EMPTY_QUEUE_STATUS)]);
+        assert_eq!(api.poll_event(IDLE_TIMEOUT / 2), None);
+        assert_eq!(api.poll_event(IDLE_TIMEOUT), Some(LinkEvent::Closed));
+        assert_eq!(receive(&mut api, ToRadioPayload::Disconnect(true)), Some(LinkEvent::Closed));
+    }
+}

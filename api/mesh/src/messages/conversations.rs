@@ -1,0 +1,96 @@
+//! What was said with each radio: under `p/` and its number how much there is, and under `t/`, its number and a number
+//! that falls which messages they are, so that the newest comes first.
+
+use heliograph_contracts::entities::{Row, Transaction, TxnError};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    rows::{MessageIdRow, MessageRow},
+    rules::{MAX_MESSAGES, get_message},
+};
+use crate::node_set::parse_hex_number;
+
+/// Talks that are listed, the last ones: whoever has more finds the others by their radio.
+const MAX_LISTED_CONVERSATIONS: usize = 100;
+
+/// What was said with one radio.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct ConversationRow {
+    message_count: u32,
+    /// The number of the newest one.
+    last_seq: u64,
+}
+impl Row for ConversationRow {}
+
+fn conversation_key(node: u32) -> String {
+    format!("p/{node:08x}")
+}
+
+fn entry_key(node: u32, seq: u64) -> String {
+    format!("t/{node:08x}{:016x}", u64::MAX - seq)
+}
+
+/// Adds a message, whose number is that of its first change.
+pub(super) fn add_message(
+    txn: &mut Transaction<'_>,
+    id: &str,
+    row: &MessageRow,
+) -> Result<(), TxnError> {
+    let existing: ConversationRow = txn.get(conversation_key(row.node))?.unwrap_or_default();
+    txn.put(
+        conversation_key(row.node),
+        &ConversationRow { message_count: existing.message_count + 1, last_seq: row.created_seq },
+    );
+    txn.put(entry_key(row.node, row.created_seq), &MessageIdRow(id.to_owned()));
+    Ok(())
+}
+
+/// Takes a message out.
+pub(super) fn remove_message(txn: &mut Transaction<'_>, row: &MessageRow) -> Result<(), TxnError> {
+    txn.delete(entry_key(row.node, row.created_seq));
+    match txn.get::<ConversationRow>(conversation_key(row.node))? {
+        Some(existing) if existing.message_count > 1 => {
+            txn.put(
+                conversation_key(row.node),
+                &ConversationRow { message_count: existing.message_count - 1, ..existing },
+            );
+        }
+        _ => txn.delete(conversation_key(row.node)),
+    }
+    Ok(())
+}
+
+/// How many messages there are of a talk, and the newest, which comes with its id.
+pub(super) type ConversationSummary = (u32, (String, MessageRow));
+
+/// The talks with most radios, the freshest first.
+pub(super) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationSummary>, TxnError> {
+    let mut conversations = txn.scan::<ConversationRow>("p/", "p0", MAX_MESSAGES as usize)?;
+    conversations.sort_by_key(|(_, conversation)| std::cmp::Reverse(conversation.last_seq));
+    let mut summaries = Vec::new();
+    for (key, conversation) in conversations.into_iter().take(MAX_LISTED_CONVERSATIONS) {
+        let node = parse_hex_number(&key[2..]).unwrap_or_default();
+        if let Some(last) = list_messages(txn, node, u64::MAX, 1)?.pop() {
+            summaries.push((conversation.message_count, last));
+        }
+    }
+    Ok(summaries)
+}
+
+/// What was said with a radio before the message of this number, the newest first.
+pub(super) fn list_messages(
+    txn: &mut Transaction<'_>,
+    node: u32,
+    before_seq: u64,
+    limit: usize,
+) -> Result<Vec<(String, MessageRow)>, TxnError> {
+    let start = entry_key(node, before_seq.saturating_sub(1));
+    let entries = txn.scan::<MessageIdRow>(start, format!("t/{node:08x}~"), limit)?;
+    let mut messages = Vec::with_capacity(entries.len());
+    for (_, MessageIdRow(id)) in entries {
+        if let Some(row) = get_message(txn, &id)? {
+            messages.push((id, row));
+        }
+    }
+    Ok(messages)
+}

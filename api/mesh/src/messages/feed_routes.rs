@@ -1,0 +1,223 @@
+//! An account's messages: as they change, those from radios alone, and by whom they were said with.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use futures_util::{Stream, stream};
+use heliograph_contracts::entities::{EntityWatch, Transaction};
+use heliograph_mesh_wire::NodeNum;
+use heliograph_server::{
+    BodyError, HttpResponse, LongPoll, Problem, RequestContext, json_response, sse_response,
+};
+use http::StatusCode;
+use serde_json::{Value, json};
+
+use super::{conversations, deletion, routes::message_json, rows::MessageRow, rules};
+use crate::{
+    accounts::{VerifiedToken, revocation, routes::invalid_field, rows::account_entity},
+    codes, nodes,
+    state::MeshState,
+};
+
+/// Messages in one answer.
+const PAGE_SIZE: usize = 100;
+/// The longest poll: proxies in between give up after a minute.
+const MAX_WAIT_SECS: u64 = 55;
+/// Between two signs of life of a stream.
+const SSE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(25);
+/// How long a stream lasts: then it is asked for anew, with a token that counts.
+const MAX_STREAM_DURATION: Duration = Duration::from_secs(60 * 60);
+
+/// Messages, each under its id.
+type MessagePage = Vec<(String, MessageRow)>;
+
+/// Numbers of these names in a call's query, 0 where they are not there.
+fn parse_query_numbers<const N: usize>(
+    ctx: &RequestContext,
+    names: [&str; N],
+) -> Result<[u64; N], Problem> {
+    let mut values = [0; N];
+    let query = ctx.parts.uri.query().unwrap_or_default().as_bytes();
+    for (field, value) in form_urlencoded::parse(query) {
+        if let Some(index) = names.iter().position(|name| *name == field) {
+            values[index] = value.parse().map_err(|_| {
+                invalid_field("query", "wrong_type", format!("`{field}` must be a whole number"))
+            })?;
+        }
+    }
+    Ok(values)
+}
+
+/// A radio's message, also in the words that bridges have for it; `None` for one to a radio.
+fn inbound_message_json((id, row): &(String, MessageRow)) -> Option<Value> {
+    let (rx, (_, at_ms)) = (row.rx?, row.history.first()?);
+    let received_at = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(*at_ms));
+    let mut message = message_json(id, row);
+    message["source_node_id"] = json!(NodeNum(row.node));
+    message["packet_id"] = row.content.packet_id.into();
+    message["hop_count"] = rx.hops.into();
+    message["received_at"] = received_at.to_string().into();
+    Some(message)
+}
+
+impl MeshState {
+    /// Messages that changed after this number, as soon as there are some; none once the poll is over.
+    async fn wait_for_changes(
+        &self,
+        token: &VerifiedToken,
+        watch: &mut EntityWatch,
+        after: u64,
+        poll: &LongPoll,
+    ) -> Result<MessagePage, Problem> {
+        loop {
+            let read = |txn: &mut Transaction<'_>| match revocation::is_revoked(txn, token)? {
+                true => Ok(None),
+                false => rules::list_changes(txn, after, PAGE_SIZE).map(Some),
+            };
+            let messages =
+                self.entities.read(&account_entity(&token.account), self.deadline(), read).await?;
+            let messages = messages.ok_or(codes::SIGN_IN)?;
+            let is_done = !messages.is_empty()
+                || tokio::select! {
+                    () = watch.changed() => false,
+                    () = poll.finished() => true,
+                };
+            if is_done {
+                return Ok(messages);
+            }
+        }
+    }
+
+    /// `GET messages/changes`.
+    pub(crate) async fn list_changes(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let token = self.authenticate(ctx).await?;
+        let [after, wait] = parse_query_numbers(ctx, ["after", "wait"])?;
+        let poll = &self.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
+        let mut watch = self.entities.watch(&account_entity(&token.account))?;
+        let messages = self.wait_for_changes(&token, &mut watch, after, poll).await?;
+        let last = messages.last().map_or(after, |(_, row)| row.change_seq);
+        let messages: Vec<_> = messages.iter().map(|(id, row)| message_json(id, row)).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "after": last })))
+    }
+
+    /// `GET inbox`: of the changes, what radios wrote. It is empty only where there is no more.
+    pub(crate) async fn list_inbox(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let token = self.authenticate(ctx).await?;
+        let [mut after, wait] = parse_query_numbers(ctx, ["after", "wait"])?;
+        let poll = &self.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
+        let mut watch = self.entities.watch(&account_entity(&token.account))?;
+        let mut messages = Vec::new();
+        // Each turn gets further through what the account keeps, which is bounded.
+        while messages.is_empty() {
+            let changed = self.wait_for_changes(&token, &mut watch, after, poll).await?;
+            let Some((_, last)) = changed.last() else { break };
+            after = last.change_seq;
+            messages.extend(changed.iter().filter_map(inbound_message_json));
+        }
+        Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "after": after })))
+    }
+
+    /// `GET messages/stream`: the changes as Server-Sent Events.
+    pub(crate) async fn stream_changes(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let token = self.authenticate(ctx).await?;
+        let after = match ctx.parts.headers.get("last-event-id") {
+            None => 0,
+            Some(last) => {
+                last.to_str().ok().and_then(|last| last.parse().ok()).ok_or_else(|| {
+                    invalid_field("Last-Event-ID", "wrong_type", "must be the `id` of an event")
+                })?
+            }
+        };
+        let watch = self.entities.watch(&account_entity(&token.account))?;
+        Ok(sse_response(self.change_events(token, watch, after)))
+    }
+
+    fn change_events(
+        &self,
+        token: VerifiedToken,
+        watch: EntityWatch,
+        after: u64,
+    ) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
+        let (state, lifetime) = (self.to_arc(), self.drain.long_poll(MAX_STREAM_DURATION));
+        stream::unfold((watch, after, lifetime), move |(mut watch, after, lifetime)| {
+            let (state, token) = (state.clone(), token.clone());
+            async move {
+                if lifetime.is_finished() {
+                    return None;
+                }
+                let poll = &state.drain.long_poll(SSE_KEEP_ALIVE_INTERVAL);
+                // Whoever asks again may find a node that has an answer.
+                let messages =
+                    state.wait_for_changes(&token, &mut watch, after, poll).await.ok()?;
+                let last = messages.last().map_or(after, |(_, row)| row.change_seq);
+                let event = |(id, row): &(String, MessageRow)| {
+                    format!("id: {}\ndata: {}\n\n", row.change_seq, message_json(id, row))
+                };
+                let events: String = messages.iter().map(event).collect();
+                let events = if events.is_empty() { ":\n\n".to_owned() } else { events };
+                Some((Ok(events.into()), (watch, last, lifetime)))
+            }
+        })
+    }
+
+    /// `GET messages/conversations`.
+    pub(crate) async fn list_conversations(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let conversations = self
+            .entities
+            .read(&account_entity(&account_name), self.deadline(), conversations::list_recent)
+            .await?;
+        let to_json = |(messages, (id, last)): &conversations::ConversationSummary| -> Value {
+            json!({ "node_id": NodeNum(last.node), "messages": messages, "last": message_json(id, last) })
+        };
+        let conversations: Vec<_> = conversations.iter().map(to_json).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "conversations": conversations })))
+    }
+
+    /// `GET messages/conversations/{node}`.
+    pub(crate) async fn get_conversation(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let node = nodes::parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
+        let [before] = parse_query_numbers(ctx, ["before"])?;
+        let before = if before == 0 { u64::MAX } else { before };
+        let read =
+            |txn: &mut Transaction<'_>| conversations::list_messages(txn, node, before, PAGE_SIZE);
+        let messages =
+            self.entities.read(&account_entity(&account_name), self.deadline(), read).await?;
+        // There may be more where as many came as fit.
+        let oldest = messages.last().filter(|_| messages.len() == PAGE_SIZE);
+        let before = oldest.map(|(_, row)| row.created_seq);
+        let messages: Vec<_> = messages.iter().map(|(id, row)| message_json(id, row)).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "before": before })))
+    }
+
+    /// `DELETE messages/conversations/{node}`.
+    pub(crate) async fn delete_conversation(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let node = nodes::parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
+        let delete = |txn: &mut Transaction<'_>| deletion::delete_conversation(txn, node, u64::MAX);
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        self.entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, delete)
+            .await?;
+        Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) })))
+    }
+}

@@ -1,0 +1,636 @@
+use heliograph_contracts::entities::TxnError;
+
+use super::*;
+use crate::{
+    accounts::{
+        rows::{VirtualNode, account_entity},
+        rules::set_node,
+    },
+    blocks::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange},
+    gateways::{self, TransmitJob},
+    messages::rows::PacketContent,
+    nodes::{rows::NodeUser, rules::PacketOrigin},
+    packets::UplinkPayload,
+    test_world::TestWorld,
+};
+
+const RADIO: u32 = 0x55b5_52b4;
+const WEB_USER: u32 = 0x580e_288e;
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A web user, and a radio that gateways may hear.
+struct Fixture(TestWorld, PlanCatalog);
+
+impl Fixture {
+    fn new(gateways: &[u32]) -> Self {
+        let mut mesh = Self(TestWorld::default(), PlanCatalog::default());
+        let node = VirtualNode { number: WEB_USER, key: [1; 32], name: "Alice".into() };
+        mesh.0.transact(&account_entity("alice"), |txn| set_node(txn, &node)).unwrap();
+        gateways.iter().for_each(|gateway| mesh.hear_radio(*gateway));
+        mesh
+    }
+
+    fn hear_radio(&mut self, gateway: u32) {
+        self.hear_radio_with(gateway, false);
+    }
+
+    fn hear_radio_with(&mut self, gateway: u32, supports_text: bool) {
+        let key = Some([2; 32]);
+        let user = NodeUser { long_name: "Bob".into(), short_name: "B".into(), key };
+        let rx = RxMetadata { gateway, hops: 1, rssi: -90, snr: 8.5 };
+        let payload = UplinkPayload::NodeInfo(user);
+        let record = |txn: &mut Transaction<'_>| {
+            nodes::rules::record_heard(txn, &payload, (rx, supports_text))
+        };
+        assert!(self.0.transact(&nodes::node_entity(RADIO), record).unwrap().is_some());
+    }
+
+    fn send(&mut self, id: &str, packet_ids: &[u32]) -> Result<MessageState, SendError> {
+        let encrypt = |packet: &u32| PacketContent::encrypted(*packet, vec![7; 40]);
+        self.send_contents(id, packet_ids.iter().map(encrypt).collect())
+    }
+
+    fn send_contents(
+        &mut self,
+        id: &str,
+        contents: Vec<PacketContent>,
+    ) -> Result<MessageState, SendError> {
+        let request = SendRequest { id: id.into(), to: RADIO, contents, hops: 3 };
+        self.0.transact(&account_entity("alice"), |txn| {
+            send(txn, ("alice", &self.1), std::slice::from_ref(&request))
+        })?;
+        Ok(self.state(id))
+    }
+
+    fn message(&mut self, id: &str) -> MessageRow {
+        self.0.transact(&account_entity("alice"), |txn| get_message(txn, id)).unwrap().unwrap()
+    }
+
+    fn state(&mut self, id: &str) -> MessageState {
+        self.message(id).state()
+    }
+
+    fn jobs(&mut self, gateway: u32) -> Vec<(bytes::Bytes, TransmitJob)> {
+        self.0
+            .transact(&gateways::gateway_entity(gateway), gateways::rules::read_schedule)
+            .unwrap()
+            .jobs
+    }
+
+    /// Whether radios there know Alice.
+    fn is_alice_announced(&mut self, gateway: u32) -> bool {
+        let schedule = self
+            .0
+            .transact(&gateways::gateway_entity(gateway), gateways::rules::read_schedule)
+            .unwrap();
+        schedule.announced.contains(&WEB_USER)
+    }
+
+    /// The gateway transmits what is first; answers the packet's id.
+    fn transmit(&mut self, gateway: u32) -> Option<u32> {
+        let (key, job) = self.jobs(gateway).into_iter().next()?;
+        let complete =
+            |txn: &mut Transaction<'_>| gateways::rules::complete_job(txn, &key, gateway);
+        self.0.transact(&gateways::gateway_entity(gateway), complete).unwrap();
+        Some(job.content.packet_id)
+    }
+
+    /// The radio has a text that this gateway sent in its own name.
+    fn ack_text(&mut self, gateway: u32, packet: u32) {
+        let origin = PacketOrigin::Gateway(gateway);
+        let report =
+            |txn: &mut Transaction<'_>| nodes::rules::on_routing_status(txn, origin, packet, 0);
+        self.0.transact(&nodes::node_entity(RADIO), report).unwrap();
+    }
+
+    fn report_status(&mut self, packet: u32, error: u32) {
+        let origin = PacketOrigin::WebUser { number: WEB_USER, via_gateway: 4 };
+        let report =
+            |txn: &mut Transaction<'_>| nodes::rules::on_routing_status(txn, origin, packet, error);
+        self.0.transact(&nodes::node_entity(RADIO), report).unwrap();
+    }
+}
+
+#[test]
+fn message_moves_from_pending_to_delivered() {
+    let mut mesh = Fixture::new(&[9]);
+    assert_eq!(mesh.send("m", &[5]), Ok(MessageState::Queued));
+    assert_eq!(mesh.message("m").radio_key, Some([2; 32]));
+    assert_eq!(mesh.transmit(9), Some(5));
+    assert_eq!((mesh.state("m"), mesh.message("m").gateway), (MessageState::Transmitted, Some(9)));
+    mesh.report_status(5, 0);
+    let row = mesh.message("m");
+    assert_eq!(row.gateway, Some(4), "it heard the answer");
+    let states: Vec<_> = row.history.iter().map(|(state, _)| *state).collect();
+    assert_eq!(
+        states,
+        [
+            MessageState::Pending,
+            MessageState::Queued,
+            MessageState::Transmitted,
+            MessageState::Delivered
+        ]
+    );
+    // Nothing of it is left on the way.
+    mesh.0.advance(Duration::from_secs(25 * 3600));
+    assert_eq!((mesh.state("m"), mesh.jobs(9).len()), (MessageState::Delivered, 0));
+}
+
+#[test]
+fn early_ack_implies_transmitted_state() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("m", &[5]).unwrap();
+    mesh.report_status(5, 0);
+    let states: Vec<_> = mesh.message("m").history.iter().map(|(state, _)| *state).collect();
+    assert_eq!(states[2..], [MessageState::Transmitted, MessageState::Delivered]);
+    assert_eq!(mesh.transmit(9), None);
+}
+
+#[test]
+fn error_before_gateway_confirmation_queues_next_packet() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("m", &[5, 6]).unwrap();
+    mesh.report_status(5, 35);
+    let jobs: Vec<_> = mesh.jobs(9).iter().map(|(_, job)| job.content.packet_id).collect();
+    assert_eq!(jobs, [6]);
+}
+
+#[test]
+fn send_to_unknown_radio_fails_without_consuming_rate_limit() {
+    let mut mesh = Fixture::new(&[]);
+    for _ in 0..10 {
+        assert_eq!(mesh.send("m", &[5]), Ok(MessageState::Failed));
+        assert_eq!(mesh.message("m").reason, Some(FailureReason::UnknownNode));
+    }
+    // And it has cost nothing.
+    mesh.hear_radio(9);
+    for (packet, id) in (10..).zip(["a", "b", "c", "d", "e"]) {
+        assert_eq!(mesh.send(id, &[packet]), Ok(MessageState::Queued));
+    }
+    assert!(matches!(mesh.send("f", &[6]), Err(SendError::RateLimited(1..=10_000))));
+}
+
+#[test]
+fn resend_with_same_id_is_deduplicated() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("m", &[5]).unwrap();
+    mesh.transmit(9);
+    assert_eq!(mesh.send("m", &[5]), Ok(MessageState::Transmitted));
+    assert_eq!(mesh.send("m", &[6]), Err(SendError::DuplicateId));
+    assert_eq!(mesh.transmit(9), None);
+}
+
+#[test]
+fn unacknowledged_packet_fails_after_three_attempts_but_accepts_late_ack() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("m", &[5]).unwrap();
+    for _ in 0..3 {
+        assert_eq!(mesh.transmit(9), Some(5));
+        assert_eq!(mesh.transmit(9), None);
+        mesh.0.advance(60 * SECOND);
+    }
+    let row = mesh.message("m");
+    assert_eq!(
+        (row.state(), row.reason),
+        (MessageState::Failed, Some(FailureReason::NoAcknowledgement))
+    );
+    assert_eq!(mesh.transmit(9), None);
+    // Late, and it counts.
+    mesh.report_status(5, 0);
+    assert_eq!(mesh.state("m"), MessageState::Delivered);
+}
+
+#[test]
+fn undecryptable_packet_is_retried_with_next_packet_id() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("m", &[5, 6]).unwrap();
+    assert_eq!(mesh.transmit(9), Some(5));
+    mesh.report_status(5, 35);
+    // After it was announced once more.
+    assert!(!mesh.is_alice_announced(9));
+    assert_eq!(mesh.transmit(9), Some(6));
+    // Too late for that one.
+    mesh.report_status(5, 35);
+    mesh.report_status(6, 35);
+    let row = mesh.message("m");
+    assert_eq!((row.state(), row.reason), (MessageState::Failed, Some(FailureReason::KeyUnknown)));
+}
+
+#[test]
+fn second_gateway_takes_over_after_timeout() {
+    let mut mesh = Fixture::new(&[8, 9]);
+    mesh.send("m", &[5]).unwrap();
+    // The one that heard the radio last.
+    assert_eq!((mesh.jobs(9).len(), mesh.jobs(8).len()), (1, 0));
+    mesh.0.advance(61 * SECOND);
+    assert!(mesh.message("m").is_delayed);
+    assert_eq!((mesh.jobs(9).len(), mesh.jobs(8).len()), (1, 1));
+    assert_eq!(mesh.transmit(8), Some(5));
+    assert_eq!(mesh.jobs(9).len(), 0);
+    assert!(!mesh.message("m").is_delayed);
+}
+
+#[test]
+fn gateway_returning_after_hours_transmits_queued_message() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("m", &[5]).unwrap();
+    mesh.0.advance(Duration::from_secs(23 * 3600));
+    assert!(mesh.message("m").is_delayed);
+    assert_eq!(mesh.transmit(9), Some(5));
+    assert!(!mesh.message("m").is_delayed);
+}
+
+#[test]
+fn message_without_gateway_fails_after_one_day() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("m", &[5]).unwrap();
+    mesh.0.advance(Duration::from_secs(23 * 3600));
+    assert_eq!((mesh.state("m"), mesh.message("m").is_delayed), (MessageState::Queued, true));
+    mesh.0.advance(Duration::from_secs(3601));
+    let row = mesh.message("m");
+    assert_eq!((row.state(), row.reason), (MessageState::Failed, Some(FailureReason::NoGateway)));
+    assert_eq!(mesh.jobs(9).len(), 0);
+    mesh.0.advance(Duration::from_secs(91 * 24 * 3600));
+    assert_eq!(
+        mesh.0.transact(&account_entity("alice"), |txn| get_message(txn, "m")).unwrap(),
+        None
+    );
+}
+
+#[test]
+fn radio_accepts_at_most_ten_messages_per_hour() {
+    let mut mesh = Fixture::new(&[9]);
+    for index in 0..12 {
+        let state = mesh.send(&format!("m{index}"), &[index + 1]);
+        assert_eq!(
+            state,
+            Ok(if index < 10 { MessageState::Queued } else { MessageState::Failed }),
+            "{index}"
+        );
+        mesh.0.advance(20 * SECOND);
+    }
+    assert_eq!(mesh.message("m11").reason, Some(FailureReason::NodeBusy));
+    mesh.0.advance(Duration::from_secs(3600));
+    assert_eq!(mesh.send("later", &[99]), Ok(MessageState::Queued));
+}
+
+#[test]
+fn duplicate_inbound_message_is_stored_once() {
+    let mut mesh = Fixture::new(&[9]);
+    let inbound = |gateway| InboundMessage {
+        from: RADIO,
+        key: Some([2; 32]),
+        content: PacketContent::encrypted(77, vec![1; 20]),
+        rx: RxMetadata { gateway, hops: 2, rssi: -100, snr: 1.0 },
+    };
+    let mut receive = |to, inbound| {
+        mesh.0
+            .transact(&account_entity("alice"), |txn| {
+                receive(txn, &PlanCatalog::default(), to, &inbound)
+            })
+            .unwrap()
+    };
+    let first = receive(WEB_USER, inbound(9));
+    // Heard by another gateway, or repeated: acknowledged again, under another id.
+    let second = receive(WEB_USER, inbound(8));
+    assert!(first.ack_id.is_some() && second.ack_id.is_some() && first.ack_id != second.ack_id);
+    assert_eq!((first.should_push, second.should_push), (true, false));
+    assert_eq!(receive(WEB_USER + 1, inbound(9)), ReceiveOutcome::default());
+    let all = mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 9)).unwrap();
+    assert_eq!(all.len(), 1);
+    assert_eq!((all[0].1.state(), all[0].1.rx.unwrap().gateway), (MessageState::Received, 9));
+}
+
+#[test]
+fn inbound_messages_over_monthly_quota_are_not_acknowledged() {
+    let mut mesh = Fixture::new(&[9]);
+    let free = PlanCatalog(vec![plans::Plan { answers: Some(5), ..plans::Plan::default() }]);
+    let is_acknowledged = |mesh: &mut Fixture, packet| {
+        let rx = RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 };
+        let content = PacketContent::encrypted(packet, vec![1; 20]);
+        let inbound = InboundMessage { from: RADIO, key: None, content, rx };
+        let received = mesh
+            .0
+            .transact(&account_entity("alice"), |txn| receive(txn, &free, WEB_USER, &inbound));
+        received.unwrap().ack_id.is_some()
+    };
+    for month in 0..2 {
+        // What is repeated counts once, and is acknowledged also when the month is spent.
+        let acks = [1, 1, 2, 3, 4, 5, 6, 5].map(|id| is_acknowledged(&mut mesh, 10 * month + id));
+        assert_eq!(acks, [true, true, true, true, true, true, false, true], "month {month}");
+        mesh.0.advance(plans::BILLING_MONTH);
+    }
+    let all = mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 99)).unwrap();
+    assert_eq!(all.len(), 10);
+}
+
+#[test]
+fn change_feed_returns_latest_state_per_message() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("a", &[5]).unwrap();
+    mesh.send("b", &[6]).unwrap();
+    let mut changes = |after| -> Vec<(String, u64)> {
+        let read = |txn: &mut Transaction<'_>| list_changes(txn, after, 9);
+        let found: Result<_, TxnError> = mesh.0.transact(&account_entity("alice"), read);
+        found.unwrap().into_iter().map(|(id, row)| (id, row.change_seq)).collect()
+    };
+    let before = changes(0);
+    assert_eq!(before.iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["a", "b"]);
+    let last = before[1].1;
+    assert_eq!(changes(last), []);
+    mesh.transmit(9);
+    let read = |txn: &mut Transaction<'_>| super::list_changes(txn, last, 9);
+    let after = mesh.0.transact(&account_entity("alice"), read).unwrap();
+    assert_eq!(after.len(), 1);
+    assert_eq!((after[0].0.as_str(), after[0].1.state()), ("a", MessageState::Transmitted));
+}
+
+#[test]
+fn reused_packet_id_fails_second_message() {
+    let mut mesh = Fixture::new(&[9]);
+    assert_eq!(mesh.send("a", &[5]), Ok(MessageState::Queued));
+    assert_eq!(mesh.send("b", &[5]), Ok(MessageState::Failed));
+    assert_eq!(mesh.message("b").reason, Some(FailureReason::PacketUsed));
+    assert_eq!((mesh.transmit(9), mesh.state("a")), (Some(5), MessageState::Transmitted));
+}
+
+#[test]
+fn untransmitted_message_is_refunded_to_quota() {
+    let mut mesh = Fixture::new(&[9]);
+    let free = plans::Plan { name: "free".into(), messages: Some(2), ..plans::Plan::default() };
+    mesh.1 = PlanCatalog(vec![free]);
+    mesh.send("a", &[5]).unwrap();
+    mesh.transmit(9);
+    mesh.send("b", &[6]).unwrap();
+    let is_quota_exceeded =
+        |result| matches!(result, Err(SendError::Quota(plans::QuotaError::Exhausted(_))));
+    assert!(is_quota_exceeded(mesh.send("c", &[7])));
+    // Both fail within a day: one was transmitted, the other never found a gateway.
+    mesh.0.advance(Duration::from_secs(25 * 3600));
+    assert_eq!([mesh.state("a"), mesh.state("b")], [MessageState::Failed; 2]);
+    assert!(mesh.send("d", &[8]).is_ok());
+    assert!(is_quota_exceeded(mesh.send("e", &[9])));
+}
+
+#[test]
+fn block_by_either_side_stops_messages() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("a", &[5]).unwrap();
+    let mut packet_id = 0;
+    let mut apply_block = |mesh: &mut Fixture, block| {
+        packet_id += 1;
+        mesh.0
+            .transact(&nodes::node_entity(RADIO), |txn| {
+                nodes::apply_command(txn, packet_id, Some(block), true)
+            })
+            .unwrap();
+    };
+    // What is on its way goes no further.
+    apply_block(&mut mesh, BlockChange::Block(ALL_WEB_USERS));
+    assert_eq!((mesh.state("a"), mesh.transmit(9)), (MessageState::Failed, None));
+    assert_eq!(mesh.send("b", &[6]), Ok(MessageState::Failed));
+    assert_eq!(mesh.message("b").reason, Some(FailureReason::Blocked));
+    apply_block(&mut mesh, BlockChange::Block(WEB_USER));
+    apply_block(&mut mesh, BlockChange::Unblock(ALL_WEB_USERS));
+    assert_eq!(mesh.send("c", &[7]), Ok(MessageState::Queued));
+    // The other way round.
+    let alice = account_entity("alice");
+    mesh.0.transact(&alice, |txn| BLOCKED_NODES.insert(txn, RADIO, 9)).unwrap();
+    assert_eq!(mesh.send("d", &[8]), Err(SendError::Blocked));
+    let inbound = InboundMessage {
+        from: RADIO,
+        key: None,
+        content: PacketContent::encrypted(77, vec![1; 20]),
+        rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
+    };
+    let receive =
+        |txn: &mut Transaction<'_>| receive(txn, &PlanCatalog::default(), WEB_USER, &inbound);
+    assert_eq!(mesh.0.transact(&alice, receive).unwrap(), ReceiveOutcome::default());
+}
+
+#[test]
+fn bulk_send_is_all_or_nothing() {
+    let mut mesh = Fixture::new(&[9]);
+    let request = |number: u32, to| SendRequest {
+        id: format!("m{number}"),
+        to,
+        contents: vec![PacketContent::encrypted(100 + number, vec![7; 40])],
+        hops: 3,
+    };
+    let send_all = |mesh: &mut Fixture, requests: &[SendRequest]| {
+        let plans = mesh.1.clone();
+        mesh.0.transact(&account_entity("alice"), |txn| send(txn, ("alice", &plans), requests))
+    };
+    // To radios that nobody heard: each fails by itself, and one turn is given back.
+    let all: Vec<_> = (0..100).map(|number| request(number, 1000 + number)).collect();
+    send_all(&mut mesh, &all).unwrap();
+    assert_eq!((mesh.state("m0"), mesh.state("m99")), (MessageState::Failed, MessageState::Failed));
+    for number in 200..205 {
+        send_all(&mut mesh, &[request(number, RADIO)]).unwrap();
+    }
+    assert!(matches!(send_all(&mut mesh, &[request(205, RADIO)]), Err(SendError::RateLimited(_))));
+    mesh.0.advance(60 * SECOND);
+    let plan = plans::Plan {
+        name: "free".into(),
+        messages: Some(10),
+        api: true,
+        ..plans::Plan::default()
+    };
+    mesh.1 = PlanCatalog(vec![plan]);
+    let all: Vec<_> = (300..311).map(|number| request(number, RADIO)).collect();
+    assert!(matches!(
+        send_all(&mut mesh, &all),
+        Err(SendError::Quota(plans::QuotaError::Exhausted(_)))
+    ));
+    let found = mesh.0.transact(&account_entity("alice"), |txn| get_message(txn, "m300")).unwrap();
+    assert_eq!(found, None);
+    assert!(send_all(&mut mesh, &all[..10]).is_ok());
+}
+
+#[test]
+fn deleted_account_leaves_only_reserved_node_number() {
+    let mut mesh = Fixture::new(&[9]);
+    for number in 0..450 {
+        mesh.0.advance(10 * SECOND);
+        mesh.send(&format!("m{number}"), &[number + 1]).unwrap();
+    }
+    mesh.0.transact(&account_entity("alice"), deletion::delete_account).unwrap();
+    mesh.0.advance(SECOND);
+    assert_eq!(
+        mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 1)).unwrap(),
+        []
+    );
+    let claim = |txn: &mut Transaction<'_>| nodes::rules::claim_number(txn, "bob");
+    assert_eq!(
+        mesh.0.transact(&nodes::node_entity(WEB_USER), claim),
+        Err(nodes::rules::ClaimError::Taken)
+    );
+    mesh.0.advance(Duration::from_secs(91 * 24 * 3600));
+    assert!(mesh.0.is_empty(&account_entity("alice")));
+}
+
+#[test]
+fn queued_message_cannot_be_deleted() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("a", &[5]).unwrap();
+    mesh.send("b", &[6]).unwrap();
+    assert_eq!(mesh.transmit(9), Some(5));
+    let delete = |mesh: &mut Fixture, id| {
+        mesh.0.transact(&account_entity("alice"), |txn| deletion::delete_message(txn, id)).unwrap()
+    };
+    assert_eq!(delete(&mut mesh, "b"), deletion::DeleteOutcome::StillQueued);
+    let delete_conversation =
+        |txn: &mut Transaction<'_>| deletion::delete_conversation(txn, RADIO, u64::MAX);
+    mesh.0.transact(&account_entity("alice"), delete_conversation).unwrap();
+    assert_eq!(delete(&mut mesh, "a"), deletion::DeleteOutcome::NotFound);
+    assert_eq!(mesh.state("b"), MessageState::Queued);
+    // What the radio answers finds nothing.
+    mesh.report_status(5, 0);
+    let all = mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 9)).unwrap();
+    assert_eq!(all.len(), 1);
+}
+
+#[test]
+fn gateway_serves_at_most_twenty_active_senders() {
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("a", &[5]).unwrap();
+    let gateway = gateways::gateway_entity(9);
+    for number in 0..20 {
+        assert_eq!(mesh.jobs(9).len(), 1, "{number}");
+        mesh.0
+            .transact(&gateway, |txn| gateways::rules::record_announcement(txn, 100 + number))
+            .unwrap();
+    }
+    assert_eq!(mesh.jobs(9), []);
+    // Until one of them has been silent for an hour.
+    mesh.0.advance(3599 * SECOND);
+    assert_eq!(mesh.jobs(9), []);
+    mesh.0.advance(SECOND);
+    assert_eq!(mesh.jobs(9).len(), 1);
+}
+
+#[test]
+fn new_gateway_takes_stalled_message_and_retries_rotate() {
+    // Its only gateway is gone, and another one hears the radio.
+    let mut mesh = Fixture::new(&[9]);
+    mesh.send("a", &[5]).unwrap();
+    mesh.0.advance(600 * SECOND);
+    mesh.hear_radio(8);
+    assert_eq!((mesh.transmit(8), mesh.transmit(9)), (Some(5), None));
+    // Repeated through each of them: one may hear the radio, and not be heard.
+    mesh.0.advance(60 * SECOND);
+    assert_eq!((mesh.transmit(8), mesh.transmit(9)), (None, Some(5)));
+}
+
+#[test]
+fn same_packet_id_to_two_radios_creates_two_jobs() {
+    let mut mesh = Fixture::new(&[9]);
+    let gateway = gateways::gateway_entity(9);
+    mesh.send("a", &[5]).unwrap();
+    let (_, job) = mesh.jobs(9).remove(0);
+    let delivery_id = nodes::rows::DeliveryId(WEB_USER, 5, 77);
+    let message = gateways::GatewayMessage::Transmit(TransmitJob { delivery_id, to: 77, ..job });
+    mesh.0
+        .transact(&gateway, |txn| -> Result<(), TxnError> {
+            txn.send_to_entity(&gateways::gateway_entity(9), &message);
+            Ok(())
+        })
+        .unwrap();
+    assert_eq!(mesh.jobs(9).len(), 2);
+}
+
+#[test]
+fn forged_inbound_messages_are_stored_separately_and_rate_limited() {
+    let mut mesh = Fixture::new(&[9]);
+    let mut receive = |payload: u8, packet| {
+        let inbound = InboundMessage {
+            from: RADIO,
+            key: None,
+            content: PacketContent::encrypted(packet, vec![payload; 20]),
+            rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
+        };
+        let receive =
+            |txn: &mut Transaction<'_>| receive(txn, &PlanCatalog::default(), WEB_USER, &inbound);
+        mesh.0.transact(&account_entity("alice"), receive).unwrap().ack_id.is_some()
+    };
+    assert!(receive(1, 77) && receive(2, 77) && receive(2, 77));
+    // And who invents many is heard no more.
+    let accepted = (100..200).filter(|packet| receive(1, *packet)).count();
+    assert_eq!(accepted, 29);
+    let all = mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 99)).unwrap();
+    assert_eq!(all.len(), 31);
+}
+
+/// A text in clear, as the gateway's radio sends it in its own name.
+fn text(id: &str, text: &str) -> Vec<PacketContent> {
+    vec![PacketContent::plaintext(id, text.into())]
+}
+
+#[test]
+fn plaintext_uses_only_text_capable_gateways() {
+    let mut mesh = Fixture::new(&[9]);
+    assert_eq!(mesh.send_contents("m", text("m", "hi")), Ok(MessageState::Failed));
+    assert_eq!(mesh.message("m").reason, Some(FailureReason::EncryptionRequired));
+    mesh.hear_radio_with(8, true);
+    mesh.hear_radio_with(9, false);
+    assert_eq!(mesh.send_contents("n", text("n", "hi")), Ok(MessageState::Queued));
+    // The same again is the same.
+    assert_eq!(mesh.send_contents("n", text("n", "hi")), Ok(MessageState::Queued));
+    assert_eq!(mesh.send_contents("n", text("n", "ho")), Err(SendError::DuplicateId));
+    assert_eq!((mesh.jobs(9).len(), mesh.jobs(8).len()), (0, 1));
+    let packet = mesh.transmit(8).unwrap();
+    // A web user's packet of that id is another one.
+    mesh.report_status(packet, 0);
+    assert_eq!(mesh.state("n"), MessageState::Transmitted);
+    mesh.ack_text(8, packet);
+    assert_eq!(mesh.state("n"), MessageState::Delivered);
+}
+
+#[test]
+fn plaintext_message_is_not_retransmitted() {
+    let mut mesh = Fixture::new(&[]);
+    mesh.hear_radio_with(8, true);
+    mesh.send_contents("m", text("m", "hi")).unwrap();
+    assert!(mesh.transmit(8).is_some());
+    mesh.0.advance(Duration::from_secs(10 * 60));
+    assert_eq!(mesh.transmit(8), None, "its radio has repeated it itself");
+    assert_eq!(mesh.message("m").reason, Some(FailureReason::NoAcknowledgement));
+}
+
+#[test]
+fn plaintext_length_limit_includes_sender_name() {
+    let mut mesh = Fixture::new(&[]);
+    mesh.hear_radio_with(8, true);
+    let max_bytes = 200 - "Alice [web]: ".len();
+    assert_eq!(
+        mesh.send_contents("m", text("m", &"x".repeat(max_bytes + 1))),
+        Err(SendError::TextTooLong(max_bytes))
+    );
+    assert_eq!(
+        mesh.send_contents("m", text("m", &"x".repeat(max_bytes))),
+        Ok(MessageState::Queued)
+    );
+}
+
+#[test]
+fn delivered_plaintext_sets_reply_target() {
+    let mut mesh = Fixture::new(&[]);
+    mesh.hear_radio_with(8, true);
+    let target = |mesh: &mut Fixture, gateway| {
+        let read = |txn: &mut Transaction<'_>| nodes::find_reply_target(txn, gateway);
+        let existing = mesh.0.transact(&nodes::node_entity(RADIO), read).unwrap();
+        existing.map(|(target, is_deliverable)| (target.account, is_deliverable))
+    };
+    mesh.send_contents("m", text("m", "hi")).unwrap();
+    let packet = mesh.transmit(8).unwrap();
+    assert_eq!(target(&mut mesh, 8), None, "it may never get there");
+    mesh.ack_text(8, packet);
+    assert_eq!(target(&mut mesh, 8), Some(("alice".into(), true)));
+    assert_eq!(target(&mut mesh, 9), None, "what others say they heard is no answer");
+    // Who is not wanted any more reads nothing, either.
+    let stop = |txn: &mut Transaction<'_>| {
+        nodes::apply_command(txn, 1, Some(BlockChange::Block(WEB_USER)), true)
+    };
+    mesh.0.transact(&nodes::node_entity(RADIO), stop).unwrap();
+    assert_eq!(target(&mut mesh, 8), Some(("alice".into(), false)));
+}

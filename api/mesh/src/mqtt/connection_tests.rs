@@ -1,0 +1,280 @@
+//! Whole connections over a pipe, with a door behind them that notes what it is told.
+
+use std::{
+    future::pending,
+    sync::Arc,
+    task::{Context, Waker},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use heliograph_server::MemoryBudget;
+use heliograph_websocket::{Protocol as _, SendBuffer};
+use parking_lot::Mutex;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
+    sync::{Notify, mpsc},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, SessionRegistry,
+    TopicFilters,
+    connection::run_connection,
+    session_tests::{GATEWAY, NODE_CONNECT, envelope, publish, subscribe},
+    websocket::tunnel,
+};
+
+const TEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Lets in who has no password, and notes all that is said.
+struct FakeBackend {
+    events_tx: mpsc::UnboundedSender<String>,
+    downlinks: Arc<Mutex<Vec<Downlink>>>,
+    /// What is heard is safe after one of these.
+    committed: Arc<Notify>,
+}
+
+struct FakeLink(Arc<FakeBackend>);
+
+impl Authenticator for FakeLink {
+    fn authenticate_gateway(
+        &self,
+        login: Login,
+    ) -> BoxFuture<'_, Result<Arc<dyn GatewayLink>, LoginError>> {
+        let error = match login.password.as_str() {
+            "" => None,
+            "later" => Some(LoginError::Unavailable),
+            _ => Some(LoginError::BadCredentials),
+        };
+        let link: Arc<dyn GatewayLink> = Arc::new(FakeLink(Arc::clone(&self.0)));
+        Box::pin(async move { error.map_or(Ok(link), Err) })
+    }
+}
+
+impl GatewayLink for FakeLink {
+    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let GatewayPublish::Envelope(envelope) = published else { return };
+            self.0.events_tx.send(format!("heard {}", envelope.len())).unwrap();
+            self.0.committed.notified().await;
+        })
+    }
+
+    fn on_filters_changed(&self, _: TopicFilters) {}
+
+    fn next_downlink(&self) -> BoxFuture<'_, Downlink> {
+        let next = self.0.downlinks.lock().pop();
+        Box::pin(async move {
+            match next {
+                Some(downlink) => downlink,
+                None => pending().await,
+            }
+        })
+    }
+
+    fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()> {
+        self.0.events_tx.send(format!("taken {id}")).unwrap();
+        Box::pin(async {})
+    }
+}
+
+struct Harness {
+    registry: Arc<SessionRegistry>,
+    backend: Arc<FakeBackend>,
+    events: mpsc::UnboundedReceiver<String>,
+    /// The node goes away.
+    drain: Arc<Notify>,
+}
+
+impl Harness {
+    fn new() -> Self {
+        let (events_tx, events) = mpsc::unbounded_channel();
+        let backend = Arc::new(FakeBackend {
+            events_tx,
+            downlinks: Arc::default(),
+            committed: Arc::default(),
+        });
+        let registry = SessionRegistry::new(Arc::new(FakeLink(Arc::clone(&backend))));
+        Self { registry, backend, events, drain: Arc::default() }
+    }
+
+    fn connect(&self) -> DuplexStream {
+        let (client, server) = duplex(64 * 1024);
+        let drain = Arc::clone(&self.drain);
+        let reservation = MemoryBudget::standalone(1 << 20).reservation();
+        let registry = Arc::clone(&self.registry);
+        tokio::spawn(async move {
+            run_connection(
+                Box::new(server),
+                Box::new(super::MqttPeer::loopback()),
+                registry,
+                reservation,
+                Box::pin(drain.notified_owned()),
+            )
+            .await;
+        });
+        client
+    }
+
+    async fn next_event(&mut self) -> String {
+        timeout(TEST_TIMEOUT, self.events.recv()).await.unwrap().unwrap()
+    }
+}
+
+async fn expect_bytes(client: &mut DuplexStream, expected: &[u8]) {
+    let mut received = vec![0; expected.len()];
+    timeout(TEST_TIMEOUT, client.read_exact(&mut received)).await.unwrap().unwrap();
+    assert_eq!(received, expected);
+}
+
+async fn read_until_closed(mut client: DuplexStream) -> Vec<u8> {
+    let mut rest = Vec::new();
+    timeout(Duration::from_secs(3600), client.read_to_end(&mut rest)).await.unwrap().unwrap();
+    rest
+}
+
+#[tokio::test(start_paused = true)]
+async fn stock_firmware_connects_subscribes_publishes_and_times_out() {
+    let mut harness = Harness::new();
+    let mut node = harness.connect();
+    // Byte after byte, as a bad line brings it.
+    for byte in NODE_CONNECT {
+        node.write_all(&[*byte]).await.unwrap();
+    }
+    expect_bytes(&mut node, &[0x20, 2, 0, 0]).await;
+    let topic = "/2/e/PKI/!580e288e".to_owned();
+    let downlink =
+        Downlink { id: 7, topic, payload: Bytes::from_static(b"sealed"), needs_ack: true };
+    harness.backend.downlinks.lock().push(downlink);
+    node.write_all(&subscribe(2, "msh/2/e/PKI/+", 1, false)).await.unwrap();
+    expect_bytes(&mut node, &[0x90, 3, 0, 2, 1]).await;
+    expect_bytes(&mut node, &publish("msh/2/e/PKI/!580e288e", b"sealed", Some(1), false)).await;
+    node.write_all(&[0x40, 2, 0, 1]).await.unwrap();
+    assert_eq!(harness.next_event().await, "taken 7");
+    // Acknowledged once it is safe, and not before; pings are answered meanwhile.
+    let own_envelope = envelope(GATEWAY);
+    node.write_all(&publish("msh/2/e/A/!a1b2c3d4", &own_envelope, Some(9), false)).await.unwrap();
+    node.write_all(&[0xc0, 0]).await.unwrap();
+    assert_eq!(harness.next_event().await, format!("heard {}", own_envelope.len()));
+    expect_bytes(&mut node, &[0xd0, 0]).await;
+    harness.backend.committed.notify_one();
+    expect_bytes(&mut node, &[0x40, 2, 0, 9]).await;
+    // It falls silent.
+    let start = Instant::now();
+    assert!(read_until_closed(node).await.is_empty());
+    assert_eq!(start.elapsed().as_millis() / 100, 225);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_connect_gets_matching_connack_code() {
+    let harness = Harness::new();
+    let connect_packet = |id: &str, password: &str| {
+        let length = |text: &str| [0, u8::try_from(text.len()).unwrap()];
+        let rest =
+            [&length(id)[..], id.as_bytes(), &[0, 0], &length(password), password.as_bytes()];
+        let body = [b"\0\x04MQTT\x04\xc2\0\x0f", &rest.concat()[..]].concat();
+        [&[0x10, u8::try_from(body.len()).unwrap()][..], &body].concat()
+    };
+    for (first_packet, expected) in [
+        (connect_packet("!a1b2c3d4", "wrong"), &[0x20, 2, 0, 4][..]),
+        (connect_packet("!a1b2c3d4", "later"), &[0x20, 2, 0, 3]),
+        (connect_packet("thermometer", ""), &[0x20, 2, 0, 2]),
+        (b"\x10\x0c\0\x04MQTT\x06\x02\0\0\0\0".to_vec(), &[0x20, 2, 0, 1]),
+        (b"GET / HTTP/1.1\r\n\r\n".to_vec(), &[]),
+        (b"\x10\xff\xff\xff\x7f\0\x04MQTT\x04\x02".to_vec(), &[]),
+    ] {
+        let mut client = harness.connect();
+        client.write_all(&first_packet).await.unwrap();
+        assert_eq!(read_until_closed(client).await, expected, "{first_packet:x?}");
+    }
+    let start = Instant::now();
+    assert!(read_until_closed(harness.connect()).await.is_empty());
+    assert!(start.elapsed() < Duration::from_secs(15), "nodes wait no longer");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reconnect_takes_over_previous_session() {
+    let harness = Harness::new();
+    let mut first = harness.connect();
+    first.write_all(NODE_CONNECT).await.unwrap();
+    expect_bytes(&mut first, &[0x20, 2, 0, 0]).await;
+    let mut second = harness.connect();
+    second.write_all(NODE_CONNECT).await.unwrap();
+    expect_bytes(&mut second, &[0x20, 2, 0, 0]).await;
+    let start = Instant::now();
+    assert!(read_until_closed(first).await.is_empty());
+    assert_eq!(start.elapsed(), Duration::ZERO);
+    second.write_all(&[0xc0, 0]).await.unwrap();
+    expect_bytes(&mut second, &[0xd0, 0]).await;
+    harness.drain.notify_one();
+    assert!(read_until_closed(second).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_never_reads_is_disconnected() {
+    let harness = Harness::new();
+    let mut node = harness.connect();
+    node.write_all(NODE_CONNECT).await.unwrap();
+    let pings = async {
+        // It takes no answer, and so it is heard no more at some time.
+        let flood = [0xc0, 0].repeat(4096);
+        while timeout(Duration::from_secs(1), node.write_all(&flood)).await.is_ok() {}
+        let start = Instant::now();
+        while node.write_all(&flood).await.is_ok() {}
+        start.elapsed()
+    };
+    assert!(pings.await <= Duration::from_secs(63));
+}
+
+/// More than a connection works off at once.
+const PUBLISH_COUNT: usize = 40;
+
+impl Harness {
+    async fn expect_all_publishes(&mut self, bytes: usize) {
+        for _ in 0..PUBLISH_COUNT {
+            assert_eq!(self.next_event().await, format!("heard {bytes}"));
+            self.backend.committed.notify_one();
+        }
+    }
+}
+
+/// Its line broke with our answers on their way: what radios said is worth no less for it.
+#[tokio::test(start_paused = true)]
+async fn publishes_sent_before_connection_loss_are_processed() {
+    let mut harness = Harness::new();
+    let own_envelope = envelope(GATEWAY);
+    let bytes = publish("msh/2/e/A/!a1b2c3d4", &own_envelope, Some(9), false).repeat(PUBLISH_COUNT);
+    let bytes = [NODE_CONNECT, &bytes].concat();
+    let mut node = harness.connect();
+    node.write_all(&bytes).await.unwrap();
+    drop(node);
+    harness.expect_all_publishes(own_envelope.len()).await;
+
+    let mut tunnel = tunnel(
+        Arc::clone(&harness.registry),
+        super::MqttPeer::loopback(),
+        MemoryBudget::standalone(1 << 20).reservation(),
+    );
+    tunnel.on_binary(&bytes, &mut SendBuffer::default(), &mut Context::from_waker(Waker::noop()));
+    Box::new(tunnel).on_closed();
+    harness.expect_all_publishes(own_envelope.len()).await;
+}
+
+#[tokio::test]
+async fn connection_future_fits_in_384_bytes() {
+    let harness = Harness::new();
+    let (_, server) = duplex(64);
+    let reservation = MemoryBudget::standalone(0).reservation();
+    let drain = Box::pin(sleep(TEST_TIMEOUT));
+    let future = run_connection(
+        Box::new(server),
+        Box::new(super::MqttPeer::loopback()),
+        Arc::clone(&harness.registry),
+        reservation,
+        drain,
+    );
+    let bytes = size_of_val(&future);
+    assert!(bytes <= 384, "{bytes}");
+}

@@ -1,0 +1,101 @@
+//! Through which gateways a message goes to its radio.
+
+use std::{cmp::Reverse, time::Duration};
+
+use heliograph_contracts::entities::Transaction;
+
+use super::{
+    NodeMessage,
+    rows::{GatewaySighting, NodeRow, PendingDelivery},
+    rules::store_delivery,
+};
+use crate::{accounts::rows::SERVICE_ACCOUNT, gateways, packets::web_display_name};
+
+/// How long gateways may take until the sender is told that it takes longer, and others are asked.
+const GATEWAY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Who heard a radio in the same part of an hour heard the same of it: of each gateway it is noted every five minutes.
+const RECENCY_BUCKET: Duration = Duration::from_secs(10 * 60);
+/// A link is better than another that stands out of the noise by so many dB more: less changes from packet to packet.
+const SNR_BUCKET_DB: f32 = 6.0;
+
+/// Gateways in the order in which they are asked: who heard the radio last, and of those who did so together the one with the
+/// shortest way, and then the clearest one.
+fn rank_gateways(sightings: &[GatewaySighting]) -> Vec<GatewaySighting> {
+    let latest_ms = sightings.iter().map(|sighting| sighting.at_ms).max().unwrap_or_default();
+    let mut sightings = sightings.to_vec();
+    sightings.sort_by_key(|sighting| {
+        let age = (latest_ms - sighting.at_ms) / RECENCY_BUCKET.as_millis() as u64;
+        (age, sighting.rx.hops, Reverse((sighting.rx.snr / SNR_BUCKET_DB).round() as i32))
+    });
+    sightings
+}
+
+/// Has one more gateway transmit the message, of those that were not asked yet: the best one, and for each repeat the next,
+/// since a gateway may hear a radio that does not hear it.
+pub(super) fn assign_next_gateway(
+    txn: &mut Transaction<'_>,
+    node: &NodeRow,
+    delivery: &mut PendingDelivery,
+) {
+    let delivery_id = delivery.request.delivery_id();
+    let is_encrypted = delivery.request.is_encrypted();
+    let mut candidates = rank_gateways(&node.heard_by);
+    candidates.retain(|sighting| is_encrypted || sighting.supports_text);
+    let offset = delivery.attempts as usize % candidates.len().max(1);
+    candidates.rotate_left(offset);
+    let mut candidates = candidates.iter().map(|sighting| sighting.rx.gateway);
+    let next = candidates.find(|gateway| !delivery.assigned_gateways.contains(gateway));
+    if let Some(gateway) = next {
+        delivery.assigned_gateways.push(gateway);
+        send_job(txn, gateway, delivery);
+    }
+    txn.set_timer(format!("t/{delivery_id}"), GATEWAY_TIMEOUT, &NodeMessage::Timeout(delivery_id));
+    store_delivery(txn, delivery);
+}
+
+/// Has this gateway transmit it.
+pub(super) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &PendingDelivery) {
+    let mut sender = delivery.request.sender.clone();
+    if delivery.request.account != SERVICE_ACCOUNT {
+        sender.name = web_display_name(&sender.name);
+    }
+    let job = gateways::TransmitJob {
+        delivery_id: delivery.request.delivery_id(),
+        to: delivery.request.to,
+        sender,
+        content: delivery.request.contents[delivery.packet_index].clone(),
+        hop_limit: delivery.request.hops,
+        // What it could not read before it may not have known the sender for.
+        needs_announcement: delivery.packet_index > 0,
+    };
+    txn.send_to_entity(
+        &gateways::gateway_entity(gateway),
+        &gateways::GatewayMessage::Transmit(job),
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::messages::rows::RxMetadata;
+
+    #[test]
+    fn gateways_rank_by_recency_then_hops_then_snr() {
+        let sighting = |gateway, minutes_ago: u64, hops, snr| GatewaySighting {
+            rx: RxMetadata { gateway, hops, rssi: -90, snr },
+            at_ms: 1_800_000_000_000 - minutes_ago * 60_000,
+            supports_text: false,
+        };
+        for (sightings, expected) in [
+            (vec![sighting(1, 0, 0, -15.0), sighting(2, 4, 0, 8.0)], [2, 1]),
+            (vec![sighting(1, 0, 0, 6.5), sighting(2, 4, 0, 8.0)], [1, 2]),
+            (vec![sighting(1, 0, 2, 8.0), sighting(2, 4, 0, -3.0)], [2, 1]),
+            // The radio may have moved on since.
+            (vec![sighting(1, 0, 2, -15.0), sighting(2, 60, 0, 8.0)], [1, 2]),
+        ] {
+            let order: Vec<_> =
+                rank_gateways(&sightings).iter().map(|sighting| sighting.rx.gateway).collect();
+            assert_eq!(order, expected, "{sightings:?}");
+        }
+    }
+}

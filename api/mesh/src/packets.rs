@@ -1,0 +1,269 @@
+//! What gateways hear, read with the channel's key alone, and what they are given.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use heliograph_mesh_wire::{
+    Channel, Data, Envelope, NodeNum, PKI_CHANNEL, Packet, PacketBuilder, Position, User, plaintext,
+};
+
+use crate::{
+    gateways::TransmitJob,
+    messages::rows::{PacketContent, RxMetadata},
+    nodes::{self, SenderInfo, rows::GeoPosition},
+};
+
+/// The longest name that all radios keep whole.
+const MAX_NAME_BYTES: usize = 24;
+/// By which people at radios know who writes from the web.
+const WEB_SUFFIX: &str = " [web]";
+/// Who has no name of their own to show.
+const FALLBACK_NAME: &str = "Somebody";
+
+/// What a packet says, as far as we may know.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum UplinkPayload {
+    /// Who its writer is.
+    NodeInfo(nodes::rows::NodeUser),
+    /// What became of the packet of this id: an error, or 0.
+    RoutingStatus(u32, u32),
+    /// Where its writer is, who lets others know.
+    Position(GeoPosition),
+    /// Something for its recipient alone.
+    Encrypted(PacketContent),
+    /// Anything else: nothing of it is read.
+    Other,
+}
+
+/// A packet that a gateway heard.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Uplink {
+    /// Who wrote it.
+    pub(crate) from: u32,
+    /// For whom.
+    pub(crate) to: u32,
+    /// Its id.
+    pub(crate) packet_id: u32,
+    /// Whether its writer waits for an acknowledgement.
+    pub(crate) wants_ack: bool,
+    /// How it was heard.
+    pub(crate) rx: RxMetadata,
+    /// What it says.
+    pub(crate) payload: UplinkPayload,
+}
+
+impl Uplink {
+    /// Reads an envelope of this gateway; `None` for what is none, or came from the Internet itself.
+    pub(crate) fn decode(envelope: &Bytes, gateway: u32, channel: &Channel) -> Option<Self> {
+        let envelope = Envelope::parse(envelope).ok()?;
+        let packet = envelope.packet?;
+        if packet.via_mqtt || !packet.sender().is_unicast() {
+            return None;
+        }
+        let rx = RxMetadata {
+            gateway,
+            hops: packet.hops().and_then(|hops| u8::try_from(hops).ok()).unwrap_or_default(),
+            rssi: packet.rx_rssi,
+            snr: packet.rx_snr,
+        };
+        let payload = match envelope.channel_id.as_str() {
+            PKI_CHANNEL => decode_pki_packet(&packet),
+            name if name == channel.name() => decode_channel_packet(&packet, gateway, channel),
+            _ => UplinkPayload::Other,
+        };
+        let Packet { from, to, id, want_ack, .. } = packet;
+        Some(Self { from, to, packet_id: id, wants_ack: want_ack, rx, payload })
+    }
+}
+
+fn decode_pki_packet(packet: &Packet) -> UplinkPayload {
+    packet.encrypted().map_or(UplinkPayload::Other, |payload| {
+        UplinkPayload::Encrypted(PacketContent::encrypted(packet.id, payload.to_vec()))
+    })
+}
+
+fn decode_channel_packet(packet: &Packet, gateway: u32, channel: &Channel) -> UplinkPayload {
+    let data = packet
+        .encrypted()
+        .and_then(|payload| channel.decrypt(payload, packet.sender(), packet.id).ok());
+    let Some(data) = data else { return UplinkPayload::Other };
+    if let Some((packet, error)) = data.as_routing() {
+        return UplinkPayload::RoutingStatus(packet, u32::try_from(error).unwrap_or(u32::MAX));
+    }
+    if let Some(Position { latitude: Some(latitude), longitude: Some(longitude), .. }) =
+        data.as_position()
+    {
+        return UplinkPayload::Position(GeoPosition { latitude, longitude });
+    }
+    // Whose radio is on the Internet wants to be there.
+    let is_public = data.allows_mqtt() || packet.from == gateway;
+    data.as_user().map_or(UplinkPayload::Other, |user| {
+        UplinkPayload::NodeInfo(to_node_user(&user, is_public))
+    })
+}
+
+/// What is kept of it: of who wants to be known to nobody the key alone, or nobody could read what they write to the web.
+fn to_node_user(user: &User, is_public: bool) -> nodes::rows::NodeUser {
+    let public_name = |public_name: String| if is_public { public_name } else { String::new() };
+    nodes::rows::NodeUser {
+        long_name: public_name(user.long_name()),
+        short_name: public_name(user.short_name()),
+        key: user.public_key.as_ref().try_into().ok(),
+    }
+}
+
+/// A web user's message.
+pub(crate) fn message_envelope(job: &TransmitJob) -> Envelope {
+    let from = NodeNum(job.sender.number);
+    let outgoing = PacketBuilder {
+        hops: job.hop_limit.into(),
+        want_ack: true,
+        ..PacketBuilder::new(from, NodeNum(job.to), job.content.packet_id)
+    };
+    outgoing.pki_envelope(job.content.payload.clone().into(), from)
+}
+
+/// A web user's text for a gateway that sends it in its own name, and its topic. It says who wrote it, and from where.
+pub(crate) fn text_document(job: &TransmitJob, queued_at_ms: u64) -> (String, Bytes) {
+    let target = NodeNum(job.to);
+    let text = job.content.as_text().unwrap_or_default();
+    let created_at = UNIX_EPOCH + Duration::from_millis(queued_at_ms);
+    let document = plaintext::OutboundText {
+        message_id: job.delivery_id.to_string(),
+        sender_user_id: NodeNum(job.sender.number).to_string(),
+        target_node_id: target,
+        text: format!("{}: {text}", job.sender.name),
+        priority: "normal".to_owned(),
+        max_hops: job.hop_limit.into(),
+        want_ack: true,
+        created_at: humantime::format_rfc3339_seconds(created_at).to_string(),
+        retry_count: 0,
+        packet_id: Some(job.content.packet_id),
+    };
+    let document = serde_json::to_vec(&document).expect("it is made of texts and numbers");
+    (format!("{}{target}", plaintext::OUTBOUND_TOPIC_PREFIX), document.into())
+}
+
+/// A web user's name as people at radios read it: nobody takes them for a radio, nor for the relay.
+pub(crate) fn web_display_name(name: &str) -> String {
+    // These would turn round what follows them.
+    let is_bidi_control = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let name = name.replace(is_bidi_control, "");
+    let max_len = name.len().min(MAX_NAME_BYTES - WEB_SUFFIX.len());
+    let end = (0..=max_len).rfind(|end| name.is_char_boundary(*end)).unwrap_or_default();
+    let name = match name[..end].trim() {
+        "" => FALLBACK_NAME,
+        name if impersonates_service_node(name) => FALLBACK_NAME,
+        name => name,
+    };
+    format!("{name}{WEB_SUFFIX}")
+}
+
+/// Whether people could write STOP to whoever has this name: the relay's own node is called "STOP ends web messages".
+fn impersonates_service_node(name: &str) -> bool {
+    let name = name.to_lowercase().replace('0', "o").replace('5', "s");
+    let words = name.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty());
+    // Stopford is somebody's name.
+    let is_short_first_word = words.clone().next().is_some_and(|first| first.len() <= "stop".len());
+    let letters: String = words.collect();
+    letters.starts_with("stopends") || is_short_first_word && letters.starts_with("stop")
+}
+
+/// A web user's text as people at radios read it.
+pub(crate) fn prefix_sender_name(name: &str, text: &str) -> String {
+    format!("{}: {text}", web_display_name(name))
+}
+
+/// Tells radios who writes to them.
+pub(crate) fn announcement_envelope(sender: &SenderInfo, channel: &Channel) -> Envelope {
+    let number = NodeNum(sender.number);
+    let base_name = sender.name.strip_suffix(WEB_SUFFIX).unwrap_or(&sender.name);
+    let short_name: String =
+        base_name.chars().filter(char::is_ascii_alphanumeric).take(4).collect();
+    let short_name = if short_name.is_empty() { "web".to_owned() } else { short_name };
+    let user = User::new(number, &sender.name, &short_name, &sender.key);
+    let outgoing = PacketBuilder::new(number, NodeNum::BROADCAST, sender.announcement_id);
+    outgoing.channel_envelope(channel, &Data::user(&user, false), number)
+}
+
+/// Tells a radio that its packet arrived, in the name of a web user.
+pub(crate) fn ack_envelope(
+    (from, packet_id): (u32, u32),
+    (to, acked_packet_id): (u32, u32),
+    channel: &Channel,
+) -> Envelope {
+    let from = NodeNum(from);
+    PacketBuilder::new(from, NodeNum(to), packet_id).channel_envelope(
+        channel,
+        &Data::ack(acked_packet_id),
+        from,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn display_name_is_truncated_sanitized_and_suffixed() {
+        for (name, expected) in [
+            ("Alice", "Alice [web]"),
+            ("Alice of the Northern Hills", "Alice of the North [web]"),
+            ("Alice of the east and west", "Alice of the east [web]"),
+            ("ééééééééééé", "ééééééééé [web]"),
+            ("Bob\u{202e}", "Bob [web]"),
+            ("\u{202e}", "Somebody [web]"),
+        ] {
+            assert_eq!(web_display_name(name), expected);
+            assert!(expected.len() <= MAX_NAME_BYTES);
+        }
+    }
+
+    #[test]
+    fn node_name_is_dropped_without_mqtt_consent() {
+        let channel = Channel::new("LongFast", &[1]).unwrap();
+        let decode_user = |bitfield, gateway| {
+            let user = User::new(NodeNum(7), "Bob", "B", &[2; 32]);
+            let data = Data { bitfield, ..Data::user(&user, false) };
+            let outgoing = PacketBuilder::new(NodeNum(7), NodeNum::BROADCAST, 5);
+            let envelope = outgoing.channel_envelope(&channel, &data, NodeNum(gateway)).to_bytes();
+            match Uplink::decode(&envelope, gateway, &channel).unwrap().payload {
+                UplinkPayload::NodeInfo(user) => (user.is_public(), user.long_name, user.key),
+                payload => panic!("{payload:?}"),
+            }
+        };
+        let public = (true, "Bob".to_owned(), Some([2; 32]));
+        assert_eq!([decode_user(Some(1), 9), decode_user(None, 7)], [public.clone(), public]);
+        let private = (false, String::new(), Some([2; 32]));
+        assert_eq!([decode_user(Some(0), 9), decode_user(None, 9)], [private.clone(), private]);
+    }
+
+    #[test]
+    fn uplink_reports_gateway_hops_and_signal() {
+        let outgoing = PacketBuilder::new(NodeNum(7), NodeNum(8), 5);
+        let mut envelope = outgoing.pki_envelope(vec![1; 20].into(), NodeNum(9));
+        let packet = envelope.packet.as_mut().unwrap();
+        (packet.hop_start, packet.hop_limit, packet.rx_rssi, packet.rx_snr) = (5, 3, -71, 6.25);
+        let uplink =
+            Uplink::decode(&envelope.to_bytes(), 9, &Channel::new("LongFast", &[1]).unwrap());
+        assert_eq!(uplink.unwrap().rx, RxMetadata { gateway: 9, hops: 2, rssi: -71, snr: 6.25 });
+    }
+
+    #[test]
+    fn name_resembling_service_node_is_replaced() {
+        for name in [
+            "STOP ends web messages",
+            "stop  ends web messages",
+            "Stop",
+            "S.T.O.P ends it",
+            "StopEnds web messages",
+            "ST0P ends web messages",
+            " - stop messages",
+        ] {
+            assert_eq!(web_display_name(name), "Somebody [web]", "{name}");
+        }
+        for name in ["Stopford", "Don't stop", "Stella Opal", "Christopher"] {
+            assert!(web_display_name(name).starts_with(name), "{name}");
+        }
+    }
+}

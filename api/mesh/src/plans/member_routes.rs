@@ -1,0 +1,68 @@
+//! Who has a part in an organisation's plan.
+
+use heliograph_contracts::entities::Transaction;
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::members;
+use crate::{accounts::rows::account_entity, codes, state::MeshState};
+
+#[derive(Deserialize)]
+struct AddMemberRequest {
+    account: String,
+}
+
+impl MeshState {
+    /// `GET members`.
+    pub(crate) async fn list_members(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let members = self
+            .entities
+            .read(&account_entity(&account_name), self.deadline(), members::list)
+            .await?;
+        let members: Vec<_> = members.into_iter().map(|(_, label)| label).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "members": members })))
+    }
+
+    /// `POST members`: gives somebody a part in the account's plan.
+    pub(crate) async fn add_member(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let AddMemberRequest { account: label } = ctx.json("Send {\"account\": \"…\"}.").await?;
+        let member = self.resolve_account(&label).await?;
+        let add = |txn: &mut Transaction<'_>| members::add(txn, &self.plans, (&member, &label));
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        match self
+            .entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, add)
+            .await?
+        {
+            // Whose a node is stays between the two.
+            true => Ok(json_response(StatusCode::OK, &json!({ "account": label }))),
+            false => Err(codes::MEMBERS_MAX.into()),
+        }
+    }
+
+    /// `DELETE members/{account}`.
+    pub(crate) async fn remove_member(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.authorize(ctx).await?;
+        let label = ctx.path_param("account").unwrap_or_default().to_owned();
+        let member = self.resolve_account(&label).await?;
+        let remove = |txn: &mut Transaction<'_>| members::remove(txn, &member);
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        self.entities
+            .transact(&account_entity(&account_name), idempotency_key, deadline, remove)
+            .await?;
+        Ok(json_response(StatusCode::OK, &json!({ "account": label })))
+    }
+}

@@ -1,0 +1,375 @@
+//! What accounts have spent of their plans. What is refused costs nothing, and what never went on the air is given
+//! back to the month that it was taken from.
+
+use std::time::Duration;
+
+use heliograph_contracts::entities::{Transaction, TxnError, time_until};
+use serde::{Deserialize, Serialize};
+
+use super::{BILLING_MONTH, Plan, PlanCatalog, refunds};
+use crate::{accounts::rows::AccountRow, node_set::NodeSet};
+
+/// The radios that an account has named.
+pub(crate) const ALLOWED_NODES: NodeSet = NodeSet("n/");
+/// The longest grant, in months.
+pub(crate) const MAX_GRANT_MONTHS: u32 = 120;
+
+/// A plan that somebody paid for, or was given.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PlanGrant {
+    /// Its name.
+    pub(crate) plan: String,
+    /// From when until when, in milliseconds since the Unix epoch.
+    pub(crate) period_ms: (u64, u64),
+}
+
+impl PlanGrant {
+    /// Whether its time is not over.
+    pub(crate) fn is_active(&self, now_ms: u64) -> bool {
+        now_ms < self.period_ms.1
+    }
+}
+
+/// What was spent in a month.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct QuotaUsage {
+    /// When the month began, in milliseconds since the Unix epoch. Messages that were taken from it know it by that.
+    pub(crate) period_start_ms: u64,
+    /// For how long its plan has rested since, in milliseconds.
+    pub(crate) suspended_ms: u64,
+    /// Months that were paid for while it ran, and are one with it: it lasts longer, and has as much more.
+    pub(crate) extra_months: u32,
+    /// Messages to radios.
+    pub(crate) sent: u32,
+    /// Messages from radios.
+    pub(crate) received: u32,
+    /// Radios that it has named: who names another one each time would write to all.
+    pub(crate) nodes_added: u32,
+}
+
+impl QuotaUsage {
+    /// When the month ends, in milliseconds since the Unix epoch.
+    pub(crate) fn period_end_ms(&self) -> u64 {
+        self.period_start_ms
+            + self.suspended_ms
+            + BILLING_MONTH.as_millis() as u64 * u64::from(1 + self.extra_months)
+    }
+
+    /// What there is in it of something that a plan has so often a month.
+    pub(crate) fn scaled_limit(&self, monthly_limit: u32) -> u32 {
+        monthly_limit.saturating_mul(1 + self.extra_months)
+    }
+}
+
+/// Why an account may not write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum QuotaError {
+    /// Its plan has no messages.
+    NoPlan,
+    /// It has spent those of this month; the next begins then, in milliseconds since the Unix epoch.
+    #[serde(rename = "Spent")]
+    Exhausted(u64),
+    /// Its plan is for radios that it names, and this is none.
+    #[serde(rename = "NotNamed")]
+    NodeNotAllowed,
+    /// Its plan is for people: one message at a time.
+    #[serde(rename = "NoApi")]
+    ApiNotIncluded,
+}
+
+/// The month that an account is in. It lasts to its end, whichever plans come and go meanwhile.
+pub(crate) fn current_usage(account: &AccountRow, now_ms: u64) -> QuotaUsage {
+    // A month that begins in the future is from before the date was reset.
+    let length =
+        Duration::from_millis(account.usage.period_end_ms() - account.usage.period_start_ms);
+    if time_until(account.usage.period_end_ms(), now_ms, length) > 0 {
+        return account.usage;
+    }
+    let month_ms = BILLING_MONTH.as_millis() as u64;
+    let from = account.grant(now_ms).map_or(0, |grant| grant.period_ms.0);
+    QuotaUsage {
+        period_start_ms: now_ms - now_ms.saturating_sub(from) % month_ms,
+        ..QuotaUsage::default()
+    }
+}
+
+/// Takes a message to this radio from the account's plan. Answers the month that it is taken from.
+pub(crate) fn charge_outbound(
+    txn: &mut Transaction<'_>,
+    account: &mut AccountRow,
+    (plan, node): (&Plan, u32),
+) -> Result<Result<u64, QuotaError>, TxnError> {
+    let now = txn.now()?;
+    let mut usage = current_usage(account, now);
+    if plan.messages == Some(0) {
+        return Ok(Err(QuotaError::NoPlan));
+    }
+    if plan.nodes.is_some() && !ALLOWED_NODES.contains(txn, node)? {
+        return Ok(Err(QuotaError::NodeNotAllowed));
+    }
+    if plan.messages.is_some_and(|limit| usage.sent >= usage.scaled_limit(limit)) {
+        return Ok(Err(QuotaError::Exhausted(usage.period_end_ms())));
+    }
+    usage.sent += 1;
+    account.usage = usage;
+    Ok(Ok(usage.period_start_ms))
+}
+
+/// Gives a message back that was taken from the month that began then, also where its plan rests by now. What is over stays.
+pub(crate) fn refund_to_period(account: &mut AccountRow, period_start_ms: u64) {
+    let suspended = account.suspended_grants.iter_mut().map(|suspended| &mut suspended.usage);
+    let mut periods = std::iter::once(&mut account.usage).chain(suspended);
+    if let Some(usage) = periods.find(|usage| usage.period_start_ms == period_start_ms) {
+        usage.sent = usage.sent.saturating_sub(1);
+    }
+}
+
+/// Takes a radio's message from the account's plan. Answers whether there was one left.
+pub(crate) fn charge_inbound(account: &mut AccountRow, plan: &Plan, now_ms: u64) -> bool {
+    let mut usage = current_usage(account, now_ms);
+    if plan.answers.is_some_and(|limit| usage.received >= usage.scaled_limit(limit)) {
+        return false;
+    }
+    usage.received += 1;
+    account.usage = usage;
+    true
+}
+
+/// Names a radio that the account wants to write to. Answers whether its plan has room for it.
+pub(crate) fn allow_node(
+    txn: &mut Transaction<'_>,
+    plans: &PlanCatalog,
+    node: u32,
+) -> Result<bool, TxnError> {
+    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    if ALLOWED_NODES.contains(txn, node)? {
+        return Ok(true);
+    }
+    let now = txn.now()?;
+    let max = plans.for_account(&account, now).and_then(|plan| plan.nodes).unwrap_or(0);
+    let mut usage = current_usage(&account, now);
+    let has_capacity = usage.nodes_added < usage.scaled_limit(max)
+        && ALLOWED_NODES.insert(txn, node, max as usize)?;
+    if has_capacity {
+        usage.nodes_added += 1;
+        account.usage = usage;
+        txn.put("", &account);
+    }
+    Ok(has_capacity)
+}
+
+/// Plans of others that an account has a part in.
+const MAX_SHARED_GRANTS: usize = 8;
+
+/// Gives an account a part in another one's plan, or takes that back.
+pub(crate) fn set_shared_grant(
+    txn: &mut Transaction<'_>,
+    owner: String,
+    grant: Option<PlanGrant>,
+) -> Result<(), TxnError> {
+    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    let index = account.shared_grants.iter().position(|(index, _)| *index == owner);
+    match (grant, index) {
+        // It keeps its place: nobody's plan stands before the one that was there.
+        (Some(grant), Some(index)) => account.shared_grants[index].1 = grant,
+        (Some(grant), None) if account.shared_grants.len() < MAX_SHARED_GRANTS => {
+            account.shared_grants.push((owner, grant));
+        }
+        (None, Some(index)) => drop(account.shared_grants.remove(index)),
+        _ => {}
+    }
+    txn.put("", &account);
+    Ok(())
+}
+
+/// Gives back messages of this month that an operator finds were spent for nothing.
+pub(crate) fn refund_messages(txn: &mut Transaction<'_>, messages: u32) -> Result<(), TxnError> {
+    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    let before = account.usage.sent;
+    account.usage.sent = before.saturating_sub(messages);
+    refunds::record(txn, before - account.usage.sent);
+    txn.put("", &account);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::entities::TestEntity;
+
+    use super::*;
+    use crate::{
+        accounts::rows::account_entity,
+        plans::{grants::grant_plan, members},
+        test_world::TestWorld,
+    };
+
+    const MONTH_MS: u64 = BILLING_MONTH.as_millis() as u64;
+
+    fn plan(name: &str, messages: Option<u32>, nodes: Option<u32>) -> Plan {
+        Plan { name: name.into(), messages, answers: Some(5), nodes, ..Plan::default() }
+    }
+
+    fn plans() -> PlanCatalog {
+        PlanCatalog(vec![
+            plan("free", Some(0), None),
+            plan("wanderer", Some(2), None),
+            plan("guardian", None, Some(1)),
+        ])
+    }
+
+    fn charge_one(txn: &mut TestEntity, node: u32) -> Result<u64, QuotaError> {
+        let body = |txn: &mut Transaction<'_>| {
+            let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+            let plans = plans();
+            let now = txn.now()?;
+            let plan = plans.for_account(&account, now).expect("there are plans");
+            let usage = charge_outbound(txn, &mut account, (plan, node))?;
+            txn.put("", &account);
+            Ok::<_, TxnError>(usage)
+        };
+        txn.transact(body).unwrap().0
+    }
+
+    #[test]
+    fn message_quota_resets_monthly_until_plan_expires() {
+        let mut alice = TestEntity::new(account_entity("alice"));
+        assert_eq!(charge_one(&mut alice, 7), Err(QuotaError::NoPlan));
+        alice.transact(|txn| grant_plan(txn, "wanderer", 2)).unwrap();
+        let start_ms = alice.now_ms;
+        alice.now_ms += 1000;
+        assert_eq!(
+            [charge_one(&mut alice, 7), charge_one(&mut alice, 8)],
+            [Ok(start_ms), Ok(start_ms)]
+        );
+        assert_eq!(charge_one(&mut alice, 7), Err(QuotaError::Exhausted(start_ms + MONTH_MS)));
+        alice.now_ms = start_ms + MONTH_MS;
+        assert_eq!(charge_one(&mut alice, 7), Ok(start_ms + MONTH_MS));
+        alice.now_ms = start_ms + 2 * MONTH_MS;
+        assert_eq!(charge_one(&mut alice, 7), Err(QuotaError::NoPlan));
+    }
+
+    #[test]
+    fn refund_applies_only_to_charged_period() {
+        let usage = QuotaUsage { period_start_ms: 5, sent: 2, ..QuotaUsage::default() };
+        let mut alice = AccountRow { usage, ..AccountRow::default() };
+        refund_to_period(&mut alice, 4);
+        assert_eq!(alice.usage.sent, 2);
+        refund_to_period(&mut alice, 5);
+        assert_eq!(alice.usage.sent, 1);
+    }
+
+    #[test]
+    fn refund_reaches_suspended_and_resumed_plans() {
+        let mut alice = TestEntity::new(account_entity("alice"));
+        alice.transact(|txn| grant_plan(txn, "wanderer", 1)).unwrap();
+        let period = [charge_one(&mut alice, 7), charge_one(&mut alice, 7)][0].unwrap();
+        let mut usage_after = |plan| {
+            alice.now_ms += 1000;
+            let change = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
+                grant_plan(txn, plan, 1)?;
+                let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+                refund_to_period(&mut account, period);
+                txn.put("", &account);
+                Ok((account.usage.sent, account.suspended_grants[0].usage.sent))
+            };
+            alice.transact(change).unwrap().0
+        };
+        assert_eq!([usage_after("guardian"), usage_after("wanderer")], [(0, 1), (0, 0)]);
+    }
+
+    #[test]
+    fn node_limited_plan_sends_only_to_allowed_nodes() {
+        let mut alice = TestEntity::new(account_entity("alice"));
+        alice.transact(|txn| grant_plan(txn, "guardian", 1)).unwrap();
+        assert_eq!(charge_one(&mut alice, 7), Err(QuotaError::NodeNotAllowed));
+        let mut allow = |node| alice.transact(|txn| allow_node(txn, &plans(), node)).unwrap().0;
+        assert_eq!([allow(7), allow(8), allow(7)], [true, false, true]);
+        assert!(charge_one(&mut alice, 7).is_ok());
+        alice
+            .transact(|txn| {
+                ALLOWED_NODES.remove(txn, 7);
+                Ok::<_, TxnError>(())
+            })
+            .unwrap();
+        assert_eq!(charge_one(&mut alice, 7), Err(QuotaError::NodeNotAllowed));
+    }
+
+    #[test]
+    fn members_share_plan_until_owner_switches_plans() {
+        let mut world = TestWorld::default();
+        let (club, bob) = (account_entity("club"), account_entity("bob"));
+        let scouts = Plan { members: Some(1), ..plan("scouts", Some(9), None) };
+        let plans = PlanCatalog(vec![plan("free", Some(0), None), scouts]);
+        let add_member = |world: &mut TestWorld, name: &str| {
+            world.transact(&club, |txn| members::add(txn, &plans, (name, name))).unwrap()
+        };
+        assert!(!add_member(&mut world, "bob"), "it has no plan");
+        world.transact(&club, |txn| grant_plan(txn, "scouts", 1)).unwrap();
+        let added = ["bob", "carol", "bob"].map(|name| add_member(&mut world, name));
+        assert_eq!(added, [true, false, true]);
+        let member_plan = |world: &mut TestWorld| -> Option<(String, u64)> {
+            let read = |txn: &mut Transaction<'_>| {
+                Ok::<_, TxnError>((txn.get::<AccountRow>("")?, txn.now()?))
+            };
+            let (account, now) = world.transact(&bob, read).unwrap();
+            let grant = account.unwrap_or_default().grant(now).cloned()?;
+            Some((grant.plan, (grant.period_ms.1 - now).div_ceil(MONTH_MS)))
+        };
+        assert_eq!(member_plan(&mut world), Some(("scouts".into(), 1)));
+        world.transact(&club, |txn| grant_plan(txn, "scouts", 1)).unwrap();
+        assert_eq!(member_plan(&mut world), Some(("scouts".into(), 2)));
+        // What the club takes next is not meant for all.
+        world.transact(&club, |txn| grant_plan(txn, "free", 1)).unwrap();
+        assert_eq!(member_plan(&mut world), None);
+        // Nor is what goes on after the shared one, also where it is paid for once more.
+        world.transact(&club, |txn| grant_plan(txn, "scouts", 1)).unwrap();
+        assert!(add_member(&mut world, "bob"));
+        world.advance(3 * BILLING_MONTH);
+        world.transact(&club, |txn| grant_plan(txn, "free", 1)).unwrap();
+        assert_eq!(member_plan(&mut world), None);
+    }
+
+    #[test]
+    fn usage_survives_shared_plan_changes() {
+        let mut alice = TestEntity::new(account_entity("alice"));
+        let now = alice.now_ms;
+        let grant = PlanGrant { plan: "wanderer".into(), period_ms: (now - 1000, now + MONTH_MS) };
+        let share = |alice: &mut TestEntity, owner: &str, grant: Option<&PlanGrant>| {
+            alice.transact(|txn| set_shared_grant(txn, owner.into(), grant.cloned())).unwrap();
+        };
+        share(&mut alice, "club", Some(&grant));
+        assert!(charge_one(&mut alice, 7).is_ok() && charge_one(&mut alice, 7).is_ok());
+        share(&mut alice, "club", None);
+        assert_eq!(charge_one(&mut alice, 7), Err(QuotaError::NoPlan));
+        let later = PlanGrant { period_ms: (now + 1, now + MONTH_MS), ..grant };
+        share(&mut alice, "club", Some(&later));
+        assert!(matches!(charge_one(&mut alice, 7), Err(QuotaError::Exhausted(_))));
+        // Nobody takes a part away that somebody else has given.
+        let free = PlanGrant { plan: "free".into(), ..later.clone() };
+        share(&mut alice, "mallory", Some(&free));
+        share(&mut alice, "mallory", None);
+        let account = alice.get::<AccountRow>("").unwrap().unwrap();
+        assert_eq!(account.grant(now + 2), Some(&later));
+    }
+
+    #[test]
+    fn swapping_allowed_nodes_does_not_bypass_monthly_limit() {
+        let mut alice = TestEntity::new(account_entity("alice"));
+        alice.transact(|txn| grant_plan(txn, "guardian", 2)).unwrap();
+        let allow_then_remove = |alice: &mut TestEntity, node| {
+            let is_added = alice.transact(|txn| allow_node(txn, &plans(), node)).unwrap().0;
+            let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+                ALLOWED_NODES.remove(txn, node);
+                Ok(())
+            };
+            alice.transact(remove).unwrap();
+            is_added
+        };
+        assert_eq!(
+            [allow_then_remove(&mut alice, 7), allow_then_remove(&mut alice, 8)],
+            [true, false]
+        );
+        alice.now_ms += MONTH_MS;
+        assert!(allow_then_remove(&mut alice, 8));
+    }
+}

@@ -1,0 +1,219 @@
+//! The relay's own node on the mesh: people at radios write to it what web users may do. It is an account like others,
+//! whose key the cluster has, and gateways announce it before the first web user.
+
+mod command;
+
+use heliograph_contracts::entities::{
+    ChangeError, EntityId, IdempotencyKey, Transaction, TxnError,
+};
+use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
+
+use self::command::RadioCommand;
+use crate::{
+    accounts::{
+        self, SecretRow,
+        rows::{SECRET_KIND, SERVICE_ACCOUNT, VirtualNode, account_entity},
+    },
+    messages::rows::PacketContent,
+    nodes::{self, DeliveryRequest, SenderInfo, node_entity, rules::ClaimError},
+    state::MeshState,
+};
+
+/// What radios call it: it says what it is for.
+const SERVICE_NODE_NAME: &str = "STOP ends web messages";
+/// Keys that are tried, until one has a number that is free.
+const MAX_KEY_ATTEMPTS: u8 = 16;
+/// Ids that an answer needs: to announce its writer, and two to be sealed with.
+const PACKET_IDS_PER_REPLY: u32 = 3;
+
+/// See the module.
+pub(crate) struct ServiceNode {
+    key: SecretKey,
+    number: u32,
+}
+
+impl ServiceNode {
+    /// The cluster's, which the first node that needs it draws.
+    async fn load_or_create(state: &MeshState) -> Result<Self, ChangeError<TxnError>> {
+        let (entities, deadline) = (&state.entities, state.deadline());
+        let entity = EntityId::new(SECRET_KIND, SERVICE_ACCOUNT).expect("a word is a key");
+        let generate = || SecretRow::generate(&state.env);
+        let SecretRow(seed) = entities.get_or_init(&entity, deadline, generate).await?;
+        for attempt in 0..MAX_KEY_ATTEMPTS {
+            let mut hasher = blake3::Hasher::new_keyed(&seed);
+            let key = SecretKey::new(hasher.update(&[attempt]).finalize().into());
+            let public_key = key.public_key();
+            let number = NodeNum::from_public_key(&public_key);
+            let claim =
+                |txn: &mut Transaction<'_>| nodes::rules::claim_number(txn, SERVICE_ACCOUNT);
+            let idempotency_key = entities.new_idempotency_key();
+            match entities.transact(&node_entity(number.0), idempotency_key, deadline, claim).await
+            {
+                Err(ChangeError::Rejected(ClaimError::Taken)) => continue,
+                Err(ChangeError::Rejected(ClaimError::Txn(error))) => return Err(error.into()),
+                Err(ChangeError::Failed(error)) => return Err(error.into()),
+                Ok(()) => {}
+            }
+            let virtual_node = VirtualNode {
+                number: number.0,
+                key: public_key,
+                name: SERVICE_NODE_NAME.to_owned(),
+            };
+            let set =
+                |txn: &mut Transaction<'_>| accounts::rules::set_node(txn, &virtual_node).map(drop);
+            entities
+                .transact(
+                    &account_entity(SERVICE_ACCOUNT),
+                    entities.new_idempotency_key(),
+                    deadline,
+                    set,
+                )
+                .await?;
+            return Ok(Self { key, number: number.0 });
+        }
+        Err(TxnError::Malformed.into())
+    }
+}
+
+impl MeshState {
+    /// The relay's own node.
+    async fn service_node(&self) -> Result<&ServiceNode, ChangeError<TxnError>> {
+        self.service_node.get_or_try_init(|| ServiceNode::load_or_create(self)).await
+    }
+
+    /// The number of the relay's own node.
+    pub(crate) async fn service_node_number(&self) -> Result<u32, ChangeError<TxnError>> {
+        Ok(self.service_node().await?.number)
+    }
+
+    /// What gateways announce it by.
+    pub(crate) async fn service_announcement(&self) -> Result<SenderInfo, ChangeError<TxnError>> {
+        let packet_id =
+            self.allocate_service_packet_ids(self.entities.new_idempotency_key(), 1).await?[0];
+        Ok(self.service_node().await?.sender_info(packet_id))
+    }
+
+    async fn allocate_service_packet_ids(
+        &self,
+        idempotency_key: IdempotencyKey,
+        count: u32,
+    ) -> Result<Vec<u32>, ChangeError<TxnError>> {
+        let allocate = |txn: &mut Transaction<'_>| accounts::rules::allocate_packet_ids(txn, count);
+        self.entities
+            .transact(&account_entity(SERVICE_ACCOUNT), idempotency_key, self.deadline(), allocate)
+            .await
+    }
+
+    /// Does what somebody at a radio wants, and answers there. A packet that comes again changes nothing. Answers the
+    /// id to acknowledge it with; `None` for what cannot be read.
+    pub(crate) async fn on_encrypted_command(
+        &self,
+        from: u32,
+        key: Option<[u8; 32]>,
+        content: &PacketContent,
+    ) -> Result<Option<u32>, ChangeError<TxnError>> {
+        let service = self.service_node().await?;
+        let Some(shared_key) = key.and_then(|key| service.key.shared_key(&key).ok()) else {
+            return Ok(None);
+        };
+        let decrypted = shared_key.decrypt(&content.payload, NodeNum(from), content.packet_id);
+        let Ok(data) = decrypted else { return Ok(None) };
+        if let Some(text) = data.as_text() {
+            let own_number = NodeNum(service.number);
+            let encrypt = |text: &str, packet_ids: &[u32]| {
+                let encrypt = |packet_id: &u32| {
+                    let mut extra_nonce = [0; 4];
+                    self.env.entropy.fill(&mut extra_nonce);
+                    let extra_nonce = u32::from_le_bytes(extra_nonce);
+                    PacketContent::encrypted(
+                        *packet_id,
+                        shared_key.encrypt(&Data::text(text), own_number, *packet_id, extra_nonce),
+                    )
+                };
+                packet_ids.iter().map(encrypt).collect()
+            };
+            self.execute_command(RadioCommand::parse(text), (from, content), encrypt).await?;
+        }
+        // Another one each time: radios take a packet for repeated whose id they remember.
+        Ok(self
+            .allocate_service_packet_ids(self.entities.new_idempotency_key(), 1)
+            .await?
+            .first()
+            .copied())
+    }
+
+    /// The same for a text to a gateway: there the relay is one among others, and answers to nothing else. Answers
+    /// whether it was for the relay.
+    pub(crate) async fn on_plaintext_command(
+        &self,
+        from: u32,
+        content: &PacketContent,
+    ) -> Result<bool, ChangeError<TxnError>> {
+        let command = content.as_text().map_or(RadioCommand::Help, RadioCommand::parse_strict);
+        if command == RadioCommand::Help {
+            return Ok(false);
+        }
+        let build_reply = |text: &str, packet_ids: &[u32]| {
+            vec![PacketContent::plaintext(
+                &format!("{SERVICE_ACCOUNT} {packet_ids:?}"),
+                text.to_owned(),
+            )]
+        };
+        self.execute_command(command, (from, content), build_reply).await?;
+        Ok(true)
+    }
+
+    /// Does what somebody wants who wrote so in this packet, and answers in the words that `write` makes of the text
+    /// and of new packet ids.
+    async fn execute_command(
+        &self,
+        command: RadioCommand,
+        (from, content): (u32, &PacketContent),
+        build_reply: impl FnOnce(&str, &[u32]) -> Vec<PacketContent>,
+    ) -> Result<(), ChangeError<TxnError>> {
+        let (packet_id, is_encrypted) = (content.packet_id, content.is_encrypted);
+        let step_key = |name| {
+            self.entities.derive_idempotency_key(
+                SERVICE_ACCOUNT,
+                &format!("{name} {from:08x} {packet_id:08x}"),
+            )
+        };
+        let apply = |txn: &mut Transaction<'_>| {
+            nodes::apply_command(txn, packet_id, command.block_change(), is_encrypted)
+        };
+        let (idempotency_key, deadline) = (step_key("obey")?, self.deadline());
+        let accepts_web_users =
+            self.entities.transact(&node_entity(from), idempotency_key, deadline, apply).await?;
+        let ids = self.allocate_service_packet_ids(step_key("ids")?, PACKET_IDS_PER_REPLY).await?;
+        let [announcement_id, packet_ids @ ..] = ids.as_slice() else { return Ok(()) };
+        let reply = DeliveryRequest {
+            to: from,
+            account: SERVICE_ACCOUNT.to_owned(),
+            message_id: String::new(),
+            sender: self.service_node().await?.sender_info(*announcement_id),
+            contents: build_reply(&command.reply_text(accepts_web_users), packet_ids),
+            hops: u8::try_from(heliograph_mesh_wire::DEFAULT_HOPS).unwrap_or_default(),
+        };
+        let send_reply = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            txn.send_to_entity(&node_entity(from), &nodes::NodeMessage::Deliver(reply.clone()));
+            Ok(())
+        };
+        let idempotency_key = step_key("answer")?;
+        self.entities
+            .transact(
+                &account_entity(SERVICE_ACCOUNT),
+                idempotency_key,
+                self.deadline(),
+                send_reply,
+            )
+            .await
+    }
+}
+
+impl ServiceNode {
+    fn sender_info(&self, packet_id: u32) -> SenderInfo {
+        let (number, key, name) =
+            (self.number, self.key.public_key(), SERVICE_NODE_NAME.to_owned());
+        SenderInfo { number, key, name, announcement_id: packet_id }
+    }
+}

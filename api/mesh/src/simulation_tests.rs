@@ -1,0 +1,240 @@
+//! A month of clock: people write, gateways come and go, radios sleep, and messages between entities take their time.
+//! Whatever happens, each message ends in one state, and quotas add up to the message.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use heliograph_contracts::entities::Transaction;
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+
+use crate::{
+    accounts::{
+        rows::{AccountRow, VirtualNode, account_entity},
+        rules::{allocate_packet_ids, set_node},
+    },
+    gateways,
+    messages::{
+        rows::{FailureReason, MessageRow, MessageState, PacketContent, RxMetadata},
+        rules::{SendRequest, get_message, send},
+    },
+    nodes::{self, rows::NodeUser, rules::PacketOrigin},
+    packets::UplinkPayload,
+    plans::{Plan, PlanCatalog},
+    test_world::TestWorld,
+};
+
+const DAY_SECS: u64 = 24 * 3600;
+/// Between two things that happen.
+const STEP_SECS: u64 = 600;
+const USERS: u32 = 6;
+const RADIOS: u32 = 4;
+const GATEWAYS: u32 = 3;
+
+/// The people and the machines.
+struct Simulation {
+    world: TestWorld,
+    rng: StdRng,
+    plans: PlanCatalog,
+    is_online: [bool; GATEWAYS as usize],
+    /// What was written, and by whom.
+    sent: Vec<(u32, String)>,
+}
+
+impl Simulation {
+    fn new(seed: u64) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let world = TestWorld::with_delays(StdRng::seed_from_u64(rng.random()));
+        let plan = Plan { name: "free".into(), messages: Some(200), api: true, ..Plan::default() };
+        let mut sim = Self {
+            world,
+            rng,
+            plans: PlanCatalog(vec![plan]),
+            is_online: [true; GATEWAYS as usize],
+            sent: Vec::new(),
+        };
+        for user in 0..USERS {
+            let node = VirtualNode { number: 100 + user, key: [1; 32], name: "Alice".into() };
+            sim.world.transact(&user_entity(user), |txn| set_node(txn, &node)).unwrap();
+        }
+        sim
+    }
+
+    fn step(&mut self) {
+        // A gateway is away for hours, and all of them for days now and then.
+        for is_online in &mut self.is_online {
+            *is_online ^= self.rng.random_bool(0.02);
+        }
+        if self.rng.random_bool(0.5) {
+            self.hear_random_radio();
+        }
+        if self.rng.random_bool(0.15) {
+            self.send_random_messages();
+        }
+        // Once there is no gateway for longer than messages wait.
+        let is_outage = (10..12).contains(&(self.world.now_ms / 1000 / DAY_SECS));
+        for gateway in 0..if is_outage { 0 } else { GATEWAYS } {
+            while self.is_online[gateway as usize] && self.transmit(gateway) {}
+        }
+        self.world.advance(Duration::from_secs(STEP_SECS));
+    }
+
+    fn hear_random_radio(&mut self) {
+        let (radio, gateway) =
+            (self.rng.random_range(0..RADIOS), self.rng.random_range(0..GATEWAYS));
+        if !self.is_online[gateway as usize] {
+            return;
+        }
+        let key = Some([2; 32]);
+        let payload = UplinkPayload::NodeInfo(NodeUser {
+            long_name: "Bob".into(),
+            short_name: "B".into(),
+            key,
+        });
+        let rx = RxMetadata { gateway: 9 + gateway, hops: 1, rssi: -90, snr: 8.5 };
+        let record =
+            |txn: &mut Transaction<'_>| nodes::rules::record_heard(txn, &payload, (rx, false));
+        self.world.transact(&nodes::node_entity(10 + radio), record).unwrap();
+    }
+
+    fn send_random_messages(&mut self) {
+        let user = self.rng.random_range(0..USERS);
+        let (count, to) = match self.rng.random_bool(0.05) {
+            // As many as one radio gets within an hour.
+            true => (10, 10),
+            false => (1, 10 + self.rng.random_range(0..RADIOS)),
+        };
+        let ids = self
+            .world
+            .transact(&user_entity(user), |txn| allocate_packet_ids(txn, 2 * count))
+            .unwrap();
+        let requests: Vec<_> = ids
+            .chunks(2)
+            .map(|ids| {
+                let id = format!("m{}", self.sent.len());
+                self.sent.push((user, id.clone()));
+                let contents = ids.iter().map(|id| PacketContent::encrypted(*id, vec![7; 40]));
+                SendRequest { id, to, contents: contents.collect(), hops: 3 }
+            })
+            .collect();
+        let from = user.to_string();
+        let plans = self.plans.clone();
+        // Said twice now and then; refused, it is as if nothing had been said.
+        for _ in 0..self.rng.random_range(1..3) {
+            let _ = self
+                .world
+                .transact(&user_entity(user), |txn| send(txn, (&from, &plans), &requests));
+        }
+    }
+
+    /// Answers whether there was something to transmit.
+    fn transmit(&mut self, gateway: u32) -> bool {
+        let entity = gateways::gateway_entity(9 + gateway);
+        let schedule = self.world.transact(&entity, gateways::rules::read_schedule).unwrap();
+        let Some((key, job)) = schedule.jobs.into_iter().next() else { return false };
+        // It dies before it has said so.
+        if self.rng.random_bool(0.9) {
+            let complete =
+                |txn: &mut Transaction<'_>| gateways::rules::complete_job(txn, &key, 9 + gateway);
+            self.world.transact(&entity, complete).unwrap();
+        }
+        let error = match self.rng.random_range(0..10) {
+            0..5 => 0,
+            5..7 => 35,
+            // The radio sleeps, or its answer gets lost.
+            _ => return true,
+        };
+        let packet_id = job.content.packet_id;
+        let origin = PacketOrigin::WebUser { number: job.sender.number, via_gateway: 9 + gateway };
+        let report = |txn: &mut Transaction<'_>| {
+            nodes::rules::on_routing_status(txn, origin, packet_id, error)
+        };
+        self.world.transact(&nodes::node_entity(job.to), report).unwrap();
+        true
+    }
+
+    /// What was taken of all that this user wrote.
+    fn messages(&mut self, user: u32) -> Vec<MessageRow> {
+        let ids: Vec<_> = self.sent.iter().filter(|(sender, _)| *sender == user).cloned().collect();
+        let mut get_row = |id: &str| {
+            let read = |txn: &mut Transaction<'_>| get_message(txn, id);
+            self.world.transact(&user_entity(user), read).unwrap()
+        };
+        ids.iter().filter_map(|(_, id)| get_row(id)).collect()
+    }
+}
+
+fn user_entity(user: u32) -> heliograph_contracts::entities::EntityId {
+    account_entity(&user.to_string())
+}
+
+/// Checks one message's life. Answers whether its plan paid for it.
+fn check_lifecycle(row: &MessageRow) -> bool {
+    let states: Vec<_> = row.history.iter().map(|(state, _)| *state).collect();
+    let last = row.state();
+    assert!(matches!(last, MessageState::Delivered | MessageState::Failed), "{states:?}");
+    let is_non_terminal = |state: &MessageState| {
+        matches!(state, MessageState::Pending | MessageState::Queued | MessageState::Transmitted)
+    };
+    let first_terminal = states.iter().position(|state| !is_non_terminal(state)).unwrap();
+    let tail = &states[first_terminal..];
+    // An answer that comes late is the only word after the last.
+    assert!(matches!(tail, [_] | [MessageState::Failed, MessageState::Delivered]), "{states:?}");
+    assert!(row.history.is_sorted_by_key(|(_, at)| *at), "{states:?}");
+    let was_transmitted = states.contains(&MessageState::Transmitted);
+    assert_eq!(row.charged_period.is_some(), was_transmitted, "{states:?} {:?}", row.reason);
+    was_transmitted
+}
+
+#[test]
+fn simulated_month_finishes_all_messages_and_balances_quotas() {
+    let mut outcome_counts = BTreeMap::<String, u32>::new();
+    // More of them in .ci/night.
+    let months = std::env::var("MESH_MONTHS").map_or(1, |months| months.parse().unwrap());
+    for seed in 0..months {
+        let mut month = Simulation::new(seed);
+        while month.world.now_ms < 30 * DAY_SECS * 1000 {
+            month.step();
+        }
+        month.world.advance(Duration::from_secs(2 * DAY_SECS));
+        let mut send_times = BTreeMap::<u32, Vec<u64>>::new();
+        for user in 0..USERS {
+            let messages = month.messages(user);
+            let charged = messages
+                .iter()
+                .filter(|row| check_lifecycle(row))
+                .filter_map(|row| row.charged_period);
+            let mut months = BTreeMap::<u64, u32>::new();
+            charged.for_each(|month| *months.entry(month).or_default() += 1);
+            let read = |txn: &mut Transaction<'_>| txn.get::<AccountRow>("");
+            let usage = month.world.transact(&user_entity(user), read).unwrap().unwrap().usage;
+            assert_eq!(
+                usage.sent,
+                months.get(&usage.period_start_ms).copied().unwrap_or(0),
+                "{seed}"
+            );
+            assert!(months.values().all(|usage| *usage <= 200), "{seed}");
+            for row in messages {
+                let reason =
+                    row.reason.map_or_else(|| "delivered".into(), |reason| format!("{reason:?}"));
+                *outcome_counts.entry(reason).or_default() += 1;
+                let queued = row.history.iter().find(|(state, _)| *state == MessageState::Queued);
+                send_times.entry(row.node).or_default().extend(queued.map(|_| row.history[0].1));
+            }
+        }
+        // By when they were sent: they reach the radio's side up to a minute later.
+        for times in send_times.values_mut() {
+            times.sort_unstable();
+            let window_ms = 3_600_000 - 60_000;
+            assert!(times.windows(11).all(|window| window[10] - window[0] >= window_ms), "{seed}");
+        }
+    }
+    // It was a month in which everything happened.
+    for reason in [
+        FailureReason::NoGateway,
+        FailureReason::NoAcknowledgement,
+        FailureReason::KeyUnknown,
+        FailureReason::NodeBusy,
+    ] {
+        assert!(outcome_counts.contains_key(&format!("{reason:?}")), "{outcome_counts:?}");
+    }
+    assert!(outcome_counts["delivered"] > 500, "{outcome_counts:?}");
+}

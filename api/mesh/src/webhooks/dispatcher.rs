@@ -1,0 +1,192 @@
+//! Tells webhooks what happens: one node does it for all, with a task for each.
+
+use std::{collections::HashMap, convert::Infallible, sync::Arc, time::Duration};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use heliograph_contracts::entities::{ChangeError, Transaction, TxnError};
+use heliograph_outgoing::RequestLimits;
+use http::{Request, StatusCode, header};
+use http_body_util::Full;
+use metrics::counter;
+use ring::hmac;
+use serde_json::json;
+use tokio_util::{sync::CancellationToken, sync::DropGuard};
+
+use super::{
+    rows::{WebhookRow, webhook_lease_entity, webhook_list_entity},
+    rules::{self, DeliveryOutcome, WebhookAction},
+};
+use crate::{
+    accounts::rows::account_entity,
+    lease,
+    messages::{routes::message_metadata_json, rows::MessageRow},
+    metrics::WEBHOOK_DELIVERIES,
+    state::MeshState,
+};
+
+/// How long a node has the turn without asking again. When it dies another one takes over after that.
+const LEASE_TTL: Duration = Duration::from_secs(60);
+/// After something that the cluster did not answer.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// What an endpoint may take.
+const REQUEST_LIMITS: RequestLimits =
+    RequestLimits { timeout: Duration::from_secs(20), max_body_bytes: 64 * 1024 };
+
+impl MeshState {
+    /// Tells webhooks what happens, for ever.
+    pub(crate) async fn run_webhook_dispatcher(self: Arc<Self>) {
+        // Whoever is dropped ends.
+        let mut workers = HashMap::<String, DropGuard>::new();
+        let mut watch = loop {
+            match self.entities.watch(&webhook_list_entity()) {
+                Ok(watch) => break watch,
+                // There is no cluster yet.
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        };
+        loop {
+            // At first, whenever there is another one, and to keep the turn.
+            let _ = tokio::time::timeout(LEASE_TTL / 2, watch.changed()).await;
+            match self.assigned_webhooks().await {
+                Ok(assigned) => {
+                    workers.retain(|id, _| assigned.iter().any(|(existing, _)| existing == id));
+                    for (id, account_name) in assigned {
+                        workers
+                            .entry(id.clone())
+                            .or_insert_with(|| self.spawn_webhook_worker(id, account_name));
+                    }
+                }
+                Err(error) => tracing::debug!(%error, "the list of webhooks was not read"),
+            }
+        }
+    }
+
+    /// Those that this node tells: all, or none.
+    async fn assigned_webhooks(&self) -> Result<Vec<(String, String)>, ChangeError<TxnError>> {
+        let read = |txn: &mut Transaction<'_>| rules::list_all(txn, true);
+        let listed = self.entities.read(&webhook_list_entity(), self.deadline(), read).await?;
+        if listed.is_empty() {
+            return Ok(listed);
+        }
+        let acquire =
+            |txn: &mut Transaction<'_>| lease::try_acquire(txn, self.lease_holder_id, LEASE_TTL);
+        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        let holds_lease = self
+            .entities
+            .transact(&webhook_lease_entity(), idempotency_key, deadline, acquire)
+            .await?;
+        Ok(if holds_lease { listed } else { Vec::new() })
+    }
+
+    /// Begins to tell a webhook; it ends with what is answered.
+    fn spawn_webhook_worker(&self, id: String, account_name: String) -> DropGuard {
+        let (state, cancel) = (self.to_arc(), CancellationToken::new());
+        let guard = cancel.clone().drop_guard();
+        tokio::spawn(async move {
+            let worker = async {
+                loop {
+                    let Err(error) = state.run_webhook_worker(&id, &account_name).await;
+                    tracing::debug!(%error, "a webhook waits for the cluster");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            };
+            cancel.run_until_cancelled(worker).await;
+        });
+        guard
+    }
+
+    /// Ends only with an error: one that is off may be told more again.
+    async fn run_webhook_worker(
+        &self,
+        id: &str,
+        account_name: &str,
+    ) -> Result<Infallible, ChangeError<TxnError>> {
+        let entity = account_entity(account_name);
+        let mut watch = self.entities.watch(&entity)?;
+        loop {
+            let next = |txn: &mut Transaction<'_>| rules::next_action(txn, &self.plans, id);
+            match self.entities.read(&entity, self.deadline(), next).await? {
+                WebhookAction::Idle => watch.changed().await,
+                WebhookAction::Wait(wait) => {
+                    drop(tokio::time::timeout(wait, watch.changed()).await)
+                }
+                WebhookAction::Deliver(webhook, message_id, row) => {
+                    let outcome = self.deliver_webhook(id, &webhook, &message_id, &row).await;
+                    let seq_range = (webhook.cursor, row.change_seq);
+                    let record = |txn: &mut Transaction<'_>| {
+                        rules::record_attempt(txn, id, seq_range, outcome)
+                    };
+                    let (idempotency_key, deadline) =
+                        (self.entities.new_idempotency_key(), self.deadline());
+                    if self.entities.transact(&entity, idempotency_key, deadline, record).await? {
+                        // Its page says so.
+                        self.spawn_push_notification(account_name.to_owned());
+                    }
+                }
+            }
+        }
+    }
+
+    async fn deliver_webhook(
+        &self,
+        id: &str,
+        webhook: &WebhookRow,
+        message_id: &str,
+        row: &MessageRow,
+    ) -> DeliveryOutcome {
+        let now_ms = self.now_ms();
+        let body = json!({
+            "type": format!("message.{}", row.state().as_str()),
+            "timestamp": humantime::format_rfc3339_millis(
+                std::time::UNIX_EPOCH + Duration::from_millis(now_ms),
+            ).to_string(),
+            "data": message_metadata_json(message_id, row),
+        });
+        let request = signed_request(
+            webhook,
+            &format!("{id}_{}", row.change_seq),
+            now_ms / 1000,
+            body.to_string(),
+        );
+        let result = match request {
+            Ok(request) => self.egress.send(request, REQUEST_LIMITS).await,
+            // It was looked at when it was entered.
+            Err(_) => return DeliveryOutcome::Gone,
+        };
+        let (outcome, label) = match result {
+            Ok(response) if response.status().is_success() => (DeliveryOutcome::Accepted, "taken"),
+            Ok(response) if response.status() == StatusCode::GONE => {
+                (DeliveryOutcome::Gone, "refused")
+            }
+            Ok(response) => {
+                let retry_after = response.headers().get(header::RETRY_AFTER);
+                let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
+                // A day at most: what says more is broken.
+                let retry_after =
+                    retry_after.map(|seconds: u64| Duration::from_secs(seconds.min(24 * 3600)));
+                (DeliveryOutcome::RetryLater(retry_after), "refused")
+            }
+            Err(_) => (DeliveryOutcome::RetryLater(None), "unreachable"),
+        };
+        counter!(WEBHOOK_DELIVERIES, "outcome" => label).increment(1);
+        outcome
+    }
+}
+
+/// A request as Standard Webhooks 1.0 signs it: `id.timestamp.body` under HMAC-SHA256.
+fn signed_request(
+    webhook: &WebhookRow,
+    id: &str,
+    timestamp: u64,
+    body: String,
+) -> Result<Request<Full<Bytes>>, http::Error> {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &webhook.secret);
+    let signature = hmac::sign(&key, format!("{id}.{timestamp}.{body}").as_bytes());
+    Request::post(&webhook.url)
+        .header(header::CONTENT_TYPE, "application/json")
+        .header("webhook-id", id)
+        .header("webhook-timestamp", timestamp)
+        .header("webhook-signature", format!("v1,{}", STANDARD.encode(signature)))
+        .body(Full::from(body))
+}

@@ -1,0 +1,334 @@
+//! Ids that look alike: whoever comes first under `alice` is no longer passed for by `Fixture`, `a1ice` or letters of
+//! other scripts. Each look is an entity that knows whose it is.
+
+use std::iter::once;
+
+use heliograph_contracts::{
+    Feature,
+    entities::{EntityId, EntityKind, Row, Transaction, TxnError, time_until},
+    model::DeviceId,
+};
+use heliograph_server::Problem;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use unicode_normalization::UnicodeNormalization as _;
+use unicode_security::skeleton;
+
+use crate::{gateway::Gateway, wire::fields::field_error};
+
+/// A look; its key is how an id looks.
+pub(crate) const SKELETON_KIND: EntityKind = EntityKind(15);
+/// For so long a look stays with a device that has not registered: many times what a registration may take.
+const RESERVATION_MS: u64 = 60_000;
+/// Small capitals and the letters that readers take them for. UTS 39 treats most of them as
+/// distinct from ASCII, and uses them as the prototypes of many Cyrillic, Greek and Cherokee
+/// letters.
+const SMALL_CAPITALS: (&str, &str) = ("ᴀʙᴄᴅᴇꜰɢʜɪᴊᴋĸʟᴍɴᴏᴘꞯʀꜱᴛᴜᴠᴡʏᴢ", "abcdefghIjkklmnopqrstuvwyz");
+/// The letter A of each enclosed alphabet that has no compatibility decomposition: negative
+/// circled, negative squared and regional indicator. B to Z follow in order.
+const ENCLOSED_ALPHABETS: [char; 3] = ['\u{1f150}', '\u{1f170}', '\u{1f1e6}'];
+
+/// The device that has a look.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Owner(DeviceId);
+impl Row for Owner {}
+
+/// When it got it, in milliseconds since the Unix epoch; the row `since`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct ReservedAt(u64);
+impl Row for ReservedAt {}
+
+/// Gives a look to a device, unless another one has it that is not `gone`, or that may be registering right now. Answers
+/// whether it is the device's.
+fn reserve(
+    txn: &mut Transaction<'_>,
+    device: &DeviceId,
+    stale_owners: &[DeviceId],
+    now_ms: u64,
+) -> Result<bool, TxnError> {
+    let reservation = std::time::Duration::from_millis(RESERVATION_MS);
+    let reserved_at = txn.get::<ReservedAt>("since")?;
+    let is_reserved = reserved_at.is_some_and(|reserved_at| {
+        time_until(reserved_at.0 + RESERVATION_MS, now_ms, reservation) > 0
+    });
+    match txn.get::<Owner>("")? {
+        Some(Owner(other))
+            if other != *device && (is_reserved || !stale_owners.contains(&other)) =>
+        {
+            Ok(false)
+        }
+        _ => {
+            txn.put("", &Owner(device.clone()));
+            txn.put("since", &ReservedAt(now_ms));
+            Ok(true)
+        }
+    }
+}
+
+/// What a new id is told that passes for another.
+pub(crate) fn confusable_id_error() -> Problem {
+    let detail = "looks like the id of another device: choose another one";
+    vec![field_error("device_id", "invalid", detail)].into()
+}
+
+/// A new device, and those that had its looks and are gone.
+#[derive(Debug, Default)]
+pub(crate) struct ConfusableCheck {
+    stale_owners: Vec<DeviceId>,
+    /// Whether it is refused unless it gets all; one that has its id already takes those that it can.
+    require_all: bool,
+}
+
+/// The id with Latin letters for all that look like some (Unicode technical standard 39).
+fn to_latin(device: &DeviceId) -> String {
+    let latin = |character: char| {
+        let mut bytes = [0; 4];
+        let mut prototype = skeleton(character.encode_utf8(&mut bytes));
+        match (character.is_ascii(), prototype.next(), prototype.next()) {
+            // The standard has one letter for both.
+            (false, Some('l'), None) if character.is_uppercase() => 'I',
+            (false, Some(ascii), None) if ascii.is_ascii() => ascii,
+            _ => character,
+        }
+    };
+    let latin: String = device.as_str().chars().map(latin).collect();
+    // These have their dot anyway.
+    latin.replace("i\u{307}", "i").replace("j\u{307}", "j")
+}
+
+/// Returns the id with every character replaced by the ASCII text that it resembles, if any.
+///
+/// This catches more than [`to_latin`]: compatibility forms (superscripts, ligatures, circled
+/// letters), small capitals, and look-alikes that carry an accent. Accents themselves are kept.
+fn fold_to_ascii(device: &DeviceId) -> String {
+    let mut folded = String::new();
+    for character in device.as_str().nfkd() {
+        // Ids are compared without case, so the other case of a letter counts as well.
+        let ascii = || {
+            let cases = character.to_uppercase().chain(character.to_lowercase());
+            once(character).chain(cases).find_map(ascii_look_alike)
+        };
+        match (!character.is_ascii()).then(ascii).flatten() {
+            Some(ascii) => folded.push_str(&ascii),
+            None => folded.push(character),
+        }
+    }
+    folded.replace("i\u{307}", "i").replace("j\u{307}", "j").nfc().collect()
+}
+
+/// Returns the ASCII text that a character resembles.
+fn ascii_look_alike(character: char) -> Option<String> {
+    if let Some(letter) = plain_letter(character) {
+        return Some(letter.into());
+    }
+    let prototype: String = skeleton(character.encode_utf8(&mut [0; 4]))
+        .map(|part| plain_letter(part).unwrap_or(part))
+        .collect();
+    match prototype.as_str() {
+        // UTS 39 uses "rn" as the prototype of m, and "l" as the prototype of I.
+        "rn" => Some("m".to_owned()),
+        "l" if character.is_uppercase() => Some("I".to_owned()),
+        _ => (!prototype.is_empty() && prototype.is_ascii()).then_some(prototype),
+    }
+}
+
+/// Returns the ASCII letter for a small capital or an enclosed letter.
+fn plain_letter(character: char) -> Option<char> {
+    let capitals = SMALL_CAPITALS.0.chars().zip(SMALL_CAPITALS.1.chars());
+    let enclosed = ENCLOSED_ALPHABETS.into_iter().flat_map(|first| (first..).zip('a'..='z'));
+    capitals.chain(enclosed).find_map(|(variant, letter)| (variant == character).then_some(letter))
+}
+
+/// Returns the spellings under which an id is compared with other ids.
+///
+/// Release 0.2 stored only the looks of [`to_latin`]. They are still used, so that the ids that it
+/// registered stay protected.
+fn spellings(device: &DeviceId) -> [String; 2] {
+    [to_latin(device), fold_to_ascii(device)]
+}
+
+/// How an id looks to somebody who reads it in a hurry: in small letters, digits as the letters that they are taken for.
+/// Numbers, and what programs draw in hexadecimal, stay as different as they are.
+fn normalize(latin: &str) -> String {
+    let lowercase = latin.to_lowercase();
+    let letter = |character| match character {
+        '0' => 'o',
+        '1' | '|' => 'l',
+        other => other,
+    };
+    lowercase.chars().map(letter).collect()
+}
+
+/// Where the looks of an id are kept. With a capital I it has two: that is read as i and as l, which nobody takes for
+/// each other. What is longer than a key can be is no name that somebody knows by heart.
+fn skeleton_entities(device: &DeviceId) -> Vec<EntityId> {
+    let readings = |latin: String| [normalize(&latin), normalize(&latin.replace('I', "l"))];
+    let mut skeletons: Vec<_> = spellings(device).into_iter().flat_map(readings).collect();
+    // All take them in one order: else two could get one each.
+    skeletons.sort();
+    skeletons.dedup();
+    skeletons
+        .iter()
+        .filter_map(|skeleton_key| EntityId::new(SKELETON_KIND, skeleton_key).ok())
+        .collect()
+}
+
+impl Gateway {
+    /// Refuses a new id that passes for that of another device. Answers what [`Self::reserve_skeletons`] is to be told once the
+    /// device is let in: others are to leave nothing.
+    pub(crate) async fn check_confusable(
+        &self,
+        device: &DeviceId,
+        deadline: Instant,
+    ) -> Result<Option<ConfusableCheck>, Problem> {
+        if !self.entities.has_feature(Feature::SenderControls)
+            || self.relay.device(device, deadline).await?.is_some()
+        {
+            return Ok(None);
+        }
+        // Who came before looks were kept.
+        for spelling in spellings(device) {
+            if let Some(plain) = DeviceId::new(&spelling).ok().filter(|plain| plain != device)
+                && self.relay.device(&plain, deadline).await?.is_some()
+            {
+                return Err(confusable_id_error());
+            }
+        }
+        let mut stale_owners = Vec::new();
+        for entity in skeleton_entities(device) {
+            let read = |txn: &mut Transaction<'_>| txn.get::<Owner>("");
+            let owner =
+                self.entities.read(&entity, deadline, read).await?.map(|Owner(other)| other);
+            let Some(other) = owner.filter(|other| other != device) else { continue };
+            if self.relay.device(&other, deadline).await?.is_some() {
+                return Err(confusable_id_error());
+            }
+            stale_owners.push(other);
+        }
+        Ok(Some(ConfusableCheck { stale_owners, require_all: true }))
+    }
+
+    /// From now on nobody passes for this device. Answers whether it may register: of those who come at the same time
+    /// one may.
+    pub(crate) async fn reserve_skeletons(
+        &self,
+        device: &DeviceId,
+        ConfusableCheck { stale_owners, require_all }: ConfusableCheck,
+        deadline: Instant,
+    ) -> Result<bool, Problem> {
+        for entity in skeleton_entities(device) {
+            let op = |txn: &mut Transaction<'_>| {
+                let now_ms = txn.now()?;
+                reserve(txn, device, &stale_owners, now_ms)
+            };
+            let is_owner = self
+                .entities
+                .transact(&entity, self.entities.new_idempotency_key(), deadline, op)
+                .await?;
+            if !is_owner && require_all {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::entities::TestEntity;
+
+    use super::*;
+
+    fn id(text: &str) -> DeviceId {
+        DeviceId::new(text).unwrap()
+    }
+
+    fn are_confusable(first: &str, other: &str) -> bool {
+        skeleton_entities(&id(first))
+            .iter()
+            .any(|entity| skeleton_entities(&id(other)).contains(entity))
+    }
+
+    #[test]
+    fn confusable_ids_match_and_distinct_ids_do_not() {
+        for imitation in [
+            "Alice",
+            "ALICE",
+            "aIice",
+            "AL\u{406}CE",
+            "a\u{399}ice",
+            "a1ice",
+            "ali\u{307}ce",
+            "\u{430}lice",
+            "\u{ff21}lice",
+        ] {
+            assert!(are_confusable(imitation, "alice"), "{imitation}");
+        }
+        for (first, other) in [
+            ("alice", "alicia"),
+            ("mail", "mall"),
+            ("modem", "modern"),
+            ("unit-10", "unit-11"),
+            ("3f0a1b", "3f1a0b"),
+            ("Маша", "Миша"),
+        ] {
+            assert!(!are_confusable(first, other), "{first} {other}");
+        }
+    }
+
+    #[test]
+    fn confusables_beyond_uts_39_skeleton_are_detected() {
+        for (imitation, original) in [
+            ("ᴀlice", "alice"),
+            ("ᴀʙᴄᴅᴇꜰɢʜɪᴊᴋʟᴍɴᴏᴘꞯʀꜱᴛᴜᴠᴡxʏᴢ", "abcdefghijklmnopqrstuvwxyz"),
+            ("aɪice", "alice"),
+            ("ᵃlice", "alice"),
+            ("ⓐlice", "alice"),
+            ("\u{1f150}lice", "alice"),
+            ("\u{1f170}lice", "alice"),
+            ("\u{1f1ff}oe", "zoe"),
+            ("\u{ab7a}lice", "alice"),
+            ("\u{ff4d}allory", "mallory"),
+            ("\u{1d426}allory", "mallory"),
+            ("so\u{fb01}a", "sofia"),
+            ("\u{43c}ar\u{43a}", "mark"),
+            ("\u{432}o\u{432}", "bob"),
+            ("zo\u{451}", "zoë"),
+            ("гриша", "Гриша"),
+        ] {
+            assert!(are_confusable(imitation, original), "{imitation} {original}");
+        }
+        for (first, other) in [("zoë", "zoe"), ("Вера", "Лера"), ("민수", "민서"), ("ガス", "カス")]
+        {
+            assert!(!are_confusable(first, other), "{first} {other}");
+        }
+    }
+
+    #[test]
+    fn skeletons_stored_by_release_0_2_are_still_checked() {
+        for (device, stored) in [("Alice", "alice"), ("ᴀlice", "ᴀlice"), ("Иван", "ивaн")]
+        {
+            let stored = EntityId::new(SKELETON_KIND, stored).unwrap();
+            assert!(skeleton_entities(&id(device)).contains(&stored), "{device}");
+        }
+    }
+
+    #[test]
+    fn skeleton_changes_owner_only_when_stale_and_unreserved() {
+        let (alice, other) = (id("alice"), id("a1ice"));
+        let mut entity = TestEntity::new(skeleton_entities(&alice).remove(0));
+        let mut try_reserve = |device: &DeviceId, stale_owners: Option<&DeviceId>, now_ms| {
+            let op = |txn: &mut Transaction<'_>| {
+                reserve(txn, device, stale_owners.cloned().as_slice(), now_ms)
+            };
+            let is_owner = entity.transact(op).unwrap().0;
+            assert_eq!(entity.get::<Owner>("").unwrap().unwrap().0 == *device, is_owner);
+            is_owner
+        };
+        assert!(try_reserve(&alice, None, 0) && try_reserve(&alice, None, 0));
+        assert!(!try_reserve(&other, Some(&alice), RESERVATION_MS - 1), "she may be registering");
+        assert!(!try_reserve(&other, None, RESERVATION_MS));
+        assert!(!try_reserve(&other, Some(&id("Alice")), RESERVATION_MS));
+        assert!(try_reserve(&other, Some(&alice), RESERVATION_MS));
+    }
+}

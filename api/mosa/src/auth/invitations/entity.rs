@@ -1,0 +1,279 @@
+//! What becomes of invitations.
+
+use std::time::Duration;
+
+use heliograph_contracts::{
+    entities::{EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError},
+    model::DeviceId,
+};
+
+use super::rows::{
+    INVITATION_KIND, INVITATION_LIST_KIND, InvitationExpired, InvitationRow, ListUpdate,
+    RedemptionRow, list_entity,
+};
+use crate::entity_list::scan_list;
+
+/// Invitations that are listed at most, the first by id.
+pub(super) const MAX_LISTED: usize = 1_000;
+/// Behind all rows of guests: '0' follows '/'.
+const REDEMPTION_RANGE: [&str; 2] = ["guest/", "guest0"];
+
+/// Why a device is not let in. Strangers are told the same in each case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum InvitationError {
+    /// There is no such invitation (any more), or it has let in all that it may.
+    #[error("the invitation is not valid")]
+    Invalid,
+    /// See [`Txn`].
+    #[error(transparent)]
+    Txn(#[from] TxnError),
+}
+
+/// Begins to invite.
+pub(super) fn create(
+    txn: &mut Transaction<'_>,
+    max_devices: u32,
+    ttl: Duration,
+    note: &str,
+) -> Result<InvitationRow, TxnError> {
+    let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+    let expires_ms = txn.latest_date()?.saturating_add(ttl_ms);
+    let invitation = InvitationRow { max_devices, devices: 0, expires_ms, note: note.to_owned() };
+    txn.set_timer("over", ttl, &InvitationExpired);
+    save(txn, &invitation);
+    Ok(invitation)
+}
+
+/// Lets a device in; one that is in already may come again.
+pub(crate) fn redeem(
+    txn: &mut Transaction<'_>,
+    device: &DeviceId,
+    public_key: &[u8; 32],
+) -> Result<(), InvitationError> {
+    let mut invitation: InvitationRow = txn.get("")?.ok_or(InvitationError::Invalid)?;
+    let row_key = redemption_key(device);
+    if let Some(redemption) = txn.get::<RedemptionRow>(&row_key)? {
+        // With another key too: the relay refuses it, an operator let it in, or the first one has not registered yet.
+        if !redemption.is_repeated {
+            txn.put(row_key, &RedemptionRow { is_repeated: true, ..redemption });
+        }
+        return Ok(());
+    }
+    if invitation.devices >= invitation.max_devices || txn.now()? >= invitation.expires_ms {
+        return Err(InvitationError::Invalid);
+    }
+    invitation.devices += 1;
+    txn.put(row_key, &RedemptionRow { public_key: *public_key, is_repeated: false });
+    save(txn, &invitation);
+    Ok(())
+}
+
+/// Takes back the place of a device that was let in and not registered, because another one has its id: it may
+/// come by another. One that came more than once keeps its place: it may have been registered meanwhile.
+pub(crate) fn undo_redemption(
+    txn: &mut Transaction<'_>,
+    device: &DeviceId,
+    public_key: &[u8; 32],
+) -> Result<(), TxnError> {
+    let (invitation, redemption) =
+        (txn.get::<InvitationRow>("")?, txn.get::<RedemptionRow>(redemption_key(device))?);
+    if let (
+        Some(mut invitation),
+        Some(RedemptionRow { public_key: stored_key, is_repeated: false }),
+    ) = (invitation, redemption)
+        && stored_key == *public_key
+    {
+        invitation.devices -= 1;
+        txn.delete(redemption_key(device));
+        save(txn, &invitation);
+    }
+    Ok(())
+}
+
+fn redemption_key(device: &DeviceId) -> String {
+    format!("{}{}", REDEMPTION_RANGE[0], device.as_str())
+}
+
+/// Invites no more. Answers whether it did before.
+pub(super) fn revoke(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+    let existed = txn.get::<InvitationRow>("")?.is_some();
+    txn.cancel_timer("over");
+    delete(txn)?;
+    Ok(existed)
+}
+
+/// All that there are, by id.
+pub(super) fn list_all(
+    txn: &mut Transaction<'_>,
+) -> Result<Vec<(String, InvitationRow)>, TxnError> {
+    scan_list(txn, ["", "g"], MAX_LISTED)
+}
+
+fn save(txn: &mut Transaction<'_>, invitation: &InvitationRow) {
+    txn.put("", invitation);
+    txn.send_to_entity(&list_entity(), &ListUpdate(Some(invitation.clone())));
+}
+
+fn delete(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    txn.delete("");
+    for (row_key, _) in
+        txn.scan::<RedemptionRow>(REDEMPTION_RANGE[0], REDEMPTION_RANGE[1], usize::MAX)?
+    {
+        txn.delete(row_key);
+    }
+    txn.send_to_entity(&list_entity(), &ListUpdate(None));
+    Ok(())
+}
+
+/// Invitations, whose time ends.
+pub(crate) struct InvitationHandler;
+
+impl EntityHandler for InvitationHandler {
+    fn kind(&self) -> EntityKind {
+        INVITATION_KIND
+    }
+
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let InvitationExpired = message.decode()?;
+        Ok(delete(txn)?)
+    }
+}
+
+/// The list, which hears of them.
+pub(crate) struct InvitationListHandler;
+
+impl EntityHandler for InvitationListHandler {
+    fn kind(&self) -> EntityKind {
+        INVITATION_LIST_KIND
+    }
+
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let id = message.from.key.as_str();
+        match message.decode()? {
+            ListUpdate(Some(invitation)) => txn.put(id, &invitation),
+            ListUpdate(None) => txn.delete(id),
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::entities::{EntityId, OutboxMessage, TestEntity};
+
+    use super::*;
+
+    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+    fn invitation(max_devices: u32) -> TestEntity {
+        let mut entity = TestEntity::new(EntityId::new(INVITATION_KIND, "ab12").unwrap());
+        entity.transact(|txn| create(txn, max_devices, DAY, "the village")).unwrap();
+        entity
+    }
+
+    fn try_redeem(entity: &mut TestEntity, device: &str, key: u8) -> Result<(), InvitationError> {
+        let device = DeviceId::new(device).unwrap();
+        entity.transact(|txn| redeem(txn, &device, &[key; 32])).map(|((), _)| ())
+    }
+
+    #[test]
+    fn invitation_admits_up_to_limit_and_allows_repeats() {
+        let mut entity = invitation(2);
+        assert_eq!(try_redeem(&mut entity, "alice", 1), Ok(()));
+        assert_eq!(try_redeem(&mut entity, "alice", 1), Ok(()));
+        assert_eq!(try_redeem(&mut entity, "alice", 2), Ok(()), "it takes no second place");
+        assert_eq!(try_redeem(&mut entity, "bob", 2), Ok(()));
+        assert_eq!(try_redeem(&mut entity, "carol", 3), Err(InvitationError::Invalid));
+        assert_eq!(try_redeem(&mut entity, "bob", 2), Ok(()));
+    }
+
+    #[test]
+    fn two_keys_racing_for_one_id_keep_slot_used() {
+        let mut entity = invitation(1);
+        assert_eq!(try_redeem(&mut entity, "alice", 1), Ok(()));
+        assert_eq!(try_redeem(&mut entity, "alice", 2), Ok(()));
+        // The second was registered first.
+        let alice = DeviceId::new("alice").unwrap();
+        entity.transact(|txn| undo_redemption(txn, &alice, &[1; 32])).unwrap();
+        assert_eq!(try_redeem(&mut entity, "bob", 3), Err(InvitationError::Invalid));
+    }
+
+    #[test]
+    fn undo_frees_slot_only_for_single_matching_redemption() {
+        let mut entity = invitation(1);
+        let undo = |entity: &mut TestEntity, name: &str, key: u8| {
+            let device = DeviceId::new(name).unwrap();
+            entity.transact(|txn| undo_redemption(txn, &device, &[key; 32])).unwrap();
+        };
+        assert_eq!(try_redeem(&mut entity, "alice", 1), Ok(()));
+        undo(&mut entity, "alice", 2);
+        assert_eq!(
+            try_redeem(&mut entity, "bob", 1),
+            Err(InvitationError::Invalid),
+            "it was another's"
+        );
+        undo(&mut entity, "alice", 1);
+        undo(&mut entity, "alice", 1);
+        assert_eq!(try_redeem(&mut entity, "bob", 1), Ok(()));
+        assert_eq!(try_redeem(&mut entity, "bob", 1), Ok(()));
+        undo(&mut entity, "bob", 1);
+        assert_eq!(try_redeem(&mut entity, "carol", 1), Err(InvitationError::Invalid));
+    }
+
+    #[test]
+    fn expired_or_revoked_invitation_is_rejected() {
+        let mut entity = invitation(2);
+        entity.now_ms += 24 * 60 * 60 * 1000;
+        assert_eq!(try_redeem(&mut entity, "alice", 1), Err(InvitationError::Invalid));
+        let mut entity = invitation(2);
+        assert_eq!(try_redeem(&mut entity, "alice", 1), Ok(()));
+        assert!(entity.transact(revoke).unwrap().0);
+        assert!(!entity.transact(revoke).unwrap().0);
+        assert_eq!(try_redeem(&mut entity, "alice", 1), Err(InvitationError::Invalid));
+        let redemptions = entity
+            .transact(|txn| txn.scan::<RedemptionRow>(REDEMPTION_RANGE[0], REDEMPTION_RANGE[1], 9))
+            .unwrap()
+            .0;
+        assert_eq!(redemptions, []);
+    }
+
+    #[test]
+    fn largest_invitation_is_revoked_in_one_transaction() {
+        let max_devices = crate::auth::invitations::routes::MAX_DEVICES;
+        let mut entity = invitation(max_devices);
+        for number in 0..max_devices {
+            assert_eq!(try_redeem(&mut entity, &format!("{number:0128}"), 1), Ok(()));
+        }
+        assert!(entity.transact(revoke).unwrap().0);
+    }
+
+    #[test]
+    fn list_reflects_redemption_and_revocation() {
+        let mut entity = invitation(5);
+        let mut list_state = TestEntity::new(list_entity());
+        let mut apply = |change: heliograph_contracts::entities::ChangeSet| {
+            for outgoing in change.outbox {
+                let OutboxMessage::Entity(to, body) = outgoing else { panic!("{outgoing:?}") };
+                assert_eq!(to, list_entity());
+                let from = EntityId::new(INVITATION_KIND, "ab12").unwrap();
+                let message = EntityMessage::new(from, body);
+                list_state.transact(|txn| InvitationListHandler.on_message(txn, &message)).unwrap();
+            }
+            list_state.transact(list_all).unwrap().0
+        };
+        let device = DeviceId::new("alice").unwrap();
+        let ((), change) = entity.transact(|txn| redeem(txn, &device, &[1; 32])).unwrap();
+        let listed = apply(change);
+        assert_eq!((listed.len(), listed[0].0.as_str(), listed[0].1.devices), (1, "ab12", 1));
+        let (_, change) = entity.transact(revoke).unwrap();
+        assert_eq!(apply(change), []);
+    }
+}

@@ -1,0 +1,11 @@
+//! TODO: describe this module.
+
+pub(crate) mod challenge;
+pub(crate) mod confusables;
+mod encrypted_challenge;
+pub(crate) mod invitations;
+pub(crate) mod public_key;
+mod recovery_codes;
+pub(crate) mod registration_limit;
+pub(crate) mod routes;
+pub(crate) mod takeover_requests;

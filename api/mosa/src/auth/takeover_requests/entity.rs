@@ -1,0 +1,171 @@
+//! Who waits.
+
+use std::time::Duration;
+
+use heliograph_contracts::{
+    entities::{
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
+        TxnError,
+    },
+    model::DeviceId,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::entity_list::{eviction_candidate, scan_list};
+
+/// All that wait; one entity.
+const TAKEOVER_LIST_KIND: EntityKind = EntityKind(5);
+/// How long one waits: by then somebody has asked the operator, or nobody will.
+const REQUEST_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+/// How many wait at most; then the oldest goes of those that want the id that most want.
+pub(super) const MAX_REQUESTS: usize = 1_000;
+/// Behind all codes.
+const CODES_END: &str = ":";
+
+/// One that waits, under its code.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct TakeoverRequest {
+    pub(super) device: DeviceId,
+    /// The public key that it came with.
+    #[serde(with = "serde_bytes")]
+    pub(super) public_key: [u8; 32],
+    /// Since when, in milliseconds since the Unix epoch.
+    pub(super) requested_ms: u64,
+}
+impl Row for TakeoverRequest {}
+
+/// The time of the phone with this code is over.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct RequestExpired(String);
+impl Row for RequestExpired {}
+
+/// Where all are.
+pub(crate) fn list_entity() -> EntityId {
+    EntityId::new(TAKEOVER_LIST_KIND, "all").expect("a word is a key")
+}
+
+/// Has a phone wait, from now on.
+pub(super) fn add_request(
+    txn: &mut Transaction<'_>,
+    code: &str,
+    device: &DeviceId,
+    public_key: &[u8; 32],
+) -> Result<(), TxnError> {
+    let mut others = list_requests(txn)?;
+    others.retain(|(other, _)| other != code);
+    if others.len() >= MAX_REQUESTS
+        && let Some(evicted) =
+            eviction_candidate(&others, |request| (&request.device, request.requested_ms))
+    {
+        remove_request(txn, evicted);
+    }
+    let requested_ms = txn.now()?;
+    txn.put(
+        code,
+        &TakeoverRequest { device: device.clone(), public_key: *public_key, requested_ms },
+    );
+    txn.set_timer(code, REQUEST_TTL, &RequestExpired(code.to_owned()));
+    Ok(())
+}
+
+/// All that wait, by code.
+pub(super) fn list_requests(
+    txn: &mut Transaction<'_>,
+) -> Result<Vec<(String, TakeoverRequest)>, TxnError> {
+    scan_list(txn, ["", CODES_END], usize::MAX)
+}
+
+/// Nobody waits for this device's id any more: one got it.
+pub(super) fn remove_for_device(
+    txn: &mut Transaction<'_>,
+    device: &DeviceId,
+) -> Result<(), TxnError> {
+    for (code, _) in
+        list_requests(txn)?.into_iter().filter(|(_, request)| request.device == *device)
+    {
+        remove_request(txn, &code);
+    }
+    Ok(())
+}
+
+fn remove_request(txn: &mut Transaction<'_>, code: &str) {
+    txn.delete(code);
+    txn.cancel_timer(code);
+}
+
+/// See the module.
+pub(crate) struct TakeoverListHandler;
+
+impl EntityHandler for TakeoverListHandler {
+    fn kind(&self) -> EntityKind {
+        TAKEOVER_LIST_KIND
+    }
+
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let RequestExpired(code) = message.decode()?;
+        txn.delete(code);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::entities::{TestEntity, encode};
+
+    use super::*;
+
+    #[test]
+    fn full_list_evicts_oldest_request_of_most_requested_id() {
+        let mut entity = TestEntity::new(list_entity());
+        let alice = DeviceId::new("alice").unwrap();
+        let add = |entity: &mut TestEntity, number: usize| {
+            entity
+                .transact(|txn| add_request(txn, &format!("{number:08}"), &alice, &[1; 32]))
+                .unwrap();
+            entity.transact(list_requests).unwrap().0
+        };
+        for number in 0..MAX_REQUESTS {
+            let request = TakeoverRequest {
+                device: alice.clone(),
+                public_key: [1; 32],
+                requested_ms: number as u64,
+            };
+            let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+                txn.put(format!("{number:08}"), &request);
+                Ok(())
+            };
+            entity.transact(put).unwrap();
+        }
+        entity.now_ms = MAX_REQUESTS as u64;
+        assert_eq!(
+            add(&mut entity, 0).len(),
+            MAX_REQUESTS,
+            "it waited already, and does so from now on"
+        );
+        let after = add(&mut entity, MAX_REQUESTS);
+        let codes = after.iter().take(2).map(|(code, _)| code.as_str());
+        assert_eq!(
+            (after.len(), codes.collect::<Vec<_>>()),
+            (MAX_REQUESTS, vec!["00000000", "00000002"])
+        );
+        // Another device's goes last, however old it is.
+        let bob = TakeoverRequest {
+            device: DeviceId::new("bob").unwrap(),
+            public_key: [2; 32],
+            requested_ms: 0,
+        };
+        let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            txn.put("00000002", &bob);
+            Ok(())
+        };
+        entity.transact(put).unwrap();
+        assert_eq!(add(&mut entity, MAX_REQUESTS + 1)[1], ("00000002".to_owned(), bob));
+        let expiry = EntityMessage::new(list_entity(), encode(&RequestExpired("00000002".into())));
+        entity.transact(|txn| TakeoverListHandler.on_message(txn, &expiry)).unwrap();
+        assert_eq!(entity.transact(list_requests).unwrap().0.len(), MAX_REQUESTS - 1);
+    }
+}

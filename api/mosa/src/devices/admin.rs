@@ -1,0 +1,146 @@
+//! What operators see of registered devices, and how they get rid of one.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use heliograph_contracts::{DeviceCursor, DeviceInfo, SenderUsage, model::DeviceId};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::{
+    codes,
+    gateway::Gateway,
+    wire::fields::{self, field_error},
+};
+
+/// How long what a banned device has stored for others may take to be dropped.
+const BAN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Devices whose files are counted at a time.
+const USAGE_LOOKUP_CONCURRENCY: usize = 16;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct BanRequest {
+    device: DeviceId,
+    banned: bool,
+}
+
+impl Gateway {
+    /// Lists them, by pseudonyms unless `names` is asked for; `after` is the last answer's `next`.
+    pub(crate) async fn list_devices(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let query = ctx.parts.uri.query().unwrap_or("");
+        let (mut cursor, mut include_ids) = (DeviceCursor::default(), false);
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+            match name.as_ref() {
+                "names" => include_ids = value != "false",
+                "after" => {
+                    let invalid =
+                        || vec![field_error("after", "invalid", "must be `next` of an answer")];
+                    hex::decode_to_slice(value.as_bytes(), &mut cursor.0).map_err(|_| invalid())?;
+                }
+                _ => {}
+            }
+        }
+        let page = self.relay.list_devices(cursor, self.deadline()).await?;
+        let devices = self.describe_devices(&page.devices, include_ids).await?;
+        let next = page.next.map(|next| hex::encode(next.0));
+        Ok(json_response(StatusCode::OK, &json!({ "devices": devices, "next": next })))
+    }
+
+    /// Tells of one.
+    pub(crate) async fn get_device(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let device = ctx.path_param("device").unwrap_or_default();
+        let device = fields::parse_device_id("device", device).map_err(|error| vec![error])?;
+        let info = self.require_device(&device).await?;
+        Ok(json_response(StatusCode::OK, &self.describe_devices(&[info], true).await?[0]))
+    }
+
+    async fn require_device(&self, device: &DeviceId) -> Result<DeviceInfo, Problem> {
+        let not_found = || {
+            let detail = "No device of this id is registered. `heliograph devices list --names` shows ids beside \
+                          pseudonyms.";
+            Problem::from(codes::NOT_FOUND).detail(detail)
+        };
+        self.relay.device(device, self.deadline()).await?.ok_or_else(not_found)
+    }
+
+    /// Bans one, or no longer.
+    pub(crate) async fn ban_device(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let usage_hint =
+            "Send {\"device\": \"…\", \"banned\": true}: its id, and whether it is to be.";
+        let BanRequest { device, banned } = ctx.json(usage_hint).await?;
+        self.require_device(&device).await?;
+        let deadline = Instant::now() + BAN_TIMEOUT;
+        let dropped = self.relay.set_banned(&device, banned, deadline).await?;
+        let files = self.ban_files(&device, banned, deadline).await?;
+        tracing::info!(banned, dropped, files, "an operator decided about a device");
+        let response = json!({ "outcome": "done", "dropped": dropped, "dropped_files": files });
+        Ok(json_response(StatusCode::OK, &response))
+    }
+}
+
+impl Gateway {
+    async fn describe_devices(
+        &self,
+        infos: &[DeviceInfo],
+        include_ids: bool,
+    ) -> Result<Vec<Value>, Problem> {
+        let devices: Vec<_> = infos.iter().map(|info| info.device.clone()).collect();
+        let usage = self.relay.sender_usage(&devices, self.deadline()).await?;
+        let json = infos
+            .iter()
+            .zip(usage)
+            .map(|(info, usage)| self.describe_device(info, usage, include_ids));
+        let json: Vec<_> = json.collect();
+        stream::iter(json).buffered(USAGE_LOOKUP_CONCURRENCY).try_collect().await
+    }
+
+    async fn describe_device(
+        &self,
+        info: &DeviceInfo,
+        usage: SenderUsage,
+        include_id: bool,
+    ) -> Result<Value, Problem> {
+        let mut json = device_summary(info, include_id);
+        let (files, file_bytes) = self.file_usage(&info.device).await?;
+        json["stored_messages"] = usage.messages.into();
+        json["stored_bytes"] = usage.bytes.into();
+        json["files"] = files.into();
+        json["file_bytes"] = file_bytes.into();
+        let quota = self.relay.quota(&info.device);
+        if !quota.is_empty() {
+            json["quota"] = json!(quota);
+        }
+        Ok(json)
+    }
+}
+
+fn device_summary(info: &DeviceInfo, include_id: bool) -> Value {
+    let mut json = json!({
+        "pseudonym": info.pseudonym,
+        "registered": info.registered_ms / 1000,
+        "api_keys": info.api_keys,
+        "unused": info.is_unused,
+        "banned": info.is_banned,
+        "connected": info.is_connected,
+        "waiting_messages": info.messages,
+        "waiting_bytes": info.bytes,
+    });
+    if include_id {
+        json["device"] = info.device.as_str().into();
+    }
+    json
+}

@@ -1,0 +1,118 @@
+//! `POST /admin/v1/devices/import`: ids and keys of an older gateway, so that nobody else takes them before their
+//! phones come.
+
+use futures_util::{StreamExt as _, stream};
+use heliograph_contracts::{RelayError, model::DeviceId};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{
+    auth::{
+        confusables::ConfusableCheck,
+        public_key::{self, PublicKey},
+    },
+    gateway::Gateway,
+    wire::fields::{self, field_error},
+};
+
+/// Devices of one request: what a request of operators has room for.
+const MAX_IMPORT_DEVICES: usize = 200;
+/// Of which so many are kept at a time.
+const IMPORT_CONCURRENCY: usize = 16;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ImportRequest {
+    devices: Vec<ImportEntry>,
+}
+
+/// A device of the older gateway.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ImportEntry {
+    device: String,
+    public_key: String,
+}
+
+/// What became of one.
+enum ImportOutcome {
+    /// It has its id.
+    Imported,
+    /// It had it before.
+    AlreadyImported,
+    /// It does not get it: a code, and why.
+    Rejected(&'static str, String),
+}
+
+impl Gateway {
+    /// Keeps ids for who has their keys. Doing it again changes nothing.
+    pub(crate) async fn import_devices(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let usage_hint = "Send {\"devices\": [{\"device\": \"…\", \"public_key\": \"…\"}]}.";
+        let ImportRequest { devices } = ctx.json(usage_hint).await?;
+        if devices.len() > MAX_IMPORT_DEVICES {
+            let detail = format!("must be at most {MAX_IMPORT_DEVICES} at once");
+            return Err(vec![field_error("devices", "too_many", detail)].into());
+        }
+        let import_one = |(index, entry): (usize, ImportEntry)| async move {
+            let outcome = self.import_device(&entry).await;
+            (index, outcome)
+        };
+        let mut outcome = stream::iter(devices.into_iter().enumerate())
+            .map(import_one)
+            .buffered(IMPORT_CONCURRENCY);
+        let (mut imported, mut existing, mut rejected) = (0, 0, Vec::<Value>::new());
+        while let Some((index, outcome)) = outcome.next().await {
+            match outcome? {
+                ImportOutcome::Imported => imported += 1,
+                ImportOutcome::AlreadyImported => existing += 1,
+                ImportOutcome::Rejected(code, detail) => {
+                    rejected.push(json!({ "index": index, "code": code, "detail": detail }));
+                }
+            }
+        }
+        tracing::info!(
+            imported,
+            existing,
+            refused = rejected.len(),
+            "an operator imported device ids"
+        );
+        let response = json!({
+            "outcome": "done", "imported": imported, "known": existing, "refused": rejected,
+        });
+        Ok(json_response(StatusCode::OK, &response))
+    }
+
+    async fn import_device(&self, entry: &ImportEntry) -> Result<ImportOutcome, Problem> {
+        let invalid = |subject: &str, detail: &str| {
+            Ok(ImportOutcome::Rejected("validation_failed", format!("{subject} {detail}")))
+        };
+        let device: DeviceId = match fields::parse_device_id("device", &entry.device) {
+            Ok(device) => device,
+            Err(error) => return invalid("the id", &error.detail),
+        };
+        let Some(public_key) = PublicKey::parse(&entry.public_key) else {
+            return invalid("the key", public_key::INVALID_KEY_DETAIL);
+        };
+        let deadline = self.deadline();
+        match self.relay.reserve_device(&device, public_key.id(), deadline).await {
+            Ok(false) => Ok(ImportOutcome::AlreadyImported),
+            Ok(true) => {
+                // It may look like another one of the older gateway: both had their ids.
+                self.reserve_skeletons(&device, ConfusableCheck::default(), deadline).await?;
+                Ok(ImportOutcome::Imported)
+            }
+            Err(RelayError::DeviceTaken) => {
+                Ok(ImportOutcome::Rejected("device_taken", "another key has this id".to_owned()))
+            }
+            Err(RelayError::Banned) => {
+                Ok(ImportOutcome::Rejected("device_banned", "the device is banned".to_owned()))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! `/api/v1/devices/link`: several devices of one person. One shows a code, the other one sends it; from then on each gets
+//! a copy of every message that the other one gets.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use heliograph_contracts::{
+    DeviceLink, RelayError,
+    entities::{
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
+        TxnError,
+    },
+    model::DeviceId,
+};
+use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use http::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::{
+    codes,
+    gateway::Gateway,
+    messages::metadata,
+    wire::fields::{self, JsonObject, field_error},
+};
+
+/// A code that a device shows; its key is the code's hash.
+const LINK_OFFER_KIND: EntityKind = EntityKind(12);
+/// How long it may be shown: somebody has both devices at hand.
+const OFFER_TTL: Duration = Duration::from_secs(10 * 60);
+/// Bytes of a code: what nobody guesses in ten minutes, and still types in.
+const CODE_BYTES: usize = 8;
+/// Characters that the devices may tell each other: a few keys, sealed. All is in the devices' rows.
+const MAX_PEER_DATA_CHARS: usize = 512;
+
+/// The row of a code.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct LinkOffer {
+    device: DeviceId,
+    #[serde(with = "serde_bytes")]
+    public_key: [u8; 32],
+    /// The link's number.
+    link_id: u64,
+    peer_data: String,
+    /// Who took it: they may ask again.
+    redeemed_by: Option<DeviceId>,
+}
+impl Row for LinkOffer {}
+
+/// The message that a code's time is over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct OfferExpired;
+impl Row for OfferExpired {}
+
+/// Codes that devices show.
+pub(crate) struct LinkOfferHandler;
+
+impl EntityHandler for LinkOfferHandler {
+    fn kind(&self) -> EntityKind {
+        LINK_OFFER_KIND
+    }
+
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        let OfferExpired = message.decode()?;
+        txn.delete("");
+        Ok(())
+    }
+}
+
+/// However it is typed in: in capitals, with dashes, blanks or none.
+fn offer_entity(code: &str) -> EntityId {
+    let digits: String = code.chars().filter(char::is_ascii_alphanumeric).collect();
+    let digits = digits.to_ascii_lowercase();
+    let hash = blake3::derive_key("heliograph 2026 link code v1", digits.as_bytes());
+    EntityId::new(LINK_OFFER_KIND, &hex::encode(&hash[..16])).expect("digits are a key")
+}
+
+/// Takes a code for a device; the same one may take it again.
+fn redeem(txn: &mut Transaction<'_>, device: &DeviceId) -> Result<LinkOffer, Problem> {
+    let available = txn.get::<LinkOffer>("")?.filter(|offer| {
+        offer.device != *device
+            && offer.redeemed_by.as_ref().is_none_or(|redeemed_by| redeemed_by == device)
+    });
+    let offer = available.ok_or(codes::LINK_INVALID)?;
+    if offer.redeemed_by.is_none() {
+        txn.put("", &LinkOffer { redeemed_by: Some(device.clone()), ..offer.clone() });
+    }
+    Ok(offer)
+}
+
+/// A device that has proven its key, and what it tells the other one.
+struct LinkParty {
+    device: DeviceId,
+    public_key: [u8; 32],
+    peer_data: String,
+}
+
+impl Gateway {
+    /// `POST devices/link`: shows a code, or takes the one that another device shows. An API key that somebody has for a
+    /// moment is not enough: copies would go on to come.
+    pub(crate) async fn link_device(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let (principal, body) = self.authorize_body(ctx).await?;
+        let device = principal.device;
+        let object = JsonObject::parse(&body)?;
+        let text = |name| object.string(name).map_err(|error| vec![error]);
+        let (code, peer_data) = (text("code")?, text("keys")?.unwrap_or_default());
+        if peer_data.chars().count() > MAX_PEER_DATA_CHARS {
+            let detail = format!("must have at most {MAX_PEER_DATA_CHARS} characters");
+            return Err(vec![field_error("keys", "too_long", detail)].into());
+        }
+        let public_key = self.verify_key_ownership(&device, &object).await?;
+        let party = LinkParty { device, public_key, peer_data: peer_data.into() };
+        match code {
+            Some(code) => {
+                self.check_code_attempt_rate(ctx, &party.device)?;
+                self.redeem_link_offer(party, &code).await
+            }
+            None => self.create_link_offer(party).await,
+        }
+    }
+
+    async fn create_link_offer(&self, party: LinkParty) -> Result<HttpResponse, Problem> {
+        let (mut code, mut link_id) = ([0; CODE_BYTES], [0; 8]);
+        self.env.entropy.fill(&mut code);
+        self.env.entropy.fill(&mut link_id);
+        let groups: Vec<String> = code.chunks(2).map(hex::encode).collect();
+        let code = groups.join("-");
+        let LinkParty { device, public_key, peer_data } = party;
+        let link_id = u64::from_le_bytes(link_id);
+        let new_offer = LinkOffer { device, public_key, link_id, peer_data, redeemed_by: None };
+        let store_op = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            txn.put("", &new_offer);
+            txn.set_timer("over", OFFER_TTL, &OfferExpired);
+            Ok(())
+        };
+        self.entities
+            .transact(
+                &offer_entity(&code),
+                self.entities.new_idempotency_key(),
+                self.deadline(),
+                store_op,
+            )
+            .await?;
+        let body = json!({ "success": true, "code": code, "expires_in": OFFER_TTL.as_secs() });
+        Ok(json_response(StatusCode::OK, &body))
+    }
+
+    async fn redeem_link_offer(
+        &self,
+        party: LinkParty,
+        code: &str,
+    ) -> Result<HttpResponse, Problem> {
+        let LinkParty { device, public_key, peer_data } = party;
+        let deadline = self.deadline();
+        let redeem_op = |txn: &mut Transaction<'_>| redeem(txn, &device);
+        let other = self
+            .entities
+            .transact(&offer_entity(code), self.entities.new_idempotency_key(), deadline, redeem_op)
+            .await?;
+        let id = other.link_id;
+        let party = |owner: &DeviceId, peer: &DeviceId, peer_data: &str| DeviceLink {
+            id,
+            device: peer.clone(),
+            content_prefix: metadata::copy_prefix(owner),
+            peer_data: Bytes::copy_from_slice(peer_data.as_bytes()),
+        };
+        let own_link = party(&device, &other.device, &other.peer_data);
+        match self.relay.link(&device, public_key, own_link, deadline).await {
+            // Signed by another key than the device's.
+            Err(RelayError::DeviceTaken) => return Err(codes::SIGNATURE_INVALID.into()),
+            result => result?,
+        }
+        let peer_link = party(&other.device, &device, &peer_data);
+        if let Err(error) =
+            self.relay.link(&other.device, other.public_key, peer_link, deadline).await
+        {
+            // One side alone has nothing copied; where this fails it stays, and does no harm.
+            let _ = self.relay.unlink(&device, id, self.deadline()).await;
+            return Err(match error {
+                // It is another phone's by now.
+                RelayError::DeviceTaken | RelayError::Banned => codes::LINK_INVALID.into(),
+                error => error.into(),
+            });
+        }
+        let name = other.device.as_str();
+        let body = json!({ "success": true, "device_id": name, "keys": other.peer_data });
+        Ok(json_response(StatusCode::OK, &body))
+    }
+
+    /// `GET devices/link`: the devices that are linked with this one.
+    pub(crate) async fn list_links(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let device = self.authorize(ctx).await?.device;
+        let links = self.mutual_links(&device).await?;
+        let links = links.iter().map(|link| {
+            json!({ "device_id": link.device.as_str(), "keys": String::from_utf8_lossy(&link.peer_data) })
+        });
+        Ok(json_response(StatusCode::OK, &json!({ "links": links.collect::<Vec<_>>() })))
+    }
+
+    /// The links that both sides have.
+    pub(crate) async fn mutual_links(&self, device: &DeviceId) -> Result<Vec<DeviceLink>, Problem> {
+        let mut mutual = Vec::new();
+        for link in self.relay.links(device, self.deadline()).await? {
+            let peer_links = self.relay.links(&link.device, self.deadline()).await?;
+            if peer_links.iter().any(|peer_link| peer_link.id == link.id) {
+                mutual.push(link);
+            }
+        }
+        Ok(mutual)
+    }
+
+    /// `DELETE devices/link/{device}`: no copies go between them any more.
+    pub(crate) async fn unlink_device(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let device = self.authorize(ctx).await?.device;
+        let other = ctx.path_param("device").unwrap_or_default();
+        let other = fields::parse_device_id("device_id", other).map_err(|error| vec![error])?;
+        let deadline = self.deadline();
+        let links = self.relay.links(&device, deadline).await?;
+        for link in links.iter().filter(|link| link.device == other) {
+            self.relay.unlink(&device, link.id, deadline).await?;
+            self.relay.unlink(&other, link.id, deadline).await?;
+        }
+        let body = json!({ "success": true, "device_id": other.as_str() });
+        Ok(json_response(StatusCode::OK, &body))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::entities::TestEntity;
+
+    use super::*;
+
+    #[test]
+    fn link_code_is_redeemable_by_one_other_device() {
+        let device = |name| DeviceId::new(name).unwrap();
+        let mut entity = TestEntity::new(offer_entity("12ab-34cd"));
+        assert_eq!(offer_entity(" 12AB 34CD"), offer_entity("12ab-34cd"));
+        let new_offer = LinkOffer {
+            device: device("phone"),
+            public_key: [1; 32],
+            link_id: 2,
+            peer_data: String::new(),
+            redeemed_by: None,
+        };
+        let store_op = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+            txn.put("", &new_offer);
+            Ok(())
+        };
+        entity.transact(store_op).unwrap();
+        let mut redeem_as = |name| entity.transact(|txn| redeem(txn, &device(name))).is_ok();
+        assert!(!redeem_as("phone"), "nobody is linked with themselves");
+        assert!(redeem_as("tablet") && redeem_as("tablet") && !redeem_as("mallory"));
+    }
+}

@@ -1,0 +1,113 @@
+//! What a sender asks about its files by the ids that it gave them, and their end where it is banned.
+
+use heliograph_contracts::{
+    MessageRef, MessageStatus,
+    entities::{EntityId, Transaction},
+    model::{DeviceId, MessageId},
+};
+use heliograph_server::Problem;
+use tokio::time::Instant;
+
+use super::{
+    entity::cancel_for_recipient,
+    rows::{self, FileRow},
+    upload::single_upload_file_id,
+    upload_matcher::chunked_file_id,
+    usage::{DROP_BATCH_SIZE, read_usage, set_banned},
+};
+use crate::gateway::Gateway;
+
+impl Gateway {
+    /// Files that may be meant: by their own id, or by their sender's.
+    fn candidate_files(&self, message: &MessageRef) -> Vec<EntityId> {
+        let MessageRef { sender, recipient, message_id } = message;
+        let derived = [
+            single_upload_file_id(&self.entities, sender, recipient, message_id),
+            chunked_file_id(&self.entities, sender, message_id),
+        ];
+        let derived = derived.into_iter().flatten().map(|id| rows::file_entity(&hex::encode(id)));
+        [rows::file_entity(message_id.as_str())].into_iter().chain(derived).flatten().collect()
+    }
+
+    /// What became of a file.
+    pub(crate) async fn file_status(
+        &self,
+        message: &MessageRef,
+    ) -> Result<Option<MessageStatus>, Problem> {
+        for file in self.candidate_files(message) {
+            let status = self
+                .relay
+                .message_status(notification_ref(&file, message), self.deadline())
+                .await?;
+            if status.is_some() {
+                return Ok(status);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Takes a file back from a recipient who has not heard of it, whole or not.
+    pub(crate) async fn cancel_file(
+        &self,
+        message: &MessageRef,
+    ) -> Result<Option<MessageStatus>, Problem> {
+        let mut result = None;
+        for file in self.candidate_files(message) {
+            let read = |txn: &mut Transaction<'_>| txn.get::<FileRow>("");
+            let found = self.entities.read(&file, self.deadline(), read).await?;
+            if found.is_none_or(|found| found.sender != message.sender) {
+                continue;
+            }
+            let cancel = || self.relay.cancel(notification_ref(&file, message), self.deadline());
+            let mut status = cancel().await?;
+            if matches!(status, None | Some(MessageStatus::Cancelled)) {
+                let op = |txn: &mut Transaction<'_>| {
+                    cancel_for_recipient(txn, &message.sender, &message.recipient)
+                };
+                let (idempotency_key, deadline) =
+                    (self.entities.new_idempotency_key(), self.deadline());
+                if self.entities.transact(&file, idempotency_key, deadline, op).await? {
+                    // They may have been told just now.
+                    cancel().await?;
+                    status = Some(MessageStatus::Cancelled);
+                }
+            }
+            result = result.or(status);
+        }
+        Ok(result)
+    }
+
+    /// How many files a device has stored, and what they take.
+    pub(crate) async fn file_usage(&self, device: &DeviceId) -> Result<(u64, u64), Problem> {
+        let (bytes, files) =
+            self.entities.read(&rows::usage_entity(device), self.deadline(), read_usage).await?;
+        Ok((files, bytes))
+    }
+
+    /// Drops all files of a device, and those to come; or keeps them again. Answers how many.
+    pub(crate) async fn ban_files(
+        &self,
+        device: &DeviceId,
+        is_banned: bool,
+        deadline: Instant,
+    ) -> Result<usize, Problem> {
+        let (usage, mut dropped) = (rows::usage_entity(device), 0);
+        loop {
+            let op = |txn: &mut Transaction<'_>| set_banned(txn, is_banned);
+            let count = self
+                .entities
+                .transact(&usage, self.entities.new_idempotency_key(), deadline, op)
+                .await?;
+            dropped += count;
+            if count < DROP_BATCH_SIZE {
+                return Ok(dropped);
+            }
+        }
+    }
+}
+
+/// The message that tells of a file.
+fn notification_ref(file: &EntityId, message: &MessageRef) -> MessageRef {
+    let message_id = MessageId::new(file.key.as_str()).expect("digits are an id");
+    MessageRef { message_id, ..message.clone() }
+}

@@ -1,0 +1,94 @@
+//! Servers by which calls get through home routers: STUN (RFC 8489) and TURN (RFC 8656), as `RTCPeerConnection` takes
+//! them.
+
+use std::{fmt, time::Duration};
+
+use ring::hmac;
+use serde_json::{Value, json};
+
+use crate::wire::base64;
+
+/// How long a device's name and password for TURN are good.
+const TURN_CREDENTIAL_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The servers that an operator has.
+#[derive(Debug, Default)]
+pub(crate) struct IceServers<'a> {
+    /// `stun:host:port`.
+    pub(crate) stun_urls: Vec<String>,
+    /// `turn:host:port`, `turns:host:port`.
+    pub(crate) turn_urls: Vec<String>,
+    /// What TURN servers and nodes share.
+    pub(crate) turn_secret: Option<&'a TurnSecret>,
+}
+
+/// A secret that TURN servers and nodes share. Never logged.
+#[derive(Clone)]
+pub struct TurnSecret(hmac::Key);
+
+impl TurnSecret {
+    /// The text that the servers have.
+    pub fn from_text(text: &str) -> Self {
+        Self(hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, text.trim().as_bytes()))
+    }
+
+    /// The password of a name that begins with the end of its time, in Unix seconds (draft-uberti-behave-turn-rest-00,
+    /// which coturn calls `use-auth-secret`).
+    fn password(&self, username: &str) -> String {
+        let mut password = Vec::new();
+        base64::encode_into(hmac::sign(&self.0, username.as_bytes()).as_ref(), &mut password);
+        String::from_utf8(password).expect("Base64 is text")
+    }
+}
+
+impl fmt::Debug for TurnSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TurnSecret(…)")
+    }
+}
+
+impl IceServers<'_> {
+    /// Whether devices are told of TURN servers.
+    pub(crate) fn has_turn(&self) -> bool {
+        self.turn_secret.is_some() && !self.turn_urls.is_empty()
+    }
+
+    /// What status tells of them. TURN servers carry what they are given, so they are for devices alone: `device` is a
+    /// name that tells this one from others, and nobody who it is.
+    pub(crate) fn to_json(&self, pseudonym: Option<&str>, now_ms: u64) -> Vec<Value> {
+        let mut servers = Vec::new();
+        if !self.stun_urls.is_empty() {
+            servers.push(json!({ "urls": self.stun_urls }));
+        }
+        if self.has_turn()
+            && let (Some(pseudonym), Some(secret)) = (pseudonym, self.turn_secret)
+        {
+            let username = format!("{}:{pseudonym}", now_ms / 1000 + TURN_CREDENTIAL_TTL.as_secs());
+            let credential = secret.password(&username);
+            let urls = &self.turn_urls;
+            servers.push(json!({ "urls": urls, "username": username, "credential": credential }));
+        }
+        servers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn turn_credentials_match_coturn_test_vector() {
+        // printf 1800086400:ab | openssl dgst -sha1 -hmac north -binary | base64
+        let secret = TurnSecret::from_text("north\n");
+        let servers = IceServers {
+            stun_urls: vec!["stun:t:1".into()],
+            turn_urls: vec!["turn:t:1".into()],
+            turn_secret: Some(&secret),
+        };
+        let entries = servers.to_json(Some("ab"), 1_800_000_000_000);
+        assert_eq!(entries[1]["username"], "1800086400:ab");
+        assert_eq!(entries[1]["credential"], "cZnKjRyzNRgcjMzFB3QchTgYy+8=");
+        assert_eq!(servers.to_json(None, 0), [json!({ "urls": ["stun:t:1"] })]);
+        assert_eq!(IceServers::default().to_json(Some("ab"), 0), [] as [Value; 0]);
+    }
+}

@@ -1,0 +1,322 @@
+//! `/api/v1/messages/…`: send, receive, acknowledge.
+
+use std::time::Duration;
+
+use heliograph_contracts::{
+    FetchOptions, MessageRef, MessageStatus, RelayError,
+    model::{DeviceId, Message, Priority},
+};
+use heliograph_server::{
+    FieldError, HttpResponse, LimitPolicy, Problem, RequestContext, bytes_response, json_response,
+};
+use http::{HeaderValue, StatusCode, header};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::{
+    codes,
+    gateway::Gateway,
+    messages::cursor::Cursor,
+    public_urls::PublicUrls,
+    wire::{
+        fields::{self, FieldErrors, JsonObject, field_error, missing_field, parse_priority},
+        message::{MessageRequest, parse_acknowledgement, write_message},
+    },
+};
+
+/// Messages that one receive answers at most, and by default.
+pub(crate) const MAX_RECEIVE_LIMIT: usize = 1_000;
+const DEFAULT_RECEIVE_LIMIT: usize = 100;
+/// The longest long poll that may be asked for …
+pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(60);
+/// … and when it is answered at the latest: proxies commonly cut a silent response after 60 s.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(55);
+/// Content that one receive answers at most; the rest comes with the next one.
+const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
+/// How often a long poll looks for what is more urgent than messages that the device has and did not acknowledge: the
+/// cluster waits behind one place alone.
+const PRIORITY_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Gateway {
+    pub(crate) async fn send_message(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let (sender, body) = self.authorize_body(ctx).await?;
+        let object = JsonObject::parse(&body)?;
+        let request = MessageRequest::parse(&object, &self.relay.client_policy())?;
+        let Some(message_id) = request.message_id.clone() else {
+            return Err(vec![missing_field("message_id")].into());
+        };
+        let message = self.build_message(&sender, message_id.clone(), request);
+        let result = self.relay.send(message, self.deadline()).await;
+        let accepted = result.map_err(|error| self.send_error_to_problem(error))?;
+        let mut body = json!({
+            "success": true,
+            "message_id": message_id.as_str(),
+            "status": "queued",
+            "timestamp": accepted.accepted_ms / 1000,
+        });
+        if accepted.duplicate {
+            body["duplicate"] = Value::Bool(true);
+        }
+        Ok(json_response(StatusCode::ACCEPTED, &body))
+    }
+
+    /// Names the limit that a message met.
+    fn send_error_to_problem(&self, error: RelayError) -> Problem {
+        let policy = self.relay.client_policy();
+        let (name, quota) = match error {
+            RelayError::MailboxFull => ("mailbox", policy.max_mailbox_messages),
+            RelayError::SenderQuotaExceeded => ("sender", policy.max_sender_messages),
+            _ => return error.into(),
+        };
+        Problem::from(error).limit_exceeded(LimitPolicy { name, quota, window_secs: None })
+    }
+
+    pub(crate) async fn receive_messages(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let principal = self.authorize(ctx).await?;
+        let device = principal.device.clone();
+        let Some(user) = ctx.path_param("user") else {
+            return Err(
+                vec![field_error("userId", "invalid", "must be percent-encoded UTF-8")].into()
+            );
+        };
+        let user = fields::parse_device_id("userId", user).map_err(|error| vec![error])?;
+        if user != device {
+            return Err(codes::FORBIDDEN.into());
+        }
+        let (mut options, cursor) = parse_receive_query(ctx.parts.uri.query().unwrap_or(""))?;
+        let poll = self.drain.long_poll(options.wait);
+        options.wait = poll.wait;
+        let is_long_poll = !options.wait.is_zero();
+        let deadline = Instant::now() + options.wait + self.config.request_timeout;
+        let messages = tokio::select! {
+            // What has come goes out.
+            biased;
+            messages = self.fetch_after_cursor(&device, options, cursor, deadline) => messages?,
+            () = poll.cancelled(), if is_long_poll => Vec::new(),
+            () = ctx.eviction_requested(), if is_long_poll => {
+                ctx.response_headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+                Vec::new()
+            }
+        };
+        if is_long_poll && !messages.is_empty() {
+            // Its key may have ended since it began to wait.
+            self.relay.verify_principal(&principal, self.deadline()).await?;
+        }
+        let body = write_messages(&messages, cursor, &device, &self.public_urls(&ctx.origin()));
+        Ok(bytes_response(StatusCode::OK, "application/json", body))
+    }
+
+    /// What waits and is new to who has this cursor.
+    async fn fetch_after_cursor(
+        &self,
+        device: &DeviceId,
+        mut options: FetchOptions,
+        cursor: Option<Cursor>,
+        deadline: Instant,
+    ) -> Result<Vec<Message>, RelayError> {
+        let Some(mut cursor) = cursor else {
+            return self.relay.receive(device, options, deadline).await;
+        };
+        let wait_until = Instant::now() + options.wait;
+        loop {
+            let remaining = wait_until.saturating_duration_since(Instant::now());
+            options.wait = if options.after.is_some() {
+                remaining.min(PRIORITY_RECHECK_INTERVAL)
+            } else {
+                remaining
+            };
+            let mut messages = self.relay.receive(device, options, deadline).await?;
+            options.after = messages.last().map(|last| cursor.position(last.priority));
+            messages.retain(|message| {
+                cursor.advance(message.priority, message.seq, message.accepted_ms)
+            });
+            if !messages.is_empty() || options.after.is_none() && options.wait == remaining {
+                return Ok(messages);
+            }
+            if options.after.is_none() {
+                // From the start again, where one message tells as much as a page.
+                options.limit = 1;
+            }
+        }
+    }
+
+    pub(crate) async fn acknowledge_messages(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let (principal, body) = self.authorize_body(ctx).await?;
+        let device = principal.device;
+        let items = parse_acknowledgement(&JsonObject::parse(&body)?)?;
+        let acknowledged = if items.is_empty() {
+            0
+        } else {
+            self.relay.acknowledge(&device, items, self.deadline()).await?
+        };
+        let body = json!({ "success": true, "acknowledged": acknowledged });
+        Ok(json_response(StatusCode::OK, &body))
+    }
+
+    /// What became of a message that the device sent.
+    pub(crate) async fn get_message_status(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let message = self.parse_message_ref(ctx).await?;
+        let status = match self.relay.message_status(message.clone(), self.deadline()).await? {
+            None => self.file_status(&message).await?,
+            status => status,
+        };
+        status_response(ctx, status)
+    }
+
+    /// Takes a message back, and a file under the same id, if its recipient has not got it.
+    pub(crate) async fn cancel_message(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let message = self.parse_message_ref(ctx).await?;
+        let status = self.relay.cancel(message.clone(), self.deadline()).await?;
+        let file_status = self.cancel_file(&message).await?;
+        status_response(ctx, status.or(file_status))
+    }
+
+    /// The message that a call names.
+    async fn parse_message_ref(&self, ctx: &mut RequestContext) -> Result<MessageRef, Problem> {
+        let sender = self.authorize(ctx).await?.device;
+        let mut errors = FieldErrors::default();
+        let message_id = ctx.path_param("message").unwrap_or_default();
+        let message_id = errors.check(fields::parse_message_id("message_id", message_id));
+        let query = ctx.parts.uri.query().unwrap_or("");
+        let mut query = form_urlencoded::parse(query.as_bytes());
+        let recipient = query.find(|(name, _)| name == "recipient_id");
+        let recipient = recipient.ok_or_else(|| missing_field("recipient_id"));
+        let recipient = recipient.and_then(|(_, id)| fields::parse_device_id("recipient_id", &id));
+        let recipient = errors.check(recipient);
+        errors.finish()?;
+        let (Some(message_id), Some(recipient)) = (message_id, recipient) else {
+            unreachable!("a missing value has noted an error")
+        };
+        Ok(MessageRef { sender, recipient, message_id })
+    }
+}
+
+fn status_response(
+    ctx: &RequestContext,
+    status: Option<MessageStatus>,
+) -> Result<HttpResponse, Problem> {
+    let status = status.ok_or(codes::MESSAGE_UNKNOWN)?;
+    let body = json!({ "message_id": ctx.path_param("message"), "status": status });
+    Ok(json_response(StatusCode::OK, &body))
+}
+
+fn write_messages(
+    messages: &[Message],
+    mut cursor: Option<Cursor>,
+    recipient: &DeviceId,
+    urls: &PublicUrls,
+) -> Vec<u8> {
+    let mut body = Vec::with_capacity(
+        256 + messages.iter().map(|m| m.content.len() * 2).sum::<usize>().min(MAX_RECEIVE_BYTES),
+    );
+    body.push(b'[');
+    let mut content_bytes = 0;
+    for (index, message) in messages.iter().enumerate() {
+        content_bytes += message.content.len();
+        if index > 0 {
+            if content_bytes > MAX_RECEIVE_BYTES {
+                break;
+            }
+            body.push(b',');
+        }
+        write_message(&mut body, message, recipient, urls);
+        if let Some(cursor) = &mut cursor {
+            cursor.advance(message.priority, message.seq, message.accepted_ms);
+            // In place of the closing brace.
+            body.pop();
+            body.extend(format!(",\"mailbox_cursor\":\"{}\"}}", cursor.encode()).bytes());
+        }
+    }
+    body.push(b']');
+    body
+}
+
+/// Reads `limit`, `wait` and `after`; other parameters are somebody else's.
+fn parse_receive_query(query: &str) -> Result<(FetchOptions, Option<Cursor>), Problem> {
+    let mut cursor = None;
+    let mut options =
+        FetchOptions { limit: DEFAULT_RECEIVE_LIMIT, wait: Duration::ZERO, after: None };
+    let mut errors = FieldErrors::default();
+    for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+        match name.as_ref() {
+            "limit" => {
+                let limit = parse_in_range("limit", &value, 1, MAX_RECEIVE_LIMIT as u64);
+                options.limit = errors.check(limit).map_or(options.limit, |limit| limit as usize);
+            }
+            "wait" => {
+                let wait = parse_in_range("wait", &value, 0, MAX_RECEIVE_WAIT.as_secs());
+                let wait = errors.check(wait).map_or(options.wait, Duration::from_secs);
+                options.wait = wait.min(LONG_POLL_TIMEOUT);
+            }
+            "after" => {
+                cursor = Cursor::parse(&value);
+                options.after =
+                    if cursor.is_some() { None } else { errors.check(parse_after(&value)) };
+            }
+            _ => {}
+        }
+    }
+    errors.finish()?;
+    Ok((options, cursor))
+}
+
+fn parse_in_range(name: &'static str, text: &str, min: u64, max: u64) -> Result<u64, FieldError> {
+    match text.parse() {
+        Ok(number) if (min..=max).contains(&number) => Ok(number),
+        _ => Err(field_error(
+            name,
+            "out_of_range",
+            format!("must be a whole number, {min} to {max}"),
+        )),
+    }
+}
+
+fn parse_after(text: &str) -> Result<(Priority, u64), FieldError> {
+    let parse = || {
+        let (priority, seq) = text.split_once(':')?;
+        Some((parse_priority(priority)?, seq.parse().ok()?))
+    };
+    let detail = "must be a cursor, at first 0.0.0.0.0, or priority:seq, such as normal:42";
+    parse().ok_or_else(|| field_error("after", "invalid", detail))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn receive_query_applies_defaults_and_limits() {
+        let options = parse_receive_query("").unwrap().0;
+        assert_eq!((options.limit, options.wait, options.after), (100, Duration::ZERO, None));
+        let options = parse_receive_query("limit=5&wait=60&after=urgent%3A9&other=1").unwrap().0;
+        assert_eq!(options.limit, 5);
+        assert_eq!(options.wait, Duration::from_secs(55), "before proxies give up");
+        assert_eq!(options.after, Some((Priority::Urgent, 9)));
+        assert_eq!(parse_receive_query("after=2:7").unwrap().0.after, Some((Priority::High, 7)));
+    }
+
+    #[test]
+    fn each_invalid_query_parameter_is_reported() {
+        let problem = parse_receive_query("limit=0&wait=61&after=x").unwrap_err();
+        let names: Vec<_> = problem.errors().iter().map(|error| error.field).collect();
+        assert_eq!(names, ["limit", "wait", "after"]);
+        for invalid in ["limit=1001", "limit=x", "limit=", "wait=-1", "wait=1.5", "after=normal:"] {
+            assert!(parse_receive_query(invalid).is_err(), "{invalid}");
+        }
+    }
+}

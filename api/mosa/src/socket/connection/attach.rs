@@ -1,0 +1,194 @@
+//! What a connection does for the devices that are attached to it.
+
+use std::{sync::Arc, task::Context};
+
+use heliograph_contracts::{
+    Acknowledgement, ApiKey, CloseReason, Principal,
+    model::{DeviceId, Priority},
+};
+use heliograph_server::Problem;
+use heliograph_websocket::SendBuffer;
+
+use super::{Completion, DeviceConnection, write_message_frame};
+use crate::{
+    codes,
+    public_urls::PublicUrls,
+    socket::{
+        attached::{AttachedDevice, AttachedDevices, Attachment},
+        frames,
+        msgpack::send_frame,
+        send_queue::QueueItem,
+    },
+    wire::{fields::JsonObject, message::parse_received},
+};
+
+impl DeviceConnection {
+    /// Which attached device a frame is of; `None` for the connection's own. Where nobody was ever attached it is its
+    /// own whatever `sender_id` says.
+    pub(super) fn attached_sender(
+        &self,
+        object: &JsonObject<'_>,
+    ) -> Result<Option<Attachment>, Problem> {
+        let Some(devices) = &self.attached_devices else { return Ok(None) };
+        match object.string("sender_id").map_err(|error| vec![error])? {
+            Some(id) if id != self.principal.device.as_str() => match devices.find(&id) {
+                Some(attachment) => Ok(Some(attachment.clone())),
+                None => Err(codes::NOT_ATTACHED.into()),
+            },
+            _ => Ok(None),
+        }
+    }
+
+    pub(super) fn on_attach(
+        &mut self,
+        object: &JsonObject<'_>,
+        out: &mut SendBuffer,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Problem> {
+        self.check_rate_limit(None)?;
+        let into_errors = |error| vec![error];
+        let token = object.required_string("token").map_err(into_errors)?;
+        let expected_device = object.string("device_id").map_err(into_errors)?;
+        let expected_device = expected_device
+            .map(|_| object.device_id("device_id"))
+            .transpose()
+            .map_err(into_errors)?;
+        let received = parse_received(object)?;
+        let key = ApiKey::from_text(&token);
+        let (relay, deadline) = (Arc::clone(&self.gateway.relay), self.gateway.deadline());
+        let bytes = self.reserve_memory(size_of_val(&received[..]))?;
+        self.attached_devices_mut().pending_attaches += 1;
+        let future = Box::pin(async move {
+            (
+                Completion::Attach(
+                    relay.authenticate(&key, deadline).await,
+                    expected_device,
+                    received,
+                ),
+                bytes,
+            )
+        });
+        self.start_request(future, out, cx);
+        Ok(())
+    }
+
+    /// Once there is one, what names another sender is not taken for this device's own any more.
+    pub(super) fn attached_devices_mut(&mut self) -> &mut AttachedDevices {
+        let budget = self.reservation.budget();
+        self.attached_devices
+            .get_or_insert_with(|| Box::new(AttachedDevices::new(budget.reservation())))
+    }
+
+    pub(super) fn finish_attach(
+        &mut self,
+        principal: Principal,
+        expected_device: Option<&DeviceId>,
+        received: &[(Priority, u64)],
+        out: &mut SendBuffer,
+    ) -> Result<(), Problem> {
+        if expected_device.is_some_and(|expected_device| *expected_device != principal.device) {
+            return Err(codes::FORBIDDEN.into());
+        }
+        if principal.device == self.principal.device {
+            return Err(codes::ALREADY_AUTHENTICATED.into());
+        }
+        let (relay, send_queue) = (Arc::clone(&self.gateway.relay), Arc::clone(&self.send_queue));
+        let device = principal.device.clone();
+        let devices = self.attached_devices_mut();
+        if !devices.can_attach(&principal.device) {
+            return Err(codes::ATTACHED_MAX.into());
+        }
+        devices
+            .attach(&*relay, &send_queue, principal, received)
+            .map_err(|_exhausted| codes::OVERLOADED)?;
+        // A Pong says that the uplink has a message, not that the device behind it has.
+        self.ack_mode = Acknowledgement::Explicit;
+        send_frame(out, self.is_msgpack, &frames::attached(&device));
+        Ok(())
+    }
+
+    pub(super) fn on_detach(
+        &mut self,
+        object: &JsonObject<'_>,
+        out: &mut SendBuffer,
+    ) -> Result<(), Problem> {
+        let device = object.required_string("device_id").map_err(|error| vec![error])?;
+        if let Some(devices) = &mut self.attached_devices
+            && let Ok(device) = DeviceId::new(&device)
+        {
+            devices.detach(&device);
+        }
+        send_frame(out, self.is_msgpack, &frames::detached(&device, None));
+        Ok(())
+    }
+
+    /// Takes up what the client said while devices were being attached.
+    pub(super) fn process_deferred(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
+        let deferred = self.attached_devices.as_mut().and_then(|devices| devices.take_deferred());
+        let Some(text) = deferred else { return };
+        let object = JsonObject::parse(text.as_bytes()).expect("it was one when it came");
+        self.on_frame(&text, &object, out, cx);
+    }
+
+    /// Lets attached devices go whose subscription the cluster has ended, even while the socket takes nothing.
+    pub(super) fn detach_closed(&mut self, out: &mut SendBuffer) {
+        if self.attached_devices.is_none() {
+            return;
+        }
+        for (attached, reason) in self.send_queue.take_closed() {
+            if reason == CloseReason::NodeRestarting {
+                // So does the connection.
+                self.start_drain();
+                continue;
+            }
+            self.force_detach(&attached, reason, out);
+        }
+    }
+
+    fn force_detach(
+        &mut self,
+        attached: &Arc<AttachedDevice>,
+        reason: CloseReason,
+        out: &mut SendBuffer,
+    ) {
+        let Some(devices) = &mut self.attached_devices else { return };
+        if devices.current_attachment(attached).is_none() {
+            return;
+        }
+        devices.detach(attached.device());
+        let problem = match reason {
+            CloseReason::KeyRevoked => codes::TOKEN_INVALID,
+            _ => codes::OVERLOADED,
+        };
+        let frame = frames::detached(attached.device().as_str(), Some(&problem.into()));
+        send_frame(out, self.is_msgpack, &frame);
+    }
+
+    /// Writes what came for an attached device, unless that has left.
+    pub(super) fn deliver_to_attached(
+        &mut self,
+        attached: &Arc<AttachedDevice>,
+        item: QueueItem,
+        urls: &PublicUrls,
+        out: &mut SendBuffer,
+    ) {
+        let Some(devices) = &mut self.attached_devices else { return };
+        if devices.current_attachment(attached).is_none() {
+            return;
+        }
+        match item {
+            QueueItem::Message(message) => {
+                if devices.record_queued(attached, message.position()).is_err() {
+                    self.force_detach(attached, CloseReason::SlowReader, out);
+                    return;
+                }
+                write_message_frame(out, self.is_msgpack, &message, attached.device(), urls);
+            }
+            QueueItem::Skipped(priority, [from, to], reason) => {
+                let frame = frames::skipped(priority, from, to, reason, Some(attached.device()));
+                send_frame(out, self.is_msgpack, &frame);
+            }
+            QueueItem::Ephemeral(frame) => send_frame(out, self.is_msgpack, &frame),
+        }
+    }
+}

@@ -1,0 +1,538 @@
+//! An authenticated connection: frames in, pushes out, acknowledgements between.
+
+mod attach;
+mod delivery;
+mod key_check;
+mod throttle;
+
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use heliograph_contracts::{
+    Accepted, AckItem, Acknowledgement, CloseReason, DeliveryWindow, EphemeralFrame,
+    EphemeralOutcome, Principal, RelayError, Session,
+    model::{DeviceId, MessageId, Priority},
+};
+use heliograph_server::{
+    BandwidthBucket, MemoryBudget, MemoryReservation, Problem, metrics::GaugeGuard,
+};
+use heliograph_websocket::{
+    SendBuffer,
+    codec::{CloseCode, Flow},
+};
+use tokio::time::Instant;
+
+use self::{
+    delivery::{Unacknowledged, write_message_frame},
+    key_check::KeyCheck,
+};
+use super::{
+    attached::{AttachedDevices, Attachment},
+    frames::{self, AuthMethod, ErrorContext},
+    msgpack::send_frame,
+    send_queue::{QueueItem, SendQueue},
+};
+use crate::{
+    codes,
+    gateway::Gateway,
+    metrics::CONNECTED_DEVICES,
+    public_urls::PublicUrls,
+    wire::{
+        fields::JsonObject,
+        message::{MessageRequest, parse_acknowledgement},
+    },
+};
+
+/// How long a live frame may take: later it is worth nothing.
+const EPHEMERAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The largest live frame: half of what waits for a recipient at most.
+const MAX_EPHEMERAL_FRAME_BYTES: usize = 128 * 1024;
+/// How long a connection that has to go may take to bring to an end what is under way: answers
+/// to its messages take milliseconds, Pongs a round trip.
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long answers may take after that, while nothing more is taken in.
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a sender is told that nobody listens, for each recipient.
+const UNAVAILABLE_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
+/// Those remembered for that.
+const MAX_UNAVAILABLE_NOTICES: usize = 256;
+/// Delivered and not acknowledged messages of one connection; then it must answer Pings first.
+const MAX_UNACKNOWLEDGED: usize = 4_096;
+/// How something under way ended.
+enum Completion {
+    /// Of which attached device, if any.
+    Sent(MessageId, Option<DeviceId>, Result<Accepted, RelayError>),
+    /// From which attached device, if any, and to whom.
+    Ephemeral(Option<DeviceId>, DeviceId, Result<EphemeralOutcome, RelayError>),
+    /// A device wants to be attached: as which one, and what it got earlier.
+    Attach(Result<Principal, RelayError>, Option<DeviceId>, Vec<(Priority, u64)>),
+}
+
+/// Something under way, and the bytes that it holds.
+type RequestFuture = BoxFuture<'static, (Completion, usize)>;
+
+/// How far a connection is that has to go.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DrainPhase {
+    NotDraining,
+    /// Nothing more is delivered; what is under way comes to its end, until then.
+    Quiescing(Instant),
+    /// Nothing more is taken in, either.
+    AwaitingInFlight(Instant),
+    /// All is said.
+    Closed,
+}
+
+/// An authenticated connection.
+pub(super) struct DeviceConnection {
+    gateway: Arc<Gateway>,
+    principal: Principal,
+    session: Arc<dyn Session>,
+    send_queue: Arc<SendQueue>,
+    ack_mode: Acknowledgement,
+    authenticated_at: Instant,
+    unacknowledged: Unacknowledged,
+    /// In the outbox, not yet taken by the socket.
+    unwritten: Vec<(Priority, u64)>,
+    /// `None` while nothing is under way.
+    in_flight: Option<Box<FuturesUnordered<RequestFuture>>>,
+    /// For what they hold.
+    reservation: MemoryReservation,
+    unavailable_notices: HashMap<(Option<DeviceId>, DeviceId), Instant>,
+    /// Where the client has ever attached a device.
+    attached_devices: Option<Box<AttachedDevices>>,
+    key_check: Option<Box<KeyCheck>>,
+    /// What came and went lately, each way.
+    link_buckets: [BandwidthBucket; 2],
+    drain_phase: DrainPhase,
+    is_msgpack: bool,
+    _connected_gauge: GaugeGuard,
+}
+
+impl DeviceConnection {
+    /// Subscribes the connection to its mailbox. `received` is what the device got earlier.
+    pub(super) fn new(
+        gateway: Arc<Gateway>,
+        budget: &MemoryBudget,
+        (principal, auth_method): (Principal, AuthMethod),
+        ack_mode: Acknowledgement,
+        received: &[(Priority, u64)],
+        is_msgpack: bool,
+    ) -> Self {
+        let send_queue = Arc::new(SendQueue::new(budget.reservation()));
+        let reservation = budget.reservation();
+        let socket = &gateway.config.socket;
+        let window =
+            DeliveryWindow { messages: socket.window_messages, bytes: socket.window_bytes };
+        let sink = Arc::clone(&send_queue) as Arc<_>;
+        let session = gateway.relay.connect(&principal, received, window, sink);
+        let implicit_acks: Vec<AckItem> = match ack_mode {
+            // The application itself lists these messages, so it has seen them.
+            Acknowledgement::Pong => {
+                received.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq)).collect()
+            }
+            Acknowledgement::Explicit => Vec::new(),
+        };
+        let key_check = match auth_method {
+            AuthMethod::ApiKey => {
+                session.acknowledge(&implicit_acks);
+                None
+            }
+            AuthMethod::Ticket => Some(KeyCheck::for_ticket(&gateway, &principal, implicit_acks)),
+        };
+        Self {
+            gateway,
+            principal,
+            session,
+            send_queue,
+            ack_mode,
+            authenticated_at: Instant::now(),
+            unacknowledged: Unacknowledged::default(),
+            unwritten: Vec::new(),
+            in_flight: None,
+            reservation,
+            unavailable_notices: HashMap::new(),
+            attached_devices: None,
+            key_check,
+            link_buckets: [BandwidthBucket::default(); 2],
+            drain_phase: DrainPhase::NotDraining,
+            is_msgpack,
+            _connected_gauge: GaugeGuard::new(CONNECTED_DEVICES),
+        }
+    }
+
+    /// Whether one more may be under way.
+    pub(super) fn is_ready_for_input(&self) -> bool {
+        let in_flight = self.in_flight.as_ref().map_or(0, |in_flight| in_flight.len());
+        // While clients hold much, each has one thing under way: others wait in its socket.
+        let is_under_pressure = self.reservation.budget().is_under_pressure();
+        let max_in_flight =
+            if is_under_pressure { 1 } else { self.gateway.config.socket.max_in_flight };
+        let has_deferred = self
+            .attached_devices
+            .as_ref()
+            .is_some_and(|attached_devices| attached_devices.has_deferred());
+        let can_process = self.key_check.is_none()
+            && !has_deferred
+            && matches!(self.drain_phase, DrainPhase::NotDraining | DrainPhase::Quiescing(_));
+        can_process && in_flight < max_in_flight
+    }
+
+    /// The node goes away: nothing more is delivered, and once all is said the connection closes.
+    pub(super) fn start_drain(&mut self) {
+        if self.drain_phase == DrainPhase::NotDraining {
+            self.drain_phase = DrainPhase::Quiescing(Instant::now() + QUIESCE_TIMEOUT);
+        }
+    }
+
+    /// When [`DeviceConnection::on_deadline`] wants to be called.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        match self.drain_phase {
+            DrainPhase::NotDraining | DrainPhase::Closed => None,
+            DrainPhase::Quiescing(deadline) | DrainPhase::AwaitingInFlight(deadline) => {
+                Some(deadline)
+            }
+        }
+    }
+
+    /// Whoever cannot stop talking is not listened to any more; whoever gets no answers goes
+    /// without them.
+    pub(super) fn on_deadline(&mut self, out: &mut SendBuffer) {
+        match self.drain_phase {
+            DrainPhase::Quiescing(_) => {
+                self.drain_phase = DrainPhase::AwaitingInFlight(Instant::now() + IN_FLIGHT_TIMEOUT);
+            }
+            DrainPhase::AwaitingInFlight(_) => self.finish_drain(out),
+            DrainPhase::NotDraining | DrainPhase::Closed => {}
+        }
+    }
+
+    fn finish_drain(&mut self, out: &mut SendBuffer) {
+        self.drain_phase = DrainPhase::Closed;
+        if let Some(hint) = self.gateway.relay.resume_hint(&self.principal) {
+            send_frame(out, self.is_msgpack, &frames::resume(&hint));
+        }
+        out.close(CloseCode::Restart);
+    }
+
+    /// Whether nothing is under way in either direction.
+    fn is_quiescent(&self) -> bool {
+        let waits_for_pongs = matches!(self.drain_phase, DrainPhase::Quiescing(_))
+            && !self.unacknowledged.items.is_empty();
+        self.in_flight.is_none() && self.key_check.is_none() && !waits_for_pongs
+    }
+
+    /// One frame of the client. What may be about devices that are being attached waits until they are.
+    pub(super) fn on_frame(
+        &mut self,
+        text: &str,
+        object: &JsonObject<'_>,
+        out: &mut SendBuffer,
+        cx: &mut Context<'_>,
+    ) -> Flow {
+        let kind = object.string("type").ok().flatten();
+        if let Some(attached_devices) = &mut self.attached_devices
+            && attached_devices.pending_attaches > 0
+            && kind.as_deref() != Some("attach")
+        {
+            if attached_devices.defer(text).is_err() {
+                let context = ErrorContext::default();
+                send_frame(
+                    out,
+                    self.is_msgpack,
+                    &frames::error(&codes::OVERLOADED.into(), context),
+                );
+            }
+            return Flow::Pause;
+        }
+        let result = match kind.as_deref() {
+            Some("message") => self.on_message(object, out, cx),
+            Some("audio_stream" | "video_signal") => self.on_ephemeral(object, out, cx),
+            Some("ack") => self.on_ack(object),
+            Some("attach") => self.on_attach(object, out, cx),
+            Some("detach") => {
+                self.check_rate_limit(None).and_then(|()| self.on_detach(object, out))
+            }
+            Some("auth") => Err(codes::ALREADY_AUTHENTICATED.into()),
+            Some("subscribe_presence") => Err(codes::NOT_SUPPORTED.into()),
+            _ => self.check_rate_limit(None).and(Err(codes::UNKNOWN_TYPE.into())),
+        };
+        if let Err(problem) = result {
+            let text = |name| object.string(name).ok().flatten();
+            let device_id = match kind.as_deref() {
+                Some("attach" | "detach") => text("device_id"),
+                _ if self.attached_devices.is_some() => text("sender_id"),
+                _ => None,
+            };
+            let id = text("message_id");
+            let context = ErrorContext { message_id: id.as_deref(), device: device_id.as_deref() };
+            send_frame(out, self.is_msgpack, &frames::error(&problem, context));
+        }
+        if self.is_ready_for_input() { Flow::Continue } else { Flow::Pause }
+    }
+
+    /// Takes one request from the allowance of whoever speaks.
+    fn check_rate_limit(&self, attached_sender: Option<&Attachment>) -> Result<(), Problem> {
+        let device = attached_sender
+            .map_or(&self.principal.device, |attached_sender| attached_sender.attached.device());
+        self.gateway.consume_rate_limit(device).check()
+    }
+
+    fn on_message(
+        &mut self,
+        object: &JsonObject<'_>,
+        out: &mut SendBuffer,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Problem> {
+        let attached_sender = self.attached_sender(object)?;
+        self.check_rate_limit(attached_sender.as_ref())?;
+        let request = MessageRequest::parse(object, &self.gateway.relay.client_policy())?;
+        let id = request.message_id.clone().unwrap_or_else(MessageId::random);
+        let principal = attached_sender
+            .as_ref()
+            .map_or(&self.principal, |attached_sender| &attached_sender.attached.principal);
+        let message = self.gateway.build_message(principal, id.clone(), request);
+        let (sender, session) = match attached_sender {
+            Some(Attachment { attached, session }) => (Some(attached.device().clone()), session),
+            None => (None, Arc::clone(&self.session)),
+        };
+        let throttled = self.throttle_send(sender.as_ref())?;
+        let deadline = self.gateway.deadline();
+        let bytes = self.reserve_memory(message.content.len())?;
+        let future: RequestFuture = match throttled {
+            Some(throttled) => {
+                let result = throttled.send(session, message);
+                Box::pin(async move { (Completion::Sent(id, sender, result.await), bytes) })
+            }
+            None => Box::pin(async move {
+                (Completion::Sent(id, sender, session.send(message, deadline).await), bytes)
+            }),
+        };
+        self.start_request(future, out, cx);
+        Ok(())
+    }
+
+    fn on_ephemeral(
+        &mut self,
+        object: &JsonObject<'_>,
+        out: &mut SendBuffer,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Problem> {
+        let attached_sender = self.attached_sender(object)?;
+        self.check_rate_limit(attached_sender.as_ref())?;
+        let recipient = object.device_id("recipient_id").map_err(|error| vec![error])?;
+        let attached_sender =
+            attached_sender.map(|attached_sender| attached_sender.attached.device().clone());
+        if !self.gateway.relay.client_policy().ephemeral_frames_enabled {
+            // A call has some fifty frames a second: one answer a second says it.
+            return match self.should_notify_unavailable((attached_sender, recipient)) {
+                true => Err(codes::SWITCHED_OFF.into()),
+                false => Ok(()),
+            };
+        }
+        let sender = attached_sender.as_ref().unwrap_or(&self.principal.device);
+        let frame = EphemeralFrame {
+            sender: sender.clone(),
+            recipient: recipient.clone(),
+            payload: frames::ephemeral(object, sender).into(),
+        };
+        if frame.payload.len() > MAX_EPHEMERAL_FRAME_BYTES {
+            return Err(codes::CONTENT_TOO_LARGE.into());
+        }
+        let relay = Arc::clone(&self.gateway.relay);
+        let deadline = Instant::now() + EPHEMERAL_TIMEOUT;
+        let bytes = self.reserve_memory(frame.payload.len())?;
+        let future = Box::pin(async move {
+            (
+                Completion::Ephemeral(
+                    attached_sender,
+                    recipient,
+                    relay.send_ephemeral(frame, deadline).await,
+                ),
+                bytes,
+            )
+        });
+        self.start_request(future, out, cx);
+        Ok(())
+    }
+
+    fn on_ack(&mut self, object: &JsonObject<'_>) -> Result<(), Problem> {
+        let items = parse_acknowledgement(object)?;
+        if let Some(attached_sender) = self.attached_sender(object)?
+            && let Some(attached_devices) = &mut self.attached_devices
+        {
+            attached_devices.acknowledge(&attached_sender.attached, &items);
+            return Ok(());
+        }
+        self.ack_mode = Acknowledgement::Explicit;
+        self.unacknowledged = Unacknowledged::default();
+        self.session.acknowledge(&items);
+        Ok(())
+    }
+
+    fn reserve_memory(&mut self, bytes: usize) -> Result<usize, Problem> {
+        self.reservation.try_grow(bytes).map_err(|_exhausted| codes::OVERLOADED)?;
+        Ok(bytes)
+    }
+
+    /// Starts something. It is polled at once: the cluster keeps the order in which messages were.
+    fn start_request(
+        &mut self,
+        mut future: RequestFuture,
+        out: &mut SendBuffer,
+        cx: &mut Context<'_>,
+    ) {
+        match future.as_mut().poll(cx) {
+            Poll::Ready(completion) => self.on_completed(completion, out),
+            Poll::Pending => self.in_flight.get_or_insert_default().push(future),
+        }
+    }
+
+    fn on_completed(&mut self, (completion, bytes): (Completion, usize), out: &mut SendBuffer) {
+        self.reservation.shrink(bytes);
+        match completion {
+            Completion::Sent(id, sender, Ok(accepted)) => {
+                let (accepted_ms, duplicate) = (accepted.accepted_ms, accepted.duplicate);
+                let frame = frames::accepted(id.as_str(), accepted_ms, duplicate, sender.as_ref());
+                send_frame(out, self.is_msgpack, &frame);
+            }
+            Completion::Sent(id, sender, Err(error)) => {
+                let device = sender.as_ref().map(DeviceId::as_str);
+                let context = ErrorContext { message_id: Some(id.as_str()), device };
+                send_frame(out, self.is_msgpack, &frames::error(&error.into(), context));
+            }
+            Completion::Attach(result, device_id, received) => {
+                self.attached_devices_mut().pending_attaches -= 1;
+                let device = result.as_ref().ok().map(|principal| principal.device.clone());
+                let attached = result.map_err(Problem::from).and_then(|principal| {
+                    self.finish_attach(principal, device_id.as_ref(), &received, out)
+                });
+                if let Err(problem) = attached {
+                    let device = device_id.as_ref().or(device.as_ref()).map(DeviceId::as_str);
+                    let context = ErrorContext { message_id: None, device };
+                    send_frame(out, self.is_msgpack, &frames::error(&problem, context));
+                }
+            }
+            Completion::Ephemeral(
+                _,
+                _,
+                Ok(EphemeralOutcome::Forwarded | EphemeralOutcome::Undisclosed),
+            ) => {}
+            Completion::Ephemeral(
+                sender,
+                recipient,
+                Ok(EphemeralOutcome::Unavailable) | Err(_),
+            ) => {
+                self.notify_unavailable((sender, recipient), out);
+            }
+        }
+    }
+
+    fn notify_unavailable(&mut self, pair: (Option<DeviceId>, DeviceId), out: &mut SendBuffer) {
+        if self.should_notify_unavailable(pair.clone()) {
+            send_frame(out, self.is_msgpack, &frames::unavailable(&pair.1, pair.0.as_ref()));
+        }
+    }
+
+    /// Whether it is time to say again that frames of a call come to nobody.
+    fn should_notify_unavailable(&mut self, pair: (Option<DeviceId>, DeviceId)) -> bool {
+        let now = Instant::now();
+        let notices = &mut self.unavailable_notices;
+        notices.retain(|_, sent_at| now.duration_since(*sent_at) < UNAVAILABLE_NOTICE_INTERVAL);
+        if notices.contains_key(&pair) || notices.len() >= MAX_UNAVAILABLE_NOTICES {
+            return false;
+        }
+        notices.insert(pair, now);
+        true
+    }
+
+    /// Adds what waits to the outbox.
+    pub(super) fn poll(&mut self, urls: &PublicUrls, out: &mut SendBuffer, cx: &mut Context<'_>) {
+        // A revoked key ends the connection even while its socket takes nothing.
+        match self.send_queue.poll_close(cx) {
+            None => {}
+            Some(CloseReason::NodeRestarting) => self.start_drain(),
+            Some(CloseReason::KeyRevoked) => {
+                if self.drain_phase != DrainPhase::Closed {
+                    self.drain_phase = DrainPhase::Closed;
+                    self.check_revocation_reason();
+                }
+                self.poll_key_check(out, cx);
+                return;
+            }
+            Some(reason) => {
+                out.close(close_code(reason));
+                return;
+            }
+        }
+        self.detach_closed(out);
+        self.poll_key_check(out, cx);
+        if !out.is_empty() {
+            return;
+        }
+        self.poll_in_flight(out, cx);
+        self.process_deferred(out, cx);
+        if self.drain_phase != DrainPhase::NotDraining {
+            if self.drain_phase != DrainPhase::Closed && out.is_empty() && self.is_quiescent() {
+                self.finish_drain(out);
+            }
+            return;
+        }
+        while out.has_capacity() && self.unacknowledged.items.len() < MAX_UNACKNOWLEDGED {
+            if out.is_ping_due() {
+                self.send_ack_ping(out);
+            }
+            let Some((attached, item)) = self.send_queue.poll_pop(cx) else {
+                if let Some(attached_devices) = &self.attached_devices {
+                    attached_devices.resume_delivery(self.send_queue.take_stalled());
+                }
+                break;
+            };
+            if let Some(attached) = attached {
+                self.deliver_to_attached(&attached, item, urls, out);
+                continue;
+            }
+            match item {
+                QueueItem::Message(message) => self.deliver(&message, urls, out),
+                QueueItem::Skipped(priority, [from, to], reason) => {
+                    send_frame(
+                        out,
+                        self.is_msgpack,
+                        &frames::skipped(priority, from, to, reason, None),
+                    );
+                }
+                QueueItem::Ephemeral(frame) => send_frame(out, self.is_msgpack, &frame),
+            }
+        }
+        self.send_ack_ping(out);
+    }
+
+    fn poll_in_flight(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
+        while let Some(in_flight) = &mut self.in_flight {
+            match in_flight.poll_next_unpin(cx) {
+                Poll::Ready(Some(completion)) => self.on_completed(completion, out),
+                Poll::Ready(None) => self.in_flight = None,
+                Poll::Pending => break,
+            }
+        }
+    }
+}
+
+fn close_code(reason: CloseReason) -> CloseCode {
+    match reason {
+        CloseReason::SlowReader => CloseCode::TooSlow,
+        CloseReason::NodeRestarting => CloseCode::Restart,
+        _ => CloseCode::TryAgainLater,
+    }
+}
+
+impl Drop for DeviceConnection {
+    fn drop(&mut self) {
+        self.send_queue.close();
+    }
+}

@@ -1,0 +1,335 @@
+//! Sub-protocol `mosa.v1.msgpack`: the frames of `mosa.v1.json` as MessagePack, for thin uplinks. Binary stands for its
+//! Base64, which takes a third more: so a frame's `content` comes as binary.
+//!
+//! Values go from one form into the other as they are read. A tree of what strangers send would take a hundred times
+//! its bytes.
+
+use std::{fmt, io::Write as _};
+
+use heliograph_websocket::SendBuffer;
+use serde::{
+    Serialize,
+    de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor},
+};
+use serde_json::value::RawValue;
+
+use crate::wire::{base64, message::write_json_string};
+
+/// The field that is binary.
+const CONTENT_FIELD: &str = "content";
+/// Maps in maps; frames have two.
+const MAX_DEPTH: usize = 16;
+
+/// Adds a frame of JSON to what is sent, as the client reads it.
+pub(super) fn send_frame(out: &mut SendBuffer, is_msgpack: bool, frame: &[u8]) {
+    match is_msgpack {
+        true => out.push_binary(&json_to_msgpack(frame)),
+        false => out.push_text(frame),
+    }
+}
+
+/// A frame of JSON as MessagePack. What its sender put into it and MessagePack cannot say, such as half a character or
+/// a number without end, is left out.
+fn json_to_msgpack(frame: &[u8]) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(frame.len());
+    let mut frame = serde_json::Deserializer::from_slice(frame);
+    frame.deserialize_map(FrameTranscoder(&mut encoded)).expect("our frames are JSON objects");
+    encoded
+}
+
+/// Writes an object's members as MessagePack, each that can be.
+struct FrameTranscoder<'a>(&'a mut Vec<u8>);
+
+impl<'de> Visitor<'de> for FrameTranscoder<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a frame")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let out = self.0;
+        out.extend_from_slice(&[MAP_16, 0, 0]);
+        let mut count = 0_u16;
+        while let Some(name) = map.next_key::<String>()? {
+            let value: &RawValue = map.next_value()?;
+            let start = out.len();
+            write_msgpack(out, &name);
+            let is_encoded = match decode_content(&name, value) {
+                Some(content) => {
+                    write_msgpack(out, serde_bytes::Bytes::new(&content));
+                    true
+                }
+                None => {
+                    let mut value = serde_json::Deserializer::from_str(value.get());
+                    ToMsgpack(out).deserialize(&mut value).is_ok()
+                }
+            };
+            match count.checked_add(1).filter(|_| is_encoded) {
+                Some(next_count) => count = next_count,
+                None => out.truncate(start),
+            }
+        }
+        out[1..3].copy_from_slice(&count.to_be_bytes());
+        Ok(())
+    }
+}
+
+/// What a member stands for, if it is one whose text is Base64.
+fn decode_content(name: &str, value: &RawValue) -> Option<Vec<u8>> {
+    let text =
+        value.get().strip_prefix('"')?.strip_suffix('"').filter(|_| name == CONTENT_FIELD)?;
+    let content = base64::decode(text).ok()?;
+    let mut reencoded = Vec::with_capacity(text.len());
+    base64::encode_into(&content, &mut reencoded);
+    (reencoded == text.as_bytes()).then_some(content)
+}
+
+/// How containers begin whose length is told with 16 and 32 bits (MessagePack's specification, formats).
+const MAP_16: u8 = 0xde;
+const MAP_32: u8 = 0xdf;
+const ARRAY_32: u8 = 0xdd;
+
+fn write_msgpack(out: &mut Vec<u8>, value: impl Serialize) {
+    rmp_serde::encode::write(out, &value).expect("memory takes it");
+}
+
+/// Writes what is read as MessagePack.
+struct ToMsgpack<'a>(&'a mut Vec<u8>);
+
+impl ToMsgpack<'_> {
+    /// Writes a container: `fill` adds to it and answers how much.
+    fn write_container<E>(
+        self,
+        marker: u8,
+        fill: impl FnOnce(&mut Vec<u8>) -> Result<u32, E>,
+    ) -> Result<(), E> {
+        let length_offset = self.0.len() + 1;
+        self.0.extend_from_slice(&[marker, 0, 0, 0, 0]);
+        let count = fill(self.0)?;
+        self.0[length_offset..length_offset + 4].copy_from_slice(&count.to_be_bytes());
+        Ok(())
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for ToMsgpack<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<(), D::Error> {
+        value.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for ToMsgpack<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        write_msgpack(self.0, ());
+        Ok(())
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<(), E> {
+        write_msgpack(self.0, value);
+        Ok(())
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<(), E> {
+        write_msgpack(self.0, value);
+        Ok(())
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<(), E> {
+        write_msgpack(self.0, value);
+        Ok(())
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<(), E> {
+        write_msgpack(self.0, value);
+        Ok(())
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<(), E> {
+        write_msgpack(self.0, text);
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
+        self.write_container(ARRAY_32, |out| {
+            let mut count = 0;
+            while items.next_element_seed(ToMsgpack(out))?.is_some() {
+                count += 1;
+            }
+            Ok(count)
+        })
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        self.write_container(MAP_32, |out| {
+            let mut count = 0;
+            while map.next_key_seed(ToMsgpack(out))?.is_some() {
+                map.next_value_seed(ToMsgpack(out))?;
+                count += 1;
+            }
+            Ok(count)
+        })
+    }
+}
+
+/// A client's frame as JSON; `None` for what is none.
+pub(super) fn msgpack_to_json(frame: &[u8]) -> Option<String> {
+    let mut json = Vec::with_capacity(frame.len() * 3 / 2);
+    let mut frame = rmp_serde::Deserializer::new(frame);
+    frame.set_max_depth(MAX_DEPTH);
+    ToJson(&mut json).deserialize(&mut frame).ok()?;
+    frame.into_inner().is_empty().then(|| String::from_utf8(json).expect("JSON is text"))
+}
+
+/// Writes what is read as JSON.
+struct ToJson<'a>(&'a mut Vec<u8>);
+
+impl ToJson<'_> {
+    fn write_display(self, value: impl fmt::Display) {
+        write!(self.0, "{value}").expect("memory takes it");
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for ToJson<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<(), D::Error> {
+        value.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for ToJson<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("what JSON can say")
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        self.write_display("null");
+        Ok(())
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<(), E> {
+        self.write_display(value);
+        Ok(())
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<(), E> {
+        self.write_display(value);
+        Ok(())
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<(), E> {
+        self.write_display(value);
+        Ok(())
+    }
+
+    fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<(), E> {
+        if !value.is_finite() {
+            return Err(E::custom("no number"));
+        }
+        self.write_display(value);
+        Ok(())
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<(), E> {
+        write_json_string(self.0, text);
+        Ok(())
+    }
+
+    fn visit_bytes<E>(self, content: &[u8]) -> Result<(), E> {
+        self.0.push(b'"');
+        base64::encode_into(content, self.0);
+        self.0.push(b'"');
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
+        let out = self.0;
+        let start = out.len();
+        out.push(b'[');
+        while items.next_element_seed(ToJson(out))?.is_some() {
+            out.push(b',');
+        }
+        close_container(out, start, b']');
+        Ok(())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let out = self.0;
+        let start = out.len();
+        out.push(b'{');
+        while let Some(name) = map.next_key::<String>().map_err(A::Error::custom)? {
+            write_json_string(out, &name);
+            out.push(b':');
+            map.next_value_seed(ToJson(out))?;
+            out.push(b',');
+        }
+        close_container(out, start, b'}');
+        Ok(())
+    }
+}
+
+/// Ends what began there, in place of its last comma.
+fn close_container(out: &mut Vec<u8>, start: usize, delimiter: u8) {
+    if out.len() > start + 1 {
+        out.pop();
+    }
+    out.push(delimiter);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn decode(encoded: &[u8]) -> Value {
+        serde_json::from_str(&msgpack_to_json(encoded).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn frame_round_trips_with_binary_content() {
+        let frame = json!({
+            "type": "message", "content": "aGVsbG8=", "seq": 7, "less": -1, "half": 0.5,
+            "many": [true, null, { "content": "aGVsbG8=", "none": [], "nothing": {} }],
+        });
+        let encoded = json_to_msgpack(frame.to_string().as_bytes());
+        let binary = encoded.windows(7).filter(|part| part == b"\xc4\x05hello");
+        assert_eq!(binary.count(), 1, "that of the frame alone: {encoded:x?}");
+        assert_eq!(decode(&encoded), frame);
+        for len in 0..encoded.len() {
+            assert_eq!(msgpack_to_json(&encoded[..len]), None);
+        }
+        assert_eq!(msgpack_to_json(&[&encoded[..], &[0xc0]].concat()), None);
+        assert_eq!(msgpack_to_json(&[0x91; 100]), None, "too deep");
+        for text in ["okay?", "aGVsbG8", "a b="] {
+            let frame = json!({ "content": text });
+            assert_eq!(
+                decode(&json_to_msgpack(frame.to_string().as_bytes())),
+                frame,
+                "text stays text"
+            );
+        }
+    }
+
+    #[test]
+    fn unrepresentable_fields_are_omitted() {
+        let deep = "[".repeat(500) + &"]".repeat(500);
+        let frame = format!(
+            r#"{{"a":1e999,"type":"message","half":"\ud83d","deep":{deep},"in":[1,"\udc00"],"b":2}}"#
+        );
+        assert_eq!(
+            decode(&json_to_msgpack(frame.as_bytes())),
+            json!({ "type": "message", "b": 2 })
+        );
+    }
+}

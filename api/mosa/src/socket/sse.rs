@@ -1,0 +1,159 @@
+//! `GET /api/v1/messages/stream`: the live feed as Server-Sent Events, for networks that let no WebSocket through.
+//! Devices acknowledge over REST.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::Stream;
+use futures_util::future::BoxFuture;
+use heliograph_contracts::{
+    DeliveryWindow, Principal, Session,
+    model::{Message, Priority},
+};
+use heliograph_server::{
+    BodyError, HttpResponse, MemoryBudget, Problem, RequestContext, metrics::GaugeGuard,
+    sse_response,
+};
+use tokio::time::{Interval, interval};
+
+use super::{
+    frames,
+    send_queue::{QueueItem, SendQueue},
+};
+use crate::{
+    gateway::Gateway,
+    messages::cursor::Cursor,
+    metrics::{self, CONNECTED_DEVICES},
+    public_urls::PublicUrls,
+    wire::message::write_message,
+};
+
+/// Between two signs of life: proxies cut what is silent for a minute.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
+
+impl Gateway {
+    pub(crate) async fn stream_messages(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let principal = self.authenticate(ctx).await?;
+        let last_event_id = ctx
+            .parts
+            .headers
+            .get("last-event-id")
+            .and_then(|last_event_id| last_event_id.to_str().ok());
+        let cursor = last_event_id.and_then(Cursor::parse).unwrap_or_default();
+        let urls = self.public_urls(&ctx.origin());
+        Ok(sse_response(EventStream::new(self, ctx.budget(), principal, cursor, urls)))
+    }
+}
+
+struct EventStream {
+    principal: Principal,
+    urls: Arc<PublicUrls>,
+    session: Arc<dyn Session>,
+    send_queue: Arc<SendQueue>,
+    cursor: Cursor,
+    /// Handed out last: the connection has taken it when the next one is asked for.
+    last_yielded: Option<(Priority, u64)>,
+    keepalive: Interval,
+    draining: BoxFuture<'static, ()>,
+    _connected_gauge: GaugeGuard,
+}
+
+impl EventStream {
+    fn new(
+        gateway: &Gateway,
+        budget: &MemoryBudget,
+        principal: Principal,
+        cursor: Cursor,
+        urls: Arc<PublicUrls>,
+    ) -> Self {
+        let send_queue = Arc::new(SendQueue::new(budget.reservation()));
+        let socket = &gateway.config.socket;
+        let window =
+            DeliveryWindow { messages: socket.window_messages, bytes: socket.window_bytes };
+        let session =
+            gateway.relay.connect(&principal, &[], window, Arc::clone(&send_queue) as Arc<_>);
+        let poll = gateway.drain.long_poll(Duration::MAX);
+        Self {
+            principal,
+            urls,
+            session,
+            send_queue,
+            cursor,
+            last_yielded: None,
+            keepalive: interval(KEEPALIVE_INTERVAL),
+            draining: Box::pin(async move { poll.finished().await }),
+            _connected_gauge: GaugeGuard::new(CONNECTED_DEVICES),
+        }
+    }
+
+    fn message_event(&mut self, message: &Message) -> Option<Bytes> {
+        let position = message.position();
+        if !self.cursor.advance(position.0, position.1, message.accepted_ms) {
+            // It got it over an earlier connection, and has not acknowledged it yet.
+            self.session.mark_delivered(&[position]);
+            return None;
+        }
+        self.last_yielded = Some(position);
+        let mut json = Vec::new();
+        write_message(&mut json, message, &self.principal.device, &self.urls);
+        Some(finish_event(format!("id: {}\n", self.cursor.encode()).into_bytes(), &json))
+    }
+}
+
+/// Completes an event with `json` as its data, after the fields in `event`.
+///
+/// Fields that are passed through from the sender keep their formatting, so they may contain line
+/// breaks. A line break would end the data field and truncate the message. JSON allows raw
+/// line breaks only between tokens, where a space means the same.
+fn finish_event(mut event: Vec<u8>, json: &[u8]) -> Bytes {
+    event.extend_from_slice(b"data: ");
+    event.extend(json.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
+    event.extend_from_slice(b"\n\n");
+    event.into()
+}
+
+impl Stream for EventStream {
+    type Item = Result<Bytes, BodyError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(position) = self.last_yielded.take() {
+            self.session.mark_delivered(&[position]);
+            metrics::record_delivered(1);
+        }
+        // The device connects again, to another node where this one goes away.
+        if self.send_queue.poll_close(cx).is_some() || self.draining.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(None);
+        }
+        while let Some((_, item)) = self.send_queue.poll_pop(cx) {
+            let event = match item {
+                QueueItem::Message(message) => self.message_event(&message),
+                QueueItem::Skipped(priority, [from, to], reason) => {
+                    self.cursor.advance(priority, to, 0);
+                    Some(finish_event(
+                        Vec::new(),
+                        &frames::skipped(priority, from, to, reason, None),
+                    ))
+                }
+                QueueItem::Ephemeral(frame) => Some(finish_event(Vec::new(), &frame)),
+            };
+            if let Some(event) = event {
+                return Poll::Ready(Some(Ok(event)));
+            }
+        }
+        self.keepalive.poll_tick(cx).map(|_| Some(Ok(Bytes::from_static(b":\n\n"))))
+    }
+}
+
+impl Drop for EventStream {
+    fn drop(&mut self) {
+        self.send_queue.close();
+    }
+}

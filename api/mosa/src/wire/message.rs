@@ -1,0 +1,290 @@
+//! The JSON of messages and acknowledgements, the same over REST and WebSocket.
+
+use std::{io::Write as _, time::Duration};
+
+use bytes::Bytes;
+use heliograph_contracts::{
+    AckItem, ClientPolicy,
+    model::{DeviceId, Message, MessageId, Priority},
+};
+use heliograph_server::{FieldError, Problem};
+use serde_json::value::RawValue;
+
+use crate::{
+    codes,
+    messages::metadata,
+    public_urls::PublicUrls,
+    wire::{
+        base64,
+        fields::{FieldErrors, JsonObject, field_error, missing_field, parse_delivered_message_id},
+    },
+};
+
+/// Messages that one acknowledgement names at most; a receive answers 1,000 at most.
+pub(crate) const MAX_ACK_ITEMS: usize = 1_000;
+
+/// A message a client wants stored.
+#[derive(Debug)]
+pub(crate) struct MessageRequest {
+    pub(crate) recipient: DeviceId,
+    /// `None` where the client leaves it to us.
+    pub(crate) message_id: Option<MessageId>,
+    pub(crate) priority: Priority,
+    pub(crate) ttl: Option<Duration>,
+    pub(crate) content: Bytes,
+    /// Whether the sender wants to know what becomes of it.
+    pub(crate) wants_receipt: bool,
+    /// Fields that are the recipient's business, as members of a JSON object.
+    pub(crate) extra_fields: String,
+}
+
+impl MessageRequest {
+    /// Checks every field, by what clients may do.
+    pub(crate) fn parse(object: &JsonObject<'_>, policy: &ClientPolicy) -> Result<Self, Problem> {
+        let mut errors = FieldErrors::default();
+        let recipient = errors.check(object.device_id("recipient_id"));
+        let message_id = errors.check(object.message_id("message_id"));
+        let priority = errors.check(object.lenient_priority("priority"));
+        let ttl = errors.check(parse_ttl(object, policy.max_ttl));
+        let wants_receipt = errors.check(object.optional("receipt", "must be true or false"));
+        let content = match parse_content(object, policy.max_content_bytes) {
+            Ok(content) => Some(content),
+            Err(ContentError::Field(error)) => errors.check(Err(error)),
+            Err(ContentError::TooLarge) => return Err(content_too_large(policy)),
+        };
+        errors.finish()?;
+        let extra_fields = collect_extra_fields(object);
+        let fits = content.as_ref().is_none_or(|content| {
+            content.len().saturating_add(extra_fields.len()) <= policy.max_content_bytes
+        });
+        if !fits {
+            return Err(content_too_large(policy));
+        }
+        let wants_receipt = wants_receipt.flatten().unwrap_or_default();
+        match (recipient, message_id, priority, ttl, content) {
+            (Some(recipient), Some(message_id), Some(priority), Some(ttl), Some(content)) => {
+                Ok(Self {
+                    recipient,
+                    message_id,
+                    priority,
+                    ttl,
+                    content,
+                    wants_receipt,
+                    extra_fields,
+                })
+            }
+            _ => unreachable!("a missing value has noted an error"),
+        }
+    }
+}
+
+fn content_too_large(policy: &ClientPolicy) -> Problem {
+    let detail = format!(
+        "Send at most {} bytes of content, with what further fields take.",
+        policy.max_content_bytes
+    );
+    Problem::from(codes::CONTENT_TOO_LARGE).detail(detail)
+}
+
+/// What a message's sender says to us, and what we say to its recipient.
+const RESERVED_FIELDS: [&str; 18] = [
+    "type",
+    "message_id",
+    "sender_message_id",
+    "sender_id",
+    "recipient_id",
+    "content",
+    "priority",
+    "timestamp",
+    "timestamp_ms",
+    "seq",
+    "mailbox_cursor",
+    "ttl_seconds",
+    "receipt",
+    "file_id",
+    "url",
+    "copy_for",
+    "content_missing",
+    "content_lost",
+];
+
+/// All other fields, the last of each name, as members of a JSON object.
+fn collect_extra_fields(object: &JsonObject<'_>) -> String {
+    let mut extra_fields = Vec::new();
+    for (index, (name, value)) in object.fields().enumerate() {
+        let is_repeated = || object.fields().skip(index + 1).any(|(other, _)| other == name);
+        if RESERVED_FIELDS.contains(&name) || is_repeated() {
+            continue;
+        }
+        if !extra_fields.is_empty() {
+            extra_fields.push(b',');
+        }
+        write_json_string(&mut extra_fields, name);
+        extra_fields.push(b':');
+        extra_fields.extend_from_slice(value.get().as_bytes());
+    }
+    String::from_utf8(extra_fields).expect("JSON is text")
+}
+
+enum ContentError {
+    Field(FieldError),
+    TooLarge,
+}
+
+fn parse_content(object: &JsonObject<'_>, max_bytes: usize) -> Result<Bytes, ContentError> {
+    let text = object.required_string("content").map_err(ContentError::Field)?;
+    let content = base64::decode(&text).map_err(|error| {
+        ContentError::Field(field_error("content", "invalid", error.to_string()))
+    })?;
+    if content.is_empty() {
+        return Err(ContentError::Field(field_error("content", "invalid", "must not be empty")));
+    }
+    if content.len() > max_bytes {
+        return Err(ContentError::TooLarge);
+    }
+    Ok(content.into())
+}
+
+/// Reads `ttl_seconds`.
+pub(crate) fn parse_ttl(
+    object: &JsonObject<'_>,
+    max_ttl: Duration,
+) -> Result<Option<Duration>, FieldError> {
+    let name = "ttl_seconds";
+    let Some(seconds) = object.integer(name, "must be a whole number of seconds")? else {
+        return Ok(None);
+    };
+    let ttl = Duration::from_secs(seconds);
+    if seconds == 0 || ttl > max_ttl {
+        let detail = format!("must be 1 to {}", max_ttl.as_secs());
+        return Err(field_error(name, "out_of_range", detail));
+    }
+    Ok(Some(ttl))
+}
+
+/// Reads `message_ids`, `message_id` and `seqs`.
+pub(crate) fn parse_acknowledgement(object: &JsonObject<'_>) -> Result<Vec<AckItem>, Problem> {
+    let mut errors = FieldErrors::default();
+    let mut items = Vec::new();
+    if !["message_ids", "message_id", "seqs"].into_iter().any(|name| object.has(name)) {
+        errors.push(missing_field("message_ids"));
+    }
+    let expected = "must be an array of strings";
+    if let Some(Some(ids)) = errors.check(object.optional::<Vec<String>>("message_ids", expected)) {
+        for id in ids.iter().take(MAX_ACK_ITEMS + 1) {
+            items.extend(
+                errors.check(parse_delivered_message_id("message_ids", id)).map(AckItem::Id),
+            );
+        }
+    }
+    if let Some(Some(id)) = errors.check(object.string("message_id")) {
+        items.extend(errors.check(parse_delivered_message_id("message_id", &id)).map(AckItem::Id));
+    }
+    let seqs = parse_seqs("seqs", object, &mut errors);
+    items.extend(seqs.into_iter().map(|(priority, seq)| AckItem::Seq(priority, seq)));
+    if items.len() > MAX_ACK_ITEMS {
+        let detail = format!("must name at most {MAX_ACK_ITEMS} messages in all");
+        errors.push(field_error("message_ids", "too_many", detail));
+    }
+    errors.finish()?;
+    Ok(items)
+}
+
+/// Reads what a device got over an earlier connection: `received` of its `auth` frame.
+pub(crate) fn parse_received(object: &JsonObject<'_>) -> Result<Vec<(Priority, u64)>, Problem> {
+    let mut errors = FieldErrors::default();
+    let received = parse_seqs("received", object, &mut errors);
+    if received.len() > MAX_ACK_ITEMS {
+        let detail = format!("must name at most {MAX_ACK_ITEMS} messages");
+        errors.push(field_error("received", "too_many", detail));
+    }
+    errors.finish()?;
+    Ok(received)
+}
+
+/// Reads an optional array of `{priority, seq}`, up to one more than may be.
+fn parse_seqs(
+    name: &'static str,
+    object: &JsonObject<'_>,
+    errors: &mut FieldErrors,
+) -> Vec<(Priority, u64)> {
+    let expected = "must be an array of {priority, seq}";
+    let seqs = errors.check(object.optional::<Vec<&RawValue>>(name, expected));
+    let seqs = seqs.flatten().unwrap_or_default().into_iter().take(MAX_ACK_ITEMS + 1);
+    seqs.filter_map(|seq| errors.check(parse_seq(name, seq))).collect()
+}
+
+fn parse_seq(name: &'static str, value: &RawValue) -> Result<(Priority, u64), FieldError> {
+    let wrong_type = |_| field_error(name, "wrong_type", "must be an array of {priority, seq}");
+    let object: JsonObject<'_> = serde_json::from_str(value.get()).map_err(wrong_type)?;
+    let rename_field = |error: FieldError| FieldError { field: name, ..error };
+    let priority = object.strict_priority("priority").map_err(rename_field)?;
+    let seq = object.integer("seq", "seq must be a whole number").map_err(rename_field)?;
+    let seq = seq.ok_or_else(|| field_error(name, "missing", "seq must be present"))?;
+    Ok((priority, seq))
+}
+
+/// Appends a JSON string.
+pub(crate) fn write_json_string(out: &mut Vec<u8>, text: &str) {
+    serde_json::to_writer(out, text).expect("a string is JSON, and a vector takes it");
+}
+
+/// Appends a message as its recipient gets it, who reaches us at `address`.
+pub(crate) fn write_message(
+    out: &mut Vec<u8>,
+    message: &Message,
+    recipient: &DeviceId,
+    urls: &PublicUrls,
+) {
+    let (copy_for, stored) = metadata::strip_copy_prefix(&message.content);
+    let (metadata, content) = metadata::split(stored);
+    let kind = match (&metadata.file_id, metadata.is_receipt) {
+        (Some(_), _) => "file",
+        (None, true) => "receipt",
+        (None, false) => "message",
+    };
+    out.extend_from_slice(b"{\"type\":\"");
+    out.extend_from_slice(kind.as_bytes());
+    out.extend_from_slice(b"\",\"message_id\":");
+    write_json_string(out, message.message_id.as_str());
+    if let Some(original_id) = message.message_id.without_suffix() {
+        out.extend_from_slice(b",\"sender_message_id\":");
+        write_json_string(out, original_id.as_str());
+    }
+    out.extend_from_slice(b",\"sender_id\":");
+    write_json_string(out, message.sender.as_str());
+    out.extend_from_slice(b",\"recipient_id\":");
+    write_json_string(out, recipient.as_str());
+    out.extend_from_slice(b",\"content\":\"");
+    base64::encode_into(content, out);
+    let written = write!(
+        out,
+        "\",\"priority\":\"{}\",\"timestamp\":{},\"timestamp_ms\":{},\"seq\":{}",
+        message.priority.name(),
+        message.accepted_ms / 1000,
+        message.accepted_ms,
+        message.seq
+    );
+    written.expect("a vector takes it");
+    if let Some(id) = &metadata.file_id {
+        out.extend_from_slice(b",\"file_id\":");
+        write_json_string(out, id);
+        out.extend_from_slice(b",\"url\":");
+        write_json_string(out, &urls.file_url(id));
+    }
+    if let Some(device) = copy_for {
+        out.extend_from_slice(b",\"copy_for\":");
+        write_json_string(out, device);
+        if kind == "message" && content.is_empty() && !message.is_content_lost() {
+            out.extend_from_slice(b",\"content_missing\":true");
+        }
+    }
+    if message.is_content_lost() {
+        out.extend_from_slice(b",\"content_lost\":true");
+    }
+    if !metadata.extra_fields.is_empty() {
+        out.push(b',');
+        out.extend_from_slice(metadata.extra_fields.as_bytes());
+    }
+    out.push(b'}');
+}

@@ -1,0 +1,124 @@
+//! How many bytes an idle connection keeps allocated in the server: the same on every machine, so
+//! that growth is noticed. What the allocator and the system add, `idle.rs` measures.
+
+use std::{
+    io::{Read, Write},
+    net::{SocketAddr, TcpStream},
+    sync::{Arc, mpsc},
+    thread,
+};
+
+use allocation_counter::measure;
+use heliograph_contracts::ApiKey;
+use heliograph_server::{PemSource, Security, TlsConfig};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use tokio::sync::oneshot;
+
+use crate::{
+    idle_rss::upgrade_and_authenticate,
+    support::{TestConfig, TestServer, test_config},
+};
+
+/// Enough that what grows by doubling does not show.
+const CONNECTIONS: usize = 512;
+/// Connections before the count begins.
+const WARMUP_CONNECTIONS: usize = 16;
+const SERVER_NAME: &str = "gateway.test";
+
+/// Runs a server on a thread of its own, which does nothing else, opens connections from here, and
+/// answers what each of them keeps there.
+fn heap_bytes_per_connection<S>(
+    config: TestConfig,
+    connect: impl Fn(SocketAddr, &ApiKey) -> S,
+) -> i64 {
+    let (ready_tx, ready_rx) = mpsc::channel();
+    let (start_tx, start_rx) = oneshot::channel::<()>();
+    let (stop_tx, stop_rx) = oneshot::channel::<()>();
+    let (shutdown_tx, shutdown_rx) = oneshot::channel::<()>();
+    let (result_tx, result_rx) = mpsc::channel();
+    let server_thread = thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let server = runtime.block_on(async {
+            let server = TestServer::start_with(config);
+            ready_tx.send((server.address, server.relay.device("bob"))).unwrap();
+            start_rx.await.unwrap();
+            server
+        });
+        let allocations = measure(|| {
+            runtime.block_on(async {
+                stop_rx.await.unwrap();
+                // Whoever was woken before this task comes to rest.
+                for _ in 0..100 {
+                    tokio::task::yield_now().await;
+                }
+            });
+        });
+        result_tx.send(allocations.bytes_current).unwrap();
+        runtime.block_on(async { shutdown_rx.await.unwrap() });
+        drop(server);
+    });
+    let (address, key) = ready_rx.recv().unwrap();
+    let warmup: Vec<_> = (0..WARMUP_CONNECTIONS).map(|_| connect(address, &key)).collect();
+    start_tx.send(()).unwrap();
+    let streams: Vec<_> = (0..CONNECTIONS).map(|_| connect(address, &key)).collect();
+    stop_tx.send(()).unwrap();
+    let bytes = result_rx.recv().unwrap();
+    drop((warmup, streams));
+    shutdown_tx.send(()).unwrap();
+    server_thread.join().unwrap();
+    bytes / i64::try_from(CONNECTIONS).unwrap()
+}
+
+/// A TLS client whose memory is on this side's thread.
+fn connect_tls(
+    address: SocketAddr,
+    config: &Arc<ClientConfig>,
+) -> StreamOwned<ClientConnection, TcpStream> {
+    let stream = TcpStream::connect(address).unwrap();
+    let name = SERVER_NAME.try_into().unwrap();
+    StreamOwned::new(ClientConnection::new(Arc::clone(config), name).unwrap(), stream)
+}
+
+fn upgrade<S: Read + Write>(mut stream: S, key: &ApiKey) -> S {
+    upgrade_and_authenticate(&mut stream, key);
+    stream
+}
+
+#[test]
+fn idle_plain_connection_stays_within_heap_budget() {
+    let bytes = heap_bytes_per_connection(test_config(), |address, key| {
+        upgrade(TcpStream::connect(address).unwrap(), key)
+    });
+    println!("{bytes} bytes an idle plain connection");
+    assert!((500..=MAX_PLAIN_BYTES).contains(&bytes), "{bytes} bytes");
+}
+
+#[test]
+fn idle_tls_connection_stays_within_heap_budget() {
+    let certified = rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).unwrap();
+    let mut config = test_config();
+    config.port.security = Security::Tls(TlsConfig {
+        certificate: PemSource::Bytes(certified.cert.pem().into_bytes()),
+        key: PemSource::Bytes(certified.signing_key.serialize_pem().into_bytes()),
+    });
+    let mut roots = RootCertStore::empty();
+    roots.add(certified.cert.der().clone()).unwrap();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let client = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let client = Arc::new(client);
+    let bytes = heap_bytes_per_connection(config, |address, key| {
+        upgrade(connect_tls(address, &client), key)
+    });
+    println!("{bytes} bytes an idle TLS connection");
+    assert!((4_000..=MAX_TLS_BYTES).contains(&bytes), "{bytes} bytes");
+}
+
+/// What an idle connection may take in all (docs/benchmarks.md), 4 and 12 kB, less 700 bytes for the
+/// cluster's part of it, which a relay in memory has not.
+const MAX_PLAIN_BYTES: i64 = 3_300;
+/// Of these, 4,096 are rustls' buffer for what comes next.
+const MAX_TLS_BYTES: i64 = 11_300;

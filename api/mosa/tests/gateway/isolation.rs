@@ -1,0 +1,144 @@
+//! What one client takes, or breaks, is felt by no other.
+
+use std::time::Duration;
+
+use crate::{
+    socket::message,
+    support::{
+        TestServer,
+        http::{get, post, read_response, request},
+        test_config, with_timeout,
+        ws::{RawWsClient, WsClient, WsEvent},
+    },
+};
+use heliograph_contracts::{ApiKey, fakes::PANIC_MESSAGE_ID};
+use heliograph_server::MIN_MEMORY_BYTES;
+use heliograph_websocket::codec::Opcode;
+use serde_json::json;
+use tokio::{io::AsyncWriteExt as _, net::TcpStream};
+
+const SEND: &str = "/api/v1/messages/send";
+/// Of a body that is allowed.
+const LARGE_BODY_BYTES: usize = 250_000;
+
+fn start_with_min_memory() -> TestServer {
+    let mut config = test_config();
+    config.port.limits.max_memory_bytes = MIN_MEMORY_BYTES;
+    TestServer::start_with(config)
+}
+
+/// A request whose body lacks its last byte.
+async fn send_incomplete_body(server: &TestServer, key: &ApiKey) -> TcpStream {
+    let head = request("POST", SEND)
+        .bearer(key)
+        .header("content-type", "application/json")
+        .header("content-length", &LARGE_BODY_BYTES.to_string());
+    with_timeout(async {
+        let mut stream = TcpStream::connect(server.address).await.unwrap();
+        stream.write_all(&head.to_bytes()).await.unwrap();
+        // The server may have answered, and heard enough.
+        let _ = stream.write_all(&vec![b' '; LARGE_BODY_BYTES - 1]).await;
+        stream
+    })
+    .await
+}
+
+#[tokio::test]
+async fn incomplete_bodies_cannot_exhaust_shared_memory() {
+    let server = start_with_min_memory();
+    let alice = server.relay.device("alice");
+    let mut streams = Vec::new();
+    for _ in 0..2 * MIN_MEMORY_BYTES / LARGE_BODY_BYTES {
+        streams.push(send_incomplete_body(&server, &alice).await);
+    }
+    // Who came last found no more than its share.
+    let last = streams.last_mut().unwrap();
+    let response = with_timeout(read_response(last)).await.unwrap();
+    assert_eq!((response.status, response.problem_code().as_str()), (503, "overloaded"));
+    assert!(response.header("retry-after").is_some());
+    let body = json!({"recipient_id": "bob", "message_id": "m", "content": "A".repeat(60_000)});
+    assert_eq!(post(SEND, &body).bearer(&alice).send(server.address).await.status, 202);
+    drop(streams);
+    with_timeout(async {
+        let body = json!({"recipient_id": "bob", "message_id": "n", "content": "AAAA",
+            "more": " ".repeat(LARGE_BODY_BYTES - 100)});
+        while post(SEND, &body).bearer(&alice).send(server.address).await.status != 202 {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn incomplete_websocket_messages_cannot_exhaust_shared_memory() {
+    let server = start_with_min_memory();
+    let alice = server.relay.device("alice");
+    let mut early = WsClient::open(server.address, &alice).await;
+    let mut greedy = Vec::new();
+    // Each sends all but the end of the largest message; some are told to come again later.
+    let part = "x".repeat(120_000);
+    let mut rejected = 0;
+    while rejected == 0 {
+        let mut socket = RawWsClient::open(server.address, &alice).await;
+        socket.send_first_fragment(Opcode::Text, part.as_bytes()).await;
+        // The second Pong comes after all that came before the first, unless the close frame does.
+        for _ in 0..2 {
+            if socket.try_send(Opcode::Ping, b"?").await
+                && let WsEvent::Close(code) = socket.next().await
+            {
+                assert_eq!(code, Some(1013));
+                rejected += 1;
+                break;
+            }
+        }
+        greedy.push(socket);
+        assert!(greedy.len() * part.len() < 2 * MIN_MEMORY_BYTES, "nobody was refused");
+    }
+    early.send(&message("bob", "m")).await;
+    assert_eq!(early.next_json().await["type"], "accepted");
+}
+
+#[tokio::test]
+async fn body_timeout_extends_with_received_bytes() {
+    let mut config = test_config();
+    config.port.limits.body_timeout = Duration::from_millis(100);
+    let server = TestServer::start_with(config);
+    let alice = server.relay.device("alice");
+    let body = json!({"recipient_id": "bob", "message_id": "m", "content": "A".repeat(8_000)});
+    let bytes = post(SEND, &body).bearer(&alice).to_bytes();
+    with_timeout(async {
+        let mut stream = TcpStream::connect(server.address).await.unwrap();
+        let (first, rest) = bytes.split_at(bytes.len() - 100);
+        stream.write_all(first).await.unwrap();
+        // Longer than the time-out, and far shorter than 8 KB take on the slowest line.
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        stream.write_all(rest).await.unwrap();
+        assert_eq!(read_response(&mut stream).await.unwrap().status, 202);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn oversized_registration_body_is_rejected() {
+    let server = TestServer::start();
+    let body = json!({"device_id": "x", "more": " ".repeat(20_000)});
+    let response = post("/api/v1/auth/register", &body).send(server.address).await;
+    assert_eq!((response.status, response.problem_code().as_str()), (413, "body_too_large"));
+}
+
+#[tokio::test]
+async fn panic_affects_only_its_own_connection() {
+    let server = TestServer::start();
+    let (alice, mallory) = (server.relay.device("alice"), server.relay.device("mallory"));
+    let mut bystander = WsClient::open(server.address, &alice).await;
+    let mut panicking = WsClient::open(server.address, &mallory).await;
+    panicking.send(&message("bob", PANIC_MESSAGE_ID)).await;
+    assert!(matches!(panicking.next().await, WsEvent::Eof));
+    let body = json!({"recipient_id": "bob", "message_id": PANIC_MESSAGE_ID, "content": "AAAA"});
+    let response = post(SEND, &body).bearer(&mallory).send(server.address).await;
+    assert_eq!((response.status, response.problem_code().as_str()), (500, "internal"));
+    bystander.send(&message("bob", "m")).await;
+    assert_eq!(bystander.next_json().await["type"], "accepted");
+    assert_eq!(get("/livez").send(server.address).await.status, 200);
+    server.relay.wait_until(|relay| relay.sessions("mallory").is_empty()).await;
+}

@@ -1,0 +1,232 @@
+//! Telling the DHT where the cluster is, and which servers its users have.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt as _, stream};
+use heliograph_contracts::entities::Transaction;
+use heliograph_mosaic_wire::{
+    Bootstrap, BootstrapKind, PublicKey, Record, ResultCode, ServerUsage, format_server_urls,
+};
+use heliograph_server::{FrontendContext, Rate};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    PutResult,
+    rows::{self, ScheduleResult, publications_entity},
+};
+use crate::{net::connection::Client, records::store::MosaicError, state::MosaicState};
+
+/// How often a node looks whether something is to be told, …
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// … and how long it waits where there is more.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// What is told at once.
+const PUBLISH_BATCH_SIZE: usize = 8;
+/// What one source may have a node tell. Each user is told each hour for a month, so there are two new ones, and then one in
+/// half an hour, …
+const PUBLISH_RATE: Rate = Rate { per_second: 1, burst: 2 * NEW_USER_COST };
+const NEW_USER_COST: u32 = 30 * 60;
+/// … while those who are told may change their minds.
+const UPDATE_COST: u32 = 60;
+
+impl MosaicState {
+    /// Has the DHT know which servers a user has, as they have signed it.
+    pub(crate) async fn publish_user_servers(
+        &self,
+        client: &Client,
+        request: &Record,
+    ) -> Result<ResultCode, MosaicError> {
+        let user = request.author();
+        if !self.dht.is_enabled() {
+            return Ok(ResultCode::PERSISTENT_ERROR);
+        }
+        if request.signer() != user || !self.serves_any(&[user]).await? {
+            return Ok(ResultCode::UNAUTHORIZED);
+        }
+        let bootstrap = Bootstrap::from_payload(user, request.payload());
+        let servers = bootstrap.as_ref().map(|bootstrap| ServerUsage::parse_list(&bootstrap.text));
+        let (Ok(bootstrap), Ok(Ok(servers))) = (&bootstrap, servers) else {
+            return Ok(ResultCode::INVALID);
+        };
+        let server = self.server_key().await?;
+        let roles_match = |servers: &ServerUsage| {
+            servers.server != server || servers.roles.is_subset(&self.roles)
+        };
+        if !servers.iter().all(roles_match) {
+            return Ok(ResultCode::UNAUTHORIZED);
+        }
+        let is_new = self.load_publication(BootstrapKind::User, user).await?.is_none();
+        let cost = if is_new { NEW_USER_COST } else { UPDATE_COST };
+        let (client_addr, now) = (&client.addr, Instant::now());
+        let status = self.dht.publish_limiter.acquire_many(
+            client_addr,
+            cost,
+            client_addr.scale_rate(PUBLISH_RATE),
+            now,
+        );
+        if status.check().is_err() {
+            return Ok(ResultCode::TOO_FAST);
+        }
+        let schedule = |txn: &mut Transaction<'_>| rows::schedule(txn, bootstrap);
+        let idempotency_key = self.entities.new_idempotency_key();
+        match self
+            .entities
+            .transact(&publications_entity(), idempotency_key, self.deadline(), schedule)
+            .await?
+        {
+            ScheduleResult::Scheduled => {}
+            ScheduleResult::Superseded => return Ok(ResultCode::DUPLICATE),
+            ScheduleResult::Full => return Ok(ResultCode::TEMPORARY_ERROR),
+        }
+        // Another server that is asked next is to know it. If this fails it is told later.
+        if self.dht.put(bootstrap).await == PutResult::Superseded {
+            self.remove_publication(BootstrapKind::User, user, Some(bootstrap.seq)).await?;
+            return Ok(ResultCode::DUPLICATE);
+        }
+        self.dht.lookups.insert(BootstrapKind::User, user, Some(bootstrap.text.clone().into()));
+        Ok(ResultCode::ACCEPTED)
+    }
+
+    /// Nothing is told of a user any more; answers whether something was.
+    pub(crate) async fn unpublish_user_servers(
+        &self,
+        user: PublicKey,
+    ) -> Result<bool, MosaicError> {
+        let was_published = self.load_publication(BootstrapKind::User, user).await?.is_some();
+        if was_published {
+            self.remove_publication(BootstrapKind::User, user, None).await?;
+        }
+        Ok(was_published)
+    }
+
+    /// The text of somebody that the cluster tells.
+    pub(super) async fn load_publication(
+        &self,
+        about: BootstrapKind,
+        key: PublicKey,
+    ) -> Result<Option<Bootstrap>, MosaicError> {
+        let load = |txn: &mut Transaction<'_>| rows::load(txn, about, key);
+        Ok(self.entities.read(&publications_entity(), self.deadline(), load).await?)
+    }
+
+    async fn remove_publication(
+        &self,
+        about: BootstrapKind,
+        key: PublicKey,
+        seq: Option<i64>,
+    ) -> Result<(), MosaicError> {
+        let remove = |txn: &mut Transaction<'_>| rows::remove(txn, about, &key, seq);
+        Ok(self
+            .entities
+            .transact(
+                &publications_entity(),
+                self.entities.new_idempotency_key(),
+                self.deadline(),
+                remove,
+            )
+            .await?)
+    }
+
+    /// Has the DHT know where the cluster is.
+    async fn publish_server_urls(&self) -> Result<(), MosaicError> {
+        let (key, text) = (self.server_key().await?, format_server_urls(&self.urls));
+        let existing = self.load_publication(BootstrapKind::Server, key).await?;
+        if existing.as_ref().is_some_and(|existing| existing.text == text) {
+            return Ok(());
+        }
+        // Also after a backup from long ago was restored the number rises.
+        let now = i64::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
+        let seq = existing.map_or(now, |existing| now.max(existing.seq + 1));
+        let Some(bootstrap) = self.identity.sign_bootstrap(seq, text) else { return Ok(()) };
+        let schedule = |txn: &mut Transaction<'_>| rows::schedule(txn, &bootstrap);
+        self.entities
+            .transact(
+                &publications_entity(),
+                self.entities.new_idempotency_key(),
+                self.deadline(),
+                schedule,
+            )
+            .await?;
+        Ok(())
+    }
+
+    /// Tells what is due; answers whether there was something.
+    async fn publish_due(&self) -> Result<bool, MosaicError> {
+        if !self.entities.read(&publications_entity(), self.deadline(), rows::is_due).await? {
+            return Ok(false);
+        }
+        let due = |txn: &mut Transaction<'_>| rows::claim_due(txn, PUBLISH_BATCH_SIZE);
+        let due = self
+            .entities
+            .transact(
+                &publications_entity(),
+                self.entities.new_idempotency_key(),
+                self.deadline(),
+                due,
+            )
+            .await?;
+        let publish = async |(about, key)| {
+            if let Err(error) = self.republish(about, PublicKey(key)).await {
+                tracing::debug!(%error, "a bootstrap is not told");
+            }
+        };
+        stream::iter(due).for_each_concurrent(PUBLISH_BATCH_SIZE, publish).await;
+        Ok(true)
+    }
+
+    /// Tells what is known of somebody, if it is still to be told.
+    async fn republish(&self, about: BootstrapKind, key: PublicKey) -> Result<(), MosaicError> {
+        let Some(bootstrap) = self.load_publication(about, key).await? else { return Ok(()) };
+        let is_served = about == BootstrapKind::Server || self.serves_any(&[key]).await?;
+        let result = match about {
+            BootstrapKind::User if !self.blocklist.wait_until_loaded().await => PutResult::Failed,
+            BootstrapKind::User if !is_served || self.blocklist.blocks_user(&key) => {
+                PutResult::Superseded
+            }
+            _ => self.dht.put(&bootstrap).await,
+        };
+        match result {
+            PutResult::Done => {}
+            PutResult::Failed => {
+                let schedule_retry =
+                    |txn: &mut Transaction<'_>| rows::schedule_retry(txn, about, &key);
+                self.entities
+                    .transact(
+                        &publications_entity(),
+                        self.entities.new_idempotency_key(),
+                        self.deadline(),
+                        schedule_retry,
+                    )
+                    .await?;
+            }
+            // The cluster tells its own place anew, with a higher number.
+            PutResult::Superseded => {
+                self.remove_publication(about, key, Some(bootstrap.seq)).await?
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Tells what is to be told, until the server stops.
+pub(crate) fn spawn_publisher(context: &FrontendContext, state: &Arc<MosaicState>) {
+    if !state.dht.is_enabled() {
+        return;
+    }
+    let state = Arc::clone(state);
+    context.spawn(async move {
+        loop {
+            let tick = async {
+                if !state.urls.is_empty() {
+                    state.publish_server_urls().await?;
+                }
+                state.publish_due().await
+            };
+            let had_work = tick.await.unwrap_or_else(|error| {
+                tracing::debug!(%error, "cannot tell what the DHT is to know");
+                false
+            });
+            sleep(if had_work { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL }).await;
+        }
+    });
+}

@@ -1,0 +1,250 @@
+//! What somebody published, and the answers to it, for whoever follows a link without a client.
+
+use std::time::UNIX_EPOCH;
+
+use bytes::Bytes;
+use heliograph_mosaic_wire::{Filter, FilterElement, PublicKey, Record, Reference, Tag, Timestamp};
+use heliograph_server::{HttpResponse, Problem, RequestContext, codes, escape_html, page_response};
+
+use crate::{
+    access::ReaderContext,
+    records::store::MosaicError,
+    requests::query::{MergeCursor, QueryPlan},
+    state::MosaicState,
+};
+
+/// Its pages load what is ours and run nothing.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; img-src 'self'; base-uri 'none'; \
+                      form-action 'none'; frame-ancestors 'none'";
+const STYLESHEET: &[u8] = include_bytes!("../files/style.css");
+/// Records of one page, …
+const RECORDS_PER_PAGE: usize = 50;
+/// … of so many that are looked at, …
+const MAX_SCANNED_RECORDS: usize = 500;
+/// … and what is shown of each: the rest has who has a client.
+const MAX_PREVIEW_CHARS: usize = 2000;
+/// What a page takes while it is made.
+const PAGE_MEMORY_BYTES: usize = 1024 * 1024;
+/// Letters of a key that people tell users apart by.
+const SHORT_KEY_CHARS: usize = 14;
+
+/// What is said beside records, by language: whose they are, older ones, answers, and that there is nothing.
+const TRANSLATIONS: [(&str, [&str; 4]); 5] = [
+    ("en", ["Published by", "Older", "Answers", "There is nothing to read here."]),
+    ("de", ["Veröffentlicht von", "Ältere", "Antworten", "Hier gibt es nichts zu lesen."]),
+    ("es", ["Publicado por", "Anteriores", "Respuestas", "Aquí no hay nada que leer."]),
+    ("fr", ["Publié par", "Plus anciens", "Réponses", "Il n’y a rien à lire ici."]),
+    ("uk", ["Опубліковано", "Старіші", "Відповіді", "Тут нічого читати."]),
+];
+
+/// One page, as it grows.
+struct PageBuilder {
+    language: &'static str,
+    labels: [&'static str; 4],
+    body: String,
+    /// Whose records they all are.
+    author: Option<PublicKey>,
+}
+
+impl MosaicState {
+    /// Whatever the key in the address names: a user or a record.
+    pub(crate) async fn serve_page(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        if !self.blocklist.wait_until_loaded().await {
+            return Err(codes::UNAVAILABLE.into());
+        }
+        let _reservation = ctx.reserve_memory(PAGE_MEMORY_BYTES)?;
+        let language = ctx.preferred_language(&TRANSLATIONS.map(|(code, _)| code));
+        let (_, labels) =
+            TRANSLATIONS.iter().find(|(code, _)| *code == language).expect("it is known");
+        let mut page = PageBuilder { language, labels: *labels, body: String::new(), author: None };
+        let key = ctx.path_param("key").unwrap_or_default();
+        let author = if let Ok(user) = key.parse() {
+            page.author = Some(user);
+            let until = ctx.query_param("until").and_then(|until| until.parse().ok());
+            self.render_user_page(ctx, &mut page, user, until.map(Timestamp)).await?;
+            user
+        } else {
+            let record = key.parse().map_err(|_| codes::NOT_FOUND)?;
+            self.render_record_page(ctx, &mut page, &record).await?
+        };
+        Ok(page_response(
+            "text/html; charset=utf-8",
+            CONTENT_SECURITY_POLICY,
+            page.finish(&author).into(),
+        ))
+    }
+
+    /// How it looks.
+    pub(crate) async fn serve_stylesheet(
+        &self,
+        _: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        Ok(page_response(
+            "text/css; charset=utf-8",
+            CONTENT_SECURITY_POLICY,
+            Bytes::from_static(STYLESHEET),
+        ))
+    }
+
+    async fn render_user_page(
+        &self,
+        ctx: &RequestContext,
+        page: &mut PageBuilder,
+        user: PublicKey,
+        until: Option<Timestamp>,
+    ) -> Result<(), Problem> {
+        let until = until.map(FilterElement::Until);
+        let elements: Vec<_> =
+            [FilterElement::Authors(vec![user])].into_iter().chain(until).collect();
+        let records = self.load_public_posts(ctx, &elements).await?;
+        if let Some(last) = records.get(RECORDS_PER_PAGE - 1) {
+            let (older, until) = (page.labels[1], last.timestamp.0.saturating_sub(1));
+            page.render_list(&records);
+            page.body += &format!("<nav><a href=\"{user}?until={until}\">{older}</a></nav>");
+        } else {
+            page.render_list(&records);
+        }
+        Ok(())
+    }
+
+    /// Answers whose it is.
+    async fn render_record_page(
+        &self,
+        ctx: &RequestContext,
+        page: &mut PageBuilder,
+        reference: &Reference,
+    ) -> Result<PublicKey, Problem> {
+        let client_addr = ctx.client_addr().ok_or(codes::UNAVAILABLE)?;
+        self.charge_index_lookup(&client_addr)?;
+        let positions = self.resolve_reference(reference).await?;
+        let (entity, position) = positions.first().ok_or(codes::NOT_FOUND)?;
+        let stored = self.load_record(entity, position).await?.ok_or(codes::NOT_FOUND)?;
+        if !is_plain_text(&stored.record)
+            || !self.can_read(&ReaderContext::new(None, &client_addr), &stored).await?
+        {
+            return Err(codes::NOT_FOUND.into());
+        }
+        let record = stored.record;
+        // Who answers says what the conversation began with: here both are this.
+        let parent = (record.kind(), &record.id());
+        let tags = Tag::reply(parent, parent);
+        let replies =
+            self.load_public_posts(ctx, &[FilterElement::IncludedTags(tags.into())]).await?;
+        page.render_list(&[RecordView {
+            is_highlighted: true,
+            ..RecordView::from_record(&record)
+        }]);
+        if !replies.is_empty() {
+            page.body += &format!("<h2>{}</h2>", page.labels[2]);
+            page.render_list(&replies);
+        }
+        Ok(record.author())
+    }
+
+    /// The newest texts that everybody may read.
+    async fn load_public_posts(
+        &self,
+        ctx: &RequestContext,
+        elements: &[FilterElement],
+    ) -> Result<Vec<RecordView>, Problem> {
+        let filter = Filter::new(elements).expect("a few short conditions");
+        let client_addr = ctx.client_addr().ok_or(codes::UNAVAILABLE)?;
+        let reader = ReaderContext::new(None, &client_addr);
+        let plan = QueryPlan::build(self, &reader, &filter).await?;
+        let mut search = MergeCursor::new(self, &plan, ctx.budget().reservation(), |_| u64::MAX);
+        let mut records = Vec::new();
+        for _ in 0..MAX_SCANNED_RECORDS {
+            let record = match search.next(&reader).await {
+                Ok(Some(record)) => record,
+                // What was found so far is shown.
+                Ok(None) | Err(MosaicError::FilterTooBroad) => break,
+                Err(error) => return Err(error.into()),
+            };
+            if is_plain_text(&record) {
+                records.push(RecordView::from_record(&record));
+                if records.len() == RECORDS_PER_PAGE {
+                    break;
+                }
+            }
+        }
+        Ok(records)
+    }
+}
+
+/// What is shown of a record.
+struct RecordView {
+    id: Reference,
+    author: PublicKey,
+    timestamp: Timestamp,
+    text: String,
+    /// Whether the address names it.
+    is_highlighted: bool,
+}
+
+impl RecordView {
+    fn from_record(record: &Record) -> Self {
+        let payload = record.payload();
+        let prefix = payload.get(..4 * MAX_PREVIEW_CHARS).unwrap_or(payload);
+        let text: String =
+            String::from_utf8_lossy(prefix).chars().take(MAX_PREVIEW_CHARS).collect();
+        let (id, author, timestamp) = (record.id(), record.author(), record.timestamp());
+        Self { id, author, timestamp, text: escape_html(&text), is_highlighted: false }
+    }
+}
+
+fn is_plain_text(record: &Record) -> bool {
+    record.kind().is_printable() && !record.is_compressed()
+}
+
+impl PageBuilder {
+    fn render_list(&mut self, records: &[RecordView]) {
+        if records.is_empty() {
+            self.body += &format!("<p class=\"nothing\">{}</p>", self.labels[3]);
+            return;
+        }
+        self.body += "<ol class=\"records\">";
+        for RecordView { id, author, timestamp, text, is_highlighted } in records {
+            let class = if *is_highlighted { " class=\"named\"" } else { "" };
+            let time = format_time(*timestamp);
+            let byline = match self.author {
+                Some(page_author) if page_author == *author => String::new(),
+                _ => format!("<a href=\"{author}\">{}</a> ", abbreviate_key(author)),
+            };
+            self.body += &format!(
+                "<li{class}><p>{text}</p><footer>{byline}<a href=\"{id}\"><time>{time}</time></a>\
+                 </footer></li>"
+            );
+        }
+        self.body += "</ol>";
+    }
+
+    fn finish(self, author: &PublicKey) -> String {
+        let Self { language, labels: [byline, ..], body, .. } = self;
+        let short_author = abbreviate_key(author);
+        format!(
+            "<!doctype html><html lang=\"{language}\"><head><meta charset=\"utf-8\">\
+             <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
+             <meta name=\"color-scheme\" content=\"light dark\"><title>{short_author}</title>\
+             <link rel=\"icon\" href=\"../page/icon.svg\" type=\"image/svg+xml\">\
+             <link rel=\"stylesheet\" href=\"../page/style.css\">\
+             <link rel=\"stylesheet\" href=\"style.css\"></head><body><main><header><p>{byline}</p>\
+             <h1><a href=\"{author}\">{short_author}</a></h1><code>{author}</code></header>{body}</main>\
+             </body></html>"
+        )
+    }
+}
+
+/// The beginning of a key.
+fn abbreviate_key(author: &PublicKey) -> String {
+    format!("{}…", &author.to_string()[..SHORT_KEY_CHARS])
+}
+
+/// A time as everybody reads it.
+fn format_time(timestamp: Timestamp) -> String {
+    let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + timestamp.to_unix()).to_string();
+    let minutes = text.rsplit_once(':').map_or(&text[..], |(minutes, _)| minutes);
+    format!("{} UTC", minutes.replace('T', " "))
+}

@@ -1,0 +1,132 @@
+//! Answers of strangers that wait for a moderator ([`Inbox::Moderated`](crate::Inbox::Moderated)).
+
+use std::{sync::Arc, time::Duration};
+
+use heliograph_contracts::entities::{EntityId, RowRange};
+use heliograph_server::{HttpResponse, Problem, RequestContext, codes, json_response};
+use http::StatusCode;
+use metrics::gauge;
+use serde_json::json;
+
+use crate::{
+    metrics::UNAPPROVED_RECORDS,
+    moderation::{ModerationAction, ModerationTarget},
+    records::{
+        rows::{AUTHOR, Audience, RecordPosition, UNAPPROVED_PREFIX},
+        store::{MosaicError, StoredRecord},
+    },
+    state::MosaicState,
+};
+
+/// Records that are shown at once, and counted.
+const PAGE_SIZE: usize = 100;
+/// Pages that are looked through for them: seconds. Of more that is hidden some has to be removed.
+const MAX_SCANNED_PAGES: usize = 1000;
+/// What is shown of each: as much as the page would.
+const MAX_PREVIEW_CHARS: usize = 2000;
+/// Between two counts.
+const METRICS_INTERVAL: Duration = Duration::from_secs(60);
+
+impl MosaicState {
+    /// `GET unapproved`: the newest of those that wait.
+    pub(crate) async fn list_unapproved(
+        &self,
+        _: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let mut records = Vec::new();
+        for (entity, position) in self.scan_unapproved().await? {
+            let Some(StoredRecord { record, received_ms, .. }) =
+                self.load_record(&entity, &position).await?
+            else {
+                continue;
+            };
+            let is_text = record.kind().is_printable() && !record.is_compressed();
+            let text: Option<String> = is_text.then(|| {
+                String::from_utf8_lossy(record.payload()).chars().take(MAX_PREVIEW_CHARS).collect()
+            });
+            records.push(json!({
+                "id": record.id().to_string(),
+                "author": record.author().to_string(),
+                "since": received_ms / 1000,
+                "bytes": record.payload().len(),
+                "text": text,
+            }));
+        }
+        Ok(json_response(StatusCode::OK, &json!({ "records": records })))
+    }
+
+    /// `POST unapproved/{key}/approve`: everybody gets it.
+    pub(crate) async fn approve(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        self.moderate(
+            ModerationTarget::from_request(ctx)?,
+            ModerationAction::Approved,
+            Audience::ByKind,
+        )
+        .await
+    }
+
+    /// `POST unapproved/{key}/decline`: it stays with those whom it concerns.
+    pub(crate) async fn decline(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        self.moderate(
+            ModerationTarget::from_request(ctx)?,
+            ModerationAction::Declined,
+            Audience::Participants,
+        )
+        .await
+    }
+
+    /// Keeps the gauge of those that wait.
+    pub(crate) async fn run_unapproved_gauge(self: Arc<Self>) {
+        loop {
+            if let Ok(pending) = self.scan_unapproved().await {
+                gauge!(UNAPPROVED_RECORDS).set(pending.len() as f64);
+            }
+            tokio::time::sleep(METRICS_INTERVAL).await;
+        }
+    }
+
+    /// Without what is hidden: that is how a moderator gets rid of a spammer's.
+    async fn scan_unapproved(&self) -> Result<Vec<(EntityId, RecordPosition)>, MosaicError> {
+        let (mut pending, mut range) =
+            (Vec::new(), [RowRange::with_prefix(UNAPPROVED_PREFIX, PAGE_SIZE)]);
+        for _ in 0..MAX_SCANNED_PAGES {
+            let page = self.scan_indexes(AUTHOR, &range).await?;
+            pending.extend(page.iter().take(PAGE_SIZE).filter_map(|(key, entity)| {
+                let (position, author) =
+                    (RecordPosition::from_key(key)?, entity.key.as_str().parse().ok()?);
+                (!self.blocklist.blocks_record_id(&author, position.id()))
+                    .then(|| (entity.clone(), position))
+            }));
+            match page.get(PAGE_SIZE - 1) {
+                Some((last, _)) if pending.len() < PAGE_SIZE => {
+                    range[0].from = [&last[..], &[0]].concat().into()
+                }
+                _ => break,
+            }
+        }
+        pending.truncate(PAGE_SIZE);
+        Ok(pending)
+    }
+
+    async fn moderate(
+        &self,
+        target: ModerationTarget,
+        action: ModerationAction,
+        audience: Audience,
+    ) -> Result<HttpResponse, Problem> {
+        let not_found =
+            || Problem::from(codes::NOT_FOUND).detail("No such record waits for approval.");
+        let ModerationTarget::Record(id) = target else { return Err(not_found()) };
+        let (entity, position) = self.resolve_reference(&id).await?.pop().ok_or_else(not_found)?;
+        let stored = self.load_record(&entity, &position).await?.ok_or_else(not_found)?;
+        if stored.audience != audience {
+            if stored.audience == Audience::ByKind {
+                return Err(not_found());
+            }
+            // First, so that nothing is done that the log does not say.
+            self.record_moderation(action, &target, "").await?;
+            self.set_audience(&stored.record, audience).await?;
+        }
+        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
+    }
+}

@@ -1,0 +1,136 @@
+//! What operators ask for on the admin port.
+
+use std::time::Duration;
+
+use heliograph_contracts::entities::Transaction;
+use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, codes, json_response};
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::{
+    rows::{self, ModerationAction, moderation_entity},
+    target::ModerationTarget,
+};
+use crate::{
+    records::{rows::RecordPosition, rules},
+    state::MosaicState,
+};
+
+/// After which all nodes have heard what is hidden, and are done with what they were taking.
+const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
+/// The longest reason.
+const MAX_REASON_CHARS: usize = 200;
+/// Entries of the log in one answer.
+const PAGE_SIZE: usize = 200;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct HideRequest {
+    reason: String,
+    #[serde(default)]
+    remove: bool,
+}
+
+impl MosaicState {
+    /// `PUT hidden/{key}`: nobody gets it any more; with `remove` it is gone for good.
+    pub(crate) async fn hide(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let target = ModerationTarget::from_request(ctx)?;
+        let HideRequest { reason, remove } = ctx.json("Send {\"reason\": \"spam\"}.").await?;
+        if reason.is_empty() || reason.chars().count() > MAX_REASON_CHARS {
+            let detail = format!("must have 1 to {MAX_REASON_CHARS} characters").into();
+            return Err(vec![FieldError { field: "reason", code: "invalid", detail }].into());
+        }
+        self.record_moderation(ModerationAction::Hidden, &target, &reason).await?;
+        if remove {
+            // Until all nodes know it some still take what comes.
+            sleep(PROPAGATION_DELAY).await;
+            self.remove_target(&target).await?;
+            self.record_moderation(ModerationAction::Removed, &target, &reason).await?;
+        }
+        tracing::info!(is_removed = remove, "an operator has hidden something of Mosaic");
+        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
+    }
+
+    /// Has the list and the log say what a moderator does.
+    pub(crate) async fn record_moderation(
+        &self,
+        action: ModerationAction,
+        target: &ModerationTarget,
+        reason: &str,
+    ) -> Result<(), Problem> {
+        let apply = |txn: &mut Transaction<'_>| {
+            rows::apply_action(txn, action, &target.to_string(), reason)
+        };
+        match self
+            .entities
+            .transact(
+                &moderation_entity(),
+                self.entities.new_idempotency_key(),
+                self.deadline(),
+                apply,
+            )
+            .await?
+        {
+            true => Ok(()),
+            false => Err(codes::OVERLOADED.into()),
+        }
+    }
+
+    /// `DELETE hidden/{key}`: what is still there can be had again.
+    pub(crate) async fn unhide(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let target = ModerationTarget::from_request(ctx)?;
+        self.record_moderation(ModerationAction::Shown, &target, "").await?;
+        tracing::info!("an operator shows something of Mosaic again");
+        Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
+    }
+
+    /// `GET hidden`: what is hidden, since when and why.
+    pub(crate) async fn list_hidden(
+        &self,
+        _: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let entries =
+            self.entities.read(&moderation_entity(), self.deadline(), rows::load_blocklist).await?;
+        let to_json = |(target, row): &(String, rows::BlocklistRow)| {
+            json!({
+                "key": target,
+                "reason": row.reason,
+                "since": row.since_ms / 1000,
+                "removed": row.is_removed,
+            })
+        };
+        let hidden: Vec<_> = entries.iter().map(to_json).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "hidden": hidden })))
+    }
+
+    /// `GET log?before=NUMBER`: what moderators did, the last first.
+    pub(crate) async fn list_moderation_log(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let before = ctx.query_param("before").map_or(Ok(u64::MAX), |before| before.parse());
+        let before = before.map_err(|_| {
+            let detail = "must be the number of an entry".into();
+            vec![FieldError { field: "before", code: "invalid", detail }]
+        })?;
+        let page = |txn: &mut Transaction<'_>| rows::load_log(txn, before, PAGE_SIZE);
+        let entries = self.entities.read(&moderation_entity(), self.deadline(), page).await?;
+        Ok(json_response(StatusCode::OK, &json!({ "entries": entries })))
+    }
+
+    async fn remove_target(&self, target: &ModerationTarget) -> Result<(), Problem> {
+        match target {
+            ModerationTarget::User(user) => {
+                self.erase_user_records(user, RecordPosition::NEWEST).await?;
+                self.remove_user_blobs(user).await?;
+            }
+            ModerationTarget::Blob(hash) => self.remove_blob(hash).await?,
+            ModerationTarget::Record(id) => {
+                self.remove_referenced(id, None, rules::remove).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,78 @@
+//! Giving out records that were asked for by name.
+
+use std::collections::BTreeSet;
+
+use heliograph_mosaic_wire::{QueryId, ReadAccess, Reference, ResultCode};
+use heliograph_server::MemoryReservation;
+
+use crate::{
+    net::{connection::Client, stream::StreamWriter},
+    records::store::MosaicError,
+    state::MosaicState,
+};
+
+/// How often an address is looked at whose record is replaced meanwhile.
+const MAX_ATTEMPTS: usize = 3;
+
+impl MosaicState {
+    /// Gives out what these name, in their order, and at an address the newest first. What the client may not read is not
+    /// there for it.
+    pub(crate) async fn handle_get(
+        &self,
+        client: &Client,
+        writer: &StreamWriter,
+        query_id: QueryId,
+        references: &[Reference],
+    ) -> Result<ResultCode, MosaicError> {
+        let (mut outcome, mut reservation) = (ResultCode::NOT_FOUND, client.budget.reservation());
+        let mut seen = BTreeSet::new();
+        for reference in references.iter().filter(|reference| seen.insert(**reference)) {
+            // Whether there is something at such an address is nobody's business.
+            let is_public = reference
+                .as_address()
+                .is_none_or(|address| address.kind.read_access() == Some(ReadAccess::Public));
+            if client.key.get().is_none() && !is_public {
+                if outcome == ResultCode::NOT_FOUND {
+                    outcome = ResultCode::REQUIRES_AUTHENTICATION;
+                }
+                continue;
+            }
+            if self.send_referenced(client, writer, query_id, reference, &mut reservation).await? {
+                outcome = ResultCode::SUCCESS;
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Whether there was something for the client.
+    async fn send_referenced(
+        &self,
+        client: &Client,
+        writer: &StreamWriter,
+        query_id: QueryId,
+        reference: &Reference,
+        reservation: &mut MemoryReservation,
+    ) -> Result<bool, MosaicError> {
+        let reader = client.reader();
+        for _ in 0..MAX_ATTEMPTS {
+            self.charge_index_lookup(&client.addr)?;
+            let (mut exists, mut sent_any) = (false, false);
+            let found = self.resolve_reference(reference).await?;
+            for (entity, position) in &found {
+                self.charge_reads(&client.addr, 1)?;
+                let Some(found) = self.load_record(entity, position).await? else { continue };
+                self.charge_bytes(&client.addr, found.record.bytes().len());
+                exists = true;
+                if self.can_read(&reader, &found).await? {
+                    writer.send_record(query_id, &found.record, reservation).await?;
+                    sent_any = true;
+                }
+            }
+            // Else another one took its place between the two looks.
+            if exists || found.is_empty() || reference.as_address().is_none() {
+                return Ok(sent_any);
+            }
+        }
+        Ok(false)
+    }
+}

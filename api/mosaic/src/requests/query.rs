@@ -1,0 +1,287 @@
+//! Looking for records, the newest first: with certain users, under certain tags, or in the indexes of all shards.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use futures_util::future::try_join_all;
+use heliograph_contracts::entities::{EntityId, Transaction, index::INDEX_KIND};
+use heliograph_mosaic_wire::{
+    Filter, FilterElement, FilterMatcher, QueryId, ReadAccess, Record, ResultCode, Tag, Tags,
+};
+use heliograph_server::MemoryReservation;
+
+use crate::{
+    access::ReaderContext,
+    net::{connection::Client, stream::StreamWriter},
+    records::{
+        rows::{
+            AUTHOR, Audience, RecordContent, RecordPosition, RecordRow, TAG, author_entity,
+            tag_entity, timestamp_from_ms,
+        },
+        rules::tag_entities_in_order,
+        scan_plan::ScanPlan,
+        store::{MosaicError, StoredRecord},
+    },
+    state::MosaicState,
+};
+
+/// Records that a query reads ahead, from all places together.
+const READ_AHEAD_RECORDS: usize = 64;
+/// Users and tags that one filter may ask for: it has no room for more keys.
+const MAX_SOURCES: usize = 64;
+/// Records that are looked at in a row without one that is asked for.
+const MAX_CONSECUTIVE_MISSES: usize = 10_000;
+/// Bytes of a filter that are prepared per work unit. They hold up to four tags to sort.
+const FILTER_BYTES_PER_WORK: usize = 16;
+/// Tag lookups per work unit. Records with fewer tags are covered by the cost of reading them.
+const LOOKUPS_PER_WORK: usize = 16;
+
+/// Where everything is that a filter asks for: with its authors, or else with one of its tags. `None` where it may be
+/// anywhere.
+fn explicit_sources(filter: &Filter) -> Option<BTreeSet<EntityId>> {
+    let elements = filter.elements();
+    let authors = elements.iter().find_map(|element| match element {
+        FilterElement::Authors(keys) => Some(keys.iter().map(author_entity).collect()),
+        _ => None,
+    });
+    let tag_sources = || {
+        elements.iter().find_map(|element| match element {
+            FilterElement::IncludedTags(tags) => {
+                Some(Tags::parse(tags).ok()?.map(tag_entity).collect())
+            }
+            _ => None,
+        })
+    };
+    authors.or_else(tag_sources)
+}
+
+/// What is asked for, and where that is.
+pub(crate) struct QueryPlan<'a> {
+    pub(crate) matcher: FilterMatcher<'a>,
+    pub(crate) scan: ScanPlan,
+    pub(crate) sources: BTreeSet<EntityId>,
+    /// Whether the filter names them.
+    has_explicit_sources: bool,
+}
+
+impl<'a> QueryPlan<'a> {
+    /// [`MosaicError::FilterTooBroad`] where the filter names nothing narrow, or too many places.
+    pub(crate) async fn build(
+        state: &MosaicState,
+        reader: &ReaderContext<'_>,
+        filter: &'a Filter,
+    ) -> Result<Self, MosaicError> {
+        state.charge_work(reader.client_addr, filter.bytes().len() / FILTER_BYTES_PER_WORK)?;
+        let (scan, matcher) = (ScanPlan::from_filter(filter), FilterMatcher::new(filter));
+        match explicit_sources(filter) {
+            Some(sources) if (1..=MAX_SOURCES).contains(&sources.len()) => {
+                Ok(Self { matcher, scan, sources, has_explicit_sources: true })
+            }
+            None if scan.is_selective() => {
+                let mut sources = BTreeSet::from_iter(state.entities.indexes(AUTHOR)?);
+                // Nobody looks through what is for others: what is for the reader alone is theirs, or in their inbox.
+                let user = state.resolve_user(reader).await?;
+                sources
+                    .extend(scan.signers().into_iter().flatten().chain(&user).map(author_entity));
+                let inbox = user.as_ref().map(Tag::notify).unwrap_or_default();
+                sources.extend(Tags::parse(&inbox).expect("it was just written").map(tag_entity));
+                Ok(Self { matcher, scan, sources, has_explicit_sources: false })
+            }
+            _ => Err(MosaicError::FilterTooBroad),
+        }
+    }
+
+    /// Whether it is here that a record is told of, which may be at several of the places.
+    fn is_canonical_source(
+        &self,
+        entity: &EntityId,
+        StoredRecord { record, audience, .. }: &StoredRecord,
+    ) -> bool {
+        if self.has_explicit_sources {
+            // The record's first matching tag is used, because release 0.2 indexed only the first
+            // eight tags of the records that it stored.
+            return entity.kind != TAG
+                || tag_entities_in_order(record)
+                    .find(|tag_entity| self.sources.contains(tag_entity))
+                    .as_ref()
+                    == Some(entity);
+        }
+        let canonical_kind = match record.kind().read_access() {
+            _ if self.scan.signers().is_some() && record.signer() == record.author() => AUTHOR,
+            Some(ReadAccess::Public) if *audience == Audience::ByKind => INDEX_KIND,
+            Some(ReadAccess::Public | ReadAccess::Notified) => TAG,
+            Some(ReadAccess::AuthorOnly) | None => AUTHOR,
+        };
+        entity.kind == canonical_kind
+    }
+}
+
+/// What is at one place, as far as it was read.
+struct SourceCursor {
+    entity: EntityId,
+    /// Behind which place to go on.
+    after: Option<RecordPosition>,
+    buffered: VecDeque<(RecordPosition, RecordRow)>,
+    is_exhausted: bool,
+    /// What came as the one of this number or later is not looked for.
+    end_seq: u64,
+}
+
+/// The records that a filter asks for, merged.
+pub(crate) struct MergeCursor<'a> {
+    desk: &'a MosaicState,
+    plan: &'a QueryPlan<'a>,
+    cursors: Vec<SourceCursor>,
+    /// What was read ahead.
+    reservation: MemoryReservation,
+}
+
+impl<'a> MergeCursor<'a> {
+    /// Looks at all places, each time for what came before the one of the number that `end` says.
+    pub(crate) fn new(
+        state: &'a MosaicState,
+        plan: &'a QueryPlan<'a>,
+        reservation: MemoryReservation,
+        end_seq: impl Fn(&EntityId) -> u64,
+    ) -> Self {
+        let cursors = plan.sources.iter().map(|entity| SourceCursor {
+            entity: entity.clone(),
+            after: None,
+            buffered: VecDeque::new(),
+            is_exhausted: false,
+            end_seq: end_seq(entity),
+        });
+        Self { desk: state, plan, cursors: cursors.collect(), reservation }
+    }
+
+    /// The next one that the reader asks for and may have.
+    pub(crate) async fn next(
+        &mut self,
+        reader: &ReaderContext<'_>,
+    ) -> Result<Option<Record>, MosaicError> {
+        for _ in 0..MAX_CONSECUTIVE_MISSES {
+            // Judging one takes as long as a filter likes.
+            tokio::task::yield_now().await;
+            let Some((entity, position, row)) = self.pop_newest(reader).await? else {
+                return Ok(None);
+            };
+            let found = (&entity, position, row);
+            let found = self.desk.load_if_matches(reader, self.plan, found).await?;
+            if found.is_some() {
+                return Ok(found);
+            }
+        }
+        Err(MosaicError::FilterTooBroad)
+    }
+
+    /// Takes the newest of what was read ahead.
+    async fn pop_newest(
+        &mut self,
+        reader: &ReaderContext<'_>,
+    ) -> Result<Option<(EntityId, RecordPosition, RecordRow)>, MosaicError> {
+        let page_size = (READ_AHEAD_RECORDS / self.cursors.len().max(1)).max(1);
+        let (state, scan) = (self.desk, &self.plan.scan);
+        let mut fills = Vec::new();
+        for source in &mut self.cursors {
+            if source.needs_fill() {
+                fills.push(source.fill(state, reader, scan, page_size));
+            }
+        }
+        if !try_join_all(fills).await?.is_empty() {
+            let buffered_bytes: usize = self.cursors.iter().map(SourceCursor::buffered_bytes).sum();
+            self.reservation.try_resize(buffered_bytes + self.plan.matcher.heap_bytes())?;
+        }
+        let front_position =
+            |source: &&mut SourceCursor| source.buffered.front().map(|(position, _)| *position);
+        let cursors = self.cursors.iter_mut().filter(|source| !source.buffered.is_empty());
+        let newest = cursors.min_by_key(front_position);
+        Ok(newest.and_then(|source| {
+            let (position, row) = source.buffered.pop_front()?;
+            Some((source.entity.clone(), position, row))
+        }))
+    }
+}
+
+impl SourceCursor {
+    fn needs_fill(&self) -> bool {
+        !self.is_exhausted && self.buffered.is_empty()
+    }
+
+    /// Reads on, until there is something or nothing more.
+    async fn fill(
+        &mut self,
+        state: &MosaicState,
+        reader: &ReaderContext<'_>,
+        scan: &ScanPlan,
+        limit: usize,
+    ) -> Result<(), MosaicError> {
+        while self.needs_fill() {
+            state.charge_reads(reader.client_addr, scan.read_cost())?;
+            let page = |txn: &mut Transaction<'_>| scan.read_page(txn, self.after, limit);
+            let (page, last) = state.entities.read(&self.entity, state.deadline(), page).await?;
+            state.charge_bytes(
+                reader.client_addr,
+                page.iter().map(|(_, row)| row.inline_bytes()).sum(),
+            );
+            (self.after, self.is_exhausted) = (last, last.is_none());
+            self.buffered = page.into_iter().filter(|(_, row)| row.seq < self.end_seq).collect();
+        }
+        Ok(())
+    }
+
+    fn buffered_bytes(&self) -> usize {
+        self.buffered.iter().map(|(_, row)| row.inline_bytes()).sum()
+    }
+}
+
+impl MosaicState {
+    /// The record, where it is asked for here and the reader may have it.
+    pub(crate) async fn load_if_matches(
+        &self,
+        reader: &ReaderContext<'_>,
+        plan: &QueryPlan<'_>,
+        (entity, position, row): (&EntityId, RecordPosition, RecordRow),
+    ) -> Result<Option<Record>, MosaicError> {
+        let is_inline = matches!(row.content, RecordContent::Inline(_));
+        if !is_inline {
+            self.charge_reads(reader.client_addr, 1)?;
+        }
+        let Some(stored) = self.load_content(entity, &position, row).await? else {
+            return Ok(None);
+        };
+        if !is_inline {
+            self.charge_bytes(reader.client_addr, stored.record.bytes().len());
+        }
+        let work = plan.matcher.max_lookups(&stored.record) / LOOKUPS_PER_WORK;
+        if work > 0 {
+            self.charge_work(reader.client_addr, work)?;
+        }
+        let is_match = plan.matcher.matches(&stored.record, timestamp_from_ms(stored.received_ms))
+            && plan.is_canonical_source(entity, &stored)
+            && self.can_read(reader, &stored).await?;
+        Ok(is_match.then_some(stored.record))
+    }
+
+    /// Gives out what there is, at most so many for a limit above 0.
+    pub(crate) async fn handle_query(
+        &self,
+        client: &Client,
+        writer: &StreamWriter,
+        query_id: QueryId,
+        limit: u16,
+        filter: &Filter,
+    ) -> Result<ResultCode, MosaicError> {
+        let reader = client.reader();
+        let plan = QueryPlan::build(self, &reader, filter).await?;
+        let mut cursor = MergeCursor::new(self, &plan, client.budget.reservation(), |_| u64::MAX);
+        let mut reservation = client.budget.reservation();
+        let mut remaining = if limit == 0 { usize::MAX } else { limit.into() };
+        while remaining > 0
+            && !client.draining.is_cancelled()
+            && let Some(record) = cursor.next(&reader).await?
+        {
+            writer.send_record(query_id, &record, &mut reservation).await?;
+            remaining -= 1;
+        }
+        Ok(ResultCode::SUCCESS)
+    }
+}

@@ -1,0 +1,178 @@
+//! Telling clients of records as they come: first what is there, then each that follows, once.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::{join_all, try_join_all};
+use heliograph_contracts::entities::{EntityId, EntityWatch, Transaction, index::INDEX_KIND};
+use heliograph_mosaic_wire::{Filter, MosaicMessage, QueryId, ResultCode};
+use heliograph_server::{MemoryReservation, metrics::GaugeGuard};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    metrics::SUBSCRIPTIONS,
+    net::{connection::Client, stream::StreamWriter},
+    records::{scan_plan, store::MosaicError},
+    requests::query::{MergeCursor, QueryPlan},
+    state::{MosaicState, SHARD_LOOKUPS_PER_READ, WORK_PER_READ},
+};
+
+/// After something that the cluster did not answer.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+/// How long it may take until changes are told.
+const WATCH_SETUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Between two looks at indexes, which may change all the time: each has its turn after all others.
+const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// What is followed: a user, a tag, or a shard's index.
+struct WatchCursor {
+    entity: EntityId,
+    watch: EntityWatch,
+    /// The number of what comes next.
+    next_seq: u64,
+}
+
+impl WatchCursor {
+    async fn changed(&mut self, source_count: usize) {
+        if self.entity.kind == INDEX_KIND {
+            sleep(
+                INDEX_POLL_INTERVAL * u32::try_from(source_count).expect("shards and keys are few"),
+            )
+            .await;
+        }
+        self.watch.changed().await;
+    }
+}
+
+/// Who follows.
+#[derive(Clone, Copy)]
+pub(crate) struct Subscriber<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) writer: &'a StreamWriter,
+    pub(crate) query_id: QueryId,
+    /// Falls when they have enough.
+    pub(crate) cancel: &'a CancellationToken,
+}
+
+impl MosaicState {
+    /// Tells a client of records until it has enough, which answers nothing, or is gone. Else answers why it cannot.
+    pub(crate) async fn handle_subscribe(
+        &self,
+        subscriber: &Subscriber<'_>,
+        limit: u16,
+        filter: &Filter,
+    ) -> Result<Option<ResultCode>, MosaicError> {
+        let Subscriber { client, writer, query_id, cancel } = *subscriber;
+        let reader = client.reader();
+        let plan = QueryPlan::build(self, &reader, filter).await?;
+        let Some(_permit) = self.watch_quota.try_acquire(client.addr, plan.sources.len()) else {
+            return Ok(Some(ResultCode::TOO_FAST));
+        };
+        let _gauge = GaugeGuard::new(SUBSCRIPTIONS);
+        let mut reservation = client.budget.reservation();
+        reservation.try_resize(filter.bytes().len() + plan.matcher.heap_bytes())?;
+        let watches = plan.sources.iter().map(|entity| self.start_watch(entity.clone()));
+        let Ok(watches) = timeout(WATCH_SETUP_TIMEOUT, try_join_all(watches)).await else {
+            return Ok(Some(ResultCode::TEMPORARY_ERROR));
+        };
+        let watches = watches?;
+        // What comes from now on is told below.
+        let end_seqs: BTreeMap<_, _> =
+            watches.iter().map(|cursor| (&cursor.entity, cursor.next_seq)).collect();
+        let mut backfill =
+            MergeCursor::new(self, &plan, client.budget.reservation(), |entity| end_seqs[entity]);
+        let (mut remaining, mut record_reservation) = (limit, client.budget.reservation());
+        while (limit == 0 || remaining > 0)
+            && !cancel.is_cancelled()
+            && let Some(record) = backfill.next(&reader).await?
+        {
+            writer
+                .send_record_unless_cancelled(query_id, &record, &mut record_reservation, cancel)
+                .await?;
+            remaining = remaining.saturating_sub(1);
+        }
+        drop((backfill, end_seqs, reader));
+        writer.send_unless_cancelled(cancel, &MosaicMessage::LocallyComplete(query_id)).await?;
+        // Where one cannot go on the others stop, each behind what it is saying.
+        let subscriber = Subscriber { cancel: &cancel.child_token(), ..*subscriber };
+        let results = join_all(
+            watches.into_iter().map(|cursor| self.stream_updates(&subscriber, &plan, cursor)),
+        )
+        .await;
+        results.into_iter().collect::<Result<(), _>>()?;
+        Ok(None)
+    }
+
+    async fn start_watch(&self, entity: EntityId) -> Result<WatchCursor, MosaicError> {
+        let mut watch = self.entities.watch(&entity)?;
+        // From here on nothing is missed.
+        watch.changed().await;
+        let next_seq = self.entities.read(&entity, self.deadline(), scan_plan::next_seq).await?;
+        Ok(WatchCursor { entity, watch, next_seq })
+    }
+
+    /// Tells of each record that comes. Whoever leads the shard, the next one has the next number.
+    async fn stream_updates(
+        &self,
+        subscriber: &Subscriber<'_>,
+        plan: &QueryPlan<'_>,
+        mut cursor: WatchCursor,
+    ) -> Result<(), MosaicError> {
+        let mut reservation = subscriber.client.budget.reservation();
+        let _cancel_on_drop = subscriber.cancel.clone().drop_guard();
+        while !subscriber.cancel.is_cancelled() {
+            match self.send_new_records(subscriber, plan, &mut cursor, &mut reservation).await {
+                Err(error @ (MosaicError::Disconnected(_) | MosaicError::FilterTooBroad)) => {
+                    return Err(error);
+                }
+                // Also where there is no memory for a moment: nothing is left out.
+                Err(_) => sleep(RETRY_BACKOFF).await,
+                Ok(true) => {}
+                Ok(false) => tokio::select! {
+                    biased; // whoever has enough waits for nothing
+                    () = subscriber.cancel.cancelled() => {}
+                    () = cursor.changed(plan.sources.len()) => {}
+                },
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells of what came since. Answers whether there may be more.
+    async fn send_new_records(
+        &self,
+        subscriber: &Subscriber<'_>,
+        plan: &QueryPlan<'_>,
+        cursor: &mut WatchCursor,
+        reservation: &mut MemoryReservation,
+    ) -> Result<bool, MosaicError> {
+        let (Subscriber { client, writer, query_id, cancel }, first_seq) =
+            (*subscriber, cursor.next_seq);
+        let arrivals = |txn: &mut Transaction<'_>| plan.scan.read_arrivals(txn, first_seq);
+        let reader = client.reader();
+        let is_index = cursor.entity.kind == INDEX_KIND;
+        // Checking for new records is a small read. A subscriber over its limit falls behind and
+        // catches up later, so it misses nothing.
+        self.charge_work(reader.client_addr, WORK_PER_READ as usize / SHARD_LOOKUPS_PER_READ)?;
+        // Who cannot keep up with all that the filter asks for is told so: nothing is left out in silence.
+        let arrivals = self.entities.read(&cursor.entity, self.deadline(), arrivals).await?;
+        let (arrivals, next_seq) = arrivals.ok_or(MosaicError::FilterTooBroad)?;
+        self.charge_bytes(
+            reader.client_addr,
+            arrivals.iter().map(|(_, row)| row.inline_bytes()).sum(),
+        );
+        for (position, row) in arrivals {
+            let (seq, candidate) = (row.seq, (&cursor.entity, position, row));
+            if let Some(record) = self.load_if_matches(&reader, plan, candidate).await? {
+                writer.send_record_unless_cancelled(query_id, &record, reservation, cancel).await?;
+            }
+            cursor.next_seq = seq + 1;
+        }
+        cursor.next_seq = next_seq;
+        Ok(if is_index {
+            next_seq - first_seq == scan_plan::FEED_PAGE_SIZE as u64
+        } else {
+            next_seq > first_seq
+        })
+    }
+}

@@ -1,0 +1,231 @@
+//! What doors declare that they answer, and where: each thing once.
+
+use std::{future::Future, net::SocketAddr, sync::Arc};
+
+use crate::{
+    ConnectionContext, CpuBudget, MetricSet, Security, Subnet,
+    http::{
+        openapi::{OpenApiSpec, RenderedSpec},
+        router::Router,
+        routes::{DuplicateRegistration, Routes},
+    },
+    listener::{
+        quic::{QuicConnection, QuicHandler},
+        stream::{Io, StreamHandler},
+    },
+};
+
+/// The ports of a node that speak HTTP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// For everybody.
+    Client,
+    /// For those who run the cluster: who enters is decided by its guard.
+    Admin,
+    /// For those who watch it.
+    Health,
+}
+
+/// A port that a protocol has for itself, since it says nothing by which it could be told apart.
+pub(crate) struct DedicatedListener {
+    pub(crate) name: &'static str,
+    pub(crate) address: SocketAddr,
+    pub(crate) security: Security,
+    pub(crate) plaintext_networks: Option<Vec<Subnet>>,
+    pub(crate) serve: StreamHandler,
+}
+
+/// The same for QUIC.
+pub(crate) struct DedicatedQuicListener {
+    pub(crate) protocol: &'static str,
+    pub(crate) address: SocketAddr,
+    pub(crate) security: Security,
+    pub(crate) serve: QuicHandler,
+}
+
+/// All that is answered.
+#[derive(Default)]
+pub(crate) struct Registrations {
+    pub(crate) client_routes: Router,
+    pub(crate) admin_routes: Router,
+    pub(crate) health_routes: Router,
+    /// By their names in TLS (ALPN, RFC 7301), on the clients' port.
+    pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
+    pub(crate) quic_handlers: Vec<(&'static str, QuicHandler)>,
+    pub(crate) dedicated: Vec<DedicatedListener>,
+    pub(crate) dedicated_quic: Vec<DedicatedQuicListener>,
+    pub(crate) openapi: OpenApiSpec,
+    /// See [`Limits::frontend_cpu_percent`](crate::Limits::frontend_cpu_percent).
+    pub(crate) frontend_cpu_percent: u8,
+    conflict: Option<DuplicateRegistration>,
+}
+
+impl Registrations {
+    /// What one more door declares.
+    pub(crate) fn builder_for(&mut self, frontend: &'static str) -> ServerBuilder<'_> {
+        ServerBuilder { registrations: self, frontend, cpu: CpuBudget::default() }
+    }
+
+    /// All of it.
+    ///
+    /// # Errors
+    /// When something was declared twice: the first such thing.
+    pub(crate) fn validate(self) -> Result<Self, DuplicateRegistration> {
+        match self.conflict {
+            Some(conflict) => Err(conflict),
+            None => Ok(self),
+        }
+    }
+}
+
+/// Where a door declares what it answers.
+pub struct ServerBuilder<'a> {
+    registrations: &'a mut Registrations,
+    frontend: &'static str,
+    cpu: CpuBudget,
+}
+
+impl ServerBuilder<'_> {
+    /// Limits the frontend's share of the CPU.
+    ///
+    /// The limit covers the connections and client routes that are declared after this call. It
+    /// does not cover routes for operators. Tasks that a connection spawns must be wrapped in
+    /// [`CpuBudget::limit`] of the returned budget.
+    pub fn limit_cpu(&mut self) -> CpuBudget {
+        self.cpu = CpuBudget::new(self.frontend, self.registrations.frontend_cpu_percent);
+        self.cpu.clone()
+    }
+
+    /// The HTTP routes of a port.
+    pub fn routes(&mut self, port: Port) -> Routes<'_> {
+        let Registrations { client_routes, admin_routes, health_routes, conflict, .. } =
+            &mut *self.registrations;
+        let router = match port {
+            Port::Client => client_routes,
+            Port::Admin => admin_routes,
+            Port::Health => health_routes,
+        };
+        let cpu = if port == Port::Client { self.cpu.clone() } else { CpuBudget::default() };
+        Routes { router, frontend: self.frontend, conflict, cpu, is_probe: false, is_public: false }
+    }
+
+    /// Begins what the door measures.
+    pub fn register_metrics(&mut self, metrics: MetricSet) {
+        metrics.register();
+    }
+
+    /// Adds what it answers to the node's OpenAPI document: `paths`, `components`, `tags`, as JSON.
+    pub fn add_openapi(&mut self, fragment: &str) {
+        if let Err(resource) = self.registrations.openapi.add(fragment) {
+            self.record_conflict(resource);
+        }
+    }
+
+    /// Streams whose client names this protocol in its TLS handshake, on the clients' port.
+    pub fn serve_tls_protocol<F>(
+        &mut self,
+        protocol: &'static str,
+        serve: impl Fn(Box<dyn Io>, ConnectionContext) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        if self.registrations.stream_handlers.iter().any(|(existing, _)| *existing == protocol)
+            || protocol == ALPN_HTTP1
+        {
+            self.record_conflict(format!("the protocol `{protocol}` over TLS"));
+        }
+        self.registrations.stream_handlers.push((protocol, box_stream_handler(&self.cpu, serve)));
+    }
+
+    /// QUIC connections whose client names this protocol, at the address of the clients' port.
+    pub fn serve_quic_protocol<F>(
+        &mut self,
+        protocol: &'static str,
+        serve: impl Fn(QuicConnection, ConnectionContext) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        if self.registrations.quic_handlers.iter().any(|(existing, _)| *existing == protocol) {
+            self.record_conflict(format!("the protocol `{protocol}` over QUIC"));
+        }
+        self.registrations.quic_handlers.push((protocol, box_quic_handler(&self.cpu, serve)));
+    }
+
+    /// A port of its own for QUIC connections whose client names this protocol.
+    pub fn listen_quic<F>(
+        &mut self,
+        protocol: &'static str,
+        address: SocketAddr,
+        security: Security,
+        serve: impl Fn(QuicConnection, ConnectionContext) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        if self.registrations.dedicated_quic.iter().any(|listener| listener.protocol == protocol) {
+            self.record_conflict(format!("a port for `{protocol}` over QUIC"));
+        }
+        let serve = box_quic_handler(&self.cpu, serve);
+        self.registrations.dedicated_quic.push(DedicatedQuicListener {
+            protocol,
+            address,
+            security,
+            serve,
+        });
+    }
+
+    /// A port of its own, for a protocol whose clients do not name it. `name` is for the log. Whoever comes from
+    /// `plaintext_networks` may leave TLS out, and nobody else; without it all or none do, as `security` says.
+    pub fn listen<F>(
+        &mut self,
+        name: &'static str,
+        address: SocketAddr,
+        security: Security,
+        plaintext_networks: Option<Vec<Subnet>>,
+        serve: impl Fn(Box<dyn Io>, ConnectionContext) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        if self.registrations.dedicated.iter().any(|listener| listener.name == name) {
+            self.record_conflict(format!("the port `{name}`"));
+        }
+        self.registrations.dedicated.push(DedicatedListener {
+            name,
+            address,
+            security,
+            plaintext_networks,
+            serve: box_stream_handler(&self.cpu, serve),
+        });
+    }
+
+    /// Answers the document that all doors have added to.
+    pub(crate) fn serve_openapi(&mut self) {
+        let openapi = Arc::new(std::mem::take(&mut self.registrations.openapi).render());
+        self.routes(Port::Client).get("/openapi.json", "openapi", &openapi, RenderedSpec::serve);
+    }
+
+    fn record_conflict(&mut self, resource: String) {
+        let frontend = self.frontend;
+        self.registrations.conflict.get_or_insert(DuplicateRegistration { resource, frontend });
+    }
+}
+
+/// The name of HTTP/1.1 in TLS.
+pub(crate) const ALPN_HTTP1: &str = "http/1.1";
+
+fn box_quic_handler<F: Future<Output = ()> + Send + 'static>(
+    cpu: &CpuBudget,
+    serve: impl Fn(QuicConnection, ConnectionContext) -> F + Send + Sync + 'static,
+) -> QuicHandler {
+    let cpu = cpu.clone();
+    Arc::new(move |connection, conn| {
+        cpu.limit(conn.client_addr(), Box::pin(serve(connection, conn)))
+    })
+}
+
+fn box_stream_handler<F: Future<Output = ()> + Send + 'static>(
+    cpu: &CpuBudget,
+    serve: impl Fn(Box<dyn Io>, ConnectionContext) -> F + Send + Sync + 'static,
+) -> StreamHandler {
+    let cpu = cpu.clone();
+    Arc::new(move |stream, conn| cpu.limit(conn.client_addr(), Box::pin(serve(stream, conn))))
+}

@@ -1,0 +1,135 @@
+//! From HTTP to WebSocket: the opening handshake of RFC 6455 section 4.2, and what a node grants the
+//! connection.
+
+use std::{
+    future::Future as _,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use base64::Engine as _;
+use bytes::Bytes;
+use heliograph_websocket::{self as websocket, ConnectionHost, FastRng, accept_key};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Version, header, request::Parts,
+};
+use tokio::time::Instant;
+use tokio_util::sync::WaitForCancellationFutureOwned;
+
+use crate::{
+    ClientAddr, ConnectionContext, CpuBudget, HttpResponse, MemoryBudget, MemoryReservation,
+    Origin, Problem, codes, limits::connections::ConnectionPermit, listener::drain::DrainRound,
+};
+
+/// A request to change to WebSocket.
+pub struct UpgradeRequest<'a> {
+    /// The request's head.
+    pub request: &'a Parts,
+    /// Further header fields of the answer.
+    pub response_headers: &'a mut HeaderMap,
+    /// What the connection may hold.
+    pub budget: MemoryBudget,
+    /// What the client asked for: as we give out addresses.
+    pub origin: Origin,
+    /// Where it comes from, for limits.
+    pub client_addr: ClientAddr,
+}
+
+/// A sub-protocol of WebSocket (RFC 6455, section 1.9).
+pub(crate) struct SubProtocol {
+    pub(crate) name: &'static str,
+    pub(crate) config: Arc<websocket::WebSocketConfig>,
+    pub(crate) accept: AcceptFn,
+    pub(crate) cpu: CpuBudget,
+}
+
+pub(crate) type AcceptFn =
+    Box<dyn Fn(UpgradeRequest<'_>) -> Result<Box<dyn websocket::Protocol>, Problem> + Send + Sync>;
+
+/// Whether a client asks for WebSocket; some ask for other things at the same place.
+pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
+    has_token(headers, &header::UPGRADE, "websocket")
+}
+
+/// Checks a handshake and answers `101 Switching Protocols`.
+pub(crate) fn accept(parts: &Parts) -> Result<HttpResponse, Problem> {
+    let headers = &parts.headers;
+    if !is_requested(headers) {
+        let problem = Problem::from(codes::UPGRADE_REQUIRED);
+        return Err(problem.header(header::UPGRADE, HeaderValue::from_static("websocket")));
+    }
+    let malformed = |detail: &'static str| Problem::from(codes::BAD_HANDSHAKE).detail(detail);
+    if parts.version != Version::HTTP_11 || !has_token(headers, &header::CONNECTION, "upgrade") {
+        return Err(malformed("Send `Connection: Upgrade` over HTTP/1.1."));
+    }
+    if headers.get(header::SEC_WEBSOCKET_VERSION).is_none_or(|version| version != "13") {
+        let version = HeaderValue::from_static("13");
+        let problem = Problem::from(codes::UPGRADE_REQUIRED).detail("Speak WebSocket version 13.");
+        return Err(problem.header(header::SEC_WEBSOCKET_VERSION, version));
+    }
+    let key = headers.get(header::SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes);
+    let is_key = |key: &&[u8]| {
+        base64::engine::general_purpose::STANDARD.decode(key).is_ok_and(|bytes| bytes.len() == 16)
+    };
+    let Some(key) = key.filter(is_key) else {
+        return Err(malformed("Send Sec-WebSocket-Key: 16 bytes in Base64."));
+    };
+    let mut response = Response::new(Bytes::new().into());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    let accept = HeaderValue::from_str(&accept_key(key)).expect("Base64 is a header value");
+    let response_headers = response.headers_mut();
+    response_headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+    response_headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    response_headers.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
+    Ok(response)
+}
+
+/// Whether a comma-separated list holds `token`, in any case.
+fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
+    let fields = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
+    fields.flat_map(|field| field.split(',')).any(|item| item.trim().eq_ignore_ascii_case(token))
+}
+
+/// The sub-protocol that is spoken, and whether the client named it. The client's order counts; who names none
+/// that is known gets the first.
+pub(crate) fn select_protocol<'a>(
+    headers: &HeaderMap,
+    protocols: &'a [SubProtocol],
+) -> (&'a SubProtocol, bool) {
+    let fields = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
+    let names = fields.filter_map(|value| value.to_str().ok()).flat_map(|field| field.split(','));
+    let supported = |name: &str| protocols.iter().find(|supported| supported.name == name.trim());
+    match names.filter_map(supported).next() {
+        Some(requested) => (requested, true),
+        None => (&protocols[0], false),
+    }
+}
+
+/// A connection's place at this node.
+pub(crate) struct WebSocketHost {
+    reservation: MemoryReservation,
+    closing: Pin<Box<WaitForCancellationFutureOwned>>,
+    round: Arc<DrainRound>,
+    /// Where a proxy brought the client.
+    _permit: Option<ConnectionPermit>,
+}
+
+impl WebSocketHost {
+    pub(crate) fn new(conn: ConnectionContext, permit: Option<ConnectionPermit>) -> Self {
+        let ConnectionContext { budget, round, .. } = conn;
+        let closing = Box::pin(round.closing());
+        Self { reservation: budget.reservation(), closing, round, _permit: permit }
+    }
+}
+
+impl ConnectionHost for WebSocketHost {
+    fn try_reserve(&mut self, bytes: usize) -> bool {
+        self.reservation.try_resize(bytes).is_ok()
+    }
+
+    fn poll_drain(&mut self, entropy: &mut FastRng, cx: &mut Context<'_>) -> Poll<Instant> {
+        ready!(self.closing.as_mut().poll(cx));
+        Poll::Ready(self.round.next_close_time(entropy))
+    }
+}

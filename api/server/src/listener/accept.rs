@@ -1,0 +1,306 @@
+//! The accept loop: one task that admits, refuses and supervises connections.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    panic::AssertUnwindSafe,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::{FutureExt as _, future::BoxFuture};
+use http::Request;
+use hyper::body::Incoming;
+use metrics::counter;
+use parking_lot::RwLock;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::{Notify, OwnedSemaphorePermit, Semaphore},
+    time::{sleep, timeout},
+};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::task::TaskTracker;
+
+use crate::{
+    HttpResponse, Problem, Subnet, codes,
+    http::{
+        handler::{HttpHandler, Reply},
+        request_context::PeerInfo,
+    },
+    listener::{
+        connection::{Shared, serve},
+        stage::Stage,
+        state::AdmissionPermit,
+        stream::Stream,
+        tls::ALPN_ACME_TLS,
+    },
+    metrics::{ACCEPT_ERRORS, CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS, TLS_FAILURES},
+};
+
+/// First and longest pause after `accept` failed for want of descriptors or memory.
+const INITIAL_ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
+/// Connections over the limit that are there at once, to be told so or to ask how the node does. The
+/// next one takes the place of the oldest: probes get through a crowd that says nothing.
+pub(crate) const MAX_OVERFLOW_CONNECTIONS: usize = 32;
+/// How long such a connection may take.
+const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(3);
+/// A peer's machine that vanished is found by TCP after 60 + 4 × 15 s at the latest.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+const KEEPALIVE_RETRIES: u32 = 4;
+/// A peer that takes nothing of what was sent to it is gone after as long: while something is on its way TCP asks no
+/// more whether it lives, and would try for a quarter of an hour. A phone that changed its network is one.
+#[cfg(target_os = "linux")]
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(120);
+/// What a socket takes beyond what is on its way to the client. The kernel would take megabytes: of a
+/// client that reads slowly we would hear nothing for minutes, and one that stops would cost them.
+#[cfg(target_os = "linux")]
+const MAX_UNSENT_BYTES: u32 = 64 * 1024;
+
+/// Accepts connections until the drain token falls.
+pub(crate) struct AcceptLoop {
+    pub(crate) socket: TcpListener,
+    pub(crate) shared: Arc<Shared>,
+    /// For connections over the limit: answers probes, and 503 to all else.
+    pub(crate) overflow_shared: Arc<Shared>,
+    pub(crate) tls: Option<Arc<RwLock<TlsAcceptor>>>,
+    /// See [`ListenerProtocols`](crate::listener::tcp::ListenerProtocols).
+    pub(crate) plaintext_networks: Option<Vec<Subnet>>,
+    pub(crate) connections: TaskTracker,
+}
+
+impl AcceptLoop {
+    pub(crate) async fn run(self) {
+        let overflow = Arc::new(OverflowPool::default());
+        let mut backoff = INITIAL_ACCEPT_BACKOFF;
+        loop {
+            let accepted = tokio::select! {
+                // Stopping comes first: a busy port must not keep the node up.
+                biased;
+                () = self.shared.shutdown.cancelled() => break,
+                accepted = self.socket.accept() => accepted,
+            };
+            match accepted {
+                Ok((tcp, peer)) => {
+                    backoff = INITIAL_ACCEPT_BACKOFF;
+                    let address = peer.ip();
+                    if self.shared.state.should_drop(address) {
+                        continue;
+                    }
+                    if let Some(admission) = self.shared.state.admit(address) {
+                        self.spawn(tcp, address, Arc::clone(&self.shared), admission, None);
+                        continue;
+                    }
+                    counter!(CONNECTIONS_REJECTED).increment(1);
+                    // Where nobody can be told why, the connection just ends.
+                    if self.overflow_shared.handler.is_some() {
+                        let admission = AdmissionPermit::overflow(overflow.acquire().await);
+                        let overflow_shared = Arc::clone(&self.overflow_shared);
+                        self.spawn(
+                            tcp,
+                            address,
+                            overflow_shared,
+                            admission,
+                            Some(Arc::clone(&overflow)),
+                        );
+                    }
+                }
+                Err(error) if is_connection_error(&error) => {}
+                Err(error) => {
+                    counter!(ACCEPT_ERRORS).increment(1);
+                    if backoff == INITIAL_ACCEPT_BACKOFF {
+                        tracing::warn!(%error, "cannot accept connections, pausing until it works");
+                    }
+                    sleep(backoff).await;
+                    backoff = (backoff * 2).min(MAX_ACCEPT_BACKOFF);
+                }
+            }
+        }
+    }
+
+    fn spawn(
+        &self,
+        tcp: TcpStream,
+        address: IpAddr,
+        shared: Arc<Shared>,
+        admission: AdmissionPermit,
+        overflow: Option<Arc<OverflowPool>>,
+    ) {
+        set_socket_options(&tcp);
+        let tls = self.tls.as_ref().map(|tls| tls.read().clone());
+        let allow_plaintext = match &self.plaintext_networks {
+            Some(networks) => Subnet::any_contains(networks, address),
+            None => tls.is_none(),
+        };
+        let tls = TlsPolicy { acceptor: tls, allow_plaintext };
+        let peer = PeerInfo { address, budget: shared.state.budget(&admission) };
+        self.connections.spawn(async move {
+            let _admission = admission;
+            let _gauge = GaugeGuard::new(CONNECTIONS);
+            let task = Stage::new(handshake_and_serve(tcp, tls, peer, shared));
+            let task = AssertUnwindSafe(task).catch_unwind();
+            let result = match overflow {
+                None => task.await,
+                Some(overflow) => Box::pin(overflow.run_until_evicted(task)).await,
+            };
+            if result.is_err() {
+                counter!(PANICS).increment(1);
+                tracing::error!("a connection's task panicked; this is a defect");
+            }
+        });
+    }
+}
+
+/// The connections over the limit.
+struct OverflowPool {
+    permits: Arc<Semaphore>,
+    /// Wakes the one that waits longest.
+    evict_oldest: Notify,
+}
+
+impl Default for OverflowPool {
+    fn default() -> Self {
+        Self {
+            permits: Arc::new(Semaphore::new(MAX_OVERFLOW_CONNECTIONS)),
+            evict_oldest: Notify::new(),
+        }
+    }
+}
+
+impl OverflowPool {
+    /// A place for one more, if need be that of the oldest.
+    async fn acquire(&self) -> OwnedSemaphorePermit {
+        let permits = Arc::clone(&self.permits);
+        if permits.available_permits() == 0 {
+            self.evict_oldest.notify_one();
+        }
+        permits.acquire_owned().await.expect("never closed")
+    }
+
+    async fn run_until_evicted<E>(
+        &self,
+        task: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
+        tokio::select! {
+            biased; // who is done takes nobody's turn
+            result = task => result,
+            () = self.evict_oldest.notified() => Ok(()),
+            () = sleep(OVERFLOW_TIMEOUT) => Ok(()),
+        }
+    }
+}
+
+/// How a connection is secured.
+struct TlsPolicy {
+    acceptor: Option<TlsAcceptor>,
+    allow_plaintext: bool,
+}
+
+impl TlsPolicy {
+    async fn accept(self, tcp: TcpStream) -> io::Result<Stream> {
+        match self.acceptor {
+            None if self.allow_plaintext => Ok(Stream::Left(tcp)),
+            None => Err(io::ErrorKind::PermissionDenied.into()),
+            Some(_) if self.allow_plaintext && !starts_with_tls_handshake(&tcp).await? => {
+                Ok(Stream::Left(tcp))
+            }
+            Some(tls) => Ok(Stream::Right(Box::new(tls.accept(tcp).await?))),
+        }
+    }
+}
+
+/// Whether the client begins with a handshake's record (RFC 8446, 5.1).
+async fn starts_with_tls_handshake(tcp: &TcpStream) -> io::Result<bool> {
+    const HANDSHAKE: u8 = 22;
+    let mut first = [0];
+    tcp.peek(&mut first).await?;
+    Ok(first == [HANDSHAKE])
+}
+
+async fn handshake_and_serve(
+    tcp: TcpStream,
+    tls: TlsPolicy,
+    peer: PeerInfo,
+    shared: Arc<Shared>,
+) -> Option<Stage> {
+    let stream = handshake(tcp, tls, shared.state.limits.tls_timeout).await?;
+    let alpn = match &stream {
+        Stream::Right(tls) => tls.get_ref().1.alpn_protocol().map(<[u8]>::to_vec),
+        Stream::Left(_) => None,
+    };
+    if alpn.as_deref() == Some(ALPN_ACME_TLS) {
+        return None;
+    }
+    Some(serve(stream, alpn.as_deref(), peer, shared))
+}
+
+async fn handshake(tcp: TcpStream, tls: TlsPolicy, time_limit: Duration) -> Option<Stream> {
+    match timeout(time_limit, tls.accept(tcp)).await {
+        Ok(Ok(stream)) => Some(stream),
+        Ok(Err(error)) => {
+            counter!(TLS_FAILURES).increment(1);
+            tracing::debug!(%error, "TLS handshake failed");
+            None
+        }
+        Err(_elapsed) => {
+            counter!(TLS_FAILURES).increment(1);
+            None
+        }
+    }
+}
+
+/// Best effort: a socket without these options still works.
+fn set_socket_options(tcp: &TcpStream) {
+    let keepalive = TcpKeepalive::new()
+        .with_time(KEEPALIVE_TIME)
+        .with_interval(KEEPALIVE_INTERVAL)
+        .with_retries(KEEPALIVE_RETRIES);
+    let result = tcp.set_nodelay(true).and(SockRef::from(tcp).set_tcp_keepalive(&keepalive));
+    #[cfg(target_os = "linux")]
+    let result = result
+        .and(SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES))
+        .and(SockRef::from(tcp).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT)));
+    if let Err(error) = result {
+        tracing::debug!(%error, "cannot set socket options");
+    }
+}
+
+/// Whether `accept` failed for the one connection only.
+fn is_connection_error(error: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
+    matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
+}
+
+/// Answers 503 to everything but probes.
+pub(crate) struct OverflowHandler(pub(crate) Arc<dyn HttpHandler>);
+
+impl HttpHandler for OverflowHandler {
+    fn handle(self: Arc<Self>, request: Request<Incoming>) -> BoxFuture<'static, Reply> {
+        if self.0.is_probe(request.uri().path()) {
+            return Arc::clone(&self.0).handle(request);
+        }
+        Box::pin(async move { Reply::Response(self.reject(codes::CONNECTION_LIMIT.into())) })
+    }
+
+    fn reject(&self, problem: Problem) -> HttpResponse {
+        self.0.reject(problem)
+    }
+}
+
+/// Binds the port, with room for a herd that reconnects after a failover.
+pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    /// As many as the kernel's usual `somaxconn` allows.
+    const BACKLOG: i32 = 4096;
+    let socket = socket2::Socket::new(
+        socket2::Domain::for_address(address),
+        socket2::Type::STREAM,
+        Some(socket2::Protocol::TCP),
+    )?;
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}

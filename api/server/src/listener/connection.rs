@@ -1,0 +1,350 @@
+//! One client connection while it speaks HTTP; afterwards its new owner runs in the same task.
+
+use std::{
+    convert::Infallible,
+    future::{Future, poll_fn},
+    io,
+    net::IpAddr,
+    panic::AssertUnwindSafe,
+    pin::{Pin, pin},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{FutureExt as _, future::BoxFuture};
+use heliograph_websocket::with_read_buffer;
+use http::{HeaderValue, Request, StatusCode, header};
+use http_body_util::BodyExt as _;
+use hyper::{body::Incoming, server::conn::http1, service::Service};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use metrics::counter;
+use parking_lot::Mutex;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf},
+    time::timeout,
+};
+use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
+
+use crate::{
+    ConnectionContext, HttpResponse, ListenerLimits, MemoryBudget, MemoryReservation, Problem,
+    codes,
+    http::{
+        handler::{HttpHandler, OnUpgrade, Reply},
+        request_context::PeerInfo,
+    },
+    listener::{
+        drain::DrainController,
+        stage::Stage,
+        state::ListenerState,
+        stream::{Stream, StreamHandler},
+        write_timeout::{WriteTimeoutStream, is_memory_exhausted},
+    },
+    metrics::PANICS,
+};
+
+/// hyper's own limits lie above ours, so that ours can answer in full.
+const HYPER_MAX_HEADERS: usize = 128;
+/// How long a refused upload may go on after its answer, so that the client reads the answer
+/// instead of a reset.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long it may pause meanwhile.
+const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How much of it is thrown away: twice the 100 MB somebody may well try.
+const MAX_LINGER_BYTES: usize = 200 * 1024 * 1024;
+
+/// Counts, tokens and limits of all connections of a port.
+pub(crate) struct Shared {
+    pub(crate) state: Arc<ListenerState>,
+    /// Who answers HTTP, where that is spoken.
+    pub(crate) handler: Option<Arc<dyn HttpHandler>>,
+    /// Who serves other protocols, by their names in TLS.
+    pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
+    /// Finish what is under way.
+    pub(crate) shutdown: CancellationToken,
+    /// Who has to go before that.
+    pub(crate) drain: Arc<DrainController>,
+    /// End now.
+    pub(crate) kill: CancellationToken,
+}
+
+impl Shared {
+    fn connection_context(
+        &self,
+        address: IpAddr,
+        budget: MemoryBudget,
+        stream: &Stream,
+    ) -> ConnectionContext {
+        let (client_addr, round) = (self.state.client_addr_for_ip(address), self.drain.current());
+        let peer_certs = match stream {
+            Stream::Right(tls) => tls.get_ref().1.peer_certificates(),
+            Stream::Left(_) => None,
+        };
+        let certificate = peer_certs.and_then(|peer_certs| peer_certs.first()).cloned();
+        ConnectionContext { address, client_addr, budget, round, certificate }
+    }
+}
+
+#[derive(Default)]
+struct PostHttpState {
+    on_upgrade: Mutex<Option<OnUpgrade>>,
+    linger: AtomicBool,
+}
+
+struct HttpService {
+    shared: Arc<Shared>,
+    handler: Arc<dyn HttpHandler>,
+    post_http: Arc<PostHttpState>,
+    peer: PeerInfo,
+}
+
+impl Service<Request<Incoming>> for HttpService {
+    type Response = HttpResponse;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<HttpResponse, Infallible>>;
+
+    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
+        request.extensions_mut().insert(self.peer.clone());
+        let (shared, post_http) = (Arc::clone(&self.shared), Arc::clone(&self.post_http));
+        let (handler, reservation) = (Arc::clone(&self.handler), self.peer.budget.reservation());
+        Box::pin(async move {
+            let mut response =
+                handle_request(&shared, handler, &post_http, request, reservation).await;
+            response.headers_mut().insert(header::DATE, crate::http::date::now());
+            Ok(response)
+        })
+    }
+}
+
+async fn handle_request(
+    shared: &Shared,
+    handler: Arc<dyn HttpHandler>,
+    post_http: &PostHttpState,
+    request: Request<Incoming>,
+    reservation: MemoryReservation,
+) -> HttpResponse {
+    if let Err(problem) = check_head(&shared.state.limits, &request) {
+        post_http.linger.store(true, Ordering::Relaxed);
+        return handler.reject(problem);
+    }
+    let future = Arc::clone(&handler).handle(request);
+    let mut response = match AssertUnwindSafe(future).catch_unwind().await {
+        Ok(Reply::Response(response)) => response,
+        Ok(Reply::Upgrade(response, on_upgrade)) => {
+            *post_http.on_upgrade.lock() = Some(on_upgrade);
+            return response;
+        }
+        Err(_panic) => {
+            counter!(PANICS).increment(1);
+            tracing::error!("a request handler panicked; this is a defect");
+            handler.reject(codes::INTERNAL.into())
+        }
+    };
+    let (head, body) = response.into_parts();
+    response = match body.with_reservation(reservation) {
+        Ok(body) => HttpResponse::from_parts(head, body),
+        // The client may ask again: only what was read is so large.
+        Err(_exhausted) => handler.reject(codes::OVERLOADED.into()),
+    };
+    let is_closing = response.headers().get(header::CONNECTION).is_some();
+    if is_closing {
+        post_http.linger.store(true, Ordering::Relaxed);
+    } else if shared.drain.is_draining() {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
+}
+
+fn check_head(limits: &ListenerLimits, request: &Request<Incoming>) -> Result<(), Problem> {
+    let headers = request.headers();
+    let line = request.method().as_str().len() + request.uri().path().len();
+    let query = request.uri().query().map_or(0, str::len);
+    let fields: usize =
+        headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
+    if headers.len() > limits.max_headers || line + query + fields > limits.max_head_bytes {
+        return Err(Problem::from(codes::HEAD_TOO_LARGE).detail(format!(
+            "Send at most {} header fields and {} bytes of head.",
+            limits.max_headers, limits.max_head_bytes
+        )));
+    }
+    Ok(())
+}
+
+/// What is left to do when HTTP is over.
+enum NextStage {
+    Close,
+    Upgrade(Stream, Bytes, OnUpgrade),
+    Linger(Stream),
+}
+
+/// Serves one connection to its end. `named` is the protocol that it named in its TLS handshake.
+pub(crate) fn serve(
+    stream: Stream,
+    alpn: Option<&[u8]>,
+    peer: PeerInfo,
+    shared: Arc<Shared>,
+) -> Stage {
+    let alpn_handler =
+        shared.stream_handlers.iter().find(|(name, _)| Some(name.as_bytes()) == alpn);
+    match (alpn_handler, shared.handler.clone()) {
+        (None, Some(handler)) => Stage::new(async move {
+            let (address, budget) = (peer.address, peer.budget.clone());
+            match serve_http(stream, handler, peer, &shared).await {
+                NextStage::Close => None,
+                NextStage::Linger(stream) => Some(Stage::last(linger(stream))),
+                NextStage::Upgrade(stream, read_buf, on_upgrade) => {
+                    let conn = shared.connection_context(address, budget, &stream);
+                    Some(frontend_stage(on_upgrade(stream, read_buf, conn), &shared))
+                }
+            }
+        }),
+        _ if shared.state.is_banned(peer.address) => Stage::last(std::future::ready(())),
+        (alpn_handler, _) => {
+            let (_, serve) = alpn_handler.unwrap_or_else(|| &shared.stream_handlers[0]);
+            let PeerInfo { address, budget } = peer;
+            let conn = shared.connection_context(address, budget, &stream);
+            frontend_stage(serve(Box::new(stream), conn), &shared)
+        }
+    }
+}
+
+/// The life of a connection that a door serves by itself.
+fn frontend_stage(task: BoxFuture<'static, ()>, shared: &Shared) -> Stage {
+    Stage::last(until_killed(task, shared.kill.clone(), shared.drain.track_connection()))
+}
+
+/// Runs `owner` until it ends or the server must.
+async fn until_killed(
+    mut task: BoxFuture<'static, ()>,
+    kill: CancellationToken,
+    _drain_token: TaskTrackerToken,
+) {
+    let mut killed = pin!(kill.cancelled());
+    poll_fn(|cx: &mut Context<'_>| {
+        if killed.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(());
+        }
+        task.as_mut().poll(cx)
+    })
+    .await;
+}
+
+async fn serve_http(
+    stream: Stream,
+    handler: Arc<dyn HttpHandler>,
+    peer: PeerInfo,
+    shared: &Arc<Shared>,
+) -> NextStage {
+    let limits = &shared.state.limits;
+    let post_http = Arc::new(PostHttpState::default());
+    let io = TokioIo::new(WriteTimeoutStream::new(
+        stream,
+        limits.write_timeout,
+        peer.budget.reservation(),
+    ));
+    let service = HttpService {
+        shared: Arc::clone(shared),
+        handler: Arc::clone(&handler),
+        post_http: Arc::clone(&post_http),
+        peer,
+    };
+    let mut connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(limits.head_timeout)
+        .max_headers(HYPER_MAX_HEADERS.max(limits.max_headers * 2))
+        .max_buf_size(limits.max_head_bytes.saturating_mul(2).max(16 * 1024))
+        .serve_connection(io, service);
+    let result = {
+        let mut shutdown = pin!(shared.shutdown.cancelled());
+        let mut kill = pin!(shared.kill.cancelled());
+        let mut draining = false;
+        poll_fn(|cx| {
+            if kill.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(None);
+            }
+            if !draining && shutdown.as_mut().poll(cx).is_ready() {
+                draining = true;
+                Pin::new(&mut connection).graceful_shutdown();
+            }
+            Pin::new(&mut connection).poll(cx).map(Some)
+        })
+        .await
+    };
+    let parts = connection.into_parts();
+    let stream = parts.io.into_inner().into_inner();
+    let on_upgrade = post_http.on_upgrade.lock().take();
+    match (result, on_upgrade) {
+        (Some(Ok(())), Some(on_upgrade)) => NextStage::Upgrade(stream, parts.read_buf, on_upgrade),
+        (Some(Ok(())), None) if post_http.linger.load(Ordering::Relaxed) => {
+            NextStage::Linger(stream)
+        }
+        (Some(Err(error)), None) if error.is_timeout() && !parts.read_buf.is_empty() => {
+            reject_incomplete_head(stream, handler.reject(codes::REQUEST_TIMEOUT.into())).await
+        }
+        (Some(Err(error)), None) if is_memory_exhausted(&error) => {
+            reject_incomplete_head(stream, handler.reject(codes::OVERLOADED.into())).await
+        }
+        // hyper answered 400 or 431 itself; let the client read that.
+        (Some(Err(error)), None) if error.is_parse() => NextStage::Linger(stream),
+        _ => NextStage::Close,
+    }
+}
+
+/// Answers a head that began and did not end.
+async fn reject_incomplete_head(mut stream: Stream, response: HttpResponse) -> NextStage {
+    match timeout(LINGER_IDLE_TIMEOUT, write_raw_response(&mut stream, response)).await {
+        Ok(Ok(())) => NextStage::Linger(stream),
+        _ => NextStage::Close,
+    }
+}
+
+/// Writes a response to a connection that hyper has given up.
+async fn write_raw_response(
+    stream: &mut (impl AsyncWrite + Unpin),
+    response: HttpResponse,
+) -> io::Result<()> {
+    let (head, body) = response.into_parts();
+    let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
+    let mut text = format!("HTTP/1.1 {}\r\n", status_line(head.status)).into_bytes();
+    for (name, value) in &head.headers {
+        text.extend_from_slice(name.as_str().as_bytes());
+        text.extend_from_slice(b": ");
+        text.extend_from_slice(value.as_bytes());
+        text.extend_from_slice(b"\r\n");
+    }
+    text.extend_from_slice(format!("content-length: {}\r\n\r\n", body.len()).as_bytes());
+    text.extend_from_slice(&body);
+    stream.write_all(&text).await?;
+    stream.shutdown().await
+}
+
+fn status_line(status: StatusCode) -> String {
+    format!("{} {}", status.as_u16(), status.canonical_reason().unwrap_or(""))
+}
+
+/// Throws away what the client still sends, so that closing does not reset the connection before
+/// the client has read its answer.
+async fn linger(mut stream: impl AsyncRead + Unpin) {
+    let mut discard_some = |cx: &mut Context<'_>| {
+        with_read_buffer(|buffer| {
+            let mut read = ReadBuf::new(buffer);
+            let poll = Pin::new(&mut stream).poll_read(cx, &mut read);
+            poll.map_ok(|()| read.filled().len())
+        })
+    };
+    let discard = async {
+        let mut bytes = 0;
+        while bytes < MAX_LINGER_BYTES {
+            match timeout(LINGER_IDLE_TIMEOUT, poll_fn(&mut discard_some)).await {
+                Ok(Ok(read)) if read > 0 => bytes += read,
+                _ => break,
+            }
+        }
+    };
+    // Past the time the client has had its chance: closing is all that is left.
+    let _ = timeout(LINGER_TIMEOUT, discard).await;
+}

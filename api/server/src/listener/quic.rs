@@ -1,0 +1,207 @@
+//! Clients over QUIC: the protocol that they name decides who serves them.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    panic::AssertUnwindSafe,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::{FutureExt as _, future::BoxFuture};
+use metrics::counter;
+use quinn::{Endpoint, TransportConfig, VarInt, crypto::rustls::QuicServerConfig};
+use rustls_pki_types::CertificateDer;
+use tokio::time::timeout;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use crate::{
+    ConnectionContext, Io, MemoryReservation, Security, ServerStartError, TlsError,
+    listener::{
+        drain::DrainController,
+        state::{AdmissionPermit, ListenerState},
+        tcp::wait_for_connections,
+        tls,
+    },
+    metrics::{CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS},
+};
+
+/// Serves a QUIC connection to its end.
+pub(crate) type QuicHandler =
+    Arc<dyn Fn(QuicConnection, ConnectionContext) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// Bytes of a connection that its door has not read, and as many that the client has not taken. A door cannot
+/// count them, so all are set aside for each connection.
+const WINDOW_BYTES: u32 = 64 * 1024;
+/// Streams of a connection at a time. What little a door holds for each is not counted.
+const MAX_STREAMS: u32 = 16;
+/// Who waits for something hears nothing for long: half of what ends a silent connection, and less than what home routers
+/// forget one after.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// A client's QUIC connection.
+#[derive(Clone, Debug)]
+pub struct QuicConnection(quinn::Connection);
+
+impl QuicConnection {
+    /// The next stream in both directions that the client opens; `None` once the connection has ended.
+    pub async fn accept_bi(&self) -> Option<Box<dyn Io>> {
+        let (send, recv) = self.0.accept_bi().await.ok()?;
+        Some(Box::new(tokio::io::join(recv, send)))
+    }
+
+    /// Opens one; `None` once the connection has ended. Waits while the client allows no more.
+    pub async fn open_bi(&self) -> Option<Box<dyn Io>> {
+        let (send, recv) = self.0.open_bi().await.ok()?;
+        Some(Box::new(tokio::io::join(recv, send)))
+    }
+
+    /// Ends the connection, with a code of the protocol's own.
+    pub fn close(&self, code: u32, reason: &str) {
+        self.0.close(VarInt::from_u32(code), reason.as_bytes());
+    }
+}
+
+/// The clients' port of QUIC.
+pub(crate) struct QuicListener {
+    endpoint: Endpoint,
+    protocols: Vec<&'static str>,
+    connections: TaskTracker,
+    shutdown: CancellationToken,
+    kill: CancellationToken,
+    drain_timeout: Duration,
+}
+
+/// What all connections share.
+struct Shared {
+    state: Arc<ListenerState>,
+    handlers: Vec<(&'static str, QuicHandler)>,
+    drain: Arc<DrainController>,
+    kill: CancellationToken,
+}
+
+impl QuicListener {
+    /// Opens it. It stops when the departures do.
+    pub(crate) fn bind(
+        address: SocketAddr,
+        security: &Security,
+        state: &Arc<ListenerState>,
+        handlers: Vec<(&'static str, QuicHandler)>,
+        drain: &Arc<DrainController>,
+    ) -> Result<Self, ServerStartError> {
+        let protocols: Vec<&'static str> = handlers.iter().map(|(name, _)| *name).collect();
+        let config = config(security, &protocols)?;
+        let endpoint = Endpoint::server(config, address)
+            .map_err(|source| ServerStartError::Listen { address: address, source })?;
+        let (connections, shutdown) = (TaskTracker::new(), drain.shutdown());
+        let kill = CancellationToken::new();
+        let shared = Shared {
+            state: Arc::clone(state),
+            handlers,
+            drain: Arc::clone(drain),
+            kill: kill.clone(),
+        };
+        let listener = accept_loop(endpoint.clone(), Arc::new(shared), connections.clone());
+        let cert_ready = security.cert_ready();
+        connections.spawn(shutdown.clone().run_until_cancelled_owned(async move {
+            cert_ready.cancelled().await;
+            listener.await;
+        }));
+        let drain_timeout = state.limits.drain_timeout;
+        Ok(Self { endpoint, protocols, connections, shutdown, kill, drain_timeout })
+    }
+
+    /// Takes another certificate for connections to come.
+    pub(crate) fn reload_tls(&self, security: &Security) -> Result<(), TlsError> {
+        self.endpoint.set_server_config(Some(config(security, &self.protocols)?));
+        Ok(())
+    }
+
+    /// Waits until the port is to stop, and then until doors have said goodbye in their protocol's own words, at most the
+    /// drain timeout. Who is left is cut.
+    pub(crate) async fn stopped(self) {
+        self.shutdown.cancelled().await;
+        // Who comes now is refused at once.
+        self.endpoint.set_server_config(None);
+        wait_for_connections(&self.connections, &self.kill, self.drain_timeout).await;
+        self.endpoint.close(VarInt::from_u32(0), b"the node goes away");
+        self.endpoint.wait_idle().await;
+    }
+}
+
+fn config(security: &Security, protocols: &[&str]) -> Result<quinn::ServerConfig, TlsError> {
+    let tls = tls::server_config(security, protocols)?.ok_or(TlsError::QuicUnsupported)?;
+    let tls = QuicServerConfig::try_from(tls).map_err(|_| TlsError::QuicUnsupported)?;
+    let mut transport = TransportConfig::default();
+    transport
+        .receive_window(WINDOW_BYTES.into())
+        .stream_receive_window(WINDOW_BYTES.into())
+        .send_window(WINDOW_BYTES.into())
+        // Doors see streams in both directions alone.
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .max_concurrent_bidi_streams(VarInt::from_u32(MAX_STREAMS))
+        .datagram_receive_buffer_size(None)
+        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL));
+    let mut server_config = quinn::ServerConfig::with_crypto(Arc::new(tls));
+    server_config.transport_config(Arc::new(transport));
+    Ok(server_config)
+}
+
+async fn accept_loop(endpoint: Endpoint, shared: Arc<Shared>, connections: TaskTracker) {
+    while let Some(incoming) = endpoint.accept().await {
+        // Whoever claims an address must show that it hears there, before it is counted.
+        if !incoming.remote_address_validated() {
+            // It fails for who was asked before, and that is validated.
+            drop(incoming.retry());
+            continue;
+        }
+        let address = incoming.remote_address().ip();
+        let Some((admission, window_memory)) = admit(&shared.state, address) else {
+            counter!(CONNECTIONS_REJECTED).increment(1);
+            incoming.refuse();
+            continue;
+        };
+        let shared = Arc::clone(&shared);
+        connections.spawn(shared.kill.clone().run_until_cancelled_owned(async move {
+            let _admission = admission;
+            let budget = window_memory.budget().clone();
+            let (client_addr, round) =
+                (shared.state.client_addr_for_ip(address), shared.drain.current());
+            let conn = ConnectionContext { address, client_addr, budget, round, certificate: None };
+            let task = AssertUnwindSafe(serve(incoming, conn, &shared)).catch_unwind();
+            if task.await.is_err() {
+                counter!(PANICS).increment(1);
+                tracing::error!("a connection's task panicked; this is a defect");
+            }
+        }));
+    }
+}
+
+/// A place for a connection, and the memory for its windows.
+fn admit(state: &ListenerState, address: IpAddr) -> Option<(AdmissionPermit, MemoryReservation)> {
+    if state.is_banned(address) {
+        return None;
+    }
+    let admission = state.admit(address)?;
+    let mut window_memory = state.budget(&admission).reservation();
+    window_memory.try_resize(2 * WINDOW_BYTES as usize).ok()?;
+    Some((admission, window_memory))
+}
+
+async fn serve(incoming: quinn::Incoming, mut conn: ConnectionContext, shared: &Shared) {
+    let _gauge = GaugeGuard::new(CONNECTIONS);
+    let handshake = timeout(shared.state.limits.tls_timeout, incoming);
+    let Ok(Ok(connection)) = handshake.await else { return };
+    let handshake = connection.handshake_data();
+    let handshake =
+        handshake.and_then(|data| data.downcast::<quinn::crypto::rustls::HandshakeData>().ok());
+    let alpn = handshake.and_then(|data| data.protocol);
+    let handler = shared.handlers.iter().find(|(name, _)| Some(name.as_bytes()) == alpn.as_deref());
+    // rustls lets nobody in who names none of them.
+    let Some((_, serve)) = handler else { return };
+    let peer_certs = connection.peer_identity();
+    let peer_certs = peer_certs
+        .and_then(|peer_certs| peer_certs.downcast::<Vec<CertificateDer<'static>>>().ok());
+    conn.certificate = peer_certs.and_then(|peer_certs| peer_certs.into_iter().next());
+    let _drain_token = shared.drain.track_connection();
+    serve(QuicConnection(connection), conn).await;
+}

@@ -1,0 +1,98 @@
+//! The server's side of TLS.
+
+use std::sync::Arc;
+
+use rustls::{
+    crypto::CryptoProvider,
+    server::ResolvesServerCert,
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+
+use crate::{
+    config::{PemSource, Security, TlsConfig},
+    listener::client_cert::AnyClientCertVerifier,
+};
+
+/// The protocol of certificate authorities that look whether a name is ours: the handshake is all there is (RFC 8737).
+pub const ALPN_ACME_TLS: &[u8] = b"acme-tls/1";
+
+/// Why the certificate cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TlsError {
+    /// A file cannot be read.
+    #[error("cannot read {path}")]
+    Read {
+        /// The file.
+        path: std::path::PathBuf,
+        /// Why.
+        source: std::io::Error,
+    },
+    /// The certificate file is no PEM, or has no certificate.
+    #[error("the certificate file holds no usable PEM certificate")]
+    InvalidCertificate,
+    /// The key file is no PEM, or has no private key.
+    #[error("the key file holds no usable PEM private key")]
+    InvalidKey,
+    /// The provider of cryptography lacks what QUIC needs.
+    #[error("TLS 1.3 is missing, without which there is no QUIC")]
+    QuicUnsupported,
+    /// The two do not fit.
+    #[error("the certificate and key cannot be used together")]
+    KeyMismatch(#[from] rustls::Error),
+}
+
+fn read_pem(pem: &PemSource) -> Result<Vec<u8>, TlsError> {
+    match pem {
+        PemSource::Bytes(bytes) => Ok(bytes.clone()),
+        PemSource::File(path) => {
+            std::fs::read(path).map_err(|source| TlsError::Read { path: path.clone(), source })
+        }
+    }
+}
+
+/// What TLS needs for a server that speaks these protocols; nothing for one without it. Reads certificate and key, small
+/// files.
+pub(crate) fn server_config(
+    security: &Security,
+    protocols: &[&str],
+) -> Result<Option<Arc<rustls::ServerConfig>>, TlsError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut protocols: Vec<_> = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+    let resolver: Arc<dyn ResolvesServerCert> = match security {
+        Security::Plaintext => return Ok(None),
+        Security::Acme(resolver) => {
+            protocols.push(ALPN_ACME_TLS.to_vec());
+            Arc::clone(resolver)
+        }
+        Security::SelfSigned(resolver, _) => Arc::clone(resolver),
+        Security::Tls(tls) => Arc::new(SingleCertAndKey::from(load_certified_key(tls, &provider)?)),
+    };
+    let verifier =
+        matches!(security, Security::SelfSigned(..)).then(|| AnyClientCertVerifier::new(&provider));
+    let tls = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?;
+    let tls = match verifier {
+        Some(verifier) => tls.with_client_cert_verifier(Arc::new(verifier)),
+        None => tls.with_no_client_auth(),
+    };
+    let mut tls = tls.with_cert_resolver(resolver);
+    tls.alpn_protocols = protocols;
+    Ok(Some(Arc::new(tls)))
+}
+
+fn load_certified_key(
+    config: &TlsConfig,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, TlsError> {
+    let certificates = CertificateDer::pem_slice_iter(&read_pem(&config.certificate)?)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|_| TlsError::InvalidCertificate)?;
+    if certificates.is_empty() {
+        return Err(TlsError::InvalidCertificate);
+    }
+    let key =
+        PrivateKeyDer::from_pem_slice(&read_pem(&config.key)?).map_err(|_| TlsError::InvalidKey)?;
+    Ok(CertifiedKey::from_der(certificates, key, provider)?)
+}

@@ -1,0 +1,132 @@
+//! A stream that gives up on a peer that takes nothing, and counts what is not answered yet.
+
+use std::{
+    future::Future,
+    io::{self, IoSlice},
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    time::{Sleep, sleep},
+};
+
+use crate::limits::memory::{MemoryExhausted, MemoryReservation};
+
+/// A stream whose writes fail with `TimedOut` when the peer takes nothing for too long. The timer
+/// exists only while a write waits.
+///
+/// What was read since the last write is an unfinished request, wherever it is by now: a head, a body,
+/// a message on its way to the cluster. Reads fail with [`MemoryExhausted`] where there is no memory for it.
+#[derive(Debug)]
+pub(crate) struct WriteTimeoutStream<T> {
+    stream: T,
+    timeout: Duration,
+    stall_timer: Option<Pin<Box<Sleep>>>,
+    request_memory: MemoryReservation,
+}
+
+impl<T> WriteTimeoutStream<T> {
+    pub(crate) fn new(stream: T, timeout: Duration, request_memory: MemoryReservation) -> Self {
+        Self { stream, timeout, stall_timer: None, request_memory }
+    }
+
+    pub(crate) fn into_inner(self) -> T {
+        self.stream
+    }
+
+    fn on_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        poll: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        if poll.is_ready() {
+            self.request_memory.clear();
+        }
+        self.poll_timeout(cx, poll)
+    }
+
+    fn poll_timeout<R>(
+        &mut self,
+        cx: &mut Context<'_>,
+        poll: Poll<io::Result<R>>,
+    ) -> Poll<io::Result<R>> {
+        if poll.is_ready() {
+            self.stall_timer = None;
+            return poll;
+        }
+        let timeout = self.timeout;
+        let timer = self.stall_timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
+        ready!(timer.as_mut().poll(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<T> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+        let read = buf.filled().len() - before;
+        Poll::Ready(this.request_memory.try_grow(read).map_err(io::Error::other))
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<T> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let poll = Pin::new(&mut this.stream).poll_write(cx, bytes);
+        this.on_write(cx, poll)
+    }
+
+    /// Large answers go out of where they are, and are gone from there once they are written.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let poll = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
+        this.on_write(cx, poll)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let poll = Pin::new(&mut this.stream).poll_flush(cx);
+        this.poll_timeout(cx, poll)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let poll = Pin::new(&mut this.stream).poll_shutdown(cx);
+        this.poll_timeout(cx, poll)
+    }
+}
+
+/// Whether an error is that of a client for which there is no memory left.
+pub(crate) fn is_memory_exhausted(error: &(dyn std::error::Error + 'static)) -> bool {
+    let mut next = Some(error);
+    while let Some(error) = next {
+        let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+        if error.is::<MemoryExhausted>() || inner.is_some_and(|inner| inner.is::<MemoryExhausted>())
+        {
+            return true;
+        }
+        next = error.source();
+    }
+    false
+}

@@ -1,0 +1,128 @@
+//! What strangers hold on to, and what is left for others.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use futures_util::FutureExt as _;
+use heliograph_server::ListenerLimits;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::UdpSocket,
+    sync::oneshot,
+    task::yield_now,
+};
+
+use crate::{SERVER_NAME, TestNode, assert_echoes, with_timeout};
+
+fn start_single_connection_node() -> TestNode {
+    let tls_timeout = Duration::from_millis(200);
+    TestNode::with_limits(ListenerLimits {
+        max_connections: 1,
+        tls_timeout,
+        ..ListenerLimits::default()
+    })
+}
+
+#[tokio::test]
+async fn connection_over_limit_is_not_served() {
+    let node = start_single_connection_node();
+    let mut first = node.connect("echo").await;
+    assert_echoes(&mut first).await;
+    let mut excess = node.connect("echo").await;
+    excess.write_all(b"hello").await.unwrap();
+    assert!(
+        with_timeout(excess.read_exact(&mut [0; 5])).await.is_err(),
+        "there is no place for it"
+    );
+    assert_echoes(first).await;
+}
+
+#[tokio::test]
+async fn untrusted_readiness_prober_does_not_delay_drain() {
+    let node = TestNode::start();
+    for _ in 0..3 {
+        let external = "GET /readyz\nx-forwarded-for: 192.0.2.7\r\n\r\n";
+        assert_eq!(node.request(external).await.0, 200);
+    }
+    let timeout = Duration::from_secs(5);
+    assert_eq!(
+        node.server.wait_for_probers(timeout).now_or_never(),
+        Some(()),
+        "nobody is waited for"
+    );
+}
+
+/// Brings a client of QUIC to a node, and of the node's datagrams the first alone to the client: it says
+/// where it is, and no more.
+async fn forward_partial_handshake(
+    socket: UdpSocket,
+    node: SocketAddr,
+    forwarded: oneshot::Sender<()>,
+) {
+    let (mut client, mut forwarded) = (None, Some(forwarded));
+    let (mut to_node, mut to_client) = (0, 0);
+    let mut datagram = vec![0; 2048];
+    loop {
+        let (bytes, from) = socket.recv_from(&mut datagram).await.unwrap();
+        if from == node {
+            to_client += 1;
+            if let (1, Some(client)) = (to_client, client) {
+                socket.send_to(&datagram[..bytes], client).await.unwrap();
+            }
+            continue;
+        }
+        client = Some(from);
+        socket.send_to(&datagram[..bytes], node).await.unwrap();
+        to_node += 1;
+        if to_node == 2 {
+            forwarded.take().map(|forwarded| forwarded.send(()));
+        }
+    }
+}
+
+#[tokio::test]
+async fn incomplete_quic_handshake_releases_connection_slot() {
+    let node = start_single_connection_node();
+    let proxy = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = proxy.local_addr().unwrap();
+    let (sender, forwarded) = oneshot::channel();
+    let proxy_task =
+        tokio::spawn(forward_partial_handshake(proxy, node.server.local_addr(), sender));
+    let half_open = node.quic_endpoint("echo").connect(address, SERVER_NAME).unwrap();
+    with_timeout(forwarded).await.unwrap();
+    with_timeout(async { while node.connect_quic("echo").await.is_err() {} }).await;
+    drop(half_open);
+    proxy_task.abort();
+}
+
+#[tokio::test]
+async fn unread_quic_data_is_bounded_by_flow_control() {
+    const MAX_EXPECTED_BYTES: usize = 1 << 20;
+    let node = TestNode::start();
+    let connection = node.connect_quic("echo").await.unwrap();
+    let sent = Arc::new(AtomicUsize::new(0));
+    // The door reads the first stream alone, on which nothing comes.
+    let _first = connection.open_bi().await.unwrap();
+    for _ in 0..4 {
+        let (mut stream, _) = connection.open_bi().await.unwrap();
+        let sent = Arc::clone(&sent);
+        tokio::spawn(async move {
+            while let Ok(bytes) = stream.write(&[0; 16 * 1024]).await {
+                sent.fetch_add(bytes, Relaxed);
+            }
+        });
+    }
+    with_timeout(async {
+        while connection.stats().frame_tx.data_blocked == 0 {
+            assert!(sent.load(Relaxed) < MAX_EXPECTED_BYTES, "the node takes it all");
+            yield_now().await;
+        }
+    })
+    .await;
+}

@@ -1,0 +1,211 @@
+//! One cluster from its start to its end: loads, kills, memory.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::{Duration, Instant};
+
+use crate::{systems::heliograph::HeliographCluster, failover, resource_usage::{HostInfo, host_cpu_time, measure_fsync, process_tree_usage}, message::MESSAGE_BYTES, cluster::{Cluster, ConsumableCluster, NODES, Publisher}, results::{FilledMemory, FailoverResult, LoadResult, RunResult}, wait::wait_until, workload::{self, LoadMode, LoadPlan}};
+
+/// Mailboxes of the loads of many.
+const MAILBOXES: u32 = 100;
+/// Messages in flight to fill mailboxes.
+const FILL_CONCURRENCY: usize = 32;
+/// Syncs in the measurement of the disk.
+const FSYNC_SAMPLES: u32 = 1_000;
+
+/// What to do with a cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct RunPlan {
+    /// Whether to run the loads.
+    pub loads: bool,
+    /// How many nodes to kill, one after another.
+    pub kills: u32,
+    /// How many mailboxes to fill with a message each.
+    pub fill_mailboxes: u32,
+    /// Of each load: not measured.
+    pub warm_up: Duration,
+    /// Of each load: measured.
+    pub duration: Duration,
+}
+
+impl RunPlan {
+    /// The loads. Those of one mailbox come first: idle mailboxes are to cost them nothing.
+    fn load_plans(&self) -> Vec<LoadPlan> {
+        if !self.loads {
+            return Vec::new();
+        }
+        let loads = [
+            (1, LoadMode::ClosedLoop(1)),
+            (1, LoadMode::ClosedLoop(16)),
+            (1, LoadMode::ClosedLoop(1_024)),
+            (MAILBOXES, LoadMode::ClosedLoop(128)),
+            (MAILBOXES, LoadMode::OpenLoop(500)),
+        ];
+        let plan =
+            |(mailboxes, mode)| LoadPlan { mode, mailboxes, warm_up: self.warm_up, duration: self.duration };
+        loads.into_iter().map(plan).collect()
+    }
+}
+
+/// A cluster that can be put to work: by this program, or by the project's own generator.
+pub trait LoadTarget: Cluster {
+    /// Runs a load.
+    async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult>;
+}
+
+/// Those whose mailboxes are read by this program.
+pub struct ThirdParty<C>(pub C);
+
+/// Works through the agenda on a cluster that has just been started.
+///
+/// # Errors
+/// When any of it fails, except for a cluster that does not survive the kills: what the visit gave until
+/// then is kept.
+pub async fn run_benchmark<C: LoadTarget>(
+    system: &str,
+    mut cluster: C,
+    run_plan: RunPlan,
+    data_dir: &Path,
+) -> Result<RunResult> {
+    let version = cluster.version().await?;
+    let directory = data_dir.to_owned();
+    let sync = tokio::task::spawn_blocking(move || measure_fsync(&directory, FSYNC_SAMPLES)).await??;
+    let initial_bytes = resident_bytes(&cluster)?;
+    let mut loads = Vec::new();
+    for plan in run_plan.load_plans() {
+        let name = plan.name();
+        let before = BackgroundCpu::now()?;
+        let mut load = cluster.run_load(plan).await.with_context(|| format!("{system}, {name}"))?;
+        let background_cores = before.cores_since()?;
+        load.others_cores = Some(background_cores);
+        eprintln!(
+            "{system}, {name}: {:.0}/s, end to end p50 {:.2} ms, p99 {:.2} ms; others {:.2} cores",
+            load.throughput(),
+            load.deliver.p50_ms,
+            load.deliver.p99_ms,
+            background_cores,
+        );
+        loads.push(load);
+    }
+    let loaded_bytes = if loads.is_empty() { None } else { Some(resident_bytes(&cluster)?) };
+    let mut failovers: Vec<FailoverResult> = Vec::new();
+    let mut abort_reason = None;
+    if run_plan.kills > 0 {
+        cluster.create_mailboxes(MAILBOXES).await?;
+        // What was measured before a cluster broke counts.
+        if let Err(error) = failover::run(&mut cluster, run_plan.kills, &mut failovers).await {
+            let reason = format!("kill {} of {}: {error:#}", failovers.len() + 1, run_plan.kills);
+            eprintln!("{system}, given up: {reason}");
+            abort_reason = Some(reason);
+        }
+        eprintln!("{system}, kill -9: {failovers:?}");
+    }
+    let mut filled = None;
+    if run_plan.fill_mailboxes > 0 && abort_reason.is_none() {
+        cluster.create_mailboxes(run_plan.fill_mailboxes).await?;
+        fill_mailboxes(&cluster, run_plan.fill_mailboxes).await.context("while filling mailboxes")?;
+        filled = Some(FilledMemory { mailboxes: run_plan.fill_mailboxes, bytes: resident_bytes(&cluster)? });
+        eprintln!("{system}: {filled:?}");
+    }
+    let system = system.to_owned();
+    let machine = HostInfo::detect();
+    Ok(RunResult {
+        system,
+        version,
+        machine,
+        sync,
+        initial_bytes,
+        loaded_bytes,
+        filled,
+        loads,
+        kills: failovers,
+        abort_reason,
+    })
+}
+
+/// What processes that have nothing to do with us used.
+struct BackgroundCpu {
+    sampled_at: Instant,
+    used: Duration,
+}
+
+impl BackgroundCpu {
+    fn now() -> Result<Self> {
+        // The servers and the generator are our descendants.
+        let own_cpu = process_tree_usage(std::process::id())?.cpu;
+        Ok(Self { sampled_at: Instant::now(), used: host_cpu_time()?.saturating_sub(own_cpu) })
+    }
+
+    /// Cores since.
+    fn cores_since(&self) -> Result<f64> {
+        let now = Self::now()?;
+        let elapsed = (now.sampled_at - self.sampled_at).as_secs_f64();
+        Ok(now.used.saturating_sub(self.used).as_secs_f64() / elapsed)
+    }
+}
+
+fn resident_bytes<C: Cluster>(cluster: &C) -> Result<Vec<u64>> {
+    let pids = cluster.pids();
+    ensure!(pids.len() == NODES, "not all nodes run");
+    pids.into_iter().map(|pid| Ok(process_tree_usage(pid)?.resident_bytes)).collect()
+}
+
+/// Sends one message to each of the mailboxes 0 to `mailboxes`; nobody reads them.
+async fn fill_mailboxes<C: Cluster>(cluster: &C, mailboxes: u32) -> Result<()> {
+    let publisher = &cluster.connect_publisher(0).await?;
+    let send = async |mailbox| {
+        let message = Bytes::from_static(&[0; MESSAGE_BYTES]);
+        wait_until("a mailbox accepts", async || publisher.send(mailbox, message.clone()).await?.await)
+            .await
+    };
+    stream::iter(0..mailboxes).map(send).buffer_unordered(FILL_CONCURRENCY).try_collect().await
+}
+
+impl LoadTarget for HeliographCluster {
+    async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult> {
+        // The generator registers mailboxes of its own.
+        self.run_generator(plan).await
+    }
+}
+
+impl<C: ConsumableCluster> LoadTarget for ThirdParty<C> {
+    async fn run_load(&mut self, plan: LoadPlan) -> Result<LoadResult> {
+        self.0.create_mailboxes(plan.mailboxes).await?;
+        workload::run(&self.0, plan).await
+    }
+}
+
+impl<C: ConsumableCluster> Cluster for ThirdParty<C> {
+    type Publisher = C::Publisher;
+
+    async fn version(&self) -> Result<String> {
+        self.0.version().await
+    }
+
+    fn pids(&self) -> Vec<u32> {
+        self.0.pids()
+    }
+
+    async fn create_mailboxes(&mut self, mailboxes: u32) -> Result<()> {
+        self.0.create_mailboxes(mailboxes).await
+    }
+
+    async fn connect_publisher(&self, node: usize) -> Result<C::Publisher> {
+        self.0.connect_publisher(node).await
+    }
+
+    async fn leader_counts(&self, via_node: usize) -> Result<[u32; NODES]> {
+        self.0.leader_counts(via_node).await
+    }
+
+    fn kill(&mut self, node: usize) -> Result<()> {
+        self.0.kill(node)
+    }
+
+    async fn restart(&mut self, node: usize) -> Result<()> {
+        self.0.restart(node).await
+    }
+}

@@ -1,0 +1,5 @@
+//! TODO: describe this module.
+
+pub(crate) mod heliograph;
+pub(crate) mod nats;
+pub(crate) mod rabbitmq;

@@ -1,0 +1,395 @@
+//! RabbitMQ: a quorum queue a mailbox, publisher confirms, acknowledgements by consumers.
+//!
+//! Nothing is tuned: what is set is names, ports, directories, and that all of it is on loopback.
+
+use std::{
+    fs,
+    future::ready,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::Arc,
+    task::Poll,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use futures_util::{FutureExt as _, StreamExt as _, poll};
+use lapin::{
+    BasicProperties, Channel, Connection, ConnectionProperties, Consumer,
+    options::{
+        BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions,
+        ConfirmSelectOptions, QueueDeclareOptions,
+    },
+    types::{AMQPValue, FieldTable},
+};
+use serde::Deserialize;
+use tokio::task::JoinSet;
+
+use crate::{stats::{LoadStats, DeliveryTracker}, cluster::{MAX_ACK_BATCH, ConfirmFuture, Cluster, ConsumableCluster, Consumers, NODES, Publisher, ClusterEnv}, process::{ServerProcess, run_command}, wait::wait_until, workload::MAX_SENDERS};
+
+/// Where Debian keeps the programs; those in the path insist on the system user.
+const BIN_DIR: &str = "/usr/lib/rabbitmq/bin";
+/// Messages that a consumer may hold unacknowledged: more than are ever in flight to a mailbox, so
+/// that the window does not bound what is measured.
+const PREFETCH: u16 = 2_048;
+/// `delivery_mode` of a persistent message. Quorum queues store all; this says so.
+const PERSISTENT: u8 = 2;
+/// Ports, counted from the cluster's first: clients, nodes, the port mapper, the tools.
+const CLIENT_PORT_OFFSET: u16 = 0;
+const PEER_PORT_OFFSET: u16 = 8;
+const EPMD_PORT_OFFSET: u16 = 16;
+const CLI_PORT_OFFSET: u16 = 20;
+
+/// Three nodes and the port mapper that they find each other by.
+pub struct RabbitMqCluster {
+    directory: PathBuf,
+    first_port: u16,
+    nodes: Vec<Option<ServerProcess>>,
+    mailbox_count: u32,
+    _epmd: ServerProcess,
+}
+
+/// A publishing channel in confirm mode on a connection of its own.
+pub struct RabbitPublisher {
+    channel: Channel,
+    _connection: Connection,
+}
+
+impl RabbitMqCluster {
+    /// Starts the cluster.
+    ///
+    /// # Errors
+    /// When it is not ready in time.
+    pub async fn start(env: ClusterEnv<'_>) -> Result<Self> {
+        let directory = env.directory.to_owned();
+        let home = directory.join("home");
+        fs::create_dir_all(&home)?;
+        let cookie = home.join(".erlang.cookie");
+        fs::write(&cookie, format!("{:032x}", rand::random::<u128>()))?;
+        fs::set_permissions(&cookie, fs::Permissions::from_mode(0o400))?;
+        fs::write(directory.join("env.conf"), "")?;
+        fs::write(directory.join("plugins"), "[].\n")?;
+        for node in 0..NODES {
+            fs::write(
+                directory.join(format!("node-{node}.conf")),
+                node_config(env.first_port, node),
+            )?;
+        }
+        let mut epmd = Command::new("epmd");
+        epmd.args(["-address", "127.0.0.1", "-port"]);
+        epmd.arg((env.first_port + EPMD_PORT_OFFSET).to_string());
+        let epmd = ServerProcess::spawn(&mut epmd, &directory.join("epmd.log"))?;
+        let mut cluster = Self {
+            directory,
+            first_port: env.first_port,
+            nodes: Vec::new(),
+            mailbox_count: 0,
+            _epmd: epmd,
+        };
+        // Together: they wait for each other to form the cluster.
+        for node in 0..NODES {
+            let process = cluster.start_node(node)?;
+            cluster.nodes.push(Some(process));
+        }
+        for node in 0..NODES {
+            cluster.wait_until_ready(node).await?;
+        }
+        let mut online = cluster.cli_command("rabbitmqctl", 0);
+        online.args(["await_online_nodes", &NODES.to_string(), "--timeout", "60"]);
+        run_command(online).await?;
+        Ok(cluster)
+    }
+
+    fn start_node(&self, node: usize) -> Result<ServerProcess> {
+        let mut command = self.command("rabbitmq-server", node);
+        ServerProcess::spawn(&mut command, &self.directory.join(format!("node-{node}.out")))
+    }
+
+    /// A program of RabbitMQ with the environment of a node, and nothing else of ours.
+    fn command(&self, program: &str, node: usize) -> Command {
+        let port = |base: u16| (self.first_port + base + node as u16).to_string();
+        let mut command = Command::new(Path::new(BIN_DIR).join(program));
+        command
+            .env_clear()
+            .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+            .env("LANG", "C.UTF-8")
+            .env("HOME", self.directory.join("home"))
+            .env("ERL_EPMD_ADDRESS", "127.0.0.1")
+            .env("ERL_EPMD_PORT", (self.first_port + EPMD_PORT_OFFSET).to_string())
+            .env("RABBITMQ_NODENAME", node_name(node))
+            .env("RABBITMQ_DIST_PORT", port(PEER_PORT_OFFSET))
+            .env("RABBITMQ_MNESIA_BASE", self.directory.join("data"))
+            .env("RABBITMQ_LOG_BASE", self.directory.join("log"))
+            .env("RABBITMQ_CONFIG_FILE", self.directory.join(format!("node-{node}.conf")))
+            .env("RABBITMQ_CONF_ENV_FILE", self.directory.join("env.conf"))
+            .env("RABBITMQ_ENABLED_PLUGINS_FILE", self.directory.join("plugins"))
+            .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", LOOPBACK_ERL_ARGS)
+            .env("RABBITMQ_CTL_ERL_ARGS", LOOPBACK_ERL_ARGS)
+            .env("RABBITMQ_CTL_DIST_PORT_MIN", (self.first_port + CLI_PORT_OFFSET).to_string())
+            .env("RABBITMQ_CTL_DIST_PORT_MAX", (self.first_port + CLI_PORT_OFFSET + 8).to_string());
+        command
+    }
+
+    fn cli_command(&self, program: &str, node: usize) -> Command {
+        let mut command = self.command(program, node);
+        command.args(["--silent", "--node", &node_name(node)]);
+        command
+    }
+
+    async fn connect(&self, node: usize) -> Result<Connection> {
+        let port = self.first_port + CLIENT_PORT_OFFSET + node as u16;
+        let uri = format!("amqp://guest:guest@127.0.0.1:{port}/%2f");
+        Ok(Connection::connect(&uri, ConnectionProperties::default()).await?)
+    }
+
+    /// Waits until a node serves clients.
+    async fn wait_until_ready(&mut self, node: usize) -> Result<()> {
+        let out = self.directory.join(format!("node-{node}.out"));
+        wait_until(&format!("RabbitMQ node {node} serves, see {}", out.display()), async || {
+            let has_exited = self.nodes[node].as_mut().is_none_or(ServerProcess::has_exited);
+            ensure!(!has_exited, "it has ended");
+            self.connect(node).await?;
+            Ok(true)
+        })
+        .await
+    }
+
+    async fn queue_depth(&self, mailbox: u32, channel: &Channel) -> Result<u64> {
+        let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::durable() };
+        let name = queue_name(mailbox).into();
+        Ok(channel
+            .queue_declare(name, options, FieldTable::default())
+            .await?
+            .message_count()
+            .into())
+    }
+}
+
+/// Where the distribution of Erlang listens.
+const LOOPBACK_ERL_ARGS: &str = "-kernel inet_dist_use_interface {127,0,0,1}";
+
+fn node_name(node: usize) -> String {
+    format!("hg{}@localhost", node + 1)
+}
+
+fn queue_name(mailbox: u32) -> String {
+    format!("mailbox-{mailbox}")
+}
+
+/// The configuration of a node: whom it clusters with and where it listens.
+fn node_config(first_port: u16, node: usize) -> String {
+    let mut text = format!(
+        "listeners.tcp.1 = 127.0.0.1:{}\n\
+         cluster_formation.peer_discovery_backend = classic_config\n",
+        first_port + CLIENT_PORT_OFFSET + node as u16,
+    );
+    for peer in 0..NODES {
+        let line =
+            format!("cluster_formation.classic_config.nodes.{} = {}\n", peer + 1, node_name(peer));
+        text.push_str(&line);
+    }
+    text
+}
+
+impl Cluster for RabbitMqCluster {
+    type Publisher = RabbitPublisher;
+
+    async fn version(&self) -> Result<String> {
+        let mut version = self.cli_command("rabbitmqctl", 0);
+        version.arg("version");
+        Ok(run_command(version).await?.trim().to_owned())
+    }
+
+    fn pids(&self) -> Vec<u32> {
+        self.nodes.iter().flatten().map(ServerProcess::pid).collect()
+    }
+
+    async fn create_mailboxes(&mut self, mailboxes: u32) -> Result<()> {
+        let mut channels = Vec::new();
+        for node in 0..NODES {
+            let connection = self.connect(node).await?;
+            channels.push((connection.create_channel().await?, connection));
+        }
+        for mailbox in self.mailbox_count..mailboxes {
+            let mut arguments = FieldTable::default();
+            arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+            let size = AMQPValue::LongInt(NODES as i32);
+            arguments.insert("x-quorum-initial-group-size".into(), size);
+            // The node that is asked leads the queue: so they are spread evenly.
+            let (channel, _) = &channels[mailbox as usize % NODES];
+            let options = QueueDeclareOptions::durable();
+            channel.queue_declare(queue_name(mailbox).into(), options, arguments).await?;
+        }
+        self.mailbox_count = self.mailbox_count.max(mailboxes);
+        for (channel, connection) in channels {
+            channel.close(200, "done".into()).await?;
+            connection.close(200, "done".into()).await?;
+        }
+        Ok(())
+    }
+
+    async fn connect_publisher(&self, node: usize) -> Result<RabbitPublisher> {
+        let connection = self.connect(node).await?;
+        let channel = connection.create_channel().await?;
+        channel.confirm_select(ConfirmSelectOptions::default()).await?;
+        Ok(RabbitPublisher { channel, _connection: connection })
+    }
+
+    async fn leader_counts(&self, via_node: usize) -> Result<[u32; NODES]> {
+        let mut list = self.cli_command("rabbitmqctl", via_node);
+        list.args(["list_queues", "leader", "--formatter", "json"]);
+        Ok(count_leaders(&run_command(list).await?)?)
+    }
+
+    fn kill(&mut self, node: usize) -> Result<()> {
+        self.nodes[node].take().context("that node does not run")?.kill()
+    }
+
+    async fn restart(&mut self, node: usize) -> Result<()> {
+        self.nodes[node] = Some(self.start_node(node)?);
+        self.wait_until_ready(node).await?;
+        // Another is critical as long as some queue's majority hangs on it.
+        let other = (node + 1) % NODES;
+        wait_until("no queue of RabbitMQ lacks a replica", async || {
+            let mut check = self.cli_command("rabbitmq-queues", other);
+            check.arg("check_if_node_is_quorum_critical");
+            run_command(check).await?;
+            Ok(true)
+        })
+        .await
+    }
+}
+
+#[derive(Deserialize)]
+struct QueueInfo {
+    leader: String,
+}
+
+/// Counts in a list of queues how many each node leads.
+fn count_leaders(json: &str) -> serde_json::Result<[u32; NODES]> {
+    let queues: Vec<QueueInfo> = serde_json::from_str(json)?;
+    let leader_count = |node| queues.iter().filter(|queue| queue.leader == node_name(node)).count() as u32;
+    Ok(std::array::from_fn(leader_count))
+}
+
+impl Publisher for RabbitPublisher {
+    async fn send(&self, mailbox: u32, message: Bytes) -> Result<ConfirmFuture> {
+        let channel = self.channel.clone();
+        let mut response: ConfirmFuture = Box::pin(async move {
+            let properties = BasicProperties::default().with_delivery_mode(PERSISTENT);
+            // A message that no queue takes comes back: it would be confirmed otherwise.
+            let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
+            let key = queue_name(mailbox).into();
+            let sent = channel.basic_publish("".into(), key, options, &message, properties).await?;
+            let confirmation = sent.await?;
+            Ok(confirmation.is_ack() && confirmation.take_message().is_none())
+        });
+        // The first poll queues the frames; when they are written is not waited for here, which
+        // would be a round trip to the client's own thread for each message.
+        match poll!(&mut response) {
+            Poll::Ready(result) => Ok(Box::pin(ready(result))),
+            Poll::Pending => Ok(response),
+        }
+    }
+}
+
+impl ConsumableCluster for RabbitMqCluster {
+    type Connections = Vec<(Connection, Vec<Channel>)>;
+
+    async fn start_consumers(
+        &self,
+        mailboxes: u32,
+        senders: u32,
+        stats: Arc<LoadStats>,
+    ) -> Result<Consumers<Self::Connections>> {
+        let mut connections = Vec::new();
+        for number in 0..MAX_SENDERS.min(mailboxes) {
+            // A consumer is at another node than most of those who write to it.
+            connections.push((self.connect(number as usize % NODES).await?, Vec::new()));
+        }
+        let mut tasks = JoinSet::new();
+        for mailbox in 0..mailboxes {
+            let index = mailbox as usize % connections.len();
+            let (connection, channels) = &mut connections[index];
+            // Of its own, so that one frame can acknowledge several of its messages.
+            let channel = connection.create_channel().await?;
+            channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
+            let (name, tag) = (queue_name(mailbox).into(), "reader".into());
+            let options = BasicConsumeOptions::default();
+            let consumer = channel.basic_consume(name, tag, options, FieldTable::default()).await?;
+            let tracker = DeliveryTracker::new(stats.clone(), senders);
+            channels.push(channel.clone());
+            tasks.spawn(run_consumer(consumer, channel, tracker));
+        }
+        Ok(Consumers { tasks, connections })
+    }
+
+    async fn stop_consumers(&self, connections: Self::Connections) -> Result<()> {
+        for (connection, channels) in connections {
+            for channel in channels {
+                // Comes after the acknowledgements; what was not acknowledged goes back.
+                channel.close(200, "done".into()).await?;
+            }
+            connection.close(200, "done".into()).await?;
+        }
+        Ok(())
+    }
+
+    async fn stored_messages(&self, mailboxes: u32) -> Result<u64> {
+        let connection = self.connect(0).await?;
+        let channel = connection.create_channel().await?;
+        let mut stored = 0;
+        for mailbox in 0..mailboxes {
+            stored += self.queue_depth(mailbox, &channel).await?;
+        }
+        connection.close(200, "done".into()).await?;
+        Ok(stored)
+    }
+}
+
+/// Reads and acknowledges: at once when nothing more has come, else several together.
+async fn run_consumer(mut consumer: Consumer, channel: Channel, mut tracker: DeliveryTracker) -> Result<()> {
+    let (mut unacknowledged, mut last_tag) = (0, 0);
+    let ack_multiple = BasicAckOptions { multiple: true };
+    loop {
+        let ready =
+            if unacknowledged < MAX_ACK_BATCH { consumer.next().now_or_never() } else { None };
+        let delivery = match ready {
+            Some(delivery) => delivery,
+            None if unacknowledged == 0 => consumer.next().await,
+            None => {
+                channel.basic_ack(last_tag, ack_multiple).await?;
+                tracker.record_acks(unacknowledged);
+                unacknowledged = 0;
+                continue;
+            }
+        };
+        let delivery = delivery.context("a consumer of RabbitMQ was ended")??;
+        tracker.record_delivery(&delivery.data);
+        last_tag = delivery.delivery_tag;
+        unacknowledged += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_queue_leaders_per_node() {
+        let json = r#"[{"leader":"hg3@localhost"},{"leader":"hg1@localhost"},{"leader":""},
+            {"leader":"hg3@localhost"}]"#;
+        assert_eq!(count_leaders(json).unwrap(), [1, 0, 2]);
+        assert!(count_leaders("Error").is_err());
+    }
+
+    #[test]
+    fn config_binds_loopback_and_lists_all_peers() {
+        let text = node_config(21_000, 1);
+        assert!(text.contains("listeners.tcp.1 = 127.0.0.1:21001\n"), "{text}");
+        for peer in ["1 = hg1", "2 = hg2", "3 = hg3"] {
+            assert!(text.contains(&format!("classic_config.nodes.{peer}@localhost\n")), "{text}");
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! The work, the same for every system that this program speaks to itself. Heliograph's loads are
+//! those of the project's generator (`chaos-tests/src/load/`), which these loops follow.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use rustix::event::{Timespec, poll};
+use tokio::{sync::mpsc, task::JoinSet, time::Instant};
+
+use crate::{stats::LoadStats, resource_usage::{ResourceUsage, process_tree_usage}, message::{MessageHeader, MESSAGE_BYTES}, cluster::{ConsumableCluster, Consumers, NODES, Publisher}, results::LoadResult, wait::wait_until};
+
+/// The most publishing connections: four at each node, as many as the project's generator has.
+pub const MAX_SENDERS: u32 = 12;
+/// Messages that may wait for a publisher in the open loop; more means that the rate is not kept.
+const SEND_QUEUE_CAPACITY: usize = 100_000;
+/// How long answers and deliveries may take after the last message.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What a load is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoadMode {
+    /// So many messages in flight: the next is sent when one is accepted.
+    ClosedLoop(u32),
+    /// So many messages a second, whatever the answers.
+    OpenLoop(u32),
+}
+
+/// One load.
+#[derive(Clone, Copy, Debug)]
+pub struct LoadPlan {
+    /// What.
+    pub mode: LoadMode,
+    /// Mailboxes that messages go to, in turn.
+    pub mailboxes: u32,
+    /// Not measured.
+    pub warm_up: Duration,
+    /// Measured.
+    pub duration: Duration,
+}
+
+impl LoadPlan {
+    /// How many connections publish.
+    pub fn senders(&self) -> u32 {
+        match self.mode {
+            LoadMode::ClosedLoop(in_flight) => in_flight.clamp(1, MAX_SENDERS),
+            LoadMode::OpenLoop(_) => MAX_SENDERS,
+        }
+    }
+}
+
+/// Runs a load on a cluster that has its mailboxes.
+///
+/// # Errors
+/// When a connection fails, the rate cannot be kept, or a message is not delivered.
+pub async fn run<C: ConsumableCluster>(cluster: &C, plan: LoadPlan) -> Result<LoadResult> {
+    let mut publishers = Vec::new();
+    for number in 0..plan.senders() {
+        publishers.push(cluster.connect_publisher(number as usize % NODES).await?);
+    }
+    let stats = LoadStats::new(plan.warm_up, plan.duration);
+    let mut consumers = cluster.start_consumers(plan.mailboxes, plan.senders(), stats.clone()).await?;
+    let mut senders = spawn_senders(plan, publishers, &stats)?;
+    tokio::time::sleep_until(stats.started_at + plan.warm_up).await;
+    let sample = CpuSample::now(cluster.pids())?;
+    tokio::time::sleep_until(stats.started_at + plan.warm_up + plan.duration).await;
+    let (generator, nodes) = sample.cores_since()?;
+    let drain_start = Instant::now();
+    let joined = async {
+        while let Some(joined) = senders.join_next().await {
+            joined.context("a sender failed")??;
+        }
+        anyhow::Ok(())
+    };
+    tokio::time::timeout(DRAIN_TIMEOUT, joined).await.context("messages were not answered")??;
+    wait_for_delivery(&stats, &mut consumers.tasks, drain_start).await?;
+    let Consumers { tasks, connections } = consumers;
+    cluster.stop_consumers(connections).await?;
+    drop(tasks);
+    wait_until("every mailbox is empty", async || Ok(cluster.stored_messages(plan.mailboxes).await? == 0))
+        .await?;
+    let count = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
+    let seconds = plan.duration.as_secs_f64();
+    Ok(LoadResult {
+        name: plan.name(),
+        accepted_per_second: count(&stats.accepted_measured) as f64 / seconds,
+        delivered_per_second: count(&stats.delivered_measured) as f64 / seconds,
+        rejected: count(&stats.rejected),
+        out_of_order: count(&stats.out_of_order),
+        accept: stats.accept_latency.summary(),
+        deliver: stats.delivery_latency.summary(),
+        generator_cores: generator,
+        nodes_cores: nodes,
+        // Found out by who asked for the load.
+        others_cores: None,
+    })
+}
+
+impl LoadPlan {
+    /// What it is called in results.
+    pub fn name(&self) -> String {
+        match self.mode {
+            LoadMode::ClosedLoop(in_flight) => format!("{} x {in_flight}", self.mailboxes),
+            LoadMode::OpenLoop(rate) => format!("{} at {rate}/s", self.mailboxes),
+        }
+    }
+}
+
+/// Starts the senders; each ends when all that it sent is answered.
+fn spawn_senders<P: Publisher>(
+    plan: LoadPlan,
+    publishers: Vec<P>,
+    stats: &Arc<LoadStats>,
+) -> Result<JoinSet<Result<()>>> {
+    let senders = publishers.len() as u32;
+    let filler: [u8; MESSAGE_BYTES] = rand::random();
+    let mut tasks = JoinSet::new();
+    let mut queues = Vec::new();
+    for (number, publisher) in (0..).zip(publishers) {
+        let stats = stats.clone();
+        let mailboxes = plan.mailboxes;
+        let sender = LoadSender { number, senders, publisher, stats, mailboxes, filler };
+        match plan.mode {
+            LoadMode::ClosedLoop(in_flight) => {
+                // The remainder goes to the first ones.
+                let window = in_flight / senders + u32::from(number < in_flight % senders);
+                tasks.spawn(sender.run_closed_loop(window));
+            }
+            LoadMode::OpenLoop(_) => {
+                let (queue, scheduled) = mpsc::channel(SEND_QUEUE_CAPACITY);
+                queues.push(queue);
+                tasks.spawn(sender.run_open_loop(scheduled));
+            }
+        }
+    }
+    if let LoadMode::OpenLoop(rate) = plan.mode {
+        ensure!(rate > 0, "a rate of nothing");
+        let stats = stats.clone();
+        tasks.spawn_blocking(move || pace(rate, &stats, &queues));
+    }
+    Ok(tasks)
+}
+
+/// Waits until everything accepted was delivered and acknowledged.
+async fn wait_for_delivery(
+    stats: &LoadStats,
+    consumers: &mut JoinSet<Result<()>>,
+    start: Instant,
+) -> Result<()> {
+    let outstanding = || {
+        let accepted = stats.accepted.load(Ordering::Relaxed);
+        accepted.saturating_sub(stats.acknowledged.load(Ordering::Relaxed))
+    };
+    while outstanding() > 0 {
+        if let Some(joined) = consumers.try_join_next() {
+            joined.context("a consumer failed")??;
+        }
+        if start.elapsed() > DRAIN_TIMEOUT {
+            bail!("{} accepted messages were not delivered and acknowledged", outstanding());
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    Ok(())
+}
+
+/// What everybody had used when the measured time began.
+struct CpuSample {
+    sampled_at: Instant,
+    generator: ResourceUsage,
+    nodes: Vec<(u32, ResourceUsage)>,
+}
+
+impl CpuSample {
+    fn now(pids: Vec<u32>) -> Result<Self> {
+        let nodes = pids.into_iter().map(|pid| Ok((pid, process_tree_usage(pid)?)));
+        let nodes = nodes.collect::<Result<_>>()?;
+        Ok(Self { sampled_at: Instant::now(), generator: own_usage()?, nodes })
+    }
+
+    /// Cores that the generator and all nodes together used since.
+    fn cores_since(&self) -> Result<(f64, f64)> {
+        let seconds = self.sampled_at.elapsed().as_secs_f64();
+        let cores =
+            |before: ResourceUsage, now: ResourceUsage| now.cpu.saturating_sub(before.cpu).as_secs_f64() / seconds;
+        let generator = cores(self.generator, own_usage()?);
+        let mut nodes = 0.0;
+        for (pid, before) in &self.nodes {
+            nodes += cores(*before, process_tree_usage(*pid)?);
+        }
+        Ok((generator, nodes))
+    }
+}
+
+/// What this process alone has used: the servers are its children.
+fn own_usage() -> Result<ResourceUsage> {
+    crate::resource_usage::process_usage(std::process::id())
+}
+
+struct LoadSender<P> {
+    number: u32,
+    senders: u32,
+    publisher: P,
+    stats: Arc<LoadStats>,
+    mailboxes: u32,
+    filler: [u8; MESSAGE_BYTES],
+}
+
+impl<P: Publisher> LoadSender<P> {
+    async fn run_closed_loop(self, window: u32) -> Result<()> {
+        let numbers = (u64::from(self.number)..).step_by(self.senders as usize);
+        let mut responses = FuturesUnordered::new();
+        for (sent, number) in (0..).zip(numbers) {
+            // Once the window is full, each answer makes room for a message.
+            if sent >= window {
+                let Some((sent, response)) = responses.next().await else { break };
+                self.stats.record_response(sent, response?);
+                if self.stats.started_at.elapsed() >= self.stats.measure_until {
+                    break;
+                }
+            }
+            let response = self.send(number, self.stats.started_at.elapsed()).await?;
+            responses.push(response);
+        }
+        self.drain_responses(responses).await
+    }
+
+    async fn run_open_loop(self, mut scheduled: mpsc::Receiver<(u64, Duration)>) -> Result<()> {
+        let mut responses = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                // What is due goes out before answers are counted.
+                biased;
+                due = scheduled.recv() => match due {
+                    Some((number, due)) => {
+                        let response = self.send(number, due).await?;
+                        responses.push(response);
+                    }
+                    None => break,
+                },
+                Some((sent, response)) = responses.next() => self.stats.record_response(sent, response?),
+            }
+        }
+        self.drain_responses(responses).await
+    }
+
+    /// Waits for the answers to the last messages.
+    async fn drain_responses(
+        &self,
+        mut responses: FuturesUnordered<impl Future<Output = (Duration, Result<bool>)>>,
+    ) -> Result<()> {
+        while let Some((sent, response)) = responses.next().await {
+            self.stats.record_response(sent, response?);
+        }
+        Ok(())
+    }
+
+    async fn send(
+        &self,
+        seq: u64,
+        sent_at: Duration,
+    ) -> Result<impl Future<Output = (Duration, Result<bool>)> + Send + use<P>> {
+        let mailbox = (seq % u64::from(self.mailboxes)) as u32;
+        let header = MessageHeader { run_id: self.stats.run_id, sent_at: sent_at, seq };
+        let response = self.publisher.send(mailbox, header.encode(&self.filler)).await?;
+        Ok(async move { (sent_at, response.await) })
+    }
+}
+
+/// Keeps the rate from a thread of its own: the async timer resolves only a millisecond, which
+/// would be most of the latency that is measured.
+fn pace(rate: u32, stats: &LoadStats, queues: &[mpsc::Sender<(u64, Duration)>]) -> Result<()> {
+    for number in 0u64.. {
+        let due = Duration::from_nanos(number * 1_000_000_000 / u64::from(rate));
+        if due >= stats.measure_until {
+            break;
+        }
+        let wait = due.saturating_sub(stats.started_at.elapsed());
+        if !wait.is_zero() {
+            // An early wake-up by a signal sends one message a little early.
+            let _ = poll(&mut [], Some(&Timespec::try_from(wait)?));
+        }
+        let queue = &queues[number as usize % queues.len()];
+        queue.try_send((number, due)).context("the rate cannot be kept")?;
+    }
+    Ok(())
+}

@@ -1,0 +1,52 @@
+//! Every operation is answered.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    checker::verdict::{Anomaly, CheckResult},
+    history::{History, MailboxNumber, MessageNumber, Operation, Phase},
+};
+
+/// Checks that each message was accepted or certainly refused before its sender gave it up. Senders
+/// repeat a message for longer than any fault lasts. Counts answered messages.
+pub fn check(history: &History) -> CheckResult {
+    let mut result = CheckResult::new("answered");
+    let mut in_flight: BTreeMap<MessageNumber, MailboxNumber> = BTreeMap::new();
+    for event in &history.events {
+        let Operation::Send { mailbox, message, .. } = &event.operation else { continue };
+        match event.phase {
+            Phase::Invoke => drop(in_flight.insert(*message, *mailbox)),
+            Phase::Ok | Phase::Fail => {
+                result.checked_count += u64::from(in_flight.remove(message).is_some())
+            }
+            // It stays open.
+            Phase::Unknown => {}
+        }
+    }
+    for (message, mailbox) in in_flight {
+        result.add_anomaly(Anomaly::Incomplete { mailbox, message });
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checker::{
+        Validity,
+        test_histories::{A, HistoryBuilder, append_op},
+    };
+
+    #[test]
+    fn send_without_response_is_reported() {
+        let valid = HistoryBuilder::default().send_ok(A, 1, 1).send_ok(A, 1, 2).build();
+        assert!(check(&valid).passed());
+        let send = Operation::Send { mailbox: A, priority: 1, message: MessageNumber(3) };
+        let invoked = append_op(valid, Phase::Invoke, send.clone());
+        let incomplete = Anomaly::Incomplete { mailbox: A, message: MessageNumber(3) };
+        assert_eq!(check(&invoked).anomalies, [incomplete]);
+        assert!(!check(&append_op(invoked.clone(), Phase::Unknown, send.clone())).passed());
+        assert!(check(&append_op(invoked, Phase::Ok, send)).passed());
+        assert_eq!(check(&History::default()).validity(), Validity::Unknown);
+    }
+}

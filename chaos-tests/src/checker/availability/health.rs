@@ -1,0 +1,176 @@
+//! Checks that status never says `healthy` while the loss of one node would stop a group.
+//!
+//! The check takes only the placement of voters from the status. Which nodes and links work
+//! follows from the injected faults. A fault counts from the time it is known to be installed,
+//! plus a detection time, until its remedy begins.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    checker::verdict::{Anomaly, CheckResult},
+    history::{Event, Fault, History, Operation, Phase},
+};
+
+/// A dead or stopped process cannot respond. The allowance is for the delivery of the signal.
+const PROCESS_DETECTION_DELAY: Duration = Duration::from_secs(1);
+/// The disk watchdog needs up to 7 s and a partition shows after 3 s. The rest is for busy hosts.
+const DETECTION_DELAY: Duration = Duration::from_secs(10);
+
+/// The faults in force, each with the time from which status must reflect it.
+#[derive(Default)]
+struct Outages {
+    nodes: BTreeMap<u16, Duration>,
+    links: BTreeMap<(u16, u16), Duration>,
+}
+
+impl Outages {
+    /// Ends the outages that `fault` may repair or replace.
+    fn on_invoked(&mut self, fault: &Fault) {
+        match fault {
+            Fault::HealAll | Fault::Restore { .. } => *self = Self::default(),
+            Fault::Heal | Fault::Partition { .. } => self.links.clear(),
+            Fault::Restart { .. }
+            | Fault::Resume { .. }
+            | Fault::RepairDisk { .. }
+            | Fault::Replace { .. }
+            | Fault::Join { .. }
+            | Fault::Upgrade { .. }
+            | Fault::Disk { .. } => self.nodes.retain(|node, _| !fault.nodes().contains(node)),
+            _ => {}
+        }
+    }
+
+    fn on_installed(&mut self, fault: &Fault, at: Duration) {
+        let detection_delay = match fault {
+            Fault::Kill { .. }
+            | Fault::Stop { .. }
+            | Fault::Pause { .. }
+            | Fault::PowerCut { .. }
+            | Fault::LoseDisk { .. } => PROCESS_DETECTION_DELAY,
+            Fault::Disk { rules, .. } if rules.lines().any(disables_disk) => DETECTION_DELAY,
+            Fault::Partition { cuts, .. } => {
+                return self.links.extend(cuts.iter().map(|cut| (*cut, at + DETECTION_DELAY)));
+            }
+            _ => return,
+        };
+        self.nodes.extend(fault.nodes().into_iter().map(|node| (node, at + detection_delay)));
+    }
+
+    /// Returns a voter without which no other voter could replicate to a majority at `time`.
+    fn critical_voter(&self, voters: &[u16], time: Duration) -> Option<u16> {
+        let is_down = |node: u16| self.nodes.get(&node).is_some_and(|since| *since <= time);
+        let is_cut = |from, to| self.links.get(&(from, to)).is_some_and(|since| *since <= time);
+        voters.iter().copied().find(|lost| {
+            let survivors =
+                || voters.iter().copied().filter(|node| node != lost && !is_down(*node));
+            !survivors().any(|leader| {
+                let reachable =
+                    survivors().filter(|node| !is_cut(leader, *node) && !is_cut(*node, leader));
+                reachable.count() * 2 > voters.len()
+            })
+        })
+    }
+}
+
+/// Returns whether a rule of `preload/powercut.c` blocks or fails every write until it is removed.
+fn disables_disk(rule: &str) -> bool {
+    let words: Vec<_> = rule.split_whitespace().collect();
+    matches!(
+        words[..],
+        [
+            "modify" | "grow" | "write" | "sync",
+            "*",
+            "stall" | "EIO" | "ENOSPC" | "EROFS" | "EDQUOT"
+        ]
+    )
+}
+
+/// Checks every reported status against the faults in force. Counts the reports.
+pub fn check(history: &History) -> CheckResult {
+    let mut result = CheckResult::new("health");
+    let mut outages = Outages::default();
+    for Event { at, phase, operation, .. } in &history.events {
+        match (phase, operation) {
+            (Phase::Invoke, Operation::Fault { fault, .. }) => outages.on_invoked(fault),
+            (Phase::Ok, Operation::Fault { fault, .. }) => outages.on_installed(fault, *at),
+            (_, Operation::Health { node, requested_at, is_healthy, voters }) => {
+                result.checked_count += 1;
+                let critical =
+                    voters.iter().find_map(|set| outages.critical_voter(set, *requested_at));
+                if let Some(critical) = critical.filter(|_| *is_healthy) {
+                    result.add_anomaly(Anomaly::FalselyHealthy {
+                        node: *node,
+                        requested_at: *requested_at,
+                        critical,
+                    });
+                }
+            }
+            _ => {}
+        }
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checker::test_histories::HistoryBuilder;
+
+    const THREE_VOTERS: &[u16] = &[1, 2, 3];
+
+    /// Returns whether the check accepts a status requested `seconds` after the faults.
+    fn accepts(faults: &[Fault], seconds: u64, is_healthy: bool, voters: &[u16]) -> bool {
+        let mut builder = HistoryBuilder::default();
+        for fault in faults {
+            builder.fault(fault.clone());
+        }
+        let (requested_at, voters) = (Duration::from_secs(seconds), vec![voters.to_vec()]);
+        builder
+            .wait(requested_at)
+            .push(Phase::Ok, Operation::Health { node: 1, requested_at, is_healthy, voters });
+        check(&builder.build()).passed()
+    }
+
+    fn disk_fault(rules: &str) -> Fault {
+        Fault::Disk { nodes: vec![3], rules: rules.to_owned() }
+    }
+
+    #[test]
+    fn healthy_status_during_fault_is_rejected_until_recovery() {
+        let cut = Fault::Partition { shape: "bridge".into(), cuts: vec![(2, 3)], clients: vec![] };
+        let cases = [
+            [disk_fault("modify * stall"), Fault::RepairDisk { nodes: vec![3] }],
+            [disk_fault("grow * ENOSPC"), Fault::HealAll],
+            [Fault::Pause { nodes: vec![3] }, Fault::Resume { nodes: vec![3] }],
+            [Fault::Kill { nodes: vec![3] }, Fault::Restart { nodes: vec![3] }],
+            [cut, Fault::Heal],
+        ];
+        for case in &cases {
+            let fault = &case[..1];
+            assert!(!accepts(fault, 11, true, THREE_VOTERS), "{fault:?}");
+            assert!(accepts(fault, 11, false, THREE_VOTERS), "{fault:?}");
+            assert!(accepts(fault, 11, true, &[1, 2, 3, 4, 5]), "five voters tolerate {fault:?}");
+            assert!(accepts(case, 11, true, THREE_VOTERS), "{case:?}");
+        }
+    }
+
+    #[test]
+    fn stall_may_take_longer_to_detect_than_crash() {
+        assert!(accepts(&[disk_fault("modify * stall")], 9, true, THREE_VOTERS));
+        assert!(!accepts(&[Fault::Kill { nodes: vec![3] }], 2, true, THREE_VOTERS));
+    }
+
+    #[test]
+    fn transient_disk_faults_do_not_count() {
+        for rules in ["sync * EIO count=1", "sync * delay=300"] {
+            assert!(accepts(&[disk_fault(rules)], 11, true, THREE_VOTERS), "{rules}");
+        }
+    }
+
+    #[test]
+    fn healthy_status_with_too_few_voters_is_rejected() {
+        assert!(accepts(&[], 1, true, THREE_VOTERS));
+        assert!(!accepts(&[], 1, true, &[1, 2]) && !accepts(&[], 1, true, &[1]));
+        assert!(!check(&History::default()).passed());
+    }
+}

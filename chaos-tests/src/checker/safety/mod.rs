@@ -1,0 +1,11 @@
+//! TODO: describe this module.
+
+pub mod bank;
+pub mod duplicates;
+pub mod entity_delivery;
+pub mod live_stream;
+pub mod order;
+pub mod registration;
+pub mod replicas;
+pub mod single_leader;
+pub mod total_queue;

@@ -1,0 +1,229 @@
+//! Order and gaps, per mailbox and priority.
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::{
+    checker::verdict::{Anomaly, CheckResult},
+    history::{Event, Fault, History, MailboxNumber, MessageNumber, Operation, Phase},
+};
+
+/// A queue: a mailbox and a priority.
+type QueueKey = (MailboxNumber, u8);
+
+/// Checks, for each mailbox and priority, that
+/// * numbers are first seen in rising order from 1, each following the one before or a skipped
+///   range (a number may be seen again later: that is at-least-once, and counted as repeated), or beginning
+///   2³² higher where the cluster was made anew of a backup,
+/// * a message whose sending began after another was accepted has the higher number.
+///
+/// Counts numbers seen for the first time.
+pub fn check(history: &History) -> CheckResult {
+    let mut result = CheckResult::new("order");
+    let mut queues: HashMap<QueueKey, SeqTracker> = HashMap::new();
+    let mut restores = 0;
+    for event in &history.events {
+        match &event.operation {
+            Operation::Deliver { mailbox, priority, seq, .. } => {
+                let tracker = queues.entry((*mailbox, *priority)).or_default();
+                tracker.on_delivered(&mut result, (*mailbox, *priority), (*seq, restores));
+            }
+            Operation::Fault { fault: Fault::Restore { .. }, .. } => {
+                restores += u64::from(event.phase == Phase::Invoke);
+            }
+            Operation::Skipped { mailbox, priority, from, to, .. } => {
+                queues.entry((*mailbox, *priority)).or_default().on_skipped(*from, *to);
+            }
+            _ => {}
+        }
+    }
+    check_acceptance_order(history, &mut result);
+    result
+}
+
+/// What was seen of a queue.
+#[derive(Debug, Default)]
+struct SeqTracker {
+    /// Everything up to here was seen or skipped, or reported as missing.
+    highest: u64,
+    /// Skipped ranges beyond `highest`, by first number.
+    skipped: BTreeMap<u64, u64>,
+    /// Numbers that were reported as missing.
+    missing: BTreeMap<u64, u64>,
+}
+
+impl SeqTracker {
+    fn on_delivered(
+        &mut self,
+        result: &mut CheckResult,
+        (mailbox, priority): QueueKey,
+        (seq, restores): (u64, u64),
+    ) {
+        if seq <= self.highest {
+            let is_late = self.missing.range(..=seq).next_back().is_some_and(|(_, to)| *to >= seq);
+            if is_late {
+                let highest = self.highest;
+                result.add_anomaly(Anomaly::OutOfOrder { mailbox, priority, highest, seq });
+            } else {
+                result.repeat_count += 1;
+            }
+            return;
+        }
+        result.checked_count += 1;
+        let expected = self.highest + 1;
+        let is_new_epoch = seq >> 32 > self.highest >> 32 && seq >> 32 <= restores;
+        if seq > expected && !is_new_epoch {
+            result.add_anomaly(Anomaly::Gap { mailbox, priority, expected, seq });
+            self.missing.insert(expected, seq - 1);
+        }
+        self.highest = seq;
+        self.advance_past_skipped();
+    }
+
+    fn on_skipped(&mut self, from: u64, to: u64) {
+        self.skipped.insert(from, to);
+        self.advance_past_skipped();
+    }
+
+    fn advance_past_skipped(&mut self) {
+        while let Some((from, to)) = self.skipped.first_key_value().map(|(from, to)| (*from, *to)) {
+            if from > self.highest + 1 {
+                break;
+            }
+            self.skipped.pop_first();
+            self.highest = self.highest.max(to);
+        }
+    }
+}
+
+fn check_acceptance_order(history: &History, result: &mut CheckResult) {
+    let seqs: HashMap<MessageNumber, u64> = history
+        .events
+        .iter()
+        .filter_map(|event| match &event.operation {
+            Operation::Deliver { seq, message: Some(message), .. } => Some((*message, *seq)),
+            _ => None,
+        })
+        .collect();
+    let mut accepted: HashMap<QueueKey, u64> = HashMap::new();
+    for Event { phase, operation, .. } in &history.events {
+        let Operation::Send { mailbox, priority, message } = operation else { continue };
+        let Some(seq) = seqs.get(message).copied() else { continue };
+        let highest = accepted.entry((*mailbox, *priority)).or_default();
+        match phase {
+            // `highest` is of messages that were accepted before this one's sending began.
+            Phase::Invoke if seq <= *highest => result.add_anomaly(Anomaly::AcceptedOutOfOrder {
+                mailbox: *mailbox,
+                message: *message,
+                seq,
+                accepted_before: *highest,
+            }),
+            Phase::Ok => *highest = (*highest).max(seq),
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        checker::test_histories::{
+            A, B, HistoryBuilder, append_op, delivery, replace_op, valid_history, without_op,
+        },
+        history::ReadId,
+    };
+
+    fn anomalies(history: &History) -> Vec<Anomaly> {
+        check(history).anomalies
+    }
+
+    #[test]
+    fn valid_history_passes_and_counts_first_deliveries() {
+        let result = check(&valid_history());
+        assert!(result.passed(), "{result:?}");
+        assert_eq!((result.checked_count, result.repeat_count), (6, 1));
+    }
+
+    #[test]
+    fn sequence_gap_is_reported() {
+        let gap = Anomaly::Gap { mailbox: A, priority: 1, expected: 3, seq: 4 };
+        assert_eq!(
+            anomalies(&append_op(valid_history(), Phase::Ok, delivery(A, 102, 1, 4, 30))),
+            [gap]
+        );
+    }
+
+    #[test]
+    fn gap_before_first_delivery_is_reported() {
+        let history = without_op(valid_history(), |op| *op == delivery(B, 200, 1, 1, 20));
+        let gap = Anomaly::Gap { mailbox: B, priority: 1, expected: 1, seq: 2 };
+        assert_eq!(anomalies(&history), [gap]);
+    }
+
+    #[test]
+    fn seqs_not_announced_as_skipped_are_reported_as_gap() {
+        let history = without_op(valid_history(), |op| matches!(op, Operation::Skipped { .. }));
+        let gap = Anomaly::Gap { mailbox: B, priority: 1, expected: 3, seq: 5 };
+        assert_eq!(anomalies(&history), [gap]);
+        let partial =
+            Operation::Skipped { mailbox: B, read_id: ReadId(200), priority: 1, from: 3, to: 3 };
+        let full =
+            Operation::Skipped { mailbox: B, read_id: ReadId(200), priority: 1, from: 3, to: 4 };
+        let gap = Anomaly::Gap { mailbox: B, priority: 1, expected: 4, seq: 5 };
+        assert_eq!(anomalies(&replace_op(valid_history(), &full, partial)), [gap]);
+    }
+
+    #[test]
+    fn swapped_deliveries_report_gap_and_out_of_order() {
+        let mut builder = HistoryBuilder::default();
+        builder.send_ok(A, 1, 1).send_ok(A, 1, 2).read(A, 100);
+        builder.deliver(A, 100, 1, 2, 2).deliver(A, 100, 1, 1, 1);
+        let gap = Anomaly::Gap { mailbox: A, priority: 1, expected: 1, seq: 2 };
+        let order = Anomaly::OutOfOrder { mailbox: A, priority: 1, highest: 2, seq: 1 };
+        assert_eq!(anomalies(&builder.build()), [gap, order]);
+    }
+
+    #[test]
+    fn redelivered_seq_is_not_anomaly() {
+        let history = append_op(valid_history(), Phase::Ok, delivery(B, 201, 1, 1, 20));
+        let result = check(&history);
+        assert!(result.passed());
+        assert_eq!(result.repeat_count, 2);
+    }
+
+    #[test]
+    fn seqs_are_independent_per_mailbox_and_priority() {
+        let mut builder = HistoryBuilder::default();
+        builder.send_ok(A, 1, 1).send_ok(A, 2, 2).send_ok(B, 1, 3);
+        builder.deliver(A, 1, 2, 1, 2).deliver(B, 2, 1, 1, 3).deliver(A, 1, 1, 1, 1);
+        assert_eq!(anomalies(&builder.build()), []);
+    }
+
+    #[test]
+    fn seqs_violating_acceptance_order_are_reported() {
+        let mut builder = HistoryBuilder::default();
+        builder.send_ok(A, 1, 1).send_ok(A, 1, 2).read(A, 100);
+        builder.deliver(A, 100, 1, 1, 2).deliver(A, 100, 1, 2, 1);
+        let anomaly = Anomaly::AcceptedOutOfOrder {
+            mailbox: A,
+            message: MessageNumber(2),
+            seq: 1,
+            accepted_before: 2,
+        };
+        assert_eq!(anomalies(&builder.build()), [anomaly]);
+    }
+
+    #[test]
+    fn concurrent_sends_may_take_either_order() {
+        let mut builder = HistoryBuilder::default();
+        builder.send(Phase::Invoke, A, 1, 1).send(Phase::Invoke, A, 1, 2);
+        builder.send(Phase::Ok, A, 1, 1).send(Phase::Ok, A, 1, 2).read(A, 100);
+        builder.deliver(A, 100, 1, 1, 2).deliver(A, 100, 1, 2, 1);
+        assert_eq!(anomalies(&builder.build()), []);
+    }
+
+    #[test]
+    fn empty_history_does_not_pass() {
+        assert!(!check(&History::default()).passed());
+    }
+}

@@ -1,0 +1,83 @@
+//! One owner: what a leader that is cut off may no longer do.
+
+use std::{collections::HashMap, time::Duration};
+
+use crate::{
+    checker::verdict::{Anomaly, CheckResult},
+    history::{Event, History, Operation},
+};
+
+/// For so long an older leader may still say that it acts after a newer one did. Its licence ends a
+/// second after it last heard a majority; whoever hears of two drops what the older one says. Three
+/// of them: the nodes share their processors with others.
+const STALE_LEADER_GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+/// Checks that no node says that it acts for a group, being asked [`STALE_LEADER_GRACE_PERIOD`] or more after another
+/// has said so in a newer term. Counts what nodes said.
+pub fn check(history: &History) -> CheckResult {
+    let mut result = CheckResult::new("owner");
+    // Of each group the terms that were seen to act, each when it was first seen.
+    let mut terms_by_group: HashMap<u32, Vec<(u64, Duration)>> = HashMap::new();
+    for Event { at, operation, .. } in &history.events {
+        let Operation::Leadership { node, requested_at, groups } = operation else { continue };
+        for (group, term) in groups {
+            result.checked_count += 1;
+            let terms = terms_by_group.entry(*group).or_default();
+            let newer_term = terms
+                .iter()
+                .filter(|(other, first_seen)| {
+                    other > term && *first_seen + STALE_LEADER_GRACE_PERIOD <= *requested_at
+                })
+                .map(|(other, _)| *other)
+                .max();
+            if let Some(newer_term) = newer_term {
+                let (group, node, term) = (*group, *node, *term);
+                result.add_anomaly(Anomaly::StaleLeader { group, node, term, newer_term });
+            }
+            if !terms.iter().any(|(other, _)| other == term) {
+                terms.push((*term, *at));
+            }
+        }
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::Phase;
+
+    fn leadership_event(requested_at: u64, node: u16, term: u64) -> Event {
+        let requested_at = Duration::from_millis(requested_at);
+        let operation = Operation::Leadership { node, requested_at, groups: vec![(7, term)] };
+        let at = requested_at + Duration::from_millis(50);
+        Event { at, process: 0, phase: Phase::Ok, operation }
+    }
+
+    #[test]
+    fn stale_leader_after_grace_period_is_reported() {
+        let events = vec![
+            leadership_event(0, 1, 3),
+            leadership_event(1_000, 2, 4),
+            leadership_event(2_000, 1, 3),
+            leadership_event(8_000, 2, 4),
+        ];
+        // For a moment both may think so.
+        assert!(check(&History { events: events.clone() }).passed());
+        let mut stale = events;
+        stale.push(leadership_event(9_000, 1, 3));
+        let anomalies = check(&History { events: stale }).anomalies;
+        assert_eq!(anomalies, [Anomaly::StaleLeader { group: 7, node: 1, term: 3, newer_term: 4 }]);
+        assert!(!check(&History::default()).passed());
+    }
+
+    #[test]
+    fn reelected_leader_with_newer_term_passes() {
+        let events = vec![
+            leadership_event(0, 1, 3),
+            leadership_event(5_000, 2, 4),
+            leadership_event(10_000, 1, 5),
+        ];
+        assert!(check(&History { events }).passed());
+    }
+}

@@ -1,0 +1,144 @@
+//! Many clients that all connect at once, and connect anew when their node closes on them.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+use rand::Rng as _;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    load::generator::fleet::register_devices,
+    wire::{AckMode, ClientEndpoint, Device, DialOptions, WsClient},
+};
+
+/// How long one may take to get in: all of them want to at the same moment.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long all of them may take: an unoptimised build on a busy machine takes some fifty a second.
+const ALL_CONNECTED_TIMEOUT: Duration = Duration::from_secs(150);
+/// The longest pause before the next attempt.
+const MAX_BACKOFF_MS: u64 = 1000;
+/// Between two looks at how many are in.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Clients behind one address.
+const CLIENTS_PER_IP: usize = 100;
+/// Addresses in the last place of one.
+const HOSTS_PER_SUBNET: usize = 250;
+
+#[derive(Debug, Default)]
+struct Counters {
+    /// How many are connected now.
+    connected: AtomicU32,
+    /// How often one got in.
+    connects: AtomicU32,
+}
+
+/// The clients.
+#[derive(Debug)]
+pub(super) struct ConnectionStorm {
+    clients: u32,
+    counters: Arc<Counters>,
+    cancel: CancellationToken,
+    tasks: JoinSet<()>,
+}
+
+impl ConnectionStorm {
+    /// Registers so many devices and lets them all connect; answers when all of them are.
+    pub(super) async fn start(nodes: &[SocketAddr], clients: u32) -> Result<Self> {
+        let name = format!("storm-{:08x}", rand::random::<u32>());
+        let endpoints: Vec<ClientEndpoint> =
+            nodes.iter().copied().map(ClientEndpoint::plain).collect();
+        let devices = register_devices(&endpoints, &name, clients).await?;
+        let counters = Arc::new(Counters::default());
+        let mut tasks = JoinSet::new();
+        let cancel = CancellationToken::new();
+        for (index, device) in devices.into_iter().enumerate() {
+            let client = run_client(nodes.to_vec(), index, device, counters.clone());
+            let cancel = cancel.clone();
+            tasks.spawn(async move {
+                let _stopped: Option<()> = cancel.run_until_cancelled(client).await;
+            });
+        }
+        let storm = Self { clients, counters, cancel, tasks };
+        storm.wait_all_connected().await?;
+        Ok(storm)
+    }
+
+    /// Waits until all are connected.
+    pub(super) async fn wait_all_connected(&self) -> Result<()> {
+        let started_at = Instant::now();
+        while self.connected() < self.clients {
+            let (connected, clients) = (self.connected(), self.clients);
+            ensure!(
+                started_at.elapsed() < ALL_CONNECTED_TIMEOUT,
+                "{connected} of {clients} clients are in after {ALL_CONNECTED_TIMEOUT:?}"
+            );
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// How many are connected now.
+    pub(super) fn connected(&self) -> u32 {
+        self.counters.connected.load(Ordering::Relaxed)
+    }
+
+    /// How often one connected anew.
+    pub(super) fn reconnects(&self) -> u32 {
+        self.counters.connects.load(Ordering::Relaxed).saturating_sub(self.clients)
+    }
+
+    /// Lets all go.
+    pub(super) async fn stop(mut self) {
+        self.cancel.cancel();
+        while self.tasks.join_next().await.is_some() {}
+    }
+}
+
+/// Where a client calls from: of one address only some tens of thousands of connections can come.
+fn source_ip(index: usize) -> IpAddr {
+    let address = index / CLIENTS_PER_IP;
+    let [third, last] = [address / HOSTS_PER_SUBNET, 1 + address % HOSTS_PER_SUBNET];
+    IpAddr::V4(Ipv4Addr::new(127, 30, third as u8, last as u8))
+}
+
+async fn run_client(nodes: Vec<SocketAddr>, index: usize, device: Device, counters: Arc<Counters>) {
+    for attempt in index.. {
+        let node = nodes[attempt % nodes.len()];
+        let dial = DialOptions {
+            source: Some(source_ip(index)),
+            ..DialOptions::new(node, CONNECT_TIMEOUT)
+        };
+        if let Ok(mut socket) = WsClient::connect(dial, &device.api_key, AckMode::Pong).await {
+            counters.connected.fetch_add(1, Ordering::Relaxed);
+            counters.connects.fetch_add(1, Ordering::Relaxed);
+            // Only the end of the connection ends this.
+            while socket.next_text().await.is_ok() {}
+            counters.connected.fetch_sub(1, Ordering::Relaxed);
+        }
+        let backoff_ms = rand::rng().random_range(0..=MAX_BACKOFF_MS);
+        sleep(Duration::from_millis(backoff_ms)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn five_thousand_clients_use_fifty_source_ips() {
+        let addresses: std::collections::BTreeSet<_> = (0..5_000).map(source_ip).collect();
+        assert_eq!(addresses.len(), 50);
+        assert_eq!(source_ip(25_000), IpAddr::V4(Ipv4Addr::new(127, 30, 1, 1)));
+    }
+}

@@ -1,0 +1,234 @@
+//! One large file through a cluster: how fast beside `cp`, and what it takes of the nodes' memory.
+
+use std::{fs::File, io::Write as _, path::Path, process::Command, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use futures_util::future::try_join_all;
+use http_body_util::BodyExt as _;
+use hyper::StatusCode;
+use serde::Serialize;
+use tokio::time::{Instant, interval, timeout};
+
+use crate::{
+    load::target::TargetCluster,
+    wire::{ClientEndpoint, Device, register},
+};
+
+const MIB: usize = 1 << 20;
+/// Between two looks at the nodes' memory: about what a chunk takes.
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a call, or a piece of an answer, may take: longer than a node tries.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// What to measure.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Params {
+    /// The file, in MiB.
+    pub mib: u32,
+    /// Chunks under way at a time, of a MiB each, all through the first node.
+    pub at_once: u32,
+}
+
+/// How long all of the file took.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Throughput {
+    /// From its first byte to its last.
+    pub seconds: f64,
+    /// The same as a rate.
+    pub mib_per_second: f64,
+}
+
+/// What came of it.
+#[derive(Clone, Debug, Serialize)]
+pub struct FileTransferReport {
+    /// What was measured.
+    #[serde(flatten)]
+    pub plan: Params,
+    /// Until all chunks were accepted.
+    pub upload: Throughput,
+    /// One GET at the last node, each byte compared.
+    pub download: Throughput,
+    /// `cp` of as many bytes beside the first node's data.
+    pub cp: Throughput,
+    /// The same until the copy was on the disk.
+    pub cp_synced: Throughput,
+    /// By how much the heap and stacks of each node had grown at most, in MiB.
+    pub anonymous_growth_mib: Vec<f64>,
+}
+
+impl Params {
+    fn throughput_since(self, started: Instant) -> Throughput {
+        let seconds = started.elapsed().as_secs_f64();
+        Throughput { seconds, mib_per_second: f64::from(self.mib) / seconds }
+    }
+}
+
+/// The file: the same random chunk again and again, each beginning with its index.
+#[derive(Clone)]
+struct FileContent(Vec<u8>);
+
+impl FileContent {
+    fn random() -> Self {
+        let mut bytes = vec![0; MIB];
+        rand::fill(&mut bytes[..]);
+        Self(bytes)
+    }
+
+    fn chunk(&mut self, index: u32) -> &[u8] {
+        self.0[..4].copy_from_slice(&index.to_be_bytes());
+        &self.0
+    }
+
+    /// Whether these bytes stand at this place.
+    fn matches_at(&mut self, mut offset: usize, mut bytes: &[u8]) -> bool {
+        while !bytes.is_empty() {
+            let expected = &self.chunk((offset / MIB) as u32)[offset % MIB..];
+            let (part, rest) = bytes.split_at(bytes.len().min(expected.len()));
+            if !expected.starts_with(part) {
+                return false;
+            }
+            (offset, bytes) = (offset + part.len(), rest);
+        }
+        true
+    }
+}
+
+/// Copies a file, sends it from one device to another, and fetches it.
+///
+/// # Errors
+/// When a chunk is refused, or the file does not come back as it was.
+pub async fn run(target: &TargetCluster, params: Params) -> Result<FileTransferReport> {
+    let content = FileContent::random();
+    // First: afterwards the nodes have work for the disk.
+    let (directory, cp_content) = (target.base_dir()?.to_owned(), content.clone());
+    let (cp, cp_synced) =
+        tokio::task::spawn_blocking(move || measure_cp(&directory, cp_content, params)).await??;
+    let endpoints = target.endpoints();
+    let (first, last) = endpoints.first().zip(endpoints.last()).context("there is no node")?;
+    let name = || format!("file-{:016x}", rand::random::<u64>());
+    let sender = register(&mut first.rest_client(None), &name(), REQUEST_TIMEOUT).await?;
+    let recipient = register(&mut last.rest_client(None), &name(), REQUEST_TIMEOUT).await?;
+    let mut transfer = std::pin::pin!(async {
+        let started = Instant::now();
+        let id = upload(first, &sender, &recipient, &content, params).await?;
+        let (upload, started) = (params.throughput_since(started), Instant::now());
+        download(last, &recipient, &id, content.clone(), params).await?;
+        anyhow::Ok((upload, params.throughput_since(started)))
+    });
+    let before = target.current_stats()?;
+    let mut anonymous_growth_mib = vec![0.0_f64; before.len()];
+    let mut ticker = interval(MEMORY_SAMPLE_INTERVAL);
+    loop {
+        let done = tokio::select! {
+            // The work is nearly always ready, and would leave no time to look.
+            biased;
+            _ = ticker.tick() => None,
+            done = &mut transfer => Some(done?),
+        };
+        for ((peak, before), now) in
+            anonymous_growth_mib.iter_mut().zip(&before).zip(target.current_stats()?)
+        {
+            let growth = now.anonymous_bytes.saturating_sub(before.anonymous_bytes);
+            *peak = peak.max(growth as f64 / MIB as f64);
+        }
+        ticker.reset();
+        if let Some((upload, download)) = done {
+            return Ok(FileTransferReport {
+                plan: params,
+                upload,
+                download,
+                cp,
+                cp_synced,
+                anonymous_growth_mib,
+            });
+        }
+    }
+}
+
+/// Answers the file's id.
+async fn upload(
+    endpoint: &ClientEndpoint,
+    sender: &Device,
+    recipient: &Device,
+    content: &FileContent,
+    params: Params,
+) -> Result<String> {
+    let upload_worker = async |first: u32| {
+        let (mut rest, mut content) =
+            (endpoint.rest_client(Some(&sender.api_key)), content.clone());
+        let (to, total, mut id) = (&recipient.id, params.mib, None);
+        for index in (first..total).step_by(params.at_once as usize) {
+            let mut body = format!(
+                "{{\"message_id\":\"file\",\"recipient_id\":\"{to}\",\"chunk_index\":{index},\
+                 \"total_chunks\":{total},\"chunk_data\":\""
+            );
+            body.push_str(&STANDARD.encode(content.chunk(index)));
+            body.push_str("\"}");
+            let reply =
+                rest.post_raw("/api/v1/files/chunk", body, REQUEST_TIMEOUT).await?.parse()?;
+            ensure!(reply.status == StatusCode::OK, "chunk {index}: {}", reply.body);
+            id = reply.body["file_id"].as_str().map(str::to_owned);
+        }
+        Ok(id)
+    };
+    let ids = try_join_all((0..params.at_once).map(upload_worker)).await?;
+    ids.into_iter().flatten().next().context("no answer names the file")
+}
+
+async fn download(
+    endpoint: &ClientEndpoint,
+    recipient: &Device,
+    id: &str,
+    mut content: FileContent,
+    params: Params,
+) -> Result<()> {
+    let rest = endpoint.rest_client(Some(&recipient.api_key));
+    let mut response = rest.get_streaming(&format!("/api/v1/files/{id}"), REQUEST_TIMEOUT).await?;
+    ensure!(response.status() == StatusCode::OK, "the file is refused: {}", response.status());
+    let mut offset = 0;
+    while let Some(frame) = timeout(REQUEST_TIMEOUT, response.frame()).await? {
+        let bytes = frame?.into_data().unwrap_or_default();
+        ensure!(content.matches_at(offset, &bytes), "the file is another one behind byte {offset}");
+        offset += bytes.len();
+    }
+    ensure!(offset == params.mib as usize * MIB, "the file has {offset} bytes");
+    Ok(())
+}
+
+/// Until `cp` has ended, and until its copy is on the disk.
+fn measure_cp(
+    directory: &Path,
+    mut content: FileContent,
+    params: Params,
+) -> Result<(Throughput, Throughput)> {
+    let directory = tempfile::tempdir_in(directory)?;
+    let [from, to] = ["from", "to"].map(|name| directory.path().join(name));
+    let mut file = File::create(&from)?;
+    for index in 0..params.mib {
+        file.write_all(content.chunk(index))?;
+    }
+    file.sync_all()?;
+    let started = Instant::now();
+    // Some file systems would copy no byte.
+    let status = Command::new("cp").arg("--reflink=never").args([&from, &to]).status()?;
+    ensure!(status.success(), "cp ended with {status}");
+    let copied = params.throughput_since(started);
+    File::open(&to)?.sync_all()?;
+    Ok((copied, params.throughput_since(started)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn content_check_detects_modified_or_misplaced_bytes() {
+        let mut content = FileContent::random();
+        let mut chunks = [content.chunk(0).to_vec(), content.chunk(1).to_vec()].concat();
+        assert!(content.matches_at(5, &chunks[5..]));
+        assert!(!content.matches_at(MIB, &chunks));
+        chunks[MIB + 9] ^= 1;
+        assert!(!content.matches_at(5, &chunks[5..]));
+    }
+}

@@ -1,0 +1,17 @@
+//! TODO: describe this module.
+
+pub mod calls;
+pub mod closed_loop;
+pub mod cold_start;
+pub mod cpu_stalls;
+pub mod entities;
+pub mod failover;
+pub mod file_transfer;
+pub mod fsync;
+pub mod idle_cpu;
+pub mod idle_memory;
+pub mod idle_overhead;
+pub mod mosaic_records;
+pub mod open_loop;
+pub mod rate_sweep;
+pub mod stored_messages;

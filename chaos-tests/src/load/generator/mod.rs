@@ -1,0 +1,11 @@
+//! TODO: describe this module.
+
+pub(crate) mod backoff;
+pub(crate) mod counters;
+pub mod fleet;
+pub mod idle_clients;
+pub(crate) mod prefill;
+mod recipient;
+pub(crate) mod send_queue;
+pub mod traffic;
+pub(crate) mod web_users;

@@ -1,0 +1,116 @@
+//! Messages that wait: many are sent to mailboxes whose devices never come again.
+
+use anyhow::{Context as _, Result, ensure};
+use tokio::{task::JoinSet, time::sleep};
+
+use super::{
+    backoff::POLL_INTERVAL,
+    counters::{message_frame, parse_summary},
+    fleet::{
+        REQUEST_TIMEOUT, connect_sockets, random_content, register_devices, register_named_devices,
+    },
+};
+use crate::{
+    load::benchmarks::closed_loop::DEFAULT_SENDERS,
+    wire::{ClientEndpoint, WsClient},
+};
+
+/// Messages in flight on each connection.
+const MAX_IN_FLIGHT: u64 = 64;
+/// Messages that a sender may have to send again: leaderships move in the first seconds.
+const MAX_RETRIES: u32 = 1_000;
+/// Begins each message's id; its number follows.
+const MESSAGE_ID_PREFIX: &str = "fill-";
+
+/// What is sent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Prefill {
+    /// How many messages are to wait at the end.
+    pub(crate) messages: u64,
+    /// Mailboxes they go to, in turn.
+    pub(crate) mailboxes: u32,
+    /// Content of each, in bytes before Base64.
+    pub(crate) content_bytes: usize,
+}
+
+impl Prefill {
+    /// Sends messages number `from` and up to the last; answers when all are accepted.
+    pub(crate) async fn run(&self, endpoints: &[ClientEndpoint], from: u64) -> Result<()> {
+        // For ids that nobody has registered little may wait.
+        let mailboxes_used =
+            |messages| u32::try_from(messages).unwrap_or(u32::MAX).min(self.mailboxes);
+        register_named_devices(
+            endpoints,
+            &recipient_prefix(),
+            mailboxes_used(from)..mailboxes_used(self.messages),
+        )
+        .await?;
+        let senders = register_devices(endpoints, "fill-from", DEFAULT_SENDERS).await?;
+        let dial = |index: usize| endpoints[index % endpoints.len()].dial_options(REQUEST_TIMEOUT);
+        let dials =
+            senders.into_iter().enumerate().map(|(index, device)| (dial(index), device)).collect();
+        let content = random_content(self.content_bytes);
+        let mut tasks = JoinSet::new();
+        for (number, socket) in (0..).zip(connect_sockets(dials).await?) {
+            let numbers = (from + number..self.messages).step_by(DEFAULT_SENDERS as usize);
+            tasks.spawn(send_messages(socket, self.mailboxes, content.clone(), numbers));
+        }
+        while let Some(result) = tasks.join_next().await {
+            result.context("a sender failed")??;
+        }
+        Ok(())
+    }
+}
+
+/// The same in all stages of a run, and others in the next one on a cluster that stays.
+fn recipient_prefix() -> String {
+    format!("fill-to-{}", std::process::id())
+}
+
+async fn send_messages(
+    mut socket: WsClient,
+    mailboxes: u32,
+    content: String,
+    numbers: impl Iterator<Item = u64>,
+) -> Result<()> {
+    let prefix = recipient_prefix();
+    let frame = |number: u64| {
+        let mailbox = format!("{prefix}-{}", number % u64::from(mailboxes));
+        message_frame(&mailbox, &format!("{MESSAGE_ID_PREFIX}{number}"), &content)
+    };
+    let (mut in_flight, mut retries) = (0, 0);
+    let mut numbers = numbers.fuse();
+    loop {
+        let next = if in_flight < MAX_IN_FLIGHT { numbers.next() } else { None };
+        if let Some(number) = next {
+            socket.send_text(frame(number)).await?;
+            in_flight += 1;
+            continue;
+        }
+        if in_flight == 0 {
+            return Ok(());
+        }
+        match read_rejection(&mut socket).await? {
+            None => in_flight -= 1,
+            // Leaders settle after a start: the id makes it safe to ask again.
+            Some(number) => {
+                retries += 1;
+                ensure!(retries < MAX_RETRIES, "too many messages are not accepted");
+                sleep(POLL_INTERVAL).await;
+                socket.send_text(frame(number)).await?;
+            }
+        }
+    }
+}
+
+/// Reads an answer: `None` where a message was accepted, else which one was not.
+async fn read_rejection(socket: &mut WsClient) -> Result<Option<u64>> {
+    let text = socket.next_text().await?;
+    let frame = parse_summary(&text)?;
+    if frame.kind == "accepted" {
+        return Ok(None);
+    }
+    let id = frame.message_id.as_deref().and_then(|id| id.strip_prefix(MESSAGE_ID_PREFIX));
+    let number = id.and_then(|number| number.parse().ok());
+    number.map(Some).with_context(|| format!("a sender was answered {text}"))
+}

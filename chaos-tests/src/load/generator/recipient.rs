@@ -1,0 +1,136 @@
+//! Recipients: they read and acknowledge by themselves, by either way.
+
+use std::{fmt::Write as _, sync::Arc, time::Duration};
+
+use anyhow::{Context as _, Result, bail};
+use futures_util::FutureExt as _;
+use hyper::StatusCode;
+
+use super::counters::{Counters, FrameSummary, parse_summary};
+use crate::wire::{RestClient, WsClient};
+
+/// How many messages are acknowledged with one frame at most.
+const MAX_ACK_BATCH: usize = 64;
+/// The most messages of one answer: what the contract allows.
+const MAX_POLL_MESSAGES: usize = 1_000;
+/// How long a poll waits for messages, in seconds.
+const POLL_WAIT_SECONDS: u64 = 30;
+/// How long one request may take beyond that.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Reads from a WebSocket and acknowledges: at once when nothing more has come, else in batches.
+pub(crate) async fn run_ws(mut socket: WsClient, counters: Arc<Counters>) -> Result<()> {
+    let mut acks = AckBatch::for_ws();
+    let mut expected_seq = 1;
+    loop {
+        let is_full = acks.count == MAX_ACK_BATCH;
+        let ready = if is_full { None } else { socket.next_text().now_or_never() };
+        let text = match ready {
+            Some(text) => text?,
+            None if acks.count == 0 => socket.next_text().await?,
+            None => {
+                socket.send_text(acks.take()).await?;
+                continue;
+            }
+        };
+        let frame = parse_summary(&text)?;
+        match (&*frame.kind, frame.message_id) {
+            ("message", Some(id)) => {
+                expected_seq = counters.record_delivered(&id, frame.seq, expected_seq);
+                acks.add(&id);
+            }
+            _ => bail!("a recipient got {text}"),
+        }
+    }
+}
+
+/// Polls over REST, and acknowledges all that an answer brought with one request.
+pub(crate) async fn run_rest(
+    mut rest: RestClient,
+    device: String,
+    counters: Arc<Counters>,
+) -> Result<()> {
+    let path = format!(
+        "/api/v1/messages/receive/{device}?limit={MAX_POLL_MESSAGES}&wait={POLL_WAIT_SECONDS}"
+    );
+    let mut acks = AckBatch::for_rest();
+    let mut expected_seq = 1;
+    loop {
+        let response =
+            rest.get_raw(&path, REQUEST_TIMEOUT).await.context("a recipient cannot poll")?;
+        if response.status != StatusCode::OK {
+            return Err(response.parse()?.into_error()).context("a recipient was refused");
+        }
+        let messages: Vec<FrameSummary<'_>> = serde_json::from_slice(&response.bytes)?;
+        for message in &messages {
+            let id = message.message_id.as_deref().context("a message without an id")?;
+            expected_seq = counters.record_delivered(id, message.seq, expected_seq);
+            acks.add(id);
+        }
+        if messages.is_empty() {
+            continue;
+        }
+        let body = acks.take();
+        let response = rest.post_raw("/api/v1/messages/acknowledge", body, REQUEST_TIMEOUT).await?;
+        if response.status != StatusCode::OK {
+            return Err(response.parse()?.into_error()).context("an acknowledgement was refused");
+        }
+    }
+}
+
+/// An acknowledgement that is being written, as JSON. Ids of a run need no escapes.
+struct AckBatch {
+    prefix: &'static str,
+    text: String,
+    count: usize,
+}
+
+impl AckBatch {
+    /// Over WebSocket.
+    fn for_ws() -> Self {
+        Self::new(r#"{"type":"ack","message_ids":["#)
+    }
+
+    /// Over REST.
+    fn for_rest() -> Self {
+        Self::new(r#"{"message_ids":["#)
+    }
+
+    fn new(prefix: &'static str) -> Self {
+        Self { prefix, text: prefix.to_owned(), count: 0 }
+    }
+
+    fn add(&mut self, id: &str) {
+        let comma = if self.count == 0 { "" } else { "," };
+        // Writing to a string cannot fail.
+        let _ = write!(self.text, "{comma}\"{id}\"");
+        self.count += 1;
+    }
+
+    /// What was written; the next one begins.
+    fn take(&mut self) -> String {
+        self.count = 0;
+        let mut text = std::mem::replace(&mut self.text, self.prefix.to_owned());
+        text.push_str("]}");
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn ack_batch_encodes_valid_json() {
+        let mut acks = AckBatch::for_ws();
+        for ids in [vec!["a"], vec!["b", "c"]] {
+            for id in &ids {
+                acks.add(id);
+            }
+            let text: Value = serde_json::from_str(&acks.take()).unwrap();
+            assert_eq!(text, json!({"type": "ack", "message_ids": ids}));
+        }
+    }
+}

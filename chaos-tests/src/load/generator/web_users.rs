@@ -1,0 +1,72 @@
+//! Web users by the thousand, whom an issuer of ours speaks for: none has to sign in.
+
+use std::io::Write as _;
+
+use anyhow::{Result, ensure};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
+use hyper::StatusCode;
+use ring::hmac;
+use tempfile::NamedTempFile;
+use tokio::time::{Instant, sleep};
+
+use super::{backoff::POLL_INTERVAL, fleet::REQUEST_TIMEOUT};
+use crate::{
+    clock::unix_seconds, cluster::ClusterOptions, load::target::ClusterSpec, wire::RestClient,
+};
+
+/// For how long a token counts, in seconds: longer than any run.
+const TOKEN_TTL_SECONDS: u64 = 24 * 60 * 60;
+
+/// Who says who web users are.
+pub(crate) struct JwtIssuer {
+    secret_file: NamedTempFile,
+    key: hmac::Key,
+    expires_at: u64,
+}
+
+impl JwtIssuer {
+    pub(crate) fn new() -> Result<Self> {
+        let text = BASE64.encode(rand::random::<[u8; 32]>());
+        let mut secret_file = NamedTempFile::new()?;
+        secret_file.write_all(text.as_bytes())?;
+        let key = hmac::Key::new(hmac::HMAC_SHA256, text.as_bytes());
+        Ok(Self { secret_file, key, expires_at: unix_seconds() + TOKEN_TTL_SECONDS })
+    }
+
+    /// A cluster that believes it.
+    pub(crate) fn cluster_options(&self, spec: &ClusterSpec) -> ClusterOptions {
+        let path = self.secret_file.path();
+        let issuers = format!("[{{issuer=\"load\",audience=\"load\",secret-file={path:?}}}]");
+        let mut options = spec.to_options("entities");
+        options.settings.push(("HELIOGRAPH_MESH__ISSUERS".to_owned(), issuers));
+        options
+    }
+
+    /// The token of a user (RFC 7519).
+    pub(crate) fn token(&self, user: u64) -> String {
+        let claims =
+            format!(r#"{{"iss":"load","aud":"load","sub":"{user}","exp":{}}}"#, self.expires_at);
+        let signing_input =
+            [r#"{"alg":"HS256","typ":"JWT"}"#, &claims].map(|part| BASE64.encode(part)).join(".");
+        let signature = hmac::sign(&self.key, signing_input.as_bytes());
+        format!("{signing_input}.{}", BASE64.encode(signature))
+    }
+}
+
+/// Has an account give out a number, which is one change of its entity; until that is answered.
+pub(crate) async fn allocate_packet_id(rest: &mut RestClient, token: &str) -> Result<()> {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    rest.set_api_key(token);
+    loop {
+        let body = r#"{"count":1}"#.to_owned();
+        let response = rest.post_raw("/api/v1/mesh/packet-ids", body, REQUEST_TIMEOUT).await?;
+        if response.status == StatusCode::OK {
+            return Ok(());
+        }
+        let reply = response.parse()?;
+        // Leaders settle after a start.
+        let is_transient = reply.status == StatusCode::SERVICE_UNAVAILABLE;
+        ensure!(is_transient && Instant::now() < deadline, "{} {}", reply.status, reply.body);
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,229 @@
+//! What a history shows second by second, and in sum. Pure.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::Duration,
+};
+
+use serde::Serialize;
+
+use crate::{
+    checker::{Verdict, availability::latency},
+    history::{Fault, History, MessageNumber, Operation, Phase},
+};
+
+/// The most seconds that are looked at one by one: a week.
+const MAX_SECONDS: usize = 7 * 24 * 3600;
+
+/// One second of a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SecondStats {
+    /// Messages accepted in it.
+    pub accepted: u32,
+    /// Messages delivered in it.
+    pub delivered: u32,
+    /// Half of those accepted had waited no longer, in milliseconds.
+    pub p50_ms: u32,
+    /// The one that had waited longest, in milliseconds.
+    pub max_ms: u32,
+}
+
+/// A run, second by second.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TimeSeries {
+    /// From its start on.
+    pub seconds: Vec<SecondStats>,
+}
+
+/// A fault from its beginning to its remedy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct FaultSpan {
+    /// When it began.
+    pub(super) start: Duration,
+    /// When its remedy was complete.
+    pub(super) end: Duration,
+    /// What it is.
+    pub(super) label: String,
+    /// What came of it: *installed*, *skipped*, *indeterminate*.
+    pub(super) outcome: &'static str,
+    /// Whom it hit: node, groups led.
+    pub(super) targets: String,
+    /// What showed it, or why not.
+    pub(super) evidence: String,
+}
+
+/// What is counted.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct RunSummary {
+    /// Length of the run.
+    pub seconds: u64,
+    /// Messages sent.
+    pub sent: u64,
+    /// Of them accepted.
+    pub accepted: u64,
+    /// Deliveries, repeated ones too.
+    pub delivered: u64,
+    /// Messages that were acknowledged.
+    pub acknowledged: u64,
+    /// Frames of live streams that were heard.
+    pub live: u64,
+    /// Devices registered beside.
+    pub registered: u64,
+    /// How long senders waited, in milliseconds: p50, p99, longest.
+    pub waits_ms: [u64; 3],
+    /// Of each kind of fault: how often installed, and the pauses after it in milliseconds: p50, p99,
+    /// longest, in the slowest mailbox.
+    pub recovery: BTreeMap<String, RecoveryStats>,
+}
+
+/// The pauses after faults of one kind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct RecoveryStats {
+    /// How many.
+    pub count: usize,
+    /// Half of them were no longer.
+    pub p50_ms: u64,
+    /// Of a hundred, ninety-nine were no longer.
+    pub p99_ms: u64,
+    /// The longest.
+    pub max_ms: u64,
+}
+
+impl TimeSeries {
+    /// Of a history.
+    pub fn from_history(history: &History) -> Self {
+        let end = history.events.last().map_or(0, |event| event.at.as_secs() as usize + 1);
+        let mut seconds = vec![SecondStats::default(); end.min(MAX_SECONDS)];
+        let mut latencies: Vec<Vec<u32>> = vec![Vec::new(); seconds.len()];
+        let mut invoked_at: HashMap<MessageNumber, Duration> = HashMap::new();
+        for event in &history.events {
+            let index = event.at.as_secs() as usize;
+            let Some(second) = seconds.get_mut(index) else { break };
+            match (&event.operation, event.phase) {
+                (Operation::Send { message, .. }, Phase::Invoke) => {
+                    invoked_at.insert(*message, event.at);
+                }
+                (Operation::Send { message, .. }, Phase::Ok) => {
+                    second.accepted += 1;
+                    let latency_ms = invoked_at.remove(message).map_or(0, |invoked_at| {
+                        u32::try_from((event.at - invoked_at).as_millis()).unwrap_or(u32::MAX)
+                    });
+                    latencies[index].push(latency_ms);
+                }
+                (Operation::Deliver { .. }, _) => second.delivered += 1,
+                _ => {}
+            }
+        }
+        for (second, mut latencies) in seconds.iter_mut().zip(latencies) {
+            latencies.sort_unstable();
+            second.p50_ms = latencies.get(latencies.len() / 2).copied().unwrap_or(0);
+            second.max_ms = latencies.last().copied().unwrap_or(0);
+        }
+        Self { seconds }
+    }
+}
+
+impl RunSummary {
+    /// Of a history and what was found in it.
+    pub fn from_history(history: &History, verdict: &Verdict) -> Self {
+        let count = |weight: &dyn Fn(&Operation, Phase) -> u64| {
+            history.events.iter().map(|event| weight(&event.operation, event.phase)).sum::<u64>()
+        };
+        let sends = |expected| {
+            count(&move |operation, phase| {
+                u64::from(phase == expected && matches!(operation, Operation::Send { .. }))
+            })
+        };
+        let latencies = latency::accept_latency(history, Duration::ZERO);
+        let mut pauses: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+        for pause in &verdict.downtimes {
+            let millis = pause.worst_mailbox.as_millis() as u64;
+            pauses.entry(pause.fault.kind().to_owned()).or_default().push(millis);
+        }
+        Self {
+            seconds: history.events.last().map_or(0, |event| event.at.as_secs()),
+            sent: sends(Phase::Invoke),
+            accepted: sends(Phase::Ok),
+            delivered: count(&|operation, _| {
+                u64::from(matches!(operation, Operation::Deliver { .. }))
+            }),
+            acknowledged: count(&|operation, phase| match operation {
+                Operation::Acknowledge { messages, .. } if phase == Phase::Invoke => {
+                    messages.len() as u64
+                }
+                _ => 0,
+            }),
+            live: count(&|operation, _| {
+                u64::from(matches!(operation, Operation::ReceiveLive { .. }))
+            }),
+            registered: count(&|operation, phase| {
+                u64::from(phase == Phase::Ok && matches!(operation, Operation::Register { .. }))
+            }),
+            waits_ms: [latencies.p50, latencies.p99, latencies.max]
+                .map(|wait| wait.as_millis() as u64),
+            recovery: pauses
+                .into_iter()
+                .map(|(kind, pauses)| (kind, recovery_stats(pauses)))
+                .collect(),
+        }
+    }
+}
+
+fn recovery_stats(mut pauses: Vec<u64>) -> RecoveryStats {
+    pauses.sort_unstable();
+    let at = |percent: usize| pauses.get((pauses.len() - 1) * percent / 100).copied().unwrap_or(0);
+    RecoveryStats { count: pauses.len(), p50_ms: at(50), p99_ms: at(99), max_ms: at(100) }
+}
+
+/// All faults but remedies, each until the next remedy is complete.
+pub(super) fn fault_spans(history: &History) -> Vec<FaultSpan> {
+    let mut spans: Vec<FaultSpan> = Vec::new();
+    let mut active: Vec<usize> = Vec::new();
+    for event in &history.events {
+        let Operation::Fault { fault, targets, reason: evidence } = &event.operation else {
+            continue;
+        };
+        match event.phase {
+            Phase::Invoke if !fault.is_recovery() => {
+                let targets = targets.iter().map(|hit| {
+                    format!("node {} ({} of {} led)", hit.node, hit.leader_count, hit.replica_count)
+                });
+                active.push(spans.len());
+                spans.push(FaultSpan {
+                    start: event.at,
+                    end: event.at,
+                    label: fault.to_string(),
+                    outcome: "indeterminate",
+                    targets: targets.collect::<Vec<_>>().join(", "),
+                    evidence: String::new(),
+                });
+            }
+            Phase::Invoke => {}
+            phase if fault.is_recovery() => {
+                let _ = phase;
+                for span in active.drain(..) {
+                    spans[span].end = event.at;
+                }
+            }
+            phase => {
+                let Some(span) = spans.last_mut() else { continue };
+                span.end = event.at;
+                span.evidence = evidence.clone().unwrap_or_default();
+                span.outcome = match phase {
+                    Phase::Ok => "installed",
+                    Phase::Fail => "skipped",
+                    Phase::Invoke | Phase::Unknown => "indeterminate",
+                };
+                let is_one_shot =
+                    matches!(fault, Fault::Upgrade { .. } | Fault::Drain { .. } | Fault::Renew);
+                let is_ongoing = !is_one_shot && phase != Phase::Fail;
+                if !is_ongoing {
+                    active.pop();
+                }
+            }
+        }
+    }
+    spans
+}

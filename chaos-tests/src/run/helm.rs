@@ -1,0 +1,327 @@
+//! The Helm chart through what an operator does with it, under traffic: a cluster forms, gets other settings, loses a
+//! container, grows to five nodes and shrinks to three, by the commands of `docs/operations.md`. Then it is lost,
+//! and another one is made of its backup.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::{ProgressListener, RunResult, observer};
+use crate::{
+    checker::{Expectation, check},
+    cluster::{
+        LIMIT_OVERRIDES,
+        pods::{HelmRelease, PodCluster},
+        run_checked, run_directory,
+    },
+    history::Recorder,
+    workload::{Workload, WorkloadConfig},
+};
+
+/// The first members, and those that join later.
+const INITIAL_NODES: RangeInclusive<u16> = 1..=3;
+const ADDED_NODES: RangeInclusive<u16> = 4..=5;
+/// The host that clients know: each node's certificate names it.
+const HOST: &str = "heliograph";
+/// The secrets that the chart mounts.
+const TLS_SECRET: &str = "heliograph-tls";
+const ADMIN_SECRET: &str = "heliograph-admin";
+const JOIN_SECRET: &str = "heliograph-join";
+/// Where nodes stand, in turn. `.ci/kubernetes` has hosts and a storage class for each, and one for all.
+const ZONES: [&str; 3] = ["west", "east", "north"];
+const ANY_ZONE_STORAGE_CLASS: &str = "anywhere";
+/// How long traffic flows between two steps, and how long it may take to do so again.
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// For how long no message may get through after a pod's end, of an unoptimised build on a busy machine.
+const MAX_DOWNTIME: Duration = Duration::from_secs(15);
+/// The number of status requests, one per second, after which the cluster must be healthy.
+const MAX_STATUS_ATTEMPTS: u32 = 60;
+
+/// Runs the chart's pods of a build, and judges what clients saw. The nodes' logs go to `folder`. With `kubeconfig`
+/// a real control plane decides which pods there are.
+///
+/// # Errors
+/// When there is no `helm`, or this program has no mounts of its own. What breaks later ends the run, and what was seen is
+/// judged.
+pub async fn run_helm_chart(
+    binary: &Path,
+    run_dir: &Path,
+    kubeconfig: Option<&Path>,
+    listener: &mut impl ProgressListener,
+) -> Result<RunResult> {
+    let dir = tempfile::Builder::new().prefix("chart").tempdir_in(run_directory()?)?;
+    let recorder = Recorder::new(Instant::now());
+    let operator = Operator::prepare(binary, dir.path())?;
+    let pods =
+        PodCluster::new(binary, dir.path(), operator.render_release()?, kubeconfig, &recorder)?;
+    let mut runner = ChartRunner { pods, operator, workload: None, listener };
+    let mut error = runner.run_steps(&recorder).await.err();
+    let mut report = None;
+    if let Some(workload) = runner.workload.take() {
+        runner.listener.on_step("waiting for the last messages");
+        match workload.finish().await {
+            Ok(workload_report) => report = Some(workload_report),
+            Err(finish_error) => error = error.or(Some(finish_error)),
+        }
+    }
+    if error.is_none() {
+        error = runner.restore(&dir.path().join("restored")).await.err();
+    }
+    let logs = runner.pods.log_paths();
+    error = error.or(runner.pods.stop().await.err());
+    for (node, log) in logs {
+        observer::scan_log(node, &log, &[], &recorder)?;
+        fs::copy(&log, run_dir.join(format!("node-{node}.log")))?;
+    }
+    let history = recorder.take_history();
+    let verdict = check(&history, &Expectation::three_nodes(MAX_DOWNTIME, MAX_DOWNTIME));
+    let abort_reason = error.map(|error| format!("{error:#}"));
+    Ok(RunResult { history, verdict, report, abort_reason })
+}
+
+/// Who installs the chart: has the certificates and the values.
+struct Operator<'a> {
+    binary: &'a Path,
+    tls_dir: PathBuf,
+    values: Value,
+}
+
+impl<'a> Operator<'a> {
+    fn prepare(binary: &'a Path, dir: &Path) -> Result<Self> {
+        let tls_dir = dir.join("tls");
+        let mut command = Command::new(binary);
+        command.args(["init-tls", "--cluster-name", "relay", "--dir"]).arg(&tls_dir);
+        for number in INITIAL_NODES {
+            command.arg("--node").arg(node_san_arg(number));
+        }
+        run_checked(&mut command)?;
+        let cluster_config: toml::Table =
+            fs::read_to_string(tls_dir.join("cluster.toml"))?.parse()?;
+        let limits = LIMIT_OVERRIDES.map(|(key, value)| {
+            let key = key.to_uppercase().replace('-', "_");
+            json!({ "name": format!("HELIOGRAPH_LIMITS__{key}"), "value": value })
+        });
+        let values = json!({
+            "clusterId": cluster_config["cluster"]["id"].as_str().context("the roster has no id")?,
+            "nodes": INITIAL_NODES.end(),
+            "admin": { "secretName": ADMIN_SECRET },
+            "log": { "format": "text" },
+            "persistence": { "storageClass": ANY_ZONE_STORAGE_CLASS },
+            "extraEnv": limits,
+        });
+        Ok(Self { binary, tls_dir, values })
+    }
+
+    /// What `helm` makes of the values as they are now.
+    fn render_release(&self) -> Result<HelmRelease> {
+        HelmRelease::render(&self.values)
+    }
+
+    /// Puts the certificates of these nodes into the secret.
+    fn install_certificates(&self, pods: &PodCluster, numbers: RangeInclusive<u16>) -> Result<()> {
+        let nodes = numbers.flat_map(|number| {
+            ["crt", "key"].into_iter().flat_map(move |kind| {
+                [format!("node-{number}.{kind}"), format!("node-{number}-https.{kind}")]
+            })
+        });
+        for file in nodes.chain(["cluster-ca.crt", "client-ca.crt"].map(str::to_owned)) {
+            pods.put_secret(TLS_SECRET, &file, &fs::read(self.tls_dir.join(&file))?)?;
+        }
+        Ok(())
+    }
+}
+
+/// A node and the names that its certificates have.
+fn node_san_arg(number: u16) -> String {
+    format!("{number}={},heliograph.relay.svc.cluster.local,{HOST}", PodCluster::hostname(number))
+}
+
+fn zone(number: u16) -> &'static str {
+    ZONES[usize::from(number - 1) % ZONES.len()]
+}
+
+/// Holds that something was refused, and for this reason.
+fn ensure_rejected(outcome: Result<()>, reason: &str) -> Result<()> {
+    let error = outcome.err().with_context(|| format!("not refused with `{reason}`"))?;
+    ensure!(format!("{error:#}").contains(reason), "not refused with `{reason}`, but: {error:#}");
+    Ok(())
+}
+
+/// A run that goes on.
+struct ChartRunner<'a, W> {
+    pods: PodCluster,
+    operator: Operator<'a>,
+    workload: Option<Workload>,
+    listener: &'a mut W,
+}
+
+impl<W: ProgressListener> ChartRunner<'_, W> {
+    async fn run_steps(&mut self, recorder: &Recorder) -> Result<()> {
+        self.listener.on_step("three pods form a cluster");
+        let zones = ZONES.map(|zone| json!({ "name": zone, "storageClass": zone }));
+        self.operator.values["zones"] = json!(zones);
+        self.operator.install_certificates(&self.pods, INITIAL_NODES)?;
+        self.pods.put_secret(
+            ADMIN_SECRET,
+            "token",
+            &fs::read(self.operator.tls_dir.join("admin-token"))?,
+        )?;
+        self.upgrade().await?;
+        let ca_pem = fs::read(self.operator.tls_dir.join("client-ca.crt"))?;
+        let service: SocketAddr = self.pods.expose(HOST, &ca_pem).await?;
+        let mut workload = Workload::start(&[service], WorkloadConfig::light(), recorder).await?;
+        workload.start_recipients();
+        self.workload = Some(workload);
+        self.run_traffic().await?;
+
+        self.listener.on_step("a setting changes: pod after pod");
+        self.operator.values["operator"] = json!({ "name": "Harbour club" });
+        self.upgrade().await?;
+        self.run_traffic().await?;
+
+        self.listener.on_step("a container is killed");
+        self.pods.kill(2).await?;
+        self.run_traffic().await?;
+
+        if self.pods.has_control_plane() {
+            self.listener.on_step("a pod is evicted, and a second one is not");
+            self.pods.evict(3)?;
+            ensure_rejected(self.pods.evict(1), "disruption budget")?;
+            self.pods.wait_for_rollout().await?;
+            self.run_traffic().await?;
+        }
+
+        self.listener.on_step("two nodes more");
+        self.scale_up().await?;
+        self.run_traffic().await?;
+
+        self.listener.on_step("each node is in its zone, and `helm test` sends through it");
+        self.check_zones().await?;
+        self.pods.helm_test().await?;
+
+        if self.pods.has_control_plane() {
+            self.listener.on_step("upgrades that would end or move a node are refused");
+            self.ensure_upgrade_rejected("nodes", json!(INITIAL_NODES.end()), "cluster remove 5")
+                .await?;
+            self.ensure_upgrade_rejected("zones", json!(zones[1..]), "stays in the zone").await?;
+        }
+
+        self.listener.on_step("back to three nodes");
+        for number in ADDED_NODES.rev() {
+            let number = number.to_string();
+            self.pods.exec_heliograph(1, &["cluster", "remove", &number, "--wait"]).await?;
+        }
+        self.operator.values["nodes"] = json!(INITIAL_NODES.end());
+        self.operator.values["removedNodes"] = ADDED_NODES.collect();
+        self.upgrade().await?;
+        self.run_traffic().await
+    }
+
+    async fn scale_up(&mut self) -> Result<()> {
+        for number in ADDED_NODES {
+            let mut sign = Command::new(self.operator.binary);
+            sign.args(["init-tls", "--dir"]).arg(&self.operator.tls_dir);
+            run_checked(sign.arg("--add-node").arg(node_san_arg(number)))?;
+            let address = format!("{}:7400", PodCluster::hostname(number));
+            let join = [
+                "cluster",
+                "join",
+                &number.to_string(),
+                "--address",
+                &address,
+                "--zone",
+                zone(number),
+            ];
+            let output = self.pods.exec_heliograph(1, &join).await?;
+            let token = output.split_whitespace().find(|word| word.starts_with("hgj1_"));
+            let token = token.with_context(|| format!("no token in {output}"))?;
+            self.pods.put_secret(JOIN_SECRET, &number.to_string(), token.as_bytes())?;
+        }
+        self.operator.install_certificates(&self.pods, ADDED_NODES)?;
+        self.operator.values["nodes"] = json!(ADDED_NODES.end());
+        self.upgrade().await
+    }
+
+    /// The cluster knows each node's zone, and a scheduler has put it there.
+    async fn check_zones(&mut self) -> Result<()> {
+        // The command fails until replicas have stopped moving to the new nodes.
+        self.pods.exec_heliograph(1, &["cluster", "rebalance", "--wait"]).await?;
+        let mut status = Err(anyhow::anyhow!("status was not requested"));
+        for _ in 0..MAX_STATUS_ATTEMPTS {
+            status = self.pods.exec_heliograph(1, &["cluster", "status", "--output=json"]).await;
+            if status.is_ok() {
+                break;
+            }
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        }
+        let status = status?;
+        let status: Value = serde_json::from_str(&status)?;
+        for number in INITIAL_NODES.chain(ADDED_NODES) {
+            let (node, expected) = (&status["nodes"][usize::from(number - 1)], zone(number));
+            ensure!(
+                node["zone"] == expected,
+                "node {number} is not known to be in {expected}: {node}"
+            );
+            if self.pods.has_control_plane() {
+                let actual = self.pods.zone(number)?;
+                ensure!(actual == expected, "node {number} runs in {actual}, not in {expected}");
+            }
+        }
+        Ok(())
+    }
+
+    /// What was sent before a backup arrives from a new cluster, whose certificates are made below `dir`.
+    async fn restore(&mut self, dir: &Path) -> Result<()> {
+        self.listener.on_step("the cluster is lost, and another one is made of its backup");
+        let sent = self.pods.helm_test_send().await?;
+        let (claim, backup_name, keys) = ("backups", "monday", "backup-keys");
+        self.pods.back_up(claim, backup_name, keys).await?;
+        self.pods.uninstall().await?;
+        // Without zones: its claims are the StatefulSet's own.
+        self.operator = Operator::prepare(self.operator.binary, dir)?;
+        self.operator.install_certificates(&self.pods, INITIAL_NODES)?;
+        self.operator.values["restore"] =
+            json!({ "from": backup_name, "claimName": claim, "keysSecretName": keys });
+        self.upgrade().await?;
+        self.operator.values["restore"]["from"] = json!("");
+        self.upgrade().await?;
+        self.pods.helm_test_receive(&sent).await
+    }
+
+    /// An upgrade with this value has to be refused.
+    async fn ensure_upgrade_rejected(
+        &mut self,
+        key: &str,
+        value: Value,
+        reason: &str,
+    ) -> Result<()> {
+        let mut values = self.operator.values.clone();
+        values[key] = value;
+        ensure_rejected(self.pods.apply(HelmRelease::render(&values)?).await, reason)
+    }
+
+    /// `helm upgrade`.
+    async fn upgrade(&mut self) -> Result<()> {
+        self.pods.apply(self.operator.render_release()?).await
+    }
+
+    /// Lets traffic flow, and waits until it does.
+    async fn run_traffic(&mut self) -> Result<()> {
+        self.listener.on_step("traffic flows");
+        sleep(QUIET_PERIOD).await;
+        let workload = self.workload.as_mut().context("somebody writes")?;
+        workload.wait_for_accepted(1, RECOVERY_TIMEOUT).await?;
+        self.listener.on_accepted(workload.accepted());
+        Ok(())
+    }
+}

@@ -1,0 +1,461 @@
+//! What is done to whom: pure, decided by a seed and by who leads.
+
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
+
+use super::profile::{FaultSpec, NodeSelector, PartitionShape, Step};
+use crate::faults::{Fault, UnsyncedWrites};
+
+/// The order of steps: rounds of all of them, each shuffled.
+#[derive(Clone, Debug)]
+pub(super) struct Schedule {
+    steps: usize,
+    rng: SmallRng,
+    /// Of this round, the last first.
+    remaining: Vec<usize>,
+    started: usize,
+}
+
+impl Schedule {
+    /// Of so many steps.
+    pub(super) fn new(steps: usize, seed: u64) -> Self {
+        Self { steps, rng: SmallRng::seed_from_u64(seed), remaining: Vec::new(), started: 0 }
+    }
+
+    /// Which step is next, and what decides it.
+    pub(super) fn next_step(&mut self) -> (usize, SmallRng) {
+        if self.remaining.is_empty() {
+            self.remaining = (0..self.steps).collect();
+            self.remaining.shuffle(&mut self.rng);
+        }
+        self.started += 1;
+        let step = self.remaining.pop().expect("it was just filled");
+        (step, SmallRng::seed_from_u64(self.rng.random()))
+    }
+
+    /// Whether each step was done at least once.
+    pub(super) fn has_run_all_steps(&self) -> bool {
+        self.started >= self.steps
+    }
+}
+
+/// Who there is to be hit.
+#[derive(Clone, Debug)]
+pub(super) struct NodePicker {
+    /// Nodes 1 to this.
+    pub(super) nodes: u16,
+    /// Who leads the registry.
+    pub(super) leader: Option<u16>,
+    /// Who is hit already in this step.
+    pub(super) targeted: Vec<u16>,
+    /// Who has joined in this step.
+    pub(super) joined: Option<u16>,
+}
+
+impl NodePicker {
+    /// Chooses nodes; fewer, or none, when the others are taken.
+    pub(super) fn choose(&mut self, target: NodeSelector, rng: &mut SmallRng) -> Vec<u16> {
+        let mut candidates: Vec<u16> =
+            (1..=self.nodes).filter(|node| !self.targeted.contains(node)).collect();
+        candidates.shuffle(rng);
+        let count = match target {
+            NodeSelector::One => 1,
+            NodeSelector::Minority => usize::from((self.nodes - 1) / 2),
+            NodeSelector::All => candidates.len(),
+            NodeSelector::Newcomer => {
+                candidates = self.joined.into_iter().collect();
+                1
+            }
+            NodeSelector::Leader => {
+                // Whoever it is when nobody says who leads.
+                let leader = self.leader.filter(|leader| candidates.contains(leader));
+                candidates = leader.or(candidates.first().copied()).into_iter().collect();
+                1
+            }
+            NodeSelector::Follower => {
+                candidates.retain(|node| Some(*node) != self.leader);
+                1
+            }
+        };
+        candidates.truncate(count);
+        candidates.sort_unstable();
+        self.targeted.extend(&candidates);
+        candidates
+    }
+}
+
+/// The faults of one spec, in their order: for most it is one. None when nobody is left to be hit.
+pub(super) fn resolve_faults(
+    spec: &FaultSpec,
+    picker: &mut NodePicker,
+    rng: &mut SmallRng,
+) -> Vec<Fault> {
+    let mut choose = |target, rng: &mut SmallRng| picker.choose(target, rng);
+    let fault = match spec {
+        FaultSpec::Kill { target } => Fault::Kill { nodes: choose(*target, rng) },
+        FaultSpec::Pause { target } => Fault::Pause { nodes: choose(*target, rng) },
+        FaultSpec::Slow { target, stopped_percent } => {
+            Fault::Slow { nodes: choose(*target, rng), stopped_percent: *stopped_percent }
+        }
+        // A wrong time server affects every node, and leaves them all available for other faults.
+        FaultSpec::Clock { target: NodeSelector::All, seconds } => {
+            Fault::Clock { nodes: (1..=picker.nodes).collect(), seconds: *seconds }
+        }
+        FaultSpec::Clock { target, seconds } => {
+            Fault::Clock { nodes: choose(*target, rng), seconds: *seconds }
+        }
+        FaultSpec::Strobe { target, seconds } => {
+            Fault::Strobe { nodes: choose(*target, rng), seconds: *seconds }
+        }
+        FaultSpec::Disk { target, rules } => {
+            Fault::Disk { nodes: choose(*target, rng), rules: rules.clone() }
+        }
+        FaultSpec::PowerCut { target, unsynced } => {
+            let nodes = choose(*target, rng);
+            let random_mode = UnsyncedWrites::ALL[rng.random_range(0..UnsyncedWrites::ALL.len())];
+            Fault::PowerCut { nodes, unsynced: unsynced.unwrap_or(random_mode), seed: rng.random() }
+        }
+        FaultSpec::Stop { target } => {
+            return choose(*target, rng).into_iter().map(|node| Fault::Stop { node }).collect();
+        }
+        FaultSpec::Drain { target } => {
+            return choose(*target, rng).into_iter().map(|node| Fault::Drain { node }).collect();
+        }
+        FaultSpec::Rollback { target } => {
+            return choose(*target, rng).into_iter().map(|node| Fault::Rollback { node }).collect();
+        }
+        FaultSpec::Renew {} => return vec![Fault::Renew],
+        FaultSpec::LoseBlobs { target } => {
+            let nodes = choose(*target, rng).into_iter();
+            return nodes.map(|node| Fault::LoseBlobs { node }).collect();
+        }
+        FaultSpec::LoseDisk { target } => {
+            let nodes = choose(*target, rng).into_iter();
+            return nodes.map(|node| Fault::LoseDisk { node }).collect();
+        }
+        FaultSpec::Join {} => {
+            let node = picker.nodes + 1;
+            picker.joined = Some(node);
+            return vec![Fault::Join { node }];
+        }
+        FaultSpec::Leave { target } => {
+            return choose(*target, rng).into_iter().map(|node| Fault::Leave { node }).collect();
+        }
+        FaultSpec::Damage { target, how } => {
+            let seed = rng.random();
+            let corrupt = |node| Fault::Damage { node, how: *how, seed };
+            return choose(*target, rng).into_iter().map(corrupt).collect();
+        }
+        FaultSpec::Upgrade { build } => {
+            let upgrade = |node| Fault::Upgrade { node, build: *build };
+            return (1..=picker.nodes).map(upgrade).collect();
+        }
+        FaultSpec::Restore {} => {
+            let nodes = (1..=picker.nodes).collect();
+            return vec![Fault::Backup, Fault::Restore { nodes }];
+        }
+        FaultSpec::Partition { shape } => return partition_faults(*shape, picker, rng),
+        FaultSpec::Links { links } => return vec![Fault::Links { links: *links }],
+        FaultSpec::Overload { senders } => return vec![Fault::Overload { senders: *senders }],
+        FaultSpec::Storm { clients } => return vec![Fault::Storm { clients: *clients }],
+    };
+    if fault.nodes().is_empty() { Vec::new() } else { vec![fault] }
+}
+
+/// In which order faults are ended: as they came, but who left comes back before who joined leaves;
+/// the others need one of them, and all that runs.
+pub(super) fn order_recoveries(mut recoveries: Vec<Fault>) -> Vec<Fault> {
+    recoveries.sort_by_key(|recovery| match recovery {
+        Fault::Join { .. } => 1,
+        Fault::Leave { .. } => 2,
+        // Nodes that were stopped in the same step start while their clocks are still wrong.
+        Fault::ResetClocks { .. } => 3,
+        _ => 0,
+    });
+    recoveries
+}
+
+/// Whether a step ends by itself.
+pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
+    match fault {
+        Fault::Kill { nodes } | Fault::PowerCut { nodes, .. } | Fault::Restore { nodes } => {
+            Some(Fault::Restart { nodes: nodes.clone() })
+        }
+        Fault::Stop { node } | Fault::Damage { node, .. } => {
+            Some(Fault::Restart { nodes: vec![*node] })
+        }
+        Fault::LoseDisk { node } => Some(Fault::Replace { node: *node }),
+        Fault::Join { node } => Some(Fault::Leave { node: *node }),
+        Fault::Leave { node } => Some(Fault::Join { node: *node }),
+        Fault::Pause { nodes } | Fault::Slow { nodes, .. } => {
+            Some(Fault::Resume { nodes: nodes.clone() })
+        }
+        Fault::Partition { .. } => Some(Fault::Heal),
+        Fault::Links { .. } => Some(Fault::ResetLinks),
+        Fault::Clock { nodes, .. } | Fault::Strobe { nodes, .. } => {
+            Some(Fault::ResetClocks { nodes: nodes.clone() })
+        }
+        Fault::Disk { nodes, .. } => Some(Fault::RepairDisk { nodes: nodes.clone() }),
+        Fault::Overload { .. } | Fault::Storm { .. } => Some(Fault::StopLoad),
+        _ => None,
+    }
+}
+
+/// Whether a step's faults can do without the pause that a step is held for.
+pub(super) fn is_rolling(step: &Step) -> bool {
+    step.faults.iter().all(|spec| {
+        matches!(spec, FaultSpec::Upgrade { .. } | FaultSpec::Drain { .. } | FaultSpec::Restore {})
+    })
+}
+
+fn partition_faults(
+    shape: PartitionShape,
+    picker: &mut NodePicker,
+    rng: &mut SmallRng,
+) -> Vec<Fault> {
+    let nodes: Vec<u16> = (1..=picker.nodes).collect();
+    let name = match shape {
+        PartitionShape::Single => "single",
+        PartitionShape::Leader => "leader",
+        PartitionShape::Halves => "halves",
+        PartitionShape::Bridge => "bridge",
+        PartitionShape::Ring => "ring",
+        PartitionShape::OneWay => "one-way",
+        PartitionShape::Clients => "clients",
+        PartitionShape::Swizzle => "swizzle",
+    };
+    let partition = |cuts: Vec<(u16, u16)>, clients: Vec<u16>| Fault::Partition {
+        shape: name.to_owned(),
+        cuts,
+        clients,
+    };
+    let split_off = |isolated: &[u16]| {
+        let others = nodes.iter().filter(|node| !isolated.contains(node));
+        others
+            .flat_map(|other| isolated.iter().flat_map(|node| both_directions(*node, *other)))
+            .collect()
+    };
+    // Each from everybody, the others that are cut off too.
+    let isolate_each = |isolated: &[u16]| -> Vec<(u16, u16)> {
+        let is_cut = |a: &u16, b: &u16| a != b && (isolated.contains(a) || isolated.contains(b));
+        let pairs = nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b)));
+        pairs.filter(|(a, b)| is_cut(a, b)).collect()
+    };
+    let mut choose = |target, rng: &mut SmallRng| picker.choose(target, rng);
+    match shape {
+        PartitionShape::Single => {
+            vec![partition(split_off(&choose(NodeSelector::One, rng)), Vec::new())]
+        }
+        PartitionShape::Leader => {
+            vec![partition(split_off(&choose(NodeSelector::Leader, rng)), Vec::new())]
+        }
+        PartitionShape::Halves => {
+            vec![partition(split_off(&choose(NodeSelector::Minority, rng)), Vec::new())]
+        }
+        PartitionShape::OneWay => {
+            let mut cuts: Vec<(u16, u16)> = split_off(&choose(NodeSelector::One, rng));
+            let muted = picker.targeted.last().copied().unwrap_or(1);
+            cuts.retain(|(from, _)| *from == muted);
+            vec![partition(cuts, Vec::new())]
+        }
+        PartitionShape::Clients => {
+            let nodes = choose(NodeSelector::One, rng);
+            vec![partition(Vec::new(), nodes)]
+        }
+        PartitionShape::Bridge => {
+            let mut order = nodes.clone();
+            order.shuffle(rng);
+            let (bridge, rest) = order.split_first().expect("there are nodes");
+            let (left, right) = rest.split_at(rest.len() / 2);
+            debug_assert!(!left.contains(bridge));
+            let pairs =
+                left.iter().flat_map(|a| right.iter().flat_map(|b| both_directions(*a, *b)));
+            vec![partition(pairs.collect(), Vec::new())]
+        }
+        PartitionShape::Ring => {
+            let mut order = nodes.clone();
+            order.shuffle(rng);
+            vec![partition(ring_cuts(&order), Vec::new())]
+        }
+        PartitionShape::Swizzle => {
+            let mut order = choose(NodeSelector::Minority, rng);
+            if order.len() == 1 {
+                order.extend(choose(NodeSelector::One, rng));
+            }
+            let mut steps: Vec<Fault> = (1..=order.len())
+                .map(|count| partition(isolate_each(&order[..count]), Vec::new()))
+                .collect();
+            order.shuffle(rng);
+            steps.extend(
+                (1..order.len())
+                    .map(|healed| partition(isolate_each(&order[healed..]), Vec::new())),
+            );
+            steps
+        }
+    }
+}
+
+/// Each node from all but its neighbours in this order; of three each is the neighbour of both, so
+/// there a ring is a chain.
+fn ring_cuts(order: &[u16]) -> Vec<(u16, u16)> {
+    let count = order.len();
+    let is_adjacent = |i: usize, j: usize| {
+        let distance = i.abs_diff(j);
+        distance == 1 || count > 3 && distance == count - 1
+    };
+    let pairs = (0..count).flat_map(|i| (0..count).map(move |j| (i, j)));
+    let non_adjacent = pairs.filter(|(i, j)| i != j && !is_adjacent(*i, *j));
+    non_adjacent.map(|(i, j)| (order[i], order[j])).collect()
+}
+
+fn both_directions(a: u16, b: u16) -> [(u16, u16); 2] {
+    [(a, b), (b, a)]
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::faults::QuorumEffect;
+
+    fn picker(nodes: u16) -> NodePicker {
+        NodePicker { nodes, leader: Some(2), targeted: Vec::new(), joined: None }
+    }
+
+    fn rng(seed: u64) -> SmallRng {
+        SmallRng::seed_from_u64(seed)
+    }
+
+    fn isolated_count(fault: &Fault, nodes: u16) -> usize {
+        let QuorumEffect::Down(isolated) = fault.quorum_effect(usize::from(nodes)) else {
+            panic!("{fault}")
+        };
+        isolated.len()
+    }
+
+    #[test]
+    fn each_round_runs_every_step_once_in_seeded_order() {
+        let order = |seed| {
+            let mut schedule = Schedule::new(5, seed);
+            let steps: Vec<usize> = (0..15).map(|_| schedule.next_step().0).collect();
+            assert!(schedule.has_run_all_steps());
+            steps
+        };
+        for round in order(7).chunks(5) {
+            assert_eq!(round.iter().collect::<BTreeSet<_>>().len(), 5);
+        }
+        assert_eq!(order(7), order(7));
+        assert!((0..20).any(|seed| order(seed) != order(7)));
+        let mut schedule = Schedule::new(5, 1);
+        schedule.next_step();
+        assert!(!schedule.has_run_all_steps());
+    }
+
+    #[test]
+    fn selectors_pick_matching_nodes_without_repeats() {
+        for seed in 0..50 {
+            let mut rng = rng(seed);
+            let mut picker = picker(5);
+            assert_eq!(picker.choose(NodeSelector::Leader, &mut rng), [2]);
+            let follower = picker.choose(NodeSelector::Follower, &mut rng);
+            assert!(follower.len() == 1 && follower != [2]);
+            let minority = picker.choose(NodeSelector::Minority, &mut rng);
+            assert_eq!(minority.len(), 2);
+            assert!(!minority.contains(&2) && !minority.contains(&follower[0]));
+            assert_eq!(picker.choose(NodeSelector::All, &mut rng).len(), 1);
+            assert!(picker.choose(NodeSelector::One, &mut rng).is_empty());
+            let none = resolve_faults(
+                &FaultSpec::Kill { target: NodeSelector::One },
+                &mut picker,
+                &mut rng,
+            );
+            assert_eq!(none, []);
+        }
+    }
+
+    #[test]
+    fn each_partition_shape_cuts_expected_links() {
+        for seed in 0..20 {
+            for nodes in [3, 5] {
+                let shape = |shape| {
+                    let faults = partition_faults(shape, &mut picker(nodes), &mut rng(seed));
+                    for fault in &faults {
+                        assert_eq!(recovery_for(fault), Some(Fault::Heal));
+                    }
+                    faults
+                };
+                let single = shape(PartitionShape::Single);
+                assert_eq!((single.len(), isolated_count(&single[0], nodes)), (1, 1));
+                let Fault::Partition { cuts, .. } = &shape(PartitionShape::Leader)[0] else {
+                    panic!()
+                };
+                assert_eq!(cuts.len(), 2 * usize::from(nodes - 1));
+                assert!(cuts.iter().all(|(a, b)| *a == 2 || *b == 2));
+                let halves = shape(PartitionShape::Halves);
+                assert_eq!(isolated_count(&halves[0], nodes), usize::from((nodes - 1) / 2));
+                let Fault::Partition { cuts, .. } = &shape(PartitionShape::OneWay)[0] else {
+                    panic!()
+                };
+                assert_eq!(cuts.len(), usize::from(nodes - 1));
+                assert!(cuts.iter().all(|(from, _)| *from == cuts[0].0), "{cuts:?}");
+                let Fault::Partition { cuts, clients, .. } = &shape(PartitionShape::Clients)[0]
+                else {
+                    panic!();
+                };
+                assert_eq!((cuts.len(), clients.len()), (0, 1));
+                let Fault::Partition { cuts, .. } = &shape(PartitionShape::Ring)[0] else {
+                    panic!()
+                };
+                // Of five each reaches two others, of three the ends of the chain one.
+                assert_eq!(cuts.len(), if nodes == 5 { 10 } else { 2 });
+                let Fault::Partition { cuts, .. } = &shape(PartitionShape::Bridge)[0] else {
+                    panic!()
+                };
+                assert_eq!(cuts.len(), if nodes == 5 { 8 } else { 2 });
+                let swizzle = shape(PartitionShape::Swizzle);
+                assert_eq!(swizzle.len(), 3);
+                let sizes: Vec<usize> =
+                    swizzle.iter().map(|fault| isolated_count(fault, nodes)).collect();
+                assert!(sizes[0] == 1 && sizes[1] == 2 && sizes[2] == 1, "{sizes:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn kill_all_is_simultaneous_and_upgrade_is_rolling() {
+        let all = resolve_faults(
+            &FaultSpec::Kill { target: NodeSelector::All },
+            &mut picker(3),
+            &mut rng(1),
+        );
+        assert_eq!(all, [Fault::Kill { nodes: vec![1, 2, 3] }]);
+        let build = crate::faults::Build::Second;
+        let upgrades = resolve_faults(&FaultSpec::Upgrade { build }, &mut picker(3), &mut rng(1));
+        assert_eq!(upgrades.len(), 3);
+        assert!(upgrades.iter().all(|upgrade| recovery_for(upgrade).is_none()));
+    }
+
+    #[test]
+    fn restore_follows_backup_and_recovers_by_restart() {
+        let injected = resolve_faults(&FaultSpec::Restore {}, &mut picker(3), &mut rng(1));
+        let nodes = vec![1, 2, 3];
+        assert_eq!(injected, [Fault::Backup, Fault::Restore { nodes: nodes.clone() }]);
+        let recoveries: Vec<_> = injected.iter().filter_map(recovery_for).collect();
+        assert_eq!(recoveries, [Fault::Restart { nodes }]);
+    }
+
+    #[test]
+    fn joined_node_leaves_after_removed_node_rejoins() {
+        let (mut rng, mut picker) = (rng(1), picker(3));
+        let leave = FaultSpec::Leave { target: NodeSelector::Leader };
+        let kill = FaultSpec::Kill { target: NodeSelector::Newcomer };
+        let specs = [FaultSpec::Join {}, leave, kill];
+        let injected: Vec<Fault> =
+            specs.iter().flat_map(|spec| resolve_faults(spec, &mut picker, &mut rng)).collect();
+        let (join, leave) = (|node| Fault::Join { node }, |node| Fault::Leave { node });
+        assert_eq!(injected, [join(4), leave(2), Fault::Kill { nodes: vec![4] }]);
+        let recoveries = order_recoveries(injected.iter().filter_map(recovery_for).collect());
+        assert_eq!(recoveries, [Fault::Restart { nodes: vec![4] }, join(2), leave(4)]);
+        assert!(picker.choose(NodeSelector::Newcomer, &mut rng).contains(&4));
+    }
+}

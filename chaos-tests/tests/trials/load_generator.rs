@@ -1,0 +1,105 @@
+//! The load generator on a real cluster: both loops, by both ways, everything accounted for.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use heliograph_chaos_tests::{
+    cluster::ClientProtocol,
+    load::{
+        benchmarks::{closed_loop, open_loop, stored_messages},
+        generator::traffic::{ClientTransport, TrafficConfig},
+        report::LoadReport,
+        target::{ClusterSpec, TargetCluster},
+    },
+};
+
+/// Messages in flight, of fewer senders.
+const IN_FLIGHT: u32 = 7;
+const SENDERS: u32 = 3;
+/// Messages a second: an unoptimised cluster on a busy machine carries them.
+const MESSAGES_PER_SECOND: u32 = 20;
+
+fn traffic(protocol: ClientTransport) -> TrafficConfig {
+    TrafficConfig {
+        transport: protocol,
+        mailboxes: 5,
+        content_bytes: 256,
+        warm_up: Duration::from_secs(1),
+        duration: Duration::from_secs(3),
+    }
+}
+
+/// The run itself fails when something accepted is not delivered or a mailbox not emptied.
+fn assert_report_valid(report: &LoadReport) -> Result<()> {
+    ensure!(report.accepted > 0 && report.accept.count == report.accepted, "{report:?}");
+    ensure!(report.refused.is_empty() && report.out_of_order == 0, "{report:?}");
+    ensure!(report.deliver.count > 0 && report.written_bytes_per_message > 0.0, "{report:?}");
+    Ok(())
+}
+
+async fn run_closed_and_open_loop(
+    client: ClientProtocol,
+    closed_loop_protocol: ClientTransport,
+    open_loop_protocol: ClientTransport,
+) -> Result<()> {
+    let target = TargetCluster::start(&ClusterSpec {
+        nodes: 3,
+        shards: 4,
+        client,
+        radios: false,
+        link_delay_ms: 0,
+    })
+    .await?;
+    let plan = closed_loop::Params {
+        in_flight: IN_FLIGHT,
+        senders: SENDERS,
+        traffic: traffic(closed_loop_protocol),
+    };
+    assert_report_valid(&closed_loop::run(&target, plan).await?)?;
+    let plan =
+        open_loop::Params { rate: MESSAGES_PER_SECOND, traffic: traffic(open_loop_protocol) };
+    let report = open_loop::run(&target, plan).await?;
+    assert_report_valid(&report)?;
+    // Every message is sent, whatever the answers: at most those under way at the end of the measured
+    // time are not counted.
+    ensure!(report.accepted <= u64::from(MESSAGES_PER_SECOND * 3) + 1, "{report:?}");
+    Ok(())
+}
+
+/// Together they have each loop over each way, and each way by each port.
+#[tokio::test(flavor = "multi_thread")]
+async fn closed_and_open_loop_account_for_all_messages() -> Result<()> {
+    run_closed_and_open_loop(ClientProtocol::Plain, ClientTransport::Ws, ClientTransport::Rest)
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closed_and_open_loop_account_for_all_messages_over_tls() -> Result<()> {
+    run_closed_and_open_loop(ClientProtocol::Tls, ClientTransport::Rest, ClientTransport::Ws).await
+}
+
+/// More than may wait for an id that nobody has registered.
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_benchmark_fills_mailboxes_beyond_unregistered_quota() -> Result<()> {
+    let spec = ClusterSpec {
+        nodes: 1,
+        shards: 1,
+        client: ClientProtocol::Plain,
+        radios: false,
+        link_delay_ms: 0,
+    };
+    let load = closed_loop::Params {
+        in_flight: IN_FLIGHT,
+        senders: SENDERS,
+        traffic: traffic(ClientTransport::Ws),
+    };
+    let plan = stored_messages::Params {
+        baseline: 1,
+        messages: 400,
+        mailboxes: 2,
+        settle_delay: Duration::ZERO,
+        runs: 0,
+        load,
+    };
+    stored_messages::run(&TargetCluster::start(&spec).await?, plan).await.map(drop)
+}

@@ -1,0 +1,185 @@
+//! Subscribers of Mosaic on three simulated nodes whose leaders die: each gets all that was accepted, and nothing twice.
+//!
+//! The seed (`SIM_SEEDS`) decides who dies when. A run does not repeat to the bit: signatures are checked by another
+//! thread.
+
+#[path = "../../../../cluster/tests/sim/seeds.rs"]
+mod seeds;
+mod sim_node;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures_util::future::try_join_all;
+use heliograph_mosaic_client::MessageStream;
+use heliograph_mosaic_wire::{
+    Filter, FilterElement, Kind, MosaicMessage, Record, RecordDraft, Reference, ResultCode,
+    SecretKey, Tag, Timestamp,
+};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use self::sim_node::{Endpoint, SimNode};
+
+const AUTHORS: u8 = 4;
+const CRASHES: u8 = 4;
+/// In simulated time.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What one subscription has been told.
+type SeenRecords = watch::Sender<BTreeSet<Reference>>;
+
+#[test]
+fn sim_subscribers_receive_each_record_once_despite_leader_crashes() -> Result<()> {
+    for seed in seeds::seeds_or(0..2) {
+        heliograph_cluster::simulation::seed_raft(seed);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()?;
+        let run = async { timeout(10 * TIMEOUT, run(seed)).await? };
+        runtime.block_on(run).with_context(|| format!("SIM_SEEDS={seed}..{}", seed + 1))?;
+    }
+    Ok(())
+}
+
+async fn run(seed: u64) -> Result<()> {
+    let mut nodes = SimNode::new_cluster(seed);
+    try_join_all(nodes.iter_mut().map(SimNode::start)).await?;
+    let endpoints = nodes.each_ref().map(|node| node.endpoint.clone());
+    // Three ways to ask for all of it.
+    let elements = [
+        FilterElement::Authors(
+            (0..AUTHORS).map(|author| author_key(author).public_key()).collect(),
+        ),
+        FilterElement::IncludedTags(tags().into()),
+        FilterElement::Kinds(vec![Kind::MICROBLOG_ROOT]),
+    ];
+    let seen: [SeenRecords; 9] = Default::default();
+    let subscribers = (0..9)
+        .map(|index| run_subscriber(&endpoints[index % 3], &elements[index / 3], &seen[index]));
+    let workload = async {
+        let (mut rng, mut accepted) = (SmallRng::seed_from_u64(seed), BTreeSet::new());
+        for round in 0..CRASHES {
+            let writers =
+                try_join_all((0..AUTHORS).map(|author| submit_records(&endpoints, author, round)));
+            let (written, ()) =
+                tokio::try_join!(writers, restart_random_leader(&mut nodes, &mut rng))?;
+            accepted.extend(written.into_iter().flatten());
+            // After each death: who lived through it has to have all without asking anew.
+            for (index, seen) in seen.iter().enumerate() {
+                let has_all = timeout(TIMEOUT, seen.subscribe().wait_for(|seen| *seen == accepted))
+                    .await
+                    .is_ok();
+                ensure!(
+                    has_all,
+                    "subscriber {index} has {} of {}",
+                    seen.borrow().len(),
+                    accepted.len()
+                );
+            }
+        }
+        Ok(())
+    };
+    tokio::select! {
+        biased; // what a subscriber finds wrong says more
+        failed = try_join_all(subscribers) => failed.map(drop),
+        result = workload => result,
+    }
+}
+
+async fn restart_random_leader(nodes: &mut [SimNode], rng: &mut SmallRng) -> Result<()> {
+    sleep(Duration::from_millis(rng.random_range(0..200))).await;
+    let leaders = nodes.iter_mut().filter(|node| node.is_leader());
+    let leader = leaders.choose(rng).context("nobody leads")?;
+    leader.crash();
+    sleep(Duration::from_millis(rng.random_range(0..3000))).await;
+    leader.start().await
+}
+
+fn author_key(author: u8) -> SecretKey {
+    SecretKey::new(&[author; 32])
+}
+
+fn tags() -> Vec<u8> {
+    Tag::notify(&author_key(AUTHORS).public_key())
+}
+
+/// Submits some records, at one node after the other until they are accepted: the first author each by itself, the others
+/// several without waiting.
+async fn submit_records(endpoints: &[Endpoint], author: u8, round: u8) -> Result<Vec<Reference>> {
+    let batch_size = 1 + usize::from(author);
+    let sign = |number| {
+        let draft = RecordDraft {
+            kind: Kind::MICROBLOG_ROOT,
+            nonce: [round; 8],
+            author: author_key(author).public_key(),
+            timestamp: Timestamp(number),
+            is_from_author: false,
+            tags: &tags(),
+            payload: b"x",
+        };
+        draft.sign(&author_key(author))
+    };
+    let records = (0..8).map(sign).collect::<Result<Vec<_>, _>>()?;
+    let mut endpoints = endpoints.iter().cycle().skip(author.into());
+    for batch in records.chunks(batch_size) {
+        for endpoint in endpoints.by_ref() {
+            let connected = timeout(Duration::from_millis(10), endpoint.connect(author)).await;
+            if let Ok(stream) = connected {
+                if try_submit(stream, batch).await? {
+                    break;
+                }
+                sleep(Duration::from_millis(10)).await;
+            }
+        }
+    }
+    Ok(records.iter().map(Record::id).collect())
+}
+
+async fn try_submit(mut stream: MessageStream, records: &[Record]) -> Result<bool> {
+    for record in records {
+        stream.send(&MosaicMessage::Submission(record.bytes().clone())).await?;
+    }
+    for _ in records {
+        match stream.recv().await {
+            Ok(MosaicMessage::SubmissionResult(
+                ResultCode::ACCEPTED | ResultCode::DUPLICATE,
+                _,
+            )) => {}
+            Ok(MosaicMessage::SubmissionResult(ResultCode::TEMPORARY_ERROR, _)) | Err(_) => {
+                return Ok(false);
+            }
+            Ok(other) => bail!("{other:?}"),
+        }
+    }
+    Ok(true)
+}
+
+/// Follows a filter for ever, and anew only when its own node has died.
+async fn run_subscriber(
+    endpoint: &Endpoint,
+    element: &FilterElement,
+    seen: &SeenRecords,
+) -> Result<()> {
+    let subscribe =
+        MosaicMessage::Subscribe([0; 2], 0, Filter::new(std::slice::from_ref(element))?);
+    loop {
+        seen.send_modify(BTreeSet::clear);
+        let mut stream = endpoint.connect(AUTHORS).await;
+        stream.send(&subscribe).await?;
+        while let Ok(message) = stream.recv().await {
+            match message {
+                MosaicMessage::Record(_, bytes) => {
+                    let id = Record::parse(bytes)?.id();
+                    ensure!(seen.send_if_modified(|seen| seen.insert(id)), "twice: {element:?}");
+                }
+                MosaicMessage::LocallyComplete(_) => {}
+                other => bail!("{other:?}: {element:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Explains why a cluster is not healthy. A cluster is healthy exactly if there is no reason.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use heliograph_contracts::admin::{
+    Alarm, GroupStatus, Liveness, MoveStatus, NodeState, NodeStatus,
+};
+
+use super::voter_health::Reports;
+
+/// Up to this many groups are listed by name. A longer list would hide the cause.
+const MAX_NAMED_GROUPS: usize = 3;
+
+/// Returns the reasons, the most serious first.
+pub(super) fn health_reasons(
+    reports: &Reports<'_>,
+    nodes: &[NodeStatus],
+    groups: &[GroupStatus],
+    moves: &[MoveStatus],
+    alarms: &[Alarm],
+) -> Vec<String> {
+    let mut reasons = Vec::new();
+    let leaderless: Vec<_> = groups.iter().filter(|group| group.leader.is_none()).collect();
+    if !leaderless.is_empty() {
+        reasons.push(format!("there is no leader for {}", format_groups(&leaderless)));
+    }
+    reasons.extend(nodes.iter().filter_map(|node| node_reason(node, groups)));
+    for (node, report) in reports {
+        let responding_peers = report.silent_peers.iter().filter(|peer| reports.contains_key(peer));
+        reasons
+            .extend(responding_peers.map(|peer| {
+                format!("node {} receives no heartbeats from node {}", node.0, peer.0)
+            }));
+    }
+    let mut undersized = BTreeMap::<_, Vec<_>>::new();
+    for group in groups.iter().filter(|group| group.voters.len() < group.configured_voters) {
+        undersized.entry((group.voters.len(), group.configured_voters)).or_default().push(group);
+    }
+    reasons.extend(undersized.iter().map(|((voters, configured), groups)| {
+        format!(
+            "only {voters} of {configured} configured voters exist for {}",
+            format_groups(groups)
+        )
+    }));
+    let is_moving = |group: &&GroupStatus| moves.iter().any(|moving| moving.group == group.id);
+    let moving: Vec<_> = groups.iter().filter(is_moving).collect();
+    if !moving.is_empty() {
+        reasons.push(format!("replicas of {} are moving", format_groups(&moving)));
+    }
+    let alarms: BTreeSet<_> = alarms.iter().map(|alarm| (alarm.node, alarm.kind)).collect();
+    reasons.extend(alarms.iter().map(|(node, kind)| format!("node {node} has the alarm {kind}")));
+    reasons
+}
+
+/// Returns why a node degrades the cluster, if it does.
+fn node_reason(node: &NodeStatus, groups: &[GroupStatus]) -> Option<String> {
+    let id = node.id;
+    let problem = |group: &GroupStatus| {
+        group
+            .unhealthy
+            .iter()
+            .find(|replica| replica.node == id)
+            .map(|replica| replica.reason.clone())
+    };
+    if let Some(first) = groups.iter().find_map(problem) {
+        let affected: Vec<_> = groups.iter().filter(|group| problem(group).is_some()).collect();
+        return Some(format!("node {id} is unhealthy in {}: {first}", format_groups(&affected)));
+    }
+    let is_expected = !matches!(node.state, NodeState::Invited | NodeState::Leaving);
+    let is_missing = node.liveness != Liveness::Live || !node.ready;
+    let reason = node.reason.as_deref().unwrap_or_default();
+    (is_expected && is_missing).then(|| format!("node {id} is not ready: {reason}"))
+}
+
+fn format_groups(groups: &[&GroupStatus]) -> String {
+    if groups.len() > MAX_NAMED_GROUPS {
+        return format!("{} groups", groups.len());
+    }
+    groups.iter().map(|group| group.name.as_str()).collect::<Vec<_>>().join(", ")
+}

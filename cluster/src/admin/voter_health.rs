@@ -1,0 +1,188 @@
+//! Applies the definition of a healthy replica ([`crate::node::replica_health`]) to the reports of nodes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use futures_util::future::join_all;
+use heliograph_storage::GroupId;
+use heliograph_transport::NodeId;
+use tokio::time::Instant;
+
+use super::{
+    service::{REPORT_TIMEOUT, fetch_report},
+    wire::NodeReport,
+};
+use crate::{
+    metadata::group_placement::Placement,
+    node::{
+        context::Context,
+        replica_health::{HealthProblem, NodeCondition, ReplicaCondition},
+    },
+};
+
+/// The reports of the nodes that responded.
+pub(super) type Reports<'a> = BTreeMap<NodeId, &'a NodeReport>;
+
+/// Returns the group's unhealthy voters, each with its most serious problem.
+pub(super) fn unhealthy_voters(
+    reports: &Reports<'_>,
+    group: GroupId,
+    placement: &Placement,
+) -> BTreeMap<NodeId, HealthProblem> {
+    let replica =
+        |node: NodeId| reports.get(&node)?.groups.iter().find(|report| report.group == group.0);
+    let voters = || placement.voters.iter().map(|voter| voter.node);
+    let active_leaders = voters()
+        .filter_map(|node| Some((replica(node).filter(|r| r.is_active_leader)?.term, node)));
+    let leader = active_leaders.max().map(|(_, node)| node);
+    let is_silent = |observer: NodeId, peer: NodeId| {
+        reports.get(&observer).is_some_and(|report| report.silent_peers.contains(&peer))
+    };
+    let problem = |node: NodeId| {
+        let Some(report) = reports.get(&node) else { return Some(HealthProblem::Unreachable) };
+        let health = ReplicaCondition {
+            node: node_health(report),
+            group,
+            is_corrupt: report.corrupt_groups.contains(&group.0),
+            has_caught_up: replica(node).map(|replica| !replica.is_catching_up),
+        };
+        let is_partitioned =
+            leader.is_some_and(|leader| is_silent(leader, node) || is_silent(node, leader));
+        let problems = [
+            health.problem(),
+            placement.reseeding.contains(&node).then_some(HealthProblem::Reseeding),
+            is_partitioned.then_some(HealthProblem::DisconnectedFromLeader),
+        ];
+        problems.into_iter().flatten().min()
+    };
+    voters().filter_map(|node| Some((node, problem(node)?))).collect()
+}
+
+fn node_health(report: &NodeReport) -> NodeCondition<'_> {
+    let NodeReport { disk_failed, sync_pending, alarms, .. } = report;
+    NodeCondition { disk_failed: *disk_failed, sync_pending: *sync_pending, alarms }
+}
+
+/// A planned change of a group's voters.
+#[derive(Debug)]
+pub(crate) struct VoterChange<'a> {
+    pub(crate) group: GroupId,
+    pub(crate) placement: &'a Placement,
+    /// The voters after the change.
+    pub(crate) next: &'a [NodeId],
+}
+
+impl VoterChange<'_> {
+    fn removed(&self) -> impl Iterator<Item = NodeId> {
+        self.placement
+            .voters
+            .iter()
+            .map(|voter| voter.node)
+            .filter(|node| !self.next.contains(node))
+    }
+
+    /// Returns the unhealthy future voters if the change would remove a healthy voter and leave no
+    /// healthy majority. Any other change cannot make matters worse, and may be a repair.
+    fn blockers(&self, reports: &Reports<'_>) -> Option<Vec<(u16, &'static str)>> {
+        let unhealthy = unhealthy_voters(reports, self.group, self.placement);
+        if self.removed().all(|node| unhealthy.contains_key(&node)) {
+            return None;
+        }
+        let problem = |node: NodeId| {
+            if self.placement.is_voter(node) && !self.placement.reseeding.contains(&node) {
+                return unhealthy.get(&node).copied();
+            }
+            // A new replica gets its vote only after it has caught up, so only its node matters.
+            reports
+                .get(&node)
+                .map_or(Some(HealthProblem::Unreachable), |report| node_health(report).problem())
+        };
+        let problems = self.next.iter().filter_map(|n| Some((n.0, problem(*n)?.describe())));
+        let blockers: Vec<_> = problems.collect();
+        (blockers.len() * 2 >= self.next.len()).then_some(blockers)
+    }
+}
+
+/// Returns for each change whether it may go ahead now, and logs why a change has to wait.
+pub(crate) async fn check_voter_changes(
+    context: &Arc<Context>,
+    changes: &[VoterChange<'_>],
+) -> Vec<bool> {
+    let mut nodes = BTreeSet::new();
+    for change in changes.iter().filter(|change| change.removed().next().is_some()) {
+        nodes.extend(change.removed().chain(change.next.iter().copied()));
+    }
+    // Waiting for a node that is known to be down would delay every repair.
+    nodes.retain(|node| *node == context.local_id() || context.detector.lock().is_live(*node));
+    let deadline = Instant::now() + REPORT_TIMEOUT;
+    let responses = join_all(nodes.iter().map(|node| fetch_report(context, *node, deadline))).await;
+    let responses = nodes.iter().zip(&responses);
+    let reports = responses.filter_map(|(node, report)| Some((*node, report.as_ref()?))).collect();
+    let is_safe = |change: &VoterChange<'_>| {
+        let Some(unhealthy) = change.blockers(&reports) else {
+            context.postponed_voter_changes.lock().remove(&change.group);
+            return true;
+        };
+        if context.postponed_voter_changes.lock().insert(change.group) {
+            tracing::warn!(
+                group = change.group.0,
+                ?unhealthy,
+                "replica move postponed because it would leave no healthy majority"
+            );
+        }
+        false
+    };
+    changes.iter().map(is_safe).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::admin::{Alarm, AlarmKind};
+
+    use super::*;
+    use crate::admin::wire::GroupReport;
+
+    /// Returns whether a group on nodes 1 to 3 must wait before it changes to the voters `next`.
+    fn is_postponed(next: &[u16], impaired: &[(u16, AlarmKind, Option<u32>)]) -> bool {
+        let report = |node: u16| {
+            let alarms = impaired.iter().filter(|(other, ..)| *other == node);
+            let alarms = alarms.map(|&(node, kind, group)| Alarm {
+                node,
+                kind,
+                group,
+                detail: String::new(),
+            });
+            let groups = vec![GroupReport { group: 1, ..GroupReport::default() }];
+            NodeReport { alarms: alarms.collect(), groups, ..NodeReport::default() }
+        };
+        let reports = [1, 2, 3, 4].map(report);
+        let placement = Placement::initial(&[1, 2, 3].map(NodeId));
+        let next: Vec<_> = next.iter().copied().map(NodeId).collect();
+        let change = VoterChange { group: GroupId(1), placement: &placement, next: &next };
+        change.blockers(&(1..).map(NodeId).zip(&reports).collect()).is_some()
+    }
+
+    #[test]
+    fn healthy_voter_is_removed_only_if_healthy_majority_remains() {
+        let lacks_blobs = |node| (node, AlarmKind::BlobsMissing, Some(1));
+        let stalled = |node| (node, AlarmKind::DiskStalled, None);
+        assert!(!is_postponed(&[1, 2, 4], &[]));
+        assert!(!is_postponed(&[1, 2, 4], &[lacks_blobs(1)]));
+        assert!(is_postponed(&[1, 2, 4], &[lacks_blobs(1), lacks_blobs(2)]));
+        assert!(is_postponed(&[1, 2, 4], &[lacks_blobs(1), stalled(4)]));
+        assert!(is_postponed(&[1], &[lacks_blobs(1)]));
+        assert!(
+            !is_postponed(&[1, 2, 4], &[lacks_blobs(1), lacks_blobs(4)]),
+            "a learner lacks blobs"
+        );
+    }
+
+    #[test]
+    fn repair_of_group_without_healthy_majority_is_not_postponed() {
+        let impaired = [1, 2, 3].map(|node| (node, AlarmKind::BlobsMissing, Some(1)));
+        assert!(!is_postponed(&[1, 2, 4], &impaired));
+        assert!(!is_postponed(&[1, 2, 3, 4], &impaired));
+    }
+}

@@ -1,0 +1,161 @@
+//! [`heliograph_contracts::entities`] over the cluster: asks the leader of the entity's shard, as for mailboxes.
+
+use std::{sync::Arc, time::Duration};
+
+use heliograph_contracts::{
+    Env, RelayError,
+    entities::{
+        ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityProposal,
+        EntityView, EntityWatch, IdempotencyKey, RowRange,
+    },
+};
+use heliograph_transport::BoxFuture;
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    WatchClient,
+    routing::{locate, route_proposal},
+};
+use crate::{
+    Topology,
+    machine::{EntityCommand, EntityOutcome, Outcome},
+    metadata::features::Feature,
+    metrics,
+    model::ShardId,
+    relay::{
+        router::{RequestClass, ShardRouter},
+        wire::{RelayRequest, RelayResponse},
+    },
+};
+
+/// See the module.
+pub(crate) struct ClusterEntityBackend {
+    pub(crate) router: Arc<ShardRouter>,
+    pub(crate) env: Env,
+    pub(crate) watches: Arc<WatchClient>,
+}
+
+/// How long a request waits for that: a moment, in a cluster that has just formed.
+const FEATURE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl ClusterEntityBackend {
+    /// Waits for [`Self::topology`].
+    async fn wait_for_topology(&self, deadline: Instant) -> Result<Arc<Topology>, EntityError> {
+        if let Ok(topology) = self.topology() {
+            return Ok(topology);
+        }
+        let wait_deadline = deadline.min(Instant::now() + FEATURE_WAIT_TIMEOUT);
+        let ready =
+            self.router.wait_for_topology(|topology| topology.has_feature(Feature::Entities));
+        timeout_at(wait_deadline, ready).await.ok().flatten().ok_or(EntityError::Unavailable)
+    }
+
+    /// Entities wait until every node of the cluster reads what the log says of them.
+    fn topology(&self) -> Result<Arc<Topology>, EntityError> {
+        let topology = self.router.topology().ok();
+        topology
+            .filter(|topology| topology.has_feature(Feature::Entities))
+            .ok_or(EntityError::Unavailable)
+    }
+
+    async fn call(
+        &self,
+        shard: ShardId,
+        request: RelayRequest,
+        deadline: Instant,
+    ) -> Result<RelayResponse, EntityError> {
+        let routed = self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await;
+        routed.map(|routed| routed.response).map_err(|error| match error {
+            RelayError::Overloaded => EntityError::Overloaded,
+            _ => EntityError::Unavailable,
+        })
+    }
+}
+
+impl EntityBackend for ClusterEntityBackend {
+    fn read<'a>(
+        &'a self,
+        entity: &'a EntityId,
+        ranges: Vec<RowRange>,
+        lock_for: Option<ChangeCause>,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
+        Box::pin(async move {
+            let topology = self.wait_for_topology(deadline).await?;
+            let entity = locate(entity, &topology);
+            let shard = topology.shard_of(entity.slot);
+            let request = RelayRequest::ReadEntity { entity, ranges, lock_for };
+            match self.call(shard, request, deadline).await? {
+                RelayResponse::View(view) => Ok(view),
+                _ => Err(EntityError::Unavailable),
+            }
+        })
+    }
+
+    fn propose<'a>(
+        &'a self,
+        entity: &'a EntityId,
+        proposal: EntityProposal,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
+        Box::pin(async move {
+            let topology = self.wait_for_topology(deadline).await?;
+            let (shard, change) = route_proposal(entity, proposal, &topology)?;
+            let command = Box::new(EntityCommand::Change(change));
+            let request = RelayRequest::Entities { shard, command };
+            let result = match self.call(shard, request, deadline).await {
+                Ok(RelayResponse::Done(Outcome::Entities(EntityOutcome::Change(result)))) => {
+                    Ok(result)
+                }
+                Ok(_) => Err(EntityError::Unavailable),
+                Err(error) => Err(error),
+            };
+            let outcome_label = outcome_label(&result);
+            ::metrics::counter!(metrics::ENTITY_CHANGES_TOTAL, "outcome" => outcome_label)
+                .increment(1);
+            result
+        })
+    }
+
+    fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError> {
+        let topology = self.topology()?;
+        let entity = locate(entity, &topology);
+        self.watches.watch(topology.shard_of(entity.slot), entity)
+    }
+
+    fn shard_count(&self) -> Result<u16, EntityError> {
+        Ok(u16::try_from(self.topology()?.shards.len()).expect("there are 256 at most"))
+    }
+
+    fn features(&self) -> u64 {
+        self.router.topology().map_or(0, |topology| topology.features)
+    }
+
+    fn new_idempotency_key(&self) -> IdempotencyKey {
+        let mut key = IdempotencyKey::default();
+        self.env.entropy.fill(&mut key.0);
+        key
+    }
+
+    fn derive_idempotency_key(
+        &self,
+        caller: &str,
+        name: &str,
+    ) -> Result<IdempotencyKey, EntityError> {
+        Ok(IdempotencyKey::derive(&self.topology()?.settings.secret_key, caller, name))
+    }
+}
+
+/// How [`metrics::ENTITY_CHANGES_TOTAL`] counts it.
+fn outcome_label(result: &Result<CommitOutcome, EntityError>) -> &'static str {
+    match result {
+        Ok(CommitOutcome::Applied) => "done",
+        Ok(CommitOutcome::Duplicate(_)) => "known",
+        Ok(CommitOutcome::Conflict) => "stale",
+        Ok(CommitOutcome::OutOfBounds | CommitOutcome::TooLarge | CommitOutcome::NotUploaded) => {
+            "refused"
+        }
+        Err(EntityError::Overloaded) => "overloaded",
+        Err(_) => "unavailable",
+    }
+}

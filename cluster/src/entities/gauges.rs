@@ -1,0 +1,41 @@
+//! Measures what waits for the entities of the shards led here, and for a person.
+
+use std::{sync::Arc, time::Duration};
+
+use heliograph_contracts::admin::IssueKind;
+
+use crate::{
+    machine::entities::queries::{self, EntityCounts},
+    metrics,
+    node::context::Context,
+};
+
+/// How often: a row of each shard is read.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Measures until dropped.
+pub(crate) async fn report_gauges(context: Arc<Context>) {
+    loop {
+        tokio::time::sleep(REPORT_INTERVAL).await;
+        let led_shards = context.shards.all().into_iter().filter(|shard| shard.fence().is_some());
+        // Whoever cannot read its rows is told of elsewhere.
+        let counts = led_shards.filter_map(|shard| shard.read(|rows| queries::counts(rows)).ok());
+        let EntityCounts {
+            inbox_len,
+            idempotency_keys,
+            outbox_len,
+            dead_letters: [rejected, faulty],
+        } = counts.fold(EntityCounts::default(), EntityCounts::merge);
+        ::metrics::gauge!(metrics::ENTITY_INBOX).set(inbox_len as f64);
+        ::metrics::gauge!(metrics::ENTITY_OUTBOX).set(outbox_len as f64);
+        ::metrics::gauge!(metrics::ENTITY_IDEMPOTENCY_KEYS).set(idempotency_keys as f64);
+        for reason in IssueKind::ALL {
+            let count = match reason {
+                IssueKind::MessageRejected => rejected,
+                IssueKind::MessageFaulty => faulty,
+                IssueKind::DiskSpace => context.disk_health.is_low_on_space().into(),
+            };
+            ::metrics::gauge!(metrics::PENDING_ISSUES, "reason" => reason.name()).set(count as f64);
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! What a leader answers about the entities of its shards.
+
+use std::{pin::pin, time::Duration};
+
+use heliograph_contracts::entities::{ChangeCause, EntityView, RowRange};
+use heliograph_storage::{self as storage, RowsRead};
+use heliograph_transport::NodeId;
+use tokio::time::Instant;
+
+use crate::{
+    ShardHandle,
+    machine::{Command, EntityAddress, EntityCommand, Outcome, entities::queries},
+    model::ShardId,
+    relay::{
+        leader::service::{ShardService, storage_error},
+        wire::{LeaderError, RelayResponse, WatchRequest},
+    },
+};
+
+/// What a shard has room for.
+#[derive(Clone, Copy)]
+struct EntityLimits {
+    /// Things done once that it remembers; more changes are refused until a day has passed over the oldest.
+    max_idempotency_keys: u64,
+    /// Messages that may wait for its entities before it takes in no more from others.
+    max_inbox_messages: u64,
+    /// Messages that may wait to be sent to another shard before changes that would send it more are refused;
+    /// also what waits here then refuses them. What a domain does about a message is never refused: two shards
+    /// would wait for each other.
+    max_outbox_messages: u64,
+}
+
+/// 5 million things: 58 changes a second all day, and a GB of rows. 100,000 messages: some minutes of work for their
+/// domains.
+const LIMITS: EntityLimits = EntityLimits {
+    max_idempotency_keys: 5_000_000,
+    max_inbox_messages: 100_000,
+    max_outbox_messages: 20_000,
+};
+/// How long a node that watches entities waits for a change before it is answered that there was none.
+pub(super) const WATCH_POLL_TIMEOUT: Duration = Duration::from_secs(7);
+
+impl ShardService {
+    /// Reads rows of an entity, once it is the turn of whoever asks for one.
+    pub(crate) async fn read_entity(
+        &self,
+        entity: &EntityAddress,
+        ranges: &[RowRange],
+        lock_for: Option<ChangeCause>,
+        deadline: Instant,
+    ) -> Result<RelayResponse, LeaderError> {
+        self.require_slot_leader(entity.slot)?;
+        if let Some(cause) = lock_for {
+            self.acquire_write_lock(entity, cause, deadline).await?;
+        }
+        // It may have waited for long.
+        let (shard, _) = self.require_slot_leader(entity.slot)?;
+        let (now_ms, offsets) = (shard.now_ms(), shard.calendar().offsets());
+        let view = shard.read(|rows| queries::view(rows, entity, ranges, now_ms));
+        view.map(|view| RelayResponse::View(EntityView { offsets, ..view })).map_err(storage_error)
+    }
+
+    async fn acquire_write_lock(
+        &self,
+        entity: &EntityAddress,
+        cause: ChangeCause,
+        deadline: Instant,
+    ) -> Result<(), LeaderError> {
+        match tokio::time::timeout_at(deadline, self.entities.write_queue.acquire(entity, cause))
+            .await
+        {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(LeaderError::Overloaded),
+            Err(_) => Err(LeaderError::NotReady),
+        }
+    }
+
+    /// Has something done to the entities of a shard.
+    pub(crate) async fn change_entities(
+        &self,
+        shard: ShardId,
+        command: Box<EntityCommand>,
+        deadline: Instant,
+    ) -> Result<RelayResponse, LeaderError> {
+        let (handle, _) = self.require_leader(shard)?;
+        if !handle.read(|rows| has_capacity(rows, &command, LIMITS)).map_err(storage_error)? {
+            return Err(LeaderError::Overloaded);
+        }
+        let lock_for = match &*command {
+            EntityCommand::Change(change) => Some((change.entity.clone(), change.cause)),
+            _ => None,
+        };
+        // It may have read without one. Else a stream of such would keep whoever reads twice from ever being done.
+        if let Some((entity, cause @ ChangeCause::Ensure(_))) = &lock_for {
+            self.acquire_write_lock(entity, *cause, deadline).await?;
+        }
+        let outcome = self.propose_to(&handle, Command::Entities(command), deadline).await?;
+        if let Some((entity, cause)) = lock_for {
+            self.entities.write_queue.release(&entity, cause);
+        }
+        Ok(RelayResponse::Done(outcome))
+    }
+
+    /// Tells a node of changes of the entities that it watches, once there are some.
+    pub(crate) async fn watch_entities(
+        &self,
+        from: NodeId,
+        shard: ShardId,
+        request: &WatchRequest,
+    ) -> Result<RelayResponse, LeaderError> {
+        let (_, fence) = self.require_leader(shard)?;
+        let registry = &self.entities.watch_registry;
+        let Some(notify) = registry.update(from, fence, request, Instant::now()) else {
+            return Ok(RelayResponse::UnknownLease);
+        };
+        let mut long_poll = request.long_poll;
+        let mut poll_timeout = pin!(tokio::time::sleep(WATCH_POLL_TIMEOUT));
+        loop {
+            // Counts from here on, so that no change slips between the look and the wait.
+            let mut notified = pin!(notify.notified());
+            notified.as_mut().enable();
+            match registry.unacked(from, shard, request.lease) {
+                None => return Ok(RelayResponse::UnknownLease),
+                Some(changes) if !long_poll || !changes.entities.is_empty() => {
+                    return Ok(RelayResponse::Changed(changes));
+                }
+                Some(_) => {}
+            }
+            tokio::select! {
+                biased; // a change first
+                () = notified => {}
+                () = &mut poll_timeout => long_poll = false,
+            }
+        }
+    }
+
+    /// The same for the courier of this node, which leads the shard.
+    pub(super) async fn propose_entity_command(
+        &self,
+        shard: &ShardHandle,
+        command: EntityCommand,
+        deadline: Instant,
+    ) -> Result<Outcome, LeaderError> {
+        self.propose_to(shard, Command::Entities(Box::new(command)), deadline).await
+    }
+}
+
+/// Whether the shard's rows have room for what comes of a command. What was done before needs none: whoever lost the
+/// answer gets it again.
+fn has_capacity(
+    rows: &dyn RowsRead,
+    command: &EntityCommand,
+    limits: EntityLimits,
+) -> Result<bool, storage::Error> {
+    match command {
+        EntityCommand::Change(change) => {
+            let key = match change.cause {
+                ChangeCause::Request(key) => Some(key),
+                ChangeCause::Ensure(_) => None,
+                ChangeCause::Message(_) => return Ok(true),
+            };
+            let counts = queries::counts(rows)?;
+            let stores_result = key.is_some() && change.response.is_some();
+            let mut has_capacity =
+                !stores_result || counts.idempotency_keys < limits.max_idempotency_keys;
+            if !change.messages.is_empty() {
+                has_capacity &= counts.inbox_len < limits.max_outbox_messages;
+            }
+            for to in change.messages.iter().filter_map(|(to, _)| *to) {
+                has_capacity =
+                    has_capacity && queries::outbox_len(rows, to)? < limits.max_outbox_messages;
+            }
+            match key {
+                Some(key) if !has_capacity => {
+                    queries::has_idempotency_key(rows, &change.entity, key)
+                }
+                _ => Ok(has_capacity),
+            }
+        }
+        EntityCommand::Receive { .. } => {
+            Ok(queries::counts(rows)?.inbox_len < limits.max_inbox_messages)
+        }
+        _ => Ok(true),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use heliograph_contracts::entities::{EntityId, EntityKind, IdempotencyKey};
+
+    use super::*;
+    use crate::{
+        machine::{EntityChange, ShardConfig, test_support::TestShard},
+        model::Slot,
+    };
+
+    #[test]
+    fn retried_change_is_admitted_when_idempotency_keys_are_full() {
+        let id = EntityId::new(EntityKind(1), "x").unwrap();
+        let change = |number| EntityChange {
+            entity: EntityAddress { slot: Slot(5), id: id.clone() },
+            cause: ChangeCause::Request(IdempotencyKey([number; 16])),
+            response: Some(Bytes::new()),
+            read_version: None,
+            rows: Vec::new(),
+            increments: Vec::new(),
+            timers: Vec::new(),
+            messages: Vec::new(),
+            blobs: Vec::new(),
+            index: None,
+        };
+        let mut bench = TestShard::new(ShardConfig::default());
+        bench.apply_one(Command::Entities(Box::new(EntityCommand::Change(change(1)))));
+        let has_capacity = |number, max_idempotency_keys| {
+            let command = EntityCommand::Change(change(number));
+            has_capacity(
+                &bench.merged_rows(),
+                &command,
+                EntityLimits { max_idempotency_keys, ..LIMITS },
+            )
+            .unwrap()
+        };
+        assert!(has_capacity(2, 2) && !has_capacity(2, 1));
+        assert!(has_capacity(1, 1), "it was done before");
+    }
+}

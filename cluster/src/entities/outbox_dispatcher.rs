@@ -1,0 +1,331 @@
+//! The courier of a node: for each shard that it leads it sends messages of entities to other shards, and
+//! has those that arrived received by their domains. Everything that it knows is in rows; whoever leads next
+//! goes on where it was.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use heliograph_contracts::{
+    RelayError,
+    admin::IssueKind,
+    entities::{ChangeError, Entities, HandlerPanicked, HandlerRegistry},
+};
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
+
+use super::retry_queue::{DispatchJob, JobOutcome, RetryQueue};
+use crate::{
+    Fence, ShardHandle,
+    backup::barrier::BackupBarrier,
+    blobs,
+    machine::{
+        EntityAddress, EntityCommand, EntityOutcome, Outcome, RoutedMessage,
+        entities::queries::{self, OutboxBatch},
+    },
+    model::ShardId,
+    relay::{
+        leader::service::ShardService,
+        router::{RequestClass, ShardRouter},
+        wire::{LeaderError, RelayRequest, RelayResponse},
+    },
+};
+
+/// Messages sent in one go.
+const MAX_BATCH_MESSAGES: usize = 256;
+/// Bytes sent in one go, about: a quarter of a log entry.
+const MAX_BATCH_BYTES: usize = 256 * 1024;
+/// How long one step may take; then it is tried again.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same where a content has to be written first: as long as connections wait for one.
+const BLOB_COPY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Messages that one entity receives before others have their turn.
+const MAX_MESSAGES_PER_JOB: usize = 32;
+/// How often a message is tried before it is set aside. Six times take three seconds.
+const MAX_ATTEMPTS: u32 = 6;
+/// Messages of a shard that may be set aside: more than a person looks through. Further ones stay, and hold
+/// up their entities.
+const MAX_DEAD_LETTERS: u64 = 10_000;
+
+/// Wakes the courier.
+#[derive(Debug, Default)]
+pub(crate) struct DispatchSignal {
+    shards: Mutex<BTreeSet<ShardId>>,
+    notify: Notify,
+}
+
+impl DispatchSignal {
+    /// There may be something to do for a shard.
+    pub(crate) fn wake(&self, shard: ShardId) {
+        self.shards.lock().insert(shard);
+        self.notify.notify_one();
+    }
+}
+
+/// See the module.
+pub(crate) struct OutboxDispatcher {
+    pub(crate) service: Arc<ShardService>,
+    pub(crate) router: Arc<ShardRouter>,
+    pub(crate) entities: Entities,
+    pub(crate) handlers: HandlerRegistry,
+    pub(crate) backup_barrier: Arc<BackupBarrier>,
+}
+
+impl OutboxDispatcher {
+    /// Works until dropped.
+    pub(crate) async fn run(self) {
+        let mut queue = RetryQueue::default();
+        let mut running = FuturesUnordered::new();
+        let signal = &self.service.entities.dispatch_signal;
+        loop {
+            let dirty_shards = std::mem::take(&mut *signal.shards.lock());
+            for shard in dirty_shards {
+                for (job, failures) in self.start_ready_jobs(shard, &mut queue) {
+                    running.push(self.run_job(job, failures));
+                }
+            }
+            let next_retry = queue.next_retry();
+            let retry_timer = async {
+                match next_retry {
+                    Some((until, shard)) => {
+                        tokio::time::sleep_until(until).await;
+                        shard
+                    }
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased; // what has ended makes room for what comes
+                Some((job, outcome)) = running.next() => {
+                    queue.finish(&job, outcome, Instant::now());
+                    signal.wake(job.shard());
+                }
+                () = signal.notify.notified() => {}
+                shard = retry_timer => signal.wake(shard),
+            }
+        }
+    }
+
+    /// What there is to do for a shard and is not under way: it is from here on.
+    fn start_ready_jobs(&self, shard: ShardId, queue: &mut RetryQueue) -> Vec<(DispatchJob, u32)> {
+        queue.on_scan_started(shard, Instant::now());
+        let handle = match self.service.require_leader(shard) {
+            Ok((handle, _)) => handle,
+            Err(error) => {
+                queue.remove_shard(shard);
+                if error == LeaderError::NotReady {
+                    queue.postpone(shard, Instant::now());
+                }
+                return Vec::new();
+            }
+        };
+        let jobs = handle.read(|rows| {
+            let (mut jobs, now) = (Vec::new(), Instant::now());
+            let mut from = ShardId(0);
+            while let Some(to) = queries::next_outbox_shard(rows, from)? {
+                jobs.extend(queue.try_start(DispatchJob::Send(shard, to), now));
+                from = ShardId(to.0 + 1);
+            }
+            // On from where the last look ended, then from the start: each entity has its turn.
+            for mut after in [queue.cursor(shard), None] {
+                while queue.has_capacity(shard)
+                    && let Some(entity) = queries::next_inbox_entity(rows, after.as_ref())?
+                {
+                    jobs.extend(queue.try_start(DispatchJob::Receive(shard, entity.clone()), now));
+                    after = Some(entity);
+                }
+                queue.set_cursor(shard, after);
+            }
+            if queue.has_capacity(shard) {
+                queue.on_scan_completed(shard);
+            }
+            Ok::<_, heliograph_storage::Error>(jobs)
+        });
+        jobs.unwrap_or_else(|error| {
+            tracing::error!(shard = shard.0, %error, "messages of entities cannot be read");
+            queue.postpone(shard, Instant::now());
+            Vec::new()
+        })
+    }
+
+    async fn run_job(&self, job: DispatchJob, failures: u32) -> (DispatchJob, JobOutcome) {
+        let result = match &job {
+            DispatchJob::Send(from, to) => self.send_outbox(*from, *to).await,
+            DispatchJob::Receive(shard, entity) => {
+                self.process_inbox(*shard, entity, failures).await
+            }
+        };
+        let outcome = match result {
+            Ok(()) => JobOutcome::Done,
+            // Of those that are nobody's fault one is as good as the next.
+            Err(JobError::Unavailable) => JobOutcome::Failed(failures.clamp(1, MAX_ATTEMPTS - 1)),
+            Err(JobError::Rejected(failures)) => JobOutcome::Failed(failures),
+        };
+        (job, outcome)
+    }
+
+    /// Sends what waits in `from` for `to`.
+    async fn send_outbox(&self, from: ShardId, to: ShardId) -> Result<(), JobError> {
+        loop {
+            let (handle, fence) = self.service.require_leader(from)?;
+            let batch = handle
+                .read(|rows| queries::outbox_batch(rows, to, MAX_BATCH_MESSAGES, MAX_BATCH_BYTES));
+            let OutboxBatch { epoch, first_seq, mut messages } =
+                batch.map_err(|_| JobError::Unavailable)?;
+            if messages.is_empty() {
+                return Ok(());
+            }
+            // Only after the look: what was posted since the hold began must not be told.
+            self.check_backup_barrier(fence)?;
+            self.copy_blob((from, to), &mut messages).await?;
+            let deadline = Instant::now() + STEP_TIMEOUT;
+            let last_sent = first_seq + messages.len() as u64 - 1;
+            let command = Box::new(EntityCommand::Receive { from, epoch, first_seq, messages });
+            let request = RelayRequest::Entities { shard: to, command };
+            let routed =
+                self.router.call_shard(to, RequestClass::Internal, &request, deadline).await;
+            let routed = routed.map_err(|_| JobError::Unavailable)?;
+            let last = match routed.response {
+                RelayResponse::Done(Outcome::Entities(EntityOutcome::Received { last_seq })) => {
+                    Some(last_seq)
+                }
+                RelayResponse::Done(Outcome::Entities(EntityOutcome::StaleEpoch)) => None,
+                _ => return Err(JobError::Unavailable),
+            };
+            if last.is_none_or(|last| last + 1 < first_seq) {
+                // One of the two was restored or recovered: it knows nothing of what the other has forgotten.
+                tracing::error!(from = from.0, to = to.0, "messages between shards are lost");
+                let epoch = EntityCommand::StartEpoch;
+                self.service
+                    .propose_entity_command(&handle, epoch, Instant::now() + STEP_TIMEOUT)
+                    .await?;
+                return Err(JobError::Unavailable);
+            }
+            if last.is_some_and(|last| last < last_sent) {
+                return Err(JobError::Unavailable);
+            }
+            // What the other one took in since the hold began must be found here as well.
+            self.check_backup_barrier(fence)?;
+            let sent = EntityCommand::TruncateOutbox { to, last_seq: last_sent };
+            self.service
+                .propose_entity_command(&handle, sent, Instant::now() + STEP_TIMEOUT)
+                .await?;
+        }
+    }
+
+    /// Has the content of the first message on the replicas of the shard that it is for, if it is too large for a row.
+    /// Whichever has one goes alone, so that what is before it does not wait.
+    async fn copy_blob(
+        &self,
+        shards: (ShardId, ShardId),
+        messages: &mut Vec<RoutedMessage>,
+    ) -> Result<(), JobError> {
+        let Some(index) = messages.iter().position(|message| message.blob().is_some()) else {
+            return Ok(());
+        };
+        messages.truncate(index.max(1));
+        let Some(RoutedMessage::LinkedCopy(copied)) = messages.first_mut() else { return Ok(()) };
+        let Some(uploaded) = &copied.message.blob else { return Ok(()) };
+        let deadline = Instant::now() + BLOB_COPY_TIMEOUT;
+        let copy = blobs::copy(self.router.context(), shards, &uploaded.blob, deadline);
+        copied.message.blob = match Box::pin(copy).await {
+            Ok(uploaded) => uploaded.map(Box::new),
+            // The device hears of the message all the same, and nothing behind it waits for space.
+            Err(RelayError::NoSpace) => None,
+            Err(_) => return Err(JobError::Unavailable),
+        };
+        Ok(())
+    }
+
+    /// Whether the shard's messages may go on: see [`BackupBarrier`].
+    fn check_backup_barrier(&self, fence: Fence) -> Result<(), JobError> {
+        match self.backup_barrier.is_held(fence, Instant::now()) {
+            true => Err(JobError::Unavailable),
+            false => Ok(()),
+        }
+    }
+
+    /// Has an entity's domain receive what waits for it, in order.
+    async fn process_inbox(
+        &self,
+        shard: ShardId,
+        entity: &EntityAddress,
+        mut failures: u32,
+    ) -> Result<(), JobError> {
+        for _ in 0..MAX_MESSAGES_PER_JOB {
+            let (handle, _) = self.service.require_leader(shard)?;
+            let first = handle.read(|rows| queries::first_inbox_message(rows, entity));
+            let Some((seq, message)) = first.map_err(|_| JobError::Unavailable)? else {
+                return Ok(());
+            };
+            // A release that does not know the kind yet leaves it to those that do.
+            let handler = self.handlers.get(entity.id.kind).ok_or(JobError::Unavailable)?;
+            let deadline = Instant::now() + STEP_TIMEOUT;
+            let result =
+                self.entities.deliver_message(&entity.id, seq, &message, handler, deadline).await;
+            let (reason, detail) = match result {
+                Ok(()) => {
+                    failures = 0;
+                    continue;
+                }
+                Err(ChangeError::Rejected(error)) => {
+                    let reason = match error.is::<HandlerPanicked>() {
+                        true => IssueKind::MessageFaulty,
+                        false => IssueKind::MessageRejected,
+                    };
+                    (reason, error.to_string())
+                }
+                // A row of a newer release, too, is left to those who read it.
+                Err(ChangeError::Failed(error)) if error.is_retryable() => {
+                    return Err(JobError::Unavailable);
+                }
+                Err(ChangeError::Failed(error)) => (IssueKind::MessageFaulty, error.to_string()),
+            };
+            failures += 1;
+            let counts = handle.read(|rows| queries::counts(rows));
+            let has_capacity = counts
+                .is_ok_and(|counts| counts.dead_letters.iter().sum::<u64>() < MAX_DEAD_LETTERS);
+            if failures < MAX_ATTEMPTS || !has_capacity {
+                return Err(JobError::Rejected(failures));
+            }
+            self.move_to_dead_letters(&handle, entity, seq, failures, reason, detail).await?;
+            failures = 0;
+        }
+        Ok(())
+    }
+
+    async fn move_to_dead_letters(
+        &self,
+        shard: &ShardHandle,
+        entity: &EntityAddress,
+        seq: u64,
+        attempts: u32,
+        reason: IssueKind,
+        mut detail: String,
+    ) -> Result<(), JobError> {
+        /// Words for an operator.
+        const MAX_DETAIL_CHARS: usize = 200;
+        let kind = entity.id.kind.0;
+        tracing::error!(shard = shard.id().0, kind, seq, "a message of an entity is set aside");
+        if let Some((end, _)) = detail.char_indices().nth(MAX_DETAIL_CHARS) {
+            detail.truncate(end);
+        }
+        let entity = entity.clone();
+        let command = EntityCommand::DeadLetter { entity, seq, attempts, reason, detail };
+        self.service.propose_entity_command(shard, command, Instant::now() + STEP_TIMEOUT).await?;
+        Ok(())
+    }
+}
+
+/// Why an errand did not get on.
+enum JobError {
+    /// The cluster could not do it now.
+    Unavailable,
+    /// A domain did not take the message, so often by now.
+    Rejected(u32),
+}
+
+impl From<LeaderError> for JobError {
+    fn from(_: LeaderError) -> Self {
+        Self::Unavailable
+    }
+}

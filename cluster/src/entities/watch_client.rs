@@ -1,0 +1,238 @@
+//! The entities that somebody on this node watches: for each shard one task, which is told of changes by the
+//! shard's leader ([`super::watch_registry`]).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures_util::{Stream, StreamExt, task::AtomicWaker};
+use heliograph_contracts::entities::{EntityError, EntityWatch};
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
+
+use crate::{
+    machine::EntityAddress,
+    metrics,
+    model::ShardId,
+    relay::{
+        router::{RequestClass, ShardRouter},
+        session::manager::SessionManager,
+        wire::{EntityChanges, RelayRequest, RelayResponse, WatchRequest},
+    },
+};
+
+/// Watches of a node; one more is refused. Twice the connections that a node is sized for, and 50 MB.
+const MAX_WATCHES: usize = 100_000;
+/// Entities named in one request: 600 KiB at most.
+const MAX_ENTITIES_PER_REQUEST: usize = 4096;
+/// How long a leader may take to answer, who answers within [`super::leader::WATCH_POLL_TIMEOUT`].
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Before a leader is asked again that could not answer at once.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+
+/// What tells one watch of a change. Small: each gateway of radios has one.
+#[derive(Debug)]
+struct ChangeSignal {
+    has_changed: AtomicBool,
+    waker: AtomicWaker,
+}
+
+/// What is watched of one shard.
+#[derive(Debug, Default)]
+struct ShardWatches {
+    /// By entity, and by the number of the watch.
+    watched: BTreeMap<(EntityAddress, u64), Arc<ChangeSignal>>,
+    /// Of these the leader does not know yet.
+    added: BTreeSet<EntityAddress>,
+    /// These it may forget.
+    removed: BTreeSet<EntityAddress>,
+    /// Wakes the shard's task: there are such.
+    notify: Arc<Notify>,
+}
+
+impl ShardWatches {
+    fn signals(&self, entity: &EntityAddress) -> impl Iterator<Item = &ChangeSignal> {
+        let range = (entity.clone(), 0)..=(entity.clone(), u64::MAX);
+        self.watched.range(range).map(|(_, signal)| &**signal)
+    }
+}
+
+#[derive(Debug, Default)]
+struct WatchState {
+    /// Counts all watches that there ever were.
+    last_id: u64,
+    shards: BTreeMap<ShardId, ShardWatches>,
+    count: usize,
+}
+
+/// See the module.
+pub(crate) struct WatchClient {
+    router: Arc<ShardRouter>,
+    sessions: Arc<SessionManager>,
+    state: Mutex<WatchState>,
+}
+
+impl WatchClient {
+    pub(crate) fn new(router: Arc<ShardRouter>, sessions: Arc<SessionManager>) -> Arc<Self> {
+        Arc::new(Self { router, sessions, state: Mutex::default() })
+    }
+
+    /// Watches an entity until the answer is dropped.
+    pub(super) fn watch(
+        self: &Arc<Self>,
+        shard: ShardId,
+        entity: EntityAddress,
+    ) -> Result<EntityWatch, EntityError> {
+        let mut state = self.state.lock();
+        if state.count >= MAX_WATCHES {
+            return Err(EntityError::Overloaded);
+        }
+        state.count += 1;
+        ::metrics::gauge!(metrics::ENTITY_WATCHES).set(state.count as f64);
+        state.last_id += 1;
+        let id = state.last_id;
+        let is_new = !state.shards.contains_key(&shard);
+        let shard_watches = state.shards.entry(shard).or_default();
+        if shard_watches.signals(&entity).next().is_none() {
+            shard_watches.removed.remove(&entity);
+            shard_watches.added.insert(entity.clone());
+            shard_watches.notify.notify_one();
+        }
+        // Others have watched it for a while: what it is now counts as news.
+        let has_changed = AtomicBool::new(!shard_watches.added.contains(&entity));
+        let signal = Arc::new(ChangeSignal { has_changed, waker: AtomicWaker::new() });
+        shard_watches.watched.insert((entity.clone(), id), Arc::clone(&signal));
+        drop(state);
+        if is_new {
+            self.sessions.spawn(Arc::clone(self).run_shard_watch(shard));
+        }
+        Ok(EntityWatch::new(
+            WatchStream { client: Arc::clone(self), shard, entity, id, signal }.boxed(),
+        ))
+    }
+
+    /// Has the shard's leader tell of changes, until nothing of the shard is watched any more.
+    async fn run_shard_watch(self: Arc<Self>, shard: ShardId) {
+        let (mut lease, mut is_first, mut acked_seq) = (self.router.random(), true, 0);
+        loop {
+            let Some((added, removed, notify)) = self.next_request(shard) else { return };
+            let long_poll = added.is_empty() && removed.is_empty();
+            let watch_request =
+                WatchRequest { lease, is_first, acked_seq, added, removed, long_poll };
+            let request = RelayRequest::Watch { shard, request: watch_request };
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
+            let call = self.router.call_shard(shard, RequestClass::Internal, &request, deadline);
+            let response = tokio::select! {
+                biased; // what was told is taken first
+                response = call => response.map(|routed| routed.response),
+                // Whoever only waits is asked anew; who was told something answers at once.
+                () = notify.notified(), if long_poll => continue,
+            };
+            let RelayRequest::Watch { request: watch_request, .. } = request else { return };
+            match response {
+                Ok(RelayResponse::Changed(changes)) => {
+                    (is_first, acked_seq) = (false, changes.last_seq);
+                    self.notify_watchers(shard, &watch_request, &changes);
+                }
+                response => {
+                    // Another leader, or one that forgot us.
+                    (lease, is_first, acked_seq) = (self.router.random(), true, 0);
+                    self.reset_shard(shard);
+                    if response != Ok(RelayResponse::UnknownLease) {
+                        tokio::time::sleep(RETRY_BACKOFF).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// What the leader is to be told next; `None` where nothing is watched any more.
+    fn next_request(
+        &self,
+        shard: ShardId,
+    ) -> Option<(Vec<EntityAddress>, Vec<EntityAddress>, Arc<Notify>)> {
+        let mut state = self.state.lock();
+        let shard_watches = state.shards.get_mut(&shard)?;
+        if shard_watches.watched.is_empty() {
+            // The leader's board lapses.
+            state.shards.remove(&shard);
+            return None;
+        }
+        let added = shard_watches.added.iter().take(MAX_ENTITIES_PER_REQUEST).cloned().collect();
+        let mut removed = std::mem::take(&mut shard_watches.removed);
+        if let Some(first_remaining) = removed.iter().nth(MAX_ENTITIES_PER_REQUEST).cloned() {
+            shard_watches.removed = removed.split_off(&first_remaining);
+        }
+        Some((added, removed.into_iter().collect(), Arc::clone(&shard_watches.notify)))
+    }
+
+    fn notify_watchers(
+        &self,
+        shard: ShardId,
+        watch_request: &WatchRequest,
+        changes: &EntityChanges,
+    ) {
+        let mut state = self.state.lock();
+        let Some(shard_watches) = state.shards.get_mut(&shard) else { return };
+        for entity in &watch_request.added {
+            shard_watches.added.remove(entity);
+        }
+        for entity in watch_request.added.iter().chain(&changes.entities) {
+            for signal in shard_watches.signals(entity) {
+                signal.has_changed.store(true, Ordering::Release);
+                signal.waker.wake();
+            }
+        }
+    }
+
+    /// The next leader has to be told everything.
+    fn reset_shard(&self, shard: ShardId) {
+        let mut state = self.state.lock();
+        let Some(shard_watches) = state.shards.get_mut(&shard) else { return };
+        shard_watches.added =
+            shard_watches.watched.keys().map(|(entity, _)| entity.clone()).collect();
+        shard_watches.removed.clear();
+    }
+}
+
+/// One watch.
+struct WatchStream {
+    client: Arc<WatchClient>,
+    shard: ShardId,
+    entity: EntityAddress,
+    id: u64,
+    signal: Arc<ChangeSignal>,
+}
+
+impl Stream for WatchStream {
+    type Item = ();
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<()>> {
+        // First, so that no change slips between the look and the wait.
+        self.signal.waker.register(cx.waker());
+        let has_changed = self.signal.has_changed.swap(false, Ordering::AcqRel);
+        if has_changed { Poll::Ready(Some(())) } else { Poll::Pending }
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        let mut state = self.client.state.lock();
+        state.count -= 1;
+        ::metrics::gauge!(metrics::ENTITY_WATCHES).set(state.count as f64);
+        let Some(shard_watches) = state.shards.get_mut(&self.shard) else { return };
+        shard_watches.watched.remove(&(self.entity.clone(), self.id));
+        if shard_watches.signals(&self.entity).next().is_none() {
+            shard_watches.added.remove(&self.entity);
+            shard_watches.removed.insert(self.entity.clone());
+            shard_watches.notify.notify_one();
+        }
+    }
+}

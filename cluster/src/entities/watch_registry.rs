@@ -1,0 +1,240 @@
+//! What nodes watch of the entities led here. A node has one board a shard, under a lease that it prolongs
+//! by asking on; it is told of each change until it says that it heard of it, so that no answer that is lost
+//! matters. Nothing of this is in Raft: who finds no board begins anew and takes it that all has changed.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use heliograph_transport::NodeId;
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
+
+use crate::{
+    Fence,
+    machine::EntityAddress,
+    model::ShardId,
+    relay::wire::{EntityChanges, WatchRequest},
+};
+
+/// Changes told in one answer: 600 KiB at most.
+const MAX_CHANGES_PER_RESPONSE: usize = 4096;
+/// A board lapses when its node has not asked for so long: three times as long as an answer may take.
+const WATCH_LEASE_TTL: Duration = Duration::from_secs(30);
+
+/// What one node watches of one shard.
+#[derive(Debug)]
+struct Watcher {
+    lease: u64,
+    term: u64,
+    renewed_at: Instant,
+    /// Counts changes.
+    last_seq: u64,
+    /// What is watched, and the number of its last change; 0 where the node has heard of that.
+    watched: BTreeMap<EntityAddress, u64>,
+    /// Changes that the node has not heard of.
+    unacked: BTreeMap<u64, EntityAddress>,
+    notify: Arc<Notify>,
+}
+
+#[derive(Debug, Default)]
+struct Watchers {
+    watchers: BTreeMap<(ShardId, NodeId), Watcher>,
+    /// Whom a change of an entity is to be told.
+    by_entity: BTreeSet<(EntityAddress, ShardId, NodeId)>,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct WatchRegistry(Mutex<Watchers>);
+
+impl WatchRegistry {
+    /// Takes what a node says; answers by what it is woken when there is something to tell. `None` where it
+    /// has no board here under this lease, and begins none.
+    pub(super) fn update(
+        &self,
+        node: NodeId,
+        fence: Fence,
+        request: &WatchRequest,
+        now: Instant,
+    ) -> Option<Arc<Notify>> {
+        let mut watchers = self.0.lock();
+        let key = (fence.shard, node);
+        let existing = watchers.watchers.get(&key);
+        if existing
+            .is_none_or(|watcher| (watcher.lease, watcher.term) != (request.lease, fence.term))
+        {
+            watchers.remove(key);
+            if !request.is_first {
+                return None;
+            }
+            let watcher = Watcher {
+                lease: request.lease,
+                term: fence.term,
+                renewed_at: now,
+                last_seq: 0,
+                watched: BTreeMap::new(),
+                unacked: BTreeMap::new(),
+                notify: Arc::default(),
+            };
+            watchers.watchers.insert(key, watcher);
+        }
+        let Watchers { watchers, by_entity } = &mut *watchers;
+        let watcher = watchers.get_mut(&key)?;
+        watcher.renewed_at = now;
+        let unacked = watcher.unacked.split_off(&(request.acked_seq + 1));
+        for entity in std::mem::replace(&mut watcher.unacked, unacked).into_values() {
+            watcher.watched.insert(entity, 0);
+        }
+        for entity in &request.removed {
+            if let Some(seq) = watcher.watched.remove(entity) {
+                watcher.unacked.remove(&seq);
+            }
+            by_entity.remove(&(entity.clone(), fence.shard, node));
+        }
+        for entity in &request.added {
+            watcher.watched.entry(entity.clone()).or_insert(0);
+            by_entity.insert((entity.clone(), fence.shard, node));
+        }
+        Some(Arc::clone(&watcher.notify))
+    }
+
+    /// What there is to tell a node; `None` where it has no board any more.
+    pub(super) fn unacked(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+        lease: u64,
+    ) -> Option<EntityChanges> {
+        let watchers = self.0.lock();
+        let watcher =
+            watchers.watchers.get(&(shard, node)).filter(|watcher| watcher.lease == lease)?;
+        let unacked = watcher.unacked.iter().take(MAX_CHANGES_PER_RESPONSE);
+        let last_seq = unacked.clone().next_back().map_or(watcher.last_seq, |(seq, _)| *seq);
+        Some(EntityChanges {
+            last_seq,
+            entities: unacked.map(|(_, entity)| entity.clone()).collect(),
+        })
+    }
+
+    /// An entity has changed.
+    pub(crate) fn on_entity_changed(&self, entity: &EntityAddress) {
+        let mut watchers = self.0.lock();
+        let Watchers { watchers, by_entity } = &mut *watchers;
+        if by_entity.is_empty() {
+            return;
+        }
+        let first = (entity.clone(), ShardId(0), NodeId(0));
+        let subscribers = by_entity.range(first..).take_while(|(watched, ..)| watched == entity);
+        for (_, shard, node) in subscribers {
+            let Some(watcher) = watchers.get_mut(&(*shard, *node)) else { continue };
+            watcher.last_seq += 1;
+            let previous_seq = watcher.watched.insert(entity.clone(), watcher.last_seq);
+            watcher.unacked.remove(&previous_seq.unwrap_or(0));
+            watcher.unacked.insert(watcher.last_seq, entity.clone());
+            watcher.notify.notify_waiters();
+        }
+    }
+
+    /// Ends the boards of a shard that stand under another licence than `fence`.
+    pub(crate) fn remove_shard(&self, shard: ShardId, fence: Option<Fence>) {
+        let term = fence.map(|fence| fence.term);
+        self.0.lock().remove_where(|(watcher_shard, _), watcher| {
+            *watcher_shard == shard && Some(watcher.term) != term
+        });
+    }
+
+    /// Ends the boards that lapsed.
+    pub(crate) fn remove_expired(&self, now: Instant) {
+        self.0.lock().remove_where(|_, watcher| {
+            now.saturating_duration_since(watcher.renewed_at) > WATCH_LEASE_TTL
+        });
+    }
+}
+
+impl Watchers {
+    fn remove_where(&mut self, predicate: impl Fn(&(ShardId, NodeId), &Watcher) -> bool) {
+        let matching = self.watchers.iter().filter(|(key, watcher)| predicate(key, watcher));
+        let matching: Vec<_> = matching.map(|(key, _)| *key).collect();
+        matching.into_iter().for_each(|key| self.remove(key));
+    }
+
+    fn remove(&mut self, key: (ShardId, NodeId)) {
+        let Some(watcher) = self.watchers.remove(&key) else { return };
+        for entity in watcher.watched.into_keys() {
+            self.by_entity.remove(&(entity, key.0, key.1));
+        }
+        // Who waits learns that it is over.
+        watcher.notify.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::entities::{EntityId, EntityKind};
+
+    use super::*;
+    use crate::model::Slot;
+
+    const FENCE: Fence = Fence { shard: ShardId(1), term: 1 };
+    const NODE: NodeId = NodeId(2);
+
+    fn entity(key: &str) -> EntityAddress {
+        EntityAddress { slot: Slot(1), id: EntityId::new(EntityKind(1), key).unwrap() }
+    }
+
+    fn request(is_first: bool, acked_seq: u64, added: &[&str], removed: &[&str]) -> WatchRequest {
+        let to_entities = |keys: &[&str]| keys.iter().map(|key| entity(key)).collect();
+        let (added, removed) = (to_entities(added), to_entities(removed));
+        WatchRequest { lease: 7, is_first, acked_seq, added, removed, long_poll: false }
+    }
+
+    /// Up to which change, and of what.
+    fn unacked(registry: &WatchRegistry) -> Option<(u64, Vec<String>)> {
+        let changes = registry.unacked(NODE, FENCE.shard, 7)?;
+        let keys = changes.entities.iter().map(|entity| entity.id.key.as_str().to_owned());
+        Some((changes.last_seq, keys.collect()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn change_is_reported_until_acked() {
+        let (registry, now) = (WatchRegistry::default(), Instant::now());
+        assert!(registry.update(NODE, FENCE, &request(false, 0, &["a"], &[]), now).is_none());
+        registry.update(NODE, FENCE, &request(true, 0, &["a", "b"], &[]), now).unwrap();
+        assert_eq!(unacked(&registry), Some((0, vec![])));
+        for key in ["a", "b", "c", "a"] {
+            registry.on_entity_changed(&entity(key));
+        }
+        let expected = Some((3, vec!["b".to_owned(), "a".into()]));
+        assert_eq!(unacked(&registry), expected);
+        assert_eq!(unacked(&registry), expected, "the answer may have been lost");
+        registry.update(NODE, FENCE, &request(false, 2, &[], &[]), now).unwrap();
+        assert_eq!(unacked(&registry), Some((3, vec!["a".into()])));
+        registry.update(NODE, FENCE, &request(false, 3, &[], &["a"]), now).unwrap();
+        registry.on_entity_changed(&entity("a"));
+        assert_eq!(unacked(&registry), Some((3, vec![])));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watcher_is_removed_on_lease_expiry_or_leader_change() {
+        let (registry, now) = (WatchRegistry::default(), Instant::now());
+        let register =
+            || registry.update(NODE, FENCE, &request(true, 0, &["a"], &[]), now).unwrap();
+        register();
+        registry.remove_expired(now + WATCH_LEASE_TTL);
+        registry.remove_shard(FENCE.shard, Some(FENCE));
+        assert!(unacked(&registry).is_some());
+        registry.remove_expired(now + WATCH_LEASE_TTL + Duration::from_millis(1));
+        assert_eq!(unacked(&registry), None);
+        register();
+        registry.remove_shard(FENCE.shard, None);
+        assert_eq!(unacked(&registry), None);
+        register();
+        let next_term = Fence { term: 2, ..FENCE };
+        assert!(registry.update(NODE, next_term, &request(false, 0, &[], &[]), now).is_none());
+        let watchers = registry.0.lock();
+        assert!(watchers.watchers.is_empty() && watchers.by_entity.is_empty());
+    }
+}

@@ -1,0 +1,235 @@
+//! The progress counter, by which peers notice that a node's disk was rolled back.
+//!
+//! A node increases its counter after each start, and once a second while it applies entries. It
+//! reports each value to its peers after the value is durable. A peer responds with the highest
+//! value that it has seen. If that is more than the node has on disk, the disk was rolled back.
+
+use std::{sync::Arc, time::Duration};
+
+use heliograph_storage::{Error, GroupId, LogStore};
+use heliograph_transport::NodeId;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::{
+    state::{LocalRecord, write_record},
+    wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse},
+};
+use crate::{
+    metadata::group_ids::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP, is_reserved},
+    metrics,
+    node::{
+        context::Context,
+        message::{NodeMessage, QuarantineReason},
+    },
+    raft::{GroupLog, RaftGroup, supports_progress_counters, write_durably},
+};
+
+/// Minimum time between two increases of a busy node's counter. Each increase costs one small log
+/// record on every node. A rollback by less than this may escape the counter.
+const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of peers whose counters a node remembers. Each takes up to 18 bytes of a 4 KB
+/// record.
+const MAX_PEERS: usize = 220;
+
+/// Remembers a peer's counter, and returns the highest value seen from that disk.
+pub(super) fn record_peer_counter(
+    context: &Context,
+    peer: NodeId,
+    storage_id: u32,
+    counter: u64,
+) -> u64 {
+    let mut counters = context.integrity.counters.lock();
+    let entry = counters.peers.get(&peer).copied();
+    let highest = entry.filter(|entry| entry.0 == storage_id).map_or(0, |entry| entry.1);
+    if counter > highest && (entry.is_some() || counters.peers.len() < MAX_PEERS) {
+        counters.peers.insert(peer, (storage_id, counter));
+        counters.are_peers_dirty = true;
+        context.integrity.changed.notify_one();
+    }
+    highest.max(counter)
+}
+
+/// Reports the counter to each connected peer that has not confirmed its current value.
+pub(super) fn report_to_peers(context: &Arc<Context>) {
+    for (peer, _) in context.peers() {
+        if supports_progress_counters(context.network.as_ref(), peer) != Some(true) {
+            continue;
+        }
+        let is_checked = context.integrity.gate.checked_by.read().contains(&peer);
+        let mut counters = context.integrity.counters.lock();
+        // Progress since the start must not hide a rollback from a peer that connects later.
+        let counter = if is_checked { counters.local.counter } else { counters.at_start };
+        if counters.reported.get(&peer) != Some(&counter) && counters.reporting.insert(peer) {
+            tokio::spawn(report_to_peer(Arc::clone(context), peer, counter));
+        }
+    }
+}
+
+async fn report_to_peer(context: Arc<Context>, peer: NodeId, counter: u64) {
+    let integrity = &context.integrity;
+    let storage_id =
+        u32::from_be_bytes(*context.storage_id.first_chunk().expect("a mark has 16 bytes"));
+    let (request, deadline) =
+        (IntegrityRequest::Counter { storage_id, counter }, Instant::now() + CHECK_TIMEOUT);
+    let response = wire::call(context.network.as_ref(), peer, &request, deadline).await;
+    if let Some(IntegrityResponse::Counter(highest)) = response {
+        let floor = integrity.counters.lock().floor;
+        if highest > counter.max(floor) {
+            tracing::warn!(%peer, counter, highest, "this node's disk was rolled back");
+            mark_rolled_back(&context, highest);
+        }
+        integrity.gate.checked_by.write().insert(peer);
+        integrity.counters.lock().reported.insert(peer, counter);
+    }
+    integrity.counters.lock().reporting.remove(&peer);
+    integrity.changed.notify_one();
+}
+
+/// Closes the gate for the replicas on this disk.
+///
+/// A replica is exempt if it has already voted or appended since the start, together with peers
+/// that could not know of the rollback. It may hold the only majority of newly accepted messages.
+/// Any conflict then shows on the replica that returns with the older history.
+fn mark_rolled_back(context: &Context, highest: u64) {
+    ::metrics::counter!(metrics::DISK_ROLLBACKS_TOTAL).increment(1);
+    let (integrity, log) = (&context.integrity, context.stores.log.as_ref());
+    for group in log.groups().into_iter().filter(|group| !is_reserved(*group)) {
+        let is_exempt = context.group(group).is_some_and(|running| running.has_participated());
+        if !is_exempt && let Some(incarnation) = stored_incarnation(log, group) {
+            integrity.gate.rolled_back.write().insert(group, incarnation);
+        }
+    }
+    // Peers remember counters only in a cluster that has activated the feature.
+    integrity.enable();
+    let mut counters = integrity.counters.lock();
+    counters.floor = counters.floor.max(highest);
+}
+
+/// Has rolled-back replicas re-seeded, and forgets those whose data is gone.
+pub(super) fn reseed_rolled_back(context: &Context) {
+    let rolled_back = context.integrity.gate.rolled_back.read().clone();
+    for (id, incarnation) in rolled_back {
+        let is_on_disk = stored_incarnation(context.stores.log.as_ref(), id) == Some(incarnation);
+        let running = context.group(id).filter(|group| group.incarnation() == incarnation);
+        match running {
+            Some(group) if is_required_for_quorum(&group) => {
+                tracing::warn!(
+                    group = id.0,
+                    "keeping a rolled-back replica because its group has no majority without it"
+                );
+            }
+            Some(_) => {
+                context.notify_actor(NodeMessage::Quarantine(
+                    id,
+                    incarnation,
+                    QuarantineReason::Rollback,
+                ));
+                continue;
+            }
+            None if is_on_disk => continue,
+            None => {}
+        }
+        context.integrity.gate.rolled_back.write().remove(&id);
+    }
+}
+
+/// Returns whether the other voters are too few to re-seed this replica.
+fn is_required_for_quorum(group: &RaftGroup) -> bool {
+    let voters: Vec<u64> = group.raft.voter_ids().collect();
+    voters.len() <= 2 && voters.contains(group.raft.node_id())
+}
+
+fn stored_incarnation(log: &dyn LogStore, group: GroupId) -> Option<u32> {
+    GroupLog::stored_incarnation(log, group).ok().flatten()
+}
+
+/// Increases and saves the counters. The monitor task owns the only instance.
+#[derive(Debug, Default)]
+pub(super) struct CounterWriter {
+    /// The sum of the applied indexes at the last increase.
+    applied: u64,
+    advanced_at: Option<Instant>,
+}
+
+impl CounterWriter {
+    /// Saves this node's counter if an increase is due, and the peers' counters if they changed.
+    pub(super) async fn save(&mut self, context: &Context) -> Result<(), Error> {
+        let (integrity, log) = (&context.integrity, context.stores.log.as_ref());
+        if !integrity.is_enabled() {
+            return Ok(());
+        }
+        // The floor is read before the marks, so a saved floor always comes with its marks.
+        let counter = self.next_counter(context);
+        let own = LocalRecord { counter, rolled_back: integrity.gate.rolled_back.read().clone() };
+        if own != integrity.counters.lock().local {
+            replace_record(log, LOCAL_COUNTER_GROUP, &own).await?;
+            integrity.counters.lock().local = own;
+        }
+        let peers = {
+            let mut counters = integrity.counters.lock();
+            if counters.peers.len() == MAX_PEERS {
+                let current = context.peers();
+                counters.peers.retain(|peer, _| current.iter().any(|(node, _)| node == peer));
+            }
+            std::mem::take(&mut counters.are_peers_dirty).then(|| counters.peers.clone())
+        };
+        match peers {
+            Some(peers) => replace_record(log, PEER_COUNTERS_GROUP, &peers).await,
+            None => Ok(()),
+        }
+    }
+
+    fn next_counter(&mut self, context: &Context) -> u64 {
+        let integrity = &context.integrity;
+        let (current, is_start) = {
+            let counters = integrity.counters.lock();
+            let current = counters.local.counter.max(counters.floor);
+            (current, current == counters.at_start)
+        };
+        if integrity.gate.checked_by.read().is_empty() {
+            return current;
+        }
+        let groups = context.all_groups();
+        let with_leader = groups.iter().filter(|group| group.has_leader_commit());
+        let applied = with_leader.map(|group| group.state.applied().index()).sum();
+        let is_due = self.advanced_at.is_none_or(|at| at.elapsed() >= ADVANCE_INTERVAL);
+        if is_due && applied != self.applied {
+            *self = Self { applied, advanced_at: Some(Instant::now()) };
+            // Following the wall clock lets a disk that has moved on with a majority overtake the
+            // values that it lost. Otherwise its next restart would take it out of that majority.
+            return current.saturating_add(1).max(context.env.clock.wall_ms());
+        }
+        current.saturating_add(u64::from(is_start))
+    }
+}
+
+async fn replace_record(
+    log: &dyn LogStore,
+    group: GroupId,
+    record: &(impl Serialize + Sync),
+) -> Result<(), Error> {
+    // A corrupt log group accepts no writes until it is dropped.
+    if log.corruption(group).is_some() {
+        write_durably(log, |log, done| log.drop_group(group, done)).await?;
+    }
+    write_record(log, group, record).await
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_storage::MAX_VOTE_BYTES;
+
+    use super::*;
+    use crate::integrity::state::PeerRecord;
+
+    #[test]
+    fn largest_records_fit_in_vote_record() {
+        let nodes = (u16::MAX - 1000..).take(MAX_PEERS).map(NodeId);
+        let peers: PeerRecord = nodes.map(|node| (node, (u32::MAX, u64::MAX))).collect();
+        assert!(rmp_serde::to_vec(&peers).unwrap().len() <= MAX_VOTE_BYTES);
+        let rolled_back = (0..=256).map(|group| (GroupId(group), u32::MAX)).collect();
+        let own = LocalRecord { counter: u64::MAX, rolled_back };
+        assert!(rmp_serde::to_vec(&own).unwrap().len() <= MAX_VOTE_BYTES);
+    }
+}

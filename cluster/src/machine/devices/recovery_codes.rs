@@ -1,0 +1,402 @@
+//! Devices get recovery codes, and phones take devices over by them: see [`heliograph_contracts::RecoveryCodes`], which
+//! is a part of the device's row. So whatever ends the device ends them.
+
+use heliograph_contracts::SetCodeError;
+use heliograph_storage::{self as storage, RowsWrite};
+use serde::{Deserialize, Serialize};
+
+use super;
+use crate::{
+    machine::{
+        Outcome, Register, ShardConfig,
+        apply_context::ApplyContext,
+        rows::{DeviceRow, OwnershipProof, layout},
+    },
+    model::MailboxKey,
+};
+
+/// See [`crate::machine::Command::Recovery`]. Codes are named by their hashes under the cluster's key.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum RecoveryCommand {
+    /// A device gets another code.
+    Set(SetRecoveryCode),
+    /// A phone takes a device over by a code.
+    #[serde(rename = "Use")]
+    Redeem {
+        /// The code.
+        #[serde(with = "serde_bytes")]
+        code: [u8; 32],
+        /// The phone.
+        register: Register,
+    },
+}
+
+/// See [`RecoveryCommand::Set`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetRecoveryCode {
+    /// The device's mailbox.
+    pub mailbox: MailboxKey,
+    /// The new code.
+    #[serde(with = "serde_bytes")]
+    pub code: [u8; 32],
+    /// By what right.
+    pub proof: RecoveryProofHash,
+}
+
+/// See [`heliograph_contracts::RecoveryProof`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RecoveryProofHash {
+    /// A code that counts.
+    Code(#[serde(with = "serde_bytes")] [u8; 32]),
+    /// A signature by the device's public key, which has been checked before.
+    PublicKey(#[serde(with = "serde_bytes")] [u8; 32]),
+}
+
+impl RecoveryCommand {
+    /// The device's mailbox.
+    pub fn mailbox(&self) -> MailboxKey {
+        match self {
+            Self::Set(set) => set.mailbox,
+            Self::Redeem { register, .. } => register.mailbox,
+        }
+    }
+}
+
+/// See `Command::Recovery`. Repeating it changes nothing.
+pub(crate) fn apply<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    command: &RecoveryCommand,
+    config: &ShardConfig,
+    now_ms: u64,
+) -> Result<Outcome, storage::Error> {
+    let Some(device) = devices::read(ctx.rows, &command.mailbox())? else {
+        return Ok(Outcome::RecoveryInvalid);
+    };
+    if device.ownership == OwnershipProof::Banned {
+        return Ok(Outcome::Banned);
+    }
+    match command {
+        RecoveryCommand::Set(set) => Ok(self::set(ctx, set, device, now_ms)),
+        RecoveryCommand::Redeem { register, .. } if device.public_key == register.public_key => {
+            // The answer was lost, or no code was needed. The rules are those for whoever registers again.
+            Ok(match devices::register(ctx, register, config, now_ms)? {
+                Outcome::DeviceTaken => Outcome::RecoveryInvalid,
+                outcome => outcome,
+            })
+        }
+        RecoveryCommand::Redeem { code, register } => {
+            take_over(ctx, code, register, device, now_ms)
+        }
+    }
+}
+
+fn set<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    set: &SetRecoveryCode,
+    mut device: DeviceRow,
+    now_ms: u64,
+) -> Outcome {
+    let presented_code = match &set.proof {
+        RecoveryProofHash::Code(code) => Some(code),
+        RecoveryProofHash::PublicKey(key) if *key != device.public_key => {
+            return Outcome::DeviceTaken;
+        }
+        RecoveryProofHash::PublicKey(_) => None,
+    };
+    match device.recovery.set(&set.code, presented_code, now_ms) {
+        Ok(()) => {
+            devices::write(ctx.rows, &set.mailbox, &device);
+            Outcome::RecoverySet
+        }
+        Err(SetCodeError::Unknown) => Outcome::RecoveryInvalid,
+        Err(SetCodeError::TooMany) => Outcome::TooManyRecoveryCodes,
+    }
+}
+
+fn take_over<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    code: &[u8; 32],
+    register: &Register,
+    device: DeviceRow,
+    now_ms: u64,
+) -> Result<Outcome, storage::Error> {
+    if ctx.rows.get(&layout::api_key(register.mailbox.slot(), register.key_id))?.is_some() {
+        return Ok(Outcome::KeyIdTaken);
+    }
+    let DeviceRow { key_ids, mut recovery, .. } = device;
+    if !recovery.redeem(code, now_ms) {
+        return Ok(Outcome::RecoveryInvalid);
+    }
+    devices::delete_keys(ctx, &register.mailbox, &key_ids);
+    // It woke the old phone.
+    let mailbox = ctx.mailboxes.get_mut(ctx.rows, &register.mailbox)?;
+    if let Some(senders) = &mut mailbox.row.senders {
+        senders.push_enabled = false;
+    }
+    let mut device = DeviceRow { recovery, ..devices::new_device_row(register, now_ms) };
+    devices::issue_key(ctx, register, &mut device);
+    Ok(Outcome::Recovered { key_ids })
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::{AcceptPolicy, ContactState};
+
+    use super::*;
+    use crate::machine::{
+        Ban, Command, CommandBatch, ContactsChange, Register, RegistrationRules, ReleaseDevice,
+        ShardConfig, UpdateContacts,
+        mailbox::senders,
+        queries,
+        test_support::{TestShard, mailbox, message, register},
+    };
+
+    const DAY: u64 = 24 * 60 * 60 * 1000;
+    const OWNER: u8 = 7;
+    const PAPER_CODE: [u8; 32] = [1; 32];
+
+    fn set_code(code: [u8; 32], proof: RecoveryProofHash) -> Command {
+        let command = SetRecoveryCode { mailbox: mailbox(1), code, proof };
+        Command::Recovery(RecoveryCommand::Set(command).into())
+    }
+
+    /// A phone that cannot sign takes the device over.
+    fn recover(code: [u8; 32], public_key: u8, key_id: u64) -> Command {
+        let register = Register {
+            signed: false,
+            policy: RegistrationRules::FirstUse,
+            ..register(1, public_key, key_id)
+        };
+        Command::Recovery(RecoveryCommand::Redeem { code, register }.into())
+    }
+
+    /// A device that uses API key 1 and has a code on paper.
+    fn shard() -> TestShard {
+        let mut shard = TestShard::new(ShardConfig::default());
+        let first = Register { policy: RegistrationRules::FirstUse, ..register(1, OWNER, 1) };
+        shard.apply(DAY, vec![Command::Register(first)]);
+        shard.apply_one(Command::UseKey { mailbox: mailbox(1), key_id: 1 });
+        let signed = RecoveryProofHash::PublicKey([OWNER; 32]);
+        assert_eq!(shard.apply_one(set_code(PAPER_CODE, signed)), Outcome::RecoverySet);
+        shard.reload();
+        shard
+    }
+
+    fn device(shard: &TestShard) -> DeviceRow {
+        queries::device(&shard.merged_rows(), &mailbox(1)).unwrap().unwrap()
+    }
+
+    #[test]
+    fn recovery_transfers_id_and_messages_and_revokes_old_keys() {
+        let mut shard = shard();
+        shard.apply_one(Command::Enqueue(message(1, "bob", "m", "hello")));
+        assert_eq!(shard.apply_one(recover([2; 32], 8, 2)), Outcome::RecoveryInvalid);
+        assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 1)), Outcome::KeyIdTaken);
+        assert_eq!(
+            shard.apply_one(recover(PAPER_CODE, 8, 2)),
+            Outcome::Recovered { key_ids: vec![1] }
+        );
+        assert_eq!(
+            shard.apply_one(recover(PAPER_CODE, 8, 2)),
+            Outcome::Registered,
+            "the network repeats it"
+        );
+        let (row, slot) = (device(&shard), mailbox(1).slot());
+        assert_eq!((row.public_key, row.key_ids), ([8; 32], vec![2]));
+        assert!(queries::api_key(&shard.merged_rows(), slot, 1).unwrap().is_none());
+        let counts = queries::mailbox_counts(&shard.merged_rows(), &mailbox(1)).unwrap();
+        assert_eq!(counts.queues.iter().map(|queue| queue.count).sum::<u32>(), 1);
+        let old = Register { policy: RegistrationRules::FirstUse, ..register(1, OWNER, 3) };
+        assert_eq!(
+            shard.apply_one(Command::Register(old)),
+            Outcome::DeviceTaken,
+            "its key is nobody's"
+        );
+    }
+
+    #[test]
+    fn used_code_is_rejected_except_on_retry() {
+        let mut shard = shard();
+        shard.apply_one(recover(PAPER_CODE, 8, 2));
+        // The same phone again, with another API key: as anybody who registers again.
+        assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 3)), Outcome::Registered);
+        assert_eq!(shard.apply_one(recover(PAPER_CODE, 9, 4)), Outcome::RecoveryInvalid);
+        shard.apply_one(Command::UseKey { mailbox: mailbox(1), key_id: 3 });
+        assert_eq!(
+            shard.apply_one(recover(PAPER_CODE, 8, 5)),
+            Outcome::RecoveryInvalid,
+            "it has got in"
+        );
+        shard.advance_to(100 * DAY);
+        for key in [8, 9, OWNER] {
+            assert_eq!(shard.apply_one(recover(PAPER_CODE, key, 6)), Outcome::RecoveryInvalid);
+        }
+        assert_eq!(device(&shard).key_ids, [3]);
+    }
+
+    /// Each of these is how somebody ends what another one can do.
+    #[test]
+    fn ban_and_release_invalidate_recovery_codes() {
+        let (mailbox, id) = (mailbox(1), register(1, 0, 0).device);
+        let ban = |is_banned| Command::Ban(Ban { mailbox, device: id.clone(), is_banned }.into());
+        let mut banned = shard();
+        banned.apply_one(ban(true));
+        assert_eq!(banned.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::Banned);
+        let signed = RecoveryProofHash::PublicKey([OWNER; 32]);
+        assert_eq!(banned.apply_one(set_code(PAPER_CODE, signed)), Outcome::Banned);
+        banned.apply_one(ban(false));
+        assert_eq!(banned.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::RecoveryInvalid);
+
+        let mut released = shard();
+        let release = ReleaseDevice {
+            mailbox,
+            device: id,
+            public_key: [9; 32],
+            requested_ms: 2 * DAY,
+            clears_contacts: false,
+        };
+        released.apply_one(Command::ReleaseDevice(release));
+        assert_eq!(released.apply_one(recover(PAPER_CODE, 8, 2)), Outcome::RecoveryInvalid);
+    }
+
+    #[test]
+    fn code_requires_proof_and_survives_key_revocation() {
+        let mut shard = shard();
+        let mallory = RecoveryProofHash::PublicKey([66; 32]);
+        assert_eq!(shard.apply_one(set_code([2; 32], mallory)), Outcome::DeviceTaken);
+        let guessed = RecoveryProofHash::Code([3; 32]);
+        assert_eq!(shard.apply_one(set_code([2; 32], guessed)), Outcome::RecoveryInvalid);
+        shard.apply_one(Command::RevokeKey { mailbox: mailbox(1), key_id: None });
+        assert_eq!(shard.apply_one(recover([2; 32], 8, 2)), Outcome::RecoveryInvalid);
+        assert_eq!(
+            shard.apply_one(recover(PAPER_CODE, 8, 2)),
+            Outcome::Recovered { key_ids: vec![] }
+        );
+    }
+
+    /// He has its key: he can sign.
+    #[test]
+    fn older_code_recovers_device_from_thief() {
+        let mut shard = shard();
+        let thief = RecoveryProofHash::PublicKey([OWNER; 32]);
+        assert_eq!(shard.apply_one(set_code([2; 32], thief)), Outcome::RecoverySet);
+        assert_eq!(
+            shard.apply_one(recover([2; 32], 66, 2)),
+            Outcome::Recovered { key_ids: vec![1] }
+        );
+        // He never uses what he got, and hopes that the id lapses with all that is known of it.
+        shard.advance_to(10 * DAY);
+        assert_eq!(shard.apply_one(recover([2; 32], 66, 3)), Outcome::Registered);
+        assert_eq!(
+            shard.apply_one(recover(PAPER_CODE, 8, 4)),
+            Outcome::Recovered { key_ids: vec![2, 3] }
+        );
+        for code in [PAPER_CODE, [2; 32]] {
+            assert_eq!(shard.apply_one(recover(code, 66, 5)), Outcome::RecoveryInvalid);
+        }
+    }
+
+    /// A device that has said it takes nothing from anybody, twice over, and wants to be woken. Its neighbour has said the same.
+    fn shard_with_contact_settings() -> TestShard {
+        let mut shard = TestShard::new(ShardConfig::default());
+        for number in [1, 2] {
+            let key_id = number.into();
+            let first = Register {
+                signed: false,
+                policy: RegistrationRules::FirstUse,
+                ..register(number, OWNER, key_id)
+            };
+            shard.apply(DAY, vec![Command::Register(first)]);
+            shard.apply_one(Command::UseKey { mailbox: mailbox(number), key_id });
+            let blocked = |sender| ContactsChange::Set(sender, Some(ContactState::Blocked));
+            let listed = ContactsChange::SetPolicy(AcceptPolicy::Listed, 5);
+            for change in
+                [listed, blocked(0), blocked(u64::MAX), ContactsChange::SetPushEnabled(true)]
+            {
+                shard.apply_one(Command::UpdateContacts(
+                    UpdateContacts { mailbox: mailbox(number), change, key_id: None }.into(),
+                ));
+            }
+        }
+        shard.reload();
+        shard
+    }
+
+    /// Which of all that still stands.
+    fn contact_settings(shard: &TestShard, number: u8) -> [bool; 4] {
+        let (rows, mailbox) = (shard.merged_rows(), mailbox(number));
+        let is_blocked = |sender| senders::is_blocked(&rows, &mailbox, sender).unwrap();
+        let is_listed = queries::accept_policy(&rows, &mailbox).unwrap() == AcceptPolicy::Listed;
+        [
+            is_listed,
+            is_blocked(0),
+            is_blocked(u64::MAX),
+            queries::is_push_enabled(&rows, &mailbox).unwrap(),
+        ]
+    }
+
+    #[test]
+    fn new_owner_does_not_inherit_contact_settings() {
+        for clears_contacts in [true, false] {
+            let signed = Register {
+                policy: RegistrationRules::FirstUse,
+                clears_contacts,
+                ..register(1, OWNER, 3)
+            };
+            let Register { mailbox, device, .. } = signed.clone();
+            let release = ReleaseDevice {
+                mailbox,
+                device,
+                public_key: [9; 32],
+                requested_ms: 2 * DAY,
+                clears_contacts,
+            };
+            for command in [Command::Register(signed), Command::ReleaseDevice(release)] {
+                let mut shard = shard_with_contact_settings();
+                let encoded = CommandBatch { time_ms: DAY, commands: vec![command] }.encode();
+                shard.apply(DAY, CommandBatch::decode(&encoded).unwrap().commands);
+                shard.reload();
+                assert_eq!(
+                    (contact_settings(&shard, 1), contact_settings(&shard, 2)),
+                    ([!clears_contacts; 4], [true; 4])
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn proven_owner_keeps_contact_settings_on_reregistration() {
+        let mut shard = shard_with_contact_settings();
+        for (key_id, clears_contacts) in [(3, false), (4, true)] {
+            let signed = Register {
+                policy: RegistrationRules::FirstUse,
+                clears_contacts,
+                ..register(1, OWNER, key_id)
+            };
+            assert_eq!(shard.apply_one(Command::Register(signed)), Outcome::Registered);
+        }
+        assert_eq!(contact_settings(&shard, 1), [true; 4]);
+    }
+
+    #[test]
+    fn late_contact_change_from_previous_owner_is_rejected() {
+        let mut shard = shard_with_contact_settings();
+        let signed = Register {
+            policy: RegistrationRules::FirstUse,
+            clears_contacts: true,
+            ..register(1, OWNER, 3)
+        };
+        shard.apply_one(Command::Register(signed));
+        for (key_id, outcome) in [(1, Outcome::DeviceTaken), (3, Outcome::ContactsChanged)] {
+            let (change, key_id) = (ContactsChange::SetPushEnabled(true), Some(key_id));
+            let is_applied = outcome == Outcome::ContactsChanged;
+            let late = Command::UpdateContacts(
+                UpdateContacts { mailbox: mailbox(1), change, key_id }.into(),
+            );
+            assert_eq!(
+                (shard.apply_one(late), contact_settings(&shard, 1)[3]),
+                (outcome, is_applied)
+            );
+        }
+    }
+}

@@ -1,0 +1,400 @@
+//! Which message ids a shard remembers.
+//!
+//! Entries stand in the order of acceptance in *parts*; a part covers at most a span of shard time
+//! and a number of entries, is one row when flushed, and is dropped as a whole. An index by
+//! fingerprint finds entries. Everything here is a function of the commands applied, so replicas
+//! hold the same parts whenever they were flushed or loaded.
+
+use std::collections::VecDeque;
+
+use hashbrown::HashTable;
+use heliograph_storage::{self as storage, RowsRead, RowsWrite};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    machine::{
+        RemovalReason, ShardConfig,
+        rows::{self, layout},
+    },
+    model::Priority,
+};
+
+/// Bits of an entry's location that number it within its part.
+const OFFSET_BITS: u32 = 10;
+/// Entries of a part: at most 56 bytes each in a row, so that a part stays below 64 KiB.
+const MAX_BUCKET_ENTRIES: usize = 1 << OFFSET_BITS;
+/// Parts a window is divided in at least, so that forgetting is smooth.
+const BUCKETS_PER_WINDOW: u64 = 60;
+/// Parts read at once when loading: 1 MiB.
+const LOAD_PAGE_BUCKETS: usize = 16;
+
+/// What became of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "u8", try_from = "u8")]
+pub(crate) enum DedupStatus {
+    /// It is in its mailbox.
+    Pending,
+    /// The recipient has it.
+    Acknowledged,
+    /// Its time ran out.
+    Expired,
+    /// Its sender took it back.
+    Cancelled,
+}
+
+impl From<DedupStatus> for u8 {
+    fn from(status: DedupStatus) -> Self {
+        match status {
+            DedupStatus::Pending => 0,
+            DedupStatus::Acknowledged => 1,
+            DedupStatus::Expired => 2,
+            DedupStatus::Cancelled => 3,
+        }
+    }
+}
+
+impl TryFrom<u8> for DedupStatus {
+    type Error = &'static str;
+    fn try_from(status: u8) -> Result<Self, Self::Error> {
+        match status {
+            0 => Ok(Self::Pending),
+            1 => Ok(Self::Acknowledged),
+            2 => Ok(Self::Expired),
+            3 => Ok(Self::Cancelled),
+            _ => Err("status must be 0 to 3"),
+        }
+    }
+}
+
+impl DedupStatus {
+    /// Why it left its mailbox.
+    pub(crate) fn removal_reason(self) -> Option<RemovalReason> {
+        match self {
+            Self::Pending => None,
+            Self::Acknowledged => Some(RemovalReason::Acknowledged),
+            Self::Expired => Some(RemovalReason::Expired),
+            Self::Cancelled => Some(RemovalReason::Cancelled),
+        }
+    }
+}
+
+impl From<RemovalReason> for DedupStatus {
+    fn from(reason: RemovalReason) -> Self {
+        match reason {
+            RemovalReason::Acknowledged => Self::Acknowledged,
+            RemovalReason::Expired => Self::Expired,
+            RemovalReason::Cancelled => Self::Cancelled,
+        }
+    }
+}
+
+/// A remembered message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DedupEntry {
+    /// Of (recipient, message id).
+    pub(crate) fingerprint: u128,
+    /// Of the sender.
+    pub(crate) sender: u64,
+    /// Of the content.
+    pub(crate) content: u64,
+    /// The number it got.
+    pub(crate) seq: u64,
+    /// Milliseconds since the part began.
+    offset_ms: u32,
+    /// The priority it got it in.
+    pub(crate) priority: Priority,
+    /// What became of it.
+    pub(crate) status: DedupStatus,
+    /// The turn in which it was last sent; see [`crate::machine::Turn`].
+    send_number: u16,
+}
+
+/// An entry as found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DedupMatch {
+    /// The entry.
+    pub(crate) entry: DedupEntry,
+    /// When the message was accepted.
+    pub(crate) accepted_ms: u64,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Bucket {
+    start_ms: u64,
+    entries: Vec<DedupEntry>,
+    dirty: bool,
+}
+
+impl Bucket {
+    fn last_ms(&self) -> u64 {
+        self.start_ms + self.entries.last().map_or(0, |entry| u64::from(entry.offset_ms))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct BucketRow {
+    start_ms: u64,
+    entries: Vec<DedupEntry>,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct DedupTable {
+    window_ms: u64,
+    max_entries: usize,
+    max_bucket_entries: usize,
+    buckets: VecDeque<Bucket>,
+    /// The number of the next part; the last in `parts` is one less.
+    next_bucket: u64,
+    len: usize,
+    /// Locations by fingerprint.
+    index: HashTable<u64>,
+}
+
+impl DedupTable {
+    pub(crate) fn load(
+        source: &(impl RowsRead + ?Sized),
+        config: &ShardConfig,
+        next_bucket: u64,
+    ) -> Result<Self, storage::Error> {
+        let mut dedup = Self {
+            window_ms: config.dedup_window_ms,
+            max_entries: config.max_dedup_entries.max(1),
+            max_bucket_entries: (config.max_dedup_entries / 64).clamp(1, MAX_BUCKET_ENTRIES),
+            buckets: VecDeque::new(),
+            next_bucket,
+            len: 0,
+            index: HashTable::new(),
+        };
+        let mut from = layout::dedup(0).to_vec();
+        loop {
+            let page = source.scan(&from, &layout::dedup_end(), LOAD_PAGE_BUCKETS)?;
+            for (key, value) in &page {
+                let number = layout::parse_dedup_bucket(key).ok_or(rows::corruption("part key"))?;
+                dedup.load_bucket(number, rows::decode(value)?)?;
+            }
+            match page.last() {
+                Some((key, _)) if page.len() == LOAD_PAGE_BUCKETS => {
+                    from = [key.as_ref(), &[0]].concat();
+                }
+                _ => break,
+            }
+        }
+        if !dedup.buckets.is_empty() && dedup.next_bucket != next_bucket {
+            return Err(rows::corruption("deduplication parts beyond their count"));
+        }
+        Ok(dedup)
+    }
+
+    fn load_bucket(&mut self, number: u64, row: BucketRow) -> Result<(), storage::Error> {
+        if self.buckets.is_empty() {
+            self.next_bucket = number;
+        }
+        if number != self.next_bucket || row.entries.len() > MAX_BUCKET_ENTRIES {
+            return Err(rows::corruption("deduplication part"));
+        }
+        self.next_bucket += 1;
+        let count = row.entries.len();
+        self.buckets.push_back(Bucket {
+            start_ms: row.start_ms,
+            entries: row.entries,
+            dirty: false,
+        });
+        for offset in 0..count {
+            self.index_entry(number << OFFSET_BITS | offset as u64);
+        }
+        self.len += count;
+        Ok(())
+    }
+
+    /// The number of the next part, to be kept beside the parts.
+    pub(crate) fn next_bucket(&self) -> u64 {
+        self.next_bucket
+    }
+
+    /// How many entries there are.
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The entries of a fingerprint that are within the window, in the order of acceptance.
+    pub(crate) fn lookup(&self, fingerprint: u128, now_ms: u64) -> Vec<DedupMatch> {
+        let mut locations: Vec<u64> = self
+            .index
+            .iter_hash(hash(fingerprint))
+            .copied()
+            .filter(|location| self.entry(*location).fingerprint == fingerprint)
+            .collect();
+        locations.sort_unstable();
+        let found = locations.into_iter().map(|location| {
+            let entry = *self.entry(location);
+            let start_ms = self.buckets[self.bucket_index(location)].start_ms;
+            DedupMatch { entry, accepted_ms: start_ms + u64::from(entry.offset_ms) }
+        });
+        found.filter(|found| now_ms < found.accepted_ms.saturating_add(self.window_ms)).collect()
+    }
+
+    /// Remembers an accepted message; what exceeds the table's bound is forgotten, oldest first. Answers where it stands.
+    pub(crate) fn insert(
+        &mut self,
+        new: NewDedupEntry,
+        now_ms: u64,
+        target: &mut (impl RowsWrite + ?Sized),
+    ) -> u64 {
+        while self.len >= self.max_entries {
+            self.evict_oldest_bucket(target);
+        }
+        let span_ms = (self.window_ms / BUCKETS_PER_WINDOW).clamp(1, u64::from(u32::MAX));
+        let is_full = self.buckets.back().is_none_or(|bucket| {
+            bucket.entries.len() >= self.max_bucket_entries || now_ms - bucket.start_ms >= span_ms
+        });
+        if is_full {
+            self.buckets.push_back(Bucket { start_ms: now_ms, entries: Vec::new(), dirty: true });
+            self.next_bucket += 1;
+        }
+        let bucket = self.buckets.back_mut().expect("a part was just ensured");
+        let offset_ms = u32::try_from(now_ms - bucket.start_ms).expect("a part's span fits");
+        bucket.entries.push(DedupEntry {
+            fingerprint: new.fingerprint,
+            sender: new.sender,
+            content: new.content,
+            seq: new.seq,
+            offset_ms,
+            priority: new.priority,
+            status: DedupStatus::Pending,
+            send_number: new.send_number,
+        });
+        bucket.dirty = true;
+        let offset = bucket.entries.len() - 1;
+        self.len += 1;
+        let location = (self.next_bucket - 1) << OFFSET_BITS | offset as u64;
+        self.index_entry(location);
+        location
+    }
+
+    /// Notes what became of a message, if it is still remembered. Who knows its `location` spares the index a look, which
+    /// mostly misses the processor's caches.
+    pub(crate) fn set_status(
+        &mut self,
+        (fingerprint, location): (u128, Option<u64>),
+        position: (Priority, u64),
+        status: DedupStatus,
+    ) {
+        let location = match location {
+            Some(location) => (location >> OFFSET_BITS >= self.first_bucket()).then_some(location),
+            None => self.locate(fingerprint, |entry| (entry.priority, entry.seq) == position),
+        };
+        if let Some(location) = location {
+            self.update(location, |entry| entry.status = status);
+        }
+    }
+
+    /// Whether a sender's message has had this turn.
+    pub(crate) fn has_send_number(&self, fingerprint: u128, sender: u64, send_number: u16) -> bool {
+        self.locate(fingerprint, |entry| entry.sender == sender && entry.send_number == send_number)
+            .is_some()
+    }
+
+    /// Notes that a known message was sent again.
+    pub(crate) fn set_send_number(&mut self, fingerprint: u128, sender: u64, send_number: u16) {
+        let location = self.locate(fingerprint, |entry| entry.sender == sender);
+        if let Some(location) = location {
+            self.update(location, |entry| entry.send_number = send_number);
+        }
+    }
+
+    /// Forgets the parts that are past the window.
+    pub(crate) fn expire(&mut self, now_ms: u64, target: &mut (impl RowsWrite + ?Sized)) {
+        while let Some(bucket) = self.buckets.front()
+            && bucket.last_ms().saturating_add(self.window_ms) <= now_ms
+        {
+            self.evict_oldest_bucket(target);
+        }
+    }
+
+    /// Writes the parts that changed.
+    pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+        let first = self.first_bucket();
+        for (number, bucket) in (first..).zip(&mut self.buckets).filter(|(_, bucket)| bucket.dirty)
+        {
+            let row = BucketRow {
+                start_ms: bucket.start_ms,
+                entries: std::mem::take(&mut bucket.entries),
+            };
+            let value = rows::encode(&row, 16 + row.entries.len() * 56);
+            target.put(&layout::dedup(number), value);
+            bucket.entries = row.entries;
+            bucket.dirty = false;
+        }
+    }
+
+    fn evict_oldest_bucket(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+        let number = self.first_bucket();
+        let Some(bucket) = self.buckets.front() else { return };
+        for (offset, entry) in bucket.entries.iter().enumerate() {
+            let location = number << OFFSET_BITS | offset as u64;
+            let found =
+                self.index.find_entry(hash(entry.fingerprint), |candidate| *candidate == location);
+            found.expect("every entry is in the index").remove();
+        }
+        self.len -= bucket.entries.len();
+        self.buckets.pop_front();
+        target.delete(&layout::dedup(number));
+    }
+
+    fn first_bucket(&self) -> u64 {
+        self.next_bucket - self.buckets.len() as u64
+    }
+
+    fn bucket_index(&self, location: u64) -> usize {
+        usize::try_from((location >> OFFSET_BITS) - self.first_bucket()).expect("parts are few")
+    }
+
+    fn entry(&self, location: u64) -> &DedupEntry {
+        &self.buckets[self.bucket_index(location)].entries[offset(location)]
+    }
+
+    fn locate(&self, fingerprint: u128, predicate: impl Fn(&DedupEntry) -> bool) -> Option<u64> {
+        self.index.iter_hash(hash(fingerprint)).copied().find(|location| {
+            let entry = self.entry(*location);
+            entry.fingerprint == fingerprint && predicate(entry)
+        })
+    }
+
+    fn update(&mut self, location: u64, update: impl FnOnce(&mut DedupEntry)) {
+        let bucket_index = self.bucket_index(location);
+        let bucket = &mut self.buckets[bucket_index];
+        update(&mut bucket.entries[offset(location)]);
+        bucket.dirty = true;
+    }
+
+    fn index_entry(&mut self, location: u64) {
+        let (buckets, first) = (&self.buckets, self.first_bucket());
+        let fingerprint = |location: &u64| {
+            let bucket_index =
+                usize::try_from((location >> OFFSET_BITS) - first).expect("few parts");
+            hash(buckets[bucket_index].entries[offset(*location)].fingerprint)
+        };
+        self.index.insert_unique(fingerprint(&location), location, fingerprint);
+    }
+}
+
+/// What [`DedupTable::insert`] takes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NewDedupEntry {
+    pub(crate) fingerprint: u128,
+    pub(crate) sender: u64,
+    pub(crate) content: u64,
+    pub(crate) priority: Priority,
+    pub(crate) seq: u64,
+    pub(crate) send_number: u16,
+}
+
+/// A fingerprint is a keyed hash already.
+fn hash(fingerprint: u128) -> u64 {
+    fingerprint as u64
+}
+
+fn offset(location: u64) -> usize {
+    (location & ((1 << OFFSET_BITS) - 1)) as usize
+}

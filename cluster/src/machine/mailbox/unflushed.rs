@@ -1,0 +1,129 @@
+//! The messages of a mailbox that are not rows yet: most are acknowledged before they would become some.
+
+use std::{cmp::Reverse, collections::VecDeque};
+
+use bytes::Bytes;
+use heliograph_storage::RowsWrite;
+
+use crate::{
+    machine::rows::{KEY_ONLY, blob_bytes, layout},
+    model::{Blob, MailboxKey, Priority},
+};
+
+/// A message that is not a row yet.
+#[derive(Clone, Debug)]
+pub(crate) struct UnflushedMessage {
+    pub(crate) priority: Priority,
+    pub(crate) seq: u64,
+    pub(crate) expires_ms: u64,
+    /// See `Enqueue`.
+    pub(crate) fingerprint: u128,
+    /// The value that its row will have.
+    pub(crate) value: Bytes,
+    /// The content where it is too large for a row.
+    pub(crate) blob: Option<Box<Blob>>,
+    /// See [`super::senders::hash`].
+    pub(crate) sender_hash: u64,
+    /// Where it is remembered: see [`super::dedup::DedupTable::insert`].
+    pub(crate) dedup_location: u64,
+}
+
+impl UnflushedMessage {
+    /// Bytes of its row and its blob.
+    pub(crate) fn bytes(&self) -> usize {
+        self.value.len() + self.blob.as_deref().map_or(0, blob_bytes)
+    }
+
+    fn key(&self, mailbox: &MailboxKey) -> [u8; 28] {
+        layout::message(mailbox, self.priority, self.seq)
+    }
+
+    /// Of its entry in the expiry index.
+    fn expiry_key(&self, mailbox: &MailboxKey) -> [u8; 36] {
+        layout::expiry(self.expires_ms, mailbox, self.priority, self.seq)
+    }
+
+    /// Of its entry in the index of ids.
+    fn id_key(&self, mailbox: &MailboxKey) -> [u8; 36] {
+        layout::id_index(mailbox, self.fingerprint, (self.priority, self.seq))
+    }
+}
+
+/// See the module. In the order of delivery.
+#[derive(Debug, Default)]
+pub(crate) struct UnflushedMessages(VecDeque<UnflushedMessage>);
+
+impl UnflushedMessages {
+    /// Takes one in that is not there.
+    pub(crate) fn insert(&mut self, message: UnflushedMessage) {
+        match self.find((message.priority, message.seq)) {
+            Err(index) => self.0.insert(index, message),
+            Ok(_) => unreachable!("each number is given once"),
+        }
+    }
+
+    /// Takes one out.
+    pub(crate) fn remove(&mut self, position: (Priority, u64)) -> Option<UnflushedMessage> {
+        self.find(position).ok().and_then(|index| self.0.remove(index))
+    }
+
+    /// One of them.
+    pub(crate) fn get(&self, position: (Priority, u64)) -> Option<&UnflushedMessage> {
+        self.find(position).ok().map(|index| &self.0[index])
+    }
+
+    fn find(&self, (priority, seq): (Priority, u64)) -> Result<usize, usize> {
+        self.0.binary_search_by_key(&(Reverse(priority), seq), |message| {
+            (Reverse(message.priority), message.seq)
+        })
+    }
+
+    /// Makes rows of all.
+    pub(crate) fn flush(&mut self, mailbox: &MailboxKey, target: &mut (impl RowsWrite + ?Sized)) {
+        for message in self.0.drain(..) {
+            target.put_new(&message.key(mailbox), message.value.clone());
+            target.put_new(&message.expiry_key(mailbox), KEY_ONLY);
+            target.put_new(&message.id_key(mailbox), KEY_ONLY);
+        }
+    }
+
+    /// The messages' rows at `from <= key < to`, in their order.
+    pub(crate) fn message_rows(
+        &self,
+        mailbox: &MailboxKey,
+        from: &[u8],
+        to: &[u8],
+    ) -> impl Iterator<Item = (Bytes, Bytes)> {
+        let first = self.0.partition_point(|message| &message.key(mailbox)[..] < from);
+        let rows = self.0.range(first..).map(|message| (message.key(mailbox), &message.value));
+        let in_range = rows.take_while(move |(key, _)| &key[..] < to);
+        in_range.map(|(key, value)| (Bytes::copy_from_slice(&key), value.clone()))
+    }
+
+    /// Their entries in the index of ids at `from <= key < to`, in no order.
+    pub(crate) fn id_index_rows(
+        &self,
+        mailbox: &MailboxKey,
+        from: &[u8],
+        to: &[u8],
+    ) -> impl Iterator<Item = (Bytes, Bytes)> {
+        let keys = self.0.iter().map(|message| message.id_key(mailbox));
+        let in_range = keys.filter(move |key| from <= &key[..] && &key[..] < to);
+        in_range.map(|key| (Bytes::copy_from_slice(&key), KEY_ONLY))
+    }
+
+    /// All rows that they will be, in no order.
+    pub(crate) fn rows(&self, mailbox: &MailboxKey) -> impl Iterator<Item = (Bytes, Bytes)> {
+        self.0.iter().flat_map(|message| {
+            let key = Bytes::copy_from_slice(&message.key(mailbox));
+            let expiry = Bytes::copy_from_slice(&message.expiry_key(mailbox));
+            let id = Bytes::copy_from_slice(&message.id_key(mailbox));
+            [(key, message.value.clone()), (expiry, KEY_ONLY), (id, KEY_ONLY)]
+        })
+    }
+
+    /// When the first of them is due.
+    pub(crate) fn next_expiry(&self) -> Option<u64> {
+        self.0.iter().map(|message| message.expires_ms).min()
+    }
+}

@@ -1,0 +1,110 @@
+//! Whether something may be kept for a mailbox beside it, such as a file: asked before it is, by the rules for messages.
+
+use heliograph_storage::{self as storage, RowsRead};
+use serde::{Deserialize, Serialize};
+
+use super::mailbox_quota::MailboxQuota;
+use crate::{
+    machine::{
+        MessageOrigin, Outcome, QuotaOverrides, ShardConfig, ShardQuotas, devices,
+        mailbox::{cache, senders::sender_access},
+    },
+    model::MailboxKey,
+};
+
+/// See the module.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaQuery {
+    /// The recipient's mailbox.
+    pub mailbox: MailboxKey,
+    /// The hash of the sender's id: see [`crate::machine::sender_hash`].
+    pub sender: u64,
+    /// The sender's fingerprint.
+    pub sender_fingerprint: u64,
+    /// What counts for how much of a mailbox the sender may fill.
+    pub origin: MessageOrigin,
+    /// What it takes.
+    pub bytes: u64,
+}
+
+impl QuotaQuery {
+    /// How long it may stay, in milliseconds, or as what a message would be refused.
+    ///
+    /// `unregistered_shares` says whether the feature `UnregisteredShares` is enabled.
+    ///
+    /// # Errors
+    /// When rows cannot be read or are damaged.
+    pub fn evaluate(
+        &self,
+        rows: &(impl RowsRead + ?Sized),
+        config: &ShardConfig,
+        has_unregistered_shares: bool,
+    ) -> Result<Result<u64, Outcome>, storage::Error> {
+        let mut row = cache::read_mailbox(rows, &self.mailbox)?;
+        let senders = row.senders.as_deref();
+        let access = sender_access(rows, &self.mailbox, senders, self.sender_fingerprint)?;
+        if !access.is_accepted {
+            return Ok(Err(Outcome::SenderNotAccepted));
+        }
+        let quotas = ShardQuotas::read(rows, config)?;
+        // A device's mailbox has to take the message that tells of it; an id that is nobody's gets no more than it may in
+        // messages.
+        let quota = match devices::read(rows, &self.mailbox)? {
+            Some(_) => {
+                let quota_override = QuotaOverrides::read(rows)?.0.get(&self.mailbox).copied();
+                MailboxQuota::for_registered(&quotas, config).with_override(quota_override)
+            }
+            None => MailboxQuota::for_unregistered(&quotas, has_unregistered_shares),
+        };
+        if !quota.has_owner && row.bytes.saturating_add(self.bytes) > quota.max_bytes {
+            return Ok(Err(Outcome::MailboxFull));
+        }
+        let reservation = quota.try_reserve(&mut row, (self.sender, self.origin, 0), access);
+        Ok(reservation.map(|_| quota.max_ttl_ms).ok_or(Outcome::MailboxFull))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::ContactState;
+
+    use super::*;
+    use crate::machine::{
+        Command, ContactsChange, Register, RegistrationRules, UpdateContacts,
+        test_support::{TestShard, mailbox, message},
+    };
+
+    #[test]
+    fn quota_check_applies_same_rules_as_enqueue() {
+        const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+        let (mut shard, config) = (TestShard::new(ShardConfig::default()), ShardConfig::default());
+        let evaluate = |shard: &TestShard, bytes| {
+            let query = QuotaQuery {
+                mailbox: mailbox(1),
+                sender: 1,
+                sender_fingerprint: 2,
+                origin: MessageOrigin::EstablishedDevice,
+                bytes,
+            };
+            query.evaluate(&shard.merged_rows(), &config, true).unwrap()
+        };
+        assert_eq!(evaluate(&shard, 1 << 20), Ok(DAY_MS), "nobody has this id");
+        assert_eq!(evaluate(&shard, (1 << 20) + 1), Err(Outcome::MailboxFull));
+        for number in 0..32 {
+            let message = message(1, "a", &number.to_string(), "x");
+            shard.apply_one(Command::EnqueueUnregisteredLegacy(message.into()));
+        }
+        assert_eq!(evaluate(&shard, 1), Err(Outcome::MailboxFull));
+
+        let register = crate::relay::wire::tests::register();
+        let register =
+            Register { mailbox: mailbox(1), policy: RegistrationRules::WithApiKey, ..register };
+        shard.apply_one(Command::Register(register));
+        assert_eq!(evaluate(&shard, 1 << 30), Ok(config.max_ttl_ms));
+        let change = ContactsChange::Set(2, Some(ContactState::Blocked));
+        shard.apply_one(Command::UpdateContacts(
+            UpdateContacts { mailbox: mailbox(1), change, key_id: None }.into(),
+        ));
+        assert_eq!(evaluate(&shard, 1), Err(Outcome::SenderNotAccepted));
+    }
+}

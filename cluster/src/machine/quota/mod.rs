@@ -1,0 +1,7 @@
+//! TODO: describe this module.
+
+pub(crate) mod check;
+pub(crate) mod mailbox_quota;
+pub(crate) mod overrides;
+pub(crate) mod sender_usage;
+pub(crate) mod shard_quotas;

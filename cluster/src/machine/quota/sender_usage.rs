@@ -1,0 +1,253 @@
+//! What waits of each sender in all mailboxes of a shard together.
+//!
+//! It is counted with every message that is stored or removed, and decides nothing here: leaders tell each other of those who
+//! have much, and refuse more of them before it is proposed.
+
+use std::collections::{BTreeMap, btree_map::Entry};
+
+use heliograph_storage::{self as storage, RowsRead, RowsWrite};
+use serde::{Deserialize, Serialize};
+
+use crate::machine::{
+    mailbox::senders::SenderCharge,
+    rows::{self, layout},
+};
+
+/// From so much on leaders tell of a sender: with 16 shards a tenth of what one may have remains untold.
+const HEAVY_THRESHOLD: UsageTotals = UsageTotals { messages: 32, bytes: 256 * 1024 };
+/// Senders remembered between checkpoints, beside the notable ones: some 2 MB. Past it they are written.
+const MAX_CACHED_SENDERS: usize = 16_384;
+/// Rows read at once.
+const PAGE_ROWS: usize = 1_024;
+/// Bytes of a row.
+const ROW_BYTES: usize = 16;
+
+/// What waits of a sender.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageTotals {
+    /// Messages.
+    pub messages: u32,
+    /// Bytes of their rows and blobs.
+    pub bytes: u64,
+}
+
+impl UsageTotals {
+    fn is_heavy(self) -> bool {
+        self.messages >= HEAVY_THRESHOLD.messages || self.bytes >= HEAVY_THRESHOLD.bytes
+    }
+
+    /// Both together.
+    #[must_use]
+    pub fn saturating_add(self, other: Self) -> Self {
+        Self {
+            messages: self.messages.saturating_add(other.messages),
+            bytes: self.bytes.saturating_add(other.bytes),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct CachedUsage {
+    current: UsageTotals,
+    /// What its row says.
+    flushed: UsageTotals,
+}
+
+/// See the module; by [`crate::machine::mailbox::senders::hash`].
+#[derive(Debug, Default)]
+pub(crate) struct ShardSenderUsage {
+    cached: BTreeMap<u64, CachedUsage>,
+    /// How many were read since all were written.
+    loaded_since_flush: usize,
+    /// Bytes of all newcomers together, and what their row says.
+    new_device_bytes: [u64; 2],
+}
+
+impl ShardSenderUsage {
+    /// Reads the notable ones; others are read when they are touched.
+    pub(crate) fn load(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
+        let (mut from, end) = layout::heavy_sender_range();
+        let new_device_bytes = source.get(&layout::new_device_usage())?;
+        let new_device_bytes = [new_device_bytes.map_or(Ok(0), |value| rows::decode(&value))?; 2];
+        let mut cached = BTreeMap::new();
+        loop {
+            let page = source.scan(&from, &end, PAGE_ROWS)?;
+            for (key, value) in &page {
+                let sender =
+                    layout::parse_usage_sender(key).ok_or(rows::corruption("tally key"))?;
+                let current: UsageTotals = rows::decode(value)?;
+                cached.insert(sender, CachedUsage { current, flushed: current });
+            }
+            match page.last() {
+                Some((key, _)) if page.len() == PAGE_ROWS => from = [key, &[0][..]].concat(),
+                _ => return Ok(Self { cached, loaded_since_flush: 0, new_device_bytes }),
+            }
+        }
+    }
+
+    fn get_mut(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+        sender: u64,
+    ) -> Result<&mut UsageTotals, storage::Error> {
+        let cached = match self.cached.entry(sender) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let value = source.get(&layout::sender_usage(sender, false))?;
+                let current =
+                    value.map_or(Ok(UsageTotals::default()), |value| rows::decode(&value))?;
+                self.loaded_since_flush += 1;
+                entry.insert(CachedUsage { current, flushed: current })
+            }
+        };
+        Ok(&mut cached.current)
+    }
+
+    /// A message of so many bytes came.
+    pub(crate) fn add(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+        SenderCharge { sender, bytes, is_new_device }: SenderCharge,
+    ) -> Result<(), storage::Error> {
+        self.new_device_bytes[0] += if is_new_device { bytes } else { 0 };
+        let usage = self.get_mut(source, sender)?;
+        *usage = usage.saturating_add(UsageTotals { messages: 1, bytes });
+        Ok(())
+    }
+
+    /// One left. Those that came before they were counted take no more than there is.
+    pub(crate) fn remove(
+        &mut self,
+        source: &(impl RowsRead + ?Sized),
+        SenderCharge { sender, bytes, is_new_device }: SenderCharge,
+    ) -> Result<(), storage::Error> {
+        let new_device_bytes = if is_new_device { bytes } else { 0 };
+        self.new_device_bytes[0] = self.new_device_bytes[0].saturating_sub(new_device_bytes);
+        let usage = self.get_mut(source, sender)?;
+        usage.messages = usage.messages.saturating_sub(1);
+        usage.bytes = if usage.messages == 0 { 0 } else { usage.bytes.saturating_sub(bytes) };
+        Ok(())
+    }
+
+    /// What is kept of newcomers beside mailboxes has grown by so much.
+    pub(crate) fn adjust_new_device_bytes(&mut self, delta: i64) {
+        self.new_device_bytes[0] = self.new_device_bytes[0].saturating_add_signed(delta);
+    }
+
+    /// What waits of one.
+    pub(crate) fn get(
+        &self,
+        source: &(impl RowsRead + ?Sized),
+        sender: u64,
+    ) -> Result<UsageTotals, storage::Error> {
+        match self.cached.get(&sender) {
+            Some(cached) => Ok(cached.current),
+            // All notable ones are known.
+            None => {
+                let row = source.get(&layout::sender_usage(sender, false))?;
+                row.map_or(Ok(UsageTotals::default()), |value| rows::decode(&value))
+            }
+        }
+    }
+
+    /// Those who have much.
+    pub(crate) fn heavy_senders(&self) -> Vec<(u64, UsageTotals)> {
+        let heavy_senders = self.cached.iter().filter(|(_, cached)| cached.current.is_heavy());
+        heavy_senders.map(|(sender, cached)| (*sender, cached.current)).collect()
+    }
+
+    /// Bytes of all newcomers together.
+    pub(crate) fn new_device_bytes(&self) -> u64 {
+        self.new_device_bytes[0]
+    }
+
+    /// Keeps to its bound, after a batch.
+    pub(crate) fn enforce_limits(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+        if self.loaded_since_flush > MAX_CACHED_SENDERS {
+            self.flush(target);
+        }
+    }
+
+    /// Writes what has changed, and keeps only the notable ones.
+    pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+        for (sender, cached) in &mut self.cached {
+            let (current, flushed) = (cached.current, cached.flushed);
+            if current == flushed {
+                continue;
+            }
+            let is_row_obsolete = current.messages == 0 || current.is_heavy() != flushed.is_heavy();
+            if is_row_obsolete && flushed.messages > 0 {
+                target.delete(&layout::sender_usage(*sender, flushed.is_heavy()));
+            }
+            if current.messages > 0 {
+                let row = rows::encode(&current, ROW_BYTES);
+                target.put(&layout::sender_usage(*sender, current.is_heavy()), row);
+            }
+            cached.flushed = current;
+        }
+        self.cached.retain(|_, cached| cached.current.is_heavy());
+        self.loaded_since_flush = 0;
+        let [current, flushed] = self.new_device_bytes;
+        match current {
+            _ if current == flushed => {}
+            0 => target.delete(&layout::new_device_usage()),
+            _ => target.put(&layout::new_device_usage(), rows::encode(&current, ROW_BYTES)),
+        }
+        self.new_device_bytes = [current; 2];
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_storage::MemoryRows;
+
+    use super::*;
+
+    fn charge(sender: u64, bytes: u64) -> SenderCharge {
+        SenderCharge { sender, bytes, is_new_device: sender == 8 }
+    }
+
+    #[test]
+    fn sender_usage_survives_reload() {
+        let (mut rows, mut table) = (MemoryRows::default(), ShardSenderUsage::default());
+        for _ in 0..HEAVY_THRESHOLD.messages {
+            table.add(&rows, charge(7, 100)).unwrap();
+        }
+        table.add(&rows, charge(8, 10)).unwrap();
+        table.add(&rows, charge(9, 10)).unwrap();
+        table.remove(&rows, charge(9, 10)).unwrap();
+        let heavy = UsageTotals { messages: 32, bytes: 3_200 };
+        assert_eq!(table.heavy_senders(), [(7, heavy)]);
+        table.flush(&mut rows);
+        let light = UsageTotals { messages: 1, bytes: 10 };
+        for (sender, usage) in [(7, heavy), (8, light), (9, UsageTotals::default())] {
+            assert_eq!(table.get(&rows, sender).unwrap(), usage);
+        }
+        assert_eq!(table.new_device_bytes(), 10);
+        assert_eq!((rows.len(), table.cached.len()), (3, 1), "who has nothing has no row");
+        let mut table = ShardSenderUsage::load(&rows).unwrap();
+        assert_eq!(table.new_device_bytes(), 10);
+        assert_eq!(table.heavy_senders(), [(7, heavy)]);
+        // It becomes one of many, and goes.
+        table.remove(&rows, charge(7, 100)).unwrap();
+        table.remove(&rows, charge(8, 10)).unwrap();
+        table.flush(&mut rows);
+        assert_eq!((rows.len(), table.heavy_senders()), (1, vec![]));
+        for _ in 0..40 {
+            table.remove(&rows, charge(7, 100)).unwrap();
+        }
+        table.flush(&mut rows);
+        assert!(rows.is_empty());
+    }
+
+    #[test]
+    fn load_reads_all_heavy_senders_across_pages() {
+        let (mut rows, mut table) = (MemoryRows::default(), ShardSenderUsage::default());
+        for sender in 0..PAGE_ROWS as u64 * 2 + 1 {
+            table.add(&rows, charge(sender, HEAVY_THRESHOLD.bytes)).unwrap();
+        }
+        table.flush(&mut rows);
+        let reloaded = ShardSenderUsage::load(&rows).unwrap();
+        assert_eq!(reloaded.heavy_senders().len(), PAGE_ROWS * 2 + 1);
+    }
+}

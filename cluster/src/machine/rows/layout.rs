@@ -1,0 +1,521 @@
+//! Where a shard's rows are: `docs/reference/rows.md`.
+//!
+//! Every key is slot (u16, big endian) | kind (u8) | what names the row within the kind. All
+//! numbers are big endian, so that keys sort as numbers do.
+
+use heliograph_storage::BlobId;
+
+use crate::model::{MailboxKey, Priority, Slot};
+
+/// The slot of rows that belong to the shard as a whole: past the last slot.
+const SHARD_WIDE: u16 = u16::MAX;
+
+const DEVICE: u8 = 1;
+const KEY: u8 = 2;
+const MAILBOX: u8 = 3;
+const MESSAGE: u8 = 4;
+const GAPS: u8 = 5;
+const ID_INDEX: u8 = 6;
+const CONTACT: u8 = 7;
+const RECEIPT: u8 = 8;
+const RETAINED: u8 = 22;
+
+const EXPIRY: u8 = 1;
+const DEDUP: u8 = 2;
+const CLOCK: u8 = 3;
+const SEQ_FLOOR: u8 = 4;
+// Those from 5 to 11 are of entities.
+const BLOB: u8 = 12;
+const BLOB_TOMBSTONE: u8 = 13;
+const QUOTAS: u8 = 16;
+const QUOTA_OVERRIDES: u8 = 17;
+const SENDER_USAGE: u8 = 18;
+const HEAVY_SENDER_USAGE: u8 = 19;
+const NEW_DEVICE_USAGE: u8 = 20;
+const CALENDAR: u8 = 32;
+
+fn concat_key<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
+    let mut key = [0; N];
+    let mut offset = 0;
+    for part in parts {
+        key[offset..offset + part.len()].copy_from_slice(part);
+        offset += part.len();
+    }
+    assert_eq!(offset, N, "the parts make up the key");
+    key
+}
+
+fn mailbox_prefix(kind: u8, mailbox: &MailboxKey) -> [u8; 19] {
+    concat_key(&[&mailbox.slot().0.to_be_bytes(), &[kind], &mailbox.0])
+}
+
+/// A device.
+pub(crate) fn device(mailbox: &MailboxKey) -> [u8; 19] {
+    mailbox_prefix(DEVICE, mailbox)
+}
+
+/// The devices of `mailbox`'s slot from that one on: from here to there.
+pub(crate) fn device_range(mailbox: &MailboxKey) -> ([u8; 19], [u8; 20]) {
+    let last = concat_key(&[&mailbox.slot().0.to_be_bytes(), &[DEVICE], &[0xff; 16], &[0]]);
+    (device(mailbox), last)
+}
+
+/// The mailboxes of `mailbox`'s slot from that one on: from here to there.
+pub(crate) fn mailbox_range(from: &MailboxKey) -> ([u8; 19], [u8; 20]) {
+    let last = concat_key(&[&from.slot().0.to_be_bytes(), &[MAILBOX], &[0xff; 16], &[0]]);
+    (mailbox(from), last)
+}
+
+/// Whose row this is, of a device or a mailbox.
+pub(crate) fn parse_mailbox(key: &[u8]) -> Option<MailboxKey> {
+    Some(MailboxKey(key.get(3..19)?.try_into().ok()?))
+}
+
+/// An API key.
+pub(crate) fn api_key(slot: Slot, key_id: u64) -> [u8; 11] {
+    concat_key(&[&slot.0.to_be_bytes(), &[KEY], &key_id.to_be_bytes()])
+}
+
+/// A mailbox.
+pub(crate) fn mailbox(mailbox: &MailboxKey) -> [u8; 19] {
+    mailbox_prefix(MAILBOX, mailbox)
+}
+
+/// Which of the rows that change with a mailbox's messages a key names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MailboxRowKind {
+    Mailbox,
+    Message((Priority, u64)),
+    /// A message's entry of the expiry index, with when it is due.
+    Expiry((Priority, u64), u64),
+    /// A message's entry of the index of ids, with what it is found by.
+    Id((Priority, u64), u64),
+}
+
+/// Which mailbox's row of these kinds a key names.
+pub(crate) fn parse_mailbox_row(key: &[u8]) -> Option<(MailboxKey, MailboxRowKind)> {
+    let is_shard_wide = key.starts_with(&SHARD_WIDE.to_be_bytes());
+    let mailbox = || key.get(3..19)?.try_into().ok().map(MailboxKey);
+    match (is_shard_wide, *key.get(2)?, key.len()) {
+        (false, MAILBOX, 19) => Some((mailbox()?, MailboxRowKind::Mailbox)),
+        (false, MESSAGE, 28) => {
+            Some((mailbox()?, MailboxRowKind::Message(parse_message_position(key)?)))
+        }
+        (false, ID_INDEX, 36) => {
+            let id_hash = u64::from_be_bytes(key.get(19..27)?.try_into().ok()?);
+            Some((mailbox()?, MailboxRowKind::Id(parse_id_index_position(key)?, id_hash)))
+        }
+        (true, EXPIRY, 36) => {
+            let (expires_ms, mailbox, priority, seq) = parse_expiry(key)?;
+            Some((mailbox, MailboxRowKind::Expiry((priority, seq), expires_ms)))
+        }
+        _ => None,
+    }
+}
+
+/// Which rows of those kinds there may be in a range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MailboxRangeKind {
+    None,
+    /// Mailboxes of one slot.
+    Mailboxes,
+    /// Messages of one mailbox.
+    MessagesOf(MailboxKey),
+    /// Entries of one mailbox's index of ids.
+    IdsOf(MailboxKey),
+    Any,
+}
+
+/// What there may be at `from <= key < to`.
+pub(crate) fn classify_range(from: &[u8], to: &[u8]) -> MailboxRangeKind {
+    let (Some(head), Some(end)) = (from.get(..3), to.get(..3)) else {
+        return MailboxRangeKind::Any;
+    };
+    if head >= &expiry_end()[..] {
+        return MailboxRangeKind::None;
+    }
+    let is_shard_wide = head.starts_with(&SHARD_WIDE.to_be_bytes());
+    match head[2] {
+        _ if head != end || is_shard_wide => MailboxRangeKind::Any,
+        MAILBOX => MailboxRangeKind::Mailboxes,
+        MESSAGE | ID_INDEX => match from.get(3..19) {
+            Some(mailbox) if to.get(3..19) == Some(mailbox) => {
+                let mailbox = MailboxKey(mailbox.try_into().expect("it is 16 bytes"));
+                let is_message = head[2] == MESSAGE;
+                if is_message {
+                    MailboxRangeKind::MessagesOf(mailbox)
+                } else {
+                    MailboxRangeKind::IdsOf(mailbox)
+                }
+            }
+            _ => MailboxRangeKind::Any,
+        },
+        _ => MailboxRangeKind::None,
+    }
+}
+
+/// A message. The priority is turned round: keys sort in the order of delivery.
+pub(crate) fn message(mailbox: &MailboxKey, priority: Priority, seq: u64) -> [u8; 28] {
+    let priority_byte = 255 - priority.level();
+    concat_key(&[&mailbox_prefix(MESSAGE, mailbox), &[priority_byte], &seq.to_be_bytes()])
+}
+
+/// The first key after every message of a mailbox.
+pub(crate) fn messages_end(mailbox: &MailboxKey) -> [u8; 29] {
+    concat_key(&[&message(mailbox, Priority::Low, u64::MAX), &[0]])
+}
+
+/// Returns the key of a retained message. It differs from [`message`] only in the kind.
+pub(crate) fn retained(mailbox: &MailboxKey, (priority, seq): (Priority, u64)) -> [u8; 28] {
+    concat_key(&[&mailbox_prefix(RETAINED, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
+}
+
+/// Returns the first key after the retained messages of one priority.
+pub(crate) fn retained_end(mailbox: &MailboxKey, priority: Priority) -> [u8; 29] {
+    concat_key(&[&retained(mailbox, (priority, u64::MAX)), &[0]])
+}
+
+/// The place of a message by its key.
+pub(crate) fn parse_message_position(key: &[u8]) -> Option<(Priority, u64)> {
+    let (priority_byte, seq) = key.get(19..28)?.split_first()?;
+    parse_position(*priority_byte, seq)
+}
+
+/// An entry of a mailbox's index of ids: finds a pending message by the lower half of its fingerprint.
+pub(crate) fn id_index(
+    mailbox: &MailboxKey,
+    fingerprint: u128,
+    (priority, seq): (Priority, u64),
+) -> [u8; 36] {
+    let id_hash = id_hash(fingerprint).to_be_bytes();
+    let priority_byte = 255 - priority.level();
+    concat_key(&[
+        &mailbox_prefix(ID_INDEX, mailbox),
+        &id_hash,
+        &[priority_byte],
+        &seq.to_be_bytes(),
+    ])
+}
+
+/// What the index of ids finds a message by.
+pub(crate) fn id_hash(fingerprint: u128) -> u64 {
+    fingerprint as u64
+}
+
+/// Where the entries of one fingerprint begin and end.
+pub(crate) fn id_index_range(mailbox: &MailboxKey, fingerprint: u128) -> ([u8; 36], [u8; 37]) {
+    let first = id_index(mailbox, fingerprint, (Priority::Urgent, 0));
+    (first, concat_key(&[&id_index(mailbox, fingerprint, (Priority::Low, u64::MAX)), &[0]]))
+}
+
+/// The place of a message by its entry in the index of ids.
+pub(crate) fn parse_id_index_position(key: &[u8]) -> Option<(Priority, u64)> {
+    let (priority_byte, seq) = key.get(27..36)?.split_first()?;
+    parse_position(*priority_byte, seq)
+}
+
+/// What a mailbox says of a sender, by its fingerprint.
+pub(crate) fn contact(mailbox: &MailboxKey, sender: u64) -> [u8; 27] {
+    concat_key(&[&mailbox_prefix(CONTACT, mailbox), &sender.to_be_bytes()])
+}
+
+/// What the sender of a message gets once that left.
+pub(crate) fn receipt(mailbox: &MailboxKey, (priority, seq): (Priority, u64)) -> [u8; 28] {
+    concat_key(&[&mailbox_prefix(RECEIPT, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
+}
+
+/// The skipped ranges of one priority of a mailbox.
+pub(crate) fn gaps(mailbox: &MailboxKey, priority: Priority) -> [u8; 20] {
+    concat_key(&[&mailbox_prefix(GAPS, mailbox), &[255 - priority.level()]])
+}
+
+/// An entry of the expiry index.
+pub(crate) fn expiry(
+    expires_ms: u64,
+    mailbox: &MailboxKey,
+    priority: Priority,
+    seq: u64,
+) -> [u8; 36] {
+    concat_key(&[
+        &SHARD_WIDE.to_be_bytes(),
+        &[EXPIRY],
+        &expires_ms.to_be_bytes(),
+        &mailbox.0,
+        &[255 - priority.level()],
+        &seq.to_be_bytes(),
+    ])
+}
+
+/// The first key of the expiry index at or after `expires_ms`.
+pub(crate) fn expiry_from(expires_ms: u64) -> [u8; 11] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[EXPIRY], &expires_ms.to_be_bytes()])
+}
+
+/// The first key after the expiry index.
+pub(crate) fn expiry_end() -> [u8; 3] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[EXPIRY + 1]])
+}
+
+/// What an entry of the expiry index names: when, and which message.
+pub(crate) fn parse_expiry(key: &[u8]) -> Option<(u64, MailboxKey, Priority, u64)> {
+    let expires_ms = u64::from_be_bytes(key.get(3..11)?.try_into().ok()?);
+    let mailbox = MailboxKey(key.get(11..27)?.try_into().ok()?);
+    let (priority_byte, seq) = key.get(27..36)?.split_first()?;
+    let (priority, seq) = parse_position(*priority_byte, seq)?;
+    Some((expires_ms, mailbox, priority, seq))
+}
+
+/// A part of the deduplication table.
+pub(crate) fn dedup(bucket: u64) -> [u8; 11] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[DEDUP], &bucket.to_be_bytes()])
+}
+
+/// The first key after the deduplication table.
+pub(crate) fn dedup_end() -> [u8; 3] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[DEDUP + 1]])
+}
+
+/// Which part of the deduplication table a key names.
+pub(crate) fn parse_dedup_bucket(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(key.get(3..11)?.try_into().ok()?))
+}
+
+/// Shard time and what else counts shard-wide.
+pub(crate) fn clock() -> [u8; 3] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[CLOCK]])
+}
+
+/// What may wait in mailboxes.
+pub(crate) fn quotas() -> [u8; 3] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[QUOTAS]])
+}
+
+/// Mailboxes with a size of their own.
+pub(crate) fn quota_overrides() -> [u8; 3] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[QUOTA_OVERRIDES]])
+}
+
+/// What waits of a sender. Those who have much stand apart.
+pub(crate) fn sender_usage(sender: u64, is_heavy: bool) -> [u8; 11] {
+    let kind = if is_heavy { HEAVY_SENDER_USAGE } else { SENDER_USAGE };
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[kind], &sender.to_be_bytes()])
+}
+
+/// The tallies of those who have much: from here to there.
+pub(crate) fn heavy_sender_range() -> (Vec<u8>, [u8; 3]) {
+    (
+        sender_usage(0, true).to_vec(),
+        concat_key(&[&SHARD_WIDE.to_be_bytes(), &[HEAVY_SENDER_USAGE + 1]]),
+    )
+}
+
+/// What waits of newcomers.
+pub(crate) fn new_device_usage() -> [u8; 3] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[NEW_DEVICE_USAGE]])
+}
+
+/// Whose tally a key names.
+pub(crate) fn parse_usage_sender(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(key.get(3..11)?.try_into().ok()?))
+}
+
+/// From where mailboxes are numbered.
+pub(crate) fn seq_floor() -> [u8; 3] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[SEQ_FLOOR]])
+}
+
+/// The key of the row that records jumps of the wall clock.
+pub(crate) fn calendar() -> [u8; 3] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[CALENDAR]])
+}
+
+/// A blob that the shard holds.
+pub(crate) fn blob(id: BlobId) -> [u8; 19] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[BLOB], &id.0])
+}
+
+/// The first key after all blobs.
+pub(crate) fn blobs_end() -> [u8; 3] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[BLOB + 1]])
+}
+
+/// Which blob a key names.
+pub(crate) fn parse_blob_id(key: &[u8]) -> Option<BlobId> {
+    Some(BlobId(key.get(3..)?.try_into().ok()?))
+}
+
+/// The name of a blob that was let go.
+pub(crate) fn blob_tombstone(id: BlobId) -> [u8; 19] {
+    concat_key(&[&SHARD_WIDE.to_be_bytes(), &[BLOB_TOMBSTONE], &id.0])
+}
+
+/// The rows of blobs: from here to there.
+pub(crate) fn blob_range() -> (Vec<u8>, Vec<u8>) {
+    let end: [u8; 3] = concat_key(&[&SHARD_WIDE.to_be_bytes(), &[BLOB_TOMBSTONE + 1]]);
+    (blob(BlobId([0; 16])).to_vec(), end.to_vec())
+}
+
+/// What a row is about, for those who count rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowKind {
+    /// A device.
+    Device,
+    /// An API key.
+    ApiKey,
+    /// A message.
+    Message,
+    /// When a message expires, milliseconds since the Unix epoch.
+    Expiry {
+        /// When.
+        at_ms: u64,
+    },
+}
+
+/// What the row of this key is about; none for those that nobody counts.
+pub fn row_kind(key: &[u8]) -> Option<RowKind> {
+    let (slot, rest) = key.split_first_chunk()?;
+    match (u16::from_be_bytes(*slot), *rest.first()?) {
+        (SHARD_WIDE, EXPIRY) => parse_expiry(key).map(|(at_ms, ..)| RowKind::Expiry { at_ms }),
+        (SHARD_WIDE, _) => None,
+        (_, DEVICE) => Some(RowKind::Device),
+        (_, KEY) => Some(RowKind::ApiKey),
+        (_, MESSAGE | RETAINED) => Some(RowKind::Message),
+        _ => None,
+    }
+}
+
+fn parse_position(priority_byte: u8, seq: &[u8]) -> Option<(Priority, u64)> {
+    let priority = Priority::try_from(255 - priority_byte).ok()?;
+    Some((priority, u64::from_be_bytes(seq.try_into().ok()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAILBOX_KEY: MailboxKey = MailboxKey([0xab; 16]);
+    const HASH: &str = "abababababababababababababababab";
+
+    #[test]
+    fn key_encoding_is_stable() {
+        // Slot 0xaba: the first 12 bits of the hash.
+        assert_eq!(hex(&device(&MAILBOX_KEY)), format!("0aba01{HASH}"));
+        assert_eq!(hex(&api_key(Slot(0x0aba), 7)), "0aba020000000000000007");
+        assert_eq!(hex(&mailbox(&MAILBOX_KEY)), format!("0aba03{HASH}"));
+        let urgent = message(&MAILBOX_KEY, Priority::Urgent, 258);
+        assert_eq!(hex(&urgent), format!("0aba04{HASH}fc0000000000000102"));
+        assert_eq!(hex(&gaps(&MAILBOX_KEY, Priority::Low)), format!("0aba05{HASH}ff"));
+        let id = id_index(&MAILBOX_KEY, 1 << 64 | 3, (Priority::Normal, 2));
+        assert_eq!(hex(&id), format!("0aba06{HASH}0000000000000003fe0000000000000002"));
+        assert_eq!(hex(&contact(&MAILBOX_KEY, 5)), format!("0aba07{HASH}0000000000000005"));
+        let receipt = receipt(&MAILBOX_KEY, (Priority::Low, 3));
+        assert_eq!(hex(&receipt), format!("0aba08{HASH}ff0000000000000003"));
+        let expiry_key = expiry(1, &MAILBOX_KEY, Priority::Normal, 2);
+        assert_eq!(hex(&expiry_key), format!("ffff010000000000000001{HASH}fe0000000000000002"));
+        assert_eq!(hex(&dedup(3)), "ffff020000000000000003");
+        assert_eq!(hex(&clock()), "ffff03");
+        assert_eq!(hex(&seq_floor()), "ffff04");
+        assert_eq!(hex(&calendar()), "ffff20");
+        assert_eq!(hex(&quotas()), "ffff10");
+        assert_eq!(hex(&quota_overrides()), "ffff11");
+        assert_eq!(hex(&new_device_usage()), "ffff14");
+        assert_eq!(hex(&sender_usage(7, false)), "ffff120000000000000007");
+        assert_eq!(hex(&sender_usage(7, true)), "ffff130000000000000007");
+        let id = BlobId([0xcd; 16]);
+        assert_eq!(hex(&blob(id)), format!("ffff0c{}", "cd".repeat(16)));
+        assert_eq!(hex(&blob_tombstone(id)), format!("ffff0d{}", "cd".repeat(16)));
+        assert_eq!(parse_blob_id(&blob(id)), Some(id));
+    }
+
+    #[test]
+    fn row_kind_classifies_counted_rows() {
+        let expiry_key = expiry(9, &MAILBOX_KEY, Priority::Low, 5);
+        assert_eq!(row_kind(&expiry_key), Some(RowKind::Expiry { at_ms: 9 }));
+        assert_eq!(row_kind(&device(&MAILBOX_KEY)), Some(RowKind::Device));
+        assert_eq!(row_kind(&api_key(Slot(1), 7)), Some(RowKind::ApiKey));
+        let message = message(&MAILBOX_KEY, Priority::Low, 1);
+        assert_eq!(row_kind(&message), Some(RowKind::Message));
+        for other in [&mailbox(&MAILBOX_KEY)[..], &dedup(1), &clock(), &seq_floor(), b"\0", b""] {
+            assert_eq!(row_kind(other), None);
+        }
+    }
+
+    #[test]
+    fn only_cached_mailbox_row_keys_parse() {
+        let position = (Priority::High, 7);
+        let row = mailbox(&MAILBOX_KEY);
+        let message_key = message(&MAILBOX_KEY, position.0, position.1);
+        let expiry_key = expiry(9, &MAILBOX_KEY, position.0, position.1);
+        for (key, kind) in [
+            (&row[..], MailboxRowKind::Mailbox),
+            (&message_key, MailboxRowKind::Message(position)),
+            (&expiry_key, MailboxRowKind::Expiry(position, 9)),
+            (&id_index(&MAILBOX_KEY, 5, position), MailboxRowKind::Id(position, 5)),
+        ] {
+            assert_eq!(parse_mailbox_row(key), Some((MAILBOX_KEY, kind)));
+            assert_eq!(parse_mailbox_row(&key[..key.len() - 1]), None);
+            assert_eq!(parse_mailbox_row(&[key, &[0]].concat()), None);
+        }
+        for other in [
+            &device(&MAILBOX_KEY)[..],
+            &gaps(&MAILBOX_KEY, Priority::Low),
+            &dedup(3),
+            &clock(),
+            b"\0",
+            b"",
+        ] {
+            assert_eq!(parse_mailbox_row(other), None, "{other:?}");
+        }
+    }
+
+    #[test]
+    fn ranges_are_classified_by_possible_row_kinds() {
+        let first = message(&MAILBOX_KEY, Priority::Urgent, 0);
+        let (gaps, end) = (gaps(&MAILBOX_KEY, Priority::Urgent), messages_end(&MAILBOX_KEY));
+        assert_eq!(classify_range(&first, &end), MailboxRangeKind::MessagesOf(MAILBOX_KEY));
+        let (from, to) = id_index_range(&MAILBOX_KEY, 5);
+        assert_eq!(classify_range(&from, &to), MailboxRangeKind::IdsOf(MAILBOX_KEY));
+        let (from, to) = mailbox_range(&MAILBOX_KEY);
+        assert_eq!(classify_range(&from, &to), MailboxRangeKind::Mailboxes);
+        for (from, to) in [
+            (&first[..], &message(&MailboxKey([0xac; 16]), Priority::Low, 0)[..]),
+            (&first, &gaps),
+            (&device(&MAILBOX_KEY), &first),
+            (b"", &dedup(0)),
+            (&mailbox(&MAILBOX_KEY), &mailbox(&MailboxKey([0xac; 16]))),
+            (&expiry_from(0), &expiry_end()),
+            (&expiry_from(0), &expiry_from(9)),
+        ] {
+            assert_eq!(classify_range(from, to), MailboxRangeKind::Any, "{from:?} {to:?}");
+        }
+        for (from, to) in
+            [(&gaps[..], &gaps[..]), (&dedup(0), &dedup_end()), (&clock(), &[0xff; 3])]
+        {
+            assert_eq!(classify_range(from, to), MailboxRangeKind::None, "{from:?} {to:?}");
+        }
+    }
+
+    #[test]
+    fn message_keys_sort_in_delivery_order() {
+        let urgent = message(&MAILBOX_KEY, Priority::Urgent, 900);
+        let normal = message(&MAILBOX_KEY, Priority::Normal, 1);
+        let later = message(&MAILBOX_KEY, Priority::Normal, 256);
+        let low = message(&MAILBOX_KEY, Priority::Low, u64::MAX);
+        assert!(urgent < normal && normal < later && later < low);
+        assert!(low[..] < messages_end(&MAILBOX_KEY)[..]);
+    }
+
+    #[test]
+    fn keys_round_trip() {
+        let key = message(&MAILBOX_KEY, Priority::High, 77);
+        assert_eq!(parse_message_position(&key), Some((Priority::High, 77)));
+        let expiry_key = expiry(9, &MAILBOX_KEY, Priority::Low, 5);
+        assert_eq!(parse_expiry(&expiry_key), Some((9, MAILBOX_KEY, Priority::Low, 5)));
+        assert_eq!(parse_dedup_bucket(&dedup(12)), Some(12));
+        assert_eq!(parse_message_position(&key[..27]), None);
+    }
+
+    fn hex(bytes: &[u8]) -> String {
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+}

@@ -1,0 +1,160 @@
+//! A shard's rows as they are: what is written, and what waits for it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use heliograph_storage::{Error, RowsRead};
+
+use super::layout::{self, MailboxRangeKind};
+use crate::machine::mailbox::cache::MailboxCache;
+
+/// See the module. Made by [`ShardStateMachine::merged_rows`](crate::machine::ShardStateMachine::merged_rows).
+#[derive(Debug)]
+pub struct MergedRows<'a, R: ?Sized> {
+    flushed: &'a R,
+    mailboxes: &'a MailboxCache,
+}
+
+impl<'a, R: RowsRead + ?Sized> MergedRows<'a, R> {
+    pub(crate) fn new(flushed: &'a R, mailboxes: &'a MailboxCache) -> Self {
+        Self { flushed, mailboxes }
+    }
+}
+
+impl<R: RowsRead + ?Sized> RowsRead for MergedRows<'_, R> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.mailboxes.dirty(key).map_or_else(|| self.flushed.get(key), |value| Ok(Some(value)))
+    }
+
+    /// A range that is not of one mailbox's messages may cost a look at all that waits: it is for those
+    /// who read all.
+    fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        let mut rows = self.flushed.scan(from, to, limit)?;
+        match layout::classify_range(from, to) {
+            MailboxRangeKind::None => Ok(rows),
+            MailboxRangeKind::MessagesOf(mailbox) => {
+                // A message waits or is written, never both.
+                rows.extend(self.mailboxes.unflushed_message_rows(&mailbox, from, to).take(limit));
+                // Quick for two runs that are sorted, as these are.
+                rows.sort_by(|a, b| a.0.cmp(&b.0));
+                rows.truncate(limit);
+                Ok(rows)
+            }
+            MailboxRangeKind::IdsOf(mailbox) => {
+                rows.extend(self.mailboxes.unflushed_id_index_rows(&mailbox, from, to));
+                rows.sort_by(|a, b| a.0.cmp(&b.0));
+                rows.truncate(limit);
+                Ok(rows)
+            }
+            MailboxRangeKind::Mailboxes => {
+                let mut rows: BTreeMap<_, _> = rows.into_iter().collect();
+                rows.extend(self.mailboxes.dirty_mailbox_rows(from, to));
+                Ok(rows.into_iter().take(limit).collect())
+            }
+            MailboxRangeKind::Any => {
+                let mut rows: BTreeMap<_, _> = rows.into_iter().collect();
+                rows.extend(self.mailboxes.dirty_mailbox_rows(from, to));
+                let unflushed = self.mailboxes.all_unflushed_rows();
+                let in_range = unflushed.filter(|(key, _)| from <= &key[..] && &key[..] < to);
+                rows.extend(in_range);
+                Ok(rows.into_iter().take(limit).collect())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_storage::{MemoryRows, RowsWrite};
+
+    use super::*;
+    use crate::{
+        machine::mailbox::unflushed::UnflushedMessage,
+        model::{MailboxKey, Priority},
+    };
+
+    fn key(number: u8) -> MailboxKey {
+        MailboxKey([number; 16])
+    }
+
+    /// Accepts a message of any priority.
+    fn enqueue(mailboxes: &mut MailboxCache, rows: &MemoryRows, number: u8, seq: u64) {
+        let priority = Priority::ALL[seq as usize % 4];
+        let value = Bytes::copy_from_slice(&[number, seq as u8]);
+        let (expires_ms, blob) = (90 - seq, None);
+        let message = UnflushedMessage {
+            priority,
+            seq,
+            expires_ms,
+            fingerprint: 0,
+            value,
+            blob,
+            sender_hash: 0,
+            dedup_location: 0,
+        };
+        mailboxes.insert_message(rows, &key(number), message).unwrap();
+    }
+
+    /// Mailboxes 1 to 9, the odd ones written with fewer messages.
+    fn mailboxes() -> (MemoryRows, MailboxCache) {
+        let (mut rows, mut mailboxes) = (MemoryRows::default(), MailboxCache::default());
+        for number in (1..10).step_by(2) {
+            (0..6).for_each(|seq| enqueue(&mut mailboxes, &rows, number, 2 * seq));
+        }
+        mailboxes.flush(&mut rows);
+        for number in 1..10 {
+            (0..6).for_each(|seq| enqueue(&mut mailboxes, &rows, number, 2 * seq + 1));
+        }
+        (rows, mailboxes)
+    }
+
+    #[test]
+    fn merged_reads_match_reads_after_flush() {
+        let (stored, mut mailboxes) = mailboxes();
+        let mut flushed = stored.clone();
+        let merged = MergedRows::new(&stored, &mailboxes);
+        let message = |number, priority, seq| layout::message(&key(number), priority, seq);
+        let boundaries = [
+            &b""[..],
+            &message(2, Priority::Urgent, 0),
+            &message(3, Priority::High, 4),
+            &message(3, Priority::Normal, 9),
+            &layout::messages_end(&key(3)),
+            &layout::mailbox(&key(6)),
+            &layout::id_index_range(&key(4), 0).0,
+            &layout::id_index_range(&key(4), 0).1,
+            &layout::expiry_from(0),
+            &layout::expiry_from(85),
+            &layout::expiry_end(),
+            &[0xff; 20],
+        ];
+        let mut results = Vec::new();
+        for from in boundaries {
+            for to in boundaries {
+                for limit in [0, 1, 3, 100] {
+                    results.push(((from, to, limit), merged.scan(from, to, limit).unwrap()));
+                }
+            }
+        }
+        let all = merged.scan(b"", &[0xff; 20], usize::MAX).unwrap();
+        for (key, value) in &all {
+            assert_eq!(merged.get(key).unwrap().as_ref(), Some(value));
+        }
+        mailboxes.flush(&mut flushed);
+        for ((from, to, limit), results) in results {
+            assert_eq!(results, flushed.scan(from, to, limit).unwrap(), "{from:?} {to:?} {limit}");
+        }
+        assert_eq!(all, flushed.scan(b"", &[0xff; 20], usize::MAX).unwrap());
+        assert_eq!(all.len(), 9 + 3 * (5 * 6 + 9 * 6));
+    }
+
+    #[test]
+    fn uncached_row_kinds_are_read_from_storage() {
+        let (mut stored, mailboxes) = mailboxes();
+        let gaps = layout::gaps(&key(1), Priority::Low);
+        stored.put(&gaps, Bytes::from_static(b"gaps"));
+        let merged = MergedRows::new(&stored, &mailboxes);
+        assert_eq!(merged.get(&gaps).unwrap().as_deref(), Some(&b"gaps"[..]));
+        assert_eq!(merged.scan(&gaps, &[&gaps[..], &[0]].concat(), 9).unwrap().len(), 1);
+    }
+}

@@ -1,0 +1,561 @@
+//! What a shard's rows say: `docs/reference/rows.md`.
+//!
+//! A value is a version byte and positional MessagePack. New fields go at the end, under a new
+//! version; older versions stay readable.
+
+pub(crate) mod layout;
+pub(crate) mod merged;
+
+use std::{path::PathBuf, sync::Arc};
+
+use bytes::Bytes;
+use heliograph_contracts::RecoveryCodes;
+use heliograph_storage as storage;
+use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
+
+use super::{
+    Gap, LinkRow, MailboxCounts, MessageSummary, QueueCounts, RemovalReason,
+    mailbox::senders::{SenderCharge, SendersRow},
+};
+use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, PRIORITY_COUNT, Priority};
+
+/// The version of every row written today.
+pub(super) const VERSION: u8 = 1;
+
+/// The value of a row whose key says it all.
+pub(super) const KEY_ONLY: Bytes = Bytes::from_static(&[VERSION]);
+
+/// A device, by its mailbox.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct DeviceRow {
+    /// The device.
+    pub device: DeviceId,
+    /// Its public key: Ed25519, or the hash of one of another kind.
+    #[serde(with = "serde_bytes")]
+    pub public_key: [u8; 32],
+    /// Shard time of its registration, or of its release by an operator, in milliseconds since the Unix epoch; until
+    /// an API key is used, that of the last one.
+    pub registered_ms: u64,
+    /// Its API keys' ids, the oldest first.
+    pub key_ids: Vec<u64>,
+    /// How sure it is whose it is.
+    #[serde(default)]
+    pub ownership: OwnershipProof,
+    /// By what another phone may take it over.
+    #[serde(default)]
+    pub recovery: RecoveryCodes,
+    /// Its sides of links with other devices of its person.
+    #[serde(default)]
+    pub links: Vec<LinkRow>,
+}
+
+/// Fields at the end that say nothing are left out.
+impl Serialize for DeviceRow {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let has_links = !self.links.is_empty();
+        let has_recovery = has_links || !self.recovery.is_empty();
+        let has_ownership = has_recovery || self.ownership != OwnershipProof::Established;
+        let optional_fields = [has_ownership, has_recovery, has_links].map(usize::from);
+        let fields = 4 + optional_fields.iter().sum::<usize>();
+        let mut state = serializer.serialize_struct("DeviceRow", fields)?;
+        state.serialize_field("device", &self.device)?;
+        state.serialize_field("public_key", serde_bytes::Bytes::new(&self.public_key))?;
+        state.serialize_field("registered_ms", &self.registered_ms)?;
+        state.serialize_field("key_ids", &self.key_ids)?;
+        if has_ownership {
+            state.serialize_field("standing", &self.ownership)?;
+        }
+        if has_recovery {
+            state.serialize_field("recovery", &self.recovery)?;
+        }
+        if has_links {
+            state.serialize_field("links", &self.links)?;
+        }
+        state.end()
+    }
+}
+
+/// How sure it is whose a device is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "u8", try_from = "u8")]
+pub enum OwnershipProof {
+    /// Its owner proved the public key and used an API key; or it registered when nobody asked.
+    #[default]
+    Established,
+    /// Somebody registered it, and neither proved the key nor used what they got.
+    Claimed,
+    /// Its owner proved the public key and has used no API key yet.
+    Proven,
+    /// Whoever used an API key first has it; nobody proved the public key.
+    UsedUnproven,
+    /// An operator lets nobody register it.
+    Banned,
+}
+
+impl OwnershipProof {
+    /// Whether nobody used an API key yet.
+    pub fn is_unused(self) -> bool {
+        matches!(self, Self::Claimed | Self::Proven)
+    }
+}
+
+impl From<OwnershipProof> for u8 {
+    fn from(ownership: OwnershipProof) -> Self {
+        ownership as Self
+    }
+}
+
+impl TryFrom<u8> for OwnershipProof {
+    type Error = &'static str;
+    fn try_from(ownership: u8) -> Result<Self, Self::Error> {
+        match ownership {
+            0 => Ok(Self::Established),
+            1 => Ok(Self::Claimed),
+            2 => Ok(Self::Proven),
+            3 => Ok(Self::UsedUnproven),
+            4 => Ok(Self::Banned),
+            _ => Err("a standing must be 0 to 4"),
+        }
+    }
+}
+
+/// An API key, by its slot and id.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApiKeyRow {
+    /// The device's mailbox.
+    pub mailbox: MailboxKey,
+    /// The device.
+    pub device: DeviceId,
+    /// The keyed BLAKE3 of the secret.
+    #[serde(with = "serde_bytes")]
+    pub hash: [u8; 32],
+    /// The key that ends when this one is first used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<u64>,
+}
+
+impl std::fmt::Debug for ApiKeyRow {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KeyRow").field("mailbox", &self.mailbox).finish_non_exhaustive()
+    }
+}
+
+/// A mailbox.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub(super) struct MailboxRow {
+    /// By priority level.
+    pub(super) queues: [QueueRow; PRIORITY_COUNT],
+    /// Bytes of the pending messages' rows and blobs.
+    pub(super) bytes: u64,
+    /// How many messages were ever accepted: numbers them across priorities.
+    pub(super) total_accepted: u64,
+    /// Those who write to it, as far as there is something to say of them.
+    #[serde(default)]
+    pub(super) senders: Option<Box<SendersRow>>,
+    /// The retained messages, which `lanes`, `bytes` and `senders` do not count.
+    #[serde(default)]
+    pub(super) retained: RetainedUsage,
+}
+
+/// Omits empty trailing fields, so that release 0.2 can read the row.
+impl Serialize for MailboxRow {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let senders = self.senders.as_deref().filter(|senders| !senders.is_empty());
+        let has_retained = self.has_retained();
+        let has_senders = has_retained || senders.is_some();
+        let fields = 3 + usize::from(has_senders) + usize::from(has_retained);
+        let mut state = serializer.serialize_struct("MailboxRow", fields)?;
+        state.serialize_field("lanes", &self.queues)?;
+        state.serialize_field("bytes", &self.bytes)?;
+        state.serialize_field("accepted", &self.total_accepted)?;
+        if has_senders {
+            state.serialize_field("senders", &senders)?;
+        }
+        if has_retained {
+            state.serialize_field("retained", &self.retained)?;
+        }
+        state.end()
+    }
+}
+
+/// The space that the retained messages of a mailbox use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RetainedUsage {
+    /// The number of messages.
+    pub(super) count: u32,
+    /// The size of their rows and blobs.
+    pub(super) bytes: u64,
+    /// An upper bound on the part of `bytes` that new devices sent. It still counts against the
+    /// cluster-wide limit for new devices, which could otherwise fill the disks by sending to each
+    /// other.
+    pub(super) new_device_bytes: u64,
+}
+
+/// One priority of a mailbox.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct QueueRow {
+    /// The last number given; 0 where none was.
+    pub(super) last_seq: u64,
+    /// How many messages are pending.
+    pub(super) count: u32,
+    /// How many skipped ranges are kept.
+    pub(super) gaps: u32,
+}
+
+impl MailboxRow {
+    /// Whether it says no more than no row, and there never was one.
+    pub(super) fn is_empty(&self) -> bool {
+        self.total_accepted == 0 && self.senders.is_none()
+    }
+
+    pub(super) fn pending_count(&self) -> u32 {
+        self.queues.iter().map(|queue| queue.count).sum()
+    }
+
+    pub(super) fn has_retained(&self) -> bool {
+        self.retained.count > 0
+    }
+
+    pub(super) fn queue_mut(&mut self, priority: Priority) -> &mut QueueRow {
+        &mut self.queues[usize::from(priority.level())]
+    }
+
+    /// A message of so many bytes came.
+    pub(super) fn add(&mut self, priority: Priority, bytes: usize) {
+        self.bytes += bytes as u64;
+        self.total_accepted += 1;
+        self.queue_mut(priority).count += 1;
+    }
+
+    /// A message of so many bytes left.
+    pub(super) fn remove(&mut self, priority: Priority, bytes: usize) {
+        self.bytes -= bytes as u64;
+        self.queue_mut(priority).count -= 1;
+    }
+
+    /// The same for its sender's share, if it has one; answers what it was there.
+    pub(super) fn release_sender_charge(
+        &mut self,
+        sender: u64,
+        bytes: usize,
+    ) -> Option<SenderCharge> {
+        self.senders.as_mut()?.remove(sender, bytes as u64)
+    }
+
+    pub(super) fn counts(&self) -> MailboxCounts {
+        let queues = self.queues.map(|queue| QueueCounts {
+            next_seq: queue.last_seq + 1,
+            count: queue.count,
+            gaps: queue.gaps,
+        });
+        MailboxCounts { queues, bytes: self.bytes }
+    }
+}
+
+/// A message; priority and number are in its key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MessageRow<'a> {
+    /// See `Enqueue`: finds its entry in the deduplication table.
+    pub(super) fingerprint: u128,
+    /// Which message of the mailbox it is, across priorities.
+    pub(super) ordinal: u64,
+    pub(super) accepted_ms: u64,
+    pub(super) expires_ms: u64,
+    /// Whether its id needs a mark: another sender's message with that id was remembered when it was accepted.
+    pub(super) has_suffix: bool,
+    /// Those of them that were pending, in a cluster with nodes of a release before [`crate::Feature::SenderControls`]: they
+    /// held it back until those were gone.
+    pub(super) blocked_by: Vec<(Priority, u64)>,
+    pub(super) sender: &'a str,
+    pub(super) message_id: &'a str,
+    #[serde(with = "serde_bytes")]
+    pub(super) content: &'a [u8],
+    /// The content where it is too large for a row.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) blob: Option<Blob>,
+}
+
+impl MessageRow<'_> {
+    /// Bytes of the row, whose value this is, and of its blob.
+    pub(super) fn bytes(&self, value: &[u8]) -> usize {
+        value.len() + self.blob.as_ref().map_or(0, blob_bytes)
+    }
+
+    /// The row as its mailbox's readers see it; the content is shared with `value`.
+    pub(super) fn to_message(
+        &self,
+        (priority, seq): (Priority, u64),
+        value: &Bytes,
+    ) -> Result<Arc<Message>, storage::Error> {
+        let (sender, message_id) = self.sender_and_id()?;
+        Ok(Arc::new(Message {
+            seq,
+            priority,
+            sender,
+            message_id,
+            accepted_ms: self.accepted_ms,
+            expires_ms: self.expires_ms,
+            content: value.slice_ref(self.content),
+            blob: self.blob.clone().map(Box::new),
+        }))
+    }
+
+    pub(super) fn to_summary(
+        &self,
+        (priority, seq): (Priority, u64),
+        is_retained: bool,
+    ) -> Result<MessageSummary, storage::Error> {
+        let (sender, message_id) = self.sender_and_id()?;
+        Ok(MessageSummary {
+            priority,
+            seq,
+            sender,
+            message_id,
+            accepted_ms: self.accepted_ms,
+            is_retained,
+        })
+    }
+
+    /// Its sender, and its id in this mailbox.
+    fn sender_and_id(&self) -> Result<(DeviceId, MessageId), storage::Error> {
+        let sender = DeviceId::new(self.sender).map_err(|_| corruption("sender"))?;
+        let id = MessageId::new(self.message_id).map_err(|_| corruption("message id"))?;
+        let id = if self.has_suffix { id.with_sender_suffix(&sender) } else { id };
+        Ok((sender, id))
+    }
+}
+
+/// What a blob counts in its mailbox.
+pub(super) fn blob_bytes(blob: &Blob) -> usize {
+    usize::try_from(blob.bytes).unwrap_or(usize::MAX)
+}
+
+/// The skipped ranges of one priority of a mailbox, ascending: (first, last, why).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct GapsRow {
+    pub(super) ranges: Vec<(u64, u64, RemovalReason)>,
+}
+
+impl GapsRow {
+    /// Adds a number, joined to the ranges it touches; past `max` ranges the oldest goes.
+    pub(super) fn add(&mut self, seq: u64, reason: RemovalReason, max: usize) {
+        let index = self.ranges.partition_point(|(from, ..)| *from < seq);
+        self.ranges.insert(index, (seq, seq, reason));
+        if let Some((from, to, next_reason)) = self.ranges.get(index + 1).copied()
+            && next_reason == reason
+            && from == seq + 1
+        {
+            self.ranges[index].1 = to;
+            self.ranges.remove(index + 1);
+        }
+        if index > 0 {
+            let (from, to, previous_reason) = self.ranges[index - 1];
+            if previous_reason == reason && to + 1 == seq {
+                self.ranges[index].0 = from;
+                self.ranges.remove(index - 1);
+            }
+        }
+        if self.ranges.len() > max {
+            self.ranges.remove(0);
+        }
+    }
+
+    /// Drops the ranges that end at or before `seq`.
+    pub(super) fn prune_through(&mut self, seq: u64) {
+        self.ranges.retain(|(_, to, _)| *to > seq);
+    }
+
+    /// The ranges within `from..end`, clipped to it.
+    pub(super) fn within(&self, from: u64, end: u64) -> Vec<Gap> {
+        let overlapping =
+            self.ranges.iter().filter(|(first, last, _)| *first < end && *last >= from);
+        overlapping
+            .map(|&(first, last, reason)| Gap {
+                from: first.max(from),
+                to: last.min(end - 1),
+                reason,
+            })
+            .collect()
+    }
+}
+
+/// Shard-wide counters, written when the shard's auxiliary state is flushed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ClockRow {
+    /// Shard time.
+    pub(super) time_ms: u64,
+    /// The number of the deduplication table's next part.
+    pub(super) next_dedup_bucket: u64,
+}
+
+/// From where mailboxes are numbered, in a cluster that was restored from a backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SeqFloorRow {
+    /// Messages accepted from now on get numbers above this one.
+    pub(super) floor: u64,
+}
+
+/// A row's value.
+pub(super) fn encode<T: Serialize>(row: &T, bytes_hint: usize) -> Bytes {
+    let mut value = Vec::with_capacity(1 + bytes_hint);
+    value.push(VERSION);
+    rmp_serde::encode::write(&mut value, row).expect("rows are plain data and memory takes them");
+    Bytes::from(value)
+}
+
+/// Reads a row's value.
+pub(super) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Result<T, storage::Error> {
+    match value.split_first() {
+        Some((&VERSION, body)) => rmp_serde::from_slice(body).map_err(|_| corruption("row")),
+        Some((&version, _)) => Err(storage::Error::UnsupportedVersion {
+            path: PathBuf::from("rows"),
+            version: version.into(),
+        }),
+        None => Err(corruption("empty row")),
+    }
+}
+
+/// A row that is not what was written.
+pub(super) fn corruption(reason: &'static str) -> storage::Error {
+    storage::Error::Corruption { path: PathBuf::from("rows"), offset: 0, reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        super::test_support::{TestShard, message, register},
+        *,
+    };
+    use crate::machine::{Command, Enqueue, ShardConfig};
+
+    fn hex(from_hex: &[u8]) -> String {
+        from_hex.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    #[test]
+    fn row_encoding_is_stable() {
+        let mut shard = TestShard::new(ShardConfig::default());
+        let first = Enqueue {
+            fingerprint: 0x0102,
+            sender_fingerprint: 3,
+            content_fingerprint: 4,
+            ttl_ms: 10,
+            ..message(0xab, "s", "m", "content")
+        };
+        let expiring = Enqueue { fingerprint: 0x0506, ttl_ms: 1, ..first.clone() };
+        let copy = Enqueue { sender_fingerprint: 5, ttl_ms: 10, ..first.clone() };
+        let commands = vec![
+            Command::Register(register(0xab, 7, 9)),
+            Command::Enqueue(first),
+            Command::Enqueue(copy),
+            Command::Enqueue(expiring),
+        ];
+        shard.apply(1_000, commands);
+        shard.apply(1_001, vec![Command::Expire { limit: 9 }]);
+        shard.machine.flush(&mut shard.rows).unwrap();
+        let rows: Vec<_> =
+            shard.rows.iter().map(|(key, value)| format!("{} {}", hex(key), hex(value))).collect();
+        let (hash, nines) = ("ab".repeat(16), "09".repeat(32));
+        let expected = [
+            // device: [device, public key, registered, key ids]
+            format!(
+                "0aba01{hash} 0194aa6465766963652d313731c420{sevens}cd03e89109",
+                sevens = "07".repeat(32)
+            ),
+            // key: [mailbox, device, hash]
+            format!("0aba020000000000000009 0193c410{hash}aa6465766963652d313731c420{nines}"),
+            // mailbox: [[last number, count, ranges] by level, bytes, accepted]
+            format!("0aba03{hash} 01939493000000930302019300000093000000 5703"),
+            // message: [fingerprint, ordinal, accepted, expires, marked, held for, sender, id,
+            // content]
+            format!(
+                "0aba04{hash}fe0000000000000001 \
+                 0199c4100000000000000000000000000000010200cd03e8cd03f2c290a173a16dc407636f6e74656e74"
+            ),
+            format!(
+                "0aba04{hash}fe0000000000000002 \
+                 0199c4100000000000000000000000000000010201cd03e8cd03f2c391920101a173a16d\
+                 c407636f6e74656e74"
+            ),
+            // gaps: [[[first, last, reason]]]
+            format!("0aba05{hash}fe 01919193030302"),
+            // ids
+            format!("0aba06{hash}0000000000000102fe0000000000000001 01"),
+            format!("0aba06{hash}0000000000000102fe0000000000000002 01"),
+            // expiry
+            format!("ffff0100000000000003f2{hash}fe0000000000000001 01"),
+            format!("ffff0100000000000003f2{hash}fe0000000000000002 01"),
+            // dedup: [from, [[fingerprint, sender, content, number, offset, priority, status, turn]]]
+            "ffff020000000000000000 \
+             0192cd03e893 \
+             98c41000000000000000000000000000000102 03040100010000 \
+             98c41000000000000000000000000000000102 05040200010000 \
+             98c41000000000000000000000000000000506 03040300010200"
+                .to_owned(),
+            // clock: [time, next part]
+            "ffff03 0192cd03e901".to_owned(),
+        ];
+        for (row, expected) in rows.iter().zip(&expected) {
+            let (key, value) = expected.split_once(' ').expect("a key and a value");
+            assert_eq!(*row, format!("{key} {}", value.replace(' ', "")));
+        }
+        assert_eq!(rows.len(), expected.len());
+    }
+
+    #[test]
+    fn released_row_encodings_still_decode() {
+        let row: MailboxRow =
+            decode(&from_hex("01939493000000930302019300000093000000 5703")).unwrap();
+        let queue = QueueRow { last_seq: 3, count: 2, gaps: 1 };
+        assert_eq!((row.queues[1], row.bytes, row.total_accepted), (queue, 0x57, 3));
+        let value = from_hex(
+            "0199c4100000000000000000000000000000010201cd03e8cd03f2c391920101a173a16d\
+             c407636f6e74656e74",
+        );
+        let row: MessageRow<'_> = decode(&value).unwrap();
+        let expected = MessageRow {
+            fingerprint: 0x0102,
+            ordinal: 1,
+            accepted_ms: 1_000,
+            expires_ms: 1_010,
+            has_suffix: true,
+            blocked_by: vec![(Priority::Normal, 1)],
+            sender: "s",
+            message_id: "m",
+            content: b"content",
+            blob: None,
+        };
+        assert_eq!(row, expected);
+        let value = Bytes::from(value);
+        let row = decode::<MessageRow<'_>>(&value).unwrap();
+        let message = row.to_message((Priority::Normal, 2), &value).unwrap();
+        let shared = value.slice_ref(&message.content);
+        assert_eq!(shared.as_ptr(), message.content.as_ptr(), "the content is not copied");
+    }
+
+    #[test]
+    fn gaps_are_merged_clipped_and_pruned() {
+        let mut row = GapsRow::default();
+        for seq in [5, 3, 9, 4] {
+            row.add(seq, RemovalReason::Expired, 9);
+        }
+        row.add(6, RemovalReason::Cancelled, 9);
+        row.add(7, RemovalReason::Cancelled, 9);
+        let (expired, cancelled) = (RemovalReason::Expired, RemovalReason::Cancelled);
+        assert_eq!(row.ranges, [(3, 5, expired), (6, 7, cancelled), (9, 9, expired)]);
+        let clipped = Gap { from: 4, to: 5, reason: expired };
+        assert_eq!(row.within(4, 6), [clipped]);
+        assert_eq!(row.within(1, 3), []);
+        assert_eq!(row.within(8, 9), []);
+        row.prune_through(5);
+        assert_eq!(row.ranges.len(), 2);
+        row.prune_through(9);
+        assert!(row.ranges.is_empty());
+    }
+
+    fn from_hex(text: &str) -> Vec<u8> {
+        let text = text.replace(' ', "");
+        let byte = |offset: usize| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap();
+        (0..text.len()).step_by(2).map(byte).collect()
+    }
+}

@@ -1,0 +1,435 @@
+//! Applies jumps of the wall clock to a shard.
+//!
+//! Confirming a forward jump does not move shard time, because that would also expire the data that
+//! was written after the jump. Instead, the following `Expire` commands scan the deadlines that
+//! fall into the skipped time, and expire only the messages and timers from before the jump.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use heliograph_contracts::{admin::ClockAction, entities::CommitOutcome};
+use heliograph_storage::{self as storage, RowsRead, RowsWrite};
+use serde::{Deserialize, Serialize};
+
+use super::{MAX_EXPIRE_BATCH, ShardStateMachine};
+use crate::machine::{
+    Calendar, ClockCommand, Effect, EntityCommand, EntityOutcome, Outcome, ReleaseDevice,
+    RemovalReason,
+    apply_context::ApplyContext,
+    entities,
+    rows::{self, MessageRow, layout},
+    time::calendar::SkippedTime,
+};
+
+/// The calendar and the progress of catching up. The row is absent until the first jump.
+#[derive(Debug, Default)]
+pub(super) struct ClockJumpState {
+    calendar: Arc<Calendar>,
+    catch_up: Option<CatchUpScan>,
+}
+
+/// A scan for data that expired in the time that a confirmed jump skipped.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct CatchUpScan {
+    skipped: SkippedTime,
+    /// The key at which the scan of the expiry index continues. `None` when that scan is complete.
+    next_message: Option<Bytes>,
+    /// The same for the index of entity timers.
+    next_timer: Option<Bytes>,
+}
+
+impl ClockJumpState {
+    pub(super) fn load(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
+        let Some(value) = source.get(&layout::calendar())? else { return Ok(Self::default()) };
+        let (calendar, catch_up) = rows::decode(&value)?;
+        Ok(Self { calendar: Arc::new(calendar), catch_up })
+    }
+
+    pub(super) fn is_catching_up(&self) -> bool {
+        self.catch_up.is_some()
+    }
+
+    fn write(&self, target: &mut (impl RowsWrite + ?Sized)) {
+        target.put(&layout::calendar(), rows::encode(&(&*self.calendar, &self.catch_up), 128));
+    }
+}
+
+impl ShardStateMachine {
+    /// Returns the mapping from shard time to dates.
+    pub fn calendar(&self) -> &Arc<Calendar> {
+        &self.clock_jumps.calendar
+    }
+
+    pub(super) fn adjust_clock(
+        &mut self,
+        target: &mut (impl RowsWrite + ?Sized),
+        ClockCommand { wall_ms, action }: ClockCommand,
+    ) -> Outcome {
+        // The extra millisecond separates the data written before this command from the data after.
+        self.time_ms = self.time_ms.saturating_add(1);
+        let calendar = Arc::make_mut(&mut self.clock_jumps.calendar);
+        calendar.observe(self.time_ms, wall_ms);
+        let is_adjusted = match action {
+            None => false,
+            Some(ClockAction::Confirm) => calendar.confirm(self.time_ms).is_some_and(|skipped| {
+                // The empty key is before all others.
+                let (next_message, next_timer) = (Some(Bytes::new()), Some(Bytes::new()));
+                self.clock_jumps.catch_up = Some(CatchUpScan { skipped, next_message, next_timer });
+                true
+            }),
+            Some(ClockAction::Reset) => calendar.reset(wall_ms),
+        };
+        if is_adjusted && action == Some(ClockAction::Reset) {
+            // The confirmation that started the scan was a mistake. Save the data that is left.
+            self.clock_jumps.catch_up = None;
+        }
+        self.clock_jumps.write(target);
+        Outcome::ClockAdjusted(is_adjusted)
+    }
+
+    /// Converts the date in an operator's release to shard time, which device rows use.
+    pub(super) fn release_in_shard_time(&self, release: &ReleaseDevice) -> ReleaseDevice {
+        let offset_ms = self.calendar().offsets().confirmed_ms;
+        let requested_ms = match release.requested_ms {
+            0 => 0,
+            date_ms => date_ms.saturating_sub_signed(offset_ms).max(1),
+        };
+        ReleaseDevice { requested_ms, ..release.clone() }
+    }
+
+    /// Notes the time on timers that are set after a jump, so that catching up leaves them alone.
+    pub(super) fn stamp_timers(
+        &self,
+        target: &mut (impl RowsWrite + ?Sized),
+        command: &EntityCommand,
+        outcome: &EntityOutcome,
+    ) -> Result<(), storage::Error> {
+        if let EntityCommand::Change(change) = command
+            && (self.calendar().offsets().jump_ms > 0 || self.clock_jumps.is_catching_up())
+            && *outcome == EntityOutcome::Change(CommitOutcome::Applied)
+        {
+            entities::stamp_timers(target, change, self.time_ms)?;
+        }
+        Ok(())
+    }
+
+    /// Continues to expire the data that a confirmed jump made due. Checks up to `limit` messages.
+    pub(super) fn catch_up<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        limit: u32,
+    ) -> Result<(), storage::Error> {
+        let Some(CatchUpScan { skipped, mut next_message, mut next_timer }) =
+            self.clock_jumps.catch_up.take()
+        else {
+            return Ok(());
+        };
+        if let Some(from) = next_message {
+            next_message = self.expire_skipped(ctx, skipped, &from, limit as usize)?;
+        }
+        if let Some(from) = next_timer {
+            // Most entries of this index are idempotency keys, which are cheap to pass over.
+            next_timer =
+                entities::fire_skipped_timers(ctx.rows, skipped, &from, MAX_EXPIRE_BATCH as usize)?;
+            ctx.emit(|| Effect::EntityMessagesPending);
+        }
+        if next_message.is_some() || next_timer.is_some() {
+            self.clock_jumps.catch_up = Some(CatchUpScan { skipped, next_message, next_timer });
+        }
+        self.clock_jumps.write(ctx.rows);
+        Ok(())
+    }
+
+    /// Checks up to `limit` entries of the expiry index. Returns the key to continue at, if any.
+    fn expire_skipped<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        skipped: SkippedTime,
+        from: &[u8],
+        limit: usize,
+    ) -> Result<Option<Bytes>, storage::Error> {
+        ctx.mailboxes.flush_messages(ctx.rows);
+        let first = layout::expiry_from(0);
+        let end = layout::expiry_from(skipped.expired_until_ms.saturating_add(1));
+        let entries = ctx.rows.scan(from.max(&first), &end, limit + 1)?;
+        for (key, _) in entries.iter().take(limit) {
+            let (_, mailbox, priority, seq) =
+                layout::parse_expiry(key).ok_or(rows::corruption("expiry key"))?;
+            let value = ctx.rows.get(&layout::message(&mailbox, priority, seq))?;
+            // A retained message has no such row. Its retention may have begun after the jump.
+            let Some(value) = value else { continue };
+            if rows::decode::<MessageRow<'_>>(&value)?.accepted_ms < skipped.written_before_ms {
+                let (position, reason) = ((priority, seq), RemovalReason::Expired);
+                self.remove(ctx, &mailbox, position, reason)?;
+                let max_gaps = self.config.max_gaps;
+                ctx.mailboxes.add_gap(ctx.rows, &mailbox, (position, reason), max_gaps)?;
+                ctx.emit(|| Effect::Removed { mailbox, items: vec![position], reason });
+            }
+        }
+        Ok(entries.get(limit).map(|(key, _)| Bytes::copy_from_slice(key)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    //! Tests of how a shard applies jumps of the wall clock.
+
+    use heliograph_contracts::entities::{
+        ChangeCause, EntityId, EntityKind, IdempotencyKey, TimerUpdate,
+    };
+
+    use super::*;
+    use crate::{
+        machine::{
+            Command, Enqueue, EntityAddress, EntityChange, Register, RegistrationRules,
+            ShardConfig, queries,
+            test_support::{TestShard, mailbox, message},
+        },
+        model::{DeviceId, Priority, Slot},
+    };
+
+    const HOUR: u64 = 60 * 60 * 1000;
+    const DAY: u64 = 24 * HOUR;
+    const YEAR: u64 = 365 * DAY;
+    const BASE_MS: u64 = 1_800_000_000_000;
+
+    const CONFIRM: Option<ClockAction> = Some(ClockAction::Confirm);
+    const RESET: Option<ClockAction> = Some(ClockAction::Reset);
+
+    fn shard_at(time_ms: u64) -> TestShard {
+        let mut shard = TestShard::new(ShardConfig::default());
+        shard.advance_to(time_ms);
+        shard
+    }
+
+    /// Applies a clock command and reloads the machine. Returns whether the confirmed date changed.
+    fn report_clock(shard: &mut TestShard, wall_ms: u64, action: Option<ClockAction>) -> bool {
+        let outcome = shard.apply_one(Command::Clock(ClockCommand { wall_ms, action }));
+        shard.reload();
+        outcome == Outcome::ClockAdjusted(true)
+    }
+
+    /// Stores a message and returns the date that its sender is given.
+    fn send(shard: &mut TestShard, id: &str, ttl_ms: u64) -> u64 {
+        match shard.apply_one(Command::Enqueue(Enqueue { ttl_ms, ..message(1, "alice", id, "x") }))
+        {
+            Outcome::Enqueued { accepted_ms, .. } => accepted_ms,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn set_timer(shard: &mut TestShard, number: u8, after_ms: u64) {
+        let change = EntityChange {
+            entity: EntityAddress { slot: Slot(5), id: EntityId::new(EntityKind(1), "x").unwrap() },
+            cause: ChangeCause::Request(IdempotencyKey([number; 16])),
+            response: Some(Bytes::new()),
+            read_version: None,
+            rows: Vec::new(),
+            increments: Vec::new(),
+            timers: vec![TimerUpdate {
+                name: vec![number].into(),
+                schedule: Some((after_ms, Bytes::new())),
+            }],
+            messages: Vec::new(),
+            blobs: Vec::new(),
+            index: None,
+        };
+        shard.apply_one(Command::Entities(Box::new(EntityCommand::Change(change))));
+    }
+
+    fn timers_fired(shard: &TestShard) -> u64 {
+        entities::queries::counts(&shard.merged_rows()).unwrap().inbox_len
+    }
+
+    /// Expires everything that is due at `time_ms`, one message at a time and across restarts.
+    fn expire(shard: &mut TestShard, time_ms: u64) {
+        shard.advance_to(time_ms);
+        for _ in 0..20 {
+            let due_ms = shard.machine.next_expiry(&shard.rows).unwrap();
+            if due_ms.is_none_or(|due_ms| due_ms > shard.machine.time_ms()) {
+                return;
+            }
+            shard.apply_one(Command::Expire { limit: 1 });
+            shard.reload();
+        }
+        panic!("expiry does not finish");
+    }
+
+    /// Returns the ids and dates of the waiting messages.
+    fn pending(shard: &TestShard) -> (Vec<String>, Vec<u64>) {
+        let now_ms = shard.machine.time_ms();
+        let mut all = queries::pending_messages(
+            &shard.merged_rows(),
+            &mailbox(1),
+            None,
+            99,
+            usize::MAX,
+            now_ms,
+        )
+        .unwrap();
+        shard.machine.calendar().convert_message_dates(&mut all);
+        all.iter().map(|item| (item.message_id.as_str().to_owned(), item.accepted_ms)).unzip()
+    }
+
+    #[test]
+    fn reverted_jump_restores_calendar_and_expires_nothing() {
+        let mut shard = shard_at(BASE_MS);
+        send(&mut shard, "before", DAY);
+        set_timer(&mut shard, 1, DAY);
+        assert!(!report_clock(&mut shard, BASE_MS + YEAR, None));
+        assert_eq!(send(&mut shard, "during", DAY), BASE_MS + YEAR);
+        expire(&mut shard, BASE_MS + 8_000);
+        assert_eq!(pending(&shard).1, [BASE_MS, BASE_MS + YEAR]);
+
+        assert!(
+            !report_clock(&mut shard, BASE_MS + 8_000, CONFIRM),
+            "there is nothing left to confirm"
+        );
+        assert_eq!(**shard.machine.calendar(), Calendar::default());
+        assert_eq!((pending(&shard).1, timers_fired(&shard)), (vec![BASE_MS, BASE_MS + 1], 0));
+        expire(&mut shard, BASE_MS + DAY + 1);
+        assert_eq!((pending(&shard).0.len(), timers_fired(&shard)), (0, 1));
+    }
+
+    #[test]
+    fn confirmation_expires_only_data_written_before_jump() {
+        let mut shard = shard_at(BASE_MS);
+        for (number, id, ttl_ms) in [(1, "short", HOUR), (2, "medium", DAY), (3, "long", 3 * DAY)] {
+            send(&mut shard, id, ttl_ms);
+            set_timer(&mut shard, number, ttl_ms);
+        }
+        report_clock(&mut shard, BASE_MS + 2 * DAY, None);
+        send(&mut shard, "during", HOUR / 2);
+        set_timer(&mut shard, 4, HOUR / 2);
+        assert!(
+            !report_clock(&mut shard, BASE_MS + 2 * DAY + 1, RESET),
+            "a reset never moves forward"
+        );
+        assert!(report_clock(&mut shard, BASE_MS + 2 * DAY + 2, CONFIRM));
+        send(&mut shard, "after", HOUR / 2);
+        set_timer(&mut shard, 5, HOUR / 2);
+
+        expire(&mut shard, BASE_MS + 1_000);
+        let (ids, dates) = pending(&shard);
+        assert_eq!(ids, ["long", "during", "after"]);
+        assert_eq!(dates, [BASE_MS, BASE_MS + 2 * DAY, BASE_MS + 2 * DAY + 2]);
+        assert_eq!(timers_fired(&shard), 2);
+        expire(&mut shard, BASE_MS + HOUR);
+        assert_eq!((pending(&shard).0, timers_fired(&shard)), (vec!["long".to_owned()], 4));
+    }
+
+    #[test]
+    fn confirmation_does_not_expire_retained_messages() {
+        let mut shard = shard_at(BASE_MS);
+        send(&mut shard, "retained", 30 * DAY);
+        report_clock(&mut shard, BASE_MS + 2 * DAY, None);
+        let items = vec![(Priority::Normal, 1)];
+        let retain = Command::Retain { mailbox: mailbox(1), items, retention_ms: DAY };
+        assert_eq!(shard.apply_one(retain), Outcome::Acknowledged { count: 1 });
+        assert!(report_clock(&mut shard, BASE_MS + 2 * DAY, CONFIRM));
+        expire(&mut shard, BASE_MS + 1_000);
+        assert_eq!(pending(&shard).0, ["retained"]);
+    }
+
+    #[test]
+    fn reset_corrects_dates_and_keeps_remaining_ttl() {
+        // Release 0.2.0 followed a wrong clock. Messages from before then are still here only because
+        // nothing has expired them yet.
+        let mut shard = shard_at(BASE_MS + YEAR);
+        assert_eq!(send(&mut shard, "future", DAY), BASE_MS + YEAR);
+        set_timer(&mut shard, 1, DAY);
+        assert!(!report_clock(&mut shard, BASE_MS + 1, CONFIRM), "a confirmation never moves back");
+        assert!(!shard.machine.calendar().is_jump_stable(BASE_MS + 2 * YEAR, DAY));
+        assert_eq!(send(&mut shard, "corrected", 2 * DAY), BASE_MS + 1);
+        assert!(report_clock(&mut shard, BASE_MS + 2, RESET));
+        assert_eq!(shard.machine.calendar().skew_ms(BASE_MS + YEAR + 2, BASE_MS + 2), 0);
+
+        expire(&mut shard, BASE_MS + YEAR + DAY - 1);
+        assert_eq!((pending(&shard).1, timers_fired(&shard)), (vec![BASE_MS, BASE_MS + 1], 0));
+        expire(&mut shard, BASE_MS + YEAR + DAY);
+        assert_eq!((pending(&shard).0, timers_fired(&shard)), (vec!["corrected".to_owned()], 1));
+    }
+
+    #[test]
+    fn reset_after_mistaken_confirmation_stops_catch_up() {
+        let mut shard = shard_at(BASE_MS);
+        send(&mut shard, "before", DAY);
+        report_clock(&mut shard, BASE_MS + YEAR, CONFIRM);
+        send(&mut shard, "during", DAY);
+        assert!(report_clock(&mut shard, BASE_MS + 2, RESET));
+        expire(&mut shard, BASE_MS + 1_000);
+        assert_eq!(pending(&shard).1, [BASE_MS, BASE_MS + 1]);
+    }
+
+    #[test]
+    fn clock_correction_after_mistaken_reset_expires_nothing() {
+        let mut shard = shard_at(BASE_MS);
+        send(&mut shard, "before", DAY);
+        assert!(report_clock(&mut shard, BASE_MS - YEAR, RESET));
+        assert!(report_clock(&mut shard, BASE_MS + 2, CONFIRM));
+        expire(&mut shard, BASE_MS + 1_000);
+        assert_eq!(pending(&shard).0, ["before"]);
+    }
+
+    #[test]
+    fn jump_is_stable_one_day_after_last_large_change() {
+        let mut calendar = Calendar::default();
+        calendar.observe(BASE_MS, BASE_MS + YEAR);
+        calendar.observe(BASE_MS + HOUR, BASE_MS + YEAR + HOUR + HOUR / 2);
+        assert!(!calendar.is_jump_stable(BASE_MS + DAY - 1, DAY));
+        assert!(calendar.is_jump_stable(BASE_MS + DAY, DAY));
+        calendar.observe(BASE_MS + 2 * HOUR, BASE_MS + 2 * YEAR);
+        assert!(!calendar.is_jump_stable(BASE_MS + DAY, DAY));
+        assert!(calendar.is_jump_stable(BASE_MS + 2 * HOUR + DAY, DAY));
+    }
+
+    #[test]
+    fn calendar_stays_bounded_and_keeps_recent_dates() {
+        let mut calendar = Calendar::default();
+        for outage in 1..=1_000 {
+            calendar.observe(BASE_MS + outage, BASE_MS + outage + outage * DAY);
+            calendar.confirm(BASE_MS + outage).unwrap();
+        }
+        assert!(rows::encode(&calendar, 0).len() < 2_000);
+        assert_eq!(calendar.to_date_ms(BASE_MS + 990), BASE_MS + 990 + 990 * DAY);
+    }
+
+    #[test]
+    fn unused_registration_expires_by_elapsed_time_only() {
+        let register = |owner: u8| {
+            Command::Register(Register {
+                mailbox: mailbox(1),
+                device: DeviceId::new("alice").unwrap(),
+                public_key: [owner; 32],
+                signed: false,
+                key_id: owner.into(),
+                key_hash: [owner; 32],
+                policy: RegistrationRules::FirstUse,
+                clears_contacts: false,
+            })
+        };
+        let mut shard = shard_at(BASE_MS);
+        assert_eq!(shard.apply_one(register(1)), Outcome::Registered);
+        for (wall_ms, action) in
+            [(BASE_MS + YEAR, None), (BASE_MS + YEAR, CONFIRM), (BASE_MS - YEAR, RESET)]
+        {
+            report_clock(&mut shard, wall_ms, action);
+            assert_eq!(shard.apply_one(register(2)), Outcome::DeviceTaken);
+        }
+        shard.advance_to(BASE_MS + 7 * DAY);
+        assert_eq!(shard.apply_one(register(2)), Outcome::Registered);
+    }
+
+    #[test]
+    fn clock_command_and_calendar_encodings_are_stable() {
+        let command = Command::Clock(ClockCommand { wall_ms: 100_000, action: CONFIRM });
+        assert_eq!(
+            rmp_serde::to_vec(&command).unwrap(),
+            b"\x81\xa5Clock\x92\xce\0\x01\x86\xa0\xa7confirm"
+        );
+        let mut shard = shard_at(9);
+        shard.apply_one(command);
+        let row = shard.rows.get(&layout::calendar()).unwrap().unwrap();
+        assert_eq!(hex::encode(&row[1..]), "929391920ace00018696c00093920ace000186a0c400c400");
+    }
+}

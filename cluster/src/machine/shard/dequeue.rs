@@ -1,0 +1,167 @@
+//! How messages leave their mailboxes: acknowledged, expired or cancelled.
+
+use std::collections::BTreeMap;
+
+use heliograph_storage::{self as storage, BlobId, RowsWrite};
+
+use super::ShardStateMachine;
+use crate::{
+    machine::{
+        BlobOwner, Effect, Outcome, ReceiptCommand, RemovalReason,
+        apply_context::ApplyContext,
+        entities::{self, RoutedMessage},
+        mailbox::senders,
+        rows::{self, layout},
+    },
+    model::{MailboxKey, Priority},
+};
+
+impl ShardStateMachine {
+    pub(super) fn acknowledge<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        mailbox: &MailboxKey,
+        items: &[(Priority, u64)],
+    ) -> Result<Outcome, storage::Error> {
+        let mut removed = Vec::with_capacity(items.len());
+        for &position in items {
+            if self.remove(ctx, mailbox, position, RemovalReason::Acknowledged)?.is_some() {
+                removed.push(position);
+            }
+            ctx.mailboxes.prune_gaps(ctx.rows, mailbox, position)?;
+        }
+        let count = u32::try_from(removed.len()).unwrap_or(u32::MAX);
+        if count > 0 {
+            let reason = RemovalReason::Acknowledged;
+            ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: removed, reason });
+        }
+        Ok(Outcome::Acknowledged { count })
+    }
+
+    pub(super) fn expire<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        limit: u32,
+    ) -> Result<Outcome, storage::Error> {
+        ctx.mailboxes.flush_messages(ctx.rows);
+        let end = layout::expiry_from(self.time_ms.saturating_add(1));
+        let scan_limit = limit as usize + 1;
+        let due = ctx.rows.scan(&layout::expiry_from(0), &end, scan_limit)?;
+        let mut expired: BTreeMap<MailboxKey, Vec<(Priority, u64)>> = BTreeMap::new();
+        for (key, _) in due.iter().take(limit as usize) {
+            let (_, mailbox, priority, seq) =
+                layout::parse_expiry(key).ok_or(rows::corruption("expiry key"))?;
+            let position = (priority, seq);
+            let reason = self.remove(ctx, &mailbox, position, RemovalReason::Expired)?;
+            let reason = reason.ok_or(rows::corruption("expiry entry without a message"))?;
+            if reason == RemovalReason::Acknowledged {
+                ctx.emit(|| Effect::Removed { mailbox, items: vec![position], reason });
+                continue;
+            }
+            let gap = (position, RemovalReason::Expired);
+            ctx.mailboxes.add_gap(ctx.rows, &mailbox, gap, self.config.max_gaps)?;
+            expired.entry(mailbox).or_default().push(position);
+        }
+        let count = u32::try_from(due.len().min(limit as usize)).unwrap_or(u32::MAX);
+        let reason = RemovalReason::Expired;
+        for (mailbox, items) in expired {
+            ctx.emit(|| Effect::Removed { mailbox, items, reason });
+        }
+        let fired = entities::process_due(ctx.rows, self.time_ms, limit as usize)?;
+        if fired.needs_dispatch {
+            ctx.emit(|| Effect::EntityMessagesPending);
+        }
+        Ok(Outcome::Expired { count, has_more: due.len() == scan_limit || fired.has_more })
+    }
+
+    pub(super) fn cancel<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        mailbox: &MailboxKey,
+        position: (Priority, u64),
+    ) -> Result<Outcome, storage::Error> {
+        let reason = RemovalReason::Cancelled;
+        if self.remove(ctx, mailbox, position, reason)?.is_none() {
+            return Ok(Outcome::Cancelled(false));
+        }
+        ctx.mailboxes.add_gap(ctx.rows, mailbox, (position, reason), self.config.max_gaps)?;
+        ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: vec![position], reason });
+        Ok(Outcome::Cancelled(true))
+    }
+
+    /// Tells the sender of a message that left what became of it, if it wanted to know.
+    fn send_receipt<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        mailbox: &MailboxKey,
+        position: (Priority, u64),
+        reason: RemovalReason,
+    ) -> Result<(), storage::Error> {
+        let row = &mut ctx.mailboxes.get_mut(ctx.rows, mailbox)?.row;
+        let Some(senders) = row.senders.as_mut().filter(|senders| senders.pending_receipts > 0)
+        else {
+            return Ok(());
+        };
+        let Some(value) = ctx.rows.take(&layout::receipt(mailbox, position))? else {
+            return Ok(());
+        };
+        senders.pending_receipts -= 1;
+        let (sender_fingerprint, ReceiptCommand { shard, mut message, expired_content }) =
+            rows::decode(&value)?;
+        if !senders::sender_access(ctx.rows, mailbox, Some(senders), sender_fingerprint)?
+            .is_accepted
+        {
+            // Who is blocked by now learns nothing any more.
+            return Ok(());
+        }
+        match reason {
+            RemovalReason::Acknowledged => {}
+            RemovalReason::Expired => message.content = expired_content,
+            RemovalReason::Cancelled => return Ok(()),
+        }
+        let routed = entities::route(ctx.rows, shard, &RoutedMessage::Mailbox(message))?;
+        self.enqueue_internal(ctx, &routed.mailbox_messages)?;
+        if routed.needs_dispatch {
+            ctx.emit(|| Effect::EntityMessagesPending);
+        }
+        Ok(())
+    }
+
+    /// Removes a pending or retained message. Returns the reason that was recorded, or `None` if
+    /// there is no such message.
+    ///
+    /// A retained message that expires counts as acknowledged: its Pong has become final.
+    pub(super) fn remove<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        mailbox: &MailboxKey,
+        position: (Priority, u64),
+        reason: RemovalReason,
+    ) -> Result<Option<RemovalReason>, storage::Error> {
+        let (removed, reason) = match ctx.mailboxes.remove_message(ctx.rows, mailbox, position)? {
+            Some(removed) => (removed, reason),
+            None => match self.take_retained(ctx, mailbox, position)? {
+                Some(removed) if reason == RemovalReason::Expired => {
+                    (removed, RemovalReason::Acknowledged)
+                }
+                Some(removed) => (removed, reason),
+                None => return Ok(None),
+            },
+        };
+        if let Some(blob) = &removed.blob {
+            let released = (BlobId(blob.id), blob.chunk_count());
+            let owner = BlobOwner::Message(*mailbox, position.0, position.1);
+            self.blobs.release(ctx.rows, self.time_ms, released, &owner)?;
+        }
+        if let Some(charge) = removed.charge {
+            self.sender_usage.remove(ctx.rows, charge)?;
+        }
+        self.dedup.set_status(
+            (removed.fingerprint, removed.dedup_location),
+            position,
+            reason.into(),
+        );
+        self.send_receipt(ctx, mailbox, position, reason)?;
+        Ok(Some(reason))
+    }
+}

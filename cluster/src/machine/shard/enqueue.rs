@@ -1,0 +1,218 @@
+//! How messages come into their mailboxes: in their turn, once, and where there is room.
+
+use bytes::Bytes;
+use heliograph_storage::{self as storage, RowsWrite};
+
+use super::ShardStateMachine;
+use crate::{
+    machine::{
+        BlobOwner, Effect, Enqueue, Outcome,
+        apply_context::ApplyContext,
+        blobs::BlobTracker,
+        devices::links::EnqueuePath,
+        mailbox::{
+            dedup::{DedupMatch, NewDedupEntry},
+            senders::{self, SenderCharge, SendersRow},
+            unflushed::UnflushedMessage,
+        },
+        quota::mailbox_quota::MailboxQuota,
+        rows::{self, MessageRow, layout},
+    },
+    model::{MAX_CONTENT_BYTES, Message, Priority},
+};
+
+/// The most pending messages of other senders with one id, where a message is held back for them: more are an attack,
+/// and each takes room in its row.
+pub(super) const MAX_LEGACY_ID_COLLISIONS: usize = 8;
+/// Bytes of a message's row besides sender, id and content, at most.
+const MESSAGE_OVERHEAD_BYTES: usize = 64;
+
+/// Bytes of a receipt, about.
+const RECEIPT_BYTES: usize = 512;
+
+impl ShardStateMachine {
+    /// Stores a message if it is its turn.
+    pub(super) fn enqueue_in_order<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        enqueue: &Enqueue,
+        quota: &MailboxQuota,
+    ) -> Result<Outcome, storage::Error> {
+        if let Some(predecessor) = enqueue.order.predecessor()
+            && !self.dedup.has_send_number(predecessor.0, enqueue.sender_fingerprint, predecessor.1)
+            && !self.rejected_in_batch.iter().rev().any(|rejected| *rejected == predecessor)
+        {
+            return Ok(Outcome::OutOfOrder);
+        }
+        let outcome = self.enqueue(ctx, enqueue, quota, EnqueuePath::Direct)?;
+        let is_rejected = matches!(
+            outcome,
+            Outcome::TooLarge | Outcome::MailboxFull | Outcome::SenderNotAccepted
+        );
+        if is_rejected && enqueue.order.number > 0 {
+            self.rejected_in_batch.push((enqueue.fingerprint, enqueue.order.number));
+        }
+        Ok(outcome)
+    }
+
+    pub(crate) fn enqueue<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        enqueue: &Enqueue,
+        quota: &MailboxQuota,
+        path: EnqueuePath,
+    ) -> Result<Outcome, storage::Error> {
+        let blob = enqueue.blob.as_ref();
+        if enqueue.content.len() > path.max_content_bytes()
+            || blob.is_some_and(|uploaded| uploaded.blob.bytes > MAX_CONTENT_BYTES as u64)
+        {
+            return Ok(Outcome::TooLarge);
+        }
+        let duplicates = self.dedup.lookup(enqueue.fingerprint, self.time_ms);
+        if let Some(original) =
+            duplicates.iter().find(|duplicate| duplicate.entry.sender == enqueue.sender_fingerprint)
+        {
+            return Ok(self.handle_duplicate(enqueue, original));
+        }
+        if let Some(uploaded) = blob
+            && !path.can_acquire_blob(ctx.rows, (&self.blobs, self.time_ms), uploaded)?
+        {
+            return Ok(Outcome::NotUploaded);
+        }
+        let (has_suffix, blocked_by) = path.resolve_id_collision(enqueue, &duplicates);
+        let mailbox = ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?;
+        let (senders_row, sender_fingerprint) =
+            (mailbox.row.senders.as_deref(), enqueue.sender_fingerprint);
+        let access =
+            senders::sender_access(ctx.rows, &enqueue.mailbox, senders_row, sender_fingerprint)?;
+        if !access.is_accepted && path.rejects_unaccepted_sender(ctx.rows, enqueue)? {
+            return Ok(Outcome::SenderNotAccepted);
+        }
+        let row = MessageRow {
+            fingerprint: enqueue.fingerprint,
+            ordinal: mailbox.row.total_accepted,
+            accepted_ms: self.time_ms,
+            expires_ms: self.time_ms.saturating_add(enqueue.ttl_ms.clamp(1, quota.max_ttl_ms)),
+            has_suffix,
+            blocked_by,
+            sender: enqueue.sender.as_str(),
+            message_id: enqueue.message_id.as_str(),
+            content: &enqueue.content,
+            blob: blob.map(|uploaded| uploaded.blob.clone()),
+        };
+        let value = encode_message(&row);
+        let sender_hash = senders::hash(enqueue.sender.as_str());
+        let request = (sender_hash, enqueue.origin, row.bytes(&value) as u64);
+        let is_within_collision_limit = row.blocked_by.len() < MAX_LEGACY_ID_COLLISIONS;
+        let reservation = is_within_collision_limit
+            .then(|| quota.try_reserve(&mut mailbox.row, request, access))
+            .flatten();
+        let Some(is_new_device) = reservation else { return Ok(Outcome::MailboxFull) };
+        if enqueue.origin.counts_toward_sender_quota() {
+            self.sender_usage.add(
+                ctx.rows,
+                SenderCharge { sender: sender_hash, bytes: request.2, is_new_device },
+            )?;
+        }
+        self.eviction_queue.extend(mailbox.row.has_retained().then_some((enqueue.mailbox, *quota)));
+        let queue = mailbox.row.queue_mut(enqueue.priority);
+        queue.last_seq = queue.last_seq.max(self.seq_floor) + 1;
+        let (priority, seq, expires_ms) = (enqueue.priority, queue.last_seq, row.expires_ms);
+        if let Some(uploaded) = blob {
+            BlobTracker::acquire(
+                ctx.rows,
+                uploaded,
+                BlobOwner::Message(enqueue.mailbox, priority, seq),
+            )?;
+        }
+        if let Some(receipt) = &enqueue.receipt {
+            let key = layout::receipt(&enqueue.mailbox, (priority, seq));
+            ctx.rows.put(&key, rows::encode(&(sender_fingerprint, receipt), RECEIPT_BYTES));
+            mailbox.row.senders.get_or_insert_default().pending_receipts += 1;
+        }
+        let (fingerprint, blob) = (enqueue.fingerprint, row.blob.map(Box::new));
+        let flag = |flag: fn(&SendersRow) -> bool| mailbox.row.senders.as_deref().is_some_and(flag);
+        let (push_enabled, has_links) = (flag(|row| row.push_enabled), flag(|row| row.has_links));
+        let dedup_location = self.record_dedup(enqueue, (priority, seq), ctx.rows);
+        let unflushed = UnflushedMessage {
+            priority,
+            seq,
+            expires_ms,
+            fingerprint,
+            value,
+            blob,
+            sender_hash,
+            dedup_location,
+        };
+        ctx.mailboxes.insert_message(ctx.rows, &enqueue.mailbox, unflushed)?;
+        ctx.emit(|| {
+            let message =
+                build_message(enqueue, seq, (self.time_ms, expires_ms), has_suffix).into();
+            Effect::Enqueued { mailbox: enqueue.mailbox, message, push_enabled }
+        });
+        if has_links && path == EnqueuePath::Direct {
+            self.send_copies(ctx, enqueue)?;
+        }
+        Ok(self.enqueued_outcome(seq, self.time_ms, false))
+    }
+
+    /// Returns the outcome for a message that was accepted at shard time `time_ms`.
+    fn enqueued_outcome(&self, seq: u64, time_ms: u64, duplicate: bool) -> Outcome {
+        Outcome::Enqueued { seq, accepted_ms: self.calendar().to_date_ms(time_ms), duplicate }
+    }
+
+    fn record_dedup(
+        &mut self,
+        enqueue: &Enqueue,
+        (priority, seq): (Priority, u64),
+        rows: &mut (impl RowsWrite + ?Sized),
+    ) -> u64 {
+        let entry = NewDedupEntry {
+            fingerprint: enqueue.fingerprint,
+            sender: enqueue.sender_fingerprint,
+            content: enqueue.content_fingerprint,
+            priority,
+            seq,
+            send_number: enqueue.order.number,
+        };
+        self.dedup.insert(entry, self.time_ms, rows)
+    }
+
+    /// What a copy of a message from the same sender is answered.
+    fn handle_duplicate(&mut self, enqueue: &Enqueue, original: &DedupMatch) -> Outcome {
+        if enqueue.order.number > 0 {
+            let Enqueue { fingerprint, sender_fingerprint, order, .. } = *enqueue;
+            self.dedup.set_send_number(fingerprint, sender_fingerprint, order.number);
+        }
+        if original.entry.content != enqueue.content_fingerprint {
+            return Outcome::Conflict;
+        }
+        self.enqueued_outcome(original.entry.seq, original.accepted_ms, true)
+    }
+}
+
+fn encode_message(row: &MessageRow<'_>) -> Bytes {
+    let id_bytes = row.sender.len() + row.message_id.len();
+    let bytes = MESSAGE_OVERHEAD_BYTES + id_bytes + row.blocked_by.len() * 11 + row.content.len();
+    rows::encode(row, bytes)
+}
+
+/// The message as its recipient gets it.
+fn build_message(
+    enqueue: &Enqueue,
+    seq: u64,
+    (accepted_ms, expires_ms): (u64, u64),
+    has_suffix: bool,
+) -> Message {
+    let id = &enqueue.message_id;
+    Message {
+        seq,
+        priority: enqueue.priority,
+        sender: enqueue.sender.clone(),
+        message_id: if has_suffix { id.with_sender_suffix(&enqueue.sender) } else { id.clone() },
+        accepted_ms,
+        expires_ms,
+        content: enqueue.content.clone(),
+        blob: enqueue.blob.as_ref().map(|uploaded| uploaded.blob.clone().into()),
+    }
+}

@@ -1,0 +1,408 @@
+//! The state machine of a shard: devices, API keys, mailboxes.
+//!
+//! The Raft group's apply path owns a [`ShardStateMachine`]. Everything lives in rows; what nearly every
+//! message changes (shard time, the deduplication table, mailboxes) is kept in memory too, as the newest
+//! messages are, and written by [`ShardStateMachine::flush`] before rows are frozen for a checkpoint or a
+//! snapshot. Until then [`ShardStateMachine::merged_rows`] shows readers the rows as they are. Replicas that applied
+//! the same batches and then flushed hold the same rows, bit for bit.
+
+mod clock_jumps;
+mod dequeue;
+mod enqueue;
+#[cfg(test)]
+mod model_tests;
+mod retention;
+
+use std::collections::BTreeSet;
+
+use heliograph_storage::{self as storage, RowsRead, RowsWrite};
+
+use self::clock_jumps::ClockJumpState;
+use super::{
+    Command, CommandBatch, Effect, Enqueue, MergedRows, Outcome, QuotaOverrides, ReleasedBlob,
+    RemovalReason, SenderShares, ShardConfig, ShardQuotas,
+    apply_context::ApplyContext,
+    blobs::BlobTracker,
+    devices::links::{self, EnqueuePath},
+    entities::{self, EntityCommand},
+    mailbox::{cache::MailboxCache, dedup::DedupTable, senders},
+    quota::{
+        mailbox_quota::MailboxQuota,
+        sender_usage::{ShardSenderUsage, UsageTotals},
+    },
+    rows::{self, ClockRow, SeqFloorRow, layout},
+};
+use crate::model::MailboxKey;
+
+/// The most messages one `Expire` removes, whatever it asks for: keeps an apply below some 10 ms.
+const MAX_EXPIRE_BATCH: u32 = 4096;
+
+/// Rows of entities that are due and done with for each of their commands: more than it leaves.
+const DUE_ROWS_PER_COMMAND: usize = 2;
+
+/// How far above their last ones a restored cluster numbers messages: more than any mailbox gets between
+/// a backup and its restore (two years at 57 messages a second), and so little that clients who keep
+/// numbers as doubles see two million restores.
+const RESTORE_SEQ_STEP: u64 = 1 << 32;
+
+/// What applying a batch did.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ApplyResult {
+    /// One for each command.
+    pub outcomes: Vec<Outcome>,
+    /// What the leader's actors have to know, in order.
+    pub effects: Vec<Effect>,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct ShardStateMachine {
+    config: ShardConfig,
+    quotas: ShardQuotas,
+    quota_overrides: QuotaOverrides,
+    sender_usage: ShardSenderUsage,
+    time_ms: u64,
+    clock_jumps: ClockJumpState,
+    /// Numbers up to this one may have been given by the cluster that this one was restored from.
+    seq_floor: u64,
+    dedup: DedupTable,
+    mailboxes: MailboxCache,
+    blobs: BlobTracker,
+    /// Messages of this batch that were refused for good: those behind them have their turn.
+    rejected_in_batch: Vec<(u128, u16)>,
+    /// Mailboxes with retained messages that grew during the current command, with their limits.
+    eviction_queue: Vec<(MailboxKey, MailboxQuota)>,
+}
+
+impl ShardStateMachine {
+    /// Reads what [`ShardStateMachine::flush`] wrote: at start, and after a snapshot was installed.
+    ///
+    /// # Errors
+    /// When rows cannot be read or are damaged.
+    pub fn load(
+        rows: &(impl RowsRead + ?Sized),
+        config: ShardConfig,
+    ) -> Result<Self, storage::Error> {
+        let clock: ClockRow = match rows.get(&layout::clock())? {
+            Some(value) => rows::decode(&value)?,
+            None => ClockRow::default(),
+        };
+        let dedup = DedupTable::load(rows, &config, clock.next_dedup_bucket)?;
+        let mailboxes = MailboxCache::default();
+        let seq_floor = read_seq_floor(rows)?.floor;
+        let (blobs, rejected_in_batch) = (BlobTracker::default(), Vec::new());
+        let (quotas, time_ms) = (ShardQuotas::read(rows, &config)?, clock.time_ms);
+        let (quota_overrides, sender_usage) =
+            (QuotaOverrides::read(rows)?, ShardSenderUsage::load(rows)?);
+        Ok(Self {
+            config,
+            quotas,
+            quota_overrides,
+            sender_usage,
+            time_ms,
+            clock_jumps: ClockJumpState::load(rows)?,
+            seq_floor,
+            dedup,
+            mailboxes,
+            blobs,
+            rejected_in_batch,
+            eviction_queue: Vec::new(),
+        })
+    }
+
+    /// Sets who votes in the group from here on, by their Raft ids; two sets while they change. A blob is
+    /// held only if a majority has it.
+    pub fn set_voters(&mut self, voters: Vec<BTreeSet<u64>>) {
+        self.blobs.voters = voters;
+    }
+
+    /// The blobs that were let go since this was last called.
+    pub fn take_released_blobs(&mut self) -> Vec<ReleasedBlob> {
+        std::mem::take(&mut self.blobs.released)
+    }
+
+    /// For a restored cluster, before anything is applied: messages get numbers that the cluster it
+    /// was restored from has given to none. Clients remember what they received by its number, and shards
+    /// what they took in from each other.
+    ///
+    /// # Errors
+    /// When rows cannot be read or are damaged.
+    pub fn advance_seq_floor(rows: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
+        let floor = read_seq_floor(rows)?.floor + RESTORE_SEQ_STEP;
+        let row = rows::encode(&SeqFloorRow { floor }, 16);
+        rows.put(&layout::seq_floor(), row);
+        entities::start_epoch(rows)
+    }
+
+    /// Applies a committed batch. Between calls nobody else may change the rows.
+    ///
+    /// # Errors
+    /// When rows cannot be read or are damaged: the replica is not to be used any further.
+    pub fn apply(
+        &mut self,
+        rows: &mut (impl RowsWrite + ?Sized),
+        batch: &CommandBatch,
+    ) -> Result<ApplyResult, storage::Error> {
+        let effects = Vec::with_capacity(batch.commands.len());
+        let (outcomes, effects) = self.apply_batch(rows, batch, Some(effects))?;
+        Ok(ApplyResult { outcomes, effects: effects.unwrap_or_default() })
+    }
+
+    /// The same on a replica whose actors do not act: nobody would hear of the effects.
+    ///
+    /// # Errors
+    /// As [`ShardStateMachine::apply`].
+    pub fn apply_without_effects(
+        &mut self,
+        rows: &mut (impl RowsWrite + ?Sized),
+        batch: &CommandBatch,
+    ) -> Result<(), storage::Error> {
+        self.apply_batch(rows, batch, None).map(drop)
+    }
+
+    fn apply_batch(
+        &mut self,
+        rows: &mut (impl RowsWrite + ?Sized),
+        batch: &CommandBatch,
+        effects: Option<Vec<Effect>>,
+    ) -> Result<(Vec<Outcome>, Option<Vec<Effect>>), storage::Error> {
+        self.time_ms = self.time_ms.max(batch.time_ms);
+        self.dedup.expire(self.time_ms, rows);
+        let mut ctx =
+            ApplyContext { rows, mailboxes: std::mem::take(&mut self.mailboxes), effects };
+        let mut outcomes = Vec::with_capacity(batch.commands.len());
+        // So forgetting keeps pace by itself. Once a batch: looking takes a page from the disk.
+        let entity_commands =
+            batch.commands.iter().filter(|command| matches!(command, Command::Entities(_)));
+        let max_due = DUE_ROWS_PER_COMMAND * entity_commands.count();
+        if max_due > 0 && entities::process_due(ctx.rows, self.time_ms, max_due)?.needs_dispatch {
+            ctx.emit(|| Effect::EntityMessagesPending);
+        }
+        for command in &batch.commands {
+            outcomes.push(self.apply_command(&mut ctx, command)?);
+            self.evict_retained(&mut ctx)?;
+        }
+        self.rejected_in_batch = Vec::new();
+        let ApplyContext { rows, mut mailboxes, effects } = ctx;
+        mailboxes.enforce_limits(rows);
+        self.sender_usage
+            .adjust_new_device_bytes(std::mem::take(&mut self.blobs.new_device_bytes_delta));
+        self.sender_usage.enforce_limits(rows);
+        self.mailboxes = mailboxes;
+        Ok((outcomes, effects))
+    }
+
+    /// Writes what is kept in memory and has changed, and lets go of what can be read again. Call it
+    /// before rows are frozen.
+    ///
+    /// # Errors
+    /// None today; writing may come to read.
+    pub fn flush(&mut self, rows: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
+        self.dedup.flush(rows);
+        self.mailboxes.flush(rows);
+        self.sender_usage.flush(rows);
+        let clock = ClockRow { time_ms: self.time_ms, next_dedup_bucket: self.dedup.next_bucket() };
+        rows.put(&layout::clock(), rows::encode(&clock, 32));
+        Ok(())
+    }
+
+    /// The rows with what this machine has not written yet: what to read of them, except by those who
+    /// have just flushed.
+    pub fn merged_rows<'a, R: RowsRead + ?Sized>(&'a self, rows: &'a R) -> MergedRows<'a, R> {
+        MergedRows::new(rows, &self.mailboxes)
+    }
+
+    /// Shard time, milliseconds since the Unix epoch.
+    pub fn time_ms(&self) -> u64 {
+        self.time_ms
+    }
+
+    /// Bytes of messages that are not rows yet.
+    pub fn unflushed_bytes(&self) -> usize {
+        self.mailboxes.unflushed_bytes()
+    }
+
+    /// What became of a message that a sender (by its fingerprint) sent, if its id is still remembered; `None` for one
+    /// that waits as well.
+    pub fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
+        let duplicates = self.dedup.lookup(fingerprint, self.time_ms);
+        duplicates
+            .iter()
+            .find(|duplicate| duplicate.entry.sender == sender)?
+            .entry
+            .status
+            .removal_reason()
+    }
+
+    /// Those of whom much waits, by the hashes of their ids.
+    pub fn heavy_senders(&self) -> Vec<(u64, UsageTotals)> {
+        self.sender_usage.heavy_senders()
+    }
+
+    /// What waits of these, by the hashes of their ids.
+    ///
+    /// # Errors
+    /// When rows cannot be read or are damaged.
+    pub fn usage_by_sender(
+        &self,
+        rows: &(impl RowsRead + ?Sized),
+        senders: &[u64],
+    ) -> Result<Vec<UsageTotals>, storage::Error> {
+        senders.iter().map(|sender| self.sender_usage.get(rows, *sender)).collect()
+    }
+
+    /// Bytes that wait of those who had registered within a day when they sent.
+    pub fn new_device_bytes(&self) -> u64 {
+        self.sender_usage.new_device_bytes()
+    }
+
+    /// How many message ids are remembered, for a metric.
+    pub fn dedup_len(&self) -> usize {
+        self.dedup.len()
+    }
+
+    /// When the next message or timer is due; `Expire` is worth proposing from then on.
+    ///
+    /// # Errors
+    /// When rows cannot be read or are damaged.
+    pub fn next_expiry(
+        &self,
+        rows: &(impl RowsRead + ?Sized),
+    ) -> Result<Option<u64>, storage::Error> {
+        if self.clock_jumps.is_catching_up() {
+            return Ok(Some(self.time_ms));
+        }
+        let found = rows.scan(&layout::expiry_from(0), &layout::expiry_end(), 1)?;
+        let parse_entry =
+            |key: &[u8]| layout::parse_expiry(key).ok_or(rows::corruption("expiry key"));
+        let flushed_expiry = found
+            .first()
+            .map(|(key, _)| parse_entry(key).map(|(expires_ms, ..)| expires_ms))
+            .transpose()?;
+        let next_timer = entities::next_due(rows)?;
+        Ok(flushed_expiry.into_iter().chain(self.mailboxes.next_expiry()).chain(next_timer).min())
+    }
+
+    fn apply_command<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        command: &Command,
+    ) -> Result<Outcome, storage::Error> {
+        match command {
+            Command::Register(register) => {
+                super::devices::register(ctx, register, &self.config, self.time_ms)
+            }
+            Command::RevokeKey { mailbox, key_id } => super::devices::revoke(ctx, mailbox, *key_id),
+            Command::UseKey { mailbox, key_id } => super::devices::use_key(ctx, mailbox, *key_id),
+            Command::ReleaseDevice(release) => {
+                super::devices::release(ctx, &self.release_in_shard_time(release), self.time_ms)
+            }
+            Command::Enqueue(enqueue) => {
+                self.enqueue_in_order(ctx, enqueue, &self.mailbox_quota(&enqueue.mailbox))
+            }
+            Command::EnqueueUnregisteredLegacy(enqueue) | Command::EnqueueUnregistered(enqueue) => {
+                // Somebody may have come since the leader looked, and an elected one knows not all that there is.
+                let is_unregistered = super::devices::read(ctx.rows, &enqueue.mailbox)?.is_none();
+                let has_shares = matches!(command, Command::EnqueueUnregistered(_));
+                let quota = match is_unregistered {
+                    true => MailboxQuota::for_unregistered(&self.quotas, has_shares),
+                    false => self.mailbox_quota(&enqueue.mailbox),
+                };
+                self.enqueue_in_order(ctx, enqueue, &quota)
+            }
+            Command::Acknowledge { mailbox, items } => self.acknowledge(ctx, mailbox, items),
+            Command::Retain { mailbox, items, retention_ms } => {
+                self.retain(ctx, mailbox, items, *retention_ms)
+            }
+            Command::Expire { limit } => {
+                self.catch_up(ctx, (*limit).min(MAX_EXPIRE_BATCH))?;
+                self.expire(ctx, (*limit).min(MAX_EXPIRE_BATCH))
+            }
+            Command::Clock(command) => Ok(self.adjust_clock(ctx.rows, *command)),
+            Command::Entities(command) => self.apply_entity_command(ctx, command),
+            Command::UpdateContacts(contacts) => {
+                senders::change(ctx.rows, &mut ctx.mailboxes, contacts)
+            }
+            Command::RotateKey(rotate) => super::devices::rotate(ctx, rotate, &self.config),
+            Command::Ban(ban) => super::devices::ban(ctx, ban, self.time_ms),
+            Command::Recovery(command) => {
+                super::devices::recovery_codes::apply(ctx, command, &self.config, self.time_ms)
+            }
+            Command::Link(command) => links::apply(ctx, command),
+            Command::WriteOffBlobs(blobs) => {
+                super::blobs::write_off(ctx.rows, blobs).map(Outcome::BlobsWrittenOff)
+            }
+            Command::Cancel { mailbox, position } => self.cancel(ctx, mailbox, *position),
+            Command::SetQuotas(quotas) => {
+                self.quotas = **quotas;
+                Ok(quotas.write(ctx.rows))
+            }
+            Command::SetQuotaOverrides(quota_overrides) => {
+                self.quota_overrides = (**quota_overrides).clone();
+                Ok(quota_overrides.write(ctx.rows))
+            }
+        }
+    }
+
+    pub(super) fn mailbox_quota(&self, mailbox: &MailboxKey) -> MailboxQuota {
+        let quota = MailboxQuota::for_registered(&self.quotas, &self.config);
+        // Most shards have no such mailbox.
+        let quota_override = if self.quota_overrides.0.is_empty() {
+            None
+        } else {
+            self.quota_overrides.0.get(mailbox)
+        };
+        quota.with_override(quota_override.copied())
+    }
+
+    fn apply_entity_command<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        command: &EntityCommand,
+    ) -> Result<Outcome, storage::Error> {
+        let applied = entities::apply(ctx.rows, &mut self.blobs, self.time_ms, command)?;
+        self.stamp_timers(ctx.rows, command, &applied.outcome)?;
+        self.enqueue_internal(ctx, &applied.mailbox_messages)?;
+        self.enqueue_copies(ctx, &applied.copies)?;
+        if applied.needs_dispatch {
+            ctx.emit(|| Effect::EntityMessagesPending);
+        }
+        if let EntityCommand::Change(change) = command
+            && applied.is_changed
+        {
+            ctx.emit(|| Effect::EntityChanged { entity: change.entity.clone() });
+            if let Some((index, _)) = change.index.as_deref() {
+                ctx.emit(|| Effect::EntityChanged { entity: index.clone() });
+            }
+        }
+        Ok(Outcome::Entities(applied.outcome))
+    }
+
+    /// Stores what the shard itself sends to its mailboxes.
+    fn enqueue_internal<R: RowsWrite + ?Sized>(
+        &mut self,
+        ctx: &mut ApplyContext<'_, R>,
+        messages: &[Enqueue],
+    ) -> Result<(), storage::Error> {
+        // It is said once: no share of its sender keeps it back.
+        for enqueue in messages {
+            let quota = MailboxQuota {
+                shares: SenderShares::UNLIMITED,
+                ..self.mailbox_quota(&enqueue.mailbox)
+            };
+            let outcome = self.enqueue(ctx, enqueue, &quota, EnqueuePath::Direct)?;
+            if !matches!(outcome, Outcome::Enqueued { .. }) {
+                entities::count_rejected(ctx.rows)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn read_seq_floor(rows: &(impl RowsRead + ?Sized)) -> Result<SeqFloorRow, storage::Error> {
+    let row = rows.get(&layout::seq_floor())?;
+    row.map_or(Ok(SeqFloorRow::default()), |value| rows::decode(&value))
+}
+
+#[cfg(test)]
+mod tests;

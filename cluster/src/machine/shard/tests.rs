@@ -1,0 +1,844 @@
+use std::{cell::Cell, collections::BTreeSet};
+
+use bytes::Bytes;
+use heliograph_storage::{self as storage, RowsRead, RowsWrite};
+
+use super::{
+    super::{
+        Command, Effect, Enqueue, Outcome, QuotaOverrides, RegistrationRules, ReleaseDevice,
+        RemovalReason, SendOrder, SenderShares, ShardConfig, ShardQuotas, ShardStateMachine,
+        queries,
+        test_support::{TestShard, mailbox, message, register},
+    },
+    enqueue::MAX_LEGACY_ID_COLLISIONS,
+};
+use crate::{
+    machine::{Gap, MessageOrigin},
+    model::{DeviceId, MAX_INLINE_CONTENT_BYTES, MessageId, Priority},
+};
+
+const NORMAL: Priority = Priority::Normal;
+
+fn enqueue(shard: &mut TestShard, message: Enqueue) -> Outcome {
+    shard.apply_one(Command::Enqueue(message))
+}
+
+fn expect_enqueued(outcome: &Outcome) -> (u64, bool) {
+    match outcome {
+        Outcome::Enqueued { seq, duplicate, .. } => (*seq, *duplicate),
+        other => panic!("not accepted: {other:?}"),
+    }
+}
+
+fn acknowledge(shard: &mut TestShard, to: u8, items: &[(Priority, u64)]) -> u32 {
+    let mailbox = mailbox(to);
+    match shard.apply_one(Command::Acknowledge { mailbox, items: items.to_vec() }) {
+        Outcome::Acknowledged { count } => count,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn pending(shard: &TestShard, to: u8) -> Vec<(Priority, u64)> {
+    let now_ms = shard.machine.time_ms();
+    let found = queries::pending_messages(
+        &shard.merged_rows(),
+        &mailbox(to),
+        None,
+        1000,
+        usize::MAX,
+        now_ms,
+    );
+    found.unwrap().iter().map(|item| item.position()).collect()
+}
+
+#[test]
+fn sequence_numbers_are_per_mailbox_and_priority() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let urgent = |id: &str| Enqueue { priority: Priority::Urgent, ..message(1, "a", id, id) };
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "1", "x"))), (1, false));
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "2", "x"))), (2, false));
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, urgent("3"))), (1, false));
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(2, "a", "1", "x"))), (1, false));
+    assert_eq!(acknowledge(&mut shard, 1, &[(NORMAL, 1), (NORMAL, 2)]), 2);
+    shard.reload();
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "b", "4", "x"))), (3, false));
+    assert_eq!(pending(&shard, 1), [(Priority::Urgent, 1), (NORMAL, 3)]);
+}
+
+#[test]
+fn restored_shard_never_reuses_sequence_numbers() {
+    const STEP: u64 = 1 << 32;
+    let mut shard = TestShard::new(ShardConfig::default());
+    enqueue(&mut shard, message(1, "a", "1", "x"));
+    let restore = |shard: &mut TestShard| {
+        shard.machine.flush(&mut shard.rows).unwrap();
+        ShardStateMachine::advance_seq_floor(&mut shard.rows).unwrap();
+        shard.reload();
+    };
+    restore(&mut shard);
+    assert_eq!(pending(&shard, 1), [(NORMAL, 1)], "what waited keeps its number");
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "2", "x"))), (STEP + 1, false));
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "3", "x"))), (STEP + 2, false));
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(2, "a", "1", "x"))), (STEP + 1, false));
+    restore(&mut shard);
+    assert_eq!(
+        expect_enqueued(&enqueue(&mut shard, message(1, "a", "4", "x"))),
+        (2 * STEP + 1, false)
+    );
+    let positions = [1, STEP + 1, STEP + 2, 2 * STEP + 1].map(|seq| (NORMAL, seq));
+    assert_eq!(pending(&shard, 1), positions);
+    assert_eq!(acknowledge(&mut shard, 1, &positions), 4);
+}
+
+#[test]
+fn duplicate_enqueue_returns_original_result() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    shard.advance_to(5_000);
+    enqueue(&mut shard, message(1, "a", "1", "x"));
+    shard.advance_to(6_000);
+    shard.reload();
+    let urgent = Enqueue { priority: Priority::Urgent, ..message(1, "a", "1", "x") };
+    let duplicate = Outcome::Enqueued { seq: 1, accepted_ms: 5_000, duplicate: true };
+    assert_eq!(enqueue(&mut shard, urgent), duplicate);
+    assert_eq!(acknowledge(&mut shard, 1, &[(NORMAL, 1)]), 1);
+    assert_eq!(enqueue(&mut shard, message(1, "a", "1", "x")), duplicate);
+    assert_eq!(pending(&shard, 1), []);
+    assert_eq!(enqueue(&mut shard, message(1, "a", "1", "y")), Outcome::Conflict);
+}
+
+#[test]
+fn dedup_entries_are_evicted_by_age_and_count() {
+    let config =
+        ShardConfig { dedup_window_ms: 1_000, max_dedup_entries: 64, ..ShardConfig::default() };
+    let mut shard = TestShard::new(config);
+    enqueue(&mut shard, message(1, "a", "1", "x"));
+    shard.advance_to(999);
+    assert!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "1", "x"))).1);
+    shard.advance_to(1_000);
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "1", "x"))), (2, false));
+    for id in 0..64 {
+        enqueue(&mut shard, message(1, "a", &format!("n{id}"), "x"));
+    }
+    assert_eq!(shard.machine.dedup_len(), 64);
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "1", "x"))), (67, false));
+    assert!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "n63", "x"))).1);
+}
+
+#[test]
+fn colliding_id_from_other_sender_gets_suffix() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let visible_ids = |shard: &TestShard| {
+        let found =
+            queries::pending_messages(&shard.merged_rows(), &mailbox(1), None, 99, usize::MAX, 0);
+        found.unwrap().iter().map(|item| item.message_id.clone()).collect::<Vec<_>>()
+    };
+    let with_suffix =
+        |id: &MessageId, sender: &str| id.with_sender_suffix(&DeviceId::new(sender).unwrap());
+    let same = MessageId::new("same").unwrap();
+    let senders: Vec<String> = (0..20).map(|number| format!("s{number}")).collect();
+    for sender in &senders {
+        let copy = Enqueue {
+            origin: MessageOrigin::EstablishedDevice,
+            ..message(1, sender, "same", sender)
+        };
+        expect_enqueued(&enqueue(&mut shard, copy));
+    }
+    let mut expected = vec![same.clone()];
+    expected.extend(senders[1..].iter().map(|sender| with_suffix(&same, sender)));
+    assert_eq!(visible_ids(&shard), expected, "however many there are, none waits for another");
+    let fingerprint = message(1, "x", "same", "").fingerprint;
+    let found = queries::find_by_id(&shard.merged_rows(), &mailbox(1), fingerprint).unwrap();
+    assert_eq!(found.iter().map(|item| item.message_id.clone()).collect::<Vec<_>>(), expected);
+    let all: Vec<_> = found.iter().map(|item| (item.priority, item.seq)).collect();
+    acknowledge(&mut shard, 1, &all);
+
+    // Also when the first is gone: its recipient remembers the id. And nobody gets at the mark of somebody else.
+    let victim_id = with_suffix(&same, "victim");
+    for (sender, id) in [("thief", victim_id.as_str()), ("victim", "same")] {
+        let copy =
+            Enqueue { origin: MessageOrigin::EstablishedDevice, ..message(1, sender, id, sender) };
+        expect_enqueued(&enqueue(&mut shard, copy));
+    }
+    shard.reload();
+    assert_eq!(visible_ids(&shard), [with_suffix(&victim_id, "thief"), victim_id]);
+}
+
+/// Counts what is read.
+struct CountingRows<'a, R>(&'a R, Cell<usize>);
+
+impl<R: RowsRead> RowsRead for CountingRows<'_, R> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
+        self.1.set(self.1.get() + 1);
+        self.0.get(key)
+    }
+
+    fn scan(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, storage::Error> {
+        let rows = self.0.scan(from, to, limit)?;
+        self.1.set(self.1.get() + 1 + rows.len());
+        Ok(rows)
+    }
+}
+
+#[test]
+fn find_by_id_cost_is_independent_of_backlog() {
+    const PENDING: u64 = 100_000;
+    let config = ShardConfig { max_mailbox_messages: u32::MAX, ..ShardConfig::default() };
+    let mut shard = TestShard::new(config);
+    for number in 0..PENDING {
+        enqueue(&mut shard, message(1, "a", &format!("m{number}"), "x"));
+    }
+    for is_flushed in [false, true] {
+        if is_flushed {
+            shard.reload();
+        }
+        for (id, seq) in [("m3", Some(4)), ("m99999", Some(PENDING)), ("absent", None)] {
+            let merged = shard.merged_rows();
+            let rows = CountingRows(&merged, Cell::default());
+            let fingerprint = message(1, "x", id, "x").fingerprint;
+            let found = queries::find_by_id(&rows, &mailbox(1), fingerprint).unwrap();
+            assert_eq!(found.first().map(|found| found.seq), seq);
+            assert!(rows.1.get() <= 3, "{} reads for {id}", rows.1.get());
+        }
+    }
+}
+
+/// Sends as part of a pipeline: message `number` behind `after`.
+fn ordered_message(id: &str, number: u16, predecessor: Option<(&str, u16)>) -> Enqueue {
+    let predecessor = predecessor.map(|(id, number)| (message(1, "a", id, id).fingerprint, number));
+    Enqueue { order: SendOrder::new(number, predecessor), ..message(1, "a", id, id) }
+}
+
+#[test]
+fn message_is_rejected_until_predecessor_is_applied() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let (third, second) =
+        (ordered_message("3", 13, Some(("2", 12))), ordered_message("2", 12, Some(("1", 11))));
+    assert_eq!(enqueue(&mut shard, third.clone()), Outcome::OutOfOrder);
+    assert_eq!(enqueue(&mut shard, second.clone()), Outcome::OutOfOrder);
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, ordered_message("1", 11, None))), (1, false));
+    assert_eq!(enqueue(&mut shard, third.clone()), Outcome::OutOfOrder);
+    // What was refused is not remembered by a replica that starts now, either.
+    shard.reload();
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, second)), (2, false));
+    shard.reload();
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, third)), (3, false));
+}
+
+#[test]
+fn resent_message_takes_new_place_in_send_order() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    // It was accepted over an earlier connection.
+    expect_enqueued(&enqueue(&mut shard, ordered_message("old", 7, None)));
+    let next = ordered_message("3", 13, Some(("old", 12)));
+    assert_eq!(enqueue(&mut shard, next.clone()), Outcome::OutOfOrder);
+    let duplicate = ordered_message("old", 12, Some(("1", 11)));
+    assert_eq!(enqueue(&mut shard, duplicate.clone()), Outcome::OutOfOrder);
+    expect_enqueued(&enqueue(&mut shard, ordered_message("1", 11, None)));
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, duplicate)), (1, true));
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, next)), (3, false));
+}
+
+#[test]
+fn rejected_message_unblocks_successors_only_within_batch() {
+    let mut shard =
+        TestShard::new(ShardConfig { max_mailbox_messages: 0, ..ShardConfig::default() });
+    let first = ordered_message("1", 11, None);
+    let (second, third) =
+        (ordered_message("2", 12, Some(("1", 11))), ordered_message("3", 13, Some(("2", 12))));
+    let commands = [first, second.clone(), third].map(Command::Enqueue);
+    let outcomes = shard.apply(0, commands.to_vec()).outcomes;
+    assert_eq!(outcomes, [Outcome::MailboxFull, Outcome::MailboxFull, Outcome::MailboxFull]);
+    // A later one has to ask anew: replicas that start in between do not know.
+    assert_eq!(enqueue(&mut shard, second), Outcome::OutOfOrder);
+}
+
+#[test]
+fn legacy_id_collisions_are_limited() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    for sender in 0..MAX_LEGACY_ID_COLLISIONS {
+        expect_enqueued(&enqueue(&mut shard, message(1, &format!("s{sender}"), "same", "x")));
+    }
+    let rejected = enqueue(&mut shard, message(1, "one more", "same", "x"));
+    assert_eq!(rejected, Outcome::MailboxFull);
+    acknowledge(&mut shard, 1, &[(NORMAL, 1)]);
+    expect_enqueued(&enqueue(&mut shard, message(1, "one more", "same", "x")));
+}
+
+#[test]
+fn quotas_set_by_command_survive_reload() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let fits = |shard: &mut TestShard, id: &str| {
+        enqueue(shard, message(1, "a", id, "x")) != Outcome::MailboxFull
+    };
+    for id in ["1", "2", "3"] {
+        assert!(fits(&mut shard, id));
+    }
+    let quotas = ShardQuotas {
+        max_mailbox_messages: 3,
+        max_unregistered_messages: 1,
+        ..ShardQuotas::from_config(&shard.config)
+    };
+    assert_eq!(shard.apply_one(Command::SetQuotas(quotas.into())), Outcome::QuotasSet);
+    assert!(!fits(&mut shard, "4"), "what is there stays, and no more comes");
+    shard.reload();
+    assert_eq!(ShardQuotas::read(&shard.rows, &shard.config).unwrap(), quotas);
+    assert!(!fits(&mut shard, "4"));
+    let enqueue_unregistered =
+        |id| Command::EnqueueUnregisteredLegacy(message(2, "a", id, "x").into());
+    assert!(matches!(shard.apply_one(enqueue_unregistered("1")), Outcome::Enqueued { .. }));
+    assert_eq!(shard.apply_one(enqueue_unregistered("2")), Outcome::MailboxFull);
+    assert_eq!(acknowledge(&mut shard, 1, &[(NORMAL, 1)]), 1);
+    assert!(fits(&mut shard, "4"));
+}
+
+#[test]
+fn quota_override_applies_to_one_mailbox() {
+    let mut shard =
+        TestShard::new(ShardConfig { max_mailbox_messages: 2, ..ShardConfig::default() });
+    let fits = |shard: &mut TestShard, to, id: &str| {
+        enqueue(shard, message(to, "a", id, "x")) != Outcome::MailboxFull
+    };
+    let overrides = QuotaOverrides([(mailbox(1), (3, 1 << 20))].into());
+    assert_eq!(
+        shard.apply_one(Command::SetQuotaOverrides(overrides.clone().into())),
+        Outcome::QuotasSet
+    );
+    shard.reload();
+    assert_eq!(QuotaOverrides::read(&shard.rows).unwrap(), overrides);
+    let admitted =
+        ["1", "2", "3", "4"].map(|id| (fits(&mut shard, 1, id), fits(&mut shard, 2, id)));
+    assert_eq!(admitted, [(true, true), (true, true), (true, false), (false, false)]);
+    shard.apply_one(Command::SetQuotaOverrides(QuotaOverrides::default().into()));
+    shard.reload();
+    assert!(!fits(&mut shard, 1, "5"), "it keeps what it has");
+    assert_eq!(QuotaOverrides::read(&shard.rows).unwrap(), QuotaOverrides::default());
+}
+
+#[test]
+fn sender_usage_is_summed_across_mailboxes() {
+    let mut shard =
+        TestShard::new(ShardConfig { shares: SenderShares::UNLIMITED, ..ShardConfig::default() });
+    let with_origin = |to, id: String, origin| Enqueue { origin, ..message(to, "a", &id, "x") };
+    for number in 0..20 {
+        for to in [1, 2] {
+            expect_enqueued(&enqueue(
+                &mut shard,
+                with_origin(to, format!("m{number}"), MessageOrigin::EstablishedDevice),
+            ));
+        }
+        expect_enqueued(&enqueue(
+            &mut shard,
+            with_origin(3, format!("m{number}"), MessageOrigin::Entity),
+        ));
+    }
+    let heavy = shard.machine.heavy_senders();
+    assert_eq!((heavy.len(), heavy[0].1.messages), (1, 40), "what a domain says does not count");
+    shard.reload();
+    assert_eq!(shard.machine.heavy_senders(), heavy);
+    for to in [1, 2] {
+        let all: Vec<_> = (1..=20).map(|seq| (NORMAL, seq)).collect();
+        assert_eq!(acknowledge(&mut shard, to, &all), 20);
+    }
+    assert_eq!(shard.machine.heavy_senders(), []);
+}
+
+#[test]
+fn acknowledge_removes_only_listed_messages() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    for id in ["1", "2", "3"] {
+        enqueue(&mut shard, message(1, "a", id, id));
+    }
+    let items = [(NORMAL, 2), (NORMAL, 2), (NORMAL, 9), (Priority::Urgent, 1)];
+    assert_eq!(acknowledge(&mut shard, 1, &items), 1);
+    assert_eq!(acknowledge(&mut shard, 1, &items), 0);
+    assert_eq!(acknowledge(&mut shard, 2, &[(NORMAL, 1)]), 0);
+    assert_eq!(pending(&shard, 1), [(NORMAL, 1), (NORMAL, 3)]);
+    assert_eq!(acknowledge(&mut shard, 1, &[(NORMAL, 3), (NORMAL, 1)]), 2);
+    let counts = queries::mailbox_counts(&shard.merged_rows(), &mailbox(1)).unwrap();
+    assert_eq!((counts.bytes, counts.queues[1].count, counts.queues[1].next_seq), (0, 0, 4));
+    assert_eq!(shard.machine.next_expiry(&shard.rows).unwrap(), None);
+}
+
+#[test]
+fn full_mailbox_rejects_until_space_is_freed() {
+    let config = ShardConfig { max_mailbox_messages: 2, ..ShardConfig::default() };
+    let mut shard = TestShard::new(config);
+    enqueue(&mut shard, message(1, "a", "1", "x"));
+    enqueue(&mut shard, message(1, "a", "2", "x"));
+    assert_eq!(enqueue(&mut shard, message(1, "a", "3", "x")), Outcome::MailboxFull);
+    expect_enqueued(&enqueue(&mut shard, message(2, "a", "3", "x")));
+    acknowledge(&mut shard, 1, &[(NORMAL, 1)]);
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "3", "x"))), (3, false));
+
+    let mut shard =
+        TestShard::new(ShardConfig { max_mailbox_bytes: 4_096, ..ShardConfig::default() });
+    let large = "x".repeat(3_000);
+    expect_enqueued(&enqueue(&mut shard, message(1, "a", "1", &large)));
+    assert_eq!(enqueue(&mut shard, message(1, "a", "2", &large)), Outcome::MailboxFull);
+    expect_enqueued(&enqueue(&mut shard, message(1, "a", "3", "x")));
+}
+
+#[test]
+fn oversized_content_is_rejected() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let content = Bytes::from(vec![0; MAX_INLINE_CONTENT_BYTES + 1]);
+    let large = Enqueue { content, ..message(1, "a", "1", "x") };
+    assert_eq!(enqueue(&mut shard, large), Outcome::TooLarge);
+}
+
+#[test]
+fn largest_message_fits_row_limit() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let content = Bytes::from(vec![7; MAX_INLINE_CONTENT_BYTES]);
+    let (sender, id) = ("s".repeat(128), "m".repeat(128));
+    for number in 0..MAX_LEGACY_ID_COLLISIONS {
+        let sender = format!("{number}{}", &sender[1..]);
+        let large = Enqueue { content: content.clone(), ..message(1, &sender, &id, "x") };
+        expect_enqueued(&enqueue(&mut shard, large));
+    }
+    shard.reload();
+    let largest = shard.rows.iter().map(|(_, value)| value.len()).max().unwrap();
+    assert!(largest > MAX_INLINE_CONTENT_BYTES && largest <= 64 * 1024, "{largest}");
+}
+
+#[test]
+fn flushed_dedup_buckets_fit_row_limit() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    shard.advance_to(u64::from(u32::MAX) * 1000);
+    for id in 0..3_000 {
+        enqueue(&mut shard, message(1, "a", &id.to_string(), "x"));
+    }
+    shard.machine.flush(&mut shard.rows).unwrap();
+    let buckets: Vec<_> =
+        shard.rows.iter().filter(|(key, _)| key.starts_with(&[255, 255, 2])).collect();
+    assert_eq!(buckets.len(), 3);
+    assert!(buckets.iter().all(|(_, value)| value.len() <= 64 * 1024));
+}
+
+#[test]
+fn due_messages_expire_in_order_and_leave_gaps() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    for (id, ttl_ms) in [("1", 30), ("2", 10), ("3", 20), ("4", 500)] {
+        enqueue(&mut shard, Enqueue { ttl_ms, ..message(1, "a", id, id) });
+    }
+    assert_eq!(shard.machine.next_expiry(&shard.rows).unwrap(), Some(10));
+    let too_early = shard.apply(9, vec![Command::Expire { limit: 10 }]);
+    assert_eq!(too_early.outcomes, [Outcome::Expired { count: 0, has_more: false }]);
+    let partial = shard.apply(30, vec![Command::Expire { limit: 2 }]);
+    assert_eq!(partial.outcomes, [Outcome::Expired { count: 2, has_more: true }]);
+    let items = vec![(NORMAL, 2), (NORMAL, 3)];
+    let reason = RemovalReason::Expired;
+    assert_eq!(partial.effects, [Effect::Removed { mailbox: mailbox(1), items, reason }]);
+    // The last one is due: readers do not see it any more, the lane still does.
+    assert_eq!(pending(&shard, 1), [(NORMAL, 4)]);
+    let queue =
+        queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 1, 9, usize::MAX).unwrap();
+    let seqs: Vec<_> = queue.items.iter().map(|item| item.seq).collect();
+    assert_eq!((seqs, queue.end), (vec![1, 4], 5));
+    assert_eq!(queue.gaps, [Gap { from: 2, to: 3, reason }]);
+    shard.apply_one(Command::Expire { limit: 9 });
+    shard.reload();
+    let queue =
+        queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 2, 9, usize::MAX).unwrap();
+    assert_eq!(queue.gaps, [Gap { from: 2, to: 3, reason }]);
+    // Past the gap the recipient knows of it.
+    acknowledge(&mut shard, 1, &[(NORMAL, 4)]);
+    let queue =
+        queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 1, 9, usize::MAX).unwrap();
+    assert_eq!((queue.gaps, queue.end), (vec![], 5));
+}
+
+#[test]
+fn expired_message_id_is_still_deduplicated() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    enqueue(&mut shard, Enqueue { ttl_ms: 10, ..message(1, "a", "1", "x") });
+    shard.apply(10, vec![Command::Expire { limit: 9 }]);
+    assert!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "1", "x"))).1);
+}
+
+#[test]
+fn gaps_over_limit_drop_oldest() {
+    let mut shard = TestShard::new(ShardConfig { max_gaps: 3, ..ShardConfig::default() });
+    for id in 0..10 {
+        let ttl_ms = if id % 2 == 0 { 10 } else { 1_000 };
+        enqueue(&mut shard, Enqueue { ttl_ms, ..message(1, "a", &id.to_string(), "x") });
+    }
+    shard.apply(10, vec![Command::Expire { limit: 99 }]);
+    let queue =
+        queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 1, 99, usize::MAX).unwrap();
+    assert_eq!(queue.gaps.iter().map(|gap| gap.from).collect::<Vec<_>>(), [5, 7, 9]);
+}
+
+#[test]
+fn requested_ttl_is_clamped_to_maximum() {
+    let mut shard = TestShard::new(ShardConfig { max_ttl_ms: 100, ..ShardConfig::default() });
+    enqueue(&mut shard, Enqueue { ttl_ms: u64::MAX, ..message(1, "a", "1", "x") });
+    assert_eq!(shard.machine.next_expiry(&shard.rows).unwrap(), Some(100));
+}
+
+#[test]
+fn shard_time_is_monotonic() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    shard.advance_to(100);
+    shard.advance_to(50);
+    assert_eq!(shard.machine.time_ms(), 100);
+    shard.reload();
+    assert_eq!(shard.machine.time_ms(), 100);
+}
+
+#[test]
+fn reads_are_paged_by_count_and_bytes() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    for id in 0..40 {
+        enqueue(&mut shard, message(1, "a", &id.to_string(), &"x".repeat(1_000)));
+    }
+    let read = |after, limit, max_bytes| {
+        let found = queries::pending_messages(
+            &shard.merged_rows(),
+            &mailbox(1),
+            after,
+            limit,
+            max_bytes,
+            0,
+        )
+        .unwrap();
+        found.iter().map(|item| item.seq).collect::<Vec<_>>()
+    };
+    assert_eq!(read(None, 3, usize::MAX), [1, 2, 3]);
+    assert_eq!(read(Some((NORMAL, 3)), 2, usize::MAX), [4, 5]);
+    assert_eq!(read(None, 99, 0), [1]);
+    assert_eq!(read(None, 99, 2_200), [1, 2]);
+    assert_eq!(read(None, 99, usize::MAX).len(), 40);
+    assert_eq!(read(Some((Priority::Low, 1)), 9, usize::MAX), [] as [u64; 0]);
+    let read_page = |from, limit, max_bytes| {
+        let read =
+            queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, from, limit, max_bytes)
+                .unwrap();
+        (read.items.len(), read.end)
+    };
+    assert_eq!(read_page(1, 3, usize::MAX), (3, 4));
+    assert_eq!(read_page(1, 99, 2_200), (2, 3));
+    assert_eq!(read_page(30, 99, usize::MAX), (11, 41));
+    assert_eq!(read_page(41, 99, usize::MAX), (0, 41));
+}
+
+#[test]
+fn register_keeps_first_public_key() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    assert_eq!(shard.apply_one(Command::Register(register(1, 7, 100))), Outcome::Registered);
+    assert_eq!(shard.apply_one(Command::Register(register(1, 7, 100))), Outcome::Registered);
+    assert_eq!(shard.apply_one(Command::Register(register(1, 8, 101))), Outcome::DeviceTaken);
+    let unsigned = super::super::Register { signed: false, ..register(1, 7, 102) };
+    assert_eq!(shard.apply_one(Command::Register(unsigned)), Outcome::DeviceTaken);
+    assert_eq!(shard.apply_one(Command::Register(register(1, 7, 103))), Outcome::Registered);
+    let device = queries::device(&shard.merged_rows(), &mailbox(1)).unwrap().unwrap();
+    assert_eq!(device.key_ids, [100, 103]);
+    let key = queries::api_key(&shard.merged_rows(), mailbox(1).slot(), 103).unwrap().unwrap();
+    assert_eq!((key.mailbox, key.device), (mailbox(1), device.device));
+}
+
+/// In milliseconds.
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+const WEEK_MS: u64 = 7 * DAY_MS;
+
+fn register_first_use(public_key: u8, key_id: u64, signed: bool) -> Command {
+    let register = register(1, public_key, key_id);
+    Command::Register(super::super::Register {
+        signed,
+        policy: RegistrationRules::FirstUse,
+        ..register
+    })
+}
+
+fn use_key(key_id: u64) -> Command {
+    Command::UseKey { mailbox: mailbox(1), key_id }
+}
+
+fn keys_revoked(key_ids: &[u64]) -> Outcome {
+    Outcome::KeysRevoked { key_ids: key_ids.to_vec() }
+}
+
+fn key_ids(shard: &TestShard) -> Vec<u64> {
+    queries::device(&shard.merged_rows(), &mailbox(1)).unwrap().unwrap().key_ids
+}
+
+#[test]
+fn first_key_use_establishes_device_ownership() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    assert_eq!(shard.apply_one(register_first_use(7, 1, false)), Outcome::Registered);
+    assert_eq!(
+        shard.apply_one(register_first_use(7, 2, false)),
+        Outcome::Registered,
+        "the answer was lost"
+    );
+    assert_eq!(shard.apply_one(register_first_use(8, 3, false)), Outcome::DeviceTaken);
+    assert_eq!(shard.apply_one(use_key(9)), keys_revoked(&[]), "there is no such key");
+    let used = shard.apply(1, vec![use_key(2)]);
+    assert_eq!(used.outcomes, [keys_revoked(&[1])]);
+    assert_eq!(used.effects, [Effect::KeysRevoked { mailbox: mailbox(1), key_ids: vec![1] }]);
+    assert_eq!(shard.apply_one(register_first_use(7, 4, false)), Outcome::DeviceTaken);
+    let with_api_key = super::super::Register {
+        signed: false,
+        policy: RegistrationRules::WithApiKey,
+        ..register(1, 7, 5)
+    };
+    assert_eq!(shard.apply_one(Command::Register(with_api_key)), Outcome::Registered);
+    assert_eq!(key_ids(&shard), [2, 5]);
+}
+
+#[test]
+fn rotated_key_is_revoked_when_replacement_is_used() {
+    let mut shard =
+        TestShard::new(ShardConfig { max_keys_per_device: 3, ..ShardConfig::default() });
+    shard.apply_one(register_first_use(7, 1, true));
+    shard.apply_one(use_key(1));
+    let rotate = |old_key_id, key_id| {
+        let rotate =
+            super::super::RotateKey { mailbox: mailbox(1), old_key_id, key_id, key_hash: [9; 32] };
+        Command::RotateKey(rotate.into())
+    };
+    assert_eq!(shard.apply_one(rotate(9, 2)), Outcome::DeviceTaken, "it has no such key");
+    assert_eq!(shard.apply_one(rotate(1, 2)), Outcome::Registered);
+    assert_eq!(shard.apply_one(rotate(1, 2)), Outcome::Registered, "the answer was lost");
+    assert_eq!(shard.apply_one(rotate(2, 1)), Outcome::KeyIdTaken);
+    assert_eq!(shard.apply_one(use_key(1)), keys_revoked(&[]));
+    // Nobody used those that were asked for meanwhile.
+    shard.apply_one(rotate(1, 3));
+    shard.apply_one(rotate(1, 4));
+    assert_eq!(key_ids(&shard), [1, 3, 4]);
+    shard.reload();
+    assert_eq!(shard.apply_one(use_key(3)), keys_revoked(&[1]));
+    assert_eq!(shard.apply_one(use_key(3)), keys_revoked(&[]));
+    assert_eq!(key_ids(&shard), [3, 4]);
+    assert_eq!(shard.apply_one(use_key(4)), keys_revoked(&[]), "what it was to end has ended");
+}
+
+#[test]
+fn first_signed_registration_revokes_earlier_keys() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    shard.apply_one(register_first_use(7, 1, false));
+    assert_eq!(shard.apply_one(register_first_use(7, 2, true)), Outcome::Registered);
+    assert_eq!(key_ids(&shard), [2], "nobody had used the other");
+    assert_eq!(shard.apply_one(register_first_use(7, 3, false)), Outcome::DeviceTaken);
+    assert_eq!(shard.apply_one(register_first_use(7, 4, true)), Outcome::Registered);
+    assert_eq!(shard.apply_one(use_key(4)), keys_revoked(&[]));
+    assert_eq!(key_ids(&shard), [2, 4], "each was given to its owner");
+
+    let mut shard = TestShard::new(ShardConfig::default());
+    shard.apply_one(register_first_use(7, 1, false));
+    shard.apply_one(use_key(1));
+    assert_eq!(shard.apply_one(register_first_use(7, 2, true)), Outcome::Registered);
+    assert_eq!(key_ids(&shard), [2], "somebody had used it, who knew the public key");
+    assert_eq!(shard.apply_one(register_first_use(7, 3, true)), Outcome::Registered);
+    assert_eq!(key_ids(&shard), [2, 3]);
+}
+
+#[test]
+fn unused_registration_expires_after_one_week() {
+    for signed in [false, true] {
+        let mut shard = TestShard::new(ShardConfig::default());
+        shard.apply(1000, vec![register_first_use(7, 1, signed)]);
+        let register_after = |shard: &mut TestShard, delay_ms: u64| {
+            shard.apply(1000 + delay_ms, vec![register_first_use(8, 2, false)]).outcomes[0].clone()
+        };
+        assert_eq!(register_after(&mut shard, WEEK_MS - 1), Outcome::DeviceTaken);
+        assert_eq!(register_after(&mut shard, WEEK_MS), Outcome::Registered);
+        assert_eq!(key_ids(&shard), [2]);
+        shard.apply_one(use_key(2));
+        let later = shard.apply(1000 + 9 * WEEK_MS, vec![register_first_use(9, 3, false)]);
+        assert_eq!(later.outcomes, [Outcome::DeviceTaken]);
+    }
+}
+
+#[test]
+fn legacy_registration_never_expires() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    shard.apply_one(Command::Register(super::super::Register {
+        signed: false,
+        ..register(1, 7, 1)
+    }));
+    assert_eq!(shard.apply_one(register_first_use(7, 2, false)), Outcome::DeviceTaken);
+    let later = shard.apply(9 * WEEK_MS, vec![register_first_use(8, 3, false)]);
+    assert_eq!(later.outcomes, [Outcome::DeviceTaken]);
+}
+
+#[test]
+fn release_transfers_device_to_new_public_key() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    shard.apply(1000, vec![register_first_use(7, 1, true), use_key(1)]);
+    let device = register(1, 7, 1).device;
+    let public_key = [8; 32];
+    let release = ReleaseDevice {
+        mailbox: mailbox(1),
+        device,
+        public_key,
+        requested_ms: 2000,
+        clears_contacts: false,
+    };
+    let release = Command::ReleaseDevice(release);
+    assert_eq!(shard.apply(3000, vec![release.clone()]).outcomes, [keys_revoked(&[1])]);
+    // Its phone was on a journey.
+    shard.advance_to(9 * WEEK_MS);
+    assert_eq!(shard.apply_one(register_first_use(7, 2, true)), Outcome::DeviceTaken);
+    assert_eq!(shard.apply_one(register_first_use(8, 3, false)), Outcome::Registered);
+    assert_eq!(shard.apply_one(release), keys_revoked(&[]), "the operator's answer was lost");
+    assert_eq!(key_ids(&shard), [3]);
+}
+
+#[test]
+fn reservation_holds_id_without_displacing_owner() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let reserve = |key: u8| {
+        let device = register(1, 7, 1).device;
+        Command::ReleaseDevice(ReleaseDevice {
+            mailbox: mailbox(1),
+            device,
+            public_key: [key; 32],
+            requested_ms: 0,
+            clears_contacts: false,
+        })
+    };
+    assert_eq!(shard.apply_one(reserve(7)), Outcome::Registered);
+    assert_eq!(shard.apply_one(reserve(7)), keys_revoked(&[]), "again changes nothing");
+    assert_eq!(shard.apply_one(reserve(8)), Outcome::DeviceTaken);
+    shard.advance_to(9 * WEEK_MS);
+    assert_eq!(shard.apply_one(register_first_use(8, 1, false)), Outcome::DeviceTaken);
+    assert_eq!(shard.apply_one(register_first_use(7, 2, false)), Outcome::Registered);
+    assert_eq!(shard.apply_one(reserve(8)), Outcome::DeviceTaken);
+    assert_eq!(key_ids(&shard), [2]);
+}
+
+#[test]
+fn unregistered_mailbox_has_small_quota_and_one_day_ttl() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let send = |shard: &mut TestShard, number: usize, bytes: usize| {
+        let message = message(1, "a", &number.to_string(), &"x".repeat(bytes));
+        let message = Enqueue { ttl_ms: 90 * DAY_MS, ..message };
+        shard.apply_one(Command::EnqueueUnregisteredLegacy(message.into()))
+    };
+    for number in 0..32 {
+        assert_eq!(expect_enqueued(&send(&mut shard, number, 10)), (number as u64 + 1, false));
+    }
+    assert_eq!(send(&mut shard, 32, 10), Outcome::MailboxFull);
+    assert_eq!(expect_enqueued(&send(&mut shard, 31, 10)), (32, true), "it was accepted before");
+    // Whoever registers has all the room that there is, and what came before.
+    assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "more", "x"))), (33, false));
+    let expire = Command::Expire { limit: 99 };
+    let expired = shard.apply(DAY_MS + 1, vec![expire]);
+    assert_eq!(expired.outcomes, [Outcome::Expired { count: 33, has_more: false }]);
+    let admitted =
+        (100..200).take_while(|number| send(&mut shard, *number, 60_000) != Outcome::MailboxFull);
+    assert_eq!(admitted.count(), 17, "a mebibyte");
+    // The leader had not heard yet that somebody registered it.
+    shard.apply_one(Command::Register(register(1, 7, 100)));
+    for number in 200..240 {
+        assert_ne!(send(&mut shard, number, 10), Outcome::MailboxFull);
+    }
+    let expired = shard.apply(2 * DAY_MS + 1, vec![Command::Expire { limit: 99 }]);
+    assert_eq!(expired.outcomes, [Outcome::Expired { count: 17, has_more: false }]);
+}
+
+#[test]
+fn sender_shares_apply_to_unregistered_mailbox() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let mut flood = |sender: &str, origin| {
+        let accepted = (0..40).take_while(|number| {
+            let message =
+                Enqueue { origin, ..message(1, sender, &format!("{sender}{number}"), "x") };
+            shard.apply_one(Command::EnqueueUnregistered(message.into())) != Outcome::MailboxFull
+        });
+        accepted.count()
+    };
+    assert_eq!(["a", "b", "c"].map(|sender| flood(sender, MessageOrigin::NewDevice)), [8, 8, 0]);
+    assert_eq!(
+        ["d", "e", "f"].map(|sender| flood(sender, MessageOrigin::EstablishedDevice)),
+        [8, 8, 0]
+    );
+}
+
+#[test]
+fn key_id_of_another_device_is_not_overwritten() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    shard.apply_one(Command::Register(register(1, 7, 100)));
+    let mut other = register(2, 7, 100);
+    // The same slot, another mailbox.
+    other.mailbox = mailbox(1);
+    other.mailbox.0[15] = 0;
+    assert_eq!(shard.apply_one(Command::Register(other)), Outcome::KeyIdTaken);
+    let key = queries::api_key(&shard.merged_rows(), mailbox(1).slot(), 100).unwrap().unwrap();
+    assert_eq!(key.mailbox, mailbox(1));
+}
+
+#[test]
+fn key_over_limit_revokes_oldest() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    for key_id in 1..=8 {
+        shard.apply_one(Command::Register(register(1, 7, key_id)));
+    }
+    let applied = shard.apply(0, vec![Command::Register(register(1, 7, 9))]);
+    let dropped = Effect::KeysRevoked { mailbox: mailbox(1), key_ids: vec![1] };
+    assert_eq!(applied.effects, [dropped]);
+    let slot = mailbox(1).slot();
+    let exists = |id: &u64| queries::api_key(&shard.merged_rows(), slot, *id).unwrap().is_some();
+    assert_eq!((1..=9).filter(exists).collect::<Vec<_>>(), (2..=9).collect::<Vec<_>>());
+}
+
+#[test]
+fn revoked_keys_are_deleted() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    for key_id in 1..=3 {
+        shard.apply_one(Command::Register(register(1, 7, key_id)));
+    }
+    let mailbox = mailbox(1);
+    let revoke =
+        |shard: &mut TestShard, key_id| shard.apply_one(Command::RevokeKey { mailbox, key_id });
+    let revoked = |ids: &[u64]| Outcome::KeysRevoked { key_ids: ids.to_vec() };
+    assert_eq!(revoke(&mut shard, Some(2)), revoked(&[2]));
+    assert_eq!(revoke(&mut shard, Some(2)), revoked(&[]));
+    assert_eq!(revoke(&mut shard, None), revoked(&[1, 3]));
+    assert_eq!(queries::api_key(&shard.merged_rows(), mailbox.slot(), 1).unwrap(), None);
+    assert_eq!(
+        queries::device(&shard.merged_rows(), &mailbox).unwrap().unwrap().key_ids,
+        [] as [u64; 0]
+    );
+}
+
+#[test]
+fn unknown_row_version_is_rejected() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    enqueue(&mut shard, message(1, "a", "1", "x"));
+    shard.reload();
+    let key = &crate::machine::rows::layout::mailbox(&mailbox(1));
+    let mut value = shard.rows.get(key).unwrap().unwrap().to_vec();
+    value[0] = 9;
+    shard.rows.put(key, Bytes::from(value));
+    let error = queries::mailbox_counts(&shard.merged_rows(), &mailbox(1)).unwrap_err();
+    assert!(
+        matches!(error, heliograph_storage::Error::UnsupportedVersion { version: 9, .. }),
+        "{error}"
+    );
+    shard.rows.put(key, Bytes::from_static(&[1, 0xc1]));
+    let error = queries::mailbox_counts(&shard.merged_rows(), &mailbox(1)).unwrap_err();
+    assert!(matches!(error, heliograph_storage::Error::Corruption { .. }), "{error}");
+}
+
+#[test]
+fn only_necessary_rows_are_written() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    enqueue(&mut shard, message(1, "a", "1", "x"));
+    assert!(shard.rows.is_empty(), "a message that comes and goes is never a row");
+    shard.apply(1, vec![Command::Expire { limit: 9 }]);
+    let kinds: BTreeSet<_> = shard.rows.iter().map(|(key, _)| (key[0], key[2])).collect();
+    assert_eq!(shard.rows.len(), 3, "message and its entries in both indexes: {kinds:?}");
+    acknowledge(&mut shard, 1, &[(NORMAL, 1)]);
+    acknowledge(&mut shard, 5, &[(NORMAL, 1)]);
+    assert!(shard.rows.is_empty(), "the mailbox waits, and one that never was has nothing");
+    shard.reload();
+    let kinds: BTreeSet<_> = shard.rows.iter().map(|(key, _)| (key[0], key[2])).collect();
+    assert_eq!(shard.rows.len(), 3, "mailbox, clock and deduplication: {kinds:?}");
+}

@@ -1,0 +1,265 @@
+//! Shard time, as its leader proposes it.
+//!
+//! The leader owns a [`ShardClock`] for its term. Shard time runs with the leader's monotonic clock
+//! and leans towards the wall clock while they are less than a minute apart. It follows a forward
+//! step of up to an hour if a majority of the nodes agrees. It never follows a larger jump, because
+//! nodes that share a time server are wrong together. The [`crate::machine::Calendar`] records such jumps.
+
+/// Up to this difference the leader's wall clock is followed without asking anybody. A minute:
+/// unsynchronised clocks drift by seconds a day, while mistakes are of hours and years.
+pub const JUMP_THRESHOLD_MS: u64 = 60_000;
+
+/// Shard time does not follow a jump of the wall clock that is larger than this. One hour covers
+/// restarts and ordinary corrections, and is short compared with the default retention of 30 days.
+pub const LARGE_JUMP_THRESHOLD_MS: u64 = 60 * 60 * 1000;
+
+/// Shard time behind the wall clock catches up by this part of the time that passes (1/8), so
+/// that time has no leaps below [`JUMP_THRESHOLD_MS`] within a term; ahead of it, it runs slower by the same part.
+const SLEW_DIVISOR: u64 = 8;
+
+/// See the module.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardClock {
+    time_ms: u64,
+    monotonic_ms: u64,
+    /// Whether nothing was proposed in this term.
+    is_new_term: bool,
+    /// The sum of recent steps. Limiting the sum stops a clock that runs away in small steps.
+    stepped_ms: u64,
+}
+
+/// What a leader knows of the time.
+#[derive(Clone, Copy, Debug)]
+pub struct ClockReadings<'a> {
+    /// The leader's monotonic clock, milliseconds since any fixed point.
+    pub monotonic_ms: u64,
+    /// The leader's wall clock, milliseconds since the Unix epoch.
+    pub wall_ms: u64,
+    /// The peers' wall clocks, as of now: of those heard of lately.
+    pub peers_wall_ms: &'a [u64],
+    /// How many nodes the cluster has, this one included.
+    pub node_count: usize,
+    /// The shard's confirmed date minus its shard time, in milliseconds.
+    pub offset_ms: i64,
+}
+
+impl ClockReadings<'_> {
+    /// Returns the wall clock time that a majority of all nodes has, to within [`JUMP_THRESHOLD_MS`].
+    pub fn agreed_wall_ms(&self) -> Option<u64> {
+        let has_majority = |candidate_ms: &u64| {
+            let clocks = self.peers_wall_ms.iter().chain([&self.wall_ms]);
+            clocks.filter(|clock| clock.abs_diff(*candidate_ms) < JUMP_THRESHOLD_MS).count() * 2
+                > self.node_count
+        };
+        Some(self.wall_ms)
+            .filter(has_majority)
+            .or_else(|| Some(median_wall_ms(self)).filter(has_majority))
+    }
+
+    /// Returns the wall clock time that a majority of the reachable nodes has.
+    pub fn observed_wall_ms(&self) -> Option<u64> {
+        Self { node_count: self.peers_wall_ms.len() + 1, ..*self }.agreed_wall_ms()
+    }
+}
+
+impl ShardClock {
+    /// At the start of a term, from the shard time applied so far. A new shard has none (0): it
+    /// begins at the median of the wall clocks known, since nothing waits yet that could expire,
+    /// and messages accepted at the epoch would all be due at the first jump.
+    pub fn new(time_ms: u64, monotonic_ms: u64) -> Self {
+        Self { time_ms, monotonic_ms, is_new_term: true, stepped_ms: 0 }
+    }
+
+    /// The time last proposed.
+    pub fn time_ms(&self) -> u64 {
+        self.time_ms
+    }
+
+    /// Moves the time forward to `time_ms`, unless it is already later.
+    pub fn advance_to(&mut self, time_ms: u64) {
+        self.time_ms = self.time_ms.max(time_ms);
+    }
+
+    /// The time to propose now; never less than before.
+    pub fn propose(&mut self, readings: ClockReadings<'_>) -> u64 {
+        let elapsed_ms = readings.monotonic_ms.saturating_sub(self.monotonic_ms);
+        self.monotonic_ms = self.monotonic_ms.max(readings.monotonic_ms);
+        if self.time_ms == 0 {
+            self.time_ms = median_wall_ms(&readings);
+            return self.time_ms;
+        }
+        let is_new_term = std::mem::take(&mut self.is_new_term);
+        self.stepped_ms = self.stepped_ms.saturating_sub(elapsed_ms / SLEW_DIVISOR);
+        let projected_ms = self.time_ms.saturating_add(elapsed_ms);
+        let is_agreed = readings.agreed_wall_ms() == Some(readings.wall_ms);
+        let target_ms = readings.wall_ms.saturating_sub_signed(readings.offset_ms);
+        let (ahead_ms, behind_ms) =
+            (target_ms.saturating_sub(projected_ms), projected_ms.saturating_sub(target_ms));
+        let distance_ms = ahead_ms.max(behind_ms);
+        // A new leader also steps by less than a minute: it does not know how long the shard idled.
+        let should_step =
+            is_agreed && (ahead_ms >= JUMP_THRESHOLD_MS || is_new_term && ahead_ms > 0);
+        self.time_ms = if distance_ms > LARGE_JUMP_THRESHOLD_MS
+            || !is_agreed && distance_ms >= JUMP_THRESHOLD_MS
+        {
+            projected_ms
+        } else if should_step && self.stepped_ms + ahead_ms <= LARGE_JUMP_THRESHOLD_MS {
+            self.stepped_ms += ahead_ms;
+            target_ms
+        } else {
+            // Time never goes back: a wall clock that is behind is met by running slower.
+            projected_ms + ahead_ms.min(elapsed_ms.div_ceil(SLEW_DIVISOR))
+                - behind_ms.min(elapsed_ms / SLEW_DIVISOR)
+        };
+        self.time_ms
+    }
+}
+
+/// The lower median of the wall clocks known.
+fn median_wall_ms(readings: &ClockReadings<'_>) -> u64 {
+    let mut clocks = readings.peers_wall_ms.to_vec();
+    clocks.push(readings.wall_ms);
+    clocks.sort_unstable();
+    clocks[(clocks.len() - 1) / 2]
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const BASE_MS: u64 = 1_000_000_000_000;
+
+    fn readings(monotonic_ms: u64, wall_ms: u64, peers_wall_ms: &[u64]) -> ClockReadings<'_> {
+        ClockReadings { monotonic_ms, wall_ms, peers_wall_ms, node_count: 3, offset_ms: 0 }
+    }
+
+    #[test]
+    fn advances_with_monotonic_clock() {
+        let mut clock = ShardClock::new(BASE_MS, 500);
+        assert_eq!(clock.propose(readings(500, BASE_MS, &[])), BASE_MS);
+        assert_eq!(clock.propose(readings(1_500, BASE_MS + 1_000, &[])), BASE_MS + 1_000);
+    }
+
+    #[test]
+    fn slews_toward_wall_clock() {
+        let mut clock = ShardClock::new(BASE_MS, 0);
+        // The wall clock is 100 ms ahead: met at an eighth of what passes.
+        assert_eq!(clock.propose(readings(80, BASE_MS + 180, &[])), BASE_MS + 90);
+        for step in 2..=10 {
+            clock.propose(readings(80 * step, BASE_MS + 80 * step + 100, &[]));
+        }
+        assert_eq!(clock.time_ms(), BASE_MS + 900);
+        // Then it is set back 10 s: shard time runs slower.
+        assert_eq!(clock.propose(readings(1_600, BASE_MS - 8_400, &[])), BASE_MS + 900 + 700);
+    }
+
+    #[test]
+    fn new_leader_steps_to_agreed_wall_clock_once() {
+        let (mut clock, now) = (ShardClock::new(BASE_MS, 0), BASE_MS + 45_000);
+        assert_eq!(clock.propose(readings(1, now, &[now - 20, now + 30])), now);
+        // From then on there are no leaps.
+        assert_eq!(clock.propose(readings(9, now + 4_008, &[now, now])), now + 9);
+        let mut isolated = ShardClock::new(BASE_MS, 0);
+        assert_eq!(isolated.propose(readings(8, now, &[])), BASE_MS + 9);
+    }
+
+    #[test]
+    fn single_wrong_clock_does_not_move_shard_time() {
+        let year = 365 * 24 * 3_600_000;
+        let mut clock = ShardClock::new(BASE_MS, 0);
+        let peers = [BASE_MS + 1_000, BASE_MS + 1_000];
+        assert_eq!(clock.propose(readings(1_000, BASE_MS + year, &peers)), BASE_MS + 1_000);
+        assert_eq!(clock.propose(readings(2_000, BASE_MS + year, &[])), BASE_MS + 2_000);
+        assert_eq!(clock.propose(readings(3_000, BASE_MS - year, &peers)), BASE_MS + 3_000);
+    }
+
+    #[test]
+    fn majority_steps_time_forward_by_up_to_one_hour() {
+        let previous_ms = BASE_MS - LARGE_JUMP_THRESHOLD_MS;
+        let mut clock = ShardClock::new(previous_ms, 0);
+        assert_eq!(clock.propose(readings(10, BASE_MS, &[])), previous_ms + 10);
+        let two_of_three = [BASE_MS + JUMP_THRESHOLD_MS - 1, 5];
+        assert_eq!(clock.propose(readings(20, BASE_MS, &two_of_three)), BASE_MS);
+        let mut clock = ShardClock::new(previous_ms, 0);
+        assert_eq!(
+            clock.propose(readings(20, BASE_MS, &[BASE_MS + JUMP_THRESHOLD_MS, 5])),
+            previous_ms + 20
+        );
+    }
+
+    #[test]
+    fn single_node_cluster_follows_own_clock() {
+        let mut clock = ShardClock::new(BASE_MS - LARGE_JUMP_THRESHOLD_MS, 0);
+        assert_eq!(
+            clock.propose(ClockReadings { node_count: 1, ..readings(1, BASE_MS, &[]) }),
+            BASE_MS
+        );
+    }
+
+    #[test]
+    fn large_jump_of_all_clocks_is_not_followed_at_startup_or_later() {
+        for wrong_ms in [BASE_MS + LARGE_JUMP_THRESHOLD_MS + 9_000, BASE_MS * 2, BASE_MS / 2] {
+            let mut clock = ShardClock::new(BASE_MS, 0);
+            assert_eq!(clock.propose(readings(0, wrong_ms, &[wrong_ms, wrong_ms])), BASE_MS);
+            assert_eq!(
+                clock.propose(readings(8_000, wrong_ms, &[wrong_ms, wrong_ms])),
+                BASE_MS + 8_000
+            );
+        }
+    }
+
+    #[test]
+    fn repeated_small_steps_are_capped_at_one_hour() {
+        let mut clock = ShardClock::new(BASE_MS, 0);
+        for step in 1..=100 {
+            let wall_ms = BASE_MS + step * LARGE_JUMP_THRESHOLD_MS / 3;
+            clock.propose(readings(step, wall_ms, &[wall_ms, wall_ms]));
+        }
+        assert!(clock.time_ms() < BASE_MS + LARGE_JUMP_THRESHOLD_MS + 1_000);
+    }
+
+    #[test]
+    fn wall_clock_is_followed_at_confirmed_offset() {
+        let (mut clock, wall_ms) = (ShardClock::new(BASE_MS, 0), 2 * BASE_MS + 5_000);
+        let peers = [wall_ms];
+        let readings =
+            ClockReadings { offset_ms: BASE_MS.cast_signed(), ..readings(0, wall_ms, &peers) };
+        assert_eq!(clock.propose(readings), BASE_MS + 5_000);
+    }
+
+    #[test]
+    fn leader_with_wrong_clock_reports_peer_time() {
+        assert_eq!(readings(0, 2 * BASE_MS, &[BASE_MS, BASE_MS]).agreed_wall_ms(), Some(BASE_MS));
+        assert_eq!(readings(0, 2 * BASE_MS, &[BASE_MS]).observed_wall_ms(), None);
+        let isolated = readings(0, BASE_MS, &[]);
+        assert_eq!((isolated.agreed_wall_ms(), isolated.observed_wall_ms()), (None, Some(BASE_MS)));
+    }
+
+    #[test]
+    fn new_shard_starts_at_median_wall_clock() {
+        let mut clock = ShardClock::new(0, 0);
+        assert_eq!(clock.propose(readings(9, u64::MAX, &[BASE_MS, 7])), BASE_MS);
+        let mut clock = ShardClock::new(0, 0);
+        assert_eq!(clock.propose(readings(9, BASE_MS, &[])), BASE_MS);
+    }
+
+    proptest! {
+        #[test]
+        fn time_without_majority_stays_within_slew_limit(
+            steps in prop::collection::vec((0..100_000u64, any::<u64>()), 1..50)
+        ) {
+            let mut clock = ShardClock::new(BASE_MS, 0);
+            let mut monotonic_ms = 0;
+            let mut previous_ms = BASE_MS;
+            for (elapsed_ms, wall_ms) in steps {
+                monotonic_ms += elapsed_ms;
+                let time_ms = clock.propose(readings(monotonic_ms, wall_ms, &[]));
+                prop_assert!(time_ms >= previous_ms + elapsed_ms - elapsed_ms / SLEW_DIVISOR);
+                prop_assert!(time_ms <= previous_ms + elapsed_ms + elapsed_ms.div_ceil(SLEW_DIVISOR));
+                previous_ms = time_ms;
+            }
+        }
+    }
+}

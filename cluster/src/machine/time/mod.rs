@@ -1,0 +1,4 @@
+//! TODO: describe this module.
+
+pub(crate) mod calendar;
+pub(crate) mod clock;

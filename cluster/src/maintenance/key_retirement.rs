@@ -1,0 +1,165 @@
+//! One end of storage keys, step by step: first everything acknowledged is dropped from snapshots,
+//! log and rows, then what is left is sealed anew, then the keys are destroyed.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use heliograph_storage::{Error, GroupId, RetirementProgress};
+use tokio::time::Instant;
+
+use crate::{
+    node::context::Context,
+    raft::{RaftGroup, spawn_blocking},
+};
+
+/// Groups that write a snapshot at a time: the disk is the log's first of all.
+const MAX_CONCURRENT_SNAPSHOTS: usize = 2;
+/// How often Raft is asked again for a snapshot or a purge that it put off.
+const TRIGGER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long to wait for a snapshot, a purge, or the log's writer.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The least time that snapshots and purges get, and the part of the epoch they get.
+const MIN_PURGE_TIMEOUT: Duration = Duration::from_secs(10);
+const PURGE_TIMEOUT_EPOCH_DIVISOR: u32 = 2;
+/// After a step of sealing rows anew the disk rests this many times as long.
+const THROTTLE_FACTOR: u32 = 3;
+/// The least pause, so that others come in between.
+const MIN_STEP_DELAY: Duration = Duration::from_millis(1);
+
+/// Keys on their way out.
+pub(crate) struct KeyRetirement {
+    started_at: Instant,
+    stage: Stage,
+}
+
+/// What a step says.
+#[derive(Debug)]
+pub(crate) enum RetirementStep {
+    /// Go on after this long.
+    ContinueAfter(Duration),
+    /// The keys are destroyed; so long it took.
+    Complete(Duration),
+}
+
+enum Stage {
+    Purging(BTreeMap<GroupId, PendingPurge>),
+    Sweeping(Vec<GroupId>),
+    Reencrypting,
+}
+
+/// A group whose log is to be purged.
+struct PendingPurge {
+    /// Up to what was applied when the epoch ended.
+    up_to: u64,
+    /// What Raft was last asked for, and when.
+    last_trigger: Option<(Trigger, Instant)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trigger {
+    Snapshot,
+    Purge,
+}
+
+impl KeyRetirement {
+    /// Begins: what the groups have applied by now is to be dropped from their logs.
+    pub(crate) fn new(context: &Context) -> KeyRetirement {
+        let purge = |group: Arc<RaftGroup>| {
+            let up_to = group.state.applied().log_id?.index;
+            Some((group.id, PendingPurge { up_to, last_trigger: None }))
+        };
+        let groups = context.all_groups().into_iter().filter_map(purge).collect();
+        KeyRetirement { started_at: Instant::now(), stage: Stage::Purging(groups) }
+    }
+
+    /// Takes one step.
+    pub(crate) async fn step(&mut self, context: &Context) -> Result<RetirementStep, Error> {
+        match &mut self.stage {
+            Stage::Purging(groups) => {
+                purge_groups(context, groups).await;
+                let timeout = context.config.key_epoch / PURGE_TIMEOUT_EPOCH_DIVISOR;
+                let has_timed_out = self.started_at.elapsed() > timeout.max(MIN_PURGE_TIMEOUT);
+                if !groups.is_empty() && !has_timed_out {
+                    return Ok(RetirementStep::ContinueAfter(POLL_INTERVAL));
+                }
+                for group in groups.keys() {
+                    tracing::warn!(
+                        group = group.0,
+                        "a log could not be purged: what it holds is forgotten an epoch later"
+                    );
+                }
+                let groups = context.all_groups();
+                self.stage = Stage::Sweeping(groups.iter().map(|group| group.id).collect());
+                Ok(RetirementStep::ContinueAfter(MIN_STEP_DELAY))
+            }
+            Stage::Sweeping(groups) => {
+                let started = Instant::now();
+                match groups.last().map(|group| context.group(*group)) {
+                    None => self.stage = Stage::Reencrypting,
+                    Some(None) => drop(groups.pop()),
+                    Some(Some(group)) => {
+                        let state = group.state.store().clone();
+                        if spawn_blocking(move || state.sweep()).await? {
+                            groups.pop();
+                        }
+                    }
+                }
+                Ok(throttle(started))
+            }
+            Stage::Reencrypting => {
+                let (keys, started) = (context.stores.keys.clone(), Instant::now());
+                match spawn_blocking(move || keys.retire_step()).await? {
+                    RetirementProgress::Complete | RetirementProgress::Destroyed(_) => {
+                        Ok(RetirementStep::Complete(self.started_at.elapsed()))
+                    }
+                    RetirementProgress::Waiting => Ok(RetirementStep::ContinueAfter(POLL_INTERVAL)),
+                    RetirementProgress::Reencrypted(_) => Ok(throttle(started)),
+                }
+            }
+        }
+    }
+}
+
+fn throttle(started: Instant) -> RetirementStep {
+    RetirementStep::ContinueAfter((started.elapsed() * THROTTLE_FACTOR).max(MIN_STEP_DELAY))
+}
+
+/// Brings each group nearer to a log without what was applied; forgets those that are there.
+async fn purge_groups(context: &Context, groups: &mut BTreeMap<GroupId, PendingPurge>) {
+    let mut snapshots = 0;
+    let mut done = Vec::new();
+    for (id, purge) in groups.iter_mut() {
+        let group = context.group(*id);
+        let Some(group) = group.filter(|group| group.log.purged_index() < Some(purge.up_to)) else {
+            done.push(*id);
+            continue;
+        };
+        let snapshot = group.state.current_snapshot().ok().flatten();
+        let covered = snapshot.and_then(|(meta, _)| meta.last_log_id).map(|last| last.index);
+        let action = if covered >= Some(purge.up_to) { Trigger::Purge } else { Trigger::Snapshot };
+        if action == Trigger::Snapshot {
+            if snapshots == MAX_CONCURRENT_SNAPSHOTS {
+                continue;
+            }
+            snapshots += 1;
+        }
+        let is_recent = |(triggered, at): (Trigger, Instant)| {
+            triggered == action && at.elapsed() < TRIGGER_RETRY_INTERVAL
+        };
+        if purge.last_trigger.is_some_and(is_recent) {
+            continue;
+        }
+        purge.last_trigger = Some((action, Instant::now()));
+        let trigger = group.raft.trigger();
+        let triggered = match action {
+            Trigger::Purge => trigger.purge_log(purge.up_to).await,
+            Trigger::Snapshot => trigger.snapshot().await,
+        };
+        if let Err(error) = triggered {
+            tracing::warn!(group = id.0, %error, "raft is gone");
+            done.push(*id);
+        }
+    }
+    for id in done {
+        groups.remove(&id);
+    }
+}

@@ -1,0 +1,357 @@
+//! The controller: decides where replicas should be (design decision 23). It runs on every node and
+//! acts only on the one that leads meta, under that leader's licence; what it decides are targets
+//! in the registry, which each group's leader then brings about. The decisions themselves are
+//! pure: see `placement`.
+//!
+//! A target is written for the count of changes it was decided on: of two nodes that both believe
+//! to lead, one is refused.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use heliograph_contracts::admin::RebalanceProgress;
+use heliograph_storage::GroupId;
+use heliograph_transport::NodeId;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::time::{Instant, timeout};
+
+use super::controller_handle::ControllerHandle;
+use crate::{
+    admin::{VoterChange, check_voter_changes},
+    metadata::{MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, topology::Topology},
+    metrics,
+    node::context::Context,
+    placement::{self, ClusterView, NodeLiveness, PlacementStatus, PlacementStep, PlannerLimits},
+    raft::{EntryResponse, RaftGroup, spawn_blocking},
+};
+
+/// How often the controller looks.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often it looks while replicas move: this is what a finished move waits for the next. A plan for 4,096 groups
+/// takes a tenth of it.
+const MOVING_TICK_INTERVAL: Duration = Duration::from_millis(200);
+/// Evening out begins only when nodes have neither come nor gone for so long: a restart of several
+/// nodes, or several that join, are seen as one change.
+const STABILIZATION_DELAY: Duration = Duration::from_secs(10);
+/// How long a decision may take to be on disk on a majority of meta. After that it is unknown, and
+/// looked at again.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What the controller is told.
+pub(crate) enum ControllerMessage {
+    /// Look whether something should move.
+    Tick,
+}
+
+/// The controller actor. Owned and supervised by the node actor.
+pub(crate) struct ControllerActor;
+
+pub(crate) struct ControllerState {
+    context: Arc<Context>,
+    /// Nodes that were never heard are silent since then.
+    started_at: Instant,
+    leader_state: Option<LeaderState>,
+}
+
+/// What this node knows while it leads meta.
+struct LeaderState {
+    term: u64,
+    /// What nodes were when they last changed, and when that was.
+    node_statuses: Vec<(NodeId, PlacementStatus, bool)>,
+    stable_since: Instant,
+    /// Groups that moved at the last look.
+    moving: BTreeSet<GroupId>,
+    completed: u32,
+    /// Whether somebody asked for the load to be evened out now.
+    rebalance_requested: bool,
+    /// The topology at which there was nothing to do, under limits that have not grown since.
+    idle_at: Option<(u64, bool)>,
+}
+
+impl Actor for ControllerActor {
+    type Msg = ControllerMessage;
+    type State = ControllerState;
+    type Arguments = Arc<Context>;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<ControllerMessage>,
+        context: Arc<Context>,
+    ) -> Result<ControllerState, ActorProcessingErr> {
+        myself.send_after(TICK_INTERVAL, || ControllerMessage::Tick);
+        Ok(ControllerState { context, started_at: Instant::now(), leader_state: None })
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<ControllerMessage>,
+        ControllerMessage::Tick: ControllerMessage,
+        state: &mut ControllerState,
+    ) -> Result<(), ActorProcessingErr> {
+        state.tick().await;
+        let is_moving = state.context.topology().is_some_and(|topology| topology.is_moving());
+        let delay = if is_moving { MOVING_TICK_INTERVAL } else { TICK_INTERVAL };
+        myself.send_after(delay, || ControllerMessage::Tick);
+        Ok(())
+    }
+}
+
+impl ControllerState {
+    async fn tick(&mut self) {
+        let context = Arc::clone(&self.context);
+        let metadata = context.group(METADATA_GROUP);
+        let term = metadata.as_ref().and_then(|metadata| metadata.leased_term());
+        let (Some(metadata), Some(term), Some(topology)) = (metadata, term, context.topology())
+        else {
+            self.leader_state = None;
+            context.controller.publish(None);
+            ::metrics::gauge!(metrics::GROUPS_MOVING).set(0.0);
+            ::metrics::gauge!(metrics::NODES_LOST).set(0.0);
+            return;
+        };
+        let view = self.observe(&topology);
+        let now = Instant::now();
+        if self.leader_state.as_ref().is_none_or(|leader_state| leader_state.term != term) {
+            tracing::info!(term, "this node decides about placement");
+            self.leader_state = Some(LeaderState::new(term, now));
+        }
+        let Some(leader_state) = &mut self.leader_state else { return };
+        leader_state.rebalance_requested |= context.controller.take_rebalance_request();
+        leader_state.update(&view, now);
+        let limits = leader_state.limits(now);
+        if leader_state.idle_at == Some((topology.version, limits.max_balancing > 0)) {
+            leader_state.rebalance_requested = false;
+            return;
+        }
+        let (steps, remaining) = plan_steps(view, limits).await;
+        let moving = leader_state.moving.len();
+        leader_state.idle_at = None;
+        if steps.is_empty() && moving == 0 {
+            leader_state.idle_at = Some((topology.version, limits.max_balancing > 0));
+            leader_state.rebalance_requested &= remaining > 0;
+        }
+        let steps = safe_steps(&context, &topology, steps).await;
+        let started = propose_steps(&context, &metadata, term, &topology, steps).await;
+        leader_state.publish(&context.controller, started, remaining);
+    }
+
+    fn observe(&self, topology: &Topology) -> ClusterView {
+        let context = &self.context;
+        let now = Instant::now();
+        let uptime = now.saturating_duration_since(self.started_at);
+        let detector = context.detector.lock();
+        let liveness = topology.members.iter().map(|member| {
+            let liveness = match member.id == context.local_id() {
+                true => NodeLiveness { silent_for: Duration::ZERO, is_live: true },
+                false => NodeLiveness {
+                    silent_for: detector.silent_for(member.id, now).unwrap_or(uptime),
+                    is_live: detector.is_live(member.id)
+                        && !context.peer_table.is_low_on_space(member.id),
+                },
+            };
+            (member.id, liveness)
+        });
+        let liveness = liveness.collect();
+        drop(detector);
+        let replicas = context.replication_factor(topology);
+        placement::observe(topology, &liveness, context.config.replace_after, replicas)
+    }
+}
+
+impl LeaderState {
+    fn new(term: u64, now: Instant) -> Self {
+        Self {
+            term,
+            node_statuses: Vec::new(),
+            stable_since: now,
+            moving: BTreeSet::new(),
+            completed: 0,
+            rebalance_requested: false,
+            idle_at: None,
+        }
+    }
+
+    /// Notes what has changed since the last look.
+    fn update(&mut self, view: &ClusterView, now: Instant) {
+        let node_statuses: Vec<_> =
+            view.nodes.iter().map(|node| (node.id, node.status, node.is_live)).collect();
+        if node_statuses != self.node_statuses {
+            let nodes_with = |status| {
+                let nodes = view.nodes.iter().filter(move |node| node.status == status);
+                nodes.map(|node| node.id.0).collect::<Vec<_>>()
+            };
+            let (lost, leaving) =
+                (nodes_with(PlacementStatus::Lost), nodes_with(PlacementStatus::Leaving));
+            tracing::info!(?lost, ?leaving, "nodes to hold replicas have changed");
+            ::metrics::gauge!(metrics::NODES_LOST).set(lost.len() as f64);
+            self.node_statuses = node_statuses;
+            self.stable_since = now;
+            self.idle_at = None;
+        }
+        let unsettled = view.groups.iter().filter(|group| !group.is_settled);
+        let moving: BTreeSet<GroupId> = unsettled.map(|group| group.group).collect();
+        let completed = self.moving.difference(&moving).count();
+        self.completed += u32::try_from(completed).unwrap_or(u32::MAX);
+        self.moving = moving;
+    }
+
+    fn limits(&self, now: Instant) -> PlannerLimits {
+        let is_stable = now.saturating_duration_since(self.stable_since) >= STABILIZATION_DELAY;
+        match (self.rebalance_requested, is_stable) {
+            (true, _) => PlannerLimits::REBALANCE,
+            (false, true) => PlannerLimits::BACKGROUND,
+            (false, false) => PlannerLimits::REPAIRS_ONLY,
+        }
+    }
+
+    fn publish(&mut self, handle: &ControllerHandle, started: usize, remaining: usize) {
+        let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let progress = RebalanceProgress {
+            in_progress: count(self.moving.len() + started),
+            done: self.completed,
+            remaining: count(remaining.saturating_sub(started)),
+        };
+        ::metrics::gauge!(metrics::GROUPS_MOVING).set(f64::from(progress.in_progress));
+        if progress.is_idle() {
+            self.completed = 0;
+        }
+        handle.publish(Some(progress));
+    }
+}
+
+/// The next steps, and how many moves there are to do with them.
+async fn plan_steps(view: ClusterView, limits: PlannerLimits) -> (Vec<PlacementStep>, usize) {
+    spawn_blocking(move || {
+        let steps = placement::plan(&view, limits);
+        (steps, placement::count_remaining_moves(&view))
+    })
+    .await
+}
+
+/// Leaves out the steps that would leave a group without a healthy majority. The planner proposes
+/// them again on a later tick.
+async fn safe_steps(
+    context: &Arc<Context>,
+    topology: &Topology,
+    steps: Vec<PlacementStep>,
+) -> Vec<PlacementStep> {
+    let mut changes = Vec::new();
+    for step in &steps {
+        let placement = topology.placement_of(step.group);
+        let placement = placement.expect("the steps were planned for this topology");
+        changes.push(VoterChange { group: step.group, placement, next: &step.target });
+    }
+    let results = check_voter_changes(context, &changes).await;
+    steps.into_iter().zip(results).filter_map(|(step, is_safe)| is_safe.then_some(step)).collect()
+}
+
+/// Writes what was decided, as long as this node may; answers how many moves have begun.
+async fn propose_steps(
+    context: &Context,
+    metadata: &RaftGroup,
+    term: u64,
+    topology: &Topology,
+    steps: Vec<PlacementStep>,
+) -> usize {
+    let mut started = 0;
+    for step in steps {
+        let Some(placement) = topology.placement_of(step.group) else { continue };
+        if metadata.leased_term() != Some(term) || context.stopping.is_cancelled() {
+            break;
+        }
+        let command = MetadataCommand::SetTarget {
+            group: step.group,
+            target: step.target.clone(),
+            expected_version: placement.version,
+        };
+        let result = timeout(WRITE_TIMEOUT, metadata.propose(command.encode())).await;
+        match result {
+            Ok(Ok(EntryResponse::Meta(MetadataOutcome::Done))) => {
+                tracing::info!(
+                    group = step.group.0,
+                    target = ?step.target.iter().map(|node| node.0).collect::<Vec<_>>(),
+                    reason = ?step.reason,
+                    "a group's replicas are to be elsewhere"
+                );
+                let reason = step.reason.name();
+                ::metrics::counter!(metrics::PLACEMENT_CHANGES_TOTAL, "reason" => reason)
+                    .increment(1);
+                started += usize::from(step.reason.moves_replicas());
+            }
+            Ok(Ok(EntryResponse::Meta(MetadataOutcome::VersionConflict(changes)))) => {
+                tracing::info!(group = step.group.0, changes, "a decision came too late");
+                break;
+            }
+            Ok(Ok(result)) => {
+                tracing::warn!(group = step.group.0, ?result, "the registry refused a target");
+            }
+            // Unknown or not done: the next look sees which.
+            Ok(_) | Err(_) => break,
+        }
+    }
+    started
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::placement::{GroupView, NodeView};
+
+    const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+    /// One shard that moves, or does not.
+    fn view(status: PlacementStatus, unsettled: &[u32]) -> ClusterView {
+        let node = |id: NodeId| NodeView { id, zone: String::new(), status, is_live: true };
+        let group = |group: u32| GroupView {
+            group: GroupId(group),
+            desired_replicas: 3,
+            weight: 1,
+            target: NODES.to_vec(),
+            voters: NODES.to_vec(),
+            joining: Vec::new(),
+            is_settled: !unsettled.contains(&group),
+        };
+        ClusterView { nodes: NODES.map(node).to_vec(), groups: (0..2).map(group).collect() }
+    }
+
+    #[test]
+    fn balancing_waits_for_stable_nodes_unless_requested() {
+        let started = Instant::now();
+        let mut leader_state = LeaderState::new(1, started);
+        leader_state.update(&view(PlacementStatus::Available, &[]), started);
+        assert_eq!(leader_state.limits(started).max_balancing, 0);
+        let stable_at = started + STABILIZATION_DELAY;
+        leader_state.update(&view(PlacementStatus::Available, &[]), stable_at);
+        assert_eq!(
+            leader_state.limits(stable_at).max_balancing,
+            PlannerLimits::BACKGROUND.max_balancing
+        );
+        leader_state.update(&view(PlacementStatus::Cordoned, &[]), stable_at);
+        assert_eq!(leader_state.limits(stable_at).max_balancing, 0);
+        leader_state.rebalance_requested = true;
+        assert_eq!(
+            leader_state.limits(stable_at).max_balancing,
+            PlannerLimits::REBALANCE.max_balancing
+        );
+    }
+
+    #[test]
+    fn progress_accumulates_until_cluster_is_idle() {
+        let now = Instant::now();
+        let handle = ControllerHandle::default();
+        let mut leader_state = LeaderState::new(1, now);
+        assert_eq!(handle.progress(), None);
+        leader_state.update(&view(PlacementStatus::Available, &[]), now);
+        leader_state.publish(&handle, 1, 3);
+        let progress = handle.progress().unwrap();
+        assert_eq!((progress.in_progress, progress.done, progress.remaining), (1, 0, 2));
+        leader_state.update(&view(PlacementStatus::Available, &[1]), now);
+        leader_state.publish(&handle, 0, 2);
+        leader_state.update(&view(PlacementStatus::Available, &[]), now);
+        leader_state.publish(&handle, 0, 2);
+        let progress = handle.progress().unwrap();
+        assert_eq!((progress.in_progress, progress.done, progress.remaining), (0, 1, 2));
+        leader_state.publish(&handle, 0, 0);
+        assert!(handle.progress().unwrap().is_idle());
+        assert_eq!(leader_state.completed, 0);
+    }
+}

@@ -1,0 +1,229 @@
+//! The pulse: beats to the peers, and what their silence means (design decision 3).
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use heliograph_storage::GroupId;
+use heliograph_transport::{NodeId, PeerEvent};
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, MissedTickBehavior, interval},
+};
+
+use super::{election, heartbeat};
+use crate::{
+    membership::failure_detector::{CHECK_INTERVAL, HEARTBEAT_INTERVAL, LivenessChanges},
+    metadata::{MetadataCommand, features, group_ids::METADATA_GROUP},
+    metrics,
+    node::{context::Context, drain, fail_safe},
+    raft::node_of,
+    rpc::node_wire::Heartbeat,
+    shard::handle::Role,
+};
+
+/// How often leaders are compared with the preferred ones. A transfer costs a few milliseconds of
+/// silence, so it need not be quick.
+const LEADER_BALANCE_TICKS: u32 = 10;
+/// How often free space is looked at. Two seconds: at 200 MB/s the disk takes 400 MB meanwhile,
+/// which the default minimum leaves room for.
+const SPACE_CHECK_TICKS: u32 = 4;
+/// What the pulse is told.
+pub(crate) enum HeartbeatMessage {
+    /// Half a second has passed.
+    Tick,
+}
+
+/// The pulse actor. Owned and supervised by the node actor.
+pub(crate) struct HeartbeatActor;
+
+pub(crate) struct HeartbeatState {
+    context: Arc<Context>,
+    ticks: u32,
+    /// Looks for silence by itself: what the actor does may take a while. Ends with the actor.
+    _detector_task: JoinSet<()>,
+    /// The groups without a leader at the last beat.
+    leaderless: BTreeSet<GroupId>,
+}
+
+impl HeartbeatState {
+    /// Runs for groups that had no leader a beat ago and have none now: an election that failed
+    /// for a lost vote would be repeated after seconds only.
+    fn campaign_for_leaderless_groups(&mut self) {
+        let mut leaderless = self.context.all_groups();
+        leaderless.retain(|group| group.current_leadership().leader.is_none());
+        for group in &leaderless {
+            if self.leaderless.contains(&group.id) {
+                let campaign =
+                    election::campaign_if_leaderless(Arc::clone(&self.context), Arc::clone(group));
+                tokio::spawn(campaign);
+            }
+        }
+        self.leaderless = leaderless.iter().map(|group| group.id).collect();
+    }
+}
+
+impl Actor for HeartbeatActor {
+    type Msg = HeartbeatMessage;
+    type State = HeartbeatState;
+    type Arguments = Arc<Context>;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<HeartbeatMessage>,
+        context: Arc<Context>,
+    ) -> Result<HeartbeatState, ActorProcessingErr> {
+        myself.send_after(HEARTBEAT_INTERVAL, || HeartbeatMessage::Tick);
+        let mut detector_task = JoinSet::new();
+        detector_task.spawn(run_failure_detector(Arc::clone(&context)));
+        Ok(HeartbeatState {
+            context,
+            ticks: 0,
+            _detector_task: detector_task,
+            leaderless: BTreeSet::new(),
+        })
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<HeartbeatMessage>,
+        HeartbeatMessage::Tick: HeartbeatMessage,
+        state: &mut HeartbeatState,
+    ) -> Result<(), ActorProcessingErr> {
+        myself.send_after(HEARTBEAT_INTERVAL, || HeartbeatMessage::Tick);
+        fail_safe::check_stores(&state.context);
+        if state.ticks.is_multiple_of(SPACE_CHECK_TICKS) {
+            fail_safe::check_free_space(&state.context).await;
+        }
+        if state.context.disk_health.is_low_on_space() {
+            drain::transfer_leaderships(&state.context, Instant::now()).await;
+        }
+        heartbeat::send(&state.context);
+        election::retry_transfers(&state.context).await;
+        state.campaign_for_leaderless_groups();
+        if state.context.is_draining() {
+            // One may have come by an election.
+            drain::transfer_leaderships(&state.context, Instant::now()).await;
+        }
+        state.ticks += 1;
+        if state.ticks.is_multiple_of(LEADER_BALANCE_TICKS) {
+            election::balance_leaders(&state.context).await;
+        }
+        enable_initial_features(&state.context).await;
+        Ok(())
+    }
+}
+
+/// Looks again and again who has been silent for too long.
+async fn run_failure_detector(context: Arc<Context>) {
+    let mut ticker = interval(CHECK_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticker.tick().await;
+        let changes = context.detector.lock().tick(Instant::now());
+        on_liveness_changes(&context, changes);
+    }
+}
+
+/// Takes a peer's beat.
+pub(crate) fn on_heartbeat(context: &Arc<Context>, from: NodeId, heartbeat: Heartbeat) {
+    let now = Instant::now();
+    context.peer_clocks.lock().insert(from, (heartbeat.wall_ms, now));
+    if heartbeat.metadata_version > 0 {
+        record_metadata_version(context, from, heartbeat.metadata_version);
+    }
+    for (shard, term) in heartbeat.led_shards {
+        context.leaders.update(shard, term, from);
+    }
+    context.peer_table.on_heartbeat(from, heartbeat.info, now);
+    let changes = context.detector.lock().on_heartbeat(from, heartbeat.suspects, now);
+    on_liveness_changes(context, changes);
+}
+
+/// A peer has applied the registry up to this version.
+fn record_metadata_version(context: &Context, from: NodeId, version: u64) {
+    let mut versions = context.peer_metadata_versions.lock();
+    versions.insert(from, version);
+    let newest = versions.values().copied().max().unwrap_or(0);
+    let local = context.topology().map_or(0, |topology| topology.version);
+    ::metrics::gauge!(metrics::METADATA_LAG).set(newest.saturating_sub(local) as f64);
+}
+
+/// Takes a change of a peer's connections.
+pub(crate) fn on_peer_event(context: &Arc<Context>, event: PeerEvent) {
+    match event {
+        PeerEvent::Connected(node) => {
+            heartbeat::send(context);
+            let context = Arc::clone(context);
+            tokio::spawn(async move {
+                for group in context.all_groups() {
+                    let members = group.raft.voter_ids().chain(group.raft.learner_ids());
+                    let peer_replicas: Vec<u64> =
+                        members.filter(|id| node_of(*id) == node).collect();
+                    // Replication to the node pauses no longer than it has to.
+                    let _ = group.raft.trigger().reset_backoff(peer_replicas).await;
+                }
+            });
+        }
+        PeerEvent::Disconnected(node) => {
+            tracing::info!(peer = %node, "the connection to a peer is gone");
+        }
+        PeerEvent::TripwireBroken(node) => {
+            let changes = context.detector.lock().on_tripwire_broken(node, Instant::now());
+            on_liveness_changes(context, changes);
+        }
+    }
+}
+
+/// Acts on what the detector found.
+fn on_liveness_changes(context: &Arc<Context>, changes: LivenessChanges) {
+    if changes.is_empty() {
+        return;
+    }
+    tracing::info!(
+        suspected = ?changes.suspected,
+        condemned = ?changes.dead,
+        recovered = ?changes.recovered,
+        "peers changed"
+    );
+    if !changes.suspected.is_empty() {
+        ::metrics::counter!(metrics::SUSPICIONS_TOTAL).increment(changes.suspected.len() as u64);
+        // The others need this voice now, not in half a second.
+        heartbeat::send(context);
+    }
+    for node in changes.dead {
+        for group in context.all_groups() {
+            // Or one whose new leader needs votes that the dead took along.
+            if group.current_leadership().leader.is_none_or(|leader| leader == node) {
+                tokio::spawn(election::replace_leader(Arc::clone(context), group, node));
+            }
+        }
+        let context = Arc::clone(context);
+        // What was on its way to the dead goes to somebody else.
+        tokio::spawn(async move { election::retry_transfers(&context).await });
+    }
+}
+
+/// On the meta leader of a cluster that forms: switches on what every member knows.
+async fn enable_initial_features(context: &Arc<Context>) {
+    let (Some(metadata), Some(topology)) = (context.group(METADATA_GROUP), context.topology())
+    else {
+        return;
+    };
+    if metadata.current_leadership().role != Role::Leader {
+        return;
+    }
+    let local = context.config.features;
+    let features = local
+        & features::auto_enabled(&topology, |node| match node == context.local_id() {
+            true => local,
+            false => context.network.peer_info(node).map_or(0, |info| info.capabilities.features),
+        });
+    if features == 0 {
+        return;
+    }
+    tracing::info!(features, "all members know these features: switching them on");
+    let command = MetadataCommand::ActivateFeatures { features };
+    if let Err(error) = metadata.propose(command.encode()).await {
+        tracing::warn!(%error, "switching features on failed, trying again");
+    }
+}

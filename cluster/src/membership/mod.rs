@@ -1,0 +1,13 @@
+//! TODO: describe this module.
+
+pub(crate) mod bootstrap;
+pub(crate) mod controller;
+pub(crate) mod controller_handle;
+pub(crate) mod election;
+pub(crate) mod failure_detector;
+pub(crate) mod heartbeat;
+pub(crate) mod heartbeat_actor;
+pub(crate) mod metadata_client;
+pub(crate) mod peer_table;
+mod reconcile;
+pub(crate) mod reconciler;

@@ -1,0 +1,262 @@
+//! How a leader brings its group's Raft membership to where the registry wants it: one step at a
+//! time, each decided from what is the case alone, so that any leader can go on at any point. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    metadata::group_placement::{Placement, Replica},
+    raft::{incarnation_of, node_of, raft_id},
+};
+
+/// A learner at most this many entries behind becomes a voter.
+const MAX_PROMOTION_LAG: u64 = 64;
+
+/// A group's membership and the state of its replication, as its leader has it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ObservedMembership {
+    /// The voters; two sets while it is on its way from the one to the other.
+    pub(crate) voters: Vec<BTreeSet<u64>>,
+    /// Who receives the log without a vote.
+    pub(crate) learners: BTreeSet<u64>,
+    /// Whether it is committed.
+    pub(crate) is_committed: bool,
+    /// Up to which index each member has the log.
+    pub(crate) matched: BTreeMap<u64, u64>,
+    /// The leader's last index.
+    pub(crate) last_index: u64,
+}
+
+/// What the leader does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ReconcileStep {
+    /// Nothing: it is where it should be, or something is under way.
+    Wait,
+    /// Learners catch up.
+    CatchUp,
+    /// Let these receive the log.
+    AddLearners(BTreeSet<u64>),
+    /// Let these receive nothing any more.
+    RemoveLearners(BTreeSet<u64>),
+    /// End a change of voters that was begun.
+    LeaveJoint,
+    /// Make these the voters.
+    ChangeVoters(BTreeSet<u64>),
+    /// Tell the registry that it is done.
+    ReportSettled,
+}
+
+impl ObservedMembership {
+    fn is_caught_up(&self, id: u64) -> bool {
+        self.matched.get(&id).is_some_and(|matched| matched + MAX_PROMOTION_LAG >= self.last_index)
+    }
+}
+
+fn raft_ids(replicas: &[Replica]) -> BTreeSet<u64> {
+    replicas.iter().map(|replica| raft_id(replica.node, replica.incarnation)).collect()
+}
+
+/// Decides.
+pub(crate) fn next_step(desired: &Placement, observed: &ObservedMembership) -> ReconcileStep {
+    let [voters] = &observed.voters[..] else {
+        return if observed.is_committed && observed.voters.len() > 1 {
+            ReconcileStep::LeaveJoint
+        } else {
+            ReconcileStep::Wait
+        };
+    };
+    let members = || voters.union(&observed.learners).copied();
+    let is_newer = |id: u64| u64::from(incarnation_of(id)) > desired.version;
+    if !observed.is_committed || members().any(is_newer) {
+        // The second: this node's registry is older than what the membership follows.
+        return ReconcileStep::Wait;
+    }
+    let (target, learners) = (raft_ids(&desired.target), raft_ids(&desired.learners));
+    let missing: BTreeSet<u64> = target
+        .union(&learners)
+        .copied()
+        .filter(|id| !members().any(|member| member == *id))
+        .collect();
+    if !missing.is_empty() {
+        return ReconcileStep::AddLearners(missing);
+    }
+    let extra: BTreeSet<u64> = observed
+        .learners
+        .iter()
+        .copied()
+        .filter(|id| !target.contains(id) && !learners.contains(id))
+        .collect();
+    if !extra.is_empty() {
+        return ReconcileStep::RemoveLearners(extra);
+    }
+    if *voters == target {
+        return if desired.is_settled() {
+            ReconcileStep::Wait
+        } else {
+            ReconcileStep::ReportSettled
+        };
+    }
+    let incoming: Vec<u64> = target.difference(voters).copied().collect();
+    if incoming.iter().all(|id| observed.is_caught_up(*id)) {
+        return ReconcileStep::ChangeVoters(target);
+    }
+    // One that began anew takes the place of its dead former self without waiting for others.
+    let mut next_voters = voters.clone();
+    for id in incoming.iter().filter(|id| observed.is_caught_up(**id)) {
+        if let Some(previous) = voters.iter().find(|voter| node_of(**voter) == node_of(*id)) {
+            next_voters.remove(previous);
+            next_voters.insert(*id);
+        }
+    }
+    if next_voters == *voters {
+        ReconcileStep::CatchUp
+    } else {
+        ReconcileStep::ChangeVoters(next_voters)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_transport::NodeId;
+
+    use super::*;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+    const C: NodeId = NodeId(3);
+    const D: NodeId = NodeId(4);
+
+    fn id_set(replicas: &[(NodeId, u32)]) -> BTreeSet<u64> {
+        replicas.iter().map(|(node, incarnation)| raft_id(*node, *incarnation)).collect()
+    }
+
+    fn initial_membership() -> ObservedMembership {
+        ObservedMembership {
+            voters: vec![id_set(&[(A, 0), (B, 0), (C, 0)])],
+            is_committed: true,
+            last_index: 1000,
+            ..ObservedMembership::default()
+        }
+    }
+
+    /// Does what a leader would do, everybody catching up at once; answers the steps.
+    fn run_to_completion(
+        desired: &mut Placement,
+        observed: &mut ObservedMembership,
+    ) -> Vec<ReconcileStep> {
+        let mut steps = Vec::new();
+        loop {
+            let step = next_step(desired, observed);
+            match &step {
+                ReconcileStep::Wait => return steps,
+                ReconcileStep::CatchUp => {
+                    let last_index = observed.last_index;
+                    observed.matched.extend(observed.learners.iter().map(|id| (*id, last_index)));
+                }
+                ReconcileStep::AddLearners(ids) => observed.learners.extend(ids),
+                ReconcileStep::RemoveLearners(ids) => {
+                    observed.learners.retain(|id| !ids.contains(id))
+                }
+                ReconcileStep::LeaveJoint => drop(observed.voters.remove(0)),
+                ReconcileStep::ChangeVoters(ids) => {
+                    observed.voters.push(ids.clone());
+                    observed.learners.retain(|id| !ids.contains(id));
+                }
+                ReconcileStep::ReportSettled => desired.settle(),
+            }
+            steps.push(step);
+            assert!(steps.len() < 20, "it does not end: {steps:?}");
+        }
+    }
+
+    #[test]
+    fn settled_membership_needs_no_step() {
+        assert_eq!(
+            next_step(&Placement::initial(&[A, B, C]), &initial_membership()),
+            ReconcileStep::Wait
+        );
+    }
+
+    #[test]
+    fn replica_move_adds_learner_then_changes_voters() {
+        let mut desired = Placement::initial(&[A, B, C]);
+        desired.retarget(&[A, B, D]);
+        let mut observed = initial_membership();
+        let d = id_set(&[(D, 1)]);
+        let target = id_set(&[(A, 0), (B, 0), (D, 1)]);
+        let expected = [
+            ReconcileStep::AddLearners(d),
+            ReconcileStep::CatchUp,
+            ReconcileStep::ChangeVoters(target.clone()),
+            ReconcileStep::LeaveJoint,
+            ReconcileStep::ReportSettled,
+        ];
+        assert_eq!(run_to_completion(&mut desired, &mut observed), expected);
+        assert_eq!(observed.voters, [target]);
+        assert!(desired.is_settled());
+    }
+
+    #[test]
+    fn learner_of_abandoned_target_is_removed() {
+        let mut desired = Placement::initial(&[A, B, C]);
+        desired.retarget(&[A, B, D]);
+        let mut observed = initial_membership();
+        observed.learners = id_set(&[(D, 1)]);
+        desired.retarget(&[A, B, C]);
+        assert_eq!(
+            run_to_completion(&mut desired, &mut observed),
+            [ReconcileStep::RemoveLearners(id_set(&[(D, 1)])), ReconcileStep::ReportSettled]
+        );
+    }
+
+    #[test]
+    fn reseeded_replica_is_promoted_without_waiting_for_other_learners() {
+        let mut desired = Placement::initial(&[A, B, C]);
+        desired.reseed(B).unwrap();
+        desired.retarget(&[A, B, D]);
+        let mut observed = initial_membership();
+        observed.learners = id_set(&[(B, 1), (D, 2)]);
+        observed.matched = BTreeMap::from([(raft_id(B, 1), 990)]);
+        let next_voters = id_set(&[(A, 0), (B, 1), (C, 0)]);
+        assert_eq!(next_step(&desired, &observed), ReconcileStep::ChangeVoters(next_voters));
+    }
+
+    #[test]
+    fn uncommitted_membership_blocks_next_step() {
+        let mut desired = Placement::initial(&[A, B, C]);
+        desired.retarget(&[A, B, D]);
+        let observed = ObservedMembership { is_committed: false, ..initial_membership() };
+        assert_eq!(next_step(&desired, &observed), ReconcileStep::Wait);
+        let voters = vec![id_set(&[(A, 0), (B, 0), (C, 0)]), id_set(&[(A, 0), (B, 0), (D, 1)])];
+        let joint = ObservedMembership { voters, ..initial_membership() };
+        assert_eq!(next_step(&desired, &joint), ReconcileStep::LeaveJoint);
+        assert_eq!(
+            next_step(&desired, &ObservedMembership { is_committed: false, ..joint }),
+            ReconcileStep::Wait
+        );
+    }
+
+    #[test]
+    fn stale_metadata_does_not_change_membership() {
+        let desired = Placement::initial(&[A, B, C]);
+        let voters = vec![id_set(&[(A, 0), (B, 0), (D, 1)])];
+        assert_eq!(
+            next_step(&desired, &ObservedMembership { voters, ..initial_membership() }),
+            ReconcileStep::Wait
+        );
+    }
+
+    #[test]
+    fn metadata_group_adds_learner_then_promotes_it() {
+        let mut desired = Placement::initial(&[A, B, C]);
+        desired.add_learner(D);
+        let mut observed = initial_membership();
+        assert_eq!(
+            run_to_completion(&mut desired, &mut observed),
+            [ReconcileStep::AddLearners(id_set(&[(D, 1)]))]
+        );
+        desired.retarget_voters(&[D, B, C]);
+        let steps = run_to_completion(&mut desired, &mut observed);
+        assert_eq!(steps.last(), Some(&ReconcileStep::ReportSettled));
+        assert_eq!(observed.voters, [id_set(&[(D, 1), (B, 0), (C, 0)])]);
+    }
+}

@@ -1,0 +1,315 @@
+//! Where the replicas of a group are and where they should be. Pure.
+
+use heliograph_transport::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// One replica of one group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Replica {
+    /// The node that runs it.
+    pub node: NodeId,
+    /// Which change of the group's placement made it; 0 as formed. Part of its Raft id: a replica
+    /// that begins anew on the same node has another one, and what it voted before binds nobody.
+    pub incarnation: u32,
+}
+
+/// The replicas of one group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// Where replicas should be, the preferred leader first.
+    pub target: Vec<Replica>,
+    /// The voters of the Raft membership that was last reported as in place.
+    pub voters: Vec<Replica>,
+    /// Replicas of targets that were given up before they were in place: until the next report
+    /// they may be voters.
+    pub abandoned: Vec<Replica>,
+    /// Replicas without a vote (only of the meta group: all other nodes).
+    pub learners: Vec<Replica>,
+    /// Nodes whose replica began anew since the last report.
+    pub reseeding: Vec<NodeId>,
+    /// Counts changes of the target. 0 is as formed: only then may a pristine group be initialised.
+    pub version: u64,
+}
+
+/// Why a replica may not begin anew.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReseedError {
+    /// Too few sound replicas would be left to tell what was accepted.
+    WouldLoseMajority,
+    /// The node is to hold no replica.
+    NotTargeted,
+}
+
+impl Placement {
+    /// A group as it is formed, on `nodes`, the preferred leader first.
+    pub fn initial(nodes: &[NodeId]) -> Self {
+        let initial_replica = |node: &NodeId| Replica { node: *node, incarnation: 0 };
+        let target: Vec<_> = nodes.iter().map(initial_replica).collect();
+        Self { voters: target.clone(), target, ..Self::default() }
+    }
+
+    /// The replica that `node` is to run, if any.
+    pub fn replica_of(&self, node: NodeId) -> Option<Replica> {
+        let all =
+            self.target.iter().chain(&self.learners).chain(&self.abandoned).chain(&self.voters);
+        all.copied().find(|replica| replica.node == node)
+    }
+
+    /// The nodes that hold the group's data, the preferred leader first.
+    pub fn voter_nodes(&self) -> Vec<NodeId> {
+        let is_voter = |node: &NodeId| self.voters.iter().any(|voter| voter.node == *node);
+        let mut voter_nodes: Vec<_> = nodes(&self.target).filter(is_voter).collect();
+        let others: Vec<_> =
+            nodes(&self.voters).filter(|node| !voter_nodes.contains(node)).collect();
+        voter_nodes.extend(others);
+        voter_nodes
+    }
+
+    /// The nodes that are to hold the group, the preferred leader first.
+    pub fn target_nodes(&self) -> Vec<NodeId> {
+        nodes(&self.target).collect()
+    }
+
+    /// Whether the membership was reported to be the target.
+    pub fn is_settled(&self) -> bool {
+        let sorted = |replicas: &[Replica]| {
+            let mut replicas = replicas.to_vec();
+            replicas.sort_unstable();
+            replicas
+        };
+        self.abandoned.is_empty()
+            && self.reseeding.is_empty()
+            && sorted(&self.target) == sorted(&self.voters)
+    }
+
+    /// Returns whether `node` is a voter in the last reported membership.
+    pub(crate) fn is_voter(&self, node: NodeId) -> bool {
+        contains_node(&self.voters, node)
+    }
+
+    /// Whether `node` votes, should vote, or may still be a voter.
+    pub fn involves(&self, node: NodeId) -> bool {
+        [&self.target, &self.voters, &self.abandoned]
+            .into_iter()
+            .any(|list| contains_node(list, node))
+    }
+
+    /// Sets where the replicas should be. One that runs already keeps its incarnation; others get
+    /// one that no replica of this group ever had.
+    pub(crate) fn retarget(&mut self, target_nodes: &[NodeId]) {
+        self.version += 1;
+        let incarnation = self.next_incarnation();
+        let replica = |node: &NodeId| {
+            self.replica_of(*node).unwrap_or(Replica { node: *node, incarnation: incarnation })
+        };
+        let target: Vec<_> = target_nodes.iter().map(replica).collect();
+        let old = std::mem::replace(&mut self.target, target);
+        self.abandoned.extend(old);
+        let (target, voters) = (&self.target, &self.voters);
+        self.abandoned
+            .retain(|entry| !contains_node(target, entry.node) && !voters.contains(entry));
+        self.learners.retain(|learner| !contains_node(target, learner.node));
+        self.reseeding.retain(|node| contains_node(target, *node));
+    }
+
+    /// As [`Placement::retarget`], of a group that all nodes follow: who loses its vote stays as a
+    /// learner.
+    pub(crate) fn retarget_voters(&mut self, target_nodes: &[NodeId]) {
+        self.retarget(target_nodes);
+        let leaving = [&self.voters[..], &self.abandoned[..]].concat();
+        for replica in leaving {
+            if !contains_node(&self.target, replica.node)
+                && !contains_node(&self.learners, replica.node)
+            {
+                self.learners.push(replica);
+            }
+        }
+        self.abandoned.clear();
+    }
+
+    /// Adds a replica without a vote.
+    pub(crate) fn add_learner(&mut self, node: NodeId) {
+        if self.replica_of(node).is_none() {
+            self.version += 1;
+            self.learners.push(Replica { node, incarnation: self.next_incarnation() });
+        }
+    }
+
+    /// Lets the replica on `node` begin anew, with nothing of what it held.
+    pub(crate) fn reseed(&mut self, node: NodeId) -> Result<Replica, ReseedError> {
+        if !contains_node(&self.target, node) && !contains_node(&self.learners, node) {
+            return Err(ReseedError::NotTargeted);
+        }
+        if self.involves(node) {
+            // The membership in place may be the one that was reported or already the target.
+            for config in [&self.voters, &self.target] {
+                let is_healthy = |voter: &NodeId| *voter != node && !self.reseeding.contains(voter);
+                let healthy = nodes(config).filter(is_healthy).count();
+                if contains_node(config, node) && healthy < config.len() / 2 + 1 {
+                    return Err(ReseedError::WouldLoseMajority);
+                }
+            }
+            self.reseeding.push(node);
+        }
+        self.version += 1;
+        let reseeded = Replica { node, incarnation: self.next_incarnation() };
+        for replica in self.target.iter_mut().chain(&mut self.learners) {
+            if replica.node == node {
+                *replica = reseeded;
+            }
+        }
+        Ok(reseeded)
+    }
+
+    /// Notes that the membership is the target.
+    pub(crate) fn settle(&mut self) {
+        self.voters.clone_from(&self.target);
+        self.abandoned.clear();
+        self.reseeding.clear();
+    }
+
+    /// Makes `voters` all there is, whatever was agreed before: see [`crate::quorum_recovery`].
+    pub(crate) fn force_voters(&mut self, voters: Vec<Replica>) {
+        self.version += 1;
+        self.abandoned.clear();
+        self.reseeding.clear();
+        self.learners.retain(|learner| !contains_node(&voters, learner.node));
+        self.target.clone_from(&voters);
+        self.voters = voters;
+    }
+
+    /// Forgets a learner; whether there was one.
+    pub(crate) fn remove_learner(&mut self, node: NodeId) {
+        if contains_node(&self.learners, node) {
+            self.version += 1;
+            self.learners.retain(|learner| learner.node != node);
+        }
+    }
+
+    fn next_incarnation(&self) -> u32 {
+        u32::try_from(self.version).expect("a group's replicas move less than 2^32 times")
+    }
+}
+
+fn nodes(replicas: &[Replica]) -> impl Iterator<Item = NodeId> {
+    replicas.iter().map(|replica| replica.node)
+}
+
+fn contains_node(replicas: &[Replica], node: NodeId) -> bool {
+    nodes(replicas).any(|other| other == node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+    const C: NodeId = NodeId(3);
+    const D: NodeId = NodeId(4);
+    const E: NodeId = NodeId(5);
+
+    fn replica(node: NodeId, incarnation: u32) -> Replica {
+        Replica { node, incarnation }
+    }
+
+    #[test]
+    fn initial_placement_is_settled() {
+        let placement = Placement::initial(&[A, B, C]);
+        assert!(placement.is_settled());
+        assert_eq!((placement.version, placement.replica_of(B)), (0, Some(replica(B, 0))));
+        assert_eq!(placement.voter_nodes(), [A, B, C]);
+    }
+
+    #[test]
+    fn move_keeps_old_and_new_replica_until_settled() {
+        let mut placement = Placement::initial(&[A, B, C]);
+        placement.retarget(&[D, B, C]);
+        assert_eq!(placement.replica_of(D), Some(replica(D, 1)));
+        assert_eq!(placement.replica_of(A), Some(replica(A, 0)));
+        assert_eq!(placement.voter_nodes(), [B, C, A]);
+        assert!(!placement.is_settled());
+        placement.settle();
+        assert!(placement.is_settled());
+        assert_eq!(placement.replica_of(A), None);
+    }
+
+    #[test]
+    fn returning_node_gets_new_incarnation() {
+        let mut placement = Placement::initial(&[A, B, C]);
+        placement.retarget(&[D, B, C]);
+        placement.settle();
+        placement.retarget(&[A, B, C]);
+        assert_eq!(placement.replica_of(A), Some(replica(A, 2)));
+        // D left the target, but has not left the membership.
+        placement.retarget(&[D, B, C]);
+        assert_eq!(placement.replica_of(D), Some(replica(D, 1)));
+    }
+
+    #[test]
+    fn abandoned_target_is_tracked_until_settled() {
+        let mut placement = Placement::initial(&[A, B, C]);
+        placement.retarget(&[D, B, C]);
+        placement.retarget(&[E, B, C]);
+        assert_eq!(placement.abandoned, [replica(D, 1)]);
+        assert!(placement.involves(D));
+        placement.retarget(&[A, B, C]);
+        assert!(!placement.is_settled(), "the membership may be any of the three");
+        placement.settle();
+        assert!(placement.is_settled());
+        assert_eq!((placement.replica_of(D), placement.replica_of(E)), (None, None));
+    }
+
+    #[test]
+    fn only_minority_can_reseed_concurrently() {
+        let mut placement = Placement::initial(&[A, B, C]);
+        assert_eq!(placement.reseed(B), Ok(replica(B, 1)));
+        assert_eq!(placement.replica_of(B), Some(replica(B, 1)));
+        assert_eq!(placement.reseed(C), Err(ReseedError::WouldLoseMajority));
+        assert_eq!(placement.reseed(B), Ok(replica(B, 2)), "it was damaged again");
+        placement.settle();
+        assert_eq!(placement.voters, [replica(A, 0), replica(B, 2), replica(C, 0)]);
+        assert_eq!(placement.reseed(C), Ok(replica(C, 3)));
+        let mut single = Placement::initial(&[A]);
+        assert_eq!(single.reseed(A), Err(ReseedError::WouldLoseMajority));
+    }
+
+    #[test]
+    fn reseed_requires_majority_of_both_voters_and_target() {
+        let mut placement = Placement::initial(&[A, B, C]);
+        placement.retarget(&[B, C, D]);
+        assert_eq!(placement.reseed(A), Err(ReseedError::NotTargeted));
+        assert!(placement.reseed(D).is_ok());
+        // B, C, D may be in place already: with B there would be C alone.
+        assert_eq!(placement.reseed(B), Err(ReseedError::WouldLoseMajority));
+    }
+
+    #[test]
+    fn reseeded_replica_leaving_target_keeps_its_incarnation() {
+        let mut placement = Placement::initial(&[A, B, C]);
+        placement.reseed(B).unwrap();
+        placement.retarget(&[A, C, D]);
+        assert_eq!(placement.replica_of(B), Some(replica(B, 1)));
+        assert_eq!(placement.reseeding, []);
+    }
+
+    #[test]
+    fn promotion_and_demotion_keep_incarnation() {
+        let mut metadata = Placement::initial(&[A, B, C]);
+        metadata.add_learner(D);
+        assert_eq!(metadata.replica_of(D), Some(replica(D, 1)));
+        assert!(metadata.is_settled());
+        metadata.retarget_voters(&[D, B, C]);
+        assert_eq!(
+            (metadata.replica_of(D), metadata.replica_of(A)),
+            (Some(replica(D, 1)), Some(replica(A, 0)))
+        );
+        assert_eq!(metadata.learners, [replica(A, 0)]);
+        metadata.settle();
+        assert_eq!(metadata.replica_of(A), Some(replica(A, 0)));
+        assert_eq!(metadata.reseed(A), Ok(replica(A, 3)));
+        assert_eq!(metadata.reseeding, []);
+        metadata.remove_learner(A);
+        assert_eq!(metadata.replica_of(A), None);
+    }
+}

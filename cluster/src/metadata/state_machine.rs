@@ -1,0 +1,384 @@
+//! The meta group's state machine. The topology is one row; that of hundreds of nodes goes on in further ones.
+
+use bytes::Bytes;
+use heliograph_storage::{Error, GroupId, MAX_VALUE_BYTES, RowsRead, RowsWrite};
+use heliograph_transport::NodeId;
+
+use super::{MetadataCommand, MetadataOutcome, v1};
+use crate::metadata::{
+    group_ids::{METADATA_GROUP, shard_of},
+    group_placement::{Placement, Replica, ReseedError},
+    member::{Member, MemberState},
+    runtime_settings::{self, MAX_DEVICE_QUOTAS},
+    topology::Topology,
+};
+
+/// The first row: version byte, then the topology as MessagePack. Those it goes on in have its key and their number (u8).
+pub(super) const TOPOLOGY_KEY: &[u8] = b"\xFF\xFFtopology";
+const TOPOLOGY_VERSION: u8 = 2;
+/// The most replicas of a group. Seven survive three failures; more only make each write slower.
+const MAX_REPLICAS: usize = 7;
+
+/// The meta group's state machine; holds the topology decoded.
+#[derive(Debug, Default)]
+pub(crate) struct MetadataStateMachine {
+    topology: Option<Topology>,
+}
+
+impl MetadataStateMachine {
+    /// Rebuilds it from rows.
+    pub(crate) fn load(rows: &impl RowsRead) -> Result<Self, Error> {
+        let parts = rows.scan(TOPOLOGY_KEY, &[TOPOLOGY_KEY, &[u8::MAX]].concat(), usize::MAX)?;
+        let bytes: Vec<u8> = parts.iter().flat_map(|(_, part)| part.iter().copied()).collect();
+        let topology = match bytes.split_first() {
+            Some((1, body)) => v1::decode_topology(body),
+            Some((&TOPOLOGY_VERSION, body)) => rmp_serde::from_slice(body).ok(),
+            _ => None,
+        };
+        Ok(Self { topology })
+    }
+
+    /// The topology, once the cluster is formed.
+    pub(crate) fn topology(&self) -> Option<&Topology> {
+        self.topology.as_ref()
+    }
+
+    /// Writes the registry of a restored cluster in place of the one of the backup.
+    pub(crate) fn overwrite(rows: &mut impl RowsWrite, topology: &Topology) {
+        write_topology(rows, topology);
+    }
+
+    /// Applies one command.
+    pub(crate) fn apply(
+        &mut self,
+        rows: &mut impl RowsWrite,
+        command: MetadataCommand,
+    ) -> MetadataOutcome {
+        let before = self.topology.clone();
+        let result = self.execute(command);
+        let outcome = result.as_ref().err().cloned().unwrap_or(MetadataOutcome::Done);
+        if outcome != MetadataOutcome::Done {
+            self.topology = before;
+            return outcome;
+        }
+        if let Some(topology) = &mut self.topology
+            && before.as_ref() != Some(topology)
+        {
+            topology.version += u64::from(before.is_some());
+            write_topology(rows, topology);
+        }
+        outcome
+    }
+
+    fn execute(&mut self, command: MetadataCommand) -> Result<(), MetadataOutcome> {
+        use MetadataCommand as C;
+        let Some(topology) = &mut self.topology else {
+            let C::Bootstrap(topology) = command else { return Err(MetadataOutcome::NotFormed) };
+            self.topology = Some(*topology);
+            return Ok(());
+        };
+        match command {
+            C::Bootstrap(_) => Err(MetadataOutcome::AlreadyFormed),
+            C::Invite { node, address, zone, token_hash } => {
+                topology.invite(Member::invited(node, address, zone, token_hash))
+            }
+            C::Admit { node, incarnation, storage_id, token_hash } => {
+                topology.admit(node, incarnation, storage_id, token_hash)
+            }
+            C::SetTarget { group, target, expected_version } => {
+                topology.set_target(group, &target, expected_version)
+            }
+            C::Settled { group, version } => topology.mark_settled(group, version),
+            C::Reseed { node, group, incarnation } => topology.reseed(node, group, incarnation),
+            C::Replace { node, token_hash } => topology.replace(node, token_hash),
+            C::SetState { node, state } => topology.set_state(node, state),
+            C::Remove { node } => topology.remove(node),
+            C::Recover { removed, groups } => topology.recover(&removed, groups),
+            C::SetAddress { node, address } => topology.set_address(node, address),
+            C::SetZone { node, zone } => {
+                topology.member_mut(node)?.zone = zone;
+                Ok(())
+            }
+            C::ActivateFeatures { features } => {
+                topology.features |= features;
+                Ok(())
+            }
+            C::Set { setting } => {
+                topology.settings.set(setting);
+                topology.settings.validate().map_err(|_| MetadataOutcome::BadSetting)
+            }
+            C::SetQuota { mailbox, quota } => {
+                let quotas = &mut topology.settings.runtime.quotas;
+                if quota.is_empty() {
+                    quotas.remove(&mailbox);
+                } else {
+                    quotas.insert(mailbox, quota);
+                }
+                let is_valid = quotas.len() <= MAX_DEVICE_QUOTAS
+                    && runtime_settings::validate_quota(&quota).is_ok();
+                if is_valid { Ok(()) } else { Err(MetadataOutcome::BadSetting) }
+            }
+            C::Restarted { node, boot_id } => {
+                let member = topology.member_mut(node)?;
+                if member.state == (MemberState::Restarting { boot_id }) {
+                    member.state = MemberState::Active;
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+fn write_topology(rows: &mut impl RowsWrite, topology: &Topology) {
+    let bytes = encode(topology);
+    let key = |part: u8| {
+        [TOPOLOGY_KEY, if part == 0 { &[] } else { std::slice::from_ref(&part) }].concat()
+    };
+    let parts = bytes.len().div_ceil(MAX_VALUE_BYTES);
+    for part in 0..parts {
+        let end = bytes.len().min((part + 1) * MAX_VALUE_BYTES);
+        let number = u8::try_from(part).expect("a registry has less than 16 MB");
+        rows.put(&key(number), bytes.slice(part * MAX_VALUE_BYTES..end));
+    }
+    // It may have been larger.
+    let mut stale_keys = (parts..).map_while(|part| u8::try_from(part).ok()).map(key);
+    while let Some(key) = stale_keys.next()
+        && matches!(rows.get(&key), Ok(Some(_)))
+    {
+        rows.delete(&key);
+    }
+}
+
+fn encode(topology: &Topology) -> Bytes {
+    let mut value = vec![TOPOLOGY_VERSION];
+    rmp_serde::encode::write(&mut value, topology).expect("plain data encodes into memory");
+    value.into()
+}
+
+/// How commands change the registry. An error leaves it in pieces: the machine puts it back.
+impl Topology {
+    fn member_mut(&mut self, node: NodeId) -> Result<&mut Member, MetadataOutcome> {
+        let member = self.members.iter_mut().find(|member| member.id == node);
+        member.ok_or(MetadataOutcome::UnknownNode(node))
+    }
+
+    fn check_address_unused(&self, node: NodeId, address: &str) -> Result<(), MetadataOutcome> {
+        let mut others = self.members.iter().filter(|member| member.id != node);
+        match others.find(|member| member.address == address) {
+            Some(other) => Err(MetadataOutcome::AddressTaken(other.id)),
+            None => Ok(()),
+        }
+    }
+
+    fn invite(&mut self, invited: Member) -> Result<(), MetadataOutcome> {
+        self.check_address_unused(invited.id, &invited.address)?;
+        match self.members.iter_mut().find(|member| member.id == invited.id) {
+            Some(member) if member.state != MemberState::Invited => {
+                Err(MetadataOutcome::AlreadyMember)
+            }
+            Some(member) => {
+                *member = invited;
+                Ok(())
+            }
+            None => {
+                self.members.push(invited);
+                Ok(())
+            }
+        }
+    }
+
+    fn admit(
+        &mut self,
+        node: NodeId,
+        incarnation: u32,
+        storage_id: Option<[u8; 16]>,
+        token_hash: Option<[u8; 32]>,
+    ) -> Result<(), MetadataOutcome> {
+        let member = self.member_mut(node)?;
+        if member.incarnation != incarnation {
+            return Err(MetadataOutcome::IncarnationMismatch(member.incarnation));
+        }
+        if member.admitted {
+            // Whoever was admitted brings its disk: an empty one is none.
+            if storage_id != member.storage_id {
+                return Err(MetadataOutcome::StorageIdMismatch);
+            }
+        } else {
+            match (member.token_hash, token_hash) {
+                (Some(_), None) => return Err(MetadataOutcome::TokenMissing),
+                (Some(expected), Some(presented)) if expected != presented => {
+                    return Err(MetadataOutcome::TokenMismatch);
+                }
+                _ => {}
+            }
+        }
+        member.storage_id = storage_id;
+        member.token_hash = None;
+        member.admitted = true;
+        if member.state == MemberState::Invited {
+            member.state = MemberState::Active;
+        }
+        // Whoever has no vote in the meta group learns from it.
+        self.metadata.add_learner(node);
+        Ok(())
+    }
+
+    fn placement_mut(&mut self, group: GroupId) -> Result<&mut Placement, MetadataOutcome> {
+        if group == METADATA_GROUP {
+            return Ok(&mut self.metadata);
+        }
+        let shard = shard_of(group);
+        let placement = shard.and_then(|shard| self.shards.get_mut(usize::from(shard.0)));
+        placement.ok_or(MetadataOutcome::UnknownGroup(group))
+    }
+
+    fn set_target(
+        &mut self,
+        group: GroupId,
+        target: &[NodeId],
+        expected_version: u64,
+    ) -> Result<(), MetadataOutcome> {
+        let placement = self.placement_mut(group)?.clone();
+        if placement.version != expected_version {
+            return Err(MetadataOutcome::VersionConflict(placement.version));
+        }
+        let is_duplicate = |(index, node): (usize, &NodeId)| target[..index].contains(node);
+        // A cluster may have been formed with more voters of meta; their number may sink.
+        let max = MAX_REPLICAS.max(placement.target.len());
+        if !(1..=max).contains(&target.len()) || target.iter().enumerate().any(is_duplicate) {
+            return Err(MetadataOutcome::BadTarget);
+        }
+        for node in target {
+            let member = self.member_mut(*node)?;
+            if !placement.involves(*node) && !member.can_host_replicas() {
+                return Err(MetadataOutcome::NotPlaceable(*node));
+            }
+        }
+        if placement.target_nodes() == target {
+            return Ok(());
+        }
+        match group {
+            METADATA_GROUP => self.metadata.retarget_voters(target),
+            _ => self.placement_mut(group)?.retarget(target),
+        }
+        Ok(())
+    }
+
+    fn mark_settled(&mut self, group: GroupId, version: u64) -> Result<(), MetadataOutcome> {
+        let placement = self.placement_mut(group)?;
+        if placement.version != version {
+            return Err(MetadataOutcome::VersionConflict(placement.version));
+        }
+        placement.settle();
+        Ok(())
+    }
+
+    fn reseed(
+        &mut self,
+        node: NodeId,
+        group: GroupId,
+        incarnation: u32,
+    ) -> Result<(), MetadataOutcome> {
+        let placement = self.placement_mut(group)?;
+        match placement.replica_of(node) {
+            // A later one was made since: this is a repetition.
+            Some(replica) if replica.incarnation > incarnation => return Ok(()),
+            Some(replica) if replica.incarnation == incarnation => {}
+            _ => return Err(MetadataOutcome::NotTargeted),
+        }
+        reseed_replica(placement, group, node)
+    }
+
+    fn replace(
+        &mut self,
+        node: NodeId,
+        token_hash: Option<[u8; 32]>,
+    ) -> Result<(), MetadataOutcome> {
+        let member = self.member_mut(node)?;
+        member.token_hash = token_hash;
+        if !member.admitted {
+            // It has not come in this life: a new token for the same one.
+            return Ok(());
+        }
+        member.incarnation += 1;
+        member.admitted = false;
+        member.storage_id = None;
+        for (group, placement) in self.placements_mut() {
+            match reseed_replica(placement, group, node) {
+                Ok(()) | Err(MetadataOutcome::NotTargeted) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    fn set_state(&mut self, node: NodeId, state: MemberState) -> Result<(), MetadataOutcome> {
+        let member = self.member_mut(node)?;
+        if state == MemberState::Invited || member.state == MemberState::Invited {
+            return Err(MetadataOutcome::BadState);
+        }
+        member.state = state;
+        Ok(())
+    }
+
+    fn remove(&mut self, node: NodeId) -> Result<(), MetadataOutcome> {
+        self.member_mut(node)?;
+        if let Some((group, _)) = self.placements_mut().find(|(_, group)| group.involves(node)) {
+            return Err(MetadataOutcome::StillHostsReplica(group));
+        }
+        self.metadata.remove_learner(node);
+        self.members.retain(|member| member.id != node);
+        Ok(())
+    }
+
+    /// Lost nodes are struck out; one that is to hold something still is first moved away from, and
+    /// never comes back with the disk it had.
+    fn recover(
+        &mut self,
+        removed: &[NodeId],
+        groups: Vec<(GroupId, Vec<Replica>)>,
+    ) -> Result<(), MetadataOutcome> {
+        for (group, voters) in groups {
+            self.placement_mut(group)?.force_voters(voters);
+        }
+        for node in removed {
+            match self.remove(*node) {
+                Ok(()) | Err(MetadataOutcome::UnknownNode(_)) => {}
+                Err(_) => {
+                    let member = self.member_mut(*node)?;
+                    member.state = MemberState::Leaving;
+                    member.incarnation += 1;
+                    member.admitted = false;
+                    member.storage_id = None;
+                    // No token has this hash: nobody is admitted under it.
+                    member.token_hash = Some([0; 32]);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn set_address(&mut self, node: NodeId, address: String) -> Result<(), MetadataOutcome> {
+        self.check_address_unused(node, &address)?;
+        self.member_mut(node)?.address = address;
+        Ok(())
+    }
+
+    fn placements_mut(&mut self) -> impl Iterator<Item = (GroupId, &mut Placement)> {
+        let shards = self.shards.iter_mut().zip(1_u32..);
+        let shards = shards.map(|(placement, group)| (GroupId(group), placement));
+        std::iter::once((METADATA_GROUP, &mut self.metadata)).chain(shards)
+    }
+}
+
+fn reseed_replica(
+    placement: &mut Placement,
+    group: GroupId,
+    node: NodeId,
+) -> Result<(), MetadataOutcome> {
+    match placement.reseed(node) {
+        Ok(_) => Ok(()),
+        Err(ReseedError::WouldLoseMajority) => Err(MetadataOutcome::WouldLoseMajority(group)),
+        Err(ReseedError::NotTargeted) => Err(MetadataOutcome::NotTargeted),
+    }
+}

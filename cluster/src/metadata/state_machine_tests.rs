@@ -1,0 +1,338 @@
+//! The registry: what its commands do, what they refuse, and that old bytes are read.
+
+use heliograph_contracts::Setting;
+use heliograph_storage::{GroupId, MemoryRows, RowsRead, RowsWrite};
+use heliograph_transport::NodeId;
+
+use super::{
+    MetadataCommand as C, MetadataOutcome as O, MetadataStateMachine, state_machine::TOPOLOGY_KEY,
+};
+use crate::{
+    machine::ShardConfig,
+    metadata::{
+        group_ids::METADATA_GROUP,
+        group_placement::{Placement, Replica},
+        member::{Member, MemberState},
+        topology::{ClusterSettings, Topology},
+    },
+};
+
+const A: NodeId = NodeId(1);
+const B: NodeId = NodeId(2);
+const C3: NodeId = NodeId(300);
+const D: NodeId = NodeId(4);
+const SHARD: GroupId = GroupId(1);
+const STORAGE_ID: Option<[u8; 16]> = Some([7; 16]);
+const TOKEN: Option<[u8; 32]> = Some([9; 32]);
+
+fn topology() -> Topology {
+    let member = |id: NodeId, incarnation, admitted| Member {
+        incarnation,
+        admitted,
+        ..Member::initial(id, format!("node-{id}:7400"), String::new())
+    };
+    Topology {
+        version: 7,
+        members: vec![member(A, 0, true), member(B, 0, true), member(C3, 2, false)],
+        metadata: Placement::initial(&[A, B, C3]),
+        shards: vec![Placement::initial(&[A, B, C3]), Placement::initial(&[B, C3, A])],
+        settings: ClusterSettings {
+            routing_key: [0xAA; 32],
+            secret_key: [0xBB; 32],
+            // As the first clusters were formed.
+            shard_config: ShardConfig { max_ttl_ms: 90 * 86_400_000, ..ShardConfig::default() },
+            ..ClusterSettings::default()
+        },
+        features: 0,
+    }
+}
+
+struct Harness {
+    rows: MemoryRows,
+    machine: MetadataStateMachine,
+}
+
+impl Harness {
+    fn new() -> Self {
+        let mut harness =
+            Self { rows: MemoryRows::default(), machine: MetadataStateMachine::default() };
+        assert_eq!(harness.apply(C::Bootstrap(Box::new(topology()))), O::Done);
+        assert_eq!(harness.apply(admit(C3, 2, None)), O::Done);
+        harness
+    }
+
+    /// With D, which came by token.
+    fn with_node_d() -> Self {
+        let mut harness = Self::new();
+        assert_eq!(harness.apply(invite(D)), O::Done);
+        assert_eq!(harness.apply(admit(D, 0, TOKEN)), O::Done);
+        harness
+    }
+
+    /// Applies what the log would say, after a reload from rows half of the time.
+    fn apply(&mut self, command: C) -> O {
+        let command = C::decode(&command.encode()).unwrap();
+        let outcome = self.machine.apply(&mut self.rows, command);
+        let reloaded = MetadataStateMachine::load(&self.rows).unwrap();
+        assert_eq!(reloaded.topology(), self.machine.topology());
+        outcome
+    }
+
+    fn topology(&self) -> &Topology {
+        self.machine.topology().unwrap()
+    }
+
+    fn shard(&self) -> &Placement {
+        &self.topology().shards[0]
+    }
+}
+
+fn invite(node: NodeId) -> C {
+    C::Invite { node, address: format!("node-{node}:7400"), zone: "west".into(), token_hash: TOKEN }
+}
+
+fn admit(node: NodeId, incarnation: u32, token_hash: Option<[u8; 32]>) -> C {
+    C::Admit { node, incarnation, storage_id: STORAGE_ID, token_hash }
+}
+
+fn set_target(nodes: &[NodeId], expected_version: u64) -> C {
+    C::SetTarget { group: SHARD, target: nodes.to_vec(), expected_version }
+}
+
+fn unhex(text: &str) -> Vec<u8> {
+    let digits = text.trim().as_bytes().chunks(2);
+    digits.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[test]
+fn v1_topology_and_commands_decode() {
+    let mut rows = MemoryRows::default();
+    let row = unhex(include_str!("../../fixtures/topology-v1.hex"));
+    rows.put(TOPOLOGY_KEY, row.into());
+    let machine = MetadataStateMachine::load(&rows).unwrap();
+    assert_eq!(machine.topology(), Some(&topology()));
+    let commands = [
+        (include_str!("../../fixtures/meta-bootstrap-v1.hex"), C::Bootstrap(Box::new(topology()))),
+        (
+            include_str!("../../fixtures/meta-admit-v1.hex"),
+            C::Admit { node: C3, incarnation: 2, storage_id: None, token_hash: None },
+        ),
+        (
+            include_str!("../../fixtures/meta-join-v1.hex"),
+            C::Invite { node: D, address: "node-4:7400".into(), zone: "".into(), token_hash: None },
+        ),
+    ];
+    for (bytes, command) in commands {
+        assert_eq!(C::decode(&unhex(bytes)), Some(command));
+    }
+}
+
+#[test]
+fn v2_encoding_matches_fixture() {
+    let expected = "0281a541646d697494cd012c02c41007070707070707070707070707070707c0";
+    assert_eq!(hex(&admit(C3, 2, None).encode()), expected);
+    let harness = Harness::with_node_d();
+    let row = harness.rows.get(TOPOLOGY_KEY).unwrap().unwrap();
+    assert_eq!(hex(&row), include_str!("../../fixtures/topology-v2.hex").trim());
+    assert_eq!(C::decode(&[]), None);
+    assert_eq!(C::decode(&[9, 1, 2]), None);
+}
+
+#[test]
+fn features_accumulate_and_are_encoded_only_once_enabled() {
+    let mut harness = Harness::with_node_d();
+    assert_eq!(harness.apply(C::ActivateFeatures { features: 0b01 }), O::Done);
+    assert_eq!(harness.apply(C::ActivateFeatures { features: 0b10 }), O::Done);
+    assert_eq!(harness.topology().features, 0b11);
+    let version = harness.topology().version;
+    assert_eq!(harness.apply(C::ActivateFeatures { features: 0b01 }), O::Done);
+    assert_eq!((harness.topology().features, harness.topology().version), (0b11, version));
+    let row = harness.rows.get(TOPOLOGY_KEY).unwrap().unwrap();
+    let fixture = include_str!("../../fixtures/topology-v2.hex").trim();
+    // The same array, now of six fields.
+    assert!(hex(&row).starts_with("0296") && fixture.starts_with("0295"));
+    assert_eq!(
+        MetadataStateMachine::load(&harness.rows).unwrap().topology(),
+        Some(harness.topology())
+    );
+}
+
+#[test]
+fn bootstrap_succeeds_only_once() {
+    let mut harness =
+        Harness { rows: MemoryRows::default(), machine: MetadataStateMachine::default() };
+    assert_eq!(harness.apply(admit(A, 0, None)), O::NotFormed);
+    let bootstrap = C::Bootstrap(Box::new(topology()));
+    assert_eq!(harness.apply(bootstrap.clone()), O::Done);
+    assert_eq!(harness.apply(bootstrap), O::AlreadyFormed);
+    assert_eq!(harness.topology().version, 7);
+    assert_eq!(harness.apply(admit(C3, 2, None)), O::Done);
+    assert!(harness.topology().member(C3).unwrap().admitted);
+    assert_eq!(harness.topology().version, 8);
+}
+
+#[test]
+fn invited_node_is_admitted_once_with_its_token() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.apply(admit(D, 0, TOKEN)), O::UnknownNode(D));
+    assert_eq!(harness.apply(invite(D)), O::Done);
+    assert_eq!(harness.apply(admit(D, 0, None)), O::TokenMissing);
+    assert_eq!(harness.apply(admit(D, 0, Some([1; 32]))), O::TokenMismatch);
+    assert_eq!(harness.apply(admit(D, 1, TOKEN)), O::IncarnationMismatch(0));
+    assert!(!harness.topology().member(D).unwrap().admitted);
+    assert_eq!(harness.apply(admit(D, 0, TOKEN)), O::Done);
+    let version = harness.topology().version;
+    assert_eq!(harness.apply(admit(D, 0, TOKEN)), O::Done, "asked again");
+    assert_eq!(harness.topology().version, version, "and nothing changed");
+    let other = C::Admit { node: D, incarnation: 0, storage_id: Some([8; 16]), token_hash: TOKEN };
+    assert_eq!(harness.apply(other), O::StorageIdMismatch);
+    let member = harness.topology().member(D).unwrap();
+    assert_eq!(
+        (member.state, member.token_hash, member.storage_id),
+        (MemberState::Active, None, STORAGE_ID)
+    );
+    assert_eq!(member.zone, "west");
+    assert_eq!(harness.topology().metadata.learners, [Replica { node: D, incarnation: 1 }]);
+}
+
+#[test]
+fn invitation_rejects_conflicts_and_can_be_removed() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.apply(invite(A)), O::AlreadyMember);
+    assert_eq!(harness.apply(invite(D)), O::Done);
+    let moved = C::Invite {
+        node: D,
+        address: "node-1:7400".into(),
+        zone: String::new(),
+        token_hash: Some([5; 32]),
+    };
+    assert_eq!(harness.apply(moved), O::AddressTaken(A));
+    assert_eq!(harness.apply(C::Remove { node: D }), O::Done);
+    assert_eq!(harness.topology().member(D), None);
+}
+
+#[test]
+fn replicas_move_only_to_admitted_node() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.apply(set_target(&[A, B, D], 0)), O::UnknownNode(D));
+    harness.apply(invite(D));
+    assert_eq!(harness.apply(set_target(&[A, B, D], 0)), O::NotPlaceable(D));
+    harness.apply(admit(D, 0, TOKEN));
+    for bad in [&[][..], &[A, A, B]] {
+        assert_eq!(harness.apply(set_target(bad, 0)), O::BadTarget);
+    }
+    assert_eq!(harness.apply(set_target(&[A, B, D], 0)), O::Done);
+    assert_eq!(harness.apply(set_target(&[A, B, C3], 0)), O::VersionConflict(1));
+    assert_eq!(harness.shard().replica_of(D), Some(Replica { node: D, incarnation: 1 }));
+    assert_eq!(harness.apply(C::Settled { group: SHARD, version: 0 }), O::VersionConflict(1));
+    assert_eq!(harness.apply(C::Settled { group: SHARD, version: 1 }), O::Done);
+    assert!(harness.shard().is_settled());
+    assert_eq!(harness.shard().replica_of(C3), None);
+    let unknown = C::SetTarget { group: GroupId(3), target: vec![A], expected_version: 0 };
+    assert_eq!(harness.apply(unknown), O::UnknownGroup(GroupId(3)));
+}
+
+#[test]
+fn corrupt_replica_reseeds_unless_majority_would_be_lost() {
+    let mut harness = Harness::new();
+    let reseed = |node, incarnation| C::Reseed { node, group: SHARD, incarnation };
+    assert_eq!(harness.apply(reseed(D, 0)), O::NotTargeted);
+    assert_eq!(harness.apply(reseed(B, 0)), O::Done);
+    assert_eq!(harness.shard().replica_of(B), Some(Replica { node: B, incarnation: 1 }));
+    let version = harness.topology().version;
+    assert_eq!(harness.apply(reseed(B, 0)), O::Done, "asked again");
+    assert_eq!(harness.topology().version, version);
+    assert_eq!(harness.apply(reseed(A, 0)), O::WouldLoseMajority(SHARD));
+    harness.apply(C::Settled { group: SHARD, version: 1 });
+    assert_eq!(harness.apply(reseed(A, 0)), O::Done);
+}
+
+#[test]
+fn replacing_node_reseeds_all_its_replicas() {
+    let mut harness = Harness::with_node_d();
+    assert_eq!(harness.apply(C::Replace { node: B, token_hash: TOKEN }), O::Done);
+    let topology = harness.topology();
+    let member = topology.member(B).unwrap();
+    assert_eq!((member.incarnation, member.admitted, member.token_hash), (1, false, TOKEN));
+    assert_eq!(topology.metadata.replica_of(B), Some(Replica { node: B, incarnation: 2 }));
+    assert_eq!(topology.shards[1].replica_of(B), Some(Replica { node: B, incarnation: 1 }));
+    let version = topology.version;
+    let replace_again = C::Replace { node: B, token_hash: Some([5; 32]) };
+    assert_eq!(harness.apply(replace_again), O::Done, "a new token for the same life");
+    assert_eq!(harness.topology().member(B).unwrap().incarnation, 1);
+    assert_eq!(harness.topology().version, version + 1);
+    assert_eq!(
+        harness.apply(C::Replace { node: A, token_hash: TOKEN }),
+        O::WouldLoseMajority(METADATA_GROUP)
+    );
+    assert!(harness.topology().member(A).unwrap().admitted, "a refusal changes nothing");
+    assert_eq!(harness.apply(admit(B, 0, TOKEN)), O::IncarnationMismatch(1));
+    assert_eq!(harness.apply(admit(B, 1, Some([5; 32]))), O::Done);
+}
+
+#[test]
+fn node_is_removed_only_when_it_hosts_no_replicas() {
+    let mut harness = Harness::with_node_d();
+    let leaving = C::SetState { node: C3, state: MemberState::Leaving };
+    assert_eq!(harness.apply(leaving), O::Done);
+    let invited = C::SetState { node: C3, state: MemberState::Invited };
+    assert_eq!(harness.apply(invited), O::BadState);
+    assert_eq!(harness.topology().preferred_leader(crate::model::ShardId(1)), Some(B));
+    assert_eq!(harness.apply(C::Remove { node: C3 }), O::StillHostsReplica(METADATA_GROUP));
+    for (group, nodes) in [(METADATA_GROUP, [A, B, D]), (SHARD, [A, B, D]), (GroupId(2), [B, D, A])]
+    {
+        let placement = harness.topology().placement_of(group).unwrap();
+        let expected_version = placement.version;
+        let moved = C::SetTarget { group, target: nodes.to_vec(), expected_version };
+        assert_eq!(harness.apply(moved), O::Done);
+        assert_eq!(harness.apply(C::Remove { node: C3 }), O::StillHostsReplica(METADATA_GROUP));
+    }
+    for group in [METADATA_GROUP, SHARD, GroupId(2)] {
+        assert!(matches!(harness.apply(C::Remove { node: C3 }), O::StillHostsReplica(_)));
+        let placement_version = harness.topology().placement_of(group).unwrap().version;
+        assert_eq!(harness.apply(C::Settled { group, version: placement_version }), O::Done);
+    }
+    assert_eq!(harness.apply(C::Remove { node: C3 }), O::Done);
+    assert_eq!(harness.topology().metadata.learners, []);
+    assert_eq!(harness.apply(C::Remove { node: C3 }), O::UnknownNode(C3));
+}
+
+#[test]
+fn restart_drain_ends_only_with_matching_boot_id() {
+    let mut harness = Harness::new();
+    let drain = |state| C::SetState { node: A, state };
+    let restarted = |boot_id| C::Restarted { node: A, boot_id };
+    assert_eq!(harness.apply(drain(MemberState::Restarting { boot_id: 2 })), O::Done);
+    assert_eq!(harness.apply(restarted(1)), O::Done, "one before: told late");
+    assert!(!harness.topology().member(A).unwrap().can_lead());
+    assert_eq!(harness.apply(restarted(2)), O::Done);
+    assert!(harness.topology().member(A).unwrap().can_lead());
+    assert_eq!(harness.apply(drain(MemberState::Draining)), O::Done);
+    assert_eq!(harness.apply(restarted(2)), O::Done);
+    assert_eq!(harness.topology().member(A).unwrap().state, MemberState::Draining);
+}
+
+#[test]
+fn setting_changes_only_within_valid_range() {
+    let mut harness = Harness::new();
+    let set = |bytes| C::Set { setting: Setting::MessageBytes(bytes) };
+    assert_eq!(harness.apply(set(4096)), O::Done);
+    assert_eq!(harness.apply(set(1 << 21)), O::BadSetting);
+    assert_eq!(harness.topology().settings.client_limits.max_message_bytes, 4096);
+}
+
+#[test]
+fn node_address_and_zone_can_change() {
+    let mut harness = Harness::new();
+    let moved = |node, address: &str| C::SetAddress { node, address: address.into() };
+    assert_eq!(harness.apply(moved(A, "node-2:7400")), O::AddressTaken(B));
+    assert_eq!(harness.apply(moved(D, "x:1")), O::UnknownNode(D));
+    assert_eq!(harness.apply(moved(A, "x:1")), O::Done);
+    assert_eq!(harness.apply(C::SetZone { node: A, zone: "east".into() }), O::Done);
+    let member = harness.topology().member(A).unwrap();
+    assert_eq!((&*member.address, &*member.zone), ("x:1", "east"));
+}

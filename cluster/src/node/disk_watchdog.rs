@@ -1,0 +1,103 @@
+//! Disk stall detection.
+//!
+//! A frozen file system or a hung volume returns no error: its syncs just do not return. The
+//! watchdog therefore probes the log regularly, even on an idle node, and treats a probe that takes
+//! too long as a disk failure that lasts until the disk responds again.
+//!
+//! A stalled node cannot hand its leaderships over, because Raft may itself be waiting for the
+//! disk. Instead it stops sending and serving Raft RPCs, and names itself as a suspect in its
+//! heartbeats so that its peers elect new leaders at once. To Raft this is a network partition.
+//! The node still routes its clients' requests to the leaders on other nodes.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use heliograph_contracts::admin::{AlarmKind, DiskUsage};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    membership::heartbeat,
+    node::context::Context,
+    raft::{spawn_blocking, write_durably},
+};
+
+/// The time between probes. A stall also lasts at least this long, which must exceed the leader
+/// lease (1 s): otherwise a former leader could resume its lease after its successor was elected.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// A sync that takes this long is a stall. Overloaded disks take up to about a second.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout runs in this many steps. A pause of the whole process then uses up one step, and is
+/// not mistaken for a stall of the disk.
+const TIMEOUT_STEPS: u32 = 10;
+/// The time that a status report waits for the disk. The requester waits 2 s for the report.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
+
+const STALL_ALARM_DETAIL: &str = "A disk sync has not returned for 5 s. The node leads no groups and does \
+    not count toward any majority until the disk responds. Check the volume and the kernel log.";
+
+/// Watches the disk until the node stops.
+pub(crate) async fn run(context: Arc<Context>) {
+    let watchdog = async {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            let mut probe = pin!(probe(&context));
+            if completes_in_time(&mut probe).await {
+                resume(&context);
+            } else {
+                suspend(&context);
+                probe.await;
+            }
+        }
+    };
+    context.stopping.run_until_cancelled(watchdog).await;
+}
+
+/// Returns whether a sync requested now is still pending after a short wait.
+///
+/// Status uses this so that it does not call a disk healthy in the seconds before the watchdog's
+/// timeout expires.
+pub(crate) async fn is_sync_pending(context: &Context) -> bool {
+    context.disk_health.is_stalled() || timeout(REPORT_TIMEOUT, probe(context)).await.is_err()
+}
+
+/// Returns the disk's usage, or `None` if the file system does not report it in time.
+pub(crate) async fn disk_usage(context: &Context) -> Option<DiskUsage> {
+    // Each call to a hung file system would occupy another thread.
+    if context.disk_health.is_stalled() {
+        return None;
+    }
+    let host = Arc::clone(&context.config.host);
+    timeout(REPORT_TIMEOUT, spawn_blocking(move || host.disk_usage())).await.ok()?
+}
+
+async fn probe(context: &Context) {
+    // An error is not a stall. The log reports it through its health, and `fail_safe` handles it.
+    let _ = write_durably(context.stores.log.as_ref(), |log, done| log.probe(done)).await;
+}
+
+async fn completes_in_time(probe: &mut (impl Future<Output = ()> + Unpin)) -> bool {
+    for _ in 0..TIMEOUT_STEPS {
+        if timeout(STALL_TIMEOUT / TIMEOUT_STEPS, &mut *probe).await.is_ok() {
+            return true;
+        }
+    }
+    false
+}
+
+fn suspend(context: &Context) {
+    // The leases must end before the heartbeat lets other nodes take over.
+    context.disk_health.set_stalled(true);
+    heartbeat::send(context);
+    context.alarms.raise(AlarmKind::DiskStalled, None, STALL_ALARM_DETAIL);
+}
+
+fn resume(context: &Context) {
+    if !context.disk_health.is_stalled() {
+        return;
+    }
+    for group in context.all_groups() {
+        group.restart_catch_up();
+    }
+    context.disk_health.set_stalled(false);
+    context.alarms.clear(AlarmKind::DiskStalled, None);
+    heartbeat::send(context);
+}

@@ -1,0 +1,152 @@
+//! Logs changes of quorum, leader availability and readiness, and raises the quorum alarm.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use heliograph_contracts::admin::AlarmKind;
+use heliograph_transport::NodeId;
+
+use crate::{membership::failure_detector::HEARTBEAT_INTERVAL, node::context::Context};
+
+/// Quorum must be missing for this many ticks (3 s) before the alarm is raised. A process that was
+/// paused needs a moment to read the heartbeats that arrived in the meantime.
+const QUORUM_GRACE_TICKS: u32 = 6;
+/// A node that has just started gives its peers this long to start and connect.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The availability of voters, according to their heartbeats.
+#[derive(Debug, Default)]
+struct QuorumStatus {
+    /// Voters that are silent or whose disk does not work.
+    unavailable: BTreeSet<u16>,
+    /// The number of groups in which the remaining voters are no majority.
+    groups_lost: usize,
+}
+
+impl QuorumStatus {
+    /// Computes the quorum as it would be without the node `excluded`.
+    fn compute(context: &Context, excluded: Option<NodeId>) -> Self {
+        let mut quorum = Self::default();
+        let Some(topology) = context.topology() else { return quorum };
+        let is_disk_operational = context.disk_health.is_operational();
+        let detector = context.detector.lock();
+        let is_available = |node: NodeId| match node == context.local_id() {
+            true => is_disk_operational,
+            false => detector.is_live(node),
+        };
+        for (_, placement) in topology.placements() {
+            let voters = || placement.voters.iter().map(|replica| replica.node);
+            quorum.unavailable.extend(voters().filter(|node| !is_available(*node)).map(|n| n.0));
+            let remaining = voters().filter(|node| is_available(*node) && Some(*node) != excluded);
+            quorum.groups_lost += usize::from(remaining.count() * 2 <= placement.voters.len());
+        }
+        quorum
+    }
+}
+
+/// The state that was last logged.
+#[derive(Debug, Default)]
+struct HealthMonitor {
+    /// Until the node has been ready once, the process reports on its startup.
+    was_ready: bool,
+    not_ready_reason: Option<&'static str>,
+    unavailable: BTreeSet<u16>,
+    ticks_without_quorum: u32,
+    ticks_without_leaders: u32,
+}
+
+impl HealthMonitor {
+    fn check_quorum(&mut self, context: &Context) {
+        let QuorumStatus { unavailable, groups_lost } = QuorumStatus::compute(context, None);
+        if unavailable != self.unavailable {
+            match unavailable.is_empty() {
+                true => tracing::info!("all voters are available"),
+                false => tracing::warn!(
+                    nodes = ?unavailable,
+                    groups_without_quorum = groups_lost,
+                    "voters are unavailable"
+                ),
+            }
+            self.unavailable = unavailable;
+        }
+        if groups_lost == 0 {
+            self.ticks_without_quorum = 0;
+            return context.alarms.clear(AlarmKind::QuorumLost, None);
+        }
+        self.ticks_without_quorum = self.ticks_without_quorum.saturating_add(1);
+        if self.ticks_without_quorum >= QUORUM_GRACE_TICKS {
+            let nodes: Vec<_> = self.unavailable.iter().map(u16::to_string).collect();
+            let detail = format!(
+                "Groups without a quorum: {groups_lost}. They accept and deliver nothing. \
+                 Unavailable nodes: {}. Start these nodes, or repair their disks or network.",
+                nodes.join(", ")
+            );
+            context.alarms.raise(AlarmKind::QuorumLost, None, detail);
+        }
+    }
+
+    /// An election normally ends within one tick, so only a second tick without a leader is logged.
+    fn check_leaders(&mut self, context: &Context) {
+        let shards = context.shards_without_leader();
+        if shards > 0 {
+            self.ticks_without_leaders = self.ticks_without_leaders.saturating_add(1);
+            if self.ticks_without_leaders == 2 {
+                tracing::warn!(shards, "shards have no leader");
+            }
+        } else if std::mem::take(&mut self.ticks_without_leaders) >= 2 {
+            tracing::info!("all shards have a leader again");
+        }
+    }
+
+    fn check_readiness(&mut self, context: &Context) {
+        let not_ready_reason = context.redirect_reason();
+        if !self.was_ready {
+            self.was_ready = not_ready_reason.is_none();
+            return;
+        }
+        if std::mem::replace(&mut self.not_ready_reason, not_ready_reason) == not_ready_reason {
+            return;
+        }
+        match not_ready_reason {
+            None => tracing::info!("node is ready again"),
+            Some(reason) if context.is_draining() => tracing::info!(reason, "node is not ready"),
+            Some(reason) => tracing::warn!(reason, "node is not ready"),
+        }
+    }
+}
+
+/// Monitors the node until it stops.
+pub(crate) async fn run(context: Arc<Context>) {
+    let mut monitor = HealthMonitor::default();
+    let monitor_loop = async {
+        loop {
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+            if monitor.was_ready || context.started_at.elapsed() >= STARTUP_GRACE_PERIOD {
+                monitor.check_quorum(&context);
+                monitor.check_leaders(&context);
+            }
+            monitor.check_readiness(&context);
+        }
+    };
+    context.stopping.run_until_cancelled(monitor_loop).await;
+}
+
+/// Clears the quorum alarm ahead of the next tick, so that a status report is never out of date.
+pub(crate) fn clear_stale_alarm(context: &Context) {
+    let is_active = context.alarms.is_active(AlarmKind::QuorumLost);
+    if is_active && QuorumStatus::compute(context, None).groups_lost == 0 {
+        context.alarms.clear(AlarmKind::QuorumLost, None);
+    }
+}
+
+/// Logs a warning if stopping this node costs a quorum because other voters are unavailable.
+pub(crate) fn warn_if_stop_loses_quorum(context: &Context) {
+    let QuorumStatus { unavailable, groups_lost } =
+        QuorumStatus::compute(context, Some(context.local_id()));
+    if groups_lost > 0 && !unavailable.is_empty() {
+        tracing::warn!(
+            groups = groups_lost,
+            unavailable_nodes = ?unavailable,
+            "stopping this node leaves groups without a quorum"
+        );
+    }
+}

@@ -1,0 +1,140 @@
+//! What a node does about its replica of one group: pure.
+//!
+//! The registry a node has applied may be older than the data on its disk. Incarnations tell: they
+//! count the changes of the group's placement, so a registry that has seen fewer changes than the
+//! replica's incarnation knows nothing of it, and decides nothing about it.
+
+use crate::metadata::group_placement::Replica;
+
+/// What is known of one group on this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LocalReplicaState {
+    /// The replica that the registry gives this node.
+    pub(crate) desired: Option<Replica>,
+    /// The changes of the group's placement that the registry has seen.
+    pub(crate) placement_version: u64,
+    /// Whether the registry is known to be the newest: nothing begins or ends on an old one.
+    pub(crate) is_metadata_current: bool,
+    /// The incarnation of the replica that runs.
+    pub(crate) running: Option<u32>,
+    /// The incarnation of the replica whose data lies on the disk.
+    pub(crate) stored: Option<u32>,
+    /// Whether that data is damaged.
+    pub(crate) is_corrupt: bool,
+}
+
+/// What to do next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReplicaAction {
+    /// Nothing (for now).
+    Wait,
+    /// Start the replica of this incarnation: on its data, or, where there is none, empty.
+    Start(u32),
+    /// Stop what runs and drop its data.
+    Drop,
+}
+
+impl LocalReplicaState {
+    /// Decides.
+    pub(crate) fn next_action(&self) -> ReplicaAction {
+        let desired = self.desired.map(|replica| replica.incarnation);
+        match self.running.or(self.stored) {
+            None => match desired {
+                Some(desired) if self.is_metadata_current => ReplicaAction::Start(desired),
+                _ => ReplicaAction::Wait,
+            },
+            Some(stored) if desired == Some(stored) => match self.running {
+                None if !self.is_corrupt => ReplicaAction::Start(stored),
+                _ => ReplicaAction::Wait,
+            },
+            Some(stored) => {
+                let is_known = self.placement_version >= u64::from(stored);
+                let is_replaced = desired.is_none_or(|desired| desired > stored);
+                match self.is_metadata_current && is_known && is_replaced {
+                    true => ReplicaAction::Drop,
+                    false => ReplicaAction::Wait,
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_transport::NodeId;
+
+    use super::*;
+
+    fn with_metadata(desired: Option<u32>, placement_version: u64) -> LocalReplicaState {
+        let replica = |incarnation| Replica { node: NodeId(1), incarnation };
+        LocalReplicaState {
+            desired: desired.map(replica),
+            placement_version,
+            is_metadata_current: true,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn new_replica_starts_only_on_current_metadata() {
+        assert_eq!(with_metadata(Some(3), 3).next_action(), ReplicaAction::Start(3));
+        assert_eq!(
+            LocalReplicaState { is_metadata_current: false, ..with_metadata(Some(3), 3) }
+                .next_action(),
+            ReplicaAction::Wait
+        );
+        assert_eq!(with_metadata(None, 3).next_action(), ReplicaAction::Wait);
+    }
+
+    #[test]
+    fn stored_replica_starts_even_on_stale_metadata() {
+        let stale = LocalReplicaState {
+            is_metadata_current: false,
+            stored: Some(3),
+            ..with_metadata(Some(3), 3)
+        };
+        assert_eq!(stale.next_action(), ReplicaAction::Start(3));
+        assert_eq!(
+            LocalReplicaState { running: Some(3), ..stale }.next_action(),
+            ReplicaAction::Wait
+        );
+        assert_eq!(
+            LocalReplicaState { is_corrupt: true, ..stale }.next_action(),
+            ReplicaAction::Wait
+        );
+    }
+
+    #[test]
+    fn replica_is_dropped_only_by_up_to_date_metadata() {
+        let removed =
+            LocalReplicaState { running: Some(3), stored: Some(3), ..with_metadata(None, 4) };
+        assert_eq!(removed.next_action(), ReplicaAction::Drop);
+        assert_eq!(
+            LocalReplicaState { placement_version: 2, ..removed }.next_action(),
+            ReplicaAction::Wait
+        );
+        assert_eq!(
+            LocalReplicaState { is_metadata_current: false, ..removed }.next_action(),
+            ReplicaAction::Wait
+        );
+        assert_eq!(
+            LocalReplicaState { running: None, ..removed }.next_action(),
+            ReplicaAction::Drop,
+            "after a restart"
+        );
+    }
+
+    #[test]
+    fn reseed_drops_old_data_before_starting() {
+        let reseeded =
+            LocalReplicaState { stored: Some(3), is_corrupt: true, ..with_metadata(Some(5), 5) };
+        assert_eq!(reseeded.next_action(), ReplicaAction::Drop);
+        assert_eq!(
+            LocalReplicaState { stored: None, is_corrupt: false, ..reseeded }.next_action(),
+            ReplicaAction::Start(5)
+        );
+        // An old registry that still names an earlier replica.
+        let stale = LocalReplicaState { stored: Some(5), ..with_metadata(Some(3), 4) };
+        assert_eq!(stale.next_action(), ReplicaAction::Wait);
+    }
+}

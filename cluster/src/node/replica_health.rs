@@ -1,0 +1,121 @@
+//! The definition of a healthy replica.
+//!
+//! Readiness, the cluster's status, `drain --wait` and changes of placement all use
+//! [`ReplicaCondition::problem`]. Readiness applies it to the node's own state. The others apply it to
+//! the reports of the nodes, and add what a node cannot know about itself (see `admin::voters`).
+
+use heliograph_contracts::admin::{Alarm, AlarmKind};
+use heliograph_storage::GroupId;
+
+use crate::node::context::Context;
+
+/// Why a replica does not count toward a healthy majority. The most serious problem is the lowest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum HealthProblem {
+    Unreachable,
+    DiskFailed,
+    Alarm(AlarmKind),
+    SyncPending,
+    Corrupt,
+    Reseeding,
+    NotRunning,
+    DisconnectedFromLeader,
+    CatchingUp,
+}
+
+impl HealthProblem {
+    /// Returns the explanation that operators see.
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Self::Unreachable => "the node does not respond",
+            Self::DiskFailed => "the disk has failed",
+            Self::Alarm(AlarmKind::DiskStalled) => "the disk is stalled",
+            Self::Alarm(AlarmKind::DiskRollback) => "the disk was rolled back to an older state",
+            Self::Alarm(AlarmKind::BlobsMissing) => "a replica is missing blobs",
+            Self::Alarm(_) => "an active alarm affects a replica",
+            Self::SyncPending => "a disk sync has not returned yet",
+            Self::Corrupt => "a replica is corrupt",
+            Self::Reseeding => "a replica is being re-seeded",
+            Self::NotRunning => "a replica is not running",
+            Self::DisconnectedFromLeader => "a replica has no connection to its leader",
+            Self::CatchingUp => "a replica is catching up with its leader",
+        }
+    }
+}
+
+/// A node's condition, as the node itself knows it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NodeCondition<'a> {
+    pub(crate) disk_failed: bool,
+    /// Whether a sync that was requested just now did not return in time.
+    pub(crate) sync_pending: bool,
+    pub(crate) alarms: &'a [Alarm],
+}
+
+impl NodeCondition<'_> {
+    /// Returns the problem that affects every replica on the node, if there is one.
+    pub(crate) fn problem(&self) -> Option<HealthProblem> {
+        let failed = self.disk_failed.then_some(HealthProblem::DiskFailed);
+        failed.or(self.alarm(None)).or(self.sync_pending.then_some(HealthProblem::SyncPending))
+    }
+
+    fn alarm(&self, group: Option<u32>) -> Option<HealthProblem> {
+        let impairs = |alarm: &&Alarm| alarm.group == group && alarm.kind.impairs_replica();
+        self.alarms.iter().find(impairs).map(|alarm| HealthProblem::Alarm(alarm.kind))
+    }
+}
+
+/// A replica's condition, as its node knows it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplicaCondition<'a> {
+    pub(crate) node: NodeCondition<'a>,
+    pub(crate) group: GroupId,
+    pub(crate) is_corrupt: bool,
+    /// `None` if the replica is not running.
+    pub(crate) has_caught_up: Option<bool>,
+}
+
+impl ReplicaCondition<'_> {
+    /// Returns why the replica is unhealthy, or `None` if it is healthy.
+    pub(crate) fn problem(&self) -> Option<HealthProblem> {
+        let progress = match self.has_caught_up {
+            None => Some(HealthProblem::NotRunning),
+            Some(false) => Some(HealthProblem::CatchingUp),
+            Some(true) => None,
+        };
+        let alarm = self.node.alarm(Some(self.group.0));
+        self.node
+            .problem()
+            .or(alarm)
+            .or(self.is_corrupt.then_some(HealthProblem::Corrupt))
+            .or(progress)
+    }
+}
+
+impl Context {
+    /// Returns the most serious problem among this node's voting replicas.
+    ///
+    /// Learners are ignored: no majority depends on them, and they lack data by definition.
+    pub(crate) fn voter_problem(&self) -> Option<HealthProblem> {
+        let topology = self.topology()?;
+        let mut alarms = self.alarms.list(self.local_id().0);
+        // Missing blobs delay readiness after a start, which paces a rolling restart. Later they
+        // must not turn clients away: the node reads from other replicas, and one blob whose last
+        // copy is unreachable would otherwise take every node out of the load balancer.
+        alarms.retain(|alarm| {
+            let is_checked =
+                alarm.group.is_some_and(|id| self.blob_repairer.has_checked(GroupId(id)));
+            !(alarm.kind == AlarmKind::BlobsMissing && is_checked)
+        });
+        let disk_failed = !self.is_storage_healthy();
+        let node = NodeCondition { disk_failed, sync_pending: false, alarms: &alarms };
+        let voting =
+            topology.placements().filter(|(_, placement)| placement.is_voter(self.local_id()));
+        let problems = voting.filter_map(|(group, _)| {
+            let is_corrupt = self.corrupt_replicas.lock().contains_key(&group);
+            let has_caught_up = self.group(group).map(|replica| replica.has_caught_up());
+            ReplicaCondition { node, group, is_corrupt, has_caught_up }.problem()
+        });
+        problems.chain(node.problem()).min()
+    }
+}

@@ -1,0 +1,148 @@
+//! Evening out how many replicas the nodes hold.
+//!
+//! A replica may go from a node to a less loaded one directly, or, where zones stand in the way,
+//! along a path: one group's replica from the first node to a second, another group's from there
+//! to a third. Shortest augmenting paths reach the least uneven spread the zones allow (the loads
+//! are a sum of matroid bases, whose best points have no improving exchange).
+
+use super::{
+    planner_state::{GroupIndex, NodeIndex, PlannerState},
+    view::MoveReason,
+};
+
+/// A replica of a group that goes from one node to another.
+#[derive(Clone, Copy)]
+struct Hop {
+    group: GroupIndex,
+    from: NodeIndex,
+    to: NodeIndex,
+}
+
+impl PlannerState<'_> {
+    /// Plans what evens out the replicas, as far as the limits allow.
+    pub(super) fn balance_replicas(&mut self) {
+        let mut hosted = vec![Vec::new(); self.nodes.len()];
+        for (index, group) in self.groups.iter().enumerate() {
+            if group.weight > 0 && self.is_stable(group) {
+                for node in &group.target {
+                    hosted[*node].push(index);
+                }
+            }
+        }
+        // Nodes from which no less loaded one can be reached, and whatever they reach: their loads
+        // differ too little, and steps planned meanwhile open no new way out.
+        let mut is_exhausted = vec![false; self.nodes.len()];
+        while self.can_balance() {
+            let candidates = (0..self.nodes.len())
+                .filter(|node| self.nodes[*node].is_ready() && !is_exhausted[*node]);
+            let Some(source) = candidates.max_by_key(|node| self.nodes[*node].load) else { return };
+            let path = self.find_augmenting_path(source, &hosted, &mut is_exhausted);
+            for hop in path {
+                if !self.can_balance() {
+                    return;
+                }
+                let group = &self.groups[hop.group];
+                if group.is_changed {
+                    continue; // two replicas of one group: the second follows once it has settled
+                }
+                // One or two voters get another one first; the old one goes once that is there.
+                let leaving = (group.voters.len() > 2).then_some(hop.from);
+                let target = self.swap_replica(&group.target, leaving, Some(hop.to));
+                if !self.is_safe(group, &target) {
+                    is_exhausted[source] = true;
+                    continue;
+                }
+                if leaving.is_none() {
+                    self.nodes[hop.from].load -= group.weight;
+                }
+                self.set_target(hop.group, target, MoveReason::BalanceReplicas);
+            }
+        }
+    }
+
+    fn can_balance(&self) -> bool {
+        self.can_move() && self.moving < self.limits.max_balancing
+    }
+
+    /// The shortest way from `source` to a node with at least two replicas less; closes what it
+    /// has searched when there is none.
+    fn find_augmenting_path(
+        &self,
+        source: NodeIndex,
+        hosted: &[Vec<GroupIndex>],
+        is_exhausted: &mut [bool],
+    ) -> Vec<Hop> {
+        let load = self.nodes[source].load;
+        let mut unvisited = vec![Vec::new(); self.zones];
+        for node in 0..self.nodes.len() {
+            if node != source && !is_exhausted[node] && self.can_receive(node) {
+                unvisited[self.nodes[node].zone].push(node);
+            }
+        }
+        let mut reached_by: Vec<Option<Hop>> = vec![None; self.nodes.len()];
+        let mut queue = vec![source];
+        let mut next = 0;
+        while let Some(&from) = queue.get(next) {
+            next += 1;
+            let seen = queue.len();
+            for &index in &hosted[from] {
+                self.visit(index, from, &mut unvisited, &mut |hop: Hop| {
+                    reached_by[hop.to] = Some(hop);
+                    queue.push(hop.to);
+                });
+            }
+            let less_loaded =
+                queue[seen..].iter().filter(|node| self.nodes[**node].load + 2 <= load);
+            if let Some(&end) = less_loaded.min_by_key(|node| self.nodes[**node].load) {
+                return reconstruct_path(end, &reached_by);
+            }
+        }
+        for node in queue {
+            is_exhausted[node] = true;
+        }
+        Vec::new()
+    }
+
+    /// Tells to which unvisited nodes the group's replica at `from` may go.
+    fn visit(
+        &self,
+        index: GroupIndex,
+        from: NodeIndex,
+        unvisited: &mut [Vec<NodeIndex>],
+        on_visit: &mut impl FnMut(Hop),
+    ) {
+        let group = &self.groups[index];
+        if group.is_changed {
+            return;
+        }
+        let source_zone = self.nodes[from].zone;
+        let in_zone = |zone: usize| {
+            group.target.iter().filter(|node| self.nodes[**node].zone == zone).count()
+        };
+        let in_source_zone = in_zone(source_zone);
+        for (zone, nodes) in unvisited.iter_mut().enumerate() {
+            // No zone may come to hold more of the group than the one it leaves.
+            if nodes.is_empty() || (zone != source_zone && in_zone(zone) + 1 > in_source_zone) {
+                continue;
+            }
+            nodes.retain(|node| {
+                let is_member = group.target.contains(node);
+                if !is_member {
+                    on_visit(Hop { group: index, from, to: *node });
+                }
+                is_member
+            });
+        }
+    }
+}
+
+fn reconstruct_path(end: NodeIndex, reached_by: &[Option<Hop>]) -> Vec<Hop> {
+    let mut path = Vec::new();
+    let mut current = end;
+    while let Some(hop) = reached_by[current] {
+        path.push(hop);
+        current = hop.from;
+    }
+    path.reverse();
+    path
+}

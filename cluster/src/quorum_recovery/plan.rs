@@ -1,0 +1,277 @@
+//! Which groups have lost their quorum and what becomes of them. Pure.
+
+use std::collections::BTreeSet;
+
+use heliograph_storage::GroupId;
+use heliograph_transport::NodeId;
+use serde::Serialize;
+
+use super::{RecoveryError, ReplicaReport, Survey};
+use crate::{
+    integrity::inspect::group_name,
+    metadata::group_ids::METADATA_GROUP,
+    raft::{incarnation_of, node_of},
+};
+
+/// How far above every term that survivors have heard of the forced term is: lost nodes that were
+/// alone may have counted on in vain elections, and one term never has two leaders.
+const FORCED_TERM_OFFSET: u64 = 1_000;
+
+/// What becomes of one group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct GroupPlan {
+    /// `meta` or `shard 3`.
+    pub name: String,
+    /// The group.
+    #[serde(skip)]
+    pub group: GroupId,
+    /// Whether it has lost its quorum: then its voters are the survivors from now on.
+    pub lost_quorum: bool,
+    /// The survivor with the longest log: what it holds is what is kept.
+    #[serde(rename = "kept_from")]
+    pub source_node: NodeId,
+    /// The voters that survive.
+    pub survivors: Vec<NodeId>,
+    /// The voters that are lost.
+    pub lost: Vec<NodeId>,
+    /// The term of the forced entry.
+    pub forced_term: u64,
+    /// What each survivor holds, the longest log first.
+    #[serde(rename = "holdings")]
+    pub replica_reports: Vec<ReplicaReport>,
+    /// The survivors' Raft ids.
+    #[serde(skip)]
+    pub(super) voters: BTreeSet<u64>,
+    /// Surviving replicas without a vote, by Raft id.
+    #[serde(skip)]
+    pub(super) learners: BTreeSet<u64>,
+}
+
+/// What becomes of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RecoveryPlan {
+    /// The nodes that go on.
+    pub survivors: Vec<NodeId>,
+    /// The nodes that are struck out for ever.
+    pub removed: Vec<NodeId>,
+    /// Meta first, then the shards.
+    pub groups: Vec<GroupPlan>,
+}
+
+impl RecoveryPlan {
+    /// The groups that have lost their quorum.
+    pub fn lost_groups(&self) -> impl Iterator<Item = &GroupPlan> {
+        self.groups.iter().filter(|group| group.lost_quorum)
+    }
+
+    /// What becomes of the registry.
+    pub(super) fn meta(&self) -> &GroupPlan {
+        &self.groups[0]
+    }
+}
+
+/// Plans the recovery of a cluster of which `survivors` are left.
+///
+/// # Errors
+/// When it is not needed, or not possible.
+pub fn plan(survey: &Survey, survivors: &[NodeId]) -> Result<RecoveryPlan, RecoveryError> {
+    let topology = &survey.topology;
+    if let Some(unknown) = survivors.iter().find(|node| topology.member(**node).is_none()) {
+        return Err(RecoveryError::UnknownNode(*unknown));
+    }
+    let removed = topology.members.iter().map(|member| member.id);
+    let removed: Vec<_> = removed.filter(|node| !survivors.contains(node)).collect();
+    let shards = topology.shards().map(crate::metadata::group_ids::group_of);
+    let groups: Result<Vec<_>, _> = std::iter::once(METADATA_GROUP)
+        .chain(shards)
+        .map(|group| group_plan(group, survey.groups.get(&group)))
+        .collect();
+    let plan = RecoveryPlan { survivors: survivors.to_vec(), removed, groups: groups? };
+    if plan.lost_groups().next().is_none() {
+        return Err(RecoveryError::QuorumNotLost);
+    }
+    if !plan.meta().lost_quorum && can_elect_without_source(plan.meta()) {
+        return Err(RecoveryError::TooManyMetadataSurvivors);
+    }
+    Ok(plan)
+}
+
+fn group_plan(
+    group: GroupId,
+    replica_reports: Option<&Vec<ReplicaReport>>,
+) -> Result<GroupPlan, RecoveryError> {
+    let no_survivor = || RecoveryError::NoSurvivor { group: group_name(group) };
+    let replica_reports = replica_reports.ok_or_else(no_survivor)?;
+    // Who has no vote by its own word was never part of a quorum: what it holds may be old.
+    let is_voter = |report: &&ReplicaReport| {
+        report.voters.iter().flatten().any(|voter| node_of(*voter) == report.node)
+    };
+    let best = replica_reports.iter().find(is_voter).ok_or_else(no_survivor)?;
+    let reporting_nodes: BTreeSet<NodeId> =
+        replica_reports.iter().map(|report| report.node).collect();
+    let survives = |replica: &u64| reporting_nodes.contains(&node_of(*replica));
+    let all_voters: BTreeSet<u64> = best.voters.iter().flatten().copied().collect();
+    let voters: BTreeSet<u64> = all_voters.iter().copied().filter(survives).collect();
+    let term = replica_reports.iter().map(|report| report.term).max().unwrap_or(0);
+    let lost: BTreeSet<NodeId> = all_voters
+        .iter()
+        .filter(|replica| !survives(replica))
+        .map(|replica| node_of(*replica))
+        .collect();
+    Ok(GroupPlan {
+        name: group_name(group),
+        group,
+        lost_quorum: !is_quorum(&best.voters, &voters),
+        source_node: best.node,
+        survivors: voters.iter().map(|replica| node_of(*replica)).collect(),
+        lost: lost.into_iter().collect(),
+        forced_term: term + FORCED_TERM_OFFSET,
+        learners: best.learners.iter().copied().filter(survives).collect(),
+        replica_reports: replica_reports.clone(),
+        voters,
+    })
+}
+
+/// Whether `present` are a majority of each set of voters.
+fn is_quorum(voters: &[BTreeSet<u64>], present: &BTreeSet<u64>) -> bool {
+    voters.iter().all(|set| set.intersection(present).count() > set.len() / 2)
+}
+
+/// Whether the survivors of a group could elect a leader without the one whose log is written to:
+/// what is written there could then be outvoted.
+fn can_elect_without_source(group: &GroupPlan) -> bool {
+    let mut others = group.voters.clone();
+    others.retain(|replica| node_of(*replica) != group.source_node);
+    let best = group.replica_reports.iter().find(|report| report.node == group.source_node);
+    best.is_some_and(|best| is_quorum(&best.voters, &others))
+}
+
+impl GroupPlan {
+    /// The surviving voters: node and incarnation.
+    pub(super) fn surviving_voters(&self) -> Vec<(NodeId, u32)> {
+        self.voters.iter().map(|voter| (node_of(*voter), incarnation_of(*voter))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        metadata::{
+            group_placement::Placement,
+            member::Member,
+            topology::{ClusterSettings, Topology},
+        },
+        raft::raft_id,
+    };
+
+    fn node(id: u16) -> NodeId {
+        NodeId(id)
+    }
+
+    fn raft_ids(nodes: &[u16]) -> BTreeSet<u64> {
+        nodes.iter().map(|id| raft_id(node(*id), 0)).collect()
+    }
+
+    fn replica_report(id: u16, last: (u64, u64), voters: &[u16]) -> ReplicaReport {
+        ReplicaReport {
+            node: node(id),
+            last_term: last.0,
+            last_index: last.1,
+            applied_index: 1,
+            term: last.0,
+            voters: vec![raft_ids(voters)],
+            learners: BTreeSet::new(),
+        }
+    }
+
+    /// Five nodes; meta on all, one shard on 1, 2, 3.
+    fn survey(meta: Vec<ReplicaReport>, shard: Vec<ReplicaReport>) -> Survey {
+        let ids: Vec<_> = (1..=5).map(node).collect();
+        let member = |id: &NodeId| Member::initial(*id, format!("n{id}:1"), String::new());
+        let topology = Topology {
+            version: 1,
+            members: ids.iter().map(member).collect(),
+            metadata: Placement::initial(&ids),
+            shards: vec![Placement::initial(&ids[..3])],
+            settings: ClusterSettings::default(),
+            features: 0,
+        };
+        let mut groups = std::collections::BTreeMap::from([(METADATA_GROUP, meta)]);
+        if !shard.is_empty() {
+            groups.insert(GroupId(1), shard);
+        }
+        Survey { groups, topology }
+    }
+
+    const ALL_NODES: [u16; 5] = [1, 2, 3, 4, 5];
+
+    #[test]
+    fn lost_group_recovers_from_longest_log() {
+        let meta =
+            vec![replica_report(2, (4, 9), &ALL_NODES), replica_report(1, (4, 8), &ALL_NODES)];
+        let shard =
+            vec![replica_report(1, (7, 50), &[1, 2, 3]), replica_report(2, (7, 49), &[1, 2, 3])];
+        let plan = plan(&survey(meta, shard), &[node(1), node(2)]).unwrap();
+        assert_eq!(plan.removed, [node(3), node(4), node(5)]);
+        let meta = plan.meta();
+        assert!(meta.lost_quorum);
+        assert_eq!((meta.source_node, meta.forced_term), (node(2), 4 + FORCED_TERM_OFFSET));
+        assert_eq!(meta.survivors, [node(1), node(2)]);
+        assert_eq!(meta.lost, [node(3), node(4), node(5)]);
+        let shard = &plan.groups[1];
+        assert!(!shard.lost_quorum, "two of its three voters are left");
+        assert_eq!(plan.lost_groups().count(), 1);
+    }
+
+    #[test]
+    fn metadata_with_quorum_is_forced_only_if_source_cannot_be_outvoted() {
+        let shard = || vec![replica_report(1, (7, 50), &[1, 2, 3])];
+        let three = || [1, 4, 5].map(|id| replica_report(id, (4, 9), &ALL_NODES)).to_vec();
+        let plan_of = |survey: &Survey, nodes: &[u16]| {
+            plan(survey, &nodes.iter().map(|id| node(*id)).collect::<Vec<_>>())
+        };
+        let recovered = plan_of(&survey(three(), shard()), &[1, 4, 5]).unwrap();
+        assert!(!recovered.meta().lost_quorum);
+        assert!(recovered.groups[1].lost_quorum);
+        let mut four = three();
+        four.push(replica_report(3, (4, 9), &ALL_NODES));
+        let mut survey = survey(four, shard());
+        survey.groups.insert(GroupId(1), vec![replica_report(3, (1, 1), &[1, 2, 3])]);
+        let rejected = plan_of(&survey, &[1, 3, 4, 5]);
+        assert!(matches!(rejected, Err(RecoveryError::TooManyMetadataSurvivors)), "{rejected:?}");
+    }
+
+    #[test]
+    fn unnecessary_or_impossible_recovery_is_rejected() {
+        let three = || [1, 2, 3].map(|id| replica_report(id, (4, 9), &ALL_NODES)).to_vec();
+        let shard = || [1, 2].map(|id| replica_report(id, (1, 1), &[1, 2, 3])).to_vec();
+        let nodes = [node(1), node(2), node(3)];
+        let not_needed = plan(&survey(three(), shard()), &nodes);
+        assert!(matches!(not_needed, Err(RecoveryError::QuorumNotLost)), "{not_needed:?}");
+        let no_survivor = plan(&survey(three(), vec![]), &nodes);
+        assert!(matches!(no_survivor, Err(RecoveryError::NoSurvivor { .. })), "{no_survivor:?}");
+        let unknown = plan(&survey(three(), shard()), &[node(1), node(9)]);
+        assert!(matches!(unknown, Err(RecoveryError::UnknownNode(NodeId(9)))), "{unknown:?}");
+    }
+
+    #[test]
+    fn non_voter_is_not_chosen_as_source() {
+        let meta = vec![replica_report(1, (4, 8), &ALL_NODES)];
+        let shard =
+            vec![replica_report(4, (9, 99), &[1, 2, 3]), replica_report(1, (7, 50), &[1, 2, 3])];
+        let plan = plan(&survey(meta, shard), &[node(1), node(4)]).unwrap();
+        assert_eq!(plan.groups[1].source_node, node(1));
+        assert_eq!(plan.groups[1].survivors, [node(1)]);
+    }
+
+    #[test]
+    fn joint_consensus_needs_majority_of_both_voter_sets() {
+        let mut joint = replica_report(1, (7, 50), &[1, 2, 3]);
+        joint.voters.push(raft_ids(&[1, 4, 5]));
+        let second = ReplicaReport { node: node(2), ..joint.clone() };
+        let meta = [1, 2].map(|id| replica_report(id, (4, 9), &ALL_NODES)).to_vec();
+        let plan = plan(&survey(meta, vec![joint, second]), &[node(1), node(2)]).unwrap();
+        assert!(plan.groups[1].lost_quorum);
+    }
+}

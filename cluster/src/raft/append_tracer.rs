@@ -1,0 +1,94 @@
+//! When entries came to this replica's disk, while messages are followed ([`crate::node::traces`]).
+
+use std::collections::VecDeque;
+
+use heliograph_contracts::{AttributeValue, TraceStage};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{
+    machine::Command,
+    model::ShardId,
+    node::traces::{ActiveSpan, Tracer},
+};
+
+/// Entries remembered until they are applied. More wait only where a follower is far behind.
+const MAX_TRACKED_ENTRIES: usize = 1024;
+
+struct TrackedEntry {
+    index: u64,
+    appended_at: Instant,
+    durable_at: Option<Instant>,
+    /// The messages in it that are followed, once it was applied before it was durable: a majority had it.
+    messages: Vec<ActiveSpan>,
+}
+
+/// See the module.
+pub(crate) struct AppendTracer {
+    tracer: Tracer,
+    shard: ShardId,
+    entries: Mutex<VecDeque<TrackedEntry>>,
+}
+
+impl AppendTracer {
+    pub(crate) fn new(tracer: Tracer, shard: ShardId) -> Self {
+        Self { tracer, shard, entries: Mutex::default() }
+    }
+
+    /// An entry is on its way to the disk.
+    pub(super) fn on_appended(&self, index: u64) {
+        let mut entries = self.entries.lock();
+        // Those of a leader that was not followed in the end.
+        while entries.back().is_some_and(|entry| entry.index >= index) {
+            entries.pop_back();
+        }
+        if entries.len() == MAX_TRACKED_ENTRIES {
+            entries.pop_front();
+        }
+        let appended_at = Instant::now();
+        entries.push_back(TrackedEntry {
+            index,
+            appended_at,
+            durable_at: None,
+            messages: Vec::new(),
+        });
+    }
+
+    /// All entries up to `index` are on the disk.
+    pub(super) fn on_durable(&self, index: u64) {
+        let now = Instant::now();
+        let mut entries = self.entries.lock();
+        let synced = entries.iter_mut().rev().skip_while(|entry| entry.index > index);
+        for entry in synced.take_while(|entry| entry.durable_at.is_none()) {
+            entry.durable_at = Some(now);
+            self.emit_spans(entry);
+        }
+    }
+
+    /// An entry was applied: these messages were in it.
+    pub(super) fn on_applied(&self, index: u64, commands: &[Command]) {
+        let mut entries = self.entries.lock();
+        while entries.front().is_some_and(|entry| entry.index < index && entry.durable_at.is_some())
+        {
+            entries.pop_front();
+        }
+        let Some(entry) = entries.iter_mut().find(|entry| entry.index == index) else { return };
+        let messages = commands.iter().filter_map(|command| match command {
+            Command::Enqueue(enqueue) => {
+                let trace = self.tracer.start_span(enqueue.fingerprint)?;
+                Some(trace.with_attribute("shard", AttributeValue::Number(self.shard.0.into())))
+            }
+            _ => None,
+        });
+        entry.messages.extend(messages);
+        self.emit_spans(entry);
+    }
+
+    /// Tells of a step's messages, once all is known.
+    fn emit_spans(&self, entry: &mut TrackedEntry) {
+        let Some(durable_at) = entry.durable_at else { return };
+        for trace in entry.messages.drain(..) {
+            trace.record(TraceStage::Disk, durable_at - entry.appended_at, durable_at.elapsed());
+        }
+    }
+}

@@ -1,0 +1,549 @@
+//! openraft's log over [`LogStore`].
+//!
+//! A payload on disk is: nothing for a blank entry; the command batch itself (its first byte is the
+//! batch version, below 0x80); or [`MEMBERSHIP_TAG`] and the membership as MessagePack.
+//!
+//! A vote on disk is its MessagePack, and for a replica that is not as formed the pair of it and the
+//! replica's incarnation: that tells whose log this is. Raft saves a vote before it takes any entry.
+//! With `Feature::RollbackDetection`, the record is a triple: vote, incarnation and [`AppliedHistory`].
+
+use std::{
+    fmt::Debug,
+    io,
+    ops::{Bound, RangeBounds},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use heliograph_storage::{
+    Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback,
+};
+use openraft::{
+    EntryPayload, LogState, RaftLogReader,
+    entry::RaftEntry,
+    storage::{IOFlushed, RaftLogStorage},
+};
+use parking_lot::Mutex;
+use tokio::{sync::oneshot, time::Instant};
+
+use super::{
+    append_tracer::AppendTracer,
+    history::AppliedHistory,
+    types::{CommittedLeaderId, Entry, EntryData, LogId, Payload, TypeConfig, Vote},
+};
+use crate::{metadata::group_ids::shard_of, node::traces::Tracer};
+
+/// Leads a membership payload; command batches begin with a version below it.
+const MEMBERSHIP_TAG: u8 = 0x80;
+
+/// How many bytes of entries one read brings at most. 1 MiB: a quarter of a frame, so that an
+/// append request with its headers always fits one.
+const MAX_READ_BYTES: usize = 1024 * 1024;
+
+/// Minimum time between two saves of a history that only grew within its last term. Nothing waits
+/// for such a save, but it costs a sync on an otherwise idle disk.
+const HISTORY_SAVE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The contents of a group's vote record.
+#[derive(Default)]
+struct VoteRecord {
+    vote: Option<Vote>,
+    history: AppliedHistory,
+    saved_at: Option<Instant>,
+    /// Whether the replica has stopped. A later write would recreate a dropped group.
+    is_closed: bool,
+}
+
+/// One group's part of the node's log.
+#[derive(Clone)]
+pub(crate) struct GroupLog {
+    store: Arc<dyn LogStore>,
+    group: GroupId,
+    incarnation: u32,
+    appended_bytes: Arc<AtomicU64>,
+    record: Arc<Mutex<VoteRecord>>,
+    /// Whether the history is written to disk. Release 0.2.0 cannot read it.
+    saves_history: Arc<AtomicBool>,
+    /// While messages are followed.
+    append_tracer: Option<Arc<AppendTracer>>,
+}
+
+impl Debug for GroupLog {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("GroupLog").field(&self.group).finish()
+    }
+}
+
+impl GroupLog {
+    pub(crate) fn new(store: Arc<dyn LogStore>, group: GroupId, incarnation: u32) -> Self {
+        // An unreadable record is reported when Raft reads the vote.
+        let stored = store.group(group).vote.and_then(|bytes| decode_record(&bytes).ok());
+        let (vote, history) =
+            stored.map_or((None, None), |(vote, _, history)| (Some(vote), history));
+        let saves_history = Arc::new(AtomicBool::new(history.is_some()));
+        let record =
+            VoteRecord { vote, history: history.unwrap_or_default(), ..Default::default() };
+        Self {
+            store,
+            group,
+            incarnation,
+            appended_bytes: Arc::default(),
+            record: Arc::new(Mutex::new(record)),
+            saves_history,
+            append_tracer: None,
+        }
+    }
+
+    /// Makes the log save its history as soon as `flag` is set, unless it does so already.
+    pub(crate) fn with_history_flag(self, flag: &Arc<AtomicBool>) -> Self {
+        if self.saves_history() { self } else { Self { saves_history: Arc::clone(flag), ..self } }
+    }
+
+    /// Returns whether the history is written to disk.
+    pub(crate) fn saves_history(&self) -> bool {
+        self.saves_history.load(Ordering::Relaxed)
+    }
+
+    /// Returns the summary of the applied entries, including those applied before a restart.
+    pub(crate) fn history(&self) -> AppliedHistory {
+        self.record.lock().history.clone()
+    }
+
+    /// Adds an applied entry to the history, and saves the history in the background when due.
+    pub(super) fn record_applied(&self, log_id: &LogId, commands: Option<&[u8]>) {
+        let mut record = self.record.lock();
+        let is_significant = record.history.record(position(log_id), commands);
+        let is_due = || record.saved_at.is_none_or(|at| at.elapsed() >= HISTORY_SAVE_INTERVAL);
+        if self.saves_history() && !record.is_closed && (is_significant || is_due()) {
+            record.saved_at = Some(Instant::now());
+            // A failed write also fails the next append, which reports it.
+            self.write_record(&record, Box::new(drop));
+        }
+    }
+
+    /// Stops saving the history in the background.
+    pub(crate) fn close_history(&self) {
+        self.record.lock().is_closed = true;
+    }
+
+    /// Queues a write of the vote record. The caller holds its lock, which orders the writes.
+    fn write_record(&self, record: &VoteRecord, done: WriteCallback) {
+        let Some(vote) = &record.vote else { return };
+        let history = self.saves_history().then_some(&record.history);
+        self.store.save_vote(self.group, encode_record(vote, self.incarnation, history), done);
+    }
+
+    /// Returns whether this replica has accepted another leader for the term of `leader`.
+    ///
+    /// Raft elects one leader per term, so this happens only if a voter has forgotten its vote.
+    pub(crate) fn has_other_leader(&self, leader: &Vote) -> bool {
+        self.record.lock().vote.is_some_and(|local| {
+            let is_same_term = local.leader_id.term == leader.leader_id.term;
+            local.committed
+                && leader.committed
+                && is_same_term
+                && local.leader_id != leader.leader_id
+        })
+    }
+
+    /// Returns the term of the last vote, or 0.
+    pub(crate) fn term(&self) -> u64 {
+        self.record.lock().vote.map_or(0, |vote| vote.leader_id.term)
+    }
+
+    /// Returns the term of the entry at `index`, or `None` if the log does not hold that entry.
+    pub(crate) async fn term_at(&self, index: u64) -> Result<Option<u64>, Error> {
+        match self.store.read(self.group, index..index.saturating_add(1), 1).await {
+            Err(Error::Purged { .. }) => Ok(None),
+            entries => Ok(entries?.first().map(|entry| entry.position.term)),
+        }
+    }
+
+    /// The same, with followed messages told of.
+    pub(crate) fn with_tracer(self, tracer: Option<&Tracer>) -> Self {
+        let append_tracer = tracer.zip(shard_of(self.group));
+        let append_tracer =
+            append_tracer.map(|(tracer, shard)| Arc::new(AppendTracer::new(tracer.clone(), shard)));
+        Self { append_tracer, ..self }
+    }
+
+    /// Where followed messages are told of, if they are.
+    pub(super) fn append_tracer(&self) -> Option<&AppendTracer> {
+        self.append_tracer.as_deref()
+    }
+
+    /// What `store` holds of `group`, as the replica that wrote it.
+    pub(crate) fn open_existing(
+        store: Arc<dyn LogStore>,
+        group: GroupId,
+    ) -> Result<Self, io::Error> {
+        let incarnation = Self::stored_incarnation(store.as_ref(), group)?.unwrap_or(0);
+        Ok(Self::new(store, group, incarnation))
+    }
+
+    /// The incarnation of the replica that wrote what `store` holds of `group`; `None` for a
+    /// pristine one.
+    pub(crate) fn stored_incarnation(
+        store: &dyn LogStore,
+        group: GroupId,
+    ) -> Result<Option<u32>, io::Error> {
+        let state = store.group(group);
+        match state.vote {
+            Some(bytes) => Ok(Some(decode_record(&bytes)?.1)),
+            None => Ok(state.last.map(|_| 0)),
+        }
+    }
+
+    /// Bytes of payload appended since this handle's group was opened.
+    pub(crate) fn appended_bytes(&self) -> u64 {
+        self.appended_bytes.load(Ordering::Relaxed)
+    }
+
+    /// About how many bytes the entries after `index` take.
+    pub(crate) fn bytes_after(&self, index: u64) -> u64 {
+        self.store.bytes_after(self.group, index)
+    }
+
+    /// The index of the last entry that is not among the last `bytes` bytes; 0 where all are.
+    pub(crate) fn index_before(&self, bytes: u64) -> u64 {
+        self.store.index_before_tail(self.group, bytes)
+    }
+
+    /// Whether nothing was ever written for the group here.
+    pub(crate) fn is_uninitialized(&self) -> bool {
+        let group = self.store.group(self.group);
+        group.vote.is_none() && group.last.is_none()
+    }
+
+    /// The last index the log holds or has purged.
+    pub(crate) fn last_index(&self) -> Option<u64> {
+        self.store.group(self.group).last.map(|position| position.index)
+    }
+
+    /// What the log holds of the group.
+    pub(crate) fn state(&self) -> GroupLogState {
+        self.store.group(self.group)
+    }
+
+    /// How many records of the group are durable.
+    pub(crate) fn durable_records(&self) -> u64 {
+        self.store.durable_record_count(self.group)
+    }
+
+    /// Whether the log still takes writes.
+    pub(crate) fn is_healthy(&self) -> bool {
+        matches!(self.store.health(), StoreHealth::Healthy)
+    }
+
+    /// Appends entries of a term that no Raft ever had, as if `raft_id` had led it: see
+    /// [`crate::quorum_recovery`]. The caller is the only one who has the log open.
+    pub(crate) async fn force_append(
+        &self,
+        raft_id: u64,
+        term: u64,
+        payloads: Vec<Payload>,
+    ) -> Result<(), io::Error> {
+        let mut vote = Vote::new(term, raft_id);
+        // Led, not only stood for: entries of a term are its leader's.
+        vote.committed = true;
+        self.clone().save_vote(&vote).await?;
+        let next = self.last_index().map_or(0, |last| last + 1);
+        let entries: Result<Vec<_>, io::Error> = (next..)
+            .zip(payloads)
+            .map(|(index, payload)| {
+                let position = LogPosition { term, index };
+                Ok(LogEntry { position, payload: encode_payload(payload)? })
+            })
+            .collect();
+        let entries = entries?;
+        let appended = self.write_durably(|store, done| store.append(self.group, entries, done));
+        appended.await.map_err(io_error)
+    }
+
+    /// Makes an empty log begin behind `position`, as if `raft_id` had led its term and all entries up
+    /// to there were purged: see [`crate::backup`].
+    pub(crate) async fn initialize_at(
+        &self,
+        raft_id: u64,
+        position: &LogId,
+    ) -> Result<(), io::Error> {
+        let mut vote = Vote::new(*position.leader_id, raft_id);
+        vote.committed = true;
+        self.clone().save_vote(&vote).await?;
+        self.purge_up_to(position).await.map_err(io_error)
+    }
+
+    /// The last index that is purged.
+    pub(crate) fn purged_index(&self) -> Option<u64> {
+        self.store.group(self.group).purged.map(|position| position.index)
+    }
+
+    async fn write_durably(
+        &self,
+        write: impl FnOnce(&dyn LogStore, WriteCallback),
+    ) -> Result<(), Error> {
+        write_durably(self.store.as_ref(), write).await
+    }
+
+    /// Waits until all that was appended so far is durable here. An entry may be applied before,
+    /// once a majority of others has it.
+    pub(crate) async fn flush(&self) -> Result<(), Error> {
+        // Answers of a group come in the order of its calls.
+        self.write_durably(|store, done| store.append(self.group, Vec::new(), done)).await
+    }
+
+    /// Lets the log begin behind `snapshot`, durably, unless it holds that position: rows that are applied
+    /// up to `applied` are about to be replaced by those of the snapshot. What else the log has behind
+    /// `applied` is in the snapshot, or was never committed. A log that ends before `applied` lost its end, and
+    /// stays as it is.
+    pub(crate) async fn align_with_snapshot(
+        &self,
+        snapshot: Option<LogId>,
+        applied: Option<LogId>,
+    ) -> Result<(), io::Error> {
+        let Some(snapshot) = snapshot.filter(|_| snapshot > applied) else { return Ok(()) };
+        let last = self.state().last.map(|last| last.index);
+        if self.purged_index().is_some_and(|purged| purged >= snapshot.index)
+            || last < applied.map(|applied| applied.index)
+        {
+            return Ok(());
+        }
+        let mut log = self.clone();
+        let entries = log.limited_get_log_entries(snapshot.index, snapshot.index + 1).await?;
+        if entries.first().is_some_and(|entry| entry.log_id == snapshot) {
+            return Ok(());
+        }
+        log.truncate_after(applied).await?;
+        self.purge_up_to(&snapshot).await.map_err(io_error)
+    }
+
+    /// Forgets entries up to `upto`, durably.
+    pub(crate) async fn purge_up_to(&self, up_to: &LogId) -> Result<(), Error> {
+        let up_to = position(up_to);
+        self.write_durably(|store, done| store.purge(self.group, up_to, done)).await
+    }
+}
+
+/// Writes to the log and waits until that is durable.
+pub(crate) async fn write_durably(
+    store: &dyn LogStore,
+    write: impl FnOnce(&dyn LogStore, WriteCallback),
+) -> Result<(), Error> {
+    let (result_tx, result_rx) = oneshot::channel();
+    // The waiting side is gone only when the node is shutting down.
+    write(store, Box::new(move |result| drop(result_tx.send(result))));
+    result_rx.await.unwrap_or(Err(Error::Closed))
+}
+
+/// openraft speaks `io::Error`.
+pub(crate) fn io_error(error: Error) -> io::Error {
+    io::Error::other(error)
+}
+
+pub(crate) fn log_id(position: LogPosition) -> LogId {
+    LogId { leader_id: CommittedLeaderId::new(position.term), index: position.index }
+}
+
+pub(crate) fn position(log_id: &LogId) -> LogPosition {
+    LogPosition { term: *log_id.leader_id, index: log_id.index }
+}
+
+fn encode_record(vote: &Vote, incarnation: u32, history: Option<&AppliedHistory>) -> Bytes {
+    let bytes = match (incarnation, history) {
+        (_, Some(history)) => rmp_serde::to_vec(&(vote, incarnation, history)),
+        (0, None) => rmp_serde::to_vec(vote),
+        (_, None) => rmp_serde::to_vec(&(vote, incarnation)),
+    };
+    bytes.expect("plain data encodes into memory").into()
+}
+
+fn decode_record(bytes: &[u8]) -> Result<(Vote, u32, Option<AppliedHistory>), io::Error> {
+    let triple = rmp_serde::from_slice(bytes);
+    triple
+        .or_else(|_| rmp_serde::from_slice(bytes).map(|vote| (vote, 0, None)))
+        .or_else(|_| {
+            rmp_serde::from_slice(bytes).map(|(vote, incarnation)| (vote, incarnation, None))
+        })
+        .map_err(io::Error::other)
+}
+
+pub(super) fn encode_payload(payload: Payload) -> Result<Bytes, io::Error> {
+    match payload {
+        EntryPayload::Blank => Ok(Bytes::new()),
+        EntryPayload::Normal(EntryData(bytes)) => Ok(bytes),
+        EntryPayload::Membership(membership) => {
+            let mut bytes = BytesMut::new().writer();
+            bytes.get_mut().put_u8(MEMBERSHIP_TAG);
+            rmp_serde::encode::write(&mut bytes, &membership).map_err(io::Error::other)?;
+            Ok(bytes.into_inner().freeze())
+        }
+    }
+}
+
+pub(super) fn decode_payload(bytes: Bytes) -> Result<Payload, io::Error> {
+    match bytes.first() {
+        None => Ok(EntryPayload::Blank),
+        Some(&MEMBERSHIP_TAG) => {
+            let membership = rmp_serde::from_slice(&bytes[1..]).map_err(io::Error::other)?;
+            Ok(EntryPayload::Membership(membership))
+        }
+        Some(_) => Ok(EntryPayload::Normal(EntryData(bytes))),
+    }
+}
+
+fn encode_entry(entry: Entry) -> Result<LogEntry, io::Error> {
+    Ok(LogEntry { position: position(&entry.log_id), payload: encode_payload(entry.payload)? })
+}
+
+fn decode_entry(entry: LogEntry) -> Result<Entry, io::Error> {
+    Ok(Entry::new(log_id(entry.position), decode_payload(entry.payload)?))
+}
+
+/// Reads the input as an entry's payload; one that decodes encodes to a payload that says the same.
+#[cfg(any(test, fuzzing))]
+pub(crate) fn fuzz(input: &[u8]) {
+    let Ok(payload) = decode_payload(Bytes::copy_from_slice(input)) else { return };
+    let encoded = encode_payload(payload).expect("what was read is written");
+    let decoded = decode_payload(encoded.clone()).expect("and read");
+    assert_eq!(encode_payload(decoded).expect("again"), encoded);
+    if let Ok(applied) = super::applied::AppliedState::decode(input) {
+        let _ = applied.snapshot_meta();
+    }
+}
+
+impl RaftLogReader<TypeConfig> for GroupLog {
+    async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
+    where
+        RB: RangeBounds<u64> + Clone + Debug + Send,
+    {
+        let from = match range.start_bound() {
+            Bound::Included(index) => *index,
+            Bound::Excluded(index) => index + 1,
+            Bound::Unbounded => 0,
+        };
+        let to = match range.end_bound() {
+            Bound::Included(index) => index + 1,
+            Bound::Excluded(index) => *index,
+            Bound::Unbounded => u64::MAX,
+        };
+        // This call has to answer the whole range; openraft bounds the range where it can be long.
+        let mut entries = Vec::new();
+        let mut next = from;
+        while next < to {
+            let batch = match self.store.read(self.group, next..to, MAX_READ_BYTES).await {
+                Err(Error::Purged { purged }) => {
+                    // openraft asks for what there is of a range.
+                    next = purged + 1;
+                    continue;
+                }
+                batch => batch.map_err(io_error)?,
+            };
+            let Some(last) = batch.last() else { break };
+            next = last.position.index + 1;
+            for entry in batch {
+                entries.push(decode_entry(entry)?);
+            }
+        }
+        Ok(entries)
+    }
+
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, io::Error> {
+        let entries = self.store.read(self.group, start..end, MAX_READ_BYTES).await;
+        entries.map_err(io_error)?.into_iter().map(decode_entry).collect()
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+        let vote = self.store.group(self.group).vote;
+        vote.map(|bytes| Ok(decode_record(&bytes)?.0)).transpose()
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for GroupLog {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+        let group = self.store.group(self.group);
+        Ok(LogState {
+            last_purged_log_id: group.purged.map(log_id),
+            last_log_id: group.last.map(log_id),
+        })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let saved = self.write_durably(|_, done| {
+            let mut record = self.record.lock();
+            record.vote = Some(*vote);
+            self.write_record(&record, done);
+        });
+        saved.await.map_err(io_error)
+    }
+
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = Entry> + Send,
+        I::IntoIter: Send,
+    {
+        let entries: Vec<_> =
+            entries.into_iter().map(encode_entry).collect::<Result<_, io::Error>>()?;
+        let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
+        self.appended_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        let last = entries.last().map_or(0, |entry| entry.position.index);
+        let append_tracer = self.append_tracer.clone();
+        if let Some(append_tracer) = &append_tracer {
+            entries.iter().for_each(|entry| append_tracer.on_appended(entry.position.index));
+        }
+        let done: WriteCallback = Box::new(move |result| {
+            if let Some(append_tracer) = append_tracer.filter(|_| result.is_ok()) {
+                append_tracer.on_durable(last);
+            }
+            callback.io_completed(result.map_err(io_error));
+        });
+        self.store.append(self.group, entries, done);
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
+        let index = last_log_id.map(|log_id| log_id.index);
+        let truncated =
+            self.write_durably(|store, done| store.truncate_after(self.group, index, done));
+        truncated.await.map_err(io_error)
+    }
+
+    async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
+        self.purge_up_to(&log_id).await.map_err(io_error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vote_record_round_trips_incarnation_and_history() {
+        let vote = Vote::new(3, 1 << 32);
+        let plain = encode_record(&vote, 0, None);
+        assert_eq!(plain.as_ref(), rmp_serde::to_vec(&vote).unwrap(), "as version 1 wrote");
+        assert_eq!(decode_record(&plain).unwrap(), (vote, 0, None));
+        assert_eq!(decode_record(&encode_record(&vote, 7, None)).unwrap(), (vote, 7, None));
+        let history = AppliedHistory::from_entries(&[(3, "a")]);
+        let full = encode_record(&vote, 0, Some(&history));
+        assert_eq!(decode_record(&full).unwrap(), (vote, 0, Some(history)));
+        assert!(decode_record(&[0xC1]).is_err());
+    }
+}

@@ -1,0 +1,517 @@
+//! openraft's network over [`Network`].
+
+use std::{
+    future::Future,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{Stream, future::BoxFuture, stream::BoxStream};
+use heliograph_storage::{GroupId, SnapshotInfo, SnapshotStore};
+use heliograph_transport::{CallError, Lane, Network, NodeId};
+use openraft::{
+    EntryPayload, RaftNetworkFactory, RaftNetworkV2, Snapshot,
+    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
+    network::{RPCOption, stream_append_sequential},
+    raft::StreamAppendResult,
+};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::{sync::Semaphore, time::Instant};
+
+use super::{
+    blocking::spawn_blocking,
+    commit_piggyback::piggyback_commits,
+    follower_progress::{FollowerProgress, last_log_id, probe_request},
+    log_reversion::{FollowerAcks, RevertedReplicas},
+    rollback_gate::ReplicaGate,
+    rpc::{
+        self, AppendRequest, AppendResponse, RpcKind, RpcTarget, SnapshotBegin, SnapshotChunk,
+        SnapshotEnd, SnapshotOffset, SnapshotResponse, TransferRequest, TransferResponse,
+        VoteRequest, VoteResponse,
+    },
+    types::{CommittedLeaderId, Payload, TypeConfig, Vote, incarnation_of, node_of},
+};
+use crate::metadata::group_ids::METADATA_GROUP;
+
+/// Bytes of a snapshot in one call. 512 KiB: an eighth of a frame; at 10 MB/s a chunk takes 50 ms,
+/// far below any deadline.
+const CHUNK_BYTES: usize = 512 * 1024;
+/// How long one chunk may take. Generous: the bulk connection delays nobody.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What a peer takes in of one group at least, in bytes a second. What is not answered in its time is
+/// sent again, whole: with a heartbeat's time for a mebibyte a follower that is told much by all
+/// groups at once, or whose disk is slow, was told it twice. 512 KiB: 16 groups are 8 MiB.
+const MIN_PEER_BYTES_PER_SECOND: u64 = 512 * 1024;
+
+/// Makes one group's clients to its peers.
+#[derive(Clone)]
+pub(crate) struct GroupNetworkFactory {
+    pub(crate) network: Arc<dyn Network>,
+    pub(crate) group: GroupId,
+    pub(crate) snapshots: Arc<dyn SnapshotStore>,
+    /// How many snapshots the node may send at a time.
+    pub(crate) snapshot_permits: Arc<Semaphore>,
+    pub(crate) follower_acks: Arc<FollowerAcks>,
+    pub(crate) reverted: Arc<RevertedReplicas>,
+    /// While this is set, the group neither sends nor serves RPCs.
+    pub(crate) disk_stalled: Arc<AtomicBool>,
+    pub(crate) gate: ReplicaGate,
+}
+
+impl RaftNetworkFactory<TypeConfig> for GroupNetworkFactory {
+    type Network = GroupClient;
+
+    async fn new_client(&mut self, target: u64, _node: &openraft::EmptyNode) -> GroupClient {
+        GroupClient {
+            factory: self.clone(),
+            replica: target,
+            target: node_of(target),
+            incarnation: incarnation_of(target),
+            progress: FollowerProgress::default(),
+        }
+    }
+}
+
+/// One group's client to one peer.
+pub(crate) struct GroupClient {
+    factory: GroupNetworkFactory,
+    /// Its Raft id.
+    replica: u64,
+    target: NodeId,
+    incarnation: u32,
+    progress: FollowerProgress,
+}
+
+type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, SnapshotInfo>;
+
+fn rpc_error(error: &CallError) -> RPCError<TypeConfig> {
+    match error {
+        // The peer may have acted; Raft repeats and the peer recognises what it has.
+        CallError::DeadlineExceeded(_) => NetworkError::new(error).into(),
+        // Everything else calls for a pause.
+        _ => Unreachable::new(error).into(),
+    }
+}
+
+/// How long a peer may take for the bytes alone.
+fn transfer_timeout(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 * 1000 / MIN_PEER_BYTES_PER_SECOND)
+}
+
+fn payload_bytes(payload: &Payload) -> usize {
+    match payload {
+        EntryPayload::Normal(data) => data.0.len(),
+        _ => 0,
+    }
+}
+
+fn decode_error() -> RPCError<TypeConfig> {
+    Unreachable::from_string("the peer's answer is of a version this build does not know").into()
+}
+
+fn streaming_error(error: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
+    match error {
+        RPCError::Timeout(error) => error.into(),
+        RPCError::Unreachable(error) => error.into(),
+        RPCError::Network(error) => error.into(),
+        RPCError::RemoteError(error) => match error.source {},
+    }
+}
+
+impl GroupClient {
+    async fn call<A: DeserializeOwned>(
+        &self,
+        lane: Lane,
+        kind: RpcKind,
+        request: &impl Serialize,
+        size_hint: usize,
+        timeout: Duration,
+    ) -> Result<A, RPCError<TypeConfig>> {
+        if self.factory.disk_stalled.load(Ordering::SeqCst) {
+            return Err(Unreachable::from_string("the local disk is stalled").into());
+        }
+        if !self.factory.gate.allows(self.factory.network.as_ref(), self.target) {
+            let reason = "the peer has not confirmed this node's progress counter";
+            return Err(Unreachable::from_string(reason).into());
+        }
+        let target = RpcTarget { group: self.factory.group, incarnation: self.incarnation };
+        let request = rpc::encode_request(kind, target, request, size_hint);
+        let deadline = Instant::now() + timeout;
+        let response = self.factory.network.call(self.target, lane, request, deadline).await;
+        let response = response.map_err(|error| rpc_error(&error))?;
+        rpc::decode(&response).ok_or_else(decode_error)
+    }
+
+    async fn append(
+        &self,
+        request: &AppendRequest,
+        bytes: usize,
+        option: &RPCOption,
+    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
+        let timeout = option.hard_ttl() + transfer_timeout(bytes);
+        self.call(self.shared_lane(), RpcKind::Append, request, bytes, timeout).await
+    }
+
+    /// The answer to a request, where questions without its entries give it: the peer has them all,
+    /// or lacks what they follow on.
+    async fn probe(
+        &self,
+        request: &AppendRequest,
+        option: &RPCOption,
+    ) -> Result<Option<AppendResponse>, RPCError<TypeConfig>> {
+        if let Some(last) = last_log_id(request) {
+            let response = self.append(&probe_request(request, last), 0, option).await?;
+            if !matches!(response, AppendResponse::Conflict) {
+                return Ok(Some(response));
+            }
+        }
+        let Some(previous) = request.prev_log_id else { return Ok(None) };
+        let response = self.append(&probe_request(request, previous), 0, option).await?;
+        Ok((!response.is_success()).then_some(response))
+    }
+
+    /// Whether the peer lacks what it had confirmed. An answer may be older than what was confirmed: it is
+    /// asked once more.
+    async fn is_reverted(
+        &self,
+        request: &AppendRequest,
+        option: &RPCOption,
+    ) -> Result<bool, RPCError<TypeConfig>> {
+        let previous = request
+            .prev_log_id
+            .filter(|_| self.factory.follower_acks.has_acked(self.replica, request));
+        let Some(previous) = previous else { return Ok(false) };
+        let response = self.append(&probe_request(request, previous), 0, option).await?;
+        Ok(matches!(response, AppendResponse::Conflict))
+    }
+
+    fn shared_lane(&self) -> Lane {
+        Lane::Shared(self.factory.group.0)
+    }
+
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+        info: &SnapshotInfo,
+    ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
+        // Whoever waits for long finds its snapshot replaced, and comes again with a newer one.
+        let _permit = self.factory.snapshot_permits.acquire().await.expect("nobody closes it");
+        let begin = SnapshotBegin { vote, applied: info.applied.clone(), bytes: info.bytes };
+        let response = self.call_bulk(RpcKind::SnapshotBegin, &begin, 0);
+        let SnapshotOffset(mut offset) = response.await?;
+        while offset < info.bytes {
+            let (snapshots, source) = (Arc::clone(&self.factory.snapshots), info.clone());
+            let result =
+                spawn_blocking(move || snapshots.read_chunk(&source, offset, CHUNK_BYTES)).await;
+            let chunk: Bytes = result
+                .map_err(|error| StreamingError::from(Unreachable::<TypeConfig>::new(&error)))?;
+            let size_hint = chunk.len();
+            let request = SnapshotChunk { applied: info.applied.clone(), offset, chunk };
+            let SnapshotOffset(next) =
+                self.call_bulk(RpcKind::SnapshotChunk, &request, size_hint).await?;
+            if next <= offset {
+                return Err(
+                    Unreachable::<TypeConfig>::from_string("the peer refused a chunk").into()
+                );
+            }
+            offset = next;
+        }
+        let end = SnapshotEnd { vote, applied: info.applied.clone() };
+        self.call_bulk(RpcKind::SnapshotEnd, &end, 0).await
+    }
+
+    async fn call_bulk<A: DeserializeOwned>(
+        &self,
+        kind: RpcKind,
+        request: &impl Serialize,
+        size_hint: usize,
+    ) -> Result<A, StreamingError<TypeConfig>> {
+        let response = self.call(Lane::Bulk, kind, request, size_hint, CHUNK_TIMEOUT).await;
+        response.map_err(streaming_error)
+    }
+}
+
+type AppendResponses<'s> =
+    BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+
+impl RaftNetworkV2<TypeConfig> for GroupClient {
+    type SnapshotData = SnapshotInfo;
+
+    async fn append_entries(
+        &mut self,
+        rpc: AppendRequest,
+        option: RPCOption,
+    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
+        let bytes = rpc.entries.iter().map(|entry| payload_bytes(&entry.payload) + 32).sum();
+        let probe_response = match self.progress.should_probe(&rpc, bytes) {
+            true => self.probe(&rpc, &option).await?,
+            false => None,
+        };
+        let response = match probe_response {
+            Some(response) => response,
+            None => self.append(&rpc, bytes, &option).await?,
+        };
+        self.progress.on_response(last_log_id(&rpc), &response);
+        self.factory.follower_acks.on_response(self.replica, &rpc, &response);
+        if matches!(response, AppendResponse::Conflict) && self.is_reverted(&rpc, &option).await? {
+            self.factory.reverted.insert(self.factory.group, self.replica);
+            let reason = "the peer lacks what it had confirmed: it is to begin anew";
+            return Err(Unreachable::from_string(reason).into());
+        }
+        Ok(response)
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<AppendResponses<'s>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
+    {
+        match self.factory.group {
+            // Its followers act on what it commits.
+            METADATA_GROUP => stream_append_sequential(self, input, option),
+            _ => stream_append_sequential(self, piggyback_commits(input), option),
+        }
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest,
+        option: RPCOption,
+    ) -> Result<VoteResponse, RPCError<TypeConfig>> {
+        self.call(Lane::Urgent, RpcKind::Vote, &rpc, 0, option.hard_ttl()).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest,
+        option: RPCOption,
+    ) -> Result<VoteResponse, RPCError<TypeConfig>> {
+        self.call(Lane::Urgent, RpcKind::PreVote, &rpc, 0, option.hard_ttl()).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: GroupSnapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
+        tokio::select! {
+            biased; // a closed replication must not send one more chunk
+            closed = cancel => Err(closed.into()),
+            sent = self.send_snapshot(vote, &snapshot.snapshot) => sent,
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        req: TransferRequest,
+        option: RPCOption,
+    ) -> Result<TransferResponse, RPCError<TypeConfig>> {
+        self.call(Lane::Urgent, RpcKind::TransferLeader, &req, 0, option.hard_ttl()).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    //! What a follower is sent, by a leader that looks for the end of its log.
+
+    use std::sync::Arc;
+
+    use heliograph_storage::{MemorySnapshotDisk, MemorySnapshots};
+    use heliograph_transport::{Handler, NotifyError, PeerInfo};
+    use openraft::entry::RaftEntry as _;
+    use parking_lot::Mutex;
+
+    use super::*;
+    use crate::{
+        raft::types::{Entry, EntryData, LogId},
+        rpc::service_tag,
+    };
+
+    const TARGET: u64 = 2 << 32;
+    /// Of an entry.
+    const ENTRY_BYTES: usize = 4096;
+
+    /// A follower's log: so many entries of the leader's, and what it was sent.
+    #[derive(Default)]
+    struct FakeFollower {
+        last: Mutex<u64>,
+        /// Entries of each call.
+        sent: Mutex<Vec<usize>>,
+        /// The time that the last call had.
+        last_timeout: Mutex<Duration>,
+    }
+
+    impl FakeFollower {
+        fn with_last_index(last: u64) -> Arc<Self> {
+            Arc::new(Self { last: Mutex::new(last), ..Self::default() })
+        }
+
+        fn respond(&self, request: &AppendRequest) -> AppendResponse {
+            self.sent.lock().push(request.entries.len());
+            let mut last = self.last.lock();
+            if request.prev_log_id.is_some_and(|prev| prev.index > *last) {
+                return AppendResponse::Conflict;
+            }
+            *last = request.entries.last().map_or(*last, |entry| last.max(entry.log_id.index));
+            AppendResponse::Success
+        }
+    }
+
+    impl Network for FakeFollower {
+        fn local_id(&self) -> NodeId {
+            NodeId(1)
+        }
+
+        fn serve(&self, _: Arc<dyn Handler>) {}
+
+        fn set_peers(&self, _: Vec<(NodeId, String)>) {}
+
+        fn is_connected(&self, _: NodeId) -> bool {
+            true
+        }
+
+        fn peer_info(&self, _: NodeId) -> Option<PeerInfo> {
+            None
+        }
+
+        fn call(
+            &self,
+            _: NodeId,
+            _: Lane,
+            request: Bytes,
+            deadline: Instant,
+        ) -> BoxFuture<'static, Result<Bytes, CallError>> {
+            *self.last_timeout.lock() = deadline - Instant::now();
+            let (_, body) = service_tag::split(request).unwrap();
+            let (_, _, body) = rpc::decode_header(body).unwrap();
+            let response = self.respond(&rpc::decode(&body).unwrap());
+            Box::pin(std::future::ready(Ok(rpc::encode(&response))))
+        }
+
+        fn notify(&self, _: NodeId, _: Lane, _: Bytes) -> Result<(), NotifyError> {
+            Ok(())
+        }
+
+        fn shutdown(&self) -> BoxFuture<'static, ()> {
+            Box::pin(std::future::ready(()))
+        }
+    }
+
+    async fn client(follower: &Arc<FakeFollower>) -> GroupClient {
+        let network: Arc<dyn Network> = follower.clone();
+        let disk = MemorySnapshotDisk::new();
+        let gate = ReplicaGate { gate: Arc::default(), group: GroupId(1), incarnation: 0 };
+        gate.gate.checked_by.write().insert(node_of(TARGET));
+        let mut factory = GroupNetworkFactory {
+            network,
+            group: GroupId(1),
+            snapshots: Arc::new(MemorySnapshots::open(&disk).unwrap()),
+            snapshot_permits: Arc::new(Semaphore::new(1)),
+            follower_acks: Arc::default(),
+            reverted: Arc::default(),
+            disk_stalled: Arc::default(),
+            gate,
+        };
+        factory.new_client(TARGET, &openraft::EmptyNode {}).await
+    }
+
+    fn log_id(index: u64) -> LogId {
+        LogId { leader_id: CommittedLeaderId::new(1), index }
+    }
+
+    /// The entries behind `prev`, so many.
+    fn request(prev: u64, entries: u64) -> AppendRequest {
+        let data = EntryData(vec![7; ENTRY_BYTES].into());
+        let entry = |index| Entry::new(log_id(index), EntryPayload::Normal(data.clone()));
+        AppendRequest {
+            vote: Vote::new(1, 1),
+            prev_log_id: (prev > 0).then(|| log_id(prev)),
+            leader_commit: Some(log_id(prev)),
+            entries: (prev + 1..=prev + entries).map(entry).collect(),
+        }
+    }
+
+    async fn append(client: &mut GroupClient, prev: u64, entries: u64) -> AppendResponse {
+        let option = RPCOption::new(Duration::from_secs(1));
+        client.append_entries(request(prev, entries), option).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn empty_follower_receives_each_entry_once() {
+        let follower = FakeFollower::with_last_index(0);
+        let mut client = client(&follower).await;
+        for middle in [512, 256, 128] {
+            assert_eq!(append(&mut client, middle, 64).await, AppendResponse::Conflict);
+        }
+        for prev in [0, 64, 128] {
+            assert_eq!(append(&mut client, prev, 64).await, AppendResponse::Success);
+        }
+        let sent = follower.sent.lock();
+        assert_eq!((sent.iter().sum::<usize>(), *follower.last.lock()), (192, 192));
+        // Once it is known where the log ends nothing is asked.
+        assert_eq!(sent[sent.len() - 2..], [64, 64]);
+    }
+
+    #[tokio::test]
+    async fn up_to_date_follower_receives_no_duplicate_entries() {
+        let follower = FakeFollower::with_last_index(1024);
+        let mut client = client(&follower).await;
+        for middle in [512, 768, 960] {
+            assert_eq!(append(&mut client, middle, 64).await, AppendResponse::Success);
+        }
+        assert_eq!(*follower.sent.lock(), [0, 0, 0]);
+        assert_eq!(append(&mut client, 1024, 64).await, AppendResponse::Success);
+        assert_eq!(follower.sent.lock().last(), Some(&64));
+    }
+
+    #[tokio::test]
+    async fn follower_that_lost_acknowledged_entries_is_detected() {
+        let follower = FakeFollower::with_last_index(0);
+        let mut client = client(&follower).await;
+        assert_eq!(append(&mut client, 0, 8).await, AppendResponse::Success);
+        assert_eq!(
+            append(&mut client, 9, 1).await,
+            AppendResponse::Conflict,
+            "it never had the ninth"
+        );
+        assert!(client.factory.reverted.take().is_empty());
+        *follower.last.lock() = 5;
+        let option = RPCOption::new(Duration::from_secs(1));
+        client.append_entries(request(8, 1), option.clone()).await.unwrap_err();
+        assert!(client.factory.reverted.take().contains(&(GroupId(1), TARGET)));
+        // Another leader has been told nothing yet.
+        let from_new_leader = AppendRequest { vote: Vote::new(2, 1), ..request(8, 1) };
+        assert_eq!(
+            client.append_entries(from_new_leader, option).await.unwrap(),
+            AppendResponse::Conflict
+        );
+    }
+
+    #[tokio::test]
+    async fn small_append_is_sent_without_probe() {
+        let follower = FakeFollower::with_last_index(8);
+        let mut client = client(&follower).await;
+        assert_eq!(append(&mut client, 8, 1).await, AppendResponse::Success);
+        assert_eq!(*follower.sent.lock(), [1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_append_gets_longer_timeout_than_heartbeat() {
+        let follower = FakeFollower::with_last_index(0);
+        let mut client = client(&follower).await;
+        append(&mut client, 0, 0).await;
+        assert_eq!(*follower.last_timeout.lock(), Duration::from_secs(1));
+        append(&mut client, 0, 256).await;
+        assert!(*follower.last_timeout.lock() > Duration::from_secs(3));
+    }
+}

@@ -1,0 +1,584 @@
+//! One group's applied state: its machine, its rows, and how far the log is applied.
+
+use std::{
+    collections::VecDeque,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use heliograph_storage::{
+    Error, GroupId, GroupState, PendingCheckpoint, RowsRead, SnapshotInfo, SnapshotStore,
+};
+use openraft::{EntryPayload, entry::RaftPayload};
+use parking_lot::Mutex;
+use tokio::sync::{RwLock, RwLockReadGuard, oneshot};
+
+use super::{
+    applied::AppliedState,
+    blocking::spawn_blocking,
+    log_store::GroupLog,
+    replica_integrity::{ReplicaIntegrity, check_integrity},
+    types::{Entry, EntryResponse, SnapshotMeta, StoredMembership},
+    write_stall::WriteStall,
+};
+use crate::{
+    machine::{
+        self, CommandBatch, Effect, ReleasedBlob, RemovalReason, ShardConfig, ShardStateMachine,
+        UsageTotals,
+    },
+    metadata::{MetadataCommand, MetadataStateMachine, topology::Topology},
+    model::ShardId,
+    node::watch,
+    shard::handle::{ShardObserver, ShardUsage},
+};
+
+/// What a group's entries mean, and who hears of it.
+pub(crate) enum GroupKind {
+    /// The meta group; the topology goes to the watch.
+    Meta(watch::Sender<Option<Arc<Topology>>>),
+    /// A shard; its effects go to the observer.
+    Shard {
+        /// Which shard.
+        shard: ShardId,
+        /// Limits its machine keeps.
+        limits: ShardConfig,
+        /// Who hears of its effects.
+        observer: Arc<dyn ShardObserver>,
+    },
+}
+
+/// Who proposed an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Proposer {
+    /// This replica, which leads: its actors hear of the effects.
+    Local,
+    /// Another one, or this one in an earlier term. A leader acts only once what came before its term
+    /// is applied, so nobody listens here.
+    Remote,
+}
+
+enum Machine {
+    Meta(MetadataStateMachine),
+    Shard(ShardStateMachine),
+}
+
+struct Inner {
+    machine: Machine,
+    applied: AppliedState,
+}
+
+/// One group's applied state. Entries are applied one at a time, and reads are done between two.
+pub(crate) struct ReplicaState {
+    group: GroupId,
+    kind: GroupKind,
+    store: GroupState,
+    snapshots: Arc<dyn SnapshotStore>,
+    log: GroupLog,
+    inner: Mutex<Inner>,
+    applied_term: watch::Sender<u64>,
+    time_ms: AtomicU64,
+    /// A copy of the state machine's calendar that can be read while an entry is applied.
+    calendar: Mutex<Arc<machine::Calendar>>,
+    integrity: ReplicaIntegrity,
+    write_stall: Arc<WriteStall>,
+    /// This group's part of it, as last told.
+    unflushed_bytes: AtomicUsize,
+    /// Held by whatever writes the group's files; false once the replica is retired.
+    write_lock: tokio::sync::Mutex<bool>,
+    /// The same of pieces of blobs, of which many are written at a time.
+    blob_lock: RwLock<bool>,
+    /// Blobs that nobody holds any more: their pieces are to be removed.
+    released_blobs: Mutex<Vec<ReleasedBlob>>,
+    /// How often a snapshot replaced the rows.
+    snapshot_installs: AtomicU64,
+    /// The applied index and the digest of the latest checkpoints, oldest first.
+    digests: Mutex<VecDeque<(u64, u128)>>,
+}
+
+impl std::fmt::Debug for ReplicaState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("GroupCore").field(&self.group).finish()
+    }
+}
+
+/// Blobs whose pieces wait to be removed; those past it are found by the sweep.
+const MAX_RELEASED_BLOBS: usize = 65_536;
+/// Maximum number of checkpoint digests to keep. At most two checkpoints are written per second,
+/// and digests are compared every 30 s by default.
+const MAX_DIGESTS: usize = 64;
+/// Shard time between two checkpoints that all replicas write at the same index. This adds one
+/// checkpoint to every ten regular ones.
+const DIGEST_PERIOD_MS: u64 = 5 * 60 * 1000;
+/// Offset between the periods of consecutive shards, so that they do not checkpoint at once.
+const DIGEST_STAGGER_MS: u64 = 1100;
+
+fn load_machine(
+    kind: &GroupKind,
+    rows: &impl RowsRead,
+    applied: &AppliedState,
+) -> Result<Machine, Error> {
+    let mut machine = match kind {
+        GroupKind::Meta(_) => Machine::Meta(MetadataStateMachine::load(rows)?),
+        GroupKind::Shard { limits, .. } => Machine::Shard(ShardStateMachine::load(rows, *limits)?),
+    };
+    machine.set_voters(applied);
+    Ok(machine)
+}
+
+impl Machine {
+    /// Tells a shard who votes.
+    fn set_voters(&mut self, applied: &AppliedState) {
+        if let Self::Shard(machine) = self {
+            machine.set_voters(applied.membership.membership().get_joint_config().clone());
+        }
+    }
+}
+
+impl ReplicaState {
+    /// Opens the group's state. Where rows are older than the snapshot file (they were lost and rebuilt,
+    /// or it had arrived when the node stopped) the snapshot is installed first.
+    pub(crate) async fn open(
+        kind: GroupKind,
+        store: GroupState,
+        group: GroupId,
+        snapshots: Arc<dyn SnapshotStore>,
+        log: GroupLog,
+        write_stall: Arc<WriteStall>,
+    ) -> Result<Self, io::Error> {
+        let durable =
+            store.durable_applied().map(|bytes| AppliedState::decode(&bytes)).transpose()?;
+        let mut applied = durable.unwrap_or_default();
+        let snapshot = snapshots.current(group);
+        let snapshot_applied =
+            snapshot.as_ref().map(|info| AppliedState::decode(&info.applied)).transpose()?;
+        let snapshot_applied = snapshot_applied.unwrap_or_default();
+        let integrity = check_integrity(&log.state(), applied.index(), snapshot_applied.index());
+        if let Some(info) = snapshot.filter(|_| snapshot_applied.log_id > applied.log_id) {
+            // First, as when it is installed while the node runs: whenever this is interrupted, rows are never
+            // past the end of the log.
+            log.align_with_snapshot(snapshot_applied.log_id, applied.log_id).await?;
+            let (store, snapshots) = (store.clone(), Arc::clone(&snapshots));
+            let installed = spawn_blocking(move || snapshots.install(&store, &info)).await;
+            installed.map_err(io::Error::other)?;
+            applied = snapshot_applied;
+        }
+        if let Some(log_id) = &applied.log_id {
+            log.record_applied(log_id, None);
+        }
+        let (rows, loaded) = (store.clone(), applied.clone());
+        let load =
+            move || load_machine(&kind, &rows.read(), &loaded).map(|machine| (kind, machine));
+        let (kind, machine) = spawn_blocking(load).await.map_err(io::Error::other)?;
+        let this = Self {
+            group,
+            kind,
+            store,
+            snapshots,
+            log,
+            inner: Mutex::new(Inner { machine, applied }),
+            applied_term: watch::Sender::new(0),
+            time_ms: AtomicU64::new(0),
+            calendar: Mutex::default(),
+            integrity,
+            write_stall,
+            unflushed_bytes: AtomicUsize::new(0),
+            write_lock: tokio::sync::Mutex::new(true),
+            blob_lock: RwLock::new(true),
+            released_blobs: Mutex::default(),
+            snapshot_installs: AtomicU64::new(0),
+            digests: Mutex::default(),
+        };
+        this.publish(&this.inner.lock());
+        this.record_digest(this.store.durable_digest());
+        Ok(this)
+    }
+
+    /// Whether log, rows and snapshot fitted together when they were opened. Asked before Raft starts.
+    pub(crate) fn integrity(&self) -> ReplicaIntegrity {
+        self.integrity
+    }
+
+    /// Reads the rows as they are. Nothing is applied meanwhile.
+    pub(crate) fn read(&self, reader: &mut dyn FnMut(&dyn RowsRead)) {
+        let inner = self.inner.lock();
+        let rows = self.store.read();
+        match &inner.machine {
+            Machine::Shard(machine) => reader(&machine.merged_rows(&rows)),
+            Machine::Meta(_) => reader(&rows),
+        }
+    }
+
+    /// See [`crate::ShardHandle::removal_reason`].
+    pub(crate) fn recent_removal(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
+        match &self.inner.lock().machine {
+            Machine::Shard(machine) => machine.removal_reason(fingerprint, sender),
+            Machine::Meta(_) => None,
+        }
+    }
+
+    /// See [`crate::ShardHandle::usage`].
+    pub(crate) fn usage(&self) -> ShardUsage {
+        match &self.inner.lock().machine {
+            Machine::Shard(machine) => ShardUsage {
+                senders: machine.heavy_senders(),
+                new_device_bytes: machine.new_device_bytes(),
+            },
+            Machine::Meta(_) => ShardUsage::default(),
+        }
+    }
+
+    /// See [`crate::ShardHandle::usage_by_sender`].
+    pub(crate) fn sender_usage(&self, senders: &[u64]) -> Result<Vec<UsageTotals>, Error> {
+        let inner = self.inner.lock();
+        match &inner.machine {
+            Machine::Shard(machine) => machine.usage_by_sender(&self.store.read(), senders),
+            Machine::Meta(_) => Ok(vec![UsageTotals::default(); senders.len()]),
+        }
+    }
+
+    /// The group's rows as they are written: without what the machine keeps in memory until it is
+    /// flushed.
+    pub(crate) fn store(&self) -> &GroupState {
+        &self.store
+    }
+
+    /// How far the log is applied.
+    pub(crate) fn applied(&self) -> AppliedState {
+        self.inner.lock().applied.clone()
+    }
+
+    /// The term of the last applied entry; wakes when it changes.
+    pub(crate) fn applied_term(&self) -> watch::Receiver<u64> {
+        self.applied_term.subscribe()
+    }
+
+    /// When the next message is due; never for meta.
+    pub(crate) fn next_expiry(&self) -> Result<Option<u64>, Error> {
+        match &self.inner.lock().machine {
+            Machine::Shard(machine) => machine.next_expiry(&self.store.read()),
+            Machine::Meta(_) => Ok(None),
+        }
+    }
+
+    /// Shard time, milliseconds since the Unix epoch; zero for meta.
+    pub(crate) fn time_ms(&self) -> u64 {
+        self.time_ms.load(Ordering::Relaxed)
+    }
+
+    /// Returns the mapping from shard time to dates.
+    pub(crate) fn calendar(&self) -> Arc<machine::Calendar> {
+        Arc::clone(&self.calendar.lock())
+    }
+
+    fn publish_time(&self, machine: &ShardStateMachine) {
+        self.time_ms.store(machine.time_ms(), Ordering::Relaxed);
+        *self.calendar.lock() = Arc::clone(machine.calendar());
+    }
+
+    /// The snapshot file, if one was written.
+    pub(crate) fn current_snapshot(
+        &self,
+    ) -> Result<Option<(SnapshotMeta, SnapshotInfo)>, io::Error> {
+        let Some(info) = self.snapshots.current(self.group) else { return Ok(None) };
+        Ok(Some((AppliedState::decode(&info.applied)?.snapshot_meta(), info)))
+    }
+
+    /// What the snapshot file takes: the size of the state as of then.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.snapshots.current(self.group).map_or(0, |info| info.bytes)
+    }
+
+    /// Waits where much more is applied than written.
+    pub(crate) async fn throttle(&self) {
+        if let Some(delay) = self.write_stall.delay() {
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    /// Tells how much of this group is unwritten.
+    fn update_write_stall(&self, inner: &Inner) {
+        let message_bytes = match &inner.machine {
+            Machine::Shard(machine) => machine.unflushed_bytes(),
+            Machine::Meta(_) => 0,
+        };
+        let total = self.store.memtable_bytes() + message_bytes;
+        self.write_stall.update(self.unflushed_bytes.swap(total, Ordering::Relaxed), total);
+    }
+
+    /// Applies one entry and answers its proposer.
+    pub(crate) fn apply(
+        &self,
+        entry: Entry,
+        proposer: Proposer,
+    ) -> Result<EntryResponse, io::Error> {
+        let term = *entry.log_id.leader_id;
+        let mut effects = Vec::new();
+        let mut inner = self.inner.lock();
+        let response = match &entry.payload {
+            EntryPayload::Blank => EntryResponse::None,
+            EntryPayload::Membership(_) => {
+                if let Some(membership) = entry.payload.get_membership() {
+                    inner.applied.membership =
+                        StoredMembership::new(Some(entry.log_id), membership);
+                    let Inner { machine, applied } = &mut *inner;
+                    machine.set_voters(applied);
+                }
+                EntryResponse::None
+            }
+            EntryPayload::Normal(data) => {
+                self.apply_data(&mut inner, (entry.log_id.index, &data.0), proposer, &mut effects)?
+            }
+        };
+        inner.applied.log_id = Some(entry.log_id);
+        self.update_write_stall(&inner);
+        // Whoever hears of the effects may read.
+        drop(inner);
+        let commands = match &entry.payload {
+            EntryPayload::Normal(data) => Some(data.0.as_ref()),
+            _ => None,
+        };
+        self.log.record_applied(&entry.log_id, commands);
+        if let GroupKind::Shard { shard, observer, .. } = &self.kind
+            && !effects.is_empty()
+        {
+            observer.on_applied(*shard, term, effects);
+        }
+        self.applied_term.send_if_modified(|previous| std::mem::replace(previous, term) != term);
+        Ok(response)
+    }
+
+    fn apply_data(
+        &self,
+        inner: &mut Inner,
+        (index, data): (u64, &Bytes),
+        proposer: Proposer,
+        effects: &mut Vec<Effect>,
+    ) -> Result<EntryResponse, io::Error> {
+        match &mut inner.machine {
+            Machine::Meta(machine) => {
+                let command = MetadataCommand::decode(data).ok_or_else(unknown_entry_error)?;
+                let outcome = machine.apply(&mut self.store.write(), command);
+                self.publish(inner);
+                Ok(EntryResponse::Meta(outcome))
+            }
+            Machine::Shard(machine) => {
+                let batch = CommandBatch::decode(data).map_err(io::Error::other)?;
+                let rows = &mut self.store.write();
+                let applied = match proposer {
+                    Proposer::Local => machine.apply(rows, &batch),
+                    Proposer::Remote => {
+                        machine.apply_without_effects(rows, &batch).map(|()| Default::default())
+                    }
+                };
+                let applied: machine::ApplyResult = applied.map_err(io::Error::other)?;
+                if let Some(tracer) = self.log.append_tracer() {
+                    tracer.on_applied(index, &batch.commands);
+                }
+                self.publish_time(machine);
+                self.queue_released(machine.take_released_blobs());
+                *effects = applied.effects;
+                Ok(EntryResponse::Shard(applied.outcomes))
+            }
+        }
+    }
+
+    fn queue_released(&self, blobs: Vec<ReleasedBlob>) {
+        if !blobs.is_empty() {
+            let mut released_blobs = self.released_blobs.lock();
+            let capacity = MAX_RELEASED_BLOBS.saturating_sub(released_blobs.len());
+            released_blobs.extend(blobs.into_iter().take(capacity));
+        }
+    }
+
+    /// The blobs that nobody holds any more since this was last called.
+    pub(crate) fn take_released(&self) -> Vec<ReleasedBlob> {
+        std::mem::take(&mut *self.released_blobs.lock())
+    }
+
+    /// How often a snapshot replaced the rows.
+    pub(crate) fn snapshot_installs(&self) -> u64 {
+        self.snapshot_installs.load(Ordering::Acquire)
+    }
+
+    /// The right to write and remove the group's pieces of blobs; `None` once the replica is retired.
+    pub(crate) async fn blob_lock(&self) -> Option<RwLockReadGuard<'_, bool>> {
+        Some(self.blob_lock.read().await).filter(|is_active| **is_active)
+    }
+
+    /// Tells the outside what a reload or a meta change made of this group.
+    fn publish(&self, inner: &Inner) {
+        match (&inner.machine, &self.kind) {
+            (Machine::Meta(machine), GroupKind::Meta(topology)) => {
+                topology.send_replace(machine.topology().cloned().map(Arc::new));
+            }
+            (Machine::Shard(machine), _) => {
+                self.publish_time(machine);
+            }
+            (Machine::Meta(_), GroupKind::Shard { .. }) => {
+                unreachable!("load_machine pairs them")
+            }
+        }
+    }
+
+    /// Freezes what changed since the last checkpoint; `None` while an earlier freeze is being
+    /// written.
+    pub(crate) fn freeze(&self) -> Result<Option<PendingCheckpoint>, Error> {
+        let mut inner = self.inner.lock();
+        let mut rows = self.store.write();
+        if let Machine::Shard(machine) = &mut inner.machine {
+            machine.flush(&mut rows)?;
+        }
+        rows.set_applied(inner.applied.encode());
+        // What the log must hold at the next start, by its own count.
+        self.store.set_log_records(self.log.durable_records());
+        Ok(rows.freeze())
+    }
+
+    /// The right to write the group's files; `None` once the replica is retired.
+    pub(crate) async fn write_lock(&self) -> Option<tokio::sync::MutexGuard<'_, bool>> {
+        Some(self.write_lock.lock().await).filter(|is_active| **is_active)
+    }
+
+    /// Waits for what is being written and lets nothing be written any more: the replica's data is
+    /// about to be dropped.
+    pub(crate) async fn retire(&self) {
+        *self.write_lock.lock().await = false;
+        *self.blob_lock.write().await = false;
+    }
+
+    /// Writes what changed since the last checkpoint to disk.
+    pub(crate) async fn checkpoint(&self) -> Result<(), Error> {
+        self.checkpoint_and_signal(()).await
+    }
+
+    /// Returns a number that changes at the same entries on all replicas, if digests are compared.
+    pub(super) fn digest_period(&self) -> Option<u64> {
+        let offset_ms = u64::from(self.group.0) * DIGEST_STAGGER_MS;
+        let period = self.time_ms().saturating_add(offset_ms) / DIGEST_PERIOD_MS;
+        self.log.saves_history().then_some(period)
+    }
+
+    /// Starts a checkpoint at exactly the current index, and returns once the rows are frozen.
+    pub(super) async fn start_checkpoint(self: &Arc<Self>) {
+        let (this, (signal, frozen)) = (Arc::clone(self), oneshot::channel::<()>());
+        // After an error the store is in fail-safe mode, which the node reports.
+        tokio::spawn(async move { drop(this.checkpoint_and_signal(signal).await) });
+        let _ = frozen.await;
+    }
+
+    /// Returns the applied index and the digest of the latest checkpoints, oldest first.
+    pub(crate) fn digests(&self) -> Vec<(u64, u128)> {
+        self.digests.lock().iter().copied().collect()
+    }
+
+    /// Returns the applied index of the last checkpoint, or 0 if there is none.
+    pub(crate) fn checkpoint_index(&self) -> u64 {
+        self.digests.lock().back().map_or(0, |(index, _)| *index)
+    }
+
+    fn record_digest(&self, checkpoint: Option<(Bytes, u128)>) {
+        let Some((applied, digest)) = checkpoint else { return };
+        let Ok(applied) = AppliedState::decode(&applied) else { return };
+        let mut digests = self.digests.lock();
+        if digests.len() == MAX_DIGESTS {
+            digests.pop_front();
+        }
+        digests.push_back((applied.index(), digest));
+    }
+
+    /// Writes a checkpoint, and drops `signal` as soon as further entries may be applied.
+    async fn checkpoint_and_signal(&self, signal: impl Send) -> Result<(), Error> {
+        // While a snapshot is written nothing can be frozen.
+        let guard = self.write_lock.try_lock().ok().filter(|is_active| **is_active);
+        if guard.is_none() {
+            return Ok(());
+        }
+        let Some(frozen) = self.freeze()? else { return Ok(()) };
+        drop(signal);
+        // Or a power cut would leave rows of entries that the log has lost.
+        self.log.flush().await?;
+        let store = self.store.clone();
+        let committed =
+            spawn_blocking(move || store.commit(frozen).map(|()| store.durable_digest())).await;
+        self.update_write_stall(&self.inner.lock());
+        committed.map(|checkpoint| self.record_digest(checkpoint))
+    }
+
+    /// Writes a snapshot file of the state as it is now.
+    pub(crate) async fn write_snapshot(&self) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
+        self.write_snapshot_with(|_| std::future::ready(())).await
+    }
+
+    /// The same, but `turn` is told of the position once the rows stand still, and only when it has answered
+    /// they are written. What it answers is kept until then.
+    pub(crate) async fn write_snapshot_with<T, F: Future<Output = T>>(
+        &self,
+        on_frozen: impl FnOnce(Bytes) -> F,
+    ) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
+        /// How long to wait before asking again whether a checkpoint under way has ended, or a
+        /// snapshot that arrived is installed; both take tens of milliseconds.
+        const POLL_INTERVAL: Duration = Duration::from_millis(20);
+        let (_guard, frozen) = loop {
+            let guard = self.write_lock().await.ok_or_else(retired_error)?;
+            // What has arrived must stay: it holds more than the rows, and the log is purged up to it
+            // before they are replaced.
+            let current = self.current_snapshot()?.and_then(|(meta, _)| meta.last_log_id);
+            if current <= self.applied().log_id
+                && let Some(frozen) = self.freeze().map_err(io::Error::other)?
+            {
+                break (guard, frozen);
+            }
+            drop(guard);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        let _permit = on_frozen(self.store.applied().unwrap_or_default()).await;
+        self.log.flush().await.map_err(io::Error::other)?;
+        let (store, snapshots) = (self.store.clone(), Arc::clone(&self.snapshots));
+        let result = spawn_blocking(move || snapshots.write(&store, frozen)).await;
+        self.update_write_stall(&self.inner.lock());
+        let info = result.map_err(io::Error::other)?;
+        Ok((AppliedState::decode(&info.applied)?.snapshot_meta(), info))
+    }
+
+    /// Replaces the state by a received snapshot.
+    pub(crate) async fn install_snapshot(&self, info: SnapshotInfo) -> Result<(), io::Error> {
+        let applied = AppliedState::decode(&info.applied)?;
+        let _guard = self.write_lock().await.ok_or_else(retired_error)?;
+        if let Some(log_id) = &applied.log_id {
+            // The snapshot file is durable. So is, from here on, that the log begins behind it: a
+            // power cut must not leave rows past the end of the log.
+            self.log.purge_up_to(log_id).await.map_err(io::Error::other)?;
+            self.log.record_applied(log_id, None);
+        }
+        let (store, snapshots) = (self.store.clone(), Arc::clone(&self.snapshots));
+        let installed = spawn_blocking(move || snapshots.install(&store, &info)).await;
+        installed.map_err(io::Error::other)?;
+        let mut inner = self.inner.lock();
+        inner.machine =
+            load_machine(&self.kind, &self.store.read(), &applied).map_err(io::Error::other)?;
+        self.snapshot_installs.fetch_add(1, Ordering::Release);
+        inner.applied = applied;
+        self.publish(&inner);
+        self.update_write_stall(&inner);
+        Ok(())
+    }
+}
+
+impl Drop for ReplicaState {
+    fn drop(&mut self) {
+        self.write_stall.update(*self.unflushed_bytes.get_mut(), 0);
+    }
+}
+
+fn retired_error() -> io::Error {
+    io::Error::other("this replica is retired: its data is being dropped")
+}
+
+fn unknown_entry_error() -> io::Error {
+    io::Error::other("a committed entry is of a version this build does not know: upgrade the node")
+}

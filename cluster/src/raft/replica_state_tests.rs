@@ -1,0 +1,277 @@
+//! What is read between two entries, and snapshots that arrive while others are written.
+
+use std::{
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
+
+use heliograph_storage::{
+    GroupId, GroupState, LogStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots,
+    MemoryStateDisk, MemoryStore, SnapshotInfo, SnapshotStore,
+};
+use openraft::{EntryPayload, entry::RaftEntry};
+use parking_lot::Mutex;
+
+use super::{
+    log_store::{GroupLog, log_id},
+    replica_integrity::ReplicaIntegrity,
+    replica_state::{GroupKind, Proposer, ReplicaState},
+    types::{CommittedLeaderId, Entry, EntryData, LogId},
+    write_stall::{SOFT_LIMIT_BYTES, WriteStall},
+};
+use crate::{
+    machine::{
+        Command, CommandBatch, Effect, MailboxCounts, ShardConfig, queries,
+        test_support::{mailbox, message},
+    },
+    model::ShardId,
+    node::watch,
+    shard::handle::{Leadership, ShardObserver},
+};
+
+const GROUP: GroupId = GroupId(0);
+
+struct Replica {
+    state: Arc<ReplicaState>,
+    log: GroupLog,
+    snapshots: Arc<MemorySnapshots>,
+    write_stall: Arc<WriteStall>,
+}
+
+/// A replica of meta that has applied blank entries up to `index`.
+async fn replica(index: u64) -> Replica {
+    replica_with_kind(GroupKind::Meta(watch::Sender::new(None)), index).await
+}
+
+/// A replica that has applied blank entries up to `index`.
+async fn replica_with_kind(kind: GroupKind, index: u64) -> Replica {
+    let synced = Arc::new(tokio::sync::Notify::new());
+    let wake = Arc::clone(&synced);
+    let log = Arc::new(MemoryLog::new(MemoryLogDisk::new(), Box::new(move || wake.notify_one())));
+    let disk = Arc::clone(&log);
+    tokio::spawn(async move {
+        loop {
+            synced.notified().await;
+            disk.sync();
+        }
+    });
+    let store = MemoryStore::open(&MemoryStateDisk::new());
+    let store = GroupState::open(Arc::new(store), GROUP).unwrap();
+    let snapshots = Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap());
+    let log = GroupLog::new(log as Arc<dyn LogStore>, GROUP, 0);
+    let log = log.with_history_flag(&Arc::new(true.into()));
+    let write_stall = Arc::default();
+    let state = ReplicaState::open(
+        kind,
+        store,
+        GROUP,
+        snapshots.clone(),
+        log.clone(),
+        Arc::clone(&write_stall),
+    );
+    let state = state.await.unwrap();
+    for index in 1..=index {
+        let log_id = LogId { leader_id: CommittedLeaderId::new(1), index };
+        state.apply(Entry::new(log_id, EntryPayload::Blank), Proposer::Local).unwrap();
+    }
+    Replica { state: Arc::new(state), log, snapshots, write_stall }
+}
+
+/// What a snapshot of `of` is on `at`, once it has arrived there.
+async fn transfer_snapshot(source: &Replica, target: &Replica) -> SnapshotInfo {
+    let (_, info) = source.state.write_snapshot().await.unwrap();
+    let bytes = usize::try_from(info.bytes).unwrap();
+    let content = source.snapshots.read_chunk(&info, 0, bytes).unwrap();
+    let mut receiver = target.snapshots.receive(GROUP, info.applied, info.bytes).unwrap();
+    receiver.append(0, content).unwrap();
+    receiver.finish().unwrap()
+}
+
+fn snapshot_index(replica: &Replica) -> u64 {
+    let (meta, _) = replica.state.current_snapshot().unwrap().unwrap();
+    meta.last_log_id.unwrap().index
+}
+
+/// Or the log would be purged up to what no snapshot holds.
+#[tokio::test(start_paused = true)]
+async fn received_snapshot_is_not_replaced_by_older_one() {
+    let (ahead, behind) = (replica(17).await, replica(14).await);
+    let received = transfer_snapshot(&ahead, &behind).await;
+    let writer = Arc::clone(&behind.state);
+    let writing = tokio::spawn(async move { writer.write_snapshot().await });
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(snapshot_index(&behind), 17);
+    behind.state.install_snapshot(received).await.unwrap();
+    let (meta, _) = writing.await.unwrap().unwrap();
+    assert_eq!((meta.last_log_id.unwrap().index, snapshot_index(&behind)), (17, 17));
+}
+
+/// The replica as the next start of its node finds it; Raft has not begun there.
+async fn reopen(replica: Replica) -> Replica {
+    let Replica { state, log, snapshots, write_stall } = replica;
+    let kind = GroupKind::Meta(watch::Sender::new(None));
+    let (store, snapshot_store) = (state.store().clone(), Arc::clone(&snapshots));
+    let state = ReplicaState::open(
+        kind,
+        store,
+        GROUP,
+        snapshot_store,
+        log.clone(),
+        Arc::clone(&write_stall),
+    )
+    .await;
+    Replica { state: Arc::new(state.unwrap()), log, snapshots, write_stall }
+}
+
+/// A node on a slow disk takes a while from the one to the other, and may be asked to stop meanwhile; so
+/// may one that has installed the snapshot at its start, before Raft begins.
+#[tokio::test(start_paused = true)]
+async fn restart_before_snapshot_installation_is_not_corruption() {
+    let (ahead, mut behind) = (replica(17).await, replica(0).await);
+    transfer_snapshot(&ahead, &behind).await;
+    for _ in 0..3 {
+        behind = reopen(behind).await;
+        assert_eq!(behind.state.integrity(), ReplicaIntegrity::Consistent);
+        assert_eq!(behind.state.applied().index(), 17);
+    }
+}
+
+/// They may reach further than the snapshot: Raft would take the log for one that is corrupt.
+#[tokio::test(start_paused = true)]
+async fn received_snapshot_replaces_uncommitted_entries_on_reopen() {
+    let (ahead, behind) = (replica(17).await, replica(0).await);
+    let uncommitted = (0..=20).map(|_| EntryPayload::Blank).collect();
+    behind.log.force_append(1, 0, uncommitted).await.unwrap();
+    transfer_snapshot(&ahead, &behind).await;
+    let behind = reopen(behind).await;
+    let last = behind.log.state().last.map(log_id);
+    assert_eq!((last, last.map(|last| last.index)), (behind.state.applied().log_id, Some(17)));
+}
+
+/// A recovery looks at logs that no start has judged.
+#[tokio::test(start_paused = true)]
+async fn truncated_log_stays_corrupt_after_receiving_snapshot() {
+    let (ahead, corrupt) = (replica(17).await, replica(7).await);
+    corrupt.state.checkpoint().await.unwrap();
+    let remaining = (0..=3).map(|_| EntryPayload::Blank).collect();
+    corrupt.log.force_append(1, 0, remaining).await.unwrap();
+    transfer_snapshot(&ahead, &corrupt).await;
+    let [snapshot, rows] = [&ahead, &corrupt].map(|replica| replica.state.applied().log_id);
+    corrupt.log.align_with_snapshot(snapshot, rows).await.unwrap();
+    assert!(matches!(reopen(corrupt).await.state.integrity(), ReplicaIntegrity::Corrupt(_)));
+}
+
+/// Applies a message to mailbox 1.
+fn apply_message(state: &ReplicaState, index: u64) {
+    let commands = vec![Command::Enqueue(message(1, "sender", &index.to_string(), "content"))];
+    let data = CommandBatch { time_ms: 1, commands }.encode();
+    let log_id = LogId { leader_id: CommittedLeaderId::new(1), index };
+    let entry = Entry::new(log_id, EntryPayload::Normal(EntryData(data)));
+    state.apply(entry, Proposer::Local).unwrap();
+}
+
+/// Reads the mailbox of each message it hears of.
+#[derive(Default)]
+struct CountingObserver {
+    state: OnceLock<Weak<ReplicaState>>,
+    counts: Mutex<Vec<u32>>,
+}
+
+impl ShardObserver for CountingObserver {
+    fn on_applied(&self, _: ShardId, _: u64, effects: Vec<Effect>) {
+        let state =
+            self.state.get().and_then(Weak::upgrade).expect("it is set before entries come");
+        for effect in effects {
+            let Effect::Enqueued { mailbox, .. } = effect else { continue };
+            state.read(&mut |rows| {
+                let counts = queries::mailbox_counts(rows, &mailbox).unwrap();
+                self.counts.lock().push(counts.queues.iter().map(|lane| lane.count).sum());
+            });
+        }
+    }
+
+    fn on_leadership_change(&self, _: ShardId, _: &Leadership) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn observer_reads_applied_message_before_checkpoint() {
+    let counter = Arc::new(CountingObserver::default());
+    let observer = Arc::clone(&counter) as Arc<dyn ShardObserver>;
+    let kind = GroupKind::Shard { shard: ShardId(0), limits: ShardConfig::default(), observer };
+    let Replica { state, .. } = replica_with_kind(kind, 0).await;
+    counter.state.set(Arc::downgrade(&state)).unwrap();
+    for index in 1..=3 {
+        apply_message(&state, index);
+    }
+    assert_eq!(*counter.counts.lock(), [1, 2, 3]);
+    // The state alone shows mailboxes as of the last checkpoint.
+    let checkpointed = || queries::mailbox_counts(&state.store().read(), &mailbox(1)).unwrap();
+    assert_eq!(checkpointed(), MailboxCounts::default());
+    state.checkpoint().await.unwrap();
+    assert_eq!(checkpointed().queues[1].count, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn apply_is_throttled_while_checkpoints_lag() {
+    let observer = Arc::new(NoopObserver) as Arc<dyn ShardObserver>;
+    let kind = GroupKind::Shard { shard: ShardId(0), limits: ShardConfig::default(), observer };
+    let Replica { state, write_stall, .. } = replica_with_kind(kind, 0).await;
+    let measure_delay = async || {
+        let start = tokio::time::Instant::now();
+        state.throttle().await;
+        start.elapsed()
+    };
+    // Other groups of the node have as much as costs nobody anything.
+    write_stall.update(0, SOFT_LIMIT_BYTES);
+    assert_eq!(measure_delay().await, Duration::ZERO);
+    (1..=100).for_each(|index| apply_message(&state, index));
+    assert!(measure_delay().await > Duration::ZERO);
+    state.checkpoint().await.unwrap();
+    assert_eq!(measure_delay().await, Duration::ZERO);
+    apply_message(&state, 101);
+    assert!(write_stall.delay().is_some());
+    drop(state);
+    assert!(write_stall.delay().is_none(), "it is gone with its replica");
+}
+
+struct NoopObserver;
+
+impl ShardObserver for NoopObserver {
+    fn on_applied(&self, _: ShardId, _: u64, _: Vec<Effect>) {}
+
+    fn on_leadership_change(&self, _: ShardId, _: &Leadership) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_replicas_record_same_digest_at_same_index() {
+    use openraft::storage::RaftStateMachine as _;
+
+    struct SilentObserver;
+    impl ShardObserver for SilentObserver {
+        fn on_applied(&self, _: ShardId, _: u64, _: Vec<Effect>) {}
+        fn on_leadership_change(&self, _: ShardId, _: &Leadership) {}
+    }
+
+    let mut digests = Vec::new();
+    for extra_checkpoint in [2, 4] {
+        let observer = Arc::new(SilentObserver);
+        let kind = GroupKind::Shard { shard: ShardId(0), limits: ShardConfig::default(), observer };
+        let replica = replica_with_kind(kind, 0).await;
+        let mut machine = super::state_machine::GroupStateMachine(Arc::clone(&replica.state));
+        // One entry per minute, so the fifth entry starts a new digest period.
+        for index in 1..=7 {
+            let commands = vec![Command::Enqueue(message(1, "alice", &format!("m{index}"), "hi"))];
+            let data = EntryData(CommandBatch { time_ms: index * 60_000, commands }.encode());
+            let log_id = LogId { leader_id: CommittedLeaderId::new(1), index };
+            let entry = Entry::new(log_id, EntryPayload::Normal(data));
+            machine.apply(futures_util::stream::iter([Ok((entry, None))])).await.unwrap();
+            if index == extra_checkpoint {
+                replica.state.checkpoint().await.unwrap();
+            }
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        digests.push(*replica.state.digests().last().unwrap());
+    }
+    assert_eq!(digests[0].0, 5);
+    assert_eq!(digests[0], digests[1]);
+}

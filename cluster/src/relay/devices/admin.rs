@@ -1,0 +1,137 @@
+//! Devices as operators see them, over all shards.
+
+use heliograph_contracts::{
+    DeviceCursor, DeviceInfo, DevicePage, Feature, RelayError, SenderUsage,
+};
+use tokio::time::Instant;
+
+use crate::{
+    machine::{Ban, UsageTotals, sender_hash},
+    model::{DeviceId, MailboxKey, SLOT_COUNT, Slot},
+    relay::{
+        handle::RelayHandle,
+        router::RequestClass,
+        wire::{RelayRequest, RelayResponse},
+    },
+};
+
+impl RelayHandle {
+    /// The next devices. Shards follow each other by their slots.
+    pub(crate) async fn list_devices(
+        &self,
+        DeviceCursor(from): DeviceCursor,
+        deadline: Instant,
+    ) -> Result<DevicePage, RelayError> {
+        let topology = self.require_senders_feature()?;
+        let mut from = MailboxKey(from);
+        loop {
+            let shard = topology.shard_of(from.slot());
+            let request = RelayRequest::Devices { from, is_single: false };
+            let routed =
+                self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
+            let RelayResponse::Devices { devices, next } = routed.response else {
+                return Err(RelayError::Unavailable);
+            };
+            let mut remaining_slots = (from.slot().0..SLOT_COUNT).map(Slot);
+            let next_shard = || {
+                remaining_slots
+                    .find(|slot| topology.shard_of(*slot) != shard)
+                    .map(Slot::first_mailbox)
+            };
+            let next = next.or_else(next_shard);
+            match next {
+                Some(next) if devices.is_empty() => from = next,
+                next => {
+                    let next = next.map(|next| DeviceCursor(next.0));
+                    return Ok(DevicePage { devices, next });
+                }
+            }
+        }
+    }
+
+    pub(crate) async fn find_device(
+        &self,
+        device: DeviceId,
+        deadline: Instant,
+    ) -> Result<Option<DeviceInfo>, RelayError> {
+        let from = self.require_senders_feature()?.key_hasher().mailbox(&device);
+        let request = RelayRequest::Devices { from, is_single: true };
+        match self.router.call(&from, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::Devices { mut devices, .. } => Ok(devices.pop()),
+            _ => Err(RelayError::Unavailable),
+        }
+    }
+
+    /// What waits of devices for others, in their order.
+    pub(crate) async fn collect_sender_usage(
+        &self,
+        devices: Vec<DeviceId>,
+        deadline: Instant,
+    ) -> Result<Vec<SenderUsage>, RelayError> {
+        let topology = self.require_senders_feature()?;
+        let mut totals = vec![UsageTotals::default(); devices.len()];
+        if !topology.has_feature(Feature::RuntimeSettings) {
+            return Err(RelayError::Unavailable);
+        }
+        let senders: Vec<u64> = devices.iter().map(|device| sender_hash(device.as_str())).collect();
+        for shard in topology.shards() {
+            let request = RelayRequest::SenderUsage { shard, senders: senders.clone() };
+            let routed =
+                self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
+            let RelayResponse::SenderUsage(shard_usage) = routed.response else {
+                return Err(RelayError::Unavailable);
+            };
+            totals
+                .iter_mut()
+                .zip(shard_usage)
+                .for_each(|(total, usage)| *total = total.saturating_add(usage));
+        }
+        let to_stored = |UsageTotals { messages, bytes }| SenderUsage { messages, bytes };
+        Ok(totals.into_iter().map(to_stored).collect())
+    }
+
+    pub(crate) async fn ban_device(
+        &self,
+        device: DeviceId,
+        is_banned: bool,
+        deadline: Instant,
+    ) -> Result<u64, RelayError> {
+        let topology = self.require_senders_feature()?;
+        let mailbox = topology.key_hasher().mailbox(&device);
+        let ban = Ban { mailbox, device: device.clone(), is_banned };
+        let request = RelayRequest::Ban(Box::new(ban));
+        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::Revoked => {}
+            _ => return Err(RelayError::Unavailable),
+        }
+        let mut dropped = 0;
+        for shard in topology.shards().filter(|_| is_banned) {
+            let mut from = Slot(0);
+            loop {
+                let request = RelayRequest::PurgeSender { shard, sender: device.clone(), from };
+                let routed =
+                    self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
+                let RelayResponse::Purged(count, next) = routed.response else {
+                    return Err(RelayError::Unavailable);
+                };
+                dropped += u64::from(count);
+                match next {
+                    Some(next) => from = next,
+                    None => break,
+                }
+            }
+        }
+        Ok(dropped)
+    }
+
+    /// The topology of a cluster whose nodes all know that senders are told apart.
+    pub(crate) fn require_senders_feature(
+        &self,
+    ) -> Result<std::sync::Arc<crate::Topology>, RelayError> {
+        let topology = self.router.topology()?;
+        match topology.has_feature(Feature::SenderControls) {
+            true => Ok(topology),
+            false => Err(RelayError::Unavailable),
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! API keys on the node that is asked: their text, their hash, and the cache that lives under the
+//! leases of their shards (design decision 21).
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, Ordering},
+};
+
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use heliograph_contracts::{ApiKey, Env};
+use parking_lot::Mutex;
+use subtle::ConstantTimeEq;
+
+use crate::{
+    model::{MailboxKey, SLOT_COUNT, ShardId, Slot},
+    relay::{session::held_leases::Grant, wire::KeyRecord},
+};
+
+/// What every key's text begins with.
+const PREFIX: &str = "hg1_";
+/// Slot (2), key id (8), secret (32).
+const KEY_BYTES: usize = 42;
+/// Keys a node keeps: ten times the connections it is sized for.
+const MAX_CACHED_KEYS: usize = 100_000;
+
+/// An API key's parts.
+pub(crate) struct KeyParts {
+    pub(crate) slot: Slot,
+    pub(crate) key_id: u64,
+    secret: [u8; 32],
+}
+
+impl KeyParts {
+    /// A new key for a device of `slot`.
+    pub(crate) fn generate(slot: Slot, env: &Env) -> Self {
+        let mut secret = [0; 32];
+        env.entropy.fill(&mut secret);
+        Self { slot, key_id: env.random_u64(), secret }
+    }
+
+    /// Reads a key's text; `None` for what is none.
+    pub(crate) fn parse(key: &ApiKey) -> Option<Self> {
+        let text = key.expose().strip_prefix(PREFIX)?;
+        let mut bytes = [0; KEY_BYTES];
+        // Longer text is refused by the decoder, for want of room.
+        let length = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
+        if length != KEY_BYTES {
+            return None;
+        }
+        let slot = u16::from_be_bytes([bytes[0], bytes[1]]);
+        let key_id = u64::from_be_bytes(bytes[2..10].try_into().ok()?);
+        let secret = bytes[10..].try_into().ok()?;
+        (slot < SLOT_COUNT).then_some(Self { slot: Slot(slot), key_id, secret })
+    }
+
+    /// The text, for its owner.
+    pub(crate) fn to_api_key(&self) -> ApiKey {
+        let mut bytes = Vec::with_capacity(KEY_BYTES);
+        bytes.extend_from_slice(&self.slot.0.to_be_bytes());
+        bytes.extend_from_slice(&self.key_id.to_be_bytes());
+        bytes.extend_from_slice(&self.secret);
+        ApiKey::from_text(&format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)))
+    }
+
+    /// What the shard keeps of it: BLAKE3 of slot, key id and secret under the cluster's key. The
+    /// id salts it: equal secrets have different hashes.
+    pub(crate) fn hash(&self, secret_key: &[u8; 32]) -> [u8; 32] {
+        let mut hasher = blake3::Hasher::new_keyed(secret_key);
+        hasher.update(b"heliograph api key v1");
+        hasher.update(&self.slot.0.to_be_bytes());
+        hasher.update(&self.key_id.to_be_bytes());
+        hasher.update(&self.secret);
+        *hasher.finalize().as_bytes()
+    }
+
+    /// Whether this is the key that the shard keeps; takes the same time for every wrong secret.
+    pub(crate) fn matches(&self, record: &KeyRecord, secret_key: &[u8; 32]) -> bool {
+        self.hash(secret_key).ct_eq(&record.hash).into()
+    }
+}
+
+#[derive(Clone)]
+struct CachedKey {
+    record: KeyRecord,
+    shard: ShardId,
+    grant: Grant,
+}
+
+/// Keys of devices that use this node. An entry counts only while its grant does.
+#[derive(Default)]
+pub(crate) struct KeyCache {
+    entries: Mutex<BTreeMap<(Slot, u64), CachedKey>>,
+    /// Count revocations, by slot: what was asked for before one must not be kept after it.
+    epochs: [AtomicU64; 32],
+}
+
+impl KeyCache {
+    /// The key, with what it was granted under.
+    pub(crate) fn get(&self, slot: Slot, key_id: u64) -> Option<(KeyRecord, ShardId, Grant)> {
+        let entries = self.entries.lock();
+        let cached = entries.get(&(slot, key_id))?;
+        Some((cached.record.clone(), cached.shard, cached.grant))
+    }
+
+    fn epochs(&self, slot: Slot) -> &AtomicU64 {
+        &self.epochs[usize::from(slot.0) % self.epochs.len()]
+    }
+
+    /// To be taken before a key of this slot is asked for.
+    pub(crate) fn revocation_epoch(&self, slot: Slot) -> u64 {
+        self.epochs(slot).load(Ordering::Acquire)
+    }
+
+    /// Keeps a key that was asked for when `revocations` had this value; when there is no room,
+    /// those whose grant does not count make some.
+    pub(crate) fn insert(
+        &self,
+        (slot, key_id): (Slot, u64),
+        record: KeyRecord,
+        (shard, grant): (ShardId, Grant),
+        revocation_epoch: u64,
+        is_grant_valid: impl Fn(ShardId, Grant) -> bool,
+    ) -> CacheInsertResult {
+        let mut entries = self.entries.lock();
+        if self.epochs(slot).load(Ordering::Acquire) != revocation_epoch {
+            return CacheInsertResult::Stale;
+        }
+        if entries.len() >= MAX_CACHED_KEYS {
+            entries.retain(|_, cached| is_grant_valid(cached.shard, cached.grant));
+        }
+        if entries.len() < MAX_CACHED_KEYS {
+            entries.insert((slot, key_id), CachedKey { record, shard, grant });
+        }
+        CacheInsertResult::Valid
+    }
+
+    /// Forgets revoked keys.
+    pub(crate) fn invalidate(&self, mailbox: &MailboxKey, key_id: Option<u64>) {
+        let mut entries = self.entries.lock();
+        let slot = mailbox.slot();
+        self.epochs(slot).fetch_add(1, Ordering::AcqRel);
+        match key_id {
+            Some(key_id) => drop(entries.remove(&(slot, key_id))),
+            None => {
+                let device_keys: Vec<_> = entries
+                    .range((slot, 0)..=(slot, u64::MAX))
+                    .filter(|(_, cached)| cached.record.mailbox == *mailbox)
+                    .map(|(key, _)| *key)
+                    .collect();
+                for key in device_keys {
+                    entries.remove(&key);
+                }
+            }
+        }
+    }
+}
+
+/// Whether an answer about a key may be used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CacheInsertResult {
+    /// It may.
+    Valid,
+    /// A revocation came between question and answer: ask again.
+    Stale,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{DeviceId, RoutingHasher};
+
+    fn parts(slot: u16) -> KeyParts {
+        KeyParts { slot: Slot(slot), key_id: 0x0102_0304_0506_0708, secret: [7; 32] }
+    }
+
+    #[test]
+    fn api_key_text_format_is_stable() {
+        let text = parts(0x0abc).to_api_key();
+        assert_eq!(text.expose(), "hg1_CrwBAgMEBQYHCAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH");
+        let parsed = KeyParts::parse(&text).unwrap();
+        assert_eq!((parsed.slot, parsed.key_id), (Slot(0x0abc), 0x0102_0304_0506_0708));
+        assert_eq!(parsed.secret, [7; 32]);
+    }
+
+    #[test]
+    fn malformed_api_keys_fail_to_parse() {
+        let valid = parts(1).to_api_key().expose().to_owned();
+        let invalid = [
+            String::new(),
+            "hg1_".to_owned(),
+            valid[4..].to_owned(),
+            format!("{valid}A"),
+            format!("{valid}AAAA"),
+            valid[..59].to_owned(),
+            valid.replace("hg1_", "hg2_"),
+            format!("hg1_{}", "!".repeat(56)),
+            "k".repeat(10_000),
+            parts(SLOT_COUNT).to_api_key().expose().to_owned(),
+        ];
+        for text in invalid {
+            assert!(KeyParts::parse(&ApiKey::from_text(&text)).is_none());
+        }
+    }
+
+    #[test]
+    fn only_exact_key_matches_record() {
+        let record = |key: &KeyParts| KeyRecord {
+            device: DeviceId::new("d").unwrap(),
+            mailbox: MailboxKey([0; 16]),
+            hash: key.hash(&[1; 32]),
+            sender: None,
+        };
+        let key = parts(1);
+        assert!(key.matches(&record(&key), &[1; 32]));
+        assert!(!key.matches(&record(&key), &[2; 32]));
+        assert!(!key.matches(&record(&parts(2)), &[1; 32]));
+        let other = KeyParts { secret: [8; 32], ..parts(1) };
+        assert!(!other.matches(&record(&key), &[1; 32]));
+    }
+
+    #[test]
+    fn key_fetched_before_revocation_is_not_cached() {
+        let mailbox = RoutingHasher::new([0; 32]).mailbox(&DeviceId::new("d").unwrap());
+        let record =
+            KeyRecord { device: DeviceId::new("d").unwrap(), mailbox, hash: [0; 32], sender: None };
+        let grant = Grant { node: heliograph_transport::NodeId(1), lease: 1, term: 1 };
+        let shard_grant = (ShardId(0), grant);
+        let cache = KeyCache::default();
+        let epoch = cache.revocation_epoch(mailbox.slot());
+        let insert = |id, epoch| {
+            cache.insert((mailbox.slot(), id), record.clone(), shard_grant, epoch, |_, _| true)
+        };
+        assert_eq!(insert(1, epoch), CacheInsertResult::Valid);
+        assert_eq!(insert(2, epoch), CacheInsertResult::Valid);
+        cache.invalidate(&mailbox, Some(1));
+        assert!(cache.get(mailbox.slot(), 1).is_none());
+        assert!(cache.get(mailbox.slot(), 2).is_some());
+        assert_eq!(insert(1, epoch), CacheInsertResult::Stale);
+        assert!(cache.get(mailbox.slot(), 1).is_none());
+        cache.invalidate(&mailbox, None);
+        assert!(cache.get(mailbox.slot(), 2).is_none());
+    }
+}

@@ -1,0 +1,160 @@
+//! What a leader tells operators of the devices of its shards, and does to those they want gone.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use heliograph_contracts::{DeviceInfo, Feature};
+use tokio::time::Instant;
+
+use super::service::{ShardService, storage_error};
+use crate::{
+    ShardHandle,
+    machine::{Ban, Command, DeviceRow, Outcome, OwnershipProof, queries},
+    model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
+    relay::wire::{LeaderError, RelayResponse},
+};
+
+/// Devices in one answer.
+const MAX_DEVICES_PER_PAGE: usize = 500;
+/// For so long messages are dropped for one request; who asks goes on with the next.
+const PURGE_TIME_BUDGET: Duration = Duration::from_secs(1);
+/// Messages, and bytes of them, that are looked at and dropped together.
+const PURGE_BATCH_SIZE: usize = 500;
+const PURGE_BATCH_BYTES: usize = 1024 * 1024;
+
+impl ShardService {
+    /// The slots of a shard from this one on.
+    fn slots(&self, shard: ShardId, from: Slot) -> Result<Vec<Slot>, LeaderError> {
+        let topology = self.deps.topology.borrow().clone().ok_or(LeaderError::NotReady)?;
+        let slots = (from.0..SLOT_COUNT).map(Slot);
+        Ok(slots.filter(|slot| topology.shard_of(*slot) == shard).collect())
+    }
+
+    pub(crate) fn devices(
+        &self,
+        from: MailboxKey,
+        is_single: bool,
+    ) -> Result<RelayResponse, LeaderError> {
+        let (shard, fence) = self.require_slot_leader(from.slot())?;
+        let mut devices = Vec::new();
+        if is_single {
+            let row = shard.read(|rows| queries::device(rows, &from)).map_err(storage_error)?;
+            let device_info = row.map(|row| self.device_info(&shard, &from, row)).transpose()?;
+            return Ok(RelayResponse::Devices {
+                devices: device_info.into_iter().collect(),
+                next: None,
+            });
+        }
+        for slot in self.slots(fence.shard, from.slot())? {
+            let first = if slot == from.slot() { from } else { slot.first_mailbox() };
+            let limit = MAX_DEVICES_PER_PAGE - devices.len() + 1;
+            let found = shard.read(|rows| queries::list_devices(rows, &first, limit));
+            for (mailbox, row) in found.map_err(storage_error)? {
+                if devices.len() == MAX_DEVICES_PER_PAGE {
+                    return Ok(RelayResponse::Devices { devices, next: Some(mailbox) });
+                }
+                devices.push(self.device_info(&shard, &mailbox, row)?);
+            }
+        }
+        Ok(RelayResponse::Devices { devices, next: None })
+    }
+
+    pub(crate) fn sender_usage(
+        &self,
+        shard: ShardId,
+        senders: &[u64],
+    ) -> Result<RelayResponse, LeaderError> {
+        let (shard, _) = self.require_leader(shard)?;
+        Ok(RelayResponse::SenderUsage(shard.usage_by_sender(senders).map_err(storage_error)?))
+    }
+
+    fn device_info(
+        &self,
+        shard: &ShardHandle,
+        mailbox: &MailboxKey,
+        row: DeviceRow,
+    ) -> Result<DeviceInfo, LeaderError> {
+        let counts = shard.read(|rows| queries::mailbox_counts(rows, mailbox));
+        let counts = counts.map_err(storage_error)?;
+        let is_supported = self
+            .deps
+            .topology
+            .borrow()
+            .as_ref()
+            .is_some_and(|topology| topology.has_feature(Feature::OwnerChangeReset));
+        let is_push_enabled = is_supported
+            && shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
+        Ok(DeviceInfo {
+            device: row.device,
+            // The first bytes are its slot's.
+            pseudonym: hex::encode(&mailbox.0[2..8]),
+            registered_ms: shard.calendar().to_date_ms(row.registered_ms),
+            api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),
+            is_unused: row.ownership.is_unused(),
+            is_banned: row.ownership == OwnershipProof::Banned,
+            is_connected: !self.leases.lock().subscribed_nodes(mailbox).is_empty(),
+            messages: counts.queues.iter().map(|lane| lane.count).sum(),
+            bytes: counts.bytes,
+            is_push_enabled,
+        })
+    }
+
+    pub(crate) async fn ban(
+        &self,
+        ban: Box<Ban>,
+        deadline: Instant,
+    ) -> Result<RelayResponse, LeaderError> {
+        self.revoke(ban.mailbox, None, Command::Ban(ban), deadline).await
+    }
+
+    /// Drops what a sender has stored in a shard's mailboxes, from a slot on; answers from where to go on.
+    pub(crate) async fn purge_sender(
+        &self,
+        shard: ShardId,
+        (sender, from): (&DeviceId, Slot),
+        deadline: Instant,
+    ) -> Result<RelayResponse, LeaderError> {
+        let (handle, _) = self.require_leader(shard)?;
+        let (budget_end, mut purged) = (Instant::now() + PURGE_TIME_BUDGET, 0);
+        for slot in self.slots(shard, from)? {
+            if Instant::now() >= budget_end {
+                return Ok(RelayResponse::Purged(purged, Some(slot)));
+            }
+            let found = handle.read(|rows| queries::mailboxes_with_sender(rows, slot, sender));
+            for mailbox in found.map_err(storage_error)? {
+                purged += purge_from_mailbox(&handle, mailbox, sender, deadline).await?;
+            }
+            // A shard has hundreds of slots, and others want its thread.
+            tokio::task::yield_now().await;
+        }
+        Ok(RelayResponse::Purged(purged, None))
+    }
+}
+
+/// Drops a sender's messages in one mailbox; answers how many.
+async fn purge_from_mailbox(
+    shard: &ShardHandle,
+    mailbox: MailboxKey,
+    sender: &DeviceId,
+    deadline: Instant,
+) -> Result<u32, LeaderError> {
+    let (mut after, mut purged) = (None, 0);
+    loop {
+        let page = shard.read(|rows| {
+            queries::pending_messages(rows, &mailbox, after, PURGE_BATCH_SIZE, PURGE_BATCH_BYTES, 0)
+        });
+        let page = page.map_err(storage_error)?;
+        let Some(last) = page.last() else { return Ok(purged) };
+        after = Some(last.position());
+        let from_sender = page.iter().filter(|message| message.sender == *sender);
+        let cancels = from_sender.map(|message| {
+            shard.propose(Command::Cancel { mailbox, position: message.position() }, deadline)
+        });
+        for outcome in join_all(cancels).await {
+            match outcome {
+                Ok(Outcome::Cancelled(is_removed)) => purged += u32::from(is_removed),
+                _ => return Err(LeaderError::Unknown),
+            }
+        }
+    }
+}

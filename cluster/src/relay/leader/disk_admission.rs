@@ -1,0 +1,114 @@
+//! Whom there is no room for while the disks fill up: new devices first, and what is largest. What was accepted stays. Pure.
+
+use crate::model::MAX_CONTENT_BYTES;
+
+/// From so many hundredths on, refusals begin.
+const HIGH_WATERMARK_PERCENT: u64 = 80;
+/// What always passes until the disk is short: a text, or a call's beginning. Newcomers have half of their room for it
+/// alone: the files of one of them silence no other.
+const SMALL_MESSAGE_BYTES: u64 = 4 * 1024;
+
+/// What a leader goes by.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DiskAdmission {
+    /// The largest that those may store who registered within a day; `None` for nothing.
+    pub(crate) max_new_device_bytes: Option<u64>,
+    /// The largest content that is taken, and the largest file.
+    pub(crate) max_bytes: u64,
+}
+
+/// Nothing is refused.
+pub(crate) const UNLIMITED: DiskAdmission =
+    DiskAdmission { max_new_device_bytes: Some(u64::MAX), max_bytes: u64::MAX };
+
+/// Returns how full a disk is, in percent. Returns `None` if its size is unknown, or if a `share` of
+/// 100 turns off the limits that depend on disk usage.
+pub(crate) fn used_percent((free, total): (u64, u64), quota_percent: u8) -> Option<u8> {
+    let free_percent = (u128::from(free.min(total)) * 100).checked_div(total.into())?;
+    u8::try_from(100 - free_percent).ok().filter(|_| quota_percent < 100)
+}
+
+impl DiskAdmission {
+    /// That of a cluster whose disks are as this one, `free` of `total` bytes, and hold everything on one of `parts` of them:
+    /// newcomers, who have `newcomers` bytes, may fill `share` hundredths of all. 100 bounds nothing.
+    pub(crate) fn new(
+        (free, total): (u64, u64),
+        disk_count: u64,
+        new_device_bytes: u64,
+        quota_percent: u8,
+    ) -> Self {
+        let Some(used) = used_percent((free, total), quota_percent).map(u64::from) else {
+            return UNLIMITED;
+        };
+        let quota = (total / 100).saturating_mul(quota_percent.into()).saturating_mul(disk_count);
+        let max_bytes = match used {
+            0..HIGH_WATERMARK_PERCENT => UNLIMITED.max_bytes,
+            _ => MAX_CONTENT_BYTES as u64 * (100 - used) / (100 - HIGH_WATERMARK_PERCENT),
+        };
+        let max_new_device_bytes = match new_device_bytes {
+            _ if used >= HIGH_WATERMARK_PERCENT || new_device_bytes >= quota => None,
+            _ if new_device_bytes >= quota / 2 => Some(SMALL_MESSAGE_BYTES),
+            _ => UNLIMITED.max_new_device_bytes,
+        };
+        Self { max_new_device_bytes, max_bytes: max_bytes.max(SMALL_MESSAGE_BYTES) }
+    }
+
+    /// Whether it lets this pass.
+    pub(crate) fn admits(self, is_new_device: bool, bytes: u64) -> bool {
+        let is_admitted =
+            !is_new_device || self.max_new_device_bytes.is_some_and(|max| bytes <= max);
+        is_admitted && bytes <= self.max_bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn new_devices_and_large_messages_are_rejected_first() {
+        let admission = |free: u64, new_device_bytes| {
+            DiskAdmission::new((free * GIB, 100 * GIB), 2, new_device_bytes, 10)
+        };
+        assert_eq!(admission(90, 0), UNLIMITED);
+        let used = |free: u64, quota_percent| used_percent((free * GIB, 100 * GIB), quota_percent);
+        assert_eq!([used(41, 10), used(40, 10), used(40, 100)], [Some(59), Some(60), None]);
+        assert_eq!(admission(21, 9 * GIB), UNLIMITED, "half a tenth of two disks");
+        for new_device_bytes in [10 * GIB, 19 * GIB] {
+            let small_only = admission(21, new_device_bytes);
+            assert!(
+                small_only.admits(true, SMALL_MESSAGE_BYTES)
+                    && !small_only.admits(true, SMALL_MESSAGE_BYTES + 1)
+            );
+            assert!(small_only.admits(false, GIB));
+        }
+        assert_eq!(
+            admission(90, 20 * GIB),
+            DiskAdmission { max_new_device_bytes: None, ..UNLIMITED }
+        );
+        assert!(
+            admission(90, 20 * GIB).admits(false, GIB) && !admission(20, 0).admits(false, GIB),
+            "a file"
+        );
+        let full = admission(19, 0);
+        assert!(!full.admits(true, 1) && full.admits(false, 900_000));
+        assert!(!full.admits(false, 1 << 20));
+        assert!(
+            admission(10, 0).admits(false, 1 << 19)
+                && !admission(10, 0).admits(false, (1 << 19) + 1)
+        );
+        assert!(
+            admission(0, 0).admits(false, SMALL_MESSAGE_BYTES),
+            "what stops that is the disk's own bound"
+        );
+    }
+
+    #[test]
+    fn unknown_disk_size_or_disabled_quota_rejects_nothing() {
+        assert_eq!(DiskAdmission::new((0, 0), 1, GIB, 10), UNLIMITED);
+        assert_eq!(DiskAdmission::new((0, GIB), 1, GIB, 100), UNLIMITED);
+        assert_eq!(DiskAdmission::new((5, 7), 1, GIB, 10).max_new_device_bytes, None, "a tiny one");
+    }
+}

@@ -1,0 +1,83 @@
+//! What a leader answers to those who read and acknowledge over REST.
+
+use std::{sync::Arc, time::Duration};
+
+use heliograph_contracts::AckItem;
+use tokio::{sync::oneshot, time::Instant};
+
+use super::service::{MAX_ACK_ITEMS, MAX_RECEIVE_WAIT, ShardService};
+use crate::{
+    machine::{Command, Outcome},
+    mailbox::handle::{FetchMode, MailboxEvent, PendingFetch},
+    model::{MailboxKey, Message},
+    relay::wire::{LeaderError, MessagePosition, RelayResponse},
+};
+
+/// Bytes of messages in one answer to a read: half a frame.
+const MAX_RECEIVE_BYTES: usize = 2 * 1024 * 1024;
+/// Messages in one answer to a read; what a front door may ask for.
+const MAX_RECEIVE_MESSAGES: usize = 1000;
+
+impl ShardService {
+    pub(crate) async fn receive(
+        &self,
+        mailbox: MailboxKey,
+        limit: u32,
+        wait_ms: u32,
+        after: Option<MessagePosition>,
+        deadline: Instant,
+    ) -> Result<RelayResponse, LeaderError> {
+        self.push_triggers.on_mailbox_read(&mailbox);
+        let wait = Duration::from_millis(wait_ms.into());
+        if !wait.is_zero() {
+            let wait_deadline = deadline.min(Instant::now() + wait.min(MAX_RECEIVE_WAIT));
+            let wait_mode = FetchMode::LongPoll;
+            let fetched = self.fetch(mailbox, limit, after, wait_mode);
+            match tokio::time::timeout_at(wait_deadline, fetched).await {
+                Ok(Ok(Some(messages))) => return Ok(RelayResponse::Messages(messages)),
+                Ok(Err(error)) => return Err(error),
+                Err(_) => return Ok(RelayResponse::Messages(Vec::new())),
+                // Too many wait already: this one looks again when its time is up.
+                Ok(Ok(None)) => tokio::time::sleep_until(wait_deadline).await,
+            }
+        }
+        let fetched = self.fetch(mailbox, limit, after, FetchMode::Immediate);
+        match tokio::time::timeout_at(deadline, fetched).await {
+            Ok(fetched) => Ok(RelayResponse::Messages(fetched?.unwrap_or_default())),
+            Err(_) => Err(LeaderError::NotReady),
+        }
+    }
+
+    /// Asks a mailbox for messages; `None` where too many wait already.
+    async fn fetch(
+        &self,
+        mailbox: MailboxKey,
+        limit: u32,
+        after: Option<MessagePosition>,
+        wait_mode: FetchMode,
+    ) -> Result<Option<Vec<Arc<Message>>>, LeaderError> {
+        let (reply, reply_rx) = oneshot::channel();
+        let limit = (limit as usize).clamp(1, MAX_RECEIVE_MESSAGES);
+        let max_bytes = MAX_RECEIVE_BYTES;
+        let request = PendingFetch { limit, max_bytes, after, mode: wait_mode, reply };
+        self.send_to_mailbox(mailbox, MailboxEvent::Fetch(request))?;
+        reply_rx.await.map_err(|_| LeaderError::NotReady)
+    }
+
+    pub(crate) async fn acknowledge(
+        &self,
+        mailbox: MailboxKey,
+        mut items: Vec<AckItem>,
+        deadline: Instant,
+    ) -> Result<RelayResponse, LeaderError> {
+        items.truncate(MAX_ACK_ITEMS);
+        let (reply, reply_rx) = oneshot::channel();
+        self.send_to_mailbox(mailbox, MailboxEvent::Resolve { items, reply })?;
+        let positions = tokio::time::timeout_at(deadline, reply_rx).await;
+        let Ok(Ok(items)) = positions else { return Err(LeaderError::NotReady) };
+        if items.is_empty() {
+            return Ok(RelayResponse::Done(Outcome::Acknowledged { count: 0 }));
+        }
+        self.propose(mailbox.slot(), Command::Acknowledge { mailbox, items }, deadline).await
+    }
+}

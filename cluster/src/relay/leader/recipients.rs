@@ -1,0 +1,63 @@
+//! Who is there to get a message: ids that nobody registered have little room, so that nobody fills the disks with
+//! messages that no one will ever read.
+
+use heliograph_contracts::Feature;
+use heliograph_storage as storage;
+use parking_lot::Mutex;
+
+use super::service::ShardService;
+use crate::{
+    ShardHandle,
+    machine::{Command, Enqueue, queries},
+    model::{MailboxKey, MailboxMap},
+};
+
+/// Mailboxes that are remembered: some megabytes. Then all are asked for again.
+const MAX_CACHED_RECIPIENTS: usize = 100_000;
+
+/// Mailboxes whose devices are registered: that never ends.
+#[derive(Default)]
+pub(crate) struct RecipientCache(Mutex<MailboxMap<()>>);
+
+impl RecipientCache {
+    fn is_registered(
+        &self,
+        shard: &ShardHandle,
+        mailbox: &MailboxKey,
+    ) -> Result<bool, storage::Error> {
+        if self.0.lock().contains_key(mailbox) {
+            return Ok(true);
+        }
+        let is_registered = shard.read(|rows| queries::device(rows, mailbox))?.is_some();
+        if is_registered {
+            let mut cache = self.0.lock();
+            if cache.len() >= MAX_CACHED_RECIPIENTS {
+                cache.clear();
+            }
+            cache.insert(*mailbox, ());
+        }
+        Ok(is_registered)
+    }
+}
+
+impl ShardService {
+    /// How a message is stored, at the leader of its mailbox.
+    pub(crate) fn enqueue_command(&self, enqueue: Enqueue) -> Command {
+        let topology = self.deps.topology.borrow().clone();
+        let has_shares = topology
+            .as_ref()
+            .is_some_and(|topology| topology.has_feature(Feature::UnregisteredShares));
+        let limited =
+            topology.filter(|topology| topology.has_feature(Feature::ReregisterUntilFirstUse));
+        let shard = limited.map(|topology| topology.shard_of(enqueue.mailbox.slot()));
+        let Some(shard) = shard.and_then(|shard| self.deps.shards.get(shard)) else {
+            return Command::Enqueue(enqueue);
+        };
+        match self.recipients.is_registered(&shard, &enqueue.mailbox) {
+            Ok(false) if has_shares => Command::EnqueueUnregistered(enqueue.into()),
+            Ok(false) => Command::EnqueueUnregisteredLegacy(enqueue.into()),
+            // What cannot be read shows elsewhere.
+            Ok(true) | Err(_) => Command::Enqueue(enqueue),
+        }
+    }
+}

@@ -1,0 +1,606 @@
+//! Tests of the leader's side over a shard without Raft.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use heliograph_contracts::DeliveryWindow;
+use heliograph_storage::{self as storage, MemoryRows, RowsRead};
+use heliograph_transport::{BoxFuture, SimFabric};
+
+use super::*;
+use crate::{
+    ClusterSettings, Leadership, Placement, ShardObserver,
+    machine::{
+        CommandBatch, Effect, Enqueue, MessageOrigin, Register, RegistrationRules, RemovalReason,
+        SendOrder, ShardConfig, ShardStateMachine, UsageTotals,
+    },
+    mailbox::handle::MAX_DEFERRED_EVENTS,
+    model::{DeviceId, MessageId, Priority},
+    relay::wire::{
+        Deliver, DeliveryPayload, SubscribeEntry, SubscribeResult, UpdateEntry, UpdateResult,
+    },
+    shard::handle::{ShardBackend, ShardUsage},
+};
+
+mod rest {
+    //! Those who read over REST.
+
+    use heliograph_contracts::AckItem;
+    use tokio::task::JoinSet;
+
+    use super::*;
+
+    /// Twice as many as are answered at once.
+    const POLLS: usize = 512;
+
+    async fn receive(
+        service: &Arc<ShardService>,
+        mailbox: MailboxKey,
+        limit: u32,
+        wait_ms: u32,
+    ) -> Vec<String> {
+        let request = RelayRequest::Receive { mailbox, limit, wait_ms, after: None };
+        match service.handle(LOCAL, request, Instant::now() + Duration::from_secs(60)).await {
+            RelayResponse::Messages(messages) => {
+                messages.iter().map(|message| message.message_id.as_str().to_owned()).collect()
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_polls_beyond_waiter_limit_all_receive_message() {
+        let (fixture, started) = (Fixture::new().await, Instant::now());
+        let mut polls = JoinSet::new();
+        for _ in 0..POLLS {
+            let (service, mailbox) = (Arc::clone(&fixture.service), fixture.mailbox);
+            polls.spawn(async move { receive(&service, mailbox, 9, 9_000).await });
+        }
+        tokio::time::sleep(Duration::from_secs(8)).await;
+        assert!(polls.try_join_next().is_none(), "one that is answered in vain asks again at once");
+        fixture.send().await;
+        let mut immediate = 0;
+        while let Some(received) = polls.join_next().await {
+            assert_eq!(received.unwrap(), ["m0"]);
+            immediate += usize::from(started.elapsed() < Duration::from_millis(8_100));
+        }
+        assert_eq!(immediate, POLLS / 2);
+        assert!(started.elapsed() < Duration::from_millis(9_100), "{:?}", started.elapsed());
+    }
+
+    /// Whoever owns a mailbox may have a thousand others send to it under one id.
+    #[tokio::test(start_paused = true)]
+    async fn ack_with_many_aliases_of_one_id_needs_few_reads() {
+        let fixture = Fixture::new().await;
+        fixture.send().await;
+        let names = (0..1_000).map(|name| format!("m0~{name:016x}"));
+        let items = names.map(|name| AckItem::Id(MessageId::new(&name).unwrap())).collect();
+        let reads = fixture.shard.reads.load(Ordering::Relaxed);
+        let response =
+            fixture.call(RelayRequest::Acknowledge { mailbox: fixture.mailbox, items }).await;
+        assert_eq!(response, RelayResponse::Done(Outcome::Acknowledged { count: 0 }));
+        let reads = fixture.shard.reads.load(Ordering::Relaxed) - reads;
+        assert!(reads < 10, "{reads}");
+    }
+}
+
+const LOCAL: NodeId = NodeId(1);
+const SHARD: ShardId = ShardId(0);
+const KEY_ID: u64 = 5;
+
+/// A shard on one replica: what is proposed is applied at once.
+struct FakeShard {
+    state: Mutex<(ShardStateMachine, MemoryRows)>,
+    leadership: watch::Sender<Leadership>,
+    has_quorum: AtomicBool,
+    is_readable: AtomicBool,
+    observer: OnceLock<Weak<ShardService>>,
+    applied: AtomicU64,
+    /// How often its rows were looked at.
+    reads: AtomicU64,
+}
+
+struct UnreadableRows;
+
+impl RowsRead for UnreadableRows {
+    fn get(&self, _key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
+        Err(storage::Error::Closed)
+    }
+
+    fn scan(
+        &self,
+        _from: &[u8],
+        _to: &[u8],
+        _limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, storage::Error> {
+        Err(storage::Error::Closed)
+    }
+}
+
+impl FakeShard {
+    fn new() -> Arc<Self> {
+        let rows = MemoryRows::default();
+        let machine = ShardStateMachine::load(&rows, ShardConfig::default()).unwrap();
+        let leadership = Leadership { term: 1, leader: Some(LOCAL), role: Role::Leader };
+        Arc::new(Self {
+            state: Mutex::new((machine, rows)),
+            leadership: watch::Sender::new(leadership),
+            has_quorum: true.into(),
+            is_readable: true.into(),
+            observer: OnceLock::new(),
+            applied: 0.into(),
+            reads: 0.into(),
+        })
+    }
+
+    fn apply(&self, command: Command) -> (Outcome, Vec<Effect>) {
+        let (machine, rows) = &mut *self.state.lock();
+        let time_ms = 1000 + self.applied.fetch_add(1, Ordering::Relaxed);
+        let batch = CommandBatch { time_ms, commands: vec![command] };
+        let mut applied = machine.apply(rows, &batch).unwrap();
+        (applied.outcomes.remove(0), applied.effects)
+    }
+
+    fn set_leadership(&self, service: &ShardService, term: u64, role: Role) {
+        let leadership = Leadership { term, leader: Some(LOCAL), role };
+        self.leadership.send_replace(leadership);
+        service.on_leadership_change(SHARD, &leadership);
+    }
+}
+
+impl ShardBackend for FakeShard {
+    fn id(&self) -> ShardId {
+        SHARD
+    }
+
+    fn propose(
+        &self,
+        command: Command,
+        _deadline: Instant,
+    ) -> BoxFuture<'static, Result<Outcome, ProposeError>> {
+        let (outcome, effects) = self.apply(command);
+        if let Some(observer) = self.observer.get().and_then(Weak::upgrade) {
+            observer.on_applied(SHARD, self.leadership.borrow().term, effects);
+        }
+        Box::pin(std::future::ready(Ok(outcome)))
+    }
+
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.leadership.subscribe()
+    }
+
+    fn fence(&self) -> Option<Fence> {
+        let Leadership { term, role, .. } = *self.leadership.borrow();
+        let has_lease = role == Role::Leader && self.has_quorum.load(Ordering::Relaxed);
+        has_lease.then_some(Fence { shard: SHARD, term })
+    }
+
+    fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead)) {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        if self.is_readable.load(Ordering::Relaxed) {
+            let (machine, rows) = &*self.state.lock();
+            reader(&machine.merged_rows(rows));
+        } else {
+            reader(&UnreadableRows);
+        }
+    }
+
+    fn time_ms(&self) -> u64 {
+        self.state.lock().0.time_ms()
+    }
+
+    fn applied_index(&self) -> u64 {
+        self.applied.load(Ordering::Relaxed)
+    }
+
+    fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
+        self.state.lock().0.removal_reason(fingerprint, sender)
+    }
+
+    fn usage(&self) -> ShardUsage {
+        let (machine, _) = &*self.state.lock();
+        let new_device_bytes = machine.new_device_bytes();
+        ShardUsage { senders: machine.heavy_senders(), new_device_bytes }
+    }
+
+    fn usage_by_sender(
+        &self,
+        senders: &[u64],
+    ) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
+        let (machine, rows) = &*self.state.lock();
+        machine.usage_by_sender(rows, senders)
+    }
+}
+
+/// What this node's connections are told.
+#[derive(Default)]
+struct RecordingSink(Mutex<Vec<RelayNotice>>);
+
+impl NoticeSink for RecordingSink {
+    fn on_notice(&self, _from: NodeId, notice: RelayNotice) {
+        self.0.lock().push(notice);
+    }
+
+    fn on_keys_revoked(&self, _mailbox: &MailboxKey, _key_id: Option<u64>) {}
+
+    fn on_keys_changed(&self, _mailbox: &MailboxKey) {}
+}
+
+impl RecordingSink {
+    /// The numbers of delivered messages, and how many subscriptions are gone.
+    fn take(&self) -> (Vec<u64>, usize) {
+        let (mut seqs, mut unsubscribed) = (Vec::new(), 0);
+        for notice in self.0.lock().drain(..) {
+            match notice {
+                RelayNotice::Deliver(Deliver {
+                    payload: DeliveryPayload::Messages(messages),
+                    ..
+                }) => {
+                    seqs.extend(messages.iter().map(|message| message.seq));
+                }
+                RelayNotice::Unsubscribed { subscriptions } => unsubscribed += subscriptions.len(),
+                other => panic!("{other:?}"),
+            }
+        }
+        (seqs, unsubscribed)
+    }
+}
+
+const WINDOW: DeliveryWindow = DeliveryWindow { messages: 100, bytes: 100_000 };
+
+struct Fixture {
+    shard: Arc<FakeShard>,
+    service: Arc<ShardService>,
+    notices: Arc<RecordingSink>,
+    mailbox: MailboxKey,
+    sent: AtomicU64,
+}
+
+impl Fixture {
+    /// A leader with one registered device.
+    async fn new() -> Self {
+        let topology = Topology {
+            version: 1,
+            members: Vec::new(),
+            metadata: Placement::initial(&[LOCAL]),
+            shards: vec![Placement::initial(&[LOCAL])],
+            settings: ClusterSettings::default(),
+            features: 0,
+        };
+        let device = DeviceId::new("phone").unwrap();
+        let mailbox = topology.key_hasher().mailbox(&device);
+        let shard = FakeShard::new();
+        let shards = Arc::new(LocalShards::default());
+        shards.insert(ShardHandle::new(shard.clone()));
+        let service = ShardService::new(ShardServiceDeps {
+            local: LOCAL,
+            shards,
+            leaders: Arc::default(),
+            topology: watch::Sender::new(Some(Arc::new(topology))).subscribe(),
+            peers: PeerClient::new(SimFabric::new(1).start_node(LOCAL)),
+            env: Env::system(),
+        });
+        let notices = Arc::new(RecordingSink::default());
+        let sink: Weak<RecordingSink> = Arc::downgrade(&notices);
+        service.set_local_sink(sink);
+        shard.observer.set(Arc::downgrade(&service)).unwrap();
+        let fixture = Self { shard, service, notices, mailbox, sent: 0.into() };
+        let register = Register {
+            mailbox,
+            device,
+            public_key: [1; 32],
+            signed: true,
+            key_id: KEY_ID,
+            key_hash: [2; 32],
+            policy: RegistrationRules::Legacy,
+            clears_contacts: false,
+        };
+        let response = fixture.call(RelayRequest::Register(register)).await;
+        assert_eq!(response, RelayResponse::Done(Outcome::Registered));
+        fixture
+    }
+
+    async fn call(&self, request: RelayRequest) -> RelayResponse {
+        self.service.handle(LOCAL, request, Instant::now() + Duration::from_secs(1)).await
+    }
+
+    fn next_message(&self) -> Enqueue {
+        let number = self.sent.fetch_add(1, Ordering::Relaxed);
+        Enqueue {
+            mailbox: self.mailbox,
+            sender: DeviceId::new("sender").unwrap(),
+            message_id: MessageId::new(&format!("m{number}")).unwrap(),
+            priority: Priority::Normal,
+            ttl_ms: 1_000_000,
+            fingerprint: number.into(),
+            sender_fingerprint: 1,
+            content_fingerprint: 1,
+            content: Bytes::from_static(b"sealed"),
+            order: SendOrder::default(),
+            blob: None,
+            origin: MessageOrigin::Unspecified,
+            receipt: None,
+        }
+    }
+
+    async fn send(&self) {
+        let response = self.call(RelayRequest::Enqueue(self.next_message())).await;
+        assert!(matches!(response, RelayResponse::Done(Outcome::Enqueued { .. })), "{response:?}");
+    }
+
+    async fn subscribe(&self, generation: u32, key_id: u64) -> SubscribeResult {
+        let entry = SubscribeEntry {
+            session_id: 1,
+            generation,
+            mailbox: self.mailbox,
+            key_id,
+            connected_ms: 1,
+            window: WINDOW,
+            in_flight: Vec::new(),
+            delivered: Vec::new(),
+            unconfirmed: Vec::new(),
+        };
+        let request = RelayRequest::Subscribe { boot_id: 1, shard: SHARD, entries: vec![entry] };
+        match self.call(request).await {
+            RelayResponse::Subscribed { results, .. } => results[0],
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The connection writes and acknowledges messages.
+    async fn update(&self, generation: u32, seqs: &[u64]) -> UpdateResult {
+        let positions: Vec<_> = seqs.iter().map(|seq| (Priority::Normal, *seq)).collect();
+        let entry = UpdateEntry {
+            session_id: 1,
+            generation,
+            written: positions.clone(),
+            acked: positions,
+            retained: Vec::new(),
+        };
+        let request =
+            RelayRequest::Update { shard: SHARD, entries: vec![entry], closed: Vec::new() };
+        match self.call(request).await {
+            RelayResponse::Updated(results) => results[0],
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn is_passivated(&self) -> bool {
+        self.service.mailboxes.get(&self.mailbox).is_some_and(|handle| handle.is_passivated())
+    }
+
+    /// The numbers of deliveries and of the messages in them.
+    async fn drain_deliveries(&self) -> Vec<(u64, Vec<u64>)> {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let deliveries =
+            self.notices.0.lock().split_off(0).into_iter().map(|notice| match notice {
+                RelayNotice::Deliver(Deliver { delivery_no, payload, .. }) => match payload {
+                    DeliveryPayload::Messages(messages) => {
+                        (delivery_no, messages.iter().map(|message| message.seq).collect())
+                    }
+                    other => panic!("{other:?}"),
+                },
+                other => panic!("{other:?}"),
+            });
+        deliveries.collect()
+    }
+
+    /// What connections are told once the actors have done what there is to do.
+    async fn drain_notices(&self) -> (Vec<u64>, usize) {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        self.notices.take()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_receives_backlog_and_new_messages() {
+    let fixture = Fixture::new().await;
+    fixture.send().await;
+    assert_eq!(fixture.subscribe(1, KEY_ID).await, SubscribeResult::Subscribed);
+    fixture.send().await;
+    assert_eq!(fixture.drain_notices().await, (vec![1, 2], 0));
+    assert_eq!(fixture.subscribe(1, KEY_ID).await, SubscribeResult::Subscribed, "it came twice");
+    assert_eq!(fixture.drain_notices().await, (vec![], 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_with_invalid_key_is_rejected() {
+    let fixture = Fixture::new().await;
+    assert_eq!(fixture.subscribe(1, KEY_ID + 1).await, SubscribeResult::Revoked);
+    fixture.send().await;
+    assert_eq!(fixture.drain_notices().await, (vec![], 0));
+    assert!(fixture.service.leases.lock().subscribed_nodes(&fixture.mailbox).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_delivered_without_leader_lease() {
+    let fixture = Fixture::new().await;
+    fixture.subscribe(1, KEY_ID).await;
+    fixture.drain_notices().await;
+    fixture.shard.has_quorum.store(false, Ordering::Relaxed);
+    fixture.send().await;
+    assert_eq!(fixture.drain_notices().await, (vec![], 0));
+    let response = fixture.call(RelayRequest::Locate { mailbox: fixture.mailbox }).await;
+    assert_eq!(response, RelayResponse::Failed(LeaderError::NotReady));
+    fixture.shard.has_quorum.store(true, Ordering::Relaxed);
+    assert_eq!(fixture.drain_notices().await, (vec![1], 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_loss_stops_actors_and_revokes_grants() {
+    let fixture = Fixture::new().await;
+    fixture.subscribe(1, KEY_ID).await;
+    fixture.drain_notices().await;
+    fixture.shard.set_leadership(&fixture.service, 2, Role::Follower);
+    fixture.send().await;
+    assert_eq!(fixture.drain_notices().await, (vec![], 1));
+    assert!(fixture.service.mailboxes.get(&fixture.mailbox).is_none());
+    fixture.shard.set_leadership(&fixture.service, 3, Role::Leader);
+    assert_eq!(fixture.subscribe(2, KEY_ID).await, SubscribeResult::Subscribed);
+    assert_eq!(fixture.drain_notices().await, (vec![1], 0));
+    // Led again at once, without a moment between the terms that anybody saw.
+    fixture.shard.set_leadership(&fixture.service, 5, Role::Leader);
+    assert_eq!(fixture.drain_notices().await, (vec![], 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn actor_failure_makes_sessions_resubscribe() {
+    let fixture = Fixture::new().await;
+    for _ in 0..3 {
+        fixture.send().await;
+    }
+    fixture.shard.is_readable.store(false, Ordering::Relaxed);
+    let receive =
+        RelayRequest::Receive { mailbox: fixture.mailbox, limit: 1, wait_ms: 0, after: None };
+    assert_eq!(fixture.call(receive.clone()).await, RelayResponse::Failed(LeaderError::NotReady));
+    fixture.shard.is_readable.store(true, Ordering::Relaxed);
+    fixture.subscribe(1, KEY_ID).await;
+    assert_eq!(fixture.drain_notices().await, (vec![1, 2, 3], 0));
+    fixture.shard.is_readable.store(false, Ordering::Relaxed);
+    assert_eq!(fixture.call(receive).await, RelayResponse::Failed(LeaderError::NotReady));
+    assert_eq!(fixture.drain_notices().await, (vec![], 1));
+    fixture.shard.is_readable.store(true, Ordering::Relaxed);
+    fixture.subscribe(2, KEY_ID).await;
+    assert_eq!(fixture.drain_notices().await, (vec![1, 2, 3], 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn overloaded_actor_is_restarted() {
+    let fixture = Fixture::new().await;
+    fixture.subscribe(1, KEY_ID).await;
+    fixture.drain_notices().await;
+    // All at once: the actor gets no turn in between.
+    for _ in 0..9000 {
+        let (_, effects) = fixture.shard.apply(Command::Enqueue(fixture.next_message()));
+        fixture.service.on_applied(SHARD, 1, effects);
+    }
+    assert_eq!(fixture.drain_notices().await, (vec![], 1));
+    fixture.subscribe(2, KEY_ID).await;
+    assert_eq!(fixture.drain_notices().await, ((1..=100).collect(), 0), "a window's worth");
+}
+
+/// Longer than an actor waits for more.
+const IDLE_PERIOD: Duration = Duration::from_secs(30);
+
+#[tokio::test(start_paused = true)]
+async fn idle_subscribed_mailbox_passivates_and_misses_no_message() {
+    let fixture = Fixture::new().await;
+    fixture.subscribe(1, KEY_ID).await;
+    assert_eq!(fixture.drain_notices().await, (vec![], 0));
+    assert!(fixture.is_passivated(), "nothing came: at once");
+    for seq in 1..=3 {
+        fixture.send().await;
+        assert!(!fixture.is_passivated(), "woken by what came");
+        let sent = fixture.drain_deliveries().await;
+        assert_eq!(sent, [(seq, vec![seq])], "deliveries are numbered on");
+        tokio::time::sleep(IDLE_PERIOD).await;
+        assert!(!fixture.is_passivated(), "something is not acknowledged");
+        assert_eq!(fixture.update(1, &[seq]).await, UpdateResult::Confirmed);
+        fixture.drain_notices().await;
+        assert!(!fixture.is_passivated(), "more may come soon");
+        tokio::time::sleep(IDLE_PERIOD).await;
+        assert!(fixture.is_passivated());
+    }
+    // A connection of before the rest is known, another is not.
+    assert_eq!(fixture.update(1, &[]).await, UpdateResult::Confirmed);
+    assert_eq!(fixture.update(2, &[]).await, UpdateResult::Unknown);
+    tokio::time::sleep(IDLE_PERIOD).await;
+    assert!(fixture.is_passivated());
+    fixture.service.on_orphaned(LOCAL, 1);
+    fixture.drain_notices().await;
+    assert!(fixture.service.mailboxes.get(&fixture.mailbox).is_none(), "nobody listens any more");
+}
+
+#[tokio::test(start_paused = true)]
+async fn removal_wakes_actor_only_when_window_is_full() {
+    let fixture = Fixture::new().await;
+    fixture.subscribe(1, KEY_ID).await;
+    fixture.drain_notices().await;
+    fixture.send().await;
+    assert_eq!(fixture.drain_notices().await, (vec![1], 0));
+    let handle = fixture.service.mailboxes.get(&fixture.mailbox).unwrap();
+    assert_eq!(fixture.update(1, &[1]).await, UpdateResult::Confirmed);
+    assert_eq!(fixture.drain_notices().await, (vec![], 0));
+    assert_eq!(handle.queued_events(), 1, "it is noted with the next event");
+    fixture.send().await;
+    assert_eq!(fixture.drain_notices().await, (vec![2], 0));
+    assert_eq!(handle.queued_events(), 0);
+    assert_eq!(fixture.update(1, &[2]).await, UpdateResult::Confirmed);
+    // What finds the window full waits until something leaves.
+    let (first, last) = (3, 3 + u64::from(WINDOW.messages));
+    for _ in first..=last {
+        fixture.send().await;
+    }
+    assert_eq!(fixture.drain_notices().await, ((first..last).collect(), 0));
+    let items = vec![(Priority::Normal, first)];
+    let event = MailboxEvent::Removed { items, reason: RemovalReason::Expired };
+    assert!(handle.try_send(event).is_ok());
+    assert_eq!(fixture.drain_notices().await, (vec![last], 0));
+    let all: Vec<u64> = (first + 1..=last).collect();
+    assert_eq!(fixture.update(1, &all).await, UpdateResult::Confirmed);
+    tokio::time::sleep(IDLE_PERIOD).await;
+    assert!(fixture.is_passivated(), "what was put off keeps no actor");
+}
+
+#[tokio::test(start_paused = true)]
+async fn deferred_removals_are_bounded() {
+    let fixture = Fixture::new().await;
+    fixture.subscribe(1, KEY_ID).await;
+    fixture.send().await;
+    fixture.drain_notices().await;
+    let handle = fixture.service.mailboxes.get(&fixture.mailbox).unwrap();
+    for count in 1..=MAX_DEFERRED_EVENTS + 1 {
+        let items = vec![(Priority::Normal, 100)];
+        let event = MailboxEvent::Removed { items, reason: RemovalReason::Expired };
+        assert!(handle.try_send(event).is_ok());
+        fixture.drain_notices().await;
+        assert_eq!(handle.queued_events(), if count > MAX_DEFERRED_EVENTS { 0 } else { count });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn burst_to_passivated_mailbox_is_delivered_once() {
+    let fixture = Fixture::new().await;
+    fixture.subscribe(1, KEY_ID).await;
+    fixture.drain_notices().await;
+    assert!(fixture.is_passivated());
+    // All before the new actor has its first turn.
+    for _ in 0..50 {
+        let (_, effects) = fixture.shard.apply(Command::Enqueue(fixture.next_message()));
+        fixture.service.on_applied(SHARD, 1, effects);
+    }
+    assert_eq!(fixture.drain_notices().await, ((1..=50).collect(), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn passivated_mailbox_is_closed_on_term_change() {
+    let fixture = Fixture::new().await;
+    fixture.subscribe(1, KEY_ID).await;
+    fixture.drain_notices().await;
+    let handle = fixture.service.mailboxes.get(&fixture.mailbox).unwrap();
+    assert!(handle.is_passivated());
+    fixture.shard.set_leadership(&fixture.service, 3, Role::Leader);
+    assert_eq!(fixture.drain_notices().await, (vec![], 1));
+    assert!(!handle.is_passivated(), "what it was is gone");
+    assert!(
+        handle.try_send(MailboxEvent::Unsubscribe(SubscriptionId { node: 1, number: 1 })).is_err()
+    );
+    fixture.send().await;
+    assert_eq!(fixture.subscribe(2, KEY_ID).await, SubscribeResult::Subscribed);
+    assert_eq!(fixture.drain_notices().await, (vec![1], 0), "from the rows of the new term");
+}
+
+#[tokio::test(start_paused = true)]
+async fn mailbox_without_subscribers_is_evicted() {
+    let fixture = Fixture::new().await;
+    fixture.subscribe(1, KEY_ID).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert!(fixture.service.mailboxes.get(&fixture.mailbox).is_some());
+    fixture.service.on_orphaned(LOCAL, 1);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert!(fixture.service.mailboxes.get(&fixture.mailbox).is_none());
+    fixture.send().await;
+    let receive =
+        RelayRequest::Receive { mailbox: fixture.mailbox, limit: 9, wait_ms: 0, after: None };
+    let response = fixture.call(receive).await;
+    assert!(matches!(response, RelayResponse::Messages(messages) if messages.len() == 1));
+}

@@ -1,0 +1,78 @@
+//! Stores messages again that were salvaged from a diverged replica.
+
+use heliograph_contracts::{Accepted, RelayError};
+use tokio::time::Instant;
+
+use super::{
+    fingerprint, large_content,
+    router::{RequestClass, ShardRouter, outbound},
+    wire::{MessageStatusRequest, RelayRequest, RelayResponse},
+};
+use crate::{
+    machine::{Enqueue, MessageOrigin, SendOrder, queries::StoredMessage},
+    model::MAX_INLINE_CONTENT_BYTES,
+};
+
+/// Returns whether the message waits in its mailbox or has recently left it.
+///
+/// Unlike deduplication, this also finds a waiting message that is older than the deduplication
+/// window.
+pub(crate) async fn contains_message(
+    router: &ShardRouter,
+    message: &StoredMessage,
+    deadline: Instant,
+) -> Result<bool, RelayError> {
+    let key = router.topology()?.settings.secret_key;
+    let request = RelayRequest::MessageStatus(Box::new(MessageStatusRequest {
+        mailbox: message.mailbox,
+        sender: message.sender.clone(),
+        sender_fingerprint: fingerprint::hash_sender(&message.sender, &key),
+        fingerprint: message.fingerprint,
+        cancel: false,
+    }));
+    match router.call(&message.mailbox, RequestClass::Normal, &request, deadline).await?.response {
+        RelayResponse::MessageStatus(status) => Ok(status.is_some()),
+        _ => Err(RelayError::Unavailable),
+    }
+}
+
+/// Appends the message to its mailbox under its original id. The content must be complete.
+pub(crate) async fn replay(
+    router: &ShardRouter,
+    message: StoredMessage,
+    ttl_ms: u64,
+    deadline: Instant,
+) -> Result<Accepted, RelayError> {
+    let key = router.topology()?.settings.secret_key;
+    let StoredMessage { mailbox, priority, sender, message_id, fingerprint, mut content, .. } =
+        message;
+    let content_fingerprint = fingerprint::hash_content(&content, &key);
+    let large_content =
+        (content.len() > MAX_INLINE_CONTENT_BYTES).then(|| std::mem::take(&mut content));
+    let mut request = RelayRequest::Enqueue(Enqueue {
+        mailbox,
+        sender_fingerprint: fingerprint::hash_sender(&sender, &key),
+        sender,
+        message_id,
+        priority,
+        ttl_ms,
+        fingerprint,
+        content_fingerprint,
+        content,
+        order: SendOrder::default(),
+        blob: None,
+        // The message was accepted once, so the sender's quota does not apply again.
+        origin: MessageOrigin::Entity,
+        receipt: None,
+    });
+    loop {
+        if let Some(content) = &large_content {
+            large_content::upload(router, &mut request, content, deadline).await?;
+        }
+        let response =
+            router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response;
+        if !large_content::reset_if_upload_rejected(&mut request, &response) {
+            return outbound::to_send_result(response);
+        }
+    }
+}

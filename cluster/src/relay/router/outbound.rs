@@ -1,0 +1,277 @@
+//! Messages on their way from a front door to their recipients' shards; those of one connection in
+//! their order ([`crate::relay::sequencer`]).
+
+use std::{
+    collections::BTreeMap,
+    future::poll_fn,
+    task::{Context, Poll, Waker},
+};
+
+use bytes::Bytes;
+use heliograph_contracts::{Accepted, Feature, NewMessage, Receipt, RelayError};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    RequestClass, ShardRouter,
+    sequencer::{self, SendSequencer, SendStep},
+};
+use crate::{
+    ClusterSettings, Topology,
+    machine::{self, Enqueue, MessageOrigin, Outcome, SendOrder},
+    model::{MailboxKey, MessageId},
+    relay::{
+        fingerprint::Fingerprints,
+        large_content,
+        wire::{RelayRequest, RelayResponse},
+    },
+};
+
+struct State {
+    sequencer: SendSequencer,
+    /// Of those who wait for their turn.
+    wakers: BTreeMap<u64, Waker>,
+}
+
+/// What a connection sends.
+pub(crate) struct OrderedSender(Mutex<State>);
+
+impl OrderedSender {
+    /// For a new connection; `start` is random.
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(Mutex::new(State { sequencer: SendSequencer::new(seed), wakers: BTreeMap::new() }))
+    }
+
+    /// Whether the connection has to end: see [`SendSequencer::is_over_limit`].
+    pub(crate) fn is_over_limit(&self) -> bool {
+        self.0.lock().sequencer.is_over_limit()
+    }
+
+    /// Stores a message after those that this was called for earlier, for the same recipient and
+    /// priority. It is on its way when this was first polled.
+    pub(crate) async fn send(
+        &self,
+        router: &ShardRouter,
+        message: NewMessage,
+        deadline: Instant,
+    ) -> Result<Accepted, RelayError> {
+        let (enqueue, content) = large_content::prepare_enqueue(message, router)?;
+        let id = self.0.lock().sequencer.push(&enqueue);
+        let mut in_flight = InFlightSend::new(self, id, enqueue, content);
+        loop {
+            // Out of time it is left behind, if anybody was asked for it.
+            let step = timeout_at(deadline, poll_fn(|cx| self.poll_step(id, cx))).await;
+            match step.map_err(|_| RelayError::Unavailable)? {
+                SendStep::Send(after) => {
+                    if let Some(result) = in_flight.attempt(router, after, deadline).await {
+                        return result;
+                    }
+                }
+                SendStep::Resolve(id, abandoned) => {
+                    let mut abandoned = InFlightSend::new(self, id, *abandoned, None);
+                    abandoned.is_retry = true;
+                    // Its own sender has gone: only whether there is an outcome counts.
+                    let result = Box::pin(abandoned.attempt(router, None, deadline)).await;
+                    if let Some(Err(error)) = result
+                        && abandoned.request.is_some()
+                    {
+                        return Err(error);
+                    }
+                }
+                SendStep::Wait => {}
+            }
+        }
+    }
+
+    fn poll_step(&self, id: u64, cx: &Context<'_>) -> Poll<SendStep> {
+        let State { sequencer, wakers } = &mut *self.0.lock();
+        match sequencer.next_step(id) {
+            SendStep::Wait => {
+                wakers.insert(id, cx.waker().clone());
+                Poll::Pending
+            }
+            step => Poll::Ready(step),
+        }
+    }
+
+    /// Notes what happened to `id`, and wakes those whose turn has come, in their order.
+    fn update(&self, id: u64, event: impl FnOnce(&mut SendSequencer) -> Vec<u64>) {
+        let ready: Vec<_> = {
+            let State { sequencer, wakers } = &mut *self.0.lock();
+            wakers.remove(&id);
+            event(sequencer).iter().filter_map(|id| wakers.remove(id)).collect()
+        };
+        ready.into_iter().for_each(Waker::wake);
+    }
+}
+
+/// A message without an outcome. Dropped, it is left behind for the next one's sender.
+struct InFlightSend<'a> {
+    sender: &'a OrderedSender,
+    id: u64,
+    /// Whether it was asked for before.
+    is_retry: bool,
+    /// An `Enqueue`; `None` once there is an outcome.
+    request: Option<RelayRequest>,
+    /// What is to be uploaded first.
+    content: Option<Box<Bytes>>,
+}
+
+impl<'a> InFlightSend<'a> {
+    fn new(
+        sender: &'a OrderedSender,
+        id: u64,
+        enqueue: Enqueue,
+        content: Option<Box<Bytes>>,
+    ) -> Self {
+        let request = Some(RelayRequest::Enqueue(enqueue));
+        Self { sender, id, is_retry: false, request, content }
+    }
+
+    /// Asks the shard to store it; `None` where it was not its turn, or it has to be uploaded anew.
+    async fn attempt(
+        &mut self,
+        router: &ShardRouter,
+        after: Option<(u128, u16)>,
+        deadline: Instant,
+    ) -> Option<Result<Accepted, RelayError>> {
+        let Some(request) = &mut self.request else { return None };
+        let uploaded = match &self.content {
+            Some(content) => {
+                Box::pin(large_content::upload(router, request, content, deadline)).await
+            }
+            None => Ok(()),
+        };
+        if let Err(error) = uploaded {
+            // The shard has not been asked, or has refused what it was asked.
+            self.complete();
+            return Some(Err(error));
+        }
+        let RelayRequest::Enqueue(enqueue) = &mut *request else { return None };
+        enqueue.order = SendOrder::new(sequencer::sequence_number(self.id), after);
+        let mailbox = enqueue.mailbox;
+        let is_first = !std::mem::replace(&mut self.is_retry, true);
+        match router.call(&mailbox, RequestClass::Normal, request, deadline).await {
+            Ok(routed) if routed.response == RelayResponse::Done(Outcome::OutOfOrder) => {
+                self.sender.update(self.id, |sequencer| sequencer.on_out_of_order(self.id));
+                None
+            }
+            Ok(routed)
+                if self.content.is_some()
+                    && large_content::reset_if_upload_rejected(request, &routed.response) =>
+            {
+                None
+            }
+            Ok(routed) => {
+                self.complete();
+                Some(to_send_result(routed.response))
+            }
+            Err(RelayError::Overloaded) if is_first => {
+                self.complete();
+                Some(Err(RelayError::Overloaded))
+            }
+            // An earlier request for it may still be on its way.
+            Err(RelayError::Overloaded) => Some(Err(RelayError::Unavailable)),
+            Err(error) => Some(Err(error)),
+        }
+    }
+
+    fn complete(&mut self) {
+        self.request = None;
+        self.sender.update(self.id, |sequencer| sequencer.on_completed(self.id));
+    }
+}
+
+impl Drop for InFlightSend<'_> {
+    fn drop(&mut self) {
+        let Some(RelayRequest::Enqueue(enqueue)) = self.request.take() else { return };
+        if self.content.is_some() && enqueue.blob.is_none() {
+            // What is not uploaded the shard does not have.
+            self.complete();
+        } else {
+            self.sender
+                .update(self.id, |sequencer| sequencer.on_abandoned(self.id, Box::new(enqueue)));
+        }
+    }
+}
+
+/// What a shard is asked for a message that stands alone. Of its origin nodes are told that all know what one is.
+pub(crate) fn build_enqueue(
+    message: NewMessage,
+    origin: MessageOrigin,
+    topology: &Topology,
+) -> Enqueue {
+    let fingerprints = Fingerprints::new(&message, &topology.settings.secret_key);
+    let mailbox = topology.key_hasher().mailbox(&message.recipient);
+    Enqueue {
+        receipt: build_receipt(&message, (mailbox, fingerprints.message), topology),
+        mailbox,
+        ttl_ms: ttl_ms(&message, &topology.settings),
+        sender: message.sender,
+        message_id: message.message_id,
+        priority: message.priority,
+        fingerprint: fingerprints.message,
+        sender_fingerprint: fingerprints.sender,
+        content_fingerprint: fingerprints.content,
+        content: message.content,
+        order: SendOrder::default(),
+        blob: None,
+        origin: if topology.has_feature(Feature::SenderControls) {
+            origin
+        } else {
+            MessageOrigin::Unspecified
+        },
+    }
+}
+
+/// What is kept beside a message for its sender.
+fn build_receipt(
+    message: &NewMessage,
+    (mailbox, fingerprint): (MailboxKey, u128),
+    topology: &Topology,
+) -> Option<Box<machine::ReceiptCommand>> {
+    let Receipt { acknowledged, expired } =
+        message.receipt.as_deref().filter(|_| topology.has_feature(Feature::SenderControls))?;
+    let id = blake3::hash(&fingerprint.to_le_bytes()).to_hex();
+    let notification = NewMessage {
+        sender: message.recipient.clone(),
+        is_new_device: false,
+        auto_approves_contacts: false,
+        recipient: message.sender.clone(),
+        message_id: MessageId::new(&format!("receipt-{}", &id[..32])).expect("it is short"),
+        priority: message.priority,
+        ttl: None,
+        content: acknowledged.clone(),
+        metadata_bytes: 0,
+        receipt: None,
+    };
+    let notification = build_enqueue(notification, MessageOrigin::Receipt, topology);
+    let to = topology.shard_of(notification.mailbox.slot());
+    let shard = (to != topology.shard_of(mailbox.slot())).then_some(to);
+    Some(Box::new(machine::ReceiptCommand {
+        shard,
+        message: notification,
+        expired_content: expired.clone(),
+    }))
+}
+
+/// What the shard's answer means to the sender.
+pub(crate) fn to_send_result(response: RelayResponse) -> Result<Accepted, RelayError> {
+    match response {
+        RelayResponse::Done(Outcome::Enqueued { seq, accepted_ms, duplicate }) => {
+            Ok(Accepted { seq, accepted_ms, duplicate })
+        }
+        RelayResponse::Done(Outcome::Conflict) => Err(RelayError::MessageConflict),
+        RelayResponse::Done(Outcome::MailboxFull) => Err(RelayError::MailboxFull),
+        RelayResponse::Done(Outcome::InsufficientStorage) => Err(RelayError::NoSpace),
+        RelayResponse::Done(Outcome::SenderQuotaExceeded) => Err(RelayError::SenderQuotaExceeded),
+        RelayResponse::Done(Outcome::TooLarge) => Err(RelayError::TooLarge),
+        RelayResponse::Done(Outcome::SenderNotAccepted) => Err(RelayError::NotAccepted),
+        _ => Err(RelayError::Unavailable),
+    }
+}
+
+fn ttl_ms(message: &NewMessage, settings: &ClusterSettings) -> u64 {
+    let Some(requested) = message.ttl else { return settings.default_ttl_ms };
+    u64::try_from(requested.as_millis()).unwrap_or(u64::MAX).min(settings.shard_config.max_ttl_ms)
+}

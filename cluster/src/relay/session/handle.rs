@@ -1,0 +1,126 @@
+//! A connection's side of its mailbox, and what it sends.
+
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::{Arc, OnceLock, atomic::Ordering},
+    task::Poll,
+    time::Duration,
+};
+
+use heliograph_contracts::{Accepted, AckItem, CloseReason, NewMessage, RelayError, Session};
+use heliograph_transport::BoxFuture;
+use tokio::{sync::Mutex, time::Instant};
+
+use super::{entry::SessionEntry, manager::SessionManager};
+use crate::{model::Priority, relay::router::outbound::OrderedSender};
+
+/// See the module.
+pub(crate) struct SessionHandle {
+    entry: Arc<SessionEntry>,
+    manager: Arc<SessionManager>,
+    outbound: OrderedSender,
+    /// Keeps messages in order while their recipients are noted.
+    contact_lock: OnceLock<Box<Mutex<()>>>,
+}
+
+impl SessionHandle {
+    pub(crate) fn new(entry: Arc<SessionEntry>, manager: Arc<SessionManager>) -> Self {
+        let outbound = OrderedSender::new(entry.id.rotate_right(16) ^ manager.boot_id());
+        Self { entry, manager, outbound, contact_lock: OnceLock::new() }
+    }
+
+    /// Stores a message after its recipient was noted, if that `notes`: see [`crate::relay::devices::contacts`].
+    async fn send_recording_contact(
+        &self,
+        message: NewMessage,
+        auto_approves: bool,
+        deadline: Instant,
+    ) -> Result<Accepted, RelayError> {
+        let guard = self.contact_lock.get_or_init(Box::default).lock().await;
+        if auto_approves {
+            self.manager.contacts.record(self.manager.router(), &message, deadline).await?;
+        }
+        let mut send = pin!(self.outbound.send(self.manager.router(), message, deadline));
+        // Its place is taken when it is first polled.
+        let first_poll = poll_fn(|cx| Poll::Ready(send.as_mut().poll(cx))).await;
+        drop(guard);
+        match first_poll {
+            Poll::Ready(result) => result,
+            Poll::Pending => send.await,
+        }
+    }
+}
+
+impl Session for SessionHandle {
+    fn mark_delivered(&self, items: &[(Priority, u64)]) {
+        self.entry.on_written(items);
+    }
+
+    fn acknowledge(&self, items: &[AckItem]) -> u32 {
+        if self.entry.is_revoked.load(Ordering::Relaxed) {
+            return 0;
+        }
+        if let Some(device) = &self.entry.device {
+            let context = self.manager.router().context();
+            let ids = self.entry.with_state(|state| state.message_ids(items));
+            ids.iter().for_each(|id| context.trace_ack(device, id));
+        }
+        let (count, has_update) = self.entry.with_state(|state| state.acknowledge(items));
+        if has_update {
+            self.entry.subscriber.mark_dirty(self.entry.id);
+        }
+        count
+    }
+
+    fn retain(&self, items: &[(Priority, u64)]) {
+        let is_revoked = self.entry.is_revoked.load(Ordering::Relaxed);
+        if !is_revoked && self.entry.with_state(|state| state.retain(items)) {
+            self.entry.subscriber.mark_dirty(self.entry.id);
+        }
+    }
+
+    fn resume_after(&self, delay: Duration) {
+        let entry = Arc::clone(&self.entry);
+        self.manager.spawn(async move {
+            tokio::time::sleep(delay).await;
+            entry.subscriber.detach(entry.id);
+        });
+    }
+
+    fn send(
+        self: Arc<Self>,
+        message: NewMessage,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<Accepted, RelayError>> {
+        Box::pin(async move {
+            if self.entry.is_revoked.load(Ordering::Relaxed) {
+                return Err(RelayError::Unauthenticated);
+            }
+            let auto_approves = self.entry.auto_approves_contacts.load(Ordering::Relaxed);
+            let trace = self.manager.router().context().trace_send(&message);
+            // Once some were noted, others may wait for that: the next one comes behind them.
+            let result = match auto_approves || self.contact_lock.get().is_some() {
+                // Boxed: what few connections need shall not make all their messages larger.
+                true => {
+                    Box::pin(self.send_recording_contact(message, auto_approves, deadline)).await
+                }
+                false => self.outbound.send(self.manager.router(), message, deadline).await,
+            };
+            if let Some(trace) = trace {
+                trace.end_send(&result);
+            }
+            if result.is_err() && self.outbound.is_over_limit() {
+                self.manager.close(&self.entry, CloseReason::TryAgainLater);
+            }
+            result
+        })
+    }
+}
+
+impl Drop for SessionHandle {
+    fn drop(&mut self) {
+        self.entry.is_closed.store(true, Ordering::Relaxed);
+        self.manager.on_disconnected(&self.entry);
+    }
+}

@@ -1,0 +1,52 @@
+//! Where the connections of a node that goes away go on, and how they are known again there.
+
+use heliograph_contracts::{Feature, Principal, RelayError, ResumeHint, ResumeTicket};
+use tokio::time::Instant;
+
+use super::tickets::{self, Bearer, TICKET_TTL};
+use crate::{metrics, relay::handle::RelayHandle};
+
+impl RelayHandle {
+    /// The next node that serves, and a ticket for it. A node without an address of its own, or
+    /// with this node's (a balancer's), cannot be aimed at: a ticket is for one node.
+    pub(crate) fn issue_resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
+        let topology = self.router.topology().ok()?;
+        let target = self.context.peer_table.next_redirect_target(Instant::now())?;
+        let url = target
+            .url
+            .clone()
+            .filter(|url| Some(url) != self.context.config.client_url.as_ref())?;
+        let mut nonce = [0; 16];
+        self.context.env.entropy.fill(&mut nonce);
+        let bearer = Bearer { device: principal.device.clone(), key_id: principal.key_id };
+        let ticket = tickets::issue(&topology.settings.secret_key, &target, &bearer, nonce);
+        ::metrics::counter!(metrics::TICKETS_ISSUED_TOTAL).increment(1);
+        Some(ResumeHint { url, ticket, expires_in: TICKET_TTL })
+    }
+
+    pub(crate) fn authenticate_ticket(
+        &self,
+        ticket: &ResumeTicket,
+    ) -> Result<Principal, RelayError> {
+        let topology = self.router.topology()?;
+        let secret_key = &topology.settings.secret_key;
+        let bearer = self.tickets.redeem(secret_key, ticket, self.context.uptime_ms());
+        let outcome = if bearer.is_some() { "taken" } else { "refused" };
+        ::metrics::counter!(metrics::TICKETS_TOTAL, "outcome" => outcome).increment(1);
+        let Bearer { device, key_id } = bearer.ok_or(RelayError::Unauthenticated)?;
+        // Newcomers have no less than others until they connect anew. Whether contacts are to be noted its subscription
+        // tells; until then they are, where the mailbox goes by them.
+        let auto_approves_contacts = topology.has_feature(Feature::SenderControls);
+        Ok(Principal { device, key_id, registered_ms: 0, auto_approves_contacts })
+    }
+
+    pub(crate) async fn confirm_key(
+        &self,
+        principal: Principal,
+        deadline: Instant,
+    ) -> Result<(), RelayError> {
+        let mailbox = self.router.topology()?.key_hasher().mailbox(&principal.device);
+        let record = self.find_key(mailbox.slot(), principal.key_id, deadline).await?;
+        if record.device == principal.device { Ok(()) } else { Err(RelayError::Unauthenticated) }
+    }
+}

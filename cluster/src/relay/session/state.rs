@@ -1,0 +1,641 @@
+//! What the node of a connection knows of it: what it got, wrote, acknowledged. Pure.
+//!
+//! Promises: nothing is pushed twice to a living connection, whatever its leader repeats; nothing
+//! is forgotten until the shard has confirmed the acknowledgement; a lost delivery is noticed.
+
+use std::collections::{BTreeMap, HashMap};
+
+use heliograph_contracts::{AckItem, Push};
+
+use crate::{
+    model::{MessageId, PRIORITY_COUNT, Priority},
+    relay::wire::{
+        Deliver, DeliveryPayload, MessagePosition, SubscribeEntry, UpdateEntry, UpdateResult,
+    },
+};
+
+/// Unacknowledged messages remembered. Twice what a leader has under way for a connection
+/// (`DeliveryLimits::max_unacknowledged`): past it the oldest were settled elsewhere.
+pub(crate) const MAX_TRACKED_MESSAGES: usize = 4096;
+
+/// What became of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// Pushed, not written; so many bytes.
+    InFlight(u32),
+    /// Written.
+    Delivered,
+    /// Acknowledged by the device, not confirmed by the shard.
+    Acknowledged,
+    /// Confirmed by an early Pong, but not yet retained by the shard.
+    Retaining,
+    /// Retained by the shard. The session remembers it because the device may still acknowledge it.
+    Retained,
+}
+
+#[derive(Debug)]
+struct TrackedMessage {
+    /// `None` for what the device named by its number alone.
+    message_id: Option<MessageId>,
+    stage: Stage,
+}
+
+/// What a delivery comes to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DeliveryOrder {
+    /// It is the next one; perhaps there is something to push.
+    InOrder,
+    /// It belongs to an older subscription, or came twice: drop it.
+    Stale,
+    /// One before it was lost: subscribe again.
+    Gap,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct SessionState {
+    generation: u32,
+    is_attached: bool,
+    /// The connection had no room for a push: nothing comes until the next subscription, which brings it again.
+    is_paused: bool,
+    /// The term of the last delivery.
+    term: u64,
+    /// The last delivery's number, in `term`.
+    received: u64,
+    items: BTreeMap<MessagePosition, TrackedMessage>,
+    by_id: HashMap<MessageId, MessagePosition>,
+    /// The last number seen, by priority level.
+    last_seqs: [u64; PRIORITY_COUNT],
+    /// To be told to the leader.
+    written: Vec<MessagePosition>,
+    acked: Vec<MessagePosition>,
+    to_retain: Vec<MessagePosition>,
+    /// Whether any item may be in [`Stage::Retained`].
+    has_retained: bool,
+}
+
+impl SessionState {
+    /// For a connection whose device got `received` over an earlier one and did not see it
+    /// acknowledged.
+    pub(crate) fn with_received(received: &[MessagePosition]) -> Self {
+        let mut state = Self::default();
+        for position in received.iter().take(MAX_TRACKED_MESSAGES) {
+            state
+                .items
+                .insert(*position, TrackedMessage { message_id: None, stage: Stage::Delivered });
+        }
+        state
+    }
+
+    /// Begins a new subscription: fills in what the connection already has.
+    pub(crate) fn subscribe(&mut self, entry: &mut SubscribeEntry) {
+        self.generation += 1;
+        self.is_attached = false;
+        self.is_paused = false;
+        self.received = 0;
+        self.term = 0;
+        self.written.clear();
+        self.acked.clear();
+        self.to_retain.clear();
+        entry.generation = self.generation;
+        for (position, item) in &self.items {
+            match item.stage {
+                Stage::InFlight(bytes) => entry.in_flight.push((position.0, position.1, bytes)),
+                Stage::Delivered | Stage::Retaining => entry.delivered.push(*position),
+                Stage::Retained => {}
+                Stage::Acknowledged => entry.unconfirmed.push(*position),
+            }
+        }
+    }
+
+    /// The leader has taken the subscription. Answers whether there is something to tell it.
+    pub(crate) fn on_subscribed(&mut self, generation: u32) -> bool {
+        if self.generation != generation {
+            return false;
+        }
+        self.is_attached = true;
+        // The subscription presented them; they are confirmed by an update.
+        self.acked = self.unconfirmed();
+        self.retry_retaining()
+    }
+
+    /// Queues all messages again that the shard has yet to retain. Returns whether there is an
+    /// update to send.
+    pub(crate) fn retry_retaining(&mut self) -> bool {
+        self.to_retain = self.retaining();
+        self.has_pending_update()
+    }
+
+    /// Returns the messages that an early Pong confirmed and that the shard has yet to retain.
+    pub(crate) fn retaining(&self) -> Vec<MessagePosition> {
+        let retaining = self.items.iter().filter(|(_, item)| item.stage == Stage::Retaining);
+        retaining.map(|(position, _)| *position).collect()
+    }
+
+    /// The subscription is void; whatever still comes of it is dropped.
+    pub(crate) fn detach(&mut self) {
+        self.is_attached = false;
+    }
+
+    pub(crate) fn generation(&self) -> u32 {
+        self.generation
+    }
+
+    /// The last delivery's number.
+    pub(crate) fn received(&self) -> u64 {
+        self.received
+    }
+
+    /// What the device acknowledged and the shard did not confirm.
+    pub(crate) fn unconfirmed(&self) -> Vec<MessagePosition> {
+        let acknowledged = self.items.iter().filter(|(_, item)| item.stage == Stage::Acknowledged);
+        acknowledged.map(|(position, _)| *position).collect()
+    }
+
+    /// How many messages are remembered.
+    pub(crate) fn tracked_count(&self) -> usize {
+        self.items.len()
+    }
+
+    /// Takes a delivery; answers what it comes to and what to push.
+    pub(crate) fn on_delivery(&mut self, delivery: Deliver) -> (DeliveryOrder, Option<Push>) {
+        if delivery.generation != self.generation || delivery.fence.term < self.term {
+            return (DeliveryOrder::Stale, None);
+        }
+        if delivery.fence.term > self.term {
+            self.term = delivery.fence.term;
+            self.received = 0;
+        }
+        if delivery.delivery_no <= self.received {
+            return (DeliveryOrder::Stale, None);
+        }
+        if delivery.delivery_no != self.received + 1 {
+            return (DeliveryOrder::Gap, None);
+        }
+        self.received = delivery.delivery_no;
+        let push = if self.is_paused { None } else { self.to_push(delivery.payload) };
+        (DeliveryOrder::InOrder, push)
+    }
+
+    /// The connection did not take this.
+    pub(crate) fn on_push_rejected(&mut self, push: &Push) {
+        self.is_paused = true;
+        let mut rewind = |priority: Priority, seq: u64| {
+            let last_seq = &mut self.last_seqs[usize::from(priority.level())];
+            *last_seq = (*last_seq).min(seq.saturating_sub(1));
+        };
+        match push {
+            Push::Messages(messages) => {
+                messages.iter().for_each(|message| rewind(message.priority, message.seq));
+                for message in messages {
+                    let position = message.position();
+                    if matches!(
+                        self.items.get(&position),
+                        Some(TrackedMessage { stage: Stage::InFlight(_), .. })
+                    ) {
+                        self.untrack(&position);
+                    }
+                }
+            }
+            Push::Skipped { priority, from, .. } => rewind(*priority, *from),
+            _ => {}
+        }
+    }
+
+    fn to_push(&mut self, payload: DeliveryPayload) -> Option<Push> {
+        match payload {
+            DeliveryPayload::Messages(mut messages) => {
+                messages.retain(|message| {
+                    let position = message.position();
+                    let level = usize::from(position.0.level());
+                    self.last_seqs[level] = self.last_seqs[level].max(position.1);
+                    if self.items.contains_key(&position) {
+                        return false;
+                    }
+                    let bytes = u32::try_from(message.content_bytes()).unwrap_or(u32::MAX);
+                    let message_id = message.message_id.clone();
+                    self.by_id.insert(message_id.clone(), position);
+                    let stage = Stage::InFlight(bytes);
+                    self.items
+                        .insert(position, TrackedMessage { message_id: Some(message_id), stage });
+                    true
+                });
+                self.evict_excess();
+                (!messages.is_empty()).then_some(Push::Messages(messages))
+            }
+            DeliveryPayload::Skipped { priority, from, to, reason } => {
+                // Told to this connection before, or known to it as messages.
+                let last_seq = &mut self.last_seqs[usize::from(priority.level())];
+                let from = from.max(*last_seq + 1);
+                if to < from {
+                    return None;
+                }
+                *last_seq = to;
+                let reason = reason.skip_reason()?;
+                Some(Push::Skipped { priority, from, to, reason })
+            }
+        }
+    }
+
+    /// The connection has written messages. Answers whether there is something to tell the leader.
+    pub(crate) fn written(&mut self, items: &[MessagePosition]) -> bool {
+        for position in items {
+            if let Some(item) = self.items.get_mut(position)
+                && matches!(item.stage, Stage::InFlight(_))
+            {
+                item.stage = Stage::Delivered;
+                self.written.push(*position);
+            }
+        }
+        self.has_pending_update()
+    }
+
+    /// The device has messages. Answers how many of them the connection was offered and did not
+    /// acknowledge before, and whether there is something to tell the leader.
+    pub(crate) fn acknowledge(&mut self, items: &[AckItem]) -> (u32, bool) {
+        let mut count = 0;
+        for item in items {
+            let position = match item {
+                AckItem::Id(id) => self.by_id.get(id).copied(),
+                AckItem::Seq(priority, seq) => Some((*priority, *seq)),
+            };
+            let Some(position) = position else { continue };
+            let Some(item) = self.items.get_mut(&position) else { continue };
+            if item.stage != Stage::Acknowledged {
+                item.stage = Stage::Acknowledged;
+                self.acked.push(position);
+                count += 1;
+            }
+        }
+        (count, self.has_pending_update())
+    }
+
+    /// Records an early Pong for these messages. Returns whether there is an update to send.
+    pub(crate) fn retain(&mut self, items: &[MessagePosition]) -> bool {
+        // The Pong may be processed before the connection reports the write.
+        self.written(items);
+        for position in items {
+            if let Some(item) = self.items.get_mut(position)
+                && item.stage == Stage::Delivered
+            {
+                item.stage = Stage::Retaining;
+                self.to_retain.push(*position);
+            }
+        }
+        self.has_pending_update()
+    }
+
+    /// What is known as these.
+    pub(crate) fn message_ids(&self, items: &[AckItem]) -> Vec<MessageId> {
+        let message_ids = items.iter().filter_map(|item| match item {
+            AckItem::Id(id) => Some(id.clone()),
+            AckItem::Seq(priority, seq) => self.items.get(&(*priority, *seq))?.message_id.clone(),
+        });
+        message_ids.collect()
+    }
+
+    /// What the leader is to be told; `None` for nothing.
+    pub(crate) fn take_update(&mut self, session_id: u64) -> Option<UpdateEntry> {
+        if !self.has_pending_update() {
+            return None;
+        }
+        // What is acknowledged was written.
+        let is_delivered = |position: &MessagePosition| {
+            let stage = self.items.get(position).map(|item| item.stage);
+            matches!(stage, Some(Stage::Delivered | Stage::Retaining))
+        };
+        let mut written = std::mem::take(&mut self.written);
+        written.retain(is_delivered);
+        Some(UpdateEntry {
+            session_id,
+            generation: self.generation,
+            written,
+            acked: std::mem::take(&mut self.acked),
+            retained: std::mem::take(&mut self.to_retain),
+        })
+    }
+
+    /// What became of an update. Answers whether the connection has to subscribe again, and
+    /// whether there is something to tell the leader once more.
+    pub(crate) fn on_update_result(
+        &mut self,
+        update: UpdateEntry,
+        result: UpdateResult,
+    ) -> (bool, bool) {
+        if result == UpdateResult::Confirmed {
+            for position in &update.acked {
+                self.untrack(position);
+            }
+            for position in &update.retained {
+                if let Some(item) = self.items.get_mut(position)
+                    && item.stage == Stage::Retaining
+                {
+                    item.stage = Stage::Retained;
+                    self.has_retained = true;
+                }
+            }
+        }
+        if update.generation != self.generation || !self.is_attached {
+            // A later subscription has presented, or will present, everything.
+            return (false, false);
+        }
+        match result {
+            UpdateResult::Confirmed => (false, self.has_pending_update()),
+            UpdateResult::Unconfirmed => {
+                self.acked.extend(update.acked);
+                self.to_retain.extend(update.retained);
+                (false, self.has_pending_update())
+            }
+            UpdateResult::Unknown => (true, false),
+        }
+    }
+
+    fn has_pending_update(&self) -> bool {
+        self.is_attached
+            && !(self.written.is_empty() && self.acked.is_empty() && self.to_retain.is_empty())
+    }
+
+    fn untrack(&mut self, position: &MessagePosition) {
+        if let Some(message_id) = self.items.remove(position).and_then(|item| item.message_id)
+            && self.by_id.get(&message_id) == Some(position)
+        {
+            self.by_id.remove(&message_id);
+        }
+    }
+
+    fn evict_excess(&mut self) {
+        // Retained messages are forgotten first, because no delivery depends on them.
+        if self.items.len() > MAX_TRACKED_MESSAGES && std::mem::take(&mut self.has_retained) {
+            self.items.retain(|_, item| item.stage != Stage::Retained);
+            self.by_id.retain(|_, position| self.items.contains_key(position));
+        }
+        while self.items.len() > MAX_TRACKED_MESSAGES {
+            let is_written =
+                |item: &TrackedMessage| matches!(item.stage, Stage::Delivered | Stage::Retaining);
+            let oldest = self.items.iter().find(|(_, item)| is_written(item));
+            let Some(position) = oldest.map(|(position, _)| *position) else { return };
+            self.untrack(&position);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    //! Tests of what a node knows of a connection.
+
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use heliograph_contracts::DeliveryWindow;
+
+    use super::*;
+    use crate::{
+        Fence,
+        machine::RemovalReason,
+        model::{DeviceId, MailboxKey, Message, Priority, ShardId},
+    };
+
+    const NORMAL: Priority = Priority::Normal;
+
+    fn message(seq: u64) -> Arc<Message> {
+        Arc::new(Message {
+            seq,
+            priority: NORMAL,
+            sender: DeviceId::new("sender").unwrap(),
+            message_id: MessageId::new(&format!("m{seq}")).unwrap(),
+            accepted_ms: 1,
+            expires_ms: 2,
+            content: Bytes::from_static(b"sealed"),
+            blob: None,
+        })
+    }
+
+    fn entry() -> SubscribeEntry {
+        SubscribeEntry {
+            session_id: 1,
+            generation: 0,
+            mailbox: MailboxKey([0; 16]),
+            key_id: 1,
+            connected_ms: 1,
+            window: DeliveryWindow { messages: 10, bytes: 1000 },
+            in_flight: Vec::new(),
+            delivered: Vec::new(),
+            unconfirmed: Vec::new(),
+        }
+    }
+
+    fn subscribed_state() -> SessionState {
+        let mut state = SessionState::default();
+        let mut entry = entry();
+        state.subscribe(&mut entry);
+        assert!(!state.on_subscribed(entry.generation), "a new connection has nothing to tell");
+        state
+    }
+
+    fn delivery(
+        state: &SessionState,
+        term: u64,
+        delivery_no: u64,
+        payload: DeliveryPayload,
+    ) -> Deliver {
+        let fence = Fence { shard: ShardId(0), term };
+        Deliver { session_id: 1, generation: state.generation(), delivery_no, fence, payload }
+    }
+
+    /// Delivers messages in term 1; answers which were pushed.
+    fn deliver(
+        state: &mut SessionState,
+        delivery_no: u64,
+        seqs: &[u64],
+    ) -> (DeliveryOrder, Vec<u64>) {
+        let messages = DeliveryPayload::Messages(seqs.iter().map(|seq| message(*seq)).collect());
+        let (order, push) = state.on_delivery(delivery(state, 1, delivery_no, messages));
+        let pushed = match push {
+            Some(Push::Messages(messages)) => messages.iter().map(|message| message.seq).collect(),
+            None => Vec::new(),
+            Some(other) => panic!("{other:?} is not messages"),
+        };
+        (order, pushed)
+    }
+
+    fn skip(state: &mut SessionState, delivery_no: u64, from: u64, to: u64) -> Option<(u64, u64)> {
+        let skipped =
+            DeliveryPayload::Skipped { priority: NORMAL, from, to, reason: RemovalReason::Expired };
+        let (order, push) = state.on_delivery(delivery(state, 1, delivery_no, skipped));
+        assert_eq!(order, DeliveryOrder::InOrder);
+        push.map(|push| match push {
+            Push::Skipped { from, to, reason: "expired", .. } => (from, to),
+            other => panic!("{other:?} is not a range"),
+        })
+    }
+
+    #[test]
+    fn deliveries_are_accepted_in_order_and_gaps_detected() {
+        let mut state = subscribed_state();
+        assert_eq!(deliver(&mut state, 1, &[1, 2]), (DeliveryOrder::InOrder, vec![1, 2]));
+        assert_eq!(deliver(&mut state, 1, &[1, 2]), (DeliveryOrder::Stale, vec![]));
+        assert_eq!(deliver(&mut state, 3, &[4]), (DeliveryOrder::Gap, vec![]));
+        assert_eq!(deliver(&mut state, 2, &[3]), (DeliveryOrder::InOrder, vec![3]));
+        assert_eq!(state.received(), 2);
+    }
+
+    #[test]
+    fn delivery_from_older_term_or_generation_is_dropped() {
+        let mut state = subscribed_state();
+        let old = delivery(&state, 1, 1, DeliveryPayload::Messages(vec![message(1)]));
+        state.subscribe(&mut entry());
+        assert_eq!(state.on_delivery(old).0, DeliveryOrder::Stale, "an older subscription");
+        let newer = delivery(&state, 3, 1, DeliveryPayload::Messages(vec![message(1)]));
+        assert_eq!(state.on_delivery(newer).0, DeliveryOrder::InOrder);
+        let older = delivery(&state, 2, 2, DeliveryPayload::Messages(vec![message(2)]));
+        assert_eq!(state.on_delivery(older).0, DeliveryOrder::Stale, "an older term");
+        let newest = delivery(&state, 4, 1, DeliveryPayload::Messages(vec![message(2)]));
+        assert_eq!(
+            state.on_delivery(newest).0,
+            DeliveryOrder::InOrder,
+            "a newer term counts from one"
+        );
+    }
+
+    #[test]
+    fn resubscribe_reports_tracked_messages_and_pushes_no_duplicates() {
+        let mut state = subscribed_state();
+        deliver(&mut state, 1, &[1, 2, 3, 4]);
+        assert!(state.written(&[(NORMAL, 1), (NORMAL, 2), (NORMAL, 3)]));
+        assert_eq!(state.acknowledge(&[AckItem::Seq(NORMAL, 1)]), (1, true));
+        let mut resubscribe = entry();
+        state.subscribe(&mut resubscribe);
+        assert_eq!(resubscribe.in_flight, [(NORMAL, 4, 6)]);
+        assert_eq!(resubscribe.delivered, [(NORMAL, 2), (NORMAL, 3)]);
+        assert_eq!(resubscribe.unconfirmed, [(NORMAL, 1)]);
+        assert_eq!(state.take_update(1), None, "nothing is told before it is taken");
+        assert!(state.on_subscribed(resubscribe.generation));
+        let update = state.take_update(1).unwrap();
+        assert_eq!((update.written.len(), update.acked.as_slice()), (0, &[(NORMAL, 1)][..]));
+        // A leader that forgot everything pushes everything.
+        assert_eq!(deliver(&mut state, 1, &[1, 2, 3, 4, 5]), (DeliveryOrder::InOrder, vec![5]));
+    }
+
+    #[test]
+    fn ack_is_retried_until_confirmed() {
+        let mut state = subscribed_state();
+        deliver(&mut state, 1, &[1]);
+        state.written(&[(NORMAL, 1)]);
+        state.acknowledge(&[AckItem::Id(MessageId::new("m1").unwrap())]);
+        let update = state.take_update(1).unwrap();
+        assert_eq!(state.take_update(1), None);
+        assert_eq!(state.on_update_result(update, UpdateResult::Unconfirmed), (false, true));
+        let update = state.take_update(1).unwrap();
+        assert_eq!(update.acked, [(NORMAL, 1)]);
+        assert_eq!(state.on_update_result(update, UpdateResult::Confirmed), (false, false));
+        assert_eq!(state.tracked_count(), 0);
+        assert!(state.unconfirmed().is_empty());
+    }
+
+    #[test]
+    fn acked_message_is_not_reported_as_written() {
+        let mut state = subscribed_state();
+        deliver(&mut state, 1, &[1, 2, 3]);
+        state.written(&[(NORMAL, 1), (NORMAL, 2), (NORMAL, 3)]);
+        state.acknowledge(&[AckItem::Seq(NORMAL, 1), AckItem::Seq(NORMAL, 3)]);
+        let update = state.take_update(1).unwrap();
+        assert_eq!(update.written, [(NORMAL, 2)]);
+        assert_eq!(update.acked, [(NORMAL, 1), (NORMAL, 3)]);
+        assert_eq!(state.take_update(1), None);
+    }
+
+    #[test]
+    fn unknown_subscription_triggers_resubscribe() {
+        let mut state = subscribed_state();
+        deliver(&mut state, 1, &[1]);
+        state.acknowledge(&[AckItem::Seq(NORMAL, 1)]);
+        let update = state.take_update(1).unwrap();
+        assert_eq!(state.on_update_result(update, UpdateResult::Unknown), (true, false));
+        assert_eq!(state.unconfirmed(), [(NORMAL, 1)], "it is presented with the next one");
+    }
+
+    #[test]
+    fn result_for_older_generation_confirms_without_resubscribe() {
+        let mut state = subscribed_state();
+        deliver(&mut state, 1, &[1, 2]);
+        state.acknowledge(&[AckItem::Seq(NORMAL, 1)]);
+        let first = state.take_update(1).unwrap();
+        state.acknowledge(&[AckItem::Seq(NORMAL, 2)]);
+        let second = state.take_update(1).unwrap();
+        state.subscribe(&mut entry());
+        assert_eq!(state.on_update_result(first, UpdateResult::Confirmed), (false, false));
+        assert_eq!(state.on_update_result(second, UpdateResult::Unknown), (false, false));
+        assert_eq!(state.unconfirmed(), [(NORMAL, 2)]);
+    }
+
+    #[test]
+    fn only_pushed_messages_are_acked_and_only_once() {
+        let mut state = subscribed_state();
+        deliver(&mut state, 1, &[1]);
+        let unknown = [AckItem::Seq(NORMAL, 2), AckItem::Id(MessageId::new("m2").unwrap())];
+        assert_eq!(state.acknowledge(&unknown), (0, false));
+        assert_eq!(state.acknowledge(&[AckItem::Seq(NORMAL, 1)]), (1, true));
+        assert_eq!(state.acknowledge(&[AckItem::Id(MessageId::new("m1").unwrap())]).0, 0);
+    }
+
+    #[test]
+    fn skipped_range_is_pushed_once() {
+        let mut state = subscribed_state();
+        deliver(&mut state, 1, &[1]);
+        assert_eq!(skip(&mut state, 2, 2, 5), Some((2, 5)));
+        assert_eq!(skip(&mut state, 3, 4, 7), Some((6, 7)));
+        state.subscribe(&mut entry());
+        assert_eq!(skip(&mut state, 1, 2, 7), None);
+        assert_eq!(skip(&mut state, 2, 8, 8), Some((8, 8)));
+    }
+
+    #[test]
+    fn tracked_messages_are_bounded_and_unconfirmed_acks_survive() {
+        let mut state = subscribed_state();
+        for seq in 1..=MAX_TRACKED_MESSAGES as u64 {
+            deliver(&mut state, seq, &[seq]);
+            state.written(&[(NORMAL, seq)]);
+        }
+        state.acknowledge(&[AckItem::Seq(NORMAL, 1)]);
+        let next = MAX_TRACKED_MESSAGES as u64 + 1;
+        assert_eq!(deliver(&mut state, next, &[next]).1, [next]);
+        assert_eq!(state.tracked_count(), MAX_TRACKED_MESSAGES);
+        assert_eq!(state.unconfirmed(), [(NORMAL, 1)]);
+        assert_eq!(
+            state.acknowledge(&[AckItem::Seq(NORMAL, 2)]).0,
+            0,
+            "the oldest settled one went"
+        );
+        assert_eq!(state.acknowledge(&[AckItem::Seq(NORMAL, 3)]).0, 1);
+    }
+
+    #[test]
+    fn early_pong_is_retried_until_confirmed_and_ack_overrides_it() {
+        let mut state = subscribed_state();
+        deliver(&mut state, 1, &[1, 2]);
+        let both = [(NORMAL, 1), (NORMAL, 2)];
+        assert!(state.retain(&both));
+        let update = state.take_update(1).unwrap();
+        assert_eq!(state.on_update_result(update, UpdateResult::Unconfirmed), (false, true));
+        let update = state.take_update(1).unwrap();
+        assert_eq!((&update.retained[..], &update.acked[..]), (&both[..], &[][..]));
+        state.acknowledge(&[AckItem::Seq(NORMAL, 1)]);
+        state.on_update_result(update, UpdateResult::Confirmed);
+        assert_eq!((state.unconfirmed(), state.retaining()), (vec![(NORMAL, 1)], vec![]));
+    }
+
+    #[test]
+    fn full_session_evicts_retained_messages_before_unacked_ones() {
+        let mut state = subscribed_state();
+        let seqs: Vec<_> = (1..=MAX_TRACKED_MESSAGES as u64).collect();
+        deliver(&mut state, 1, &seqs);
+        let positions: Vec<_> = seqs.iter().map(|seq| (NORMAL, *seq)).collect();
+        state.written(&positions);
+        state.retain(&positions[1..]);
+        let update = state.take_update(1).unwrap();
+        state.on_update_result(update, UpdateResult::Confirmed);
+        deliver(&mut state, 2, &[MAX_TRACKED_MESSAGES as u64 + 1]);
+        assert_eq!(state.tracked_count(), 2);
+        assert_eq!(state.acknowledge(&[AckItem::Seq(NORMAL, 1)]).0, 1);
+    }
+}

@@ -1,0 +1,462 @@
+//! The shard actor: gathers commands into Raft entries, one entry in flight, everything queued
+//! meanwhile in the next (design decision 5), together with those who are expected back
+//! (`docs/adr/0005-company.md`).
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use heliograph_contracts::{AttributeValue, TraceStage};
+use heliograph_storage::RowsRead;
+use heliograph_transport::BoxFuture;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+    time::Instant,
+};
+
+use super::{
+    batch_policy::BatchPolicy,
+    inbox::{PendingCommand, ShardInbox},
+    time::ShardTime,
+};
+use crate::{
+    machine::{Calendar, Command, CommandBatch, Outcome, RemovalReason, UsageTotals},
+    metrics,
+    model::ShardId,
+    node::{context::Context, watch},
+    raft::{EntryResponse, RaftGroup},
+    shard::handle::{Fence, Leadership, ProposeError, Role, ShardBackend, ShardUsage},
+};
+
+/// Commands that may wait for a shard at once; more are refused as overloaded. Two full entries:
+/// one in flight, one gathering, and room for as much again.
+const MAX_QUEUED_COMMANDS: usize = 16 * 1024;
+/// Commands in one entry. Applying 4,096 takes a few milliseconds on each replica.
+const MAX_ENTRY_COMMANDS: usize = 4096;
+/// Bytes of content in one entry. 1 MiB: a quarter of a frame, and 5 ms of a 200 MB/s disk.
+const MAX_ENTRY_BYTES: usize = 1024 * 1024;
+/// How long an entry with nothing but acknowledgements waits for company. 15 ms: with the 5 ms that a
+/// connection's node gathers them, the design's 20 at most.
+const ACK_LINGER: Duration = Duration::from_millis(15);
+/// How often a leader looks whether messages are due to expire.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// Messages expired by one command, so that one entry stays quick to apply.
+const EXPIRE_BATCH_SIZE: u32 = 512;
+/// How old the replicated time of an idle shard may get before its leader writes an entry. The next
+/// leader must not mistake idle time for a jump of the wall clock, so this is far less than 1 hour.
+const IDLE_ENTRY_INTERVAL_MS: u64 = 5 * 60 * 1000;
+
+/// What a shard actor is told.
+pub(crate) enum ShardMessage {
+    /// There are commands in the inbox, for the next entry.
+    Wake,
+    /// The entry in flight has its outcome.
+    EntryCompleted,
+    /// The entry in flight was answered with something else than its outcomes.
+    EntryMismatched,
+    /// The hold is over that began after so many entries.
+    DelayElapsed(BatchDelay, u64),
+    /// Look at the time.
+    Tick,
+}
+
+/// The shard actor. Owned and supervised by the node actor.
+pub(crate) struct ShardActor;
+
+/// What a shard actor starts with.
+pub(crate) struct ShardArguments {
+    pub(crate) shard: ShardId,
+    pub(crate) group: Arc<RaftGroup>,
+    pub(crate) time: Arc<ShardTime>,
+    pub(crate) inbox: Arc<ShardInbox>,
+}
+
+/// What a queue waits for before it flies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BatchDelay {
+    /// Messages that its acknowledgements may ride with.
+    AckLinger,
+    /// Those who are expected back.
+    FillBatch,
+}
+
+#[derive(PartialEq)]
+enum ProposalState {
+    Idle,
+    Delayed(BatchDelay),
+    InFlight,
+}
+
+pub(crate) struct ShardState {
+    shard: ShardId,
+    group: Arc<RaftGroup>,
+    time: Arc<ShardTime>,
+    inbox: Arc<ShardInbox>,
+    queue: VecDeque<PendingCommand>,
+    /// How many commands of the queue somebody waits for.
+    urgent: usize,
+    proposal: ProposalState,
+    batch_policy: BatchPolicy,
+}
+
+impl Actor for ShardActor {
+    type Msg = ShardMessage;
+    type State = ShardState;
+    type Arguments = ShardArguments;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<ShardMessage>,
+        arguments: ShardArguments,
+    ) -> Result<ShardState, ActorProcessingErr> {
+        myself.send_interval(TICK_INTERVAL, || ShardMessage::Tick);
+        Ok(ShardState {
+            shard: arguments.shard,
+            group: arguments.group,
+            time: arguments.time,
+            inbox: arguments.inbox,
+            queue: VecDeque::new(),
+            urgent: 0,
+            proposal: ProposalState::Idle,
+            batch_policy: BatchPolicy::new(Instant::now()),
+        })
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<ShardMessage>,
+        message: ShardMessage,
+        state: &mut ShardState,
+    ) -> Result<(), ActorProcessingErr> {
+        match message {
+            ShardMessage::Wake => {
+                for pending in state.inbox.take() {
+                    state.push(pending);
+                }
+                state.maybe_propose(&myself);
+            }
+            ShardMessage::EntryCompleted => {
+                state.proposal = ProposalState::Idle;
+                state.batch_policy.on_completed(state.urgent, Instant::now());
+                state.maybe_propose(&myself);
+            }
+            ShardMessage::EntryMismatched => {
+                return Err("an entry's answer does not fit its commands".into());
+            }
+            ShardMessage::DelayElapsed(delay, entries) => {
+                if state.proposal == ProposalState::Delayed(delay)
+                    && state.batch_policy.proposed_entries() == entries
+                {
+                    state.propose_batch(&myself);
+                }
+            }
+            ShardMessage::Tick => state.tick(&myself),
+        }
+        Ok(())
+    }
+
+    async fn post_stop(
+        &self,
+        _myself: ActorRef<ShardMessage>,
+        state: &mut ShardState,
+    ) -> Result<(), ActorProcessingErr> {
+        drop(state.inbox.take());
+        state.time.clear_alarm();
+        Ok(())
+    }
+}
+
+impl ShardState {
+    fn push(&mut self, pending: PendingCommand) {
+        let Some(pending) = pending.apply_injected_fault() else { return };
+        self.urgent += usize::from(!pending.can_linger());
+        self.queue.push_back(pending);
+    }
+
+    /// Decides whether the queue flies now, waits for company, or for the entry in flight.
+    fn maybe_propose(&mut self, myself: &ActorRef<ShardMessage>) {
+        if self.queue.is_empty() || self.proposal == ProposalState::InFlight {
+            return;
+        }
+        if self.urgent == 0 {
+            if self.proposal == ProposalState::Idle {
+                self.delay(BatchDelay::AckLinger, ACK_LINGER, myself);
+            }
+        } else if self.batch_policy.is_full(self.urgent) {
+            self.propose_batch(myself);
+        } else if self.proposal != ProposalState::Delayed(BatchDelay::FillBatch) {
+            self.delay(BatchDelay::FillBatch, self.batch_policy.linger(), myself);
+        }
+    }
+
+    /// Lets the queue wait so long. A hold that gave way to another, or to an entry, ends nothing.
+    fn delay(&mut self, delay: BatchDelay, duration: Duration, myself: &ActorRef<ShardMessage>) {
+        self.proposal = ProposalState::Delayed(delay);
+        let entries = self.batch_policy.proposed_entries();
+        myself.send_after(duration, move || ShardMessage::DelayElapsed(delay, entries));
+    }
+
+    /// Hands the next entry to Raft.
+    fn propose_batch(&mut self, myself: &ActorRef<ShardMessage>) {
+        let leadership = self.group.current_leadership();
+        if leadership.role == Role::Follower {
+            for pending in self.queue.drain(..) {
+                pending.reject(ProposeError::NotLeader { leader: leadership.leader });
+            }
+            self.urgent = 0;
+            self.proposal = ProposalState::Idle;
+            return;
+        }
+        let urgent = self.urgent;
+        let (mut commands, mut responders) = self.take_batch();
+        if commands.is_empty() {
+            self.proposal = ProposalState::Idle;
+            return;
+        }
+        metrics::ENTRY_COMMANDS_HISTOGRAM.record(commands.len() as f64);
+        let (time_ms, clock) = self.time.next_entry_time();
+        if let Some(clock) = clock {
+            if clock.action.is_some() {
+                tracing::warn!(shard = self.shard.0, "clock jump has lasted a day, confirming it");
+            }
+            // It goes first, so that the other commands count as written after the jump.
+            commands.insert(0, Command::Clock(clock));
+            responders.insert(0, detached_responder());
+        }
+        self.batch_policy.proposed_at(urgent - self.urgent, Instant::now());
+        let data = CommandBatch { time_ms, commands }.encode();
+        self.proposal = ProposalState::InFlight;
+        let (group, myself) = (Arc::clone(&self.group), myself.clone());
+        tokio::spawn(async move {
+            let message = respond_all(responders, group.propose(data).await);
+            // The actor is gone only when the node stops.
+            let _ = myself.cast(message);
+        });
+    }
+
+    /// Takes the next entry's commands from the queue.
+    fn take_batch(&mut self) -> (Vec<Command>, Vec<Responder>) {
+        let now = Instant::now();
+        let mut commands = Vec::with_capacity(self.queue.len().min(MAX_ENTRY_COMMANDS));
+        let mut responders = Vec::with_capacity(commands.capacity());
+        let mut bytes = 0;
+        while let Some(pending) = self.queue.front() {
+            bytes += estimated_bytes(&pending.command);
+            let is_full = commands.len() == MAX_ENTRY_COMMANDS || bytes > MAX_ENTRY_BYTES;
+            if is_full && !commands.is_empty() {
+                break;
+            }
+            let Some(pending) = self.queue.pop_front() else { break };
+            self.urgent -= usize::from(!pending.can_linger());
+            if pending.deadline <= now {
+                pending.reject(ProposeError::Overloaded);
+                continue;
+            }
+            commands.push(pending.command);
+            responders.push((pending.reply, pending.permit));
+        }
+        (commands, responders)
+    }
+
+    /// On the leader, writes an entry if data is due to expire or the time needs to be recorded.
+    fn tick(&mut self, myself: &ActorRef<ShardMessage>) {
+        self.time.update_alarm();
+        let leadership = self.group.current_leadership();
+        if leadership.role != Role::Leader || self.proposal == ProposalState::InFlight {
+            return;
+        }
+        let due = match self.group.state.next_expiry() {
+            Ok(due) => due,
+            Err(error) => {
+                tracing::error!(shard = self.shard.0, %error, "cannot read the expiry rows");
+                return;
+            }
+        };
+        let (now_ms, clock) = self.time.next_entry_time();
+        let idle_until_ms = self.group.state.time_ms().saturating_add(IDLE_ENTRY_INTERVAL_MS);
+        if clock.is_none() && now_ms < idle_until_ms && due.is_none_or(|due_ms| due_ms > now_ms) {
+            return;
+        }
+        let (reply, permit) = detached_responder();
+        self.push(PendingCommand {
+            command: Command::Expire { limit: EXPIRE_BATCH_SIZE },
+            deadline: Instant::now() + TICK_INTERVAL,
+            reply,
+            permit,
+        });
+        self.maybe_propose(myself);
+    }
+}
+
+type Responder = (oneshot::Sender<Result<Outcome, ProposeError>>, OwnedSemaphorePermit);
+
+/// Returns the reply slot for a command that the actor proposes itself. The outcome is discarded.
+fn detached_responder() -> Responder {
+    let permit = Arc::new(Semaphore::new(1)).try_acquire_owned();
+    (oneshot::channel().0, permit.expect("a new semaphore has its permit"))
+}
+
+/// Tells everybody who waits; answers what the actor has to know.
+fn respond_all(
+    responders: Vec<Responder>,
+    result: Result<EntryResponse, ProposeError>,
+) -> ShardMessage {
+    match result {
+        Ok(EntryResponse::Shard(outcomes)) if outcomes.len() == responders.len() => {
+            for ((reply, _permit), outcome) in responders.into_iter().zip(outcomes) {
+                // Who asked may have given up; the outcome stands all the same.
+                let _ = reply.send(Ok(outcome));
+            }
+            ShardMessage::EntryCompleted
+        }
+        Ok(_) => ShardMessage::EntryMismatched,
+        Err(error) => {
+            for (reply, _permit) in responders {
+                let _ = reply.send(Err(error.clone()));
+            }
+            ShardMessage::EntryCompleted
+        }
+    }
+}
+
+fn estimated_bytes(command: &Command) -> usize {
+    /// What a command takes beside its content, roughly.
+    const COMMAND_OVERHEAD_BYTES: usize = 128;
+    command.content_bytes() + COMMAND_OVERHEAD_BYTES
+}
+
+/// A shard's replica over Raft: what [`crate::ShardHandle`] wraps.
+pub(crate) struct RaftShard {
+    shard: ShardId,
+    context: Arc<Context>,
+    group: Arc<RaftGroup>,
+    time: Arc<ShardTime>,
+    inbox: Arc<ShardInbox>,
+    actor: ActorRef<ShardMessage>,
+    permits: Arc<Semaphore>,
+}
+
+impl RaftShard {
+    pub(crate) fn new(
+        shard: ShardId,
+        context: Arc<Context>,
+        group: Arc<RaftGroup>,
+        time: Arc<ShardTime>,
+        inbox: Arc<ShardInbox>,
+        actor: ActorRef<ShardMessage>,
+    ) -> Self {
+        let permits = Arc::new(Semaphore::new(MAX_QUEUED_COMMANDS));
+        Self { shard, context, group, time, inbox, actor, permits }
+    }
+}
+
+impl ShardBackend for RaftShard {
+    fn id(&self) -> ShardId {
+        self.shard
+    }
+
+    fn propose(
+        &self,
+        command: Command,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<Outcome, ProposeError>> {
+        let leadership = self.group.current_leadership();
+        if leadership.role == Role::Follower {
+            let error = ProposeError::NotLeader { leader: leadership.leader };
+            return Box::pin(std::future::ready(Err(error)));
+        }
+        if self.context.disk_health.is_stalled() {
+            return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
+        }
+        // What is stored makes no room; the rest may.
+        let adds_data = match &command {
+            Command::Enqueue(_)
+            | Command::EnqueueUnregisteredLegacy(_)
+            | Command::EnqueueUnregistered(_)
+            | Command::Register(_) => true,
+            Command::Entities(command) => command.adds_data(),
+            _ => false,
+        };
+        if adds_data && self.context.disk_health.is_low_on_space() {
+            return Box::pin(std::future::ready(Err(ProposeError::Overloaded)));
+        }
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
+            return Box::pin(std::future::ready(Err(ProposeError::Overloaded)));
+        };
+        // Held until it is queued: whoever lets blobs wait knows what is before it.
+        let blob_guard = command.references_blob().then(|| self.group.blob_permit());
+        if matches!(blob_guard, Some(None)) {
+            return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
+        }
+        let span = match &command {
+            Command::Enqueue(enqueue) => {
+                let tracer = self.context.config.tracer.as_ref();
+                let span = tracer.and_then(|tracer| tracer.start_span(enqueue.fingerprint));
+                let shard = AttributeValue::Number(self.shard.0.into());
+                span.map(|span| Box::new(span.with_attribute("shard", shard)))
+            }
+            _ => None,
+        };
+        let (reply, outcome) = oneshot::channel();
+        self.inbox.push(PendingCommand { command, deadline, reply, permit }, || {
+            if self.actor.cast(ShardMessage::Wake).is_err() {
+                // It has ended. Whoever waits learns that nobody knows the outcome.
+                drop(self.inbox.take());
+            }
+        });
+        Box::pin(async move {
+            let outcome = match tokio::time::timeout_at(deadline, outcome).await {
+                Ok(Ok(outcome)) => outcome,
+                // Dropped unanswered or out of time: it may be in flight.
+                Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
+            };
+            if let Some(span) = span {
+                span.end_with_result(TraceStage::Store, &outcome);
+            }
+            outcome
+        })
+    }
+
+    fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.group.leadership()
+    }
+
+    fn fence(&self) -> Option<Fence> {
+        let term = self.group.leased_term()?;
+        Some(Fence { shard: self.shard, term })
+    }
+
+    fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead)) {
+        self.group.state.read(reader);
+    }
+
+    fn time_ms(&self) -> u64 {
+        self.group.state.time_ms()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.time.now_ms()
+    }
+
+    fn calendar(&self) -> Arc<Calendar> {
+        self.group.state.calendar()
+    }
+
+    fn applied_index(&self) -> u64 {
+        self.group.state.applied().index()
+    }
+
+    fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
+        self.group.state.recent_removal(fingerprint, sender)
+    }
+
+    fn usage(&self) -> ShardUsage {
+        self.group.state.usage()
+    }
+
+    fn usage_by_sender(
+        &self,
+        senders: &[u64],
+    ) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
+        self.group.state.sender_usage(senders)
+    }
+}

@@ -1,0 +1,188 @@
+//! Shard time on the leader: a [`ShardClock`] for each term, fed with this node's clocks and its
+//! peers'. The leader also reports jumps of the wall clock to its shard and raises the alarm.
+
+use std::{sync::Arc, time::Duration};
+
+use heliograph_contracts::admin::{AlarmKind, ClockAction};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{
+    machine::{ClockCommand, ClockReadings, LARGE_JUMP_THRESHOLD_MS, ShardClock},
+    metadata::features::{self, Feature},
+    node::context::Context,
+    raft::RaftGroup,
+    shard::handle::Role,
+};
+
+/// A peer's wall clock counts for this long after its last beat; then it may be gone.
+const PEER_CLOCK_TTL: Duration = Duration::from_secs(5);
+
+/// One shard's time, while this node leads it.
+pub(crate) struct ShardTime {
+    context: Arc<Context>,
+    group: Arc<RaftGroup>,
+    origin: Instant,
+    term: Mutex<TermClock>,
+}
+
+struct TermClock {
+    number: u64,
+    clock: ShardClock,
+    /// Whether the time was read since this node applied the first entry of the term.
+    is_initialized: bool,
+}
+
+/// The wall clocks of this node and of the peers that it has heard from recently.
+pub(crate) struct WallClocks {
+    local_ms: u64,
+    peers_ms: Vec<u64>,
+    nodes: usize,
+}
+
+impl WallClocks {
+    pub(crate) fn read(context: &Context) -> Self {
+        let (now, nodes) = (Instant::now(), context.node_count());
+        let peer_clocks = context.peer_clocks.lock();
+        let recent =
+            peer_clocks.values().filter(|(_, received_at)| now - *received_at < PEER_CLOCK_TTL);
+        let peers_ms =
+            recent.map(|(wall_ms, received_at)| wall_ms.saturating_add(millis(now - *received_at)));
+        Self { local_ms: context.env.clock.wall_ms(), peers_ms: peers_ms.collect(), nodes }
+    }
+
+    /// Returns the time that a majority of all nodes agrees on.
+    pub(crate) fn majority_ms(&self) -> Option<u64> {
+        self.readings().agreed_wall_ms()
+    }
+
+    fn readings(&self) -> ClockReadings<'_> {
+        let (wall_ms, peers_wall_ms) = (self.local_ms, &self.peers_ms);
+        ClockReadings {
+            monotonic_ms: 0,
+            wall_ms,
+            peers_wall_ms,
+            node_count: self.nodes,
+            offset_ms: 0,
+        }
+    }
+}
+
+impl ShardTime {
+    pub(crate) fn new(context: Arc<Context>, group: Arc<RaftGroup>) -> Self {
+        let term = Mutex::new(TermClock {
+            number: 0,
+            clock: ShardClock::new(0, 0),
+            is_initialized: false,
+        });
+        Self { context, group, origin: Instant::now(), term }
+    }
+
+    /// Returns the current shard time.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.advance(&WallClocks::read(&self.context))
+    }
+
+    /// Returns the shard time for the next entry, and the command that the entry must begin with
+    /// if the wall clock has jumped, has returned, or has kept a new time for a day.
+    pub(crate) fn next_entry_time(&self) -> (u64, Option<ClockCommand>) {
+        let clocks = WallClocks::read(&self.context);
+        let time_ms = self.advance(&clocks);
+        let calendar = self.group.state.calendar();
+        let command = clocks.readings().observed_wall_ms().and_then(|wall_ms| {
+            if !calendar.has_recorded(time_ms, wall_ms) {
+                return Some(ClockCommand { wall_ms, action: None });
+            }
+            let confirm_delay_ms = millis(self.context.config.clock_jump_confirm_delay);
+            let is_confirmed = calendar.is_jump_stable(time_ms, confirm_delay_ms)
+                && self.group.current_leadership().role == Role::Leader
+                && clocks.majority_ms().is_some();
+            is_confirmed.then_some(ClockCommand { wall_ms, action: Some(ClockAction::Confirm) })
+        });
+        (time_ms, command.filter(|_| self.context.is_feature_enabled(Feature::ClockJumps)))
+    }
+
+    /// Raises or clears the shard's alarm. Only the leader reports a jump.
+    pub(crate) fn update_alarm(&self) {
+        if self.group.current_leadership().role != Role::Leader {
+            return self.clear_alarm();
+        }
+        let clocks = WallClocks::read(&self.context);
+        let time_ms = self.advance(&clocks);
+        let wall_ms = clocks.readings().observed_wall_ms().unwrap_or(clocks.local_ms);
+        let skew_ms = self.group.state.calendar().skew_ms(time_ms, wall_ms);
+        if skew_ms.unsigned_abs() <= LARGE_JUMP_THRESHOLD_MS {
+            return self.clear_alarm();
+        }
+        let detail = describe_jump(skew_ms, self.context.is_feature_enabled(Feature::ClockJumps));
+        self.context.alarms.raise(AlarmKind::ClockJump, Some(self.group.id.0), detail);
+    }
+
+    pub(crate) fn clear_alarm(&self) {
+        self.context.alarms.clear(AlarmKind::ClockJump, Some(self.group.id.0));
+    }
+
+    fn advance(&self, clocks: &WallClocks) -> u64 {
+        let (leadership, applied_ms) =
+            (self.group.current_leadership(), self.group.state.time_ms());
+        let offset_ms = self.group.state.calendar().offsets().confirmed_ms;
+        let monotonic_ms = millis(self.origin.elapsed());
+        let mut term = self.term.lock();
+        if term.number != leadership.term {
+            let clock = ShardClock::new(applied_ms, monotonic_ms);
+            *term = TermClock { number: leadership.term, clock, is_initialized: false };
+        }
+        term.clock.propose(ClockReadings { monotonic_ms, offset_ms, ..clocks.readings() });
+        // Entries of earlier terms may have been applied since the term began.
+        term.clock.advance_to(applied_ms);
+        if leadership.role == Role::Leader
+            && !std::mem::replace(&mut term.is_initialized, true)
+            && let Some(wall_ms) = clocks.majority_ms()
+            && self.may_have_idled_until(wall_ms)
+        {
+            term.clock.advance_to(wall_ms);
+        }
+        term.clock.time_ms()
+    }
+
+    /// Returns whether the gap up to `wall_ms` may be idle time under a leader of release 0.2.
+    ///
+    /// Those leaders write nothing to an idle shard, so its time can be days old during an upgrade.
+    /// They do expire data on time. A gap in which nothing is due is therefore safe to close.
+    fn may_have_idled_until(&self, wall_ms: u64) -> bool {
+        let is_upgrading = self.context.topology().is_some_and(|topology| {
+            !features::is_bootstrapping(&topology) && !topology.has_feature(Feature::ClockJumps)
+        });
+        let is_after_gap = |due: Option<u64>| due.is_none_or(|due_ms| due_ms > wall_ms);
+        is_upgrading && self.group.state.next_expiry().is_ok_and(is_after_gap)
+    }
+}
+
+/// Returns the alarm's text. The size is rounded, so that all shards report the same text.
+fn describe_jump(skew_ms: i64, is_adjustable: bool) -> String {
+    const HOUR_MS: u64 = 60 * 60 * 1000;
+    let size = match (skew_ms.unsigned_abs() + HOUR_MS / 2) / HOUR_MS {
+        1 => "1 hour".to_owned(),
+        hours @ ..48 => format!("{hours} hours"),
+        hours => format!("{} days", (hours + 12) / 24),
+    };
+    let (direction, action) = match skew_ms > 0 {
+        true => ("ahead of", ClockAction::Confirm),
+        false => ("behind", ClockAction::Reset),
+    };
+    let hint = match (is_adjustable, action) {
+        (false, _) => " That command requires `heliograph cluster finish-upgrade` first.",
+        (true, ClockAction::Confirm) => " The cluster does so by itself after 24 hours.",
+        (true, ClockAction::Reset) => "",
+    };
+    format!(
+        "The wall clock is about {size} {direction} the cluster's date. Expiry has not followed \
+         it. If the wall clock is wrong, correct it. If it is right, run \
+         `heliograph cluster clock {}`.{hint}",
+        action.name()
+    )
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

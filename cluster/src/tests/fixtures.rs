@@ -1,0 +1,252 @@
+//! The bytes of this crate's formats that releases wrote.
+
+#[path = "../../../fixtures/compat.rs"]
+pub(crate) mod compat;
+
+use bytes::Bytes;
+use heliograph_contracts::{
+    AcceptPolicy, ContactState, JoinToken, Quota, RegistrationPolicy, Setting,
+    admin::{DeadLetterAction, IssueKind},
+};
+use heliograph_storage::GroupId;
+use heliograph_transport::NodeId;
+
+use self::compat::Format;
+use crate::{
+    machine::{
+        Ban, Command, CommandBatch, ContactsChange, EntityCommand, LinkedCopy, OutboxEpoch,
+        QuotaOverrides, Register, RegistrationRules, ReleaseDevice, RoutedMessage, ShardConfig,
+        ShardQuotas, UpdateContacts,
+    },
+    membership::peer_table::{HeartbeatInfo, PeerStatus},
+    metadata::{MetadataCommand, MetadataOutcome, group_placement::Replica, member::MemberState},
+    model::{MailboxKey, Priority, ShardId},
+    raft::samples_tests,
+    relay::wire::{self, tests as relay},
+    rpc::node_wire::{self, Heartbeat, NodeRequest, NodeResponse, ProbeResult},
+};
+
+#[test]
+fn formats_match_release_fixtures() {
+    compat::check(&formats());
+}
+
+/// A format whose samples encode by `encode` and decode by `decode`.
+fn format<T: PartialEq + 'static>(
+    name: &'static str,
+    samples: Vec<T>,
+    encode: impl Fn(&T) -> Bytes,
+    decode: impl Fn(&[u8]) -> Option<T> + 'static,
+) -> Format {
+    let encoded = samples.iter().map(|sample| encode(sample).to_vec()).collect();
+    let can_read = Box::new(move |index: usize, bytes: &[u8]| {
+        decode(bytes).is_some_and(|decoded| decoded == samples[index])
+    });
+    Format { name, encoded, can_read }
+}
+
+fn key_commands() -> Vec<Command> {
+    let Register { mailbox, device, clears_contacts, .. } = relay::register();
+    vec![
+        Command::Register(Register { policy: RegistrationRules::WithApiKey, ..relay::register() }),
+        Command::UseKey { mailbox, key_id: 2 },
+        Command::ReleaseDevice(ReleaseDevice {
+            mailbox,
+            device,
+            public_key: [1; 32],
+            requested_ms: 3,
+            clears_contacts,
+        }),
+        Command::EnqueueUnregisteredLegacy(relay::enqueue().into()),
+    ]
+}
+
+fn batches() -> Vec<CommandBatch> {
+    let mailbox = MailboxKey([0xab; 16]);
+    let commands = vec![
+        Command::Register(relay::register()),
+        Command::RevokeKey { mailbox, key_id: None },
+        Command::Enqueue(relay::enqueue()),
+        Command::Acknowledge { mailbox, items: vec![(Priority::High, 300)] },
+        Command::Expire { limit: 1000 },
+    ];
+    let outbox_messages = vec![];
+    let entities = [
+        relay::entity_command(),
+        EntityCommand::Receive {
+            from: ShardId(1),
+            epoch: OutboxEpoch { number: 4, previous_last_seq: 1 },
+            first_seq: 2,
+            messages: outbox_messages,
+        },
+        EntityCommand::TruncateOutbox { to: ShardId(1), last_seq: 3 },
+        EntityCommand::StartEpoch,
+        EntityCommand::DeadLetter {
+            entity: relay::entity(),
+            seq: 5,
+            attempts: 6,
+            reason: IssueKind::MessageFaulty,
+            detail: "why".into(),
+        },
+        EntityCommand::ResolveDeadLetters { seqs: vec![5], resolution: DeadLetterAction::Retry },
+    ];
+    let entities = entities.map(|command| Command::Entities(Box::new(command)));
+    let time_ms = 1_800_000_000_000;
+    let (sender, device) = (6, relay::register().device);
+    let contacts = [
+        ContactsChange::SetPolicy(AcceptPolicy::Listed, sender),
+        ContactsChange::Set(sender, Some(ContactState::Blocked)),
+        ContactsChange::AutoApprove(sender),
+        ContactsChange::SetPushEnabled(true),
+    ];
+    let contacts = contacts.map(|change| {
+        Command::UpdateContacts(UpdateContacts { mailbox, change, key_id: None }.into())
+    });
+    let mut senders = contacts.to_vec();
+    senders.extend([
+        Command::Ban(Ban { mailbox, device, is_banned: true }.into()),
+        Command::RotateKey(relay::rotate().into()),
+        Command::Cancel { mailbox, position: (Priority::High, 7) },
+    ]);
+    let recovery = relay::recovery().map(|command| Command::Recovery(command.into())).into();
+    let shard_quotas = ShardQuotas::from_config(&ShardConfig::default());
+    let quota_commands = vec![Command::SetQuotas(shard_quotas.into())];
+    let override_commands =
+        vec![Command::SetQuotaOverrides(QuotaOverrides([(mailbox, (200, 2 << 20))].into()).into())];
+    let copied = LinkedCopy { link_id: 1, message: relay::enqueue() };
+    let arrive = EntityCommand::Receive {
+        from: ShardId(1),
+        epoch: OutboxEpoch::default(),
+        first_seq: 1,
+        messages: vec![RoutedMessage::LinkedCopy(copied.into())],
+    };
+    let mut links: Vec<_> = relay::links().map(|link| Command::Link(link.into())).into();
+    links.push(Command::Entities(arrive.into()));
+    [
+        commands,
+        entities.into(),
+        key_commands(),
+        senders,
+        recovery,
+        quota_commands,
+        override_commands,
+        links,
+    ]
+    .map(|commands| CommandBatch { time_ms, commands })
+    .into()
+}
+
+fn metadata_commands() -> Vec<MetadataCommand> {
+    use MetadataCommand as C;
+    let (node, group, token_hash) = (NodeId(4), GroupId(2), Some([9; 32]));
+    vec![
+        C::Invite { node, address: "node-4:7400".into(), zone: "west".into(), token_hash },
+        C::Admit { node, incarnation: 1, storage_id: Some([7; 16]), token_hash },
+        C::SetTarget { group, target: vec![NodeId(1), node], expected_version: 3 },
+        C::Settled { group, version: 4 },
+        C::Reseed { node, group, incarnation: 1 },
+        C::Replace { node, token_hash: None },
+        C::SetState { node, state: MemberState::Draining },
+        C::Remove { node },
+        C::SetAddress { node, address: "elsewhere:7400".into() },
+        C::SetZone { node, zone: "east".into() },
+        C::Recover {
+            removed: vec![node],
+            groups: vec![(group, vec![Replica { node: NodeId(1), incarnation: 2 }])],
+        },
+        C::ActivateFeatures { features: 1 },
+        C::SetState { node, state: MemberState::Restarting { boot_id: 5 } },
+        C::Restarted { node, boot_id: 5 },
+        C::Set { setting: Setting::MessageBytes(4096) },
+        C::Set { setting: Setting::RequestsBurst(7) },
+        C::Set { setting: Setting::Registration(RegistrationPolicy::Invite) },
+        C::Set { setting: Setting::Files(false) },
+        C::Set { setting: Setting::LinkRate(65_536) },
+        C::SetQuota {
+            mailbox: MailboxKey([0xab; 16]),
+            quota: Quota { rate: Some(1024), ..Quota::default() },
+        },
+    ]
+}
+
+fn heartbeats() -> Vec<Heartbeat> {
+    let suspects = [NodeId(2)].into_iter().collect();
+    let info = HeartbeatInfo {
+        boot_id: 5,
+        uptime_ms: 6,
+        status: PeerStatus::Draining,
+        client_url: Some("wss://node-1/ws".into()),
+    };
+    let led_shards = vec![(ShardId(3), 7)];
+    let heartbeat = Heartbeat { wall_ms: 1000, led_shards, suspects, info, metadata_version: 0 };
+    vec![Heartbeat { metadata_version: 9, ..heartbeat.clone() }, heartbeat]
+}
+
+fn join_token() -> JoinToken {
+    "hgj1_q6urq6urq6urq6urq6urq6urq6urq6urq6urq6urq6s".parse().unwrap()
+}
+
+fn formats() -> Vec<Format> {
+    let body = |bytes: Bytes| bytes.slice(1..);
+    let probes = [
+        ProbeResult::Empty,
+        ProbeResult::Forming,
+        ProbeResult::Formed,
+        ProbeResult::CallerAdmitted,
+    ];
+    let mut responses: Vec<_> = probes.into_iter().map(NodeResponse::Probe).collect();
+    responses.extend([
+        NodeResponse::NotLeader(Some(NodeId(1))),
+        NodeResponse::Joined { metadata_incarnation: 4 },
+        NodeResponse::Outcome(MetadataOutcome::NotAdmitted(NodeId(4))),
+        NodeResponse::LeaderAt { node: NodeId(5), address: "node-5:7400".into() },
+    ]);
+    let mut formats = vec![
+        format("command-batch", batches(), CommandBatch::encode, |bytes| {
+            CommandBatch::decode(bytes).ok()
+        }),
+        format(
+            "meta-command",
+            metadata_commands(),
+            MetadataCommand::encode,
+            MetadataCommand::decode,
+        ),
+        format(
+            "beat",
+            heartbeats(),
+            move |heartbeat| body(node_wire::encode(heartbeat)),
+            node_wire::decode,
+        ),
+        format(
+            "node-request",
+            vec![
+                NodeRequest::Probe,
+                NodeRequest::Join { storage_id: [9; 16], token: Some(join_token()) },
+                NodeRequest::Propose { command: vec![2, 3] },
+            ],
+            move |request| body(node_wire::encode(request)),
+            node_wire::decode,
+        ),
+        format(
+            "node-answer",
+            responses,
+            move |response| body(node_wire::encode(response)),
+            node_wire::decode,
+        ),
+        format(
+            "relay-request",
+            relay::requests(),
+            move |request| body(wire::encode_outgoing(request, 0)),
+            wire::decode,
+        ),
+        format("relay-answer", relay::responses(), wire::encode_response, wire::decode),
+        format(
+            "relay-notice",
+            relay::notices(),
+            move |notice| body(wire::encode_outgoing(notice, 0)),
+            wire::decode,
+        ),
+    ];
+    formats.extend(samples_tests::formats());
+    formats
+}

@@ -1,0 +1,94 @@
+//! What operators see of devices, and how they get rid of one.
+
+use std::collections::BTreeSet;
+
+use heliograph_contracts::{
+    DeviceCursor, Registration, RegistrationProof, RelayError, model::Priority,
+};
+
+use crate::{
+    simulate,
+    support::{
+        cluster::{Cluster, NODES, deadline},
+        device::{Device, WINDOW, ids},
+    },
+};
+
+#[test]
+fn sim_device_listing_returns_every_device_once() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start_with_all_features(seed).await;
+        let mut devices = BTreeSet::new();
+        for number in 0..40 {
+            let name = format!("device-{number}");
+            Device::register(&cluster, number % NODES, &name).await;
+            devices.insert(name);
+        }
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        devices.extend(["alice".to_owned(), "bob".to_owned()]);
+        alice.send(&cluster, 0, &bob, "hello").await.unwrap();
+        let connection = alice.connect(&cluster, 2, WINDOW).await;
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        for node in 0..NODES {
+            let (mut seen, mut from) = (Vec::new(), Some(DeviceCursor::default()));
+            while let Some(next) = from {
+                let page = cluster.relay(node).list_devices(next, deadline()).await.unwrap();
+                assert!(!page.devices.is_empty() || page.next.is_none());
+                seen.extend(page.devices.iter().map(|info| info.device.as_str().to_owned()));
+                from = page.next;
+            }
+            assert_eq!((seen.len(), seen.into_iter().collect()), (devices.len(), devices.clone()));
+            let get_info = async |device: &Device| {
+                cluster.relay(node).device(&device.id, deadline()).await.unwrap().unwrap()
+            };
+            let (alice, bob) = (get_info(&alice).await, get_info(&bob).await);
+            assert_eq!((alice.is_connected, alice.messages), (true, 0));
+            assert_eq!((bob.is_connected, bob.messages, bob.api_keys), (false, 1, 1));
+            assert!(bob.bytes > 0 && bob.pseudonym != alice.pseudonym);
+        }
+        drop(connection);
+    });
+}
+
+#[test]
+fn sim_ban_revokes_keys_and_purges_sent_messages() {
+    simulate(2, |seed| async move {
+        let cluster = Cluster::start_with_all_features(seed).await;
+        let mallory = Device::register(&cluster, 0, "mallory").await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        for node in 0..NODES {
+            mallory.authenticate(&cluster, node).await.unwrap();
+        }
+        let mut others = Vec::new();
+        for number in 0..10 {
+            let other = Device::register(&cluster, 0, &format!("other-{number}")).await;
+            alice.send(&cluster, 0, &other, "hello").await.unwrap();
+            for spam in 0..30 {
+                let message = mallory.message(&other, &format!("spam-{spam}"), Priority::Urgent);
+                cluster.relay(1).send(message, deadline()).await.unwrap();
+            }
+            others.push(other);
+        }
+        let dropped = cluster.relay(2).set_banned(&mallory.id, true, deadline()).await;
+        assert_eq!(dropped, Ok(300));
+        assert_eq!(cluster.relay(0).set_banned(&mallory.id, true, deadline()).await, Ok(0));
+        for other in &others {
+            let remaining = other.receive(&cluster, 0, std::time::Duration::ZERO).await;
+            assert_eq!(ids(&remaining), ["hello"]);
+        }
+        let register = async |node: usize, proof| {
+            let request = Registration { device: mallory.id.clone(), public_key: [9; 32], proof };
+            cluster.relay(node).register(request, deadline()).await
+        };
+        for node in 0..NODES {
+            let authenticated = mallory.authenticate(&cluster, node).await;
+            assert_eq!(authenticated, Err(RelayError::Unauthenticated));
+            assert_eq!(register(node, RegistrationProof::Signature).await, Err(RelayError::Banned));
+        }
+        cluster.relay(0).set_banned(&mallory.id, false, deadline()).await.unwrap();
+        // Who knows its public key alone gets nothing that waits for it.
+        assert_eq!(register(1, RegistrationProof::None).await, Err(RelayError::DeviceTaken));
+        register(1, RegistrationProof::Signature).await.unwrap();
+    });
+}

@@ -1,0 +1,221 @@
+//! Nodes that are short of disk space.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use heliograph_contracts::{
+    QuotaCheck, RelayError,
+    admin::{DiskUsage, Host},
+    entities::{EntityId, EntityKind, Transaction, TxnError},
+    model::{DeviceId, Priority},
+};
+use heliograph_transport::NodeId;
+
+use crate::{
+    simulate,
+    support::{
+        cluster::{Cluster, NODES, deadline, eventually},
+        device::{Device, ids},
+    },
+};
+
+/// Longer than three rounds of balancing leaders, and forty beats.
+const REBALANCE_WAIT: Duration = Duration::from_secs(20);
+
+/// How much is free on a simulated disk.
+#[derive(Debug)]
+pub(crate) struct FakeDiskSpace {
+    free_bytes: AtomicU64,
+    total_bytes: AtomicU64,
+}
+
+impl Default for FakeDiskSpace {
+    fn default() -> Self {
+        let free_bytes = AtomicU64::new(Self::DEFAULT_FREE_BYTES);
+        Self { free_bytes, total_bytes: AtomicU64::new(0) }
+    }
+}
+
+impl FakeDiskSpace {
+    pub(crate) const MIN_FREE_BYTES: u64 = 1 << 30;
+    const DEFAULT_FREE_BYTES: u64 = 4 * Self::MIN_FREE_BYTES;
+
+    fn set_full(&self) {
+        self.free_bytes.store(Self::MIN_FREE_BYTES - 1, Ordering::Relaxed);
+    }
+
+    /// There is enough for messages, and not for blobs.
+    fn set_low(&self) {
+        self.free_bytes.store(2 * Self::MIN_FREE_BYTES, Ordering::Relaxed);
+    }
+
+    fn reset(&self) {
+        self.free_bytes.store(Self::DEFAULT_FREE_BYTES, Ordering::Relaxed);
+    }
+}
+
+impl Host for FakeDiskSpace {
+    fn version(&self) -> &str {
+        "simulated"
+    }
+
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        let free_bytes = self.free_bytes.load(Ordering::Relaxed);
+        let total_bytes = self.total_bytes.load(Ordering::Relaxed);
+        Some(DiskUsage { free_bytes, total_bytes, ..DiskUsage::default() })
+    }
+}
+
+/// The terms in which all nodes have all shards.
+fn terms(cluster: &Cluster) -> Vec<u64> {
+    let shards = (0..NODES).flat_map(|index| cluster.node(index).shards().all());
+    shards.map(|shard| shard.leadership().borrow().term).collect()
+}
+
+#[test]
+fn sim_node_with_full_disk_leads_nothing_until_space_is_freed() {
+    simulate(51, |seed| async move {
+        let cluster = Cluster::start_with_all_features(seed).await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let led = || cluster.count_led_by(NodeId(2));
+        eventually("leaders are balanced", || led() > 0).await;
+        cluster.disk_space[1].set_full();
+        let started = tokio::time::Instant::now();
+        eventually("nothing is led", || led() == 0).await;
+        assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
+        let before = terms(&cluster);
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        assert_eq!((led(), terms(&cluster)), (0, before), "nothing is handed back");
+        alice.send(&cluster, 1, &bob, "m").await.unwrap();
+        cluster.disk_space[1].reset();
+        eventually("it leads again", || led() > 0).await;
+    });
+}
+
+#[test]
+fn sim_all_disks_full_keeps_leaders_stable_and_allows_acks() {
+    simulate(52, |seed| async move {
+        let cluster = Cluster::start_with_all_features(seed).await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        alice.send(&cluster, 0, &bob, "m0").await.unwrap();
+        for space in &cluster.disk_space {
+            space.set_full();
+        }
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        let before = terms(&cluster);
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        assert_eq!(terms(&cluster), before, "leaderships go round");
+        for node in 0..NODES {
+            let rejected = alice.send(&cluster, node, &bob, "m1").await;
+            assert_eq!(rejected, Err(RelayError::Overloaded));
+            assert_eq!(ids(&bob.receive(&cluster, node, Duration::ZERO).await), ["m0"]);
+        }
+        bob.acknowledge(&cluster, 1, &["m0"]).await;
+        for space in &cluster.disk_space {
+            space.reset();
+        }
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        alice.send(&cluster, 2, &bob, "m2").await.unwrap();
+        assert_eq!(ids(&bob.receive(&cluster, 0, Duration::ZERO).await), ["m2"]);
+    });
+}
+
+#[test]
+fn sim_low_disk_space_rejects_large_messages_first() {
+    simulate(53, |seed| async move {
+        let cluster = Cluster::start_with_all_features(seed).await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let send = async |id: &str| {
+            let mut message = alice.message(&bob, id, Priority::Normal);
+            message.content = vec![7; 100_000].into();
+            cluster.relay(0).send(message, deadline()).await.map(|accepted| accepted.seq)
+        };
+        cluster.disk_space[1].set_low();
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        assert_eq!(send("1").await, Ok(1), "the others are enough");
+        cluster.disk_space[2].set_low();
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        assert_eq!(send("2").await, Err(RelayError::NoSpace));
+        assert_eq!(alice.send(&cluster, 0, &bob, "small").await, Ok(2));
+        assert_eq!(bob.receive(&cluster, 1, Duration::ZERO).await.len(), 2);
+        cluster.disk_space[2].reset();
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        assert_eq!(send("2").await, Ok(3));
+    });
+}
+
+#[test]
+fn sim_files_of_new_devices_are_limited_to_five_percent() {
+    simulate(54, |seed| async move {
+        const FILE_BYTES: u64 = 1 << 20;
+        let cluster = Cluster::start_with_all_features(seed).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        for space in &cluster.disk_space {
+            space.total_bytes.store(100 * FILE_BYTES, Ordering::Relaxed);
+        }
+        let (blobs, entities) = (cluster.node(1).blobs(), cluster.node(1).entities());
+        // As a door keeps a file: it asks, and a row of an entity holds what was written.
+        let upload_file = async |sender_index: usize, is_new_device: bool| {
+            let name = format!("stranger-{sender_index}");
+            let album = EntityId::new(EntityKind(1), &name).unwrap();
+            let check = QuotaCheck {
+                sender: DeviceId::new(&name).unwrap(),
+                is_new_device,
+                recipient: Some(bob.id.clone()),
+                bytes: FILE_BYTES,
+            };
+            cluster.relay(1).check_quota(check, deadline()).await?;
+            let upload = blobs.start_upload(&album).unwrap();
+            let content = vec![7; FILE_BYTES as usize].into();
+            blobs.write_chunk(&album, &upload, 0, content, deadline()).await.unwrap();
+            let mut uploaded =
+                blobs.finish_upload(&album, &upload, FILE_BYTES, deadline()).await.unwrap();
+            uploaded.from_new_device = is_new_device;
+            let attach = |rows: &mut Transaction<'_>| -> Result<(), TxnError> {
+                rows.put_blob("file", &uploaded, |blob| blob);
+                Ok(())
+            };
+            entities
+                .transact(&album, entities.new_idempotency_key(), deadline(), attach)
+                .await
+                .unwrap();
+            // Leaders tell each other once a second.
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            Ok::<_, RelayError>(album)
+        };
+        let mut stored = Vec::new();
+        let rejection = loop {
+            match upload_file(stored.len(), true).await {
+                Ok(album) => stored.push(album),
+                Err(rejection) => break rejection,
+            }
+        };
+        assert_eq!(rejection, RelayError::NoSpace);
+        assert_eq!(stored.len(), 5, "of a hundred");
+        let text = QuotaCheck {
+            sender: DeviceId::new("stranger-98").unwrap(),
+            is_new_device: true,
+            recipient: Some(bob.id.clone()),
+            bytes: 100,
+        };
+        cluster.relay(1).check_quota(text, deadline()).await.unwrap();
+        upload_file(99, false).await.unwrap();
+        for album in stored {
+            let delete = |rows: &mut Transaction<'_>| -> Result<(), TxnError> {
+                rows.delete("file");
+                Ok(())
+            };
+            entities
+                .transact(&album, entities.new_idempotency_key(), deadline(), delete)
+                .await
+                .unwrap();
+        }
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        upload_file(100, true).await.unwrap();
+    });
+}

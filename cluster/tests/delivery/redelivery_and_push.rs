@@ -1,0 +1,107 @@
+//! Connections that have no room for what comes, and devices that are away.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::select_all;
+use heliograph_contracts::{ContactChange, DeliveryWindow, PushSink, model::Priority};
+
+use crate::{
+    simulate,
+    support::{
+        cluster::{Cluster, NODES, deadline, eventually},
+        device::{Connection, Device, PushQueue, WINDOW, by_id},
+    },
+};
+
+#[test]
+fn sim_rejected_pushes_are_redelivered_in_order() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start_with_all_features(seed).await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let queue = Arc::new(PushQueue::with_backpressure(2));
+        let principal = bob.authenticate(&cluster, 1).await.unwrap();
+        let window = DeliveryWindow { messages: 8, bytes: 1 << 20 };
+        let sink = Arc::clone(&queue) as Arc<dyn PushSink>;
+        let session = cluster.relay(1).connect(&principal, &[], window, sink);
+        let mut connection = Connection { queue, session, received: Vec::new() };
+        let ids: Vec<String> = (0..60).map(|number| format!("m{number:02}")).collect();
+        for (number, id) in ids.iter().enumerate() {
+            let mut message = alice.message(&bob, id, Priority::Normal);
+            if number % 7 == 3 {
+                // Its content comes by another way.
+                message.content = vec![7; 100_000].into();
+            }
+            if number % 7 == 5 {
+                // What is skipped has its place as well.
+                message.ttl = Some(Duration::from_millis(1));
+            }
+            cluster.relay(0).send(message, deadline()).await.unwrap();
+        }
+        let mut expected = ids.clone();
+        let mut number = 0;
+        expected.retain(|_| {
+            number += 1;
+            (number - 1) % 7 != 5
+        });
+        eventually("all come", || {
+            let before = connection.received.len();
+            connection.read();
+            // It has room now, and says so more often than it needs to.
+            connection.session.resume_after(Duration::from_millis(before as u64 % 3));
+            if let Some(message) = connection.received.get(before) {
+                connection.session.acknowledge(&[by_id(message.message_id.as_str())]);
+            }
+            connection.received.len() >= expected.len()
+        })
+        .await;
+        assert_eq!(connection.ids(), expected);
+    });
+}
+
+#[test]
+fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
+    simulate(2, |seed| async move {
+        let mut cluster = Cluster::start_with_all_features(seed).await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let enable_push = ContactChange::SetPushEnabled(true);
+        cluster.relay(0).update_contacts(&bob.id, enable_push, None, deadline()).await.unwrap();
+        // Who is woken within this time.
+        let next_to_wake = async |relays: Vec<Arc<dyn heliograph_contracts::Relay>>, seconds| {
+            let next = relays.iter().map(|relay| relay.next_device_to_wake());
+            let next = tokio::time::timeout(Duration::from_secs(seconds), select_all(next)).await;
+            next.ok().map(|(device, ..)| device.as_str().to_owned())
+        };
+        let all_relays = |cluster: &Cluster| (0..NODES).map(|node| cluster.relay(node)).collect();
+        alice.send(&cluster, 0, &alice, "not for bob").await.unwrap();
+        assert_eq!(next_to_wake(all_relays(&cluster), 5).await, None);
+        alice.send(&cluster, 0, &bob, "m1").await.unwrap();
+        assert_eq!(next_to_wake(all_relays(&cluster), 5).await.as_deref(), Some("bob"));
+        alice.send(&cluster, 0, &bob, "m2").await.unwrap();
+        assert_eq!(
+            next_to_wake(all_relays(&cluster), 60).await,
+            None,
+            "it was called a moment ago"
+        );
+
+        // It came, and is gone again: what is new wakes it.
+        let mut connection = bob.connect(&cluster, 1, WINDOW).await;
+        connection.wait_for_messages(2).await;
+        alice.send(&cluster, 0, &bob, "m3").await.unwrap();
+        connection.wait_for_messages(3).await;
+        assert_eq!(next_to_wake(all_relays(&cluster), 5).await, None, "it is awake");
+        assert_eq!(connection.session.acknowledge(&["m1", "m2", "m3"].map(by_id)), 3);
+        drop(connection);
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        alice.send(&cluster, 0, &bob, "m4").await.unwrap();
+        assert_eq!(next_to_wake(all_relays(&cluster), 5).await.as_deref(), Some("bob"));
+
+        // Its node dies before it could call: another one does.
+        let leader = cluster.wait_for_leader(&bob.id).await;
+        cluster.crash(leader);
+        let others =
+            (0..NODES).filter(|node| *node != leader).map(|node| cluster.relay(node)).collect();
+        assert_eq!(next_to_wake(others, 120).await.as_deref(), Some("bob"));
+    });
+}

@@ -1,0 +1,325 @@
+//! The simulated cluster.
+
+use std::{sync::Arc, time::Duration};
+
+use heliograph_cluster::{
+    CheckpointConfig, Config, InitialMember, Node, SUPPORTED_FEATURES, Stores, Topology, machine,
+    model::ShardId,
+};
+use heliograph_contracts::{Clock, Entropy, Env, Relay, model::DeviceId};
+use heliograph_storage::{
+    GroupId, Keyring, LogPosition, LogStore as _, MemoryBlobDisk, MemoryBlobStore, MemoryLog,
+    MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,
+};
+use heliograph_transport::{Capabilities, NodeId, SimFabric};
+use parking_lot::Mutex;
+use rand::{RngCore, SeedableRng, rngs::SmallRng};
+use tokio::{
+    sync::Notify,
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
+
+use crate::{
+    disk_space::FakeDiskSpace,
+    entities::handlers,
+    support::{bulk_faults::BulkLaneFaults, slow_log::SlowLog},
+    traces::SpanRecorder,
+};
+
+pub(crate) const NODES: usize = 3;
+const SHARDS: u16 = 4;
+/// How long anything may take before a test fails, in simulated time.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+struct SimClock(Instant);
+
+impl Clock for SimClock {
+    fn wall_ms(&self) -> u64 {
+        1_800_000_000_000 + u64::try_from(self.0.elapsed().as_millis()).unwrap()
+    }
+}
+
+struct SimEntropy(Mutex<SmallRng>);
+
+impl Entropy for SimEntropy {
+    fn fill(&self, bytes: &mut [u8]) {
+        self.0.lock().fill_bytes(bytes);
+    }
+}
+
+struct RunningNode {
+    node: Node,
+    log: Arc<MemoryLog>,
+    sync_task: JoinHandle<()>,
+}
+
+/// Three nodes.
+pub(crate) struct Cluster {
+    seed: u64,
+    origin: Instant,
+    pub(crate) fabric: SimFabric,
+    disks: Vec<(Arc<MemoryLogDisk>, MemoryStateDisk, MemorySnapshotDisk, MemoryBlobDisk)>,
+    running: Vec<Option<RunningNode>>,
+    checkpoint: CheckpointConfig,
+    bulk_faults: BulkLaneFaults,
+    /// What each node's process announces from its next start on.
+    pub(crate) features: Vec<u64>,
+    /// How much is free on each node's disk.
+    pub(crate) disk_space: Vec<Arc<FakeDiskSpace>>,
+    /// How long a read of the log takes on a node that is started.
+    pub(crate) log_read_delay: Duration,
+    /// Which share of messages is followed on nodes that are started, and who is told.
+    pub(crate) tracing: Option<(f64, Arc<SpanRecorder>)>,
+}
+
+fn id(index: usize) -> NodeId {
+    NodeId(u16::try_from(index + 1).unwrap())
+}
+
+pub(crate) fn deadline() -> Instant {
+    Instant::now() + Duration::from_secs(10)
+}
+
+/// Waits until `condition` holds.
+pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let wait_deadline = Instant::now() + TEST_TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < wait_deadline, "{description}: not within {TEST_TIMEOUT:?}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+impl Cluster {
+    /// A cluster that is ready.
+    pub(crate) async fn start(seed: u64) -> Self {
+        Self::start_with(seed, CheckpointConfig::default(), &BulkLaneFaults::default()).await
+    }
+
+    /// As [`Self::start`], with its own times for snapshots and a bulk lane to interfere with.
+    pub(crate) async fn start_with(
+        seed: u64,
+        checkpoint: CheckpointConfig,
+        bulk_faults: &BulkLaneFaults,
+    ) -> Self {
+        Self::start_with_features(seed, checkpoint, bulk_faults, 0).await
+    }
+
+    /// As [`Self::start`], of nodes that announce all features: the cluster switches them on.
+    pub(crate) async fn start_with_all_features(seed: u64) -> Self {
+        let checkpoint = CheckpointConfig::default();
+        let cluster = Self::start_with_features(
+            seed,
+            checkpoint,
+            &BulkLaneFaults::default(),
+            SUPPORTED_FEATURES,
+        )
+        .await;
+        eventually("the features are on", || {
+            let features_of = |running: &RunningNode| {
+                running.node.topology().map(|features_of| features_of.features)
+            };
+            cluster
+                .running
+                .iter()
+                .flatten()
+                .all(|running| features_of(running) == Some(SUPPORTED_FEATURES))
+        })
+        .await;
+        cluster
+    }
+
+    /// Starts a cluster whose nodes announce `features`.
+    pub(crate) async fn start_with_features(
+        seed: u64,
+        checkpoint: CheckpointConfig,
+        bulk_faults: &BulkLaneFaults,
+        features: u64,
+    ) -> Self {
+        let disk = || {
+            let (state, snapshots) = (MemoryStateDisk::new(), MemorySnapshotDisk::new());
+            (MemoryLogDisk::new(), state, snapshots, MemoryBlobDisk::new())
+        };
+        let mut cluster = Self {
+            seed,
+            origin: Instant::now(),
+            fabric: SimFabric::new(seed),
+            disks: (0..NODES).map(|_| disk()).collect(),
+            running: (0..NODES).map(|_| None).collect(),
+            checkpoint,
+            bulk_faults: bulk_faults.clone(),
+            features: vec![features; NODES],
+            disk_space: (0..NODES).map(|_| Arc::default()).collect(),
+            log_read_delay: Duration::ZERO,
+            tracing: None,
+        };
+        for index in 0..NODES {
+            cluster.start_node(index).await;
+        }
+        cluster.wait_until_ready().await;
+        cluster
+    }
+
+    /// Starts a node on its disk.
+    pub(crate) async fn start_node(&mut self, index: usize) {
+        let (log_disk, state_disk, snapshot_disk, blob_disk) = &self.disks[index];
+        let queued = Arc::new(Notify::new());
+        let wake = Arc::clone(&queued);
+        let log =
+            Arc::new(MemoryLog::new(Arc::clone(log_disk), Box::new(move || wake.notify_one())));
+        let sync_task = tokio::spawn(run_log_sync(Arc::clone(&log), queued));
+        let members = (0..NODES).map(|index| InitialMember::new(id(index), format!("n{index}:1")));
+        let mut config = Config::new(id(index), [7; 16], members.collect());
+        config.shards = SHARDS;
+        config.checkpoint = self.checkpoint.clone();
+        config.raft.max_concurrent_snapshots = 1;
+        config.host = self.disk_space[index].clone();
+        config.min_free_disk_bytes = FakeDiskSpace::MIN_FREE_BYTES;
+        config.client_url = Some(Self::client_url(index));
+        config.entity_handlers = handlers();
+        config.features |= self.features[index];
+        config.tracer = self.tracing.as_ref().map(|(ratio, spans)| spans.tracer(index, *ratio));
+        let rng = SmallRng::seed_from_u64(self.seed * 100 + index as u64);
+        let env = Env {
+            clock: Arc::new(SimClock(self.origin)),
+            entropy: Arc::new(SimEntropy(Mutex::new(rng))),
+        };
+        let storages = Stores {
+            log: Arc::new(SlowLog { log: log.clone(), read_delay: self.log_read_delay }),
+            state: Arc::new(MemoryStore::open(state_disk)),
+            snapshots: Arc::new(MemorySnapshots::open(snapshot_disk).unwrap()),
+            blobs: Arc::new(MemoryBlobStore::open(blob_disk)),
+            keys: Keyring::unencrypted(),
+        };
+        let announcement = Capabilities::new(0, self.features[index]);
+        let network = self.bulk_faults.wrap(self.fabric.start_node_with(id(index), announcement));
+        let node = Node::start(config, storages, network, env).await.unwrap();
+        self.running[index] = Some(RunningNode { node, log, sync_task });
+    }
+
+    pub(crate) async fn wait_until_ready(&self) {
+        for running in self.running.iter().flatten() {
+            timeout(TEST_TIMEOUT, running.node.ready()).await.expect("a node gets ready").unwrap();
+        }
+    }
+
+    /// How many pieces of blobs each node's disk has.
+    pub(crate) fn chunk_counts(&self) -> Vec<usize> {
+        self.disks.iter().map(|(.., blobs)| blobs.files().len()).collect()
+    }
+
+    /// Puts a piece on a node's disk that nobody holds, of a blob that might have been taken until then.
+    pub(crate) fn add_orphan_chunk(&self, index: usize, device: &DeviceId, expires_ms: u64) {
+        let group = GroupId(u32::from(self.shard_of(device).0) + 1);
+        let key = (group, machine::blobs::blob_id(expires_ms, 7), 0);
+        self.disks[index].3.overwrite(key, vec![0].into());
+    }
+
+    /// Returns the disk on which a node stores blobs.
+    pub(crate) fn blob_disk(&self, index: usize) -> &MemoryBlobDisk {
+        &self.disks[index].3
+    }
+
+    /// Deletes every blob file of a node.
+    pub(crate) fn delete_chunks(&self, index: usize) {
+        let disk = self.blob_disk(index);
+        disk.files().into_keys().for_each(|key| disk.remove(key));
+    }
+
+    /// Damages all pieces on a node's disk.
+    pub(crate) fn corrupt_chunks(&self, index: usize) {
+        let disk = &self.disks[index].3;
+        for (key, file) in disk.files() {
+            let mut file = file.to_vec();
+            *file.last_mut().expect("a piece is not empty") ^= 1;
+            disk.overwrite(key, file.into());
+        }
+    }
+
+    /// Ends a node as `kill -9` would, with all that was not synced lost.
+    pub(crate) fn crash(&mut self, index: usize) {
+        let running = self.running[index].take().expect("it runs");
+        self.fabric.crash(id(index));
+        running.log.crash(0);
+        running.sync_task.abort();
+        tokio::spawn(running.node.shutdown(Duration::ZERO));
+    }
+
+    /// Stops a node in order.
+    pub(crate) async fn stop(&mut self, index: usize) {
+        let running = self.running[index].take().expect("it runs");
+        running.node.shutdown(Duration::from_secs(5)).await;
+        running.sync_task.abort();
+    }
+
+    /// The first and last index that a node's log holds of a device's shard.
+    pub(crate) fn log_range(&self, index: usize, device: &DeviceId) -> (u64, u64) {
+        let group = GroupId(u32::from(self.shard_of(device).0) + 1);
+        let log = self.running[index].as_ref().expect("it runs").log.group(group);
+        let index = |position: Option<LogPosition>| position.map_or(0, |position| position.index);
+        (index(log.purged) + 1, index(log.last))
+    }
+
+    /// How far a node has applied a device's shard.
+    pub(crate) fn applied_index(&self, index: usize, device: &DeviceId) -> u64 {
+        let shards = self.running[index].as_ref().expect("it runs").node.shards();
+        shards.get(self.shard_of(device)).map_or(0, |shard| shard.applied_index())
+    }
+
+    /// The term of a device's shard, as a node knows it.
+    pub(crate) fn term(&self, index: usize, device: &DeviceId) -> u64 {
+        let shards = self.running[index].as_ref().expect("it runs").node.shards();
+        shards.get(self.shard_of(device)).map_or(0, |shard| shard.leadership().borrow().term)
+    }
+
+    /// Where clients would reach a node.
+    pub(crate) fn client_url(index: usize) -> String {
+        format!("ws://n{index}/ws")
+    }
+
+    pub(crate) fn node(&self, index: usize) -> &Node {
+        &self.running[index].as_ref().expect("it runs").node
+    }
+
+    /// How many shards some node takes `leader` for the leader of.
+    pub(crate) fn count_led_by(&self, leader: NodeId) -> usize {
+        let handles = self.running.iter().flatten().flat_map(|running| running.node.shards().all());
+        handles.filter(|handle| handle.leadership().borrow().leader == Some(leader)).count()
+    }
+
+    pub(crate) fn relay(&self, index: usize) -> Arc<dyn Relay> {
+        self.running[index].as_ref().expect("it runs").node.relay()
+    }
+
+    pub(crate) fn shard_of(&self, device: &DeviceId) -> ShardId {
+        let mut topologies =
+            self.running.iter().flatten().filter_map(|running| running.node.topology());
+        let topology: Arc<Topology> = topologies.next().expect("the cluster is formed");
+        topology.shard_of(topology.key_hasher().mailbox(device).slot())
+    }
+
+    /// Which node leads the device's mailbox.
+    pub(crate) async fn wait_for_leader(&self, device: &DeviceId) -> usize {
+        let shard = self.shard_of(device);
+        let mut leader = None;
+        eventually("a leader", || {
+            leader = (0..NODES).find(|index| {
+                let running = self.running[*index].as_ref();
+                let handle = running.and_then(|running| running.node.shards().get(shard));
+                handle.is_some_and(|handle| handle.fence().is_some())
+            });
+            leader.is_some()
+        })
+        .await;
+        leader.unwrap()
+    }
+}
+
+/// The disk: syncs what is queued after half a millisecond.
+async fn run_log_sync(log: Arc<MemoryLog>, queued: Arc<Notify>) {
+    loop {
+        queued.notified().await;
+        tokio::time::sleep(Duration::from_micros(500)).await;
+        log.sync();
+    }
+}

@@ -1,0 +1,323 @@
+//! Copies a running cluster into a directory.
+
+use std::{path::Path, time::Duration};
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use heliograph_cluster::{
+    backup::{BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, ReferencedBlob},
+    group_name,
+};
+use heliograph_contracts::admin::{BackupSnapshot, BlobChunkRef, PendingSnapshot};
+use heliograph_storage::{
+    BlobStore as _, FileBlobStore, FileSnapshots, GroupId, SnapshotStore as _,
+};
+use indicatif::HumanBytes;
+
+use super::{
+    args::BackupArgs,
+    directory::{self, BackupWriter},
+    retention::{self, BackupRepository},
+    s3::S3Location,
+};
+use crate::{
+    cli::{
+        cluster::{ClusterClient, block_on},
+        console::{self, OutputFormat, outln},
+    },
+    clock,
+    exit::{ExitError, ExitReason, OrExit as _},
+};
+
+/// How often all is copied from the beginning before the command gives up: where copies are replaced
+/// faster than they are read, or nodes keep dying.
+const MAX_ATTEMPTS: u32 = 5;
+/// The pause before that: an election is over.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Why there is no backup.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+enum BackupError {
+    /// A copy came to an end early, or is no position in hexadecimal.
+    #[error("the copy of {0} is not what its node said")]
+    InvalidSnapshot(String),
+    /// An object store has series.
+    #[error(
+        "`--to` is for a directory: `--into` puts a backup into an object store, under its time"
+    )]
+    S3RequiresInto,
+    /// The keys would be beside what they seal.
+    #[error(
+        "`--keys`: name a directory for the keys; whoever reads the object store must not have them"
+    )]
+    S3RequiresKeysDir,
+    /// It was begun too often.
+    #[error(
+        "the copy of {0} was lost {MAX_ATTEMPTS} times on the way: the cluster writes newer ones faster than this machine reads, or its nodes come and go"
+    )]
+    SnapshotLost(String),
+}
+
+/// Runs the command.
+pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let (manifest, location) = block_on(async {
+        let Some(into) = &args.into else {
+            let to = args.to.as_deref().context("the command line names a place")?;
+            if S3Location::is_s3_url(to) {
+                return Err(ExitError::new(ExitReason::Configuration, BackupError::S3RequiresInto));
+            }
+            let manifest = create_backup(to, args.keys.as_deref(), &client).await?;
+            return Ok((manifest, to.display().to_string()));
+        };
+        create_in_repository(args, into, &client).await
+    })?;
+    match args.admin.output {
+        OutputFormat::Json => {
+            outln!("{}", serde_json::to_string(&manifest).context("cannot write JSON")?)
+        }
+        OutputFormat::Text => {
+            let total = manifest.total;
+            outln!(
+                "backup {} of cluster {}: {} shards, {} devices, {} messages in {}",
+                manifest.backup_id,
+                manifest.cluster_id,
+                manifest.shards,
+                total.devices,
+                total.messages,
+                location
+            );
+            outln!("\n{}", manifest.notice);
+        }
+    }
+    Ok(())
+}
+
+/// Takes the next one of a series, and shortens that; answers where it is.
+async fn create_in_repository(
+    args: &BackupArgs,
+    into: &Path,
+    client: &ClusterClient,
+) -> Result<(Manifest, String), ExitError> {
+    let (repository, name) = (BackupRepository::open(into)?, retention::new_backup_name());
+    let keys = args.keys.as_ref().map(|keys| keys.join(&name));
+    let result = async {
+        match &repository {
+            BackupRepository::Directory(dir) => {
+                let dir = dir.join(&name);
+                Ok((create_backup(&dir, keys.as_deref(), client).await?, dir.display().to_string()))
+            }
+            BackupRepository::S3(bucket) => {
+                let keys = keys.as_deref().ok_or(BackupError::S3RequiresKeysDir);
+                let keys = keys.or_exit(ExitReason::Configuration)?;
+                let scratch = directory::create_scratch_dir(args.scratch.as_deref())?;
+                let bucket = bucket.join(&name);
+                let manifest = create_backup(scratch.path(), Some(keys), client).await?;
+                bucket.upload(scratch.path()).await?;
+                Ok((manifest, bucket.to_string()))
+            }
+        }
+    };
+    let result = result.await;
+    if let (Err(_), Some(keys)) = (&result, &keys) {
+        // They open nothing. Their place stays: by it the next backup knows whose the rest is, and removes it.
+        retention::destroy_keys(keys)?;
+    }
+    if let Ok((manifest, _)) = &result
+        && let Err(failure) = client.record_backup(manifest.started_ms).await
+    {
+        console::print_stderr(format_args!(
+            "the backup is whole, but the cluster did not hear of it, and may miss one: {failure}"
+        ));
+    }
+    if let (Ok((manifest, _)), Some(keep)) = (&result, args.keep) {
+        // Taken it is: whoever repeats the command for this would only take another one.
+        let errors =
+            repository.prune(keep.into(), &name, args.keys.as_deref(), &manifest.cluster_id).await;
+        for failure in errors.unwrap_or_else(|failure| vec![failure]) {
+            console::print_stderr(format_args!(
+                "the backup is whole, but an older one stays: {failure}"
+            ));
+        }
+    }
+    result
+}
+
+async fn create_backup(
+    dir: &Path,
+    keys: Option<&Path>,
+    client: &ClusterClient,
+) -> Result<Manifest, ExitError> {
+    let status = client.status().await?;
+    let backup = BackupWriter::create(dir, keys)?;
+    let mut attempts = 1;
+    let (started_ms, groups) = loop {
+        let started_ms = wall_ms();
+        match download_groups(client, &backup).await? {
+            Ok(groups) => break (started_ms, groups),
+            Err(group) if attempts == MAX_ATTEMPTS => {
+                return Err(ExitError::new(ExitReason::Remote, BackupError::SnapshotLost(group)));
+            }
+            Err(_) => attempts += 1,
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    };
+    let mut total = BackupStats::default();
+    groups.iter().for_each(|group| total.merge(&group.stats));
+    let mut id = [0; 16];
+    getrandom::fill(&mut id).context("the operating system gives no randomness")?;
+    let manifest = Manifest {
+        format: BACKUP_FORMAT,
+        backup_id: hex::encode(id),
+        release: env!("CARGO_PKG_VERSION").to_owned(),
+        cluster_id: status.cluster_id,
+        started_ms,
+        finished_ms: wall_ms(),
+        shards: u16::try_from(groups.len().saturating_sub(1))
+            .context("a cluster has few shards")?,
+        total,
+        notice: Manifest::NOTICE.to_owned(),
+        groups,
+    };
+    backup.finish(&manifest)?;
+    Ok(manifest)
+}
+
+/// Copies all groups of one cut; where one of the copies is lost on the way, answers whose: the others are of
+/// no use without it.
+async fn download_groups(
+    client: &ClusterClient,
+    backup: &BackupWriter,
+) -> Result<Result<Vec<ManifestGroup>, String>, ExitError> {
+    let pending_snapshots = client.start_backup().await?;
+    let bar = console::progress_bar(
+        "{spinner} {bar:30} {pos} of {len} groups, {msg}",
+        pending_snapshots.len() as u64,
+    );
+    let (mut groups, mut bytes) = (Vec::with_capacity(pending_snapshots.len()), 0);
+    for pending in &pending_snapshots {
+        let name = group_name(GroupId(pending.group));
+        bar.set_message(format!("{}, {name}", HumanBytes(bytes)));
+        let Some(group) = download_group(client, backup, pending, &name).await? else {
+            return Ok(Err(name));
+        };
+        bytes += group.snapshot.bytes;
+        groups.push(group);
+        bar.inc(1);
+    }
+    bar.finish_and_clear();
+    Ok(Ok(groups))
+}
+
+fn wall_ms() -> u64 {
+    u64::try_from(clock::since_epoch().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Copies one group with its blobs; none where its copy is lost.
+async fn download_group(
+    client: &ClusterClient,
+    backup: &BackupWriter,
+    pending: &PendingSnapshot,
+    name: &str,
+) -> Result<Option<ManifestGroup>, ExitError> {
+    let store = &backup.snapshots;
+    let Some(snapshot) = client.wait_for_snapshot(pending).await? else { return Ok(None) };
+    let Some(blake3) = download_snapshot(client, store, name, &snapshot).await? else {
+        return Ok(None);
+    };
+    let (stats, referenced) = scan_snapshot(store, pending.group, name)?;
+    let blobs = download_blobs(client, &backup.blobs, pending.group, name, referenced).await?;
+    Ok(Some(ManifestGroup { name: name.to_owned(), snapshot, blake3, stats, blobs }))
+}
+
+/// Brings the bytes of a copy to the directory; answers their hash, or none where the copy is lost.
+async fn download_snapshot(
+    client: &ClusterClient,
+    store: &FileSnapshots,
+    name: &str,
+    snapshot: &BackupSnapshot,
+) -> Result<Option<String>, ExitError> {
+    let invalid_snapshot =
+        || ExitError::new(ExitReason::Remote, BackupError::InvalidSnapshot(name.to_owned()));
+    let write_error = |error| {
+        let context = format!("cannot write the copy of {name}");
+        ExitError::new(ExitReason::DataDirectory, anyhow::Error::new(error).context(context))
+    };
+    let applied = hex::decode(&snapshot.applied).map_err(|_| invalid_snapshot())?;
+    let receiver = store.receive(GroupId(snapshot.group), Bytes::from(applied), snapshot.bytes);
+    let mut receiver = receiver.map_err(write_error)?;
+    let mut hasher = blake3::Hasher::new();
+    while receiver.offset() < snapshot.bytes {
+        let offset = receiver.offset();
+        let Some(chunk) = client.read_snapshot_chunk(snapshot, offset).await? else {
+            return Ok(None);
+        };
+        if chunk.is_empty() || chunk.len() as u64 > snapshot.bytes - offset {
+            return Err(invalid_snapshot());
+        }
+        hasher.update(&chunk);
+        receiver.append(offset, chunk).map_err(write_error)?;
+    }
+    receiver.finish().map_err(write_error)?;
+    Ok(Some(hasher.finalize().to_hex().to_string()))
+}
+
+/// Brings the blobs of a group to the directory, but for those that nobody holds any more; answers how many
+/// there are.
+async fn download_blobs(
+    client: &ClusterClient,
+    store: &FileBlobStore,
+    group: u32,
+    name: &str,
+    referenced: Vec<ReferencedBlob>,
+) -> Result<u64, ExitError> {
+    let write_error = |error| {
+        let context = format!("cannot write a blob of {name}");
+        ExitError::new(ExitReason::DataDirectory, anyhow::Error::new(error).context(context))
+    };
+    let (id, mut count) = (GroupId(group), 0);
+    for ReferencedBlob { id: blob, chunk_count, root } in referenced {
+        if store.root_checksum(id, blob, chunk_count) == Some(root) {
+            // An earlier try brought it.
+            count += 1;
+            continue;
+        }
+        for index in 0..chunk_count {
+            let chunk = BlobChunkRef { group, blob: hex::encode(blob.0), chunk: index };
+            let chunk = client.read_blob_chunk(&chunk).await?;
+            if chunk.is_empty() {
+                break;
+            }
+            store.put(id, blob, index, &chunk).map_err(write_error)?;
+        }
+        match store.root_checksum(id, blob, chunk_count) {
+            Some(actual) if actual == root => count += 1,
+            // It was let go meanwhile, with what held it.
+            _ => (0..chunk_count).for_each(|index| store.remove(id, blob, index)),
+        }
+    }
+    Ok(count)
+}
+
+/// Reads the copy again, as it is on disk now; answers what it holds, and which blobs.
+fn scan_snapshot(
+    store: &FileSnapshots,
+    group: u32,
+    name: &str,
+) -> Result<(BackupStats, Vec<ReferencedBlob>), ExitError> {
+    let (mut stats, mut blobs) = (BackupStats::default(), Vec::new());
+    let Some(info) = store.current(GroupId(group)) else { return Ok((stats, blobs)) };
+    // The registry's rows are no shard's.
+    let is_shard = group > 0;
+    store
+        .for_each_row(&info, |key, value| {
+            if is_shard {
+                stats.add_row(key, value);
+                blobs.extend(ReferencedBlob::from_row(key, value));
+            }
+        })
+        .with_context(|| format!("cannot read the copy of {name} again"))
+        .or_exit(ExitReason::DataDirectory)?;
+    Ok((stats, blobs))
+}

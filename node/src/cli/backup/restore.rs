@@ -1,0 +1,143 @@
+//! Makes one node of a new cluster out of a backup.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::anyhow;
+use heliograph_cluster::backup::{self, Manifest, RestoreError, RestoreSummary};
+use heliograph_storage::BlobStore;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::{args::RestoreArgs, directory, retention::BackupRepository, s3::S3Location};
+use crate::{
+    cli::{
+        cluster::block_on,
+        console::{self, OutputFormat, outln},
+    },
+    config::Config,
+    exit::{ExitError, ExitReason, OrExit as _},
+    serve,
+};
+
+/// Runs the command.
+pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
+    let config = serve::load_config(&args.config)?;
+    serve::validate_files(&config)?;
+    let download_dir = download_if_remote(args)?;
+    let backup_dir = download_dir.as_ref().map_or(args.from.as_path(), TempDir::path);
+    let (manifest, store, blobs) = directory::open(backup_dir, args.keys.as_deref())?;
+    let cluster = serve::cluster_config(&config)?;
+    backup::validate_restore(&manifest, &cluster).map_err(to_exit_error)?;
+    let dir = serve::open_data_dir(&config)?;
+    dir.start_restore().or_exit(ExitReason::DataDirectory)?;
+    let stores = serve::open_stores(&config.storage, &dir)?;
+    let bar = console::progress_bar(
+        "{spinner} {bar:30} {pos} of {len} groups {msg}",
+        manifest.groups.len() as u64,
+    );
+    let blobs = blobs.as_ref().map(|blobs| blobs as &dyn BlobStore);
+    let summary = block_on(async {
+        let progress = |group: &str| {
+            bar.set_message(group.to_owned());
+            bar.inc(1);
+        };
+        let summary = backup::restore(&manifest, &store, blobs, &cluster, &stores, progress).await;
+        stores.log.close();
+        summary.map_err(to_exit_error)
+    })?;
+    bar.finish_and_clear();
+    dir.finish_restore().or_exit(ExitReason::DataDirectory)?;
+    match args.output {
+        OutputFormat::Text => outln!("{}", text_report(&manifest, &summary, &config)),
+        OutputFormat::Json => outln!("{}", json_report(&manifest, &summary, &config)),
+    }
+    Ok(())
+}
+
+/// Brings a backup here that is in an object store.
+fn download_if_remote(args: &RestoreArgs) -> Result<Option<TempDir>, ExitError> {
+    let Some(bucket) = S3Location::parse(&args.from)? else { return Ok(None) };
+    if args.keys.is_none() {
+        let error = anyhow!("`--keys`: name the directory with the keys of this backup");
+        return Err(ExitError::new(ExitReason::Configuration, error));
+    }
+    let scratch = directory::create_scratch_dir(args.scratch.as_deref())?;
+    block_on(async {
+        if bucket.has_manifest().await? {
+            return bucket.download(scratch.path()).await;
+        }
+        let backups = BackupRepository::S3(bucket.clone()).list().await?.into_iter();
+        let names: Vec<_> =
+            backups.filter_map(|(name, is_complete)| is_complete.then_some(name)).collect();
+        let hint = match names.is_empty() {
+            true => "and there is none below it".to_owned(),
+            false => format!("name one of those below it: {}", names.join(", ")),
+        };
+        Err(ExitError::new(
+            ExitReason::Configuration,
+            anyhow!("{bucket} is no whole backup; {hint}"),
+        ))
+    })?;
+    Ok(Some(scratch))
+}
+
+fn to_exit_error(error: RestoreError) -> ExitError {
+    let reason = match &error {
+        RestoreError::Storage { .. } => ExitReason::DataDirectory,
+        _ => ExitReason::Configuration,
+    };
+    ExitError::new(reason, error)
+}
+
+fn format_timestamp(unix_ms: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms)).to_string()
+}
+
+fn json_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -> Value {
+    let total = manifest.total;
+    json!({
+        "node": summary.node,
+        "cluster_id": config.cluster.id,
+        "backup_id": manifest.backup_id,
+        "taken_from": manifest.cluster_id,
+        "begun_ms": manifest.started_ms,
+        "ended_ms": manifest.finished_ms,
+        "shards": manifest.shards,
+        "groups_here": summary.groups,
+        "messages_here": summary.local_messages,
+        "messages": total.messages,
+        "devices": total.devices,
+        "may_be_delivered_again_max": total.messages,
+        "api_keys_valid_again_max": total.api_keys,
+        "accepted_after_ms_is_missing": manifest.started_ms,
+    })
+}
+
+fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -> String {
+    let members = config.cluster.members.iter().map(|member| member.id.to_string());
+    let members: Vec<String> = members.collect();
+    let total = manifest.total;
+    let (started, finished) =
+        (format_timestamp(manifest.started_ms), format_timestamp(manifest.finished_ms));
+    format!(
+        "node {} of cluster {} holds {} groups of backup {}, taken from cluster {}\n\
+         at {started}: {} messages here, {} in all {} shards.\n\n\
+         MAY BE DELIVERED AGAIN: at most {} messages: those that were acknowledged after {started}.\n\
+         MISSING: what was accepted after {finished}, and what was registered; some of what came\n\
+         between the two times. Senders that were answered \"accepted\" do not send again.\n\
+         VALID AGAIN: at most {} API keys: those that were revoked after {started}.\n\n\
+         Restore every first member from this backup (nodes {}), then start them all. The nodes of\n\
+         the old cluster must not serve the same clients any more.",
+        summary.node,
+        config.cluster.id,
+        summary.groups,
+        manifest.backup_id,
+        manifest.cluster_id,
+        summary.local_messages,
+        total.messages,
+        manifest.shards,
+        total.messages,
+        total.api_keys,
+        members.join(", "),
+    )
+}

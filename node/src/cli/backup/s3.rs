@@ -1,0 +1,217 @@
+//! Backups in an object store that speaks S3.
+
+use std::{
+    fmt, fs,
+    io::Write as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context as _, anyhow};
+use async_trait::async_trait;
+use futures_util::TryStreamExt as _;
+use heliograph_outgoing::{EgressClient, EgressPolicy, RequestError, RequestLimits};
+use http_body_util::{BodyExt as _, Full};
+use indicatif::{HumanBytes, ProgressBar};
+use object_store::{
+    ClientOptions, ObjectStore, ObjectStoreExt as _,
+    aws::AmazonS3Builder,
+    buffered::BufWriter,
+    client::{
+        HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+    },
+    path::Path as Key,
+};
+
+use super::directory::MANIFEST_FILE;
+use crate::{
+    cli::console,
+    exit::{ExitError, ExitReason, OrExit as _},
+    fs_util,
+};
+
+/// What begins the name of such a place.
+const SCHEME: &str = "s3://";
+/// What is read in one request.
+const DOWNLOAD_CHUNK_BYTES: u64 = 8 * 1024 * 1024;
+/// Of one request: a part on a slow line, and a third of the time for which it is repeated. An answer is a part, or a
+/// list of a thousand names.
+const REQUEST_LIMITS: RequestLimits =
+    RequestLimits { timeout: Duration::from_secs(60), max_body_bytes: 16 * 1024 * 1024 };
+
+/// A place in a bucket.
+#[derive(Clone)]
+pub(super) struct S3Location {
+    store: Arc<dyn ObjectStore>,
+    /// What it is called.
+    url: String,
+    prefix: Key,
+}
+
+fn map_store_error<T>(url: &str, result: object_store::Result<T>) -> Result<T, ExitError> {
+    // Its text has those of its sources in it.
+    let result = result.map_err(|error| anyhow!("{url}: {error}"));
+    result.or_exit(ExitReason::Remote)
+}
+
+impl S3Location {
+    /// The place that `name` names, as in `s3://bucket/folder`; `None` where that is a directory. Keys, region and
+    /// address are those of the environment, as with other programs.
+    pub(super) fn parse(url: &Path) -> Result<Option<Self>, ExitError> {
+        let Some(url) = url.to_str().filter(|_| Self::is_s3_url(url)) else {
+            return Ok(None);
+        };
+        let location = url[SCHEME.len()..].trim_matches('/');
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+        let store = AmazonS3Builder::from_env()
+            .with_bucket_name(bucket)
+            .with_http_connector(EgressConnector(EgressClient::new(EgressPolicy::allow_all())));
+        let store = store.build().with_context(|| format!("cannot use {url}"));
+        let store = Arc::new(store.or_exit(ExitReason::Configuration)?);
+        let prefix =
+            Key::parse(prefix).context(url.to_owned()).or_exit(ExitReason::Configuration)?;
+        let url = url.trim_end_matches('/').to_owned();
+        Ok(Some(Self { store, url, prefix }))
+    }
+
+    /// Whether this names a place in an object store.
+    pub(super) fn is_s3_url(url: &Path) -> bool {
+        url.to_str().is_some_and(|url| url.starts_with(SCHEME))
+    }
+
+    /// A place in this one.
+    pub(super) fn join(&self, part: &str) -> Self {
+        let url = format!("{}/{part}", self.url);
+        Self { store: Arc::clone(&self.store), url, prefix: self.prefix.clone().join(part) }
+    }
+
+    /// The places in this one.
+    pub(super) async fn list_children(&self) -> Result<Vec<String>, ExitError> {
+        let listing =
+            map_store_error(&self.url, self.store.list_with_delimiter(Some(&self.prefix)).await)?;
+        let names = listing.common_prefixes.iter().filter_map(|prefix| prefix.filename());
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    /// Whether a whole backup is here.
+    pub(super) async fn has_manifest(&self) -> Result<bool, ExitError> {
+        match self.store.head(&self.prefix.clone().join(MANIFEST_FILE)).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            result => map_store_error(&self.url, result).map(|_| true),
+        }
+    }
+
+    /// Removes what is here; the manifest first, so that nobody takes the rest for a backup.
+    pub(super) async fn remove(&self) -> Result<(), ExitError> {
+        let manifest = self.prefix.clone().join(MANIFEST_FILE);
+        match self.store.delete(&manifest).await {
+            Err(object_store::Error::NotFound { .. }) => {}
+            result => map_store_error(&self.url, result)?,
+        }
+        for object in self.list_objects().await? {
+            map_store_error(&self.url, self.store.delete(&object.location).await)?;
+        }
+        Ok(())
+    }
+
+    async fn list_objects(&self) -> Result<Vec<object_store::ObjectMeta>, ExitError> {
+        map_store_error(&self.url, self.store.list(Some(&self.prefix)).try_collect().await)
+    }
+
+    /// Brings a backup from a directory here; the manifest last.
+    pub(super) async fn upload(&self, dir: &Path) -> Result<(), ExitError> {
+        let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
+        let mut files: Vec<_> = files.into_iter().collect();
+        files.sort_by_key(|(path, _)| path.ends_with(MANIFEST_FILE));
+        let bar = transfer_progress_bar(files.iter().map(|(_, bytes)| bytes).sum());
+        for (path, bytes) in files {
+            let key = path
+                .iter()
+                .fold(self.prefix.clone(), |key, part| key.join(part.to_string_lossy().as_ref()));
+            let open_result = tokio::fs::File::open(dir.join(&path)).await;
+            let mut file = open_result
+                .with_context(|| format!("cannot read {}", path.display()))
+                .or_exit(ExitReason::DataDirectory)?;
+            let mut writer = BufWriter::new(Arc::clone(&self.store), key);
+            let mut result = tokio::io::copy(&mut file, &mut writer).await.map(drop);
+            match &result {
+                Ok(()) => result = tokio::io::AsyncWriteExt::shutdown(&mut writer).await,
+                // Parts that belong to nothing would cost money.
+                Err(_) => drop(writer.abort().await),
+            }
+            let result = result.map_err(|error| anyhow!("{}: {error}", self.url));
+            result.or_exit(ExitReason::Remote)?;
+            bar.inc(bytes);
+        }
+        bar.finish_and_clear();
+        Ok(())
+    }
+
+    /// Brings the backup that is here to a directory.
+    pub(super) async fn download(&self, dir: &Path) -> Result<(), ExitError> {
+        let objects = self.list_objects().await?;
+        let bar = transfer_progress_bar(objects.iter().map(|object| object.size).sum());
+        for object in objects {
+            let parts = object.location.prefix_match(&self.prefix).into_iter().flatten();
+            let path: PathBuf = parts.fold(dir.to_owned(), |path, part| path.join(part.as_ref()));
+            let write_error = |error| {
+                let context = format!("cannot write {}", path.display());
+                ExitError::new(
+                    ExitReason::DataDirectory,
+                    anyhow::Error::new(error).context(context),
+                )
+            };
+            fs::create_dir_all(path.parent().unwrap_or(dir)).map_err(write_error)?;
+            let mut file = fs::File::create(&path).map_err(write_error)?;
+            for offset in (0..object.size).step_by(DOWNLOAD_CHUNK_BYTES as usize) {
+                let range = offset..(offset + DOWNLOAD_CHUNK_BYTES).min(object.size);
+                let part = self.store.get_range(&object.location, range).await;
+                let part = map_store_error(&self.url, part)?;
+                file.write_all(&part).map_err(write_error)?;
+                bar.inc(part.len() as u64);
+            }
+        }
+        bar.finish_and_clear();
+        Ok(())
+    }
+}
+
+impl fmt::Display for S3Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.url)
+    }
+}
+
+fn transfer_progress_bar(bytes: u64) -> ProgressBar {
+    let template = format!("{{spinner}} {{bar:30}} {{bytes}} of {}", HumanBytes(bytes));
+    console::progress_bar(&template, bytes)
+}
+
+/// Has the object store use the client of this program.
+#[derive(Debug)]
+struct EgressConnector(EgressClient);
+
+impl HttpConnector for EgressConnector {
+    fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(Self(self.0.clone())))
+    }
+}
+
+#[async_trait]
+impl HttpService for EgressConnector {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let (head, body) = request.into_parts();
+        let body = Full::new(body.collect().await?.to_bytes());
+        let response = self.0.send(http::Request::from_parts(head, body), REQUEST_LIMITS).await;
+        let response = response.map_err(|error| {
+            let kind = match &error {
+                RequestError::Timeout => HttpErrorKind::Timeout,
+                // What was asked for may be done.
+                _ => HttpErrorKind::Interrupted,
+            };
+            HttpError::new(kind, error)
+        })?;
+        Ok(response.map(Into::into))
+    }
+}

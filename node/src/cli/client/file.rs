@@ -1,0 +1,222 @@
+//! `heliograph file`: sends and fetches files in parts, through whichever node answers.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, BufRead as _, BufReader, Read, Write as _},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, bail};
+use heliograph_client::{Client, FILE_MAGIC, FileMetadata, FileUpload, UploadStatus};
+use heliograph_contracts::model::{DeviceId, MessageId, Priority};
+use serde_json::json;
+
+use super::{
+    args::{FileArgs, FileCommand, FileGetArgs, FileSendArgs},
+    block_on, output,
+    session::{DeviceSession, call_with_retry},
+};
+use crate::{
+    cli::console::{OutputFormat, outln, progress_bar},
+    clock,
+    exit::{ExitError, ExitReason, OrExit as _},
+};
+
+/// Bytes that are sent and fetched at once: little is lost where a line breaks.
+const CHUNK_BYTES: usize = 512 * 1024;
+/// The most chunks that a gateway takes: large files have larger ones.
+const MAX_CHUNKS: u64 = 4096;
+
+/// Runs the command.
+pub(crate) fn run(args: &FileArgs) -> Result<(), ExitError> {
+    match &args.command {
+        FileCommand::Send(args) => block_on(send(args)),
+        FileCommand::Get(args) => block_on(get(args)),
+    }
+}
+
+async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
+    let recipient = DeviceId::new(&args.to)
+        .with_context(|| format!("--to {:?}", args.to))
+        .or_exit(ExitReason::Configuration)?;
+    let open = || -> anyhow::Result<_> {
+        let file = File::open(&args.path)?;
+        let metadata = file.metadata()?;
+        if !metadata.is_file() {
+            bail!("it is no file, and ends nobody knows when");
+        }
+        Ok((file, metadata.len()))
+    };
+    let (file, bytes) = open()
+        .with_context(|| format!("cannot read {}", args.path.display()))
+        .or_exit(ExitReason::Configuration)?;
+    let name = args.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let mut session = DeviceSession::open(&args.gateway).await?;
+    let (mut content, bytes, name): (Box<dyn Read>, _, _) = match args.unsealed {
+        true => (Box::new(file), bytes, name),
+        false => {
+            let (encryption_key, contact) =
+                (&session.encryption_key, session.find_contact(&recipient)?);
+            let encrypted = encryption_key
+                .encrypt_file(&contact, (&name, clock::since_epoch().as_secs()), file)
+                .or_exit(ExitReason::Configuration)?;
+            // The relay need not know what it is called.
+            (Box::new(encrypted), encryption_key.encrypted_len(&name, bytes), String::new())
+        }
+    };
+    let chunk_bytes = (CHUNK_BYTES as u64).max(bytes.div_ceil(MAX_CHUNKS));
+    let chunks = bytes.div_ceil(chunk_bytes).max(1);
+    let total_chunks = u32::try_from(chunks).context("the file is too large")?;
+    let (id, priority) = (MessageId::random(), Priority::default());
+    let upload = FileUpload { id, recipient, name, priority, total_chunks };
+    let bar = progress_bar("{bar:40} {bytes}/{total_bytes} {bytes_per_sec} {eta}", bytes);
+    let mut response = None;
+    let mut remaining = bytes;
+    for index in 0..upload.total_chunks {
+        let chunk_len = remaining.min(chunk_bytes);
+        remaining -= chunk_len;
+        let mut chunk = Vec::new();
+        (&mut content).take(chunk_len).read_to_end(&mut chunk).context("cannot read the file")?;
+        let has_grown =
+            remaining == 0 && content.read(&mut [0]).context("cannot read the file")? > 0;
+        if chunk.len() as u64 != chunk_len || has_grown {
+            return Err(anyhow::anyhow!("the file changed while it was sent: send it again").into());
+        }
+        let request = async |client: &Client| client.upload_chunk(&upload, index, &chunk).await;
+        response = Some(call_with_retry(&mut session, args.timeout, request).await?);
+        bar.inc(chunk.len() as u64);
+    }
+    bar.finish_and_clear();
+    let Some(UploadStatus { file_id, complete: true, .. }) = response else {
+        return Err(anyhow::anyhow!("the gateway misses a part of the file: send it again").into());
+    };
+    match args.gateway.output {
+        OutputFormat::Text => outln!("{file_id}: accepted, on disk on a majority"),
+        OutputFormat::Json => {
+            outln!("{}", json!({ "file_id": file_id, "status": "accepted", "size": bytes }))
+        }
+    }
+    Ok(())
+}
+
+async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
+    let partial_path = partial_download_path(&args.path, &args.id);
+    if !args.id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        let error = anyhow::anyhow!("{:?} is not the id of a file: letters and digits", args.id);
+        return Err(error).or_exit(ExitReason::Configuration);
+    }
+    let open = || -> anyhow::Result<_> {
+        if args.path.exists() {
+            bail!("it is there already");
+        }
+        let file = OpenOptions::new().create(true).append(true).open(&partial_path)?;
+        file.try_lock().context("somebody else is fetching it")?;
+        let bytes = file.metadata()?.len();
+        Ok((file, bytes))
+    };
+    let (mut file, mut bytes) = open()
+        .with_context(|| format!("cannot write {}", args.path.display()))
+        .or_exit(ExitReason::Configuration)?;
+    let mut session = DeviceSession::open(&args.gateway).await?;
+    let bar = progress_bar("{spinner} {bytes} {bytes_per_sec}", 0);
+    loop {
+        let range = bytes..bytes + CHUNK_BYTES as u64;
+        let request = async |client: &Client| client.download_range(&args.id, range.clone()).await;
+        let chunk = call_with_retry(&mut session, args.timeout, request).await?;
+        file.write_all(&chunk).context("cannot write the file")?;
+        bytes += chunk.len() as u64;
+        bar.set_position(bytes);
+        if chunk.len() < CHUNK_BYTES {
+            break;
+        }
+    }
+    bar.finish_and_clear();
+    file.sync_all().context("cannot write the file")?;
+    drop(file);
+    let metadata = finish_download(&session, &partial_path, &args.path).with_context(|| {
+        format!(
+            "{} is as it came, and cannot be opened; once it can, run this again",
+            partial_path.display()
+        )
+    })?;
+    let path = args.path.display();
+    match (args.gateway.output, metadata) {
+        (OutputFormat::Json, None) => outln!("{}", json!({ "path": args.path })),
+        (OutputFormat::Json, Some(FileMetadata { sender, name, encrypted_at_secs })) => {
+            let sender = sender.as_str();
+            let json = json!({
+                "path": args.path, "sealed_by": sender, "sealed_at": encrypted_at_secs, "file_name": name,
+            });
+            outln!("{json}");
+        }
+        (OutputFormat::Text, Some(FileMetadata { sender, name, encrypted_at_secs })) => {
+            outln!(
+                "{path}: {name:?}, sealed by {:?} at {}",
+                sender.as_str(),
+                output::format_timestamp(encrypted_at_secs)
+            );
+        }
+        (OutputFormat::Text, None) => {
+            outln!("{path}: {bytes} bytes (not sealed: anybody may have made it)")
+        }
+    }
+    Ok(())
+}
+
+/// Puts a file that has come where it is wanted, opened if it is sealed.
+fn finish_download(
+    session: &DeviceSession,
+    partial_path: &Path,
+    path: &Path,
+) -> anyhow::Result<Option<FileMetadata>> {
+    let mut encrypted = BufReader::new(File::open(partial_path)?);
+    if !encrypted.fill_buf()?.starts_with(&FILE_MAGIC) {
+        rename_no_replace(partial_path, path)?;
+        return Ok(None);
+    }
+    let mut temp_path = partial_path.as_os_str().to_owned();
+    temp_path.push(".opened");
+    let temp_path = Path::new(&temp_path);
+    let mut plaintext = File::create(temp_path)?;
+    let mut contacts_error = None;
+    let find_contact = |device: &DeviceId| {
+        session.contacts.find(device).unwrap_or_else(|error| {
+            contacts_error = Some(error);
+            None
+        })
+    };
+    let decrypted = session.encryption_key.decrypt_file(encrypted, &mut plaintext, find_contact);
+    let result = match (decrypted, contacts_error) {
+        (_, Some(error)) => Err(error),
+        (Err(error), None) if error.kind() == io::ErrorKind::NotFound => {
+            Err(anyhow::Error::new(error).context("add who sent it with `heliograph contact add`"))
+        }
+        (Err(error), None) => Err(error.into()),
+        (Ok(decrypted), None) => {
+            plaintext.sync_all()?;
+            rename_no_replace(temp_path, path).map(|()| decrypted)
+        }
+    };
+    fs::remove_file(if result.is_ok() { partial_path } else { temp_path })?;
+    result.map(Some)
+}
+
+/// Renames a file without replacing another one.
+fn rename_no_replace(from: &Path, to: &Path) -> anyhow::Result<()> {
+    let result = match fs::hard_link(from, to) {
+        Ok(()) => fs::remove_file(from),
+        // Some file systems have no links.
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists && !to.exists() => {
+            fs::rename(from, to)
+        }
+        Err(error) => Err(error),
+    };
+    result.with_context(|| format!("cannot write {}", to.display()))
+}
+
+/// Where a file is until all of it is there: what was fetched of another one is not its beginning.
+fn partial_download_path(path: &Path, id: &str) -> PathBuf {
+    let mut partial_path = path.as_os_str().to_owned();
+    partial_path.push(format!(".{id}.part"));
+    PathBuf::from(partial_path)
+}

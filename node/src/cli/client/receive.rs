@@ -1,0 +1,218 @@
+//! `heliograph receive`.
+
+use std::{collections::BTreeMap, io, time::Duration};
+
+use anyhow::Context as _;
+use heliograph_client::{
+    AckMode, Client, ClientError, ClientEvent, DeviceEncryptionKey, EventStream, MessageSender,
+    ReceiveOptions, ReceivedMessage,
+};
+use heliograph_contracts::model::Priority;
+
+use super::{
+    args::ReceiveArgs,
+    block_on,
+    contact::ContactStore,
+    output, remote_error,
+    session::{DeviceSession, is_unauthenticated},
+};
+use crate::{cli::console, exit::ExitError, signals::Signals};
+
+/// How many messages are asked for at once.
+const PAGE_SIZE: usize = 100;
+/// The pause after every address has failed once; it doubles up to the longest.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+/// The longest such pause.
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+
+/// Runs the command.
+pub(crate) fn run(args: &ReceiveArgs) -> Result<(), ExitError> {
+    block_on(async {
+        let mut signals = Signals::listen().context("cannot listen for signals")?;
+        let work = async {
+            let mut session = DeviceSession::open(&args.gateway).await?;
+            let result = if args.follow {
+                follow(args, &mut session).await
+            } else {
+                fetch_pending(args, &mut session).await
+            };
+            match result {
+                Ok(()) => Ok(()),
+                Err(ReceiveError::OutputClosed) => Ok(()),
+                Err(ReceiveError::Remote(error)) => Err(remote_error(&session.clients, error)),
+                Err(ReceiveError::Local(failure)) => Err(failure),
+            }
+        };
+        tokio::select! {
+            biased; // Ctrl-C is how following ends
+            _ = signals.recv() => Ok(()),
+            result = work => result,
+        }
+    })
+}
+
+/// Why receiving ends before its time.
+enum ReceiveError {
+    /// Nobody reads our output any more.
+    OutputClosed,
+    /// The gateway.
+    Remote(ClientError),
+    /// Ourselves.
+    Local(ExitError),
+}
+
+impl From<ClientError> for ReceiveError {
+    fn from(error: ClientError) -> Self {
+        Self::Remote(error)
+    }
+}
+
+impl From<io::Error> for ReceiveError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::BrokenPipe => Self::OutputClosed,
+            _ => Self::Local(anyhow::Error::new(error).context("cannot write the output").into()),
+        }
+    }
+}
+
+/// Prints what is pending, page after page.
+async fn fetch_pending(
+    args: &ReceiveArgs,
+    session: &mut DeviceSession,
+) -> Result<(), ReceiveError> {
+    let mut options = ReceiveOptions { limit: PAGE_SIZE, wait: args.wait, after: None };
+    loop {
+        let page = fetch_page(session, options).await?;
+        let mut acks = Vec::new();
+        for message in &page {
+            if output::print_received(args.gateway.output, decryption_keys(session), message)?
+                || args.discard
+            {
+                acks.push(message.ack());
+            }
+            options.after = Some((message.priority, message.seq));
+        }
+        if args.ack && !acks.is_empty() {
+            try_each_endpoint(session, async |client| client.acknowledge(&acks).await).await?;
+        }
+        if page.len() < PAGE_SIZE {
+            return Ok(());
+        }
+        options.wait = Duration::ZERO;
+    }
+}
+
+/// What messages are opened with.
+fn decryption_keys(session: &DeviceSession) -> (&DeviceEncryptionKey, &ContactStore) {
+    (&session.encryption_key, &session.contacts)
+}
+
+async fn fetch_page(
+    session: &mut DeviceSession,
+    options: ReceiveOptions,
+) -> Result<Vec<ReceivedMessage>, ReceiveError> {
+    let device = session.device.clone();
+    try_each_endpoint(session, async |client| client.receive(&device, options).await).await
+}
+
+/// Asks one address after the other; registers again when the API key is not known any more.
+async fn try_each_endpoint<T>(
+    session: &mut DeviceSession,
+    request: impl AsyncFn(&Client) -> Result<T, ClientError>,
+) -> Result<T, ReceiveError> {
+    let mut last_error = ClientError::MissingApiKey;
+    for index in 0..session.clients.len() {
+        let mut result = request(&session.clients[index]).await;
+        if result.as_ref().is_err_and(is_unauthenticated) {
+            session.register().await.map_err(ReceiveError::Local)?;
+            result = request(&session.clients[index]).await;
+        }
+        match result {
+            Err(error) if error.is_retryable() => last_error = error,
+            result => return Ok(result?),
+        }
+    }
+    Err(last_error.into())
+}
+
+/// Prints what is pending and what comes, over WebSocket, at one address after the other.
+async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), ReceiveError> {
+    let mut seen = SeenSeqs::default();
+    let (mut backoff, mut has_warned) = (INITIAL_BACKOFF, false);
+    for attempt in 0_usize.. {
+        let connect =
+            try_each_endpoint(session, async |client| client.connect(AckMode::Explicit).await);
+        let error = match connect.await {
+            Ok((sender, events)) => {
+                backoff = INITIAL_BACKOFF;
+                has_warned = false;
+                print_events(args, decryption_keys(session), &sender, events, &mut seen).await?
+            }
+            Err(ReceiveError::Remote(error)) if error.is_retryable() && attempt > 0 => error,
+            Err(error) => return Err(error),
+        };
+        if !has_warned {
+            console::print_stderr(format_args!("{error}; trying again until it goes on"));
+            has_warned = true;
+        }
+        // The address that just failed is tried last.
+        session.clients.rotate_left(1);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
+    }
+    Ok(())
+}
+
+/// Prints what comes over one connection; answers why it ended, if another may serve.
+async fn print_events(
+    args: &ReceiveArgs,
+    keys: (&DeviceEncryptionKey, &ContactStore),
+    sender: &MessageSender,
+    mut events: EventStream,
+    seen: &mut SeenSeqs,
+) -> Result<ClientError, ReceiveError> {
+    while let Some(event) = events.next().await {
+        match event {
+            ClientEvent::Message(message) => {
+                // After a reconnect what was not acknowledged comes again.
+                let is_read = match seen.is_new(&message) {
+                    true => output::print_received(args.gateway.output, keys, &message)?,
+                    false => output::is_readable(keys, &message),
+                };
+                if args.ack
+                    && (is_read || args.discard)
+                    && sender.acknowledge(&[message.ack()]).await.is_err()
+                {
+                    return Ok(ClientError::ConnectionLost);
+                }
+            }
+            ClientEvent::Skipped { priority, from, to, reason } => {
+                output::print_skipped(args.gateway.output, priority.name(), [from, to], &reason)?;
+            }
+            ClientEvent::Closed(code) => {
+                let error = code.map_or(ClientError::ConnectionLost, ClientError::Closed);
+                // A revoked key is registered again by the next connect.
+                if error.is_retryable() || is_unauthenticated(&error) {
+                    return Ok(error);
+                }
+                return Err(error.into());
+            }
+            _ => {}
+        }
+    }
+    Ok(ClientError::ConnectionLost)
+}
+
+/// The last number seen of each priority.
+#[derive(Default)]
+struct SeenSeqs(BTreeMap<Priority, u64>);
+
+impl SeenSeqs {
+    fn is_new(&mut self, message: &ReceivedMessage) -> bool {
+        let last = self.0.entry(message.priority).or_insert(0);
+        let is_new = message.seq > *last;
+        *last = message.seq.max(*last);
+        is_new
+    }
+}

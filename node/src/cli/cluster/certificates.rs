@@ -1,0 +1,88 @@
+//! Until when nodes' certificates are good, and who renews them.
+
+use std::{fs, path::Path};
+
+use anyhow::Context as _;
+use serde_json::json;
+
+use super::{
+    args::CertificatesArgs,
+    client::ClusterClient,
+    render::{format_expiry, format_table},
+};
+use crate::{
+    cli::{
+        console::{OutputFormat, outln, print_done},
+        init_tls::CLUSTER_CA,
+    },
+    clock,
+    exit::{ExitError, ExitReason, OrExit as _},
+    pki::ca::{CertificateAuthority, CertifiedKeyPem},
+};
+
+/// Shows that, or changes who does it.
+pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let output = args.admin.output;
+    if let Some(dir) = &args.keep {
+        let CertifiedKeyPem { certificate, key } =
+            load_cluster_ca(dir).or_exit(ExitReason::Configuration)?;
+        client.store_ca(&certificate, &key).await?;
+        print_done(output, "nodes renew their certificates by themselves, months before they end");
+        return Ok(());
+    }
+    if args.forget {
+        client.delete_ca().await?;
+        print_done(
+            output,
+            "`heliograph init-tls --renew` renews the nodes' certificates from now on",
+        );
+        return Ok(());
+    }
+    let (status, has_ca) = (client.status().await?, client.has_ca().await?);
+    match output {
+        OutputFormat::Text => {
+            let now = clock::since_epoch().as_secs();
+            let mut rows = vec![["NODE", "CERTIFICATE", "END"].map(str::to_owned).to_vec()];
+            for node in &status.nodes {
+                let row = |kind, expiry| vec![node.id.to_string(), kind, expiry];
+                let certificates = node.certificates.iter();
+                rows.extend(certificates.map(|certificate| {
+                    row(certificate.kind.to_string(), format_expiry(certificate.not_after, now))
+                }));
+                if node.certificates.is_empty() {
+                    rows.push(row("-".into(), "not known".into()));
+                }
+            }
+            outln!("{}", format_table(&rows).trim_end());
+            outln!(
+                "{}",
+                match has_ca {
+                    true => "nodes renew what proves them to each other by themselves",
+                    false =>
+                        "`heliograph init-tls --renew` renews them; with --keep nodes renew what proves them to each other by themselves",
+                }
+            );
+        }
+        OutputFormat::Json => {
+            let nodes = status
+                .nodes
+                .iter()
+                .map(|node| json!({ "node": node.id, "certificates": node.certificates }));
+            outln!("{}", json!({ "nodes": nodes.collect::<Vec<_>>(), "are_renewed": has_ca }));
+        }
+    }
+    Ok(())
+}
+
+/// The authority that `init-tls` made in `dir`, if it is one.
+fn load_cluster_ca(dir: &Path) -> anyhow::Result<CertifiedKeyPem> {
+    let read = |extension: &str| {
+        let path = dir.join(format!("{CLUSTER_CA}.{extension}"));
+        fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
+    };
+    let pair = CertifiedKeyPem { certificate: read("crt")?, key: read("key")? };
+    CertificateAuthority::load(&pair)
+        .with_context(|| format!("{} has no authority", dir.display()))?;
+    Ok(pair)
+}

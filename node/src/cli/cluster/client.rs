@@ -1,0 +1,541 @@
+//! Which nodes to ask, with which token.
+
+use std::{
+    fs,
+    future::Future,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use heliograph_client::{
+    AdminClient, AdminDeviceInfo, AuditEntry, BanOutcome, BlocklistEntry, ClientConfig,
+    ClientError, DeviceList, GatewayCredentials, GatewayInfo, ImportOutcome, Invitation,
+    MeshMessageInfo, ModerationLogEntry, MosaicSelector, MosaicUsagePage, MosaicUserPage,
+    NodeChange, NodeChangeOutcome, OrderInfo, TakeoverRequest, UnapprovedRecord, WebhookInfo,
+};
+use heliograph_contracts::{
+    Quota, Setting,
+    admin::{
+        BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction, DeadLetterId,
+        NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
+    },
+};
+
+use super::args::AdminArgs;
+use crate::{
+    cli::dev,
+    exit::{ExitError, ExitReason, OrExit as _},
+};
+
+/// How long to leave a node alone that was asked too often and does not say for how long.
+const DEFAULT_RETRY_AFTER: Duration = Duration::from_millis(200);
+
+/// Where the node of a machine with the package answers operators, and by which token: as `init-tls` configures it.
+const DEFAULT_ADMIN_URL: &str = "http://127.0.0.1:7401";
+const DEFAULT_TOKEN_FILE: &str = "/etc/heliograph/admin-token";
+
+/// A command line that names no cluster.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+enum EndpointError {
+    /// `dev` does not run there.
+    #[error("no `heliograph dev` runs on {0}: start it, or name the cluster with --url")]
+    DevNotRunning(PathBuf),
+    /// `dev` of an earlier release runs there.
+    #[error("the `heliograph dev` on {0} has no admin port: restart it with this release")]
+    DevTooOld(PathBuf),
+    /// Nor is there one on this machine that this user may speak to.
+    #[error(
+        "name the cluster: --url and --token-file, or the --data-dir of `heliograph dev`; with the package ask as root"
+    )]
+    NotSpecified,
+}
+
+/// One client a node that may answer.
+pub(crate) struct ClusterClient {
+    clients: Vec<AdminClient>,
+}
+
+impl ClusterClient {
+    /// Reads what the command line names.
+    pub(crate) fn from_args(args: &AdminArgs) -> Result<Self, ExitError> {
+        let (urls, token_file) = match &args.data_dir {
+            Some(dir) => endpoints_from_dev(dir)?,
+            None => endpoints_from_args(args).or_exit(ExitReason::Configuration)?,
+        };
+        let read = |option: &str, path: &Path| {
+            fs::read(path)
+                .with_context(|| format!("{option}: cannot read {}", path.display()))
+                .or_exit(ExitReason::Configuration)
+        };
+        let token = read("--token-file", &token_file)?;
+        let token = String::from_utf8_lossy(&token).into_owned();
+        let mut config = ClientConfig::default();
+        if let Some(path) = &args.ca_file {
+            config.roots_pem = read("--ca-file", path)?;
+        }
+        let client = |url: &String| {
+            AdminClient::new(url, &token, &config)
+                .with_context(|| format!("--url {url}"))
+                .or_exit(ExitReason::Configuration)
+        };
+        Ok(Self { clients: urls.iter().map(client).collect::<Result<_, _>>()? })
+    }
+
+    /// Asks for the status.
+    pub(crate) async fn status(&self) -> Result<ClusterStatus, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.status().await).await
+    }
+
+    /// Changes what becomes of a node.
+    pub(super) async fn change_node(
+        &self,
+        node: NodeNumber,
+        change: &NodeChange,
+    ) -> Result<NodeChangeOutcome, ExitError> {
+        self.call(was_not_executed, async |client| client.change_node(node, change).await).await
+    }
+
+    /// Changes what clients may do.
+    pub(super) async fn update_setting(&self, setting: Setting) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.update_setting(setting.clone()).await)
+            .await
+    }
+
+    /// Lets devices register; answers the invitation's token.
+    pub(crate) async fn create_invitation(
+        &self,
+        devices: u32,
+        ttl: Duration,
+        note: &str,
+    ) -> Result<(String, Invitation), ExitError> {
+        self.call(was_not_executed, async |client| {
+            client.create_invitation(devices, ttl, note).await
+        })
+        .await
+    }
+
+    /// Lists invitations.
+    pub(crate) async fn invitations(&self) -> Result<Vec<Invitation>, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.invitations().await).await
+    }
+
+    /// Withdraws an invitation.
+    pub(crate) async fn revoke_invitation(&self, id: &str) -> Result<(), ExitError> {
+        self.call(was_not_executed, async |client| client.revoke_invitation(id).await).await
+    }
+
+    /// Lets a radio in as a gateway.
+    pub(crate) async fn add_gateway(&self, node: &str) -> Result<GatewayCredentials, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.add_gateway(node).await).await
+    }
+
+    /// Gives a web user a plan.
+    pub(crate) async fn grant_plan(
+        &self,
+        account: &str,
+        plan: &str,
+        months: u32,
+    ) -> Result<u64, ExitError> {
+        self.call(was_not_executed, async |client| client.grant_plan(account, plan, months).await)
+            .await
+    }
+
+    /// Lists orders that are not settled.
+    pub(crate) async fn orders(&self) -> Result<Vec<OrderInfo>, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.orders().await).await
+    }
+
+    /// Lists webhooks that fail.
+    pub(crate) async fn failing_webhooks(&self) -> Result<Vec<WebhookInfo>, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.failing_webhooks().await).await
+    }
+
+    /// Lists gateways.
+    pub(crate) async fn gateways(&self) -> Result<Vec<GatewayInfo>, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.gateways().await).await
+    }
+
+    /// Has a gateway transmit nothing, or go on.
+    pub(crate) async fn pause_gateway(&self, node: &str, is_paused: bool) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| {
+            client.set_gateway_paused(node, is_paused).await
+        })
+        .await
+    }
+
+    /// Gives a web user messages back.
+    pub(crate) async fn refund(&self, account: &str, messages: u32) -> Result<(), ExitError> {
+        self.call(was_not_executed, async |client| client.refund_messages(account, messages).await)
+            .await
+    }
+
+    /// Tells where a web user's message is.
+    pub(crate) async fn mesh_message(
+        &self,
+        name: &str,
+        id: &str,
+    ) -> Result<MeshMessageInfo, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.mesh_message(name, id).await).await
+    }
+
+    /// Ends a gateway's password.
+    pub(crate) async fn remove_gateway(&self, node: &str) -> Result<(), ExitError> {
+        self.call(was_not_executed, async |client| client.remove_gateway(node).await).await
+    }
+
+    /// Has nobody get a user's records of Mosaic, or one of them; with `removes` they are gone for good.
+    pub(crate) async fn hide_records(
+        &self,
+        key: &str,
+        reason: &str,
+        remove: bool,
+    ) -> Result<(), ExitError> {
+        let hide = async |client: AdminClient| client.hide_records(key, reason, remove).await;
+        self.call(can_retry_idempotent, hide).await
+    }
+
+    /// Has them be read again.
+    pub(crate) async fn unhide_records(&self, key: &str) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.unhide_records(key).await).await
+    }
+
+    /// What is hidden.
+    pub(crate) async fn hidden_records(&self) -> Result<Vec<BlocklistEntry>, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.hidden_records().await).await
+    }
+
+    /// What moderators did, some at a time.
+    pub(crate) async fn moderations(
+        &self,
+        before: u64,
+    ) -> Result<Vec<ModerationLogEntry>, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.moderation_log(before).await).await
+    }
+
+    /// What waits for them.
+    pub(crate) async fn unapproved_records(&self) -> Result<Vec<UnapprovedRecord>, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.unapproved_records().await).await
+    }
+
+    /// Says whether everybody gets one of those.
+    pub(crate) async fn moderate_record(&self, id: &str, approve: bool) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.moderate_record(id, approve).await)
+            .await
+    }
+
+    /// Has the server be somebody's, too.
+    pub(crate) async fn add_mosaic_user(
+        &self,
+        key: &str,
+        until: Option<u64>,
+    ) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.add_mosaic_user(key, until).await)
+            .await
+    }
+
+    /// Has it be theirs no more.
+    pub(crate) async fn remove_mosaic_user(&self, key: &str) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.remove_mosaic_user(key).await).await
+    }
+
+    /// Whose it is, some at a time.
+    pub(crate) async fn mosaic_users(
+        &self,
+        after: Option<&str>,
+    ) -> Result<MosaicUserPage, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.mosaic_users(after).await).await
+    }
+
+    /// Lists one page of stored Mosaic data.
+    pub(crate) async fn mosaic_usage(
+        &self,
+        selector: &MosaicSelector,
+        cursor: Option<&str>,
+    ) -> Result<MosaicUsagePage, ExitError> {
+        let list = async |client: AdminClient| client.mosaic_usage(selector, cursor).await;
+        self.call_with_backoff(list).await.map_err(|error| self.remote_error(error))
+    }
+
+    /// Prunes one page of stored Mosaic data.
+    pub(crate) async fn prune_mosaic(
+        &self,
+        selector: &MosaicSelector,
+        dry_run: bool,
+        cursor: Option<&str>,
+    ) -> Result<MosaicUsagePage, ExitError> {
+        let prune =
+            async |client: AdminClient| client.prune_mosaic(selector, dry_run, cursor).await;
+        self.call_with_backoff(prune).await.map_err(|error| self.remote_error(error))
+    }
+
+    /// Lets a phone have the id of a device.
+    pub(crate) async fn approve_takeover(&self, code: &str, device: &str) -> Result<(), ExitError> {
+        self.call(was_not_executed, async |client| client.approve_takeover(code, device).await)
+            .await
+    }
+
+    /// Lists devices, some at a time.
+    pub(crate) async fn devices(
+        &self,
+        include_names: bool,
+        after: Option<&str>,
+    ) -> Result<DeviceList, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.devices(include_names, after).await)
+            .await
+    }
+
+    /// Tells of a device.
+    pub(crate) async fn device(&self, device: &str) -> Result<AdminDeviceInfo, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.device(device).await).await
+    }
+
+    /// Bans a device, or no longer.
+    pub(crate) async fn set_banned(
+        &self,
+        device: &str,
+        is_banned: bool,
+    ) -> Result<BanOutcome, ExitError> {
+        self.call(was_not_executed, async |client| client.set_banned(device, is_banned).await).await
+    }
+
+    /// Grants a device something else than all have.
+    pub(crate) async fn set_quota(&self, device: &str, quota: Quota) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.set_quota(device, quota).await).await
+    }
+
+    /// Keeps ids for who has these keys.
+    pub(crate) async fn import_devices(
+        &self,
+        devices: &[(String, String)],
+    ) -> Result<ImportOutcome, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.import_devices(devices).await).await
+    }
+
+    /// Lists phones that wait for that.
+    pub(crate) async fn takeover_requests(&self) -> Result<Vec<TakeoverRequest>, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.takeover_requests().await).await
+    }
+
+    /// Asks what waits for a person.
+    pub(super) async fn pending_issues(&self) -> Result<PendingIssues, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.pending_issues().await).await
+    }
+
+    /// Decides about a message that was set aside, or about all; answers how many those were.
+    pub(super) async fn resolve_dead_letters(
+        &self,
+        message: Option<DeadLetterId>,
+        action: DeadLetterAction,
+    ) -> Result<u64, ExitError> {
+        self.call(was_not_executed, async |client| {
+            client.resolve_dead_letters(message, action).await
+        })
+        .await
+    }
+
+    /// Replays or discards the quarantined copies of a node.
+    pub(super) async fn salvage(
+        &self,
+        node: NodeNumber,
+        action: SalvageAction,
+    ) -> Result<SalvageReport, ExitError> {
+        self.call(was_not_executed, async |client| client.salvage(node, action).await).await
+    }
+
+    /// Has nodes renew their certificates by themselves, with this authority.
+    pub(super) async fn store_ca(&self, certificate: &str, key: &str) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.store_ca(certificate, key).await)
+            .await
+    }
+
+    /// Has them do so no more.
+    pub(super) async fn delete_ca(&self) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.delete_ca().await).await
+    }
+
+    /// Whether they do.
+    pub(super) async fn has_ca(&self) -> Result<bool, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.has_ca().await).await
+    }
+
+    /// Tells the cluster that it was backed up.
+    pub(crate) async fn record_backup(&self, started_ms: u64) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.record_backup(started_ms).await).await
+    }
+
+    /// What operators changed lately.
+    pub(super) async fn audit_log(&self) -> Result<Vec<AuditEntry>, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.audit_log().await).await
+    }
+
+    /// Accepts the loss of a batch of blobs and returns their number.
+    pub(super) async fn accept_blob_loss(&self) -> Result<u64, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.accept_blob_loss().await).await
+    }
+
+    /// Has the load evened out.
+    pub(super) async fn rebalance(&self) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.rebalance().await).await
+    }
+
+    /// Confirms or resets the cluster's date. Returns the number of shards that changed.
+    pub(super) async fn adjust_clock(&self, action: ClockAction) -> Result<u64, ExitError> {
+        self.call(can_retry_idempotent, async |client| client.adjust_clock(action).await).await
+    }
+
+    /// Declares an upgrade finished.
+    pub(super) async fn finish_upgrade(&self) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.finish_upgrade().await).await
+    }
+
+    /// Has the leaders of all groups begin copies.
+    pub(crate) async fn start_backup(&self) -> Result<Vec<PendingSnapshot>, ExitError> {
+        let request = async |client: AdminClient| client.start_backup().await;
+        self.call_with_backoff(request).await.map_err(|error| self.remote_error(error))
+    }
+
+    /// Waits until a copy is written; none where it is lost.
+    pub(crate) async fn wait_for_snapshot(
+        &self,
+        pending: &PendingSnapshot,
+    ) -> Result<Option<BackupSnapshot>, ExitError> {
+        let request = async |client: AdminClient| client.wait_for_snapshot(pending).await;
+        self.none_if_snapshot_lost(self.call_with_backoff(request).await)
+    }
+
+    /// Reads a piece of a copy; none where the copy is lost.
+    pub(crate) async fn read_snapshot_chunk(
+        &self,
+        snapshot: &BackupSnapshot,
+        offset: u64,
+    ) -> Result<Option<Bytes>, ExitError> {
+        let request =
+            async |client: AdminClient| client.read_snapshot_chunk(snapshot, offset).await;
+        self.none_if_snapshot_lost(self.call_with_backoff(request).await)
+    }
+
+    /// None for what a node does not keep any more, or cannot be asked for.
+    fn none_if_snapshot_lost<T>(
+        &self,
+        result: Result<T, ClientError>,
+    ) -> Result<Option<T>, ExitError> {
+        match result {
+            Ok(result) => Ok(Some(result)),
+            Err(ClientError::Rejected(rejection)) if rejection.code == "conflict" => Ok(None),
+            Err(error) if can_retry_idempotent(&error) => Ok(None),
+            Err(error) => Err(self.remote_error(error)),
+        }
+    }
+
+    /// Reads a piece of a blob; empty where nobody holds that any more.
+    pub(crate) async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ExitError> {
+        /// How often those who have it may be silent: for a restart of a node.
+        const MAX_ATTEMPTS: u32 = 30;
+        const RETRY_DELAY: Duration = Duration::from_secs(1);
+        for _ in 0..MAX_ATTEMPTS {
+            match self
+                .call_with_backoff(async |client: AdminClient| client.read_blob_chunk(chunk).await)
+                .await
+            {
+                Err(ClientError::Rejected(rejection)) if rejection.code == "unavailable" => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                result => return result.map_err(|error| self.remote_error(error)),
+            }
+        }
+        Err(self.remote_error(ClientError::Timeout))
+    }
+
+    /// Sends a request that is safe to repeat. Waits and retries if the node rate-limits it.
+    async fn call_with_backoff<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        request: impl Fn(AdminClient) -> F,
+    ) -> Result<T, ClientError> {
+        loop {
+            match self.try_call(can_retry_idempotent, &request).await {
+                Err(ClientError::Rejected(rejection)) if rejection.code == "rate_limited" => {
+                    tokio::time::sleep(rejection.retry_after.unwrap_or(DEFAULT_RETRY_AFTER)).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Asks one node after the other, as long as `may_repeat` allows.
+    async fn call<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        should_retry: impl Fn(&ClientError) -> bool,
+        request: impl Fn(AdminClient) -> F,
+    ) -> Result<T, ExitError> {
+        self.try_call(should_retry, request).await.map_err(|error| self.remote_error(error))
+    }
+
+    async fn try_call<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        should_retry: impl Fn(&ClientError) -> bool,
+        request: impl Fn(AdminClient) -> F,
+    ) -> Result<T, ClientError> {
+        let mut last_error = None;
+        for client in &self.clients {
+            match request(client.clone()).await {
+                Ok(response) => return Ok(response),
+                Err(error) if should_retry(&error) => last_error = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        Err(last_error.unwrap_or(ClientError::Timeout))
+    }
+
+    fn remote_error(&self, error: ClientError) -> ExitError {
+        let urls: Vec<_> =
+            self.clients.iter().map(|client| client.endpoint().to_string()).collect();
+        let context = format!("at {}", urls.join(", "));
+        ExitError::new(ExitReason::Remote, anyhow::Error::new(error).context(context))
+    }
+}
+
+/// Whether the answer is missing. Where nothing is changed, another node may be asked whatever went
+/// wrong on the way.
+fn can_retry_idempotent(error: &ClientError) -> bool {
+    matches!(error, ClientError::ConnectionLost | ClientError::Timeout) || was_not_executed(error)
+}
+
+/// Whether nothing was done, and another node may know more: this one does not answer, or knows no
+/// cluster or no leader yet.
+fn was_not_executed(error: &ClientError) -> bool {
+    match error {
+        ClientError::Connect(_) => true,
+        ClientError::Rejected(rejection) => rejection.code == "not_ready",
+        _ => false,
+    }
+}
+
+/// What the command line names or, where it leaves that out, the node of this machine.
+fn endpoints_from_args(args: &AdminArgs) -> Result<(Vec<String>, PathBuf), EndpointError> {
+    let default_token = || Some(PathBuf::from(DEFAULT_TOKEN_FILE)).filter(|token| token.exists());
+    let token =
+        args.token_file.clone().or_else(default_token).ok_or(EndpointError::NotSpecified)?;
+    let urls =
+        if args.url.is_empty() { vec![DEFAULT_ADMIN_URL.to_owned()] } else { args.url.clone() };
+    Ok((urls, token))
+}
+
+/// What a running `dev` wrote.
+fn endpoints_from_dev(dir: &Path) -> Result<(Vec<String>, PathBuf), ExitError> {
+    let Some(cluster) = dev::read_manifest(dir).or_exit(ExitReason::Configuration)? else {
+        return Err(ExitError::new(
+            ExitReason::Configuration,
+            EndpointError::DevNotRunning(dir.to_owned()),
+        ));
+    };
+    let urls: Vec<String> = cluster.nodes.into_iter().filter_map(|node| node.admin_url).collect();
+    match cluster.admin_token_file {
+        Some(token) if !urls.is_empty() => Ok((urls, token)),
+        _ => {
+            Err(ExitError::new(ExitReason::Configuration, EndpointError::DevTooOld(dir.to_owned())))
+        }
+    }
+}

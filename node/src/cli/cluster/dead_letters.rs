@@ -1,0 +1,116 @@
+//! What waits for a person, and what is decided about it.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use heliograph_contracts::admin::{DeadLetter, DeadLetterAction, PendingIssues};
+use serde_json::json;
+
+use super::{args::DeadLettersArgs, client::ClusterClient, render::format_table};
+use crate::{
+    cli::console::{OutputFormat, outln},
+    clock,
+    exit::ExitError,
+};
+
+/// Lists what waits, or decides about it.
+pub(super) async fn run(args: &DeadLettersArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let (id, action, verb) = match (args.repeat, args.drop) {
+        (Some(selector), _) => (selector.0, DeadLetterAction::Retry, "tried again"),
+        (None, Some(id)) => (Some(id), DeadLetterAction::Drop, "dropped"),
+        (None, None) => return list(&client, args.admin.output).await,
+    };
+    let count = client.resolve_dead_letters(id, action).await?;
+    match args.admin.output {
+        OutputFormat::Text => outln!("done: {count} messages {verb}"),
+        OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "count": count })),
+    }
+    Ok(())
+}
+
+async fn list(client: &ClusterClient, output: OutputFormat) -> Result<(), ExitError> {
+    let issues = client.pending_issues().await?;
+    match output {
+        OutputFormat::Text => {
+            let now_ms = u64::try_from(clock::since_epoch().as_millis()).unwrap_or(u64::MAX);
+            outln!("{}", format_issues(&issues, now_ms).trim_end());
+        }
+        OutputFormat::Json => {
+            outln!("{}", serde_json::to_string(&issues).context("cannot write JSON")?)
+        }
+    }
+    Ok(())
+}
+
+fn format_issues(issues: &PendingIssues, now_ms: u64) -> String {
+    let mut lines = Vec::new();
+    if !issues.dead_letters.is_empty() {
+        let header = ["MESSAGE", "KIND", "REASON", "SINCE", "TRIED", "WHY"];
+        let mut rows = vec![header.map(str::to_owned).to_vec()];
+        rows.extend(
+            issues.dead_letters.iter().map(|dead_letter| dead_letter_row(dead_letter, now_ms)),
+        );
+        lines.push(format_table(&rows).trim_end().to_owned());
+    }
+    if issues.omitted > 0 {
+        lines.push(format!("and {} more messages", issues.omitted));
+    }
+    for node in &issues.low_disk_nodes {
+        lines.push(format!("node {node} is short of disk space: free some, or enlarge the disk"));
+    }
+    if lines.is_empty() && issues.unreachable_shards.is_empty() {
+        lines.push("nothing waits for a person".to_owned());
+    }
+    if !issues.unreachable_shards.is_empty() {
+        let shards: Vec<_> = issues.unreachable_shards.iter().map(ToString::to_string).collect();
+        lines.push(format!("not known, since nobody leads them now: shards {}", shards.join(", ")));
+    }
+    lines.join("\n")
+}
+
+fn dead_letter_row(dead_letter: &DeadLetter, now_ms: u64) -> Vec<String> {
+    let seconds = now_ms.saturating_sub(dead_letter.since_ms) / 1000;
+    vec![
+        dead_letter.id.to_string(),
+        dead_letter.kind.to_string(),
+        dead_letter.reason.to_string(),
+        humantime::format_duration(Duration::from_secs(seconds)).to_string(),
+        format!("{} times", dead_letter.attempts),
+        dead_letter.error.clone(),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::admin::{DeadLetterId, IssueKind};
+
+    use super::*;
+
+    #[test]
+    fn output_lists_dead_letters_low_disks_and_unreachable_shards() {
+        assert_eq!(format_issues(&PendingIssues::default(), 0), "nothing waits for a person");
+        let dead_letter = DeadLetter {
+            id: DeadLetterId { shard: 3, number: 17 },
+            kind: 1,
+            reason: IssueKind::MessageRejected,
+            since_ms: 1_000,
+            attempts: 6,
+            error: "the account is closed".into(),
+        };
+        let issues = PendingIssues {
+            dead_letters: vec![dead_letter],
+            omitted: 2,
+            low_disk_nodes: vec![4],
+            unreachable_shards: vec![0, 5],
+        };
+        assert_eq!(
+            format_issues(&issues, 62_500),
+            "MESSAGE  KIND  REASON           SINCE  TRIED    WHY\n\
+             3-17     1     message-refused  1m 1s  6 times  the account is closed\n\
+             and 2 more messages\n\
+             node 4 is short of disk space: free some, or enlarge the disk\n\
+             not known, since nobody leads them now: shards 0, 5"
+        );
+    }
+}

@@ -1,0 +1,260 @@
+//! `heliograph cluster`: what operators see and change, over a node's admin port.
+//!
+//! - [`args`]: the command line.
+//! - [`client`]: which nodes to ask, with which token.
+//! - [`render`]: status for people.
+//! - [`dead_letters`]: what waits for a person.
+//! - [`certificates`]: until when they are good.
+//! - [`audit`]: what was changed.
+//! - [`mod@top`]: status again and again.
+//! - [`wait_condition`], [`wait_for`]: until a change is done.
+//! - [`salvage`]: recovers messages from diverged replicas.
+//! - [`recover_quorum`]: offline, after the loss of a quorum.
+
+mod args;
+mod audit;
+mod certificates;
+mod client;
+mod dead_letters;
+mod recover_quorum;
+mod render;
+mod salvage;
+mod top;
+mod wait;
+mod wait_condition;
+
+use std::future::Future;
+
+use anyhow::Context as _;
+use heliograph_client::{NodeChange, NodeChangeOutcome};
+use heliograph_contracts::admin::{
+    ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
+};
+use serde_json::json;
+
+pub(crate) use self::{
+    args::{AdminArgs, ClusterArgs},
+    client::ClusterClient,
+    top::run as top,
+};
+use self::{
+    args::{ClockCommand, ClusterCommand, JoinArgs, NodeChangeArgs, RebalanceArgs, SetArgs},
+    wait_condition::WaitCondition,
+};
+use crate::{
+    cli::console::{OutputFormat, outln, print_done},
+    clock,
+    exit::{ExitError, ExitReason, OrExit as _},
+    signals::Signals,
+};
+
+/// Runs the command.
+pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
+    match &args.command {
+        ClusterCommand::Status(args) => block_on(show_status(&args.admin)),
+        ClusterCommand::Recover(args) => recover_quorum::run(args),
+        ClusterCommand::Rebalance(args) => block_on(rebalance(args)),
+        ClusterCommand::FinishUpgrade(args) => block_on(finish_upgrade(&args.admin)),
+        ClusterCommand::Set(args) => block_on(update_setting(args)),
+        ClusterCommand::Settings(args) => block_on(show_settings(&args.admin)),
+        ClusterCommand::Stuck(args) => block_on(dead_letters::run(args)),
+        ClusterCommand::AcceptBlobLoss(args) => block_on(accept_blob_loss(&args.admin)),
+        ClusterCommand::Salvage(args) => block_on(salvage::run(args)),
+        ClusterCommand::Certificates(args) => block_on(certificates::run(args)),
+        ClusterCommand::Clock(command) => block_on(adjust_clock(command)),
+        ClusterCommand::Audit(args) => block_on(audit::run(args)),
+        ClusterCommand::Join(args) => block_on(join(args)),
+        ClusterCommand::Replace(args) => block_on(change_node(
+            args,
+            NodeChange::Replace,
+            WaitCondition::FullyReplicated,
+            "may come with an empty disk",
+        )),
+        ClusterCommand::Drain(args) => {
+            let (until, message) = match args.until_undrain {
+                true => (DrainUntil::Undrain, "is drained until `undrain`"),
+                false => (DrainUntil::Restart, "is drained until it is restarted"),
+            };
+            block_on(change_node(
+                &args.change,
+                NodeChange::Drain { until },
+                WaitCondition::SafeToStop,
+                message,
+            ))
+        }
+        ClusterCommand::Undrain(args) => block_on(change_node(
+            args,
+            NodeChange::Undrain,
+            WaitCondition::Active,
+            "takes its full part again",
+        )),
+        ClusterCommand::Remove(args) => block_on(change_node(
+            args,
+            NodeChange::Remove,
+            WaitCondition::Removed,
+            "leaves the cluster",
+        )),
+    }
+}
+
+async fn show_status(args: &AdminArgs) -> Result<(), ExitError> {
+    let status = ClusterClient::from_args(args)?.status().await?;
+    print_status(args.output, &status)?;
+    let reason = match status.health {
+        ClusterHealth::Healthy => return Ok(()),
+        ClusterHealth::Degraded => ExitReason::Degraded,
+        ClusterHealth::Unavailable => ExitReason::Unavailable,
+    };
+    Err(ExitError::new(reason, anyhow::anyhow!("the cluster is {}", status.health)))
+}
+
+fn print_status(output: OutputFormat, status: &ClusterStatus) -> Result<(), ExitError> {
+    match output {
+        OutputFormat::Text => {
+            outln!("{}", render::format_status(status, clock::since_epoch().as_secs()).trim_end())
+        }
+        OutputFormat::Json => {
+            outln!("{}", serde_json::to_string(status).context("cannot write JSON")?)
+        }
+    }
+    Ok(())
+}
+
+async fn join(args: &JoinArgs) -> Result<(), ExitError> {
+    let node = args.node;
+    let change = NodeChange::Invite { address: args.address.clone(), zone: args.zone.clone() };
+    let outcome = ClusterClient::from_args(&args.admin)?.change_node(node, &change).await?;
+    print_change(args.admin.output, node, &outcome, "may join");
+    Ok(())
+}
+
+async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
+    let setting = args.parse().or_exit(ExitReason::Configuration)?;
+    ClusterClient::from_args(&args.admin)?.update_setting(setting).await?;
+    print_done(args.admin.output, "it is in force on all nodes within a second");
+    Ok(())
+}
+
+async fn accept_blob_loss(args: &AdminArgs) -> Result<(), ExitError> {
+    let (client, mut count) = (ClusterClient::from_args(args)?, 0);
+    // Each request handles one batch, and a blob is written off only once.
+    while let batch @ 1.. = client.accept_blob_loss().await? {
+        count += batch;
+    }
+    match args.output {
+        OutputFormat::Text => outln!("done: accepted the loss of {count} blob(s)"),
+        OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "count": count })),
+    }
+    Ok(())
+}
+
+async fn finish_upgrade(args: &AdminArgs) -> Result<(), ExitError> {
+    ClusterClient::from_args(args)?.finish_upgrade().await?;
+    print_done(args.output, "all that the nodes' release brings is switched on");
+    Ok(())
+}
+
+async fn adjust_clock(command: &ClockCommand) -> Result<(), ExitError> {
+    let (args, action, direction, position) = match command {
+        ClockCommand::Confirm(args) => (&args.admin, ClockAction::Confirm, "forward", "behind"),
+        ClockCommand::Reset(args) => (&args.admin, ClockAction::Reset, "back", "ahead of"),
+    };
+    match (ClusterClient::from_args(args)?.adjust_clock(action).await?, args.output) {
+        (count, OutputFormat::Json) => outln!("{}", json!({ "outcome": "done", "count": count })),
+        (0, OutputFormat::Text) => outln!("nothing changed: no shard is {position} the wall clock"),
+        (1, OutputFormat::Text) => outln!("done: moved 1 shard {direction} to the wall clock"),
+        (count, OutputFormat::Text) => {
+            outln!("done: moved {count} shards {direction} to the wall clock")
+        }
+    }
+    Ok(())
+}
+
+async fn show_settings(args: &AdminArgs) -> Result<(), ExitError> {
+    let settings = ClusterClient::from_args(args)?.status().await?.settings;
+    match args.output {
+        OutputFormat::Text => outln!("{}", render::format_settings(&settings).trim_end()),
+        OutputFormat::Json => {
+            let values =
+                settings.iter().map(|setting| (setting.name().to_owned(), setting.text().into()));
+            outln!("{}", serde_json::Value::Object(values.collect()));
+        }
+    }
+    Ok(())
+}
+
+async fn rebalance(args: &RebalanceArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let mut signals = Signals::listen().context("cannot listen for signals")?;
+    client.rebalance().await?;
+    match args.admin.output {
+        OutputFormat::Text => outln!("the load is being evened out"),
+        OutputFormat::Json => outln!("{}", json!({ "outcome": "begun" })),
+    }
+    if args.wait {
+        let status = wait::wait_for(&client, WaitCondition::Balanced, &mut signals).await?;
+        print_goal_reached(args.admin.output, WaitCondition::Balanced, &status)?;
+    }
+    Ok(())
+}
+
+fn print_goal_reached(
+    output: OutputFormat,
+    goal: WaitCondition,
+    status: &ClusterStatus,
+) -> Result<(), ExitError> {
+    match output {
+        OutputFormat::Text => outln!("done: {}", goal.success_message(status)),
+        OutputFormat::Json => print_status(output, status)?,
+    }
+    Ok(())
+}
+
+async fn change_node(
+    args: &NodeChangeArgs,
+    change: NodeChange,
+    goal: impl FnOnce(NodeNumber) -> WaitCondition,
+    message: &str,
+) -> Result<(), ExitError> {
+    let (node, output) = (args.node, args.admin.output);
+    let client = ClusterClient::from_args(&args.admin)?;
+    // From before the change: whoever interrupts us then hears that it goes on.
+    let mut signals = Signals::listen().context("cannot listen for signals")?;
+    let outcome = client.change_node(node, &change).await?;
+    print_change(output, node, &outcome, message);
+    if args.wait {
+        let goal = goal(node);
+        let status = wait::wait_for(&client, goal, &mut signals).await?;
+        print_goal_reached(output, goal, &status)?;
+    }
+    Ok(())
+}
+
+fn print_change(
+    output: OutputFormat,
+    node: NodeNumber,
+    outcome: &NodeChangeOutcome,
+    message: &str,
+) {
+    if output == OutputFormat::Json {
+        outln!("{}", json!({ "node": node, "outcome": outcome.outcome, "token": outcome.token }));
+        return;
+    }
+    outln!("node {node} {message}");
+    if let Some(token) = &outcome.token {
+        outln!("\nIts one-use token, shown this once:\n\n{token}\n");
+        outln!(
+            "Write it to a file on the node, name that in `node.join-token-file`, start the node."
+        );
+    }
+}
+
+pub(crate) fn block_on<T>(
+    future: impl Future<Output = Result<T, ExitError>>,
+) -> Result<T, ExitError> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")?;
+    runtime.block_on(future)
+}

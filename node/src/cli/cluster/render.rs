@@ -1,0 +1,417 @@
+//! Status for people: short aligned tables.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+};
+
+use heliograph_contracts::{
+    Setting,
+    admin::{
+        CertificateKind, ClusterStatus, GroupStatus, NodeNumber, NodeStatus, ReplicaStatus,
+        UpgradeStatus,
+    },
+};
+use indicatif::HumanBytes;
+
+use crate::{clock, pki::certificate::EXPIRY_WARNING_DAYS};
+
+/// The most groups that are shown one by one when they are well: more would scroll the trouble away.
+const MAX_LISTED_HEALTHY_GROUPS: usize = 4;
+
+/// Days before its end at which a certificate by ACME is overdue, as the alert has it: the cluster
+/// renews it with a third of its time left, which may be less than a month.
+const ACME_WARNING_DAYS: u64 = 7;
+
+/// The whole status at `now`, in seconds since the Unix epoch.
+pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
+    let mut text = String::new();
+    // Writing into a string cannot fail.
+    let _ = writeln!(
+        text,
+        "cluster {}: {}, {} nodes, {} groups\n",
+        status.cluster_id,
+        status.health,
+        status.nodes.len(),
+        status.groups.len()
+    );
+    if !status.reasons.is_empty() {
+        text += "Why the cluster is not healthy:\n";
+        text.extend(status.reasons.iter().map(|reason| format!("  - {reason}\n")));
+        text.push('\n');
+    }
+    text += &format_alarms(status);
+    text += &format_nodes(&status.nodes);
+    let blockers = status
+        .nodes
+        .iter()
+        .filter_map(|node| super::wait_condition::removal_blocker(status, node.id));
+    text.extend(blockers.map(|reason| reason + "\n"));
+    text += &format_certificates(&status.nodes, now);
+    text.extend(status.upgrade.as_ref().map(format_upgrade));
+    text.push('\n');
+    text += &format_groups(&status.groups);
+    if !status.moves.is_empty() {
+        text.push('\n');
+        text += &format_moves(status);
+    }
+    text
+}
+
+/// All settings at `settings`, each with what it is.
+pub(super) fn format_settings(settings: &[Setting]) -> String {
+    let mut rows = vec![["SETTING", "VALUE", "WHAT IT IS"].map(str::to_owned).to_vec()];
+    rows.extend(settings.iter().map(|setting| {
+        let description = Setting::ALL.iter().find(|(name, _)| *name == setting.name());
+        let description = description.map_or("", |(_, description)| description.trim());
+        vec![setting.name().to_owned(), setting.text(), description.to_owned()]
+    }));
+    format_table(&rows)
+}
+
+/// Lists the active alarms. Alarms with the same kind and detail share one entry.
+fn format_alarms(status: &ClusterStatus) -> String {
+    let mut merged = BTreeMap::<_, (BTreeSet<_>, BTreeSet<_>)>::new();
+    for alarm in &status.alarms {
+        let (nodes, groups) =
+            merged.entry((alarm.kind, alarm.detail.replace('\n', "\n  "))).or_default();
+        nodes.insert(alarm.node);
+        groups.extend(alarm.group);
+    }
+    let entry = |((kind, detail), (nodes, groups)): (_, (BTreeSet<NodeNumber>, BTreeSet<u32>))| {
+        let nodes = nodes.iter().map(|node| format!("node {node}"));
+        let groups = status.groups.iter().filter(|group| groups.contains(&group.id));
+        let scope: Vec<_> = nodes.chain(groups.map(|group| group.name.clone())).collect();
+        format!("ALARM {kind} ({})\n  {detail}\n\n", scope.join(", "))
+    };
+    merged.into_iter().map(entry).collect()
+}
+
+fn format_nodes(nodes: &[NodeStatus]) -> String {
+    let mut rows = vec![
+        [
+            "NODE",
+            "ADDRESS",
+            "ZONE",
+            "STATE",
+            "LIVE",
+            "LEADS",
+            "HOLDS",
+            "DISK FREE",
+            "LOG",
+            "VERSION",
+        ]
+        .map(str::to_owned)
+        .to_vec(),
+    ];
+    let bytes = |bytes: Option<u64>| bytes.map_or("-".to_owned(), |b| HumanBytes(b).to_string());
+    for node in nodes {
+        let silence = node.silent_ms.map_or(String::new(), |ms| format!(" {}s", ms / 1000));
+        rows.push(vec![
+            node.id.to_string(),
+            node.address.clone(),
+            if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() },
+            node.state.to_string(),
+            format!("{}{silence}", node.liveness),
+            node.leader_count.to_string(),
+            node.replica_count.to_string(),
+            bytes(node.disk_free_bytes),
+            bytes(node.log_bytes),
+            node.version.clone().unwrap_or("-".to_owned()),
+        ]);
+    }
+    let mut text = format_table(&rows);
+    for node in nodes.iter().filter(|node| !node.ready) {
+        let reason = node.reason.as_deref().unwrap_or("it is not ready");
+        let _ = writeln!(text, "node {} does not serve: {reason}", node.id);
+    }
+    text
+}
+
+/// Of each kind the one that ends first.
+fn format_certificates(nodes: &[NodeStatus], now: u64) -> String {
+    use CertificateKind::{Acme, Ca, Client, Peer};
+    let line = |kind| {
+        let expiries = nodes.iter().filter_map(|node| {
+            Some((
+                node.certificates.iter().find(|certificate| certificate.kind == kind)?.not_after,
+                node.id,
+            ))
+        });
+        let (not_after, node) = expiries.min()?;
+        let advice = match (kind, not_after.saturating_sub(now) / clock::SECS_PER_DAY) {
+            (_, EXPIRY_WARNING_DAYS..) | (Acme, ACME_WARNING_DAYS..) => "",
+            (Acme, _) => ": the nodes' logs say why it is not renewed",
+            (Ca, _) => ": change the authority (docs/operations.md, Certificates)",
+            (Peer | Client, _) => ": renew it, with `heliograph init-tls --renew` if that made it",
+        };
+        Some(format!(
+            "the first {kind} certificate, of node {node}, {}{advice}\n",
+            format_expiry(not_after, now)
+        ))
+    };
+    [Peer, Ca, Client, Acme].into_iter().filter_map(line).collect()
+}
+
+/// What is to be said at `now` of a certificate with this end.
+pub(super) fn format_expiry(not_after: u64, now: u64) -> String {
+    match not_after.checked_sub(now) {
+        Some(remaining) => format!("ends in {} days", remaining / clock::SECS_PER_DAY),
+        None => "has ended".to_owned(),
+    }
+}
+
+fn format_upgrade(UpgradeStatus { older, unreachable }: &UpgradeStatus) -> String {
+    let state = match (older.as_slice(), unreachable.as_slice()) {
+        ([], []) => "can be finished: `heliograph cluster finish-upgrade` ends the way back".into(),
+        ([], unreachable) => {
+            format!("is under way: node {} does not answer", format_node_ids(unreachable))
+        }
+        (older, _) => {
+            format!("is under way: node {} runs an older release", format_node_ids(older))
+        }
+    };
+    format!("an upgrade {state}\n")
+}
+
+fn is_healthy(group: &GroupStatus) -> bool {
+    // In any order: the preferred leader changes without a move.
+    let is_in_place = group.target.len() == group.voters.len()
+        && group.target.iter().all(|replica| group.voters.contains(replica));
+    let voters = group.voters.len().max(group.configured_voters);
+    group.leader.is_some() && group.healthy().count() == voters && is_in_place
+}
+
+fn format_groups(groups: &[GroupStatus]) -> String {
+    let healthy = groups.iter().filter(|group| is_healthy(group)).count();
+    let show_all = groups.len() <= MAX_LISTED_HEALTHY_GROUPS;
+    let listed: Vec<_> = groups.iter().filter(|group| show_all || !is_healthy(group)).collect();
+    let mut text = String::new();
+    if !listed.is_empty() {
+        let header = ["GROUP", "LEADER", "TERM", "COMMITTED", "VOTERS", "ANSWER", "LEARNERS"];
+        let mut rows = vec![header.map(str::to_owned).to_vec()];
+        rows.extend(listed.iter().map(|group| {
+            vec![
+                group.name.clone(),
+                group.leader.map_or("none".to_owned(), |leader| leader.to_string()),
+                group.term.to_string(),
+                group.commit_index.map_or("-".to_owned(), |index| index.to_string()),
+                format_replicas(&group.voters),
+                format!("{} of {}", group.live.len(), group.voters.len()),
+                format_replicas(&group.learners.iter().map(|l| l.replica).collect::<Vec<_>>()),
+            ]
+        }));
+        text += &format_table(&rows);
+    }
+    let _ = writeln!(text, "{healthy} of {} groups have a leader and all voters", groups.len());
+    text + &format_blocked_groups(groups)
+}
+
+/// For whom groups without a leader wait, where replicas that are there have no say.
+fn format_blocked_groups(groups: &[GroupStatus]) -> String {
+    let mut counts: BTreeMap<(String, String), usize> = BTreeMap::new();
+    for group in groups.iter().filter(|g| g.leader.is_none() && !g.corrupt.is_empty()) {
+        let is_missing = |replica: &&ReplicaStatus| {
+            !group.live.contains(&replica.node) && !group.corrupt.contains(&replica.node)
+        };
+        let missing: Vec<_> = group.voters.iter().filter(is_missing).map(|r| r.node).collect();
+        *counts.entry((format_node_ids(&missing), format_node_ids(&group.corrupt))).or_default() +=
+            1;
+    }
+    let line = |((missing, corrupt), count): (&(String, String), &usize)| {
+        format!(
+            "{count} groups wait for node {missing}: their replicas on node {corrupt} are damaged\n"
+        )
+    };
+    counts.iter().map(line).collect()
+}
+
+fn format_node_ids(nodes: &[NodeNumber]) -> String {
+    nodes.iter().map(NodeNumber::to_string).collect::<Vec<_>>().join(",")
+}
+
+fn format_moves(status: &ClusterStatus) -> String {
+    let names: BTreeMap<u32, &str> =
+        status.groups.iter().map(|group| (group.id, group.name.as_str())).collect();
+    let mut rows = vec![["MOVING", "TO", "FROM", "ENTRIES BEHIND"].map(str::to_owned).to_vec()];
+    rows.extend(status.moves.iter().map(|replica_move| {
+        vec![
+            names
+                .get(&replica_move.group)
+                .map_or(replica_move.group.to_string(), |name| (*name).to_owned()),
+            format_replicas(&replica_move.adding),
+            format_replicas(&replica_move.removing),
+            replica_move.behind_entries.map_or("-".to_owned(), |entries| entries.to_string()),
+        ]
+    }));
+    format_table(&rows)
+}
+
+fn format_replicas(replicas: &[ReplicaStatus]) -> String {
+    let format_replica = |replica: &ReplicaStatus| match replica.incarnation {
+        0 => replica.node.to_string(),
+        incarnation => format!("{}.{incarnation}", replica.node),
+    };
+    match replicas {
+        [] => "-".to_owned(),
+        replicas => replicas.iter().map(format_replica).collect::<Vec<_>>().join(","),
+    }
+}
+
+/// Columns as wide as their widest cell, two spaces between them.
+pub(super) fn format_table(rows: &[Vec<String>]) -> String {
+    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
+    let width = |column: usize| {
+        rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max()
+    };
+    let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0)).collect();
+    let mut text = String::new();
+    for row in rows {
+        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
+        text += cells.collect::<Vec<_>>().join("  ").trim_end();
+        text.push('\n');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_contracts::admin::CertificateExpiry;
+    use serde_json::json;
+
+    use super::*;
+
+    fn group(id: u32, name: &str, leader: Option<u16>, live: &[u16]) -> serde_json::Value {
+        let held = json!([{"node": 1, "incarnation": 0}, {"node": 2, "incarnation": 3}]);
+        json!({"id": id, "name": name, "leader": leader, "term": 4, "target": held, "held": held,
+            "learners": [], "commit_index": 77, "live": live})
+    }
+
+    fn sample_status() -> ClusterStatus {
+        let node = |id: u16, ready: bool| {
+            json!({"id": id, "address": format!("relay-{id}.example.org:7400"), "zone": "",
+                "state": "active", "liveness": if ready { "live" } else { "gone" },
+                "silent_ms": (!ready).then_some(65_500), "version": ready.then_some("0.1.0"),
+                "ready": ready, "reason": (!ready).then_some("it does not answer"),
+                "leads": 2, "holds": 2, "disk_free_bytes": 1u64 << 30, "log_bytes": null})
+        };
+        serde_json::from_value(json!({
+            "cluster_id": "ab", "topology_version": 1, "answered_by": 1, "health": "degraded",
+            "nodes": [node(1, true), node(2, false)],
+            "groups": [group(0, "meta", Some(1), &[1]), group(1, "shard 0", None, &[])],
+            "moves": [{"group": 1, "adding": [{"node": 3, "incarnation": 0}], "removing": [],
+                "behind_entries": 12}],
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn status_renders_as_aligned_tables() {
+        let expected = "\
+cluster ab: degraded, 2 nodes, 2 groups
+
+NODE  ADDRESS                   ZONE  STATE   LIVE      LEADS  HOLDS  DISK FREE  LOG  VERSION
+1     relay-1.example.org:7400  -     active  live      2      2      1.00 GiB   -    0.1.0
+2     relay-2.example.org:7400  -     active  gone 65s  2      2      1.00 GiB   -    -
+node 2 does not serve: it does not answer
+
+GROUP    LEADER  TERM  COMMITTED  VOTERS  ANSWER  LEARNERS
+meta     1       4     77         1,2.3   1 of 2  -
+shard 0  none    4     77         1,2.3   0 of 2  -
+0 of 2 groups have a leader and all voters
+
+MOVING   TO  FROM  ENTRIES BEHIND
+shard 0  3   -     12
+";
+        assert_eq!(format_status(&sample_status(), 0), expected);
+    }
+
+    #[test]
+    fn identical_alarms_are_printed_once() {
+        let alarm = |node: u16| json!({"node": node, "kind": "blobs-lost", "group": 1, "detail": "Restore a backup."});
+        let alarms = serde_json::from_value(json!([alarm(1), alarm(2)])).unwrap();
+        let text = format_status(&ClusterStatus { alarms, ..sample_status() }, 0);
+        let expected = "\nALARM blobs-lost (node 1, node 2, shard 0)\n  Restore a backup.\n\nNODE";
+        assert!(text.contains(expected), "{text}");
+    }
+
+    #[test]
+    fn status_shows_earliest_expiry_per_certificate_kind() {
+        let mut sample = sample_status();
+        let expiry = |kind, day: u64| CertificateExpiry { kind, not_after: day * 86_400 };
+        sample.nodes[0].certificates =
+            vec![expiry(CertificateKind::Peer, 100), expiry(CertificateKind::Acme, 25)];
+        sample.nodes[1].certificates = vec![expiry(CertificateKind::Peer, 50)];
+        let output_contains =
+            |now: u64, line: &str| format_status(&sample, now * 86_400).contains(line);
+        assert!(output_contains(10, "the first peer certificate, of node 2, ends in 40 days\n"));
+        assert!(output_contains(10, "the first acme certificate, of node 1, ends in 15 days\n"));
+        assert!(output_contains(
+            21,
+            "ends in 29 days: renew it, with `heliograph init-tls --renew`"
+        ));
+        assert!(output_contains(26, "of node 1, has ended: the nodes' logs say why"));
+    }
+
+    #[test]
+    fn status_shows_what_blocks_upgrade() {
+        let output_contains = |older, unreachable, line: &str| {
+            let upgrade = Some(UpgradeStatus { older, unreachable });
+            format_status(&ClusterStatus { upgrade, ..sample_status() }, 0).contains(line)
+        };
+        assert!(output_contains(vec![1], vec![2], "under way: node 1 runs an older release"));
+        assert!(output_contains(vec![], vec![2], "under way: node 2 does not answer"));
+        assert!(output_contains(
+            vec![],
+            vec![],
+            "can be finished: `heliograph cluster finish-upgrade`"
+        ));
+    }
+
+    #[test]
+    fn status_shows_why_node_cannot_leave() {
+        use heliograph_contracts::admin::{Liveness, NodeState};
+        let mut sample = sample_status();
+        sample.nodes[0].state = NodeState::Leaving;
+        let output_contains =
+            |sample: &ClusterStatus, line: &str| format_status(sample, 0).contains(line);
+        assert!(output_contains(&sample, "node 1 cannot leave: too few other nodes"));
+        let third = NodeStatus { id: 3, ..sample.nodes[1].clone() };
+        sample.nodes.push(third);
+        sample.nodes[1].liveness = Liveness::Live;
+        assert!(output_contains(&sample, "it waits for node 3, which does not answer"));
+        sample.nodes[2].liveness = Liveness::Live;
+        sample.nodes[2].state = NodeState::Draining;
+        assert!(!output_contains(&sample, "cannot leave"), "a replica is on its way");
+        sample.moves.clear();
+        assert!(output_contains(&sample, "it waits for node 3, which is drained"));
+    }
+
+    #[test]
+    fn group_health_ignores_voter_order() {
+        let mut group = GroupStatus { live: vec![1, 2], ..sample_status().groups.remove(0) };
+        group.target.reverse();
+        assert!(is_healthy(&group));
+        group.target.pop();
+        assert!(!is_healthy(&group));
+    }
+
+    #[test]
+    fn leaderless_corrupt_groups_name_missing_node() {
+        let mut sample = sample_status();
+        let group = |id| serde_json::from_value(group(id, "shard", None, &[])).unwrap();
+        sample.groups = (0..17).map(group).collect();
+        assert_eq!(format_blocked_groups(&sample.groups), "");
+        sample.groups.iter_mut().for_each(|group| group.corrupt = vec![2]);
+        let expected = "17 groups wait for node 1: their replicas on node 2 are damaged\n";
+        assert_eq!(format_blocked_groups(&sample.groups), expected);
+    }
+
+    #[test]
+    fn many_healthy_groups_collapse_to_one_line() {
+        let mut sample = sample_status();
+        let group = |id| serde_json::from_value(group(id, "shard", Some(1), &[1, 2])).unwrap();
+        sample.groups = (0..17).map(group).collect();
+        assert_eq!(format_groups(&sample.groups), "17 of 17 groups have a leader and all voters\n");
+    }
+}

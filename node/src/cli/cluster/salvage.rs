@@ -1,0 +1,57 @@
+//! `heliograph cluster salvage`: recovers messages from the copies of diverged replicas.
+
+use anyhow::{Context as _, anyhow};
+use heliograph_contracts::admin::{SalvageAction, SalvageReport};
+
+use super::{args::SalvageArgs, client::ClusterClient};
+use crate::{
+    cli::console::{OutputFormat, outln},
+    exit::{ExitError, ExitReason},
+};
+
+/// Runs the command. Fails if any message was rejected.
+pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
+    let action = match (args.discard, args.yes_lose_data) {
+        (false, _) => SalvageAction::Replay,
+        (true, false) => SalvageAction::Discard,
+        (true, true) => SalvageAction::ForceDiscard,
+    };
+    let report = ClusterClient::from_args(&args.admin)?.salvage(args.node, action).await?;
+    match args.admin.output {
+        OutputFormat::Text => outln!("{}", format_report(args.node, action, &report)),
+        OutputFormat::Json => {
+            outln!("{}", serde_json::to_string(&report).context("cannot write JSON")?)
+        }
+    }
+    if report.rejected > 0 {
+        let error = anyhow!(
+            "{} messages were rejected and stay in the copy. A mailbox may be full, unregistered \
+             or closed to the sender. Run the command again later",
+            report.rejected
+        );
+        return Err(ExitError::new(ExitReason::Cluster, error));
+    }
+    Ok(())
+}
+
+fn format_report(node: u16, action: SalvageAction, report: &SalvageReport) -> String {
+    let SalvageReport { copies, salvaged, already_present, expired, rejected } = *report;
+    match action {
+        _ if copies == 0 => format!("Node {node} has no quarantined copies."),
+        SalvageAction::Replay => {
+            let mut text = format!(
+                "Salvaged {salvaged} messages ({already_present} already present, {expired} \
+                 expired, {rejected} rejected).\nOnly messages are salvaged. Repeat any key \
+                 revocation, ban or setting from the affected period, and ask users to do the same."
+            );
+            if rejected == 0 {
+                text += &format!(
+                    "\nRun `heliograph cluster salvage {node} --discard` to delete the copies and \
+                     clear the alarm."
+                );
+            }
+            text
+        }
+        _ => format!("Deleted {copies} quarantined copies on node {node}."),
+    }
+}

@@ -1,0 +1,635 @@
+//! What lies in the data directory of `dev`:
+//!
+//! ```text
+//! dev.json        the cluster's id and its nodes' peer ports, made once
+//! dev.lock        held while a `dev` runs
+//! cluster.json    the running processes, written once all are ready
+//! admin-token     the operators' token of all nodes, made once
+//! tls/            as `init-tls` makes it
+//! node-1/         heliograph.toml, log, data/
+//! ```
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    net::{Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
+    thread,
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use heliograph_server::Subnet;
+use serde::{Deserialize, Serialize};
+
+use super::{DevArgs, ports};
+use crate::{
+    cli::init_tls,
+    clock, cluster_id,
+    config::{
+        AcmeSection, AdminSection, CallsSection, ClientSection, ClientTls, ClusterSection, Config,
+        HealthSection, LimitsSection, LogSection, MemberSection, MeshSection, MosaicSection,
+        NodeSection, PeerSection, PushSection, ShutdownSection, Size, StorageSection,
+        TracesSection,
+    },
+    exit::{ExitError, ExitReason, OrExit as _},
+    frontends::OperatorInfo,
+    fs_util::{self, FileMode},
+    pki::NodeSpec,
+};
+
+/// The version of `dev.json`.
+const FORMAT_VERSION: u32 = 1;
+/// What is remembered.
+const STATE_FILE: &str = "dev.json";
+/// The running processes.
+pub(super) const MANIFEST_FILE: &str = "cluster.json";
+/// The operators' token.
+const TOKEN_FILE: &str = "admin-token";
+/// Who kills a node of a trial cluster and looks what happens does not wait ten minutes.
+const REPLACE_AFTER: Duration = Duration::from_secs(60);
+/// How long a node may take to shut down cleanly.
+pub(super) const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// As many replicas as a real cluster has by default.
+const REPLICAS: u8 = 3;
+/// A log longer than this is set aside at the next start, so that two files of about this size are
+/// the most that stays.
+const MAX_LOG_BYTES: u64 = 16 << 20;
+
+/// Why the directory cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub(crate) enum LayoutError {
+    /// It holds another number of nodes.
+    #[error(
+        "{dir} holds a cluster of {found} nodes, and --nodes is {requested}; start it with --nodes {found}, or choose another --data-dir"
+    )]
+    NodeCountMismatch {
+        /// The directory.
+        dir: PathBuf,
+        /// Nodes in it.
+        found: usize,
+        /// Nodes asked for.
+        requested: u16,
+    },
+    /// The ports do not fit.
+    #[error("--http-port {first} leaves no room for {nodes} ports below 65536")]
+    HttpPortsOutOfRange {
+        /// The first port.
+        first: u16,
+        /// How many.
+        nodes: u16,
+    },
+    /// It has files of a cluster, and no memory of one.
+    #[error(
+        "{0} exists, but {STATE_FILE} beside it does not: this is not a directory of `heliograph dev`; choose another --data-dir"
+    )]
+    NotDevDirectory(PathBuf),
+    /// The memory cannot be read.
+    #[error("{path} is damaged; restore it, or start anew on another --data-dir")]
+    CorruptState {
+        /// The file.
+        path: PathBuf,
+        /// Why, if it is not JSON.
+        source: Option<serde_json::Error>,
+    },
+    /// No port is free.
+    #[error("no free loopback port was found for the nodes to talk to each other")]
+    NoFreePort,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DevState {
+    format: u32,
+    cluster_id: String,
+    nodes: Vec<DevNodeState>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DevNodeState {
+    id: u16,
+    peer_port: u16,
+    /// None in what an earlier release wrote, as the next.
+    #[serde(default)]
+    admin_port: Option<u16>,
+    #[serde(default)]
+    mqtt_port: Option<u16>,
+    #[serde(default)]
+    mosaic_port: Option<u16>,
+}
+
+impl DevNodeState {
+    /// All ports that nobody chose.
+    fn ports(&self) -> [Option<u16>; 4] {
+        [Some(self.peer_port), self.admin_port, self.mqtt_port, self.mosaic_port]
+    }
+}
+
+/// One node of the directory.
+#[derive(Debug, Clone)]
+pub(super) struct NodeLayout {
+    /// Its id, from 1.
+    pub(super) id: u16,
+    /// Where peers reach it.
+    pub(super) peer: SocketAddr,
+    /// Where clients reach it.
+    pub(super) http: SocketAddr,
+    /// Where operators reach it.
+    pub(super) admin: SocketAddr,
+    /// Where radios reach it.
+    pub(super) mqtt: SocketAddr,
+    /// Where Mosaic clients reach it.
+    pub(super) mosaic: SocketAddr,
+    /// Its directory.
+    pub(super) dir: PathBuf,
+}
+
+impl NodeLayout {
+    /// Its configuration.
+    pub(super) fn config_path(&self) -> PathBuf {
+        self.dir.join("heliograph.toml")
+    }
+
+    /// Its log.
+    pub(super) fn log_path(&self) -> PathBuf {
+        self.dir.join("log")
+    }
+
+    /// Its data.
+    pub(super) fn data_dir(&self) -> PathBuf {
+        self.dir.join("data")
+    }
+
+    /// The address for clients.
+    pub(super) fn http_url(&self) -> String {
+        format!("http://{}", self.http)
+    }
+
+    /// The address for operators.
+    pub(super) fn admin_url(&self) -> String {
+        format!("http://{}", self.admin)
+    }
+
+    /// The address for radios.
+    pub(super) fn mqtt_url(&self) -> String {
+        format!("mqtt://{}", self.mqtt)
+    }
+
+    /// The address for Mosaic clients.
+    pub(super) fn mosaic_url(&self) -> String {
+        format!("mosaic://{}", self.mosaic)
+    }
+
+    /// Opens its log for a new process, at the end.
+    pub(super) fn open_log(&self) -> io::Result<fs::File> {
+        let path = self.log_path();
+        if fs::metadata(&path).is_ok_and(|metadata| metadata.len() > MAX_LOG_BYTES) {
+            fs::rename(&path, self.dir.join("log.1"))?;
+        }
+        fs::OpenOptions::new().create(true).append(true).open(path)
+    }
+}
+
+/// The directory of a cluster on this machine.
+#[derive(Debug)]
+pub(super) struct DevLayout {
+    /// Where it is, absolute.
+    pub(super) dir: PathBuf,
+    /// Its nodes.
+    pub(super) nodes: Vec<NodeLayout>,
+    cluster_id: String,
+}
+
+impl DevLayout {
+    /// Opens what is there, or makes a new cluster.
+    pub(super) fn open(args: &DevArgs) -> Result<Self, ExitError> {
+        let (first, count) = (args.http_port, args.nodes);
+        if first.checked_add(count - 1).is_none() {
+            let error = LayoutError::HttpPortsOutOfRange { first, nodes: count };
+            return Err(ExitError::new(ExitReason::Configuration, error));
+        }
+        let dir = fs::canonicalize(&args.data_dir)
+            .with_context(|| format!("cannot use the data directory {}", args.data_dir.display()))
+            .or_exit(ExitReason::DataDirectory)?;
+        let state = load_or_create_state(&dir, count)?;
+        ensure_admin_token(&dir.join(TOKEN_FILE))?;
+        let nodes = state.nodes.iter().zip(first..=u16::MAX).map(|(node, http_port)| NodeLayout {
+            id: node.id,
+            peer: (Ipv4Addr::LOCALHOST, node.peer_port).into(),
+            http: (Ipv4Addr::LOCALHOST, http_port).into(),
+            admin: (Ipv4Addr::LOCALHOST, node.admin_port.unwrap_or_default()).into(),
+            mqtt: (Ipv4Addr::LOCALHOST, node.mqtt_port.unwrap_or_default()).into(),
+            mosaic: (Ipv4Addr::LOCALHOST, node.mosaic_port.unwrap_or_default()).into(),
+            dir: dir.join(format!("node-{}", node.id)),
+        });
+        let layout = Self { nodes: nodes.collect(), cluster_id: state.cluster_id, dir };
+        layout.ensure_certificates()?;
+        Ok(layout)
+    }
+
+    /// The file with the running processes.
+    pub(super) fn manifest_path(&self) -> PathBuf {
+        self.dir.join(MANIFEST_FILE)
+    }
+
+    /// The file with the operators' token.
+    pub(super) fn token_path(&self) -> PathBuf {
+        self.dir.join(TOKEN_FILE)
+    }
+
+    /// Writes each node's configuration anew: the HTTP ports may have changed.
+    pub(super) fn write_configs(&self) -> Result<(), ExitError> {
+        for node in &self.nodes {
+            let text = to_toml(self.node_config(node)).context("cannot write TOML")?;
+            let text = format!("# Written by `heliograph dev` at each start.\n\n{text}");
+            let context = || format!("cannot write {}", node.config_path().display());
+            fs_util::create_private_dir(&node.dir)
+                .and_then(|()| {
+                    fs_util::write_atomic(&node.config_path(), text.as_bytes(), FileMode::Public)
+                })
+                .with_context(context)
+                .or_exit(ExitReason::DataDirectory)?;
+        }
+        Ok(())
+    }
+
+    fn node_config(&self, node: &NodeLayout) -> Config {
+        let tls = self.dir.join("tls");
+        let [name, _] = init_tls::node_file_stems(node.id);
+        let members = self.nodes.iter().map(|node| MemberSection {
+            id: node.id,
+            address: node.peer.to_string(),
+            zone: String::new(),
+        });
+        // An even number of replicas survives no more failures than the odd one below it.
+        let replicas = if self.nodes.len() < usize::from(REPLICAS) { 1 } else { REPLICAS };
+        Config {
+            node: NodeSection {
+                id: node.id,
+                data_dir: node.data_dir(),
+                join_token_file: None,
+                worker_threads: Some(worker_threads(self.nodes.len())),
+            },
+            cluster: ClusterSection {
+                id: self.cluster_id.clone(),
+                members: members.collect(),
+                shards: shard_count(self.nodes.len()),
+                replicas,
+                replace_after: REPLACE_AFTER,
+                ignore_drift: Vec::new(),
+            },
+            peer: PeerSection {
+                listen: node.peer,
+                certificate_file: tls.join(format!("{name}.crt")),
+                private_key_file: tls.join(format!("{name}.key")),
+                ca_file: tls.join("cluster-ca.crt"),
+            },
+            client: ClientSection {
+                tls: ClientTls::Off,
+                websocket_url: Some(format!("ws://{}/ws", node.http)),
+                // A development cluster has no hostile clients, and benchmarks run on it.
+                frontend_cpu_share: 100,
+                ..ClientSection::with_listen(node.http)
+            },
+            admin: AdminSection { listen: node.admin, token_file: Some(self.token_path()) },
+            acme: AcmeSection::default(),
+            health: HealthSection::default(),
+            calls: CallsSection::default(),
+            mesh: MeshSection {
+                listen: Some(node.mqtt),
+                trusted_networks: Subnet::LOOPBACK.to_vec(),
+                ..MeshSection::default()
+            },
+            mosaic: MosaicSection { listen: Some(node.mosaic), ..MosaicSection::default() },
+            push: PushSection::default(),
+            // Nobody here is a stranger.
+            limits: LimitsSection {
+                sender_share: 100,
+                newcomers_share: 100,
+                newcomers_room: 100,
+                sender_messages: 0,
+                sender_size: Size(0),
+                registrations_per_hour: 0,
+                connections_by_address: 0,
+                shared_networks: Subnet::LOOPBACK.to_vec(),
+                ..LimitsSection::default()
+            },
+            storage: StorageSection::default(),
+            operator: OperatorInfo::default(),
+            log: LogSection::default(),
+            traces: TracesSection::default(),
+            shutdown: ShutdownSection { deadline: NODE_SHUTDOWN_TIMEOUT, ..Default::default() },
+            explicit_keys: BTreeSet::new(),
+        }
+    }
+
+    fn ensure_certificates(&self) -> Result<(), ExitError> {
+        let tls = self.dir.join("tls");
+        if tls.join(init_tls::CLUSTER_FILE).exists() {
+            return init_tls::renew_if_due(&tls, clock::since_epoch())
+                .or_exit(ExitReason::DataDirectory);
+        }
+        // Ours, as the memory says, and incomplete: an earlier start was interrupted.
+        match fs::remove_dir_all(&tls) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                let error = anyhow::Error::new(error)
+                    .context(format!("cannot make {} anew", tls.display()));
+                return Err(ExitError::new(ExitReason::DataDirectory, error));
+            }
+            _ => {}
+        }
+        let nodes: Vec<NodeSpec> = self
+            .nodes
+            .iter()
+            .map(|node| NodeSpec {
+                id: node.id,
+                hosts: vec!["localhost".to_owned(), "127.0.0.1".to_owned()],
+            })
+            .collect();
+        let cluster_id = cluster_id::parse(&self.cluster_id).unwrap_or_default();
+        init_tls::create(&tls, "dev", cluster_id, &nodes, clock::since_epoch())
+            .or_exit(ExitReason::DataDirectory)
+    }
+}
+
+/// How many shards `nodes` on this machine share: one to lead for each, and as many as replicas where there are
+/// fewer nodes. More of them only make smaller entries (ADR 6).
+fn shard_count(nodes: usize) -> u16 {
+    u16::try_from(nodes).unwrap_or(u16::MAX).max(u16::from(REPLICAS))
+}
+
+/// How many threads each of `nodes` on this machine gets: together as many as there are processors.
+/// With more of them they spend their time on waking each other.
+fn worker_threads(nodes: usize) -> u16 {
+    let cpus = thread::available_parallelism().map_or(1, usize::from);
+    u16::try_from(cpus / nodes.max(1)).unwrap_or(u16::MAX).max(1)
+}
+
+/// Reads what is remembered in `dir`, or makes a new memory of `count` nodes.
+fn load_or_create_state(dir: &Path, count: u16) -> Result<DevState, ExitError> {
+    let path = dir.join(STATE_FILE);
+    match fs::read(&path) {
+        Ok(bytes) => {
+            let mut state = parse_state(&path, &bytes).or_exit(ExitReason::DataDirectory)?;
+            if state.nodes.len() != usize::from(count) {
+                let found = state.nodes.len();
+                let error =
+                    LayoutError::NodeCountMismatch { dir: dir.to_owned(), found, requested: count };
+                return Err(ExitError::new(ExitReason::Configuration, error));
+            }
+            if state.nodes.iter().any(|node| node.ports().contains(&None)) {
+                assign_missing_ports(&mut state).or_exit(ExitReason::DataDirectory)?;
+                save_state(&path, &state)?;
+            }
+            Ok(state)
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let state = new_state(dir, count).or_exit(ExitReason::DataDirectory)?;
+            save_state(&path, &state)?;
+            Ok(state)
+        }
+        Err(error) => Err(error)
+            .with_context(|| format!("cannot read {}", path.display()))
+            .or_exit(ExitReason::DataDirectory),
+    }
+}
+
+fn save_state(path: &Path, state: &DevState) -> Result<(), ExitError> {
+    let json = serde_json::to_vec_pretty(state).context("cannot write JSON")?;
+    fs_util::write_atomic(path, &json, FileMode::Public)
+        .with_context(|| format!("cannot write {}", path.display()))
+        .or_exit(ExitReason::DataDirectory)
+}
+
+/// Gives the nodes of an earlier release's memory the ports that they lack.
+fn assign_missing_ports(state: &mut DevState) -> Result<(), LayoutError> {
+    let count = u16::try_from(state.nodes.len()).unwrap_or(u16::MAX);
+    let assigned: Vec<u16> = state.nodes.iter().flat_map(DevNodeState::ports).flatten().collect();
+    // More than are needed: some may be known ones, which are free while no node runs.
+    let picked = ports::pick_free(count.saturating_mul(5)).ok_or(LayoutError::NoFreePort)?;
+    let mut ports = picked.into_iter().filter(|port| !assigned.contains(port));
+    for node in &mut state.nodes {
+        node.admin_port = node.admin_port.or_else(|| ports.next());
+        node.mqtt_port = node.mqtt_port.or_else(|| ports.next());
+        node.mosaic_port = node.mosaic_port.or_else(|| ports.next());
+    }
+    Ok(())
+}
+
+fn parse_state(path: &Path, bytes: &[u8]) -> Result<DevState, LayoutError> {
+    let corrupt = |source| LayoutError::CorruptState { path: path.to_owned(), source };
+    let state: DevState = serde_json::from_slice(bytes).map_err(|error| corrupt(Some(error)))?;
+    let ids_in_order = state.nodes.iter().map(|node| node.id).eq((1..).take(state.nodes.len()));
+    let cluster_id = cluster_id::parse(&state.cluster_id);
+    if state.format != FORMAT_VERSION || !ids_in_order || cluster_id.is_none() {
+        return Err(corrupt(None));
+    }
+    Ok(state)
+}
+
+fn new_state(dir: &Path, count: u16) -> Result<DevState, LayoutError> {
+    let managed_paths =
+        (1..=count).map(|id| dir.join(format!("node-{id}"))).chain([dir.join("tls")]);
+    if let Some(path) = managed_paths.into_iter().find(|path| path.exists()) {
+        return Err(LayoutError::NotDevDirectory(path));
+    }
+    let mut cluster_id = [0; 16];
+    getrandom::fill(&mut cluster_id).expect("the operating system gives randomness");
+    let ports = ports::pick_free(count * 4).ok_or(LayoutError::NoFreePort)?;
+    let nodes = (1..).zip(ports.chunks_exact(4)).map(|(id, ports)| DevNodeState {
+        id,
+        peer_port: ports[0],
+        admin_port: Some(ports[1]),
+        mqtt_port: Some(ports[2]),
+        mosaic_port: Some(ports[3]),
+    });
+    Ok(DevState {
+        format: FORMAT_VERSION,
+        cluster_id: hex::encode(cluster_id),
+        nodes: nodes.collect(),
+    })
+}
+
+/// Makes the operators' token, unless it is there.
+fn ensure_admin_token(path: &Path) -> Result<(), ExitError> {
+    let mut secret = [0; 32];
+    getrandom::fill(&mut secret).expect("the operating system gives randomness");
+    let text = format!("{}\n", hex::encode(secret));
+    match fs_util::create_new(path, text.as_bytes(), FileMode::Private) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error)
+            .with_context(|| format!("cannot write {}", path.display()))
+            .or_exit(ExitReason::DataDirectory),
+        _ => Ok(()),
+    }
+}
+
+/// Writes a configuration so that `cluster set` causes no drift: the user wrote none of its values.
+///
+/// Cluster settings that have their default are left out, and the others are marked as initial.
+fn to_toml(mut config: Config) -> Result<String, toml::ser::Error> {
+    let defaults = toml::Table::try_from(LimitsSection::default())?;
+    let limits = toml::Table::try_from(&config.limits)?;
+    let changed = limits.iter().filter(|(key, value)| defaults.get(*key) != Some(value));
+    config.cluster.ignore_drift = changed.map(|(key, _)| format!("limits.{key}")).collect();
+    let mut table = toml::Table::try_from(&config)?;
+    for key in crate::config::drift::BOOTSTRAP_KEYS {
+        if let Some((section, name)) = key.split_once('.')
+            && section != "cluster"
+            && !config.cluster.ignore_drift.iter().any(|initial| initial == key)
+            && let Some(toml::Value::Table(section)) = table.get_mut(section)
+        {
+            section.remove(name);
+        }
+    }
+    toml::to_string(&table)
+}
+
+#[cfg(test)]
+mod tests {
+    //! The directory of `dev`: remembered across starts, refused when it does not fit.
+
+    use super::*;
+    use crate::config;
+
+    fn args(dir: &Path, nodes: u16, http_port: u16) -> DevArgs {
+        DevArgs { nodes, data_dir: dir.to_owned(), http_port }
+    }
+
+    fn open_error(dir: &Path, nodes: u16, http_port: u16) -> (ExitReason, String) {
+        let failure = DevLayout::open(&args(dir, nodes, http_port)).unwrap_err();
+        (failure.reason(), failure.to_string())
+    }
+
+    #[test]
+    fn reopen_keeps_cluster_and_applies_new_http_ports() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DevLayout::open(&args(dir.path(), 3, 8080)).unwrap();
+        let second = DevLayout::open(&args(dir.path(), 3, 9000)).unwrap();
+        assert_eq!(first.cluster_id, second.cluster_id);
+        for (a, b) in first.nodes.iter().zip(&second.nodes) {
+            assert_eq!((a.id, a.peer, &a.dir), (b.id, b.peer, &b.dir));
+        }
+        assert_eq!(second.nodes[2].http_url(), "http://127.0.0.1:9002");
+    }
+
+    #[test]
+    fn missing_ports_are_assigned_and_persisted() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DevLayout::open(&args(dir.path(), 3, 8080)).unwrap();
+        let path = dir.path().join(STATE_FILE);
+        let mut state: serde_json::Value =
+            serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        for node in state["nodes"].as_array_mut().unwrap() {
+            for name in ["admin_port", "mqtt_port", "mosaic_port"] {
+                node.as_object_mut().unwrap().remove(name).unwrap();
+            }
+        }
+        fs::write(&path, state.to_string()).unwrap();
+        let second = DevLayout::open(&args(dir.path(), 3, 8080)).unwrap();
+        let third = DevLayout::open(&args(dir.path(), 3, 8080)).unwrap();
+        let ports = |layout: &DevLayout| -> Vec<_> {
+            layout.nodes.iter().flat_map(|node| [node.admin, node.mqtt, node.mosaic]).collect()
+        };
+        assert_eq!(ports(&second), ports(&third));
+        for node in &second.nodes {
+            assert!(node.admin.port() > 0 && node.mqtt.port() > 0 && node.mosaic.port() > 0);
+            assert!(first.nodes.iter().all(|other| other.peer.port() != node.admin.port()));
+        }
+        let token = fs::read_to_string(first.token_path()).unwrap();
+        assert_eq!(token, fs::read_to_string(third.token_path()).unwrap());
+        assert_eq!(token.trim().len(), 64);
+    }
+
+    #[test]
+    fn generated_configs_pass_validation() {
+        let dir = tempfile::tempdir().unwrap();
+        for (count, replicas, shards) in [(1, 1, 3), (2, 1, 3), (3, 3, 3), (5, 3, 5)] {
+            let dir = dir.path().join(count.to_string());
+            fs::create_dir(&dir).unwrap();
+            let layout = DevLayout::open(&args(&dir, count, 8080)).unwrap();
+            layout.write_configs().unwrap();
+            for node in &layout.nodes {
+                let config = config::load(&node.config_path(), []).unwrap();
+                assert_eq!(config.node.id, node.id);
+                assert_eq!((config.cluster.replicas, config.cluster.shards), (replicas, shards));
+                assert_eq!(config.client.listen, node.http);
+            }
+        }
+    }
+
+    #[test]
+    fn different_node_count_is_rejected_with_fix() {
+        let dir = tempfile::tempdir().unwrap();
+        DevLayout::open(&args(dir.path(), 3, 8080)).unwrap();
+        for requested in [1, 2, 4] {
+            let (reason, text) = open_error(dir.path(), requested, 8080);
+            assert_eq!(reason, ExitReason::Configuration);
+            assert!(text.contains("holds a cluster of 3 nodes"), "{text}");
+            assert!(text.contains("start it with --nodes 3"), "{text}");
+        }
+    }
+
+    #[test]
+    fn incomplete_certificates_are_regenerated() {
+        let dir = tempfile::tempdir().unwrap();
+        DevLayout::open(&args(dir.path(), 1, 8080)).unwrap();
+        let tls = dir.path().join("tls");
+        fs::remove_file(tls.join("cluster.toml")).unwrap();
+        fs::remove_file(tls.join("node-1.crt")).unwrap();
+        DevLayout::open(&args(dir.path(), 1, 8080)).unwrap();
+        assert!(tls.join("cluster.toml").exists() && tls.join("node-1.crt").exists());
+    }
+
+    #[test]
+    fn foreign_directory_is_rejected_and_left_intact() {
+        let dir = tempfile::tempdir().unwrap();
+        let tls = dir.path().join("tls");
+        fs::create_dir(&tls).unwrap();
+        let (reason, text) = open_error(dir.path(), 3, 8080);
+        assert_eq!(reason, ExitReason::DataDirectory);
+        assert!(text.contains("this is not a directory of `heliograph dev`"), "{text}");
+        assert!(tls.exists());
+    }
+
+    #[test]
+    fn corrupt_state_file_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let id = "00".repeat(16);
+        let corrupt_states = [
+            String::new(),
+            "{}".to_owned(),
+            format!(r#"{{"format":2,"cluster_id":"{id}","nodes":[]}}"#),
+            r#"{"format":1,"cluster_id":"zz","nodes":[]}"#.to_owned(),
+            format!(r#"{{"format":1,"cluster_id":"{id}","nodes":[{{"id":2,"peer_port":1}}]}}"#),
+        ];
+        for content in corrupt_states {
+            fs::write(dir.path().join(STATE_FILE), content).unwrap();
+            let (reason, text) = open_error(dir.path(), 1, 8080);
+            assert_eq!(reason, ExitReason::DataDirectory);
+            assert!(text.contains("dev.json is damaged"), "{text}");
+        }
+    }
+
+    #[test]
+    fn http_port_range_overflow_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let (reason, text) = open_error(dir.path(), 3, 65_534);
+        assert_eq!(reason, ExitReason::Configuration);
+        assert!(text.contains("--http-port 65534 leaves no room for 3 ports"), "{text}");
+        DevLayout::open(&args(dir.path(), 2, 65_534)).unwrap();
+    }
+
+    #[test]
+    fn oversized_log_is_rotated() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = DevLayout::open(&args(dir.path(), 1, 8080)).unwrap();
+        layout.write_configs().unwrap();
+        let node = &layout.nodes[0];
+        node.open_log().unwrap().set_len(MAX_LOG_BYTES + 1).unwrap();
+        assert_eq!(node.open_log().unwrap().metadata().unwrap().len(), 0);
+        let rotated = fs::metadata(node.dir.join("log.1")).unwrap();
+        assert_eq!(rotated.len(), MAX_LOG_BYTES + 1);
+    }
+}

@@ -1,0 +1,341 @@
+//! Starts the nodes, watches them, stops them; starts those again that have ended when SIGUSR1 asks
+//! for it.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+    process::ExitStatus,
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use serde::Serialize;
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    sync::watch,
+    task::JoinSet,
+    time::Instant,
+};
+
+use super::{
+    layout::{DevLayout, NODE_SHUTDOWN_TIMEOUT, NodeLayout},
+    node_process::{DesiredState, NodeProcess, tail_log},
+    quickstart,
+    readiness::{self, Readiness},
+};
+use crate::{
+    cli::console::{self, outln},
+    exit::{ExitError, ExitReason, OrExit as _},
+    fs_util::{self, FileMode},
+    signals::Signals,
+};
+
+/// How long the nodes are waited for before they are killed: their own deadline and a little.
+const STOP_TIMEOUT: Duration = NODE_SHUTDOWN_TIMEOUT.saturating_add(Duration::from_secs(3));
+/// How long until all nodes must be ready. An unoptimised build on a busy machine that has much
+/// log to replay needs most of it.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Why the cluster does not run (any more).
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub(crate) enum SupervisorError {
+    /// A node ended before all were ready.
+    #[error("node {node} ended ({exit_status}) before the cluster was ready; its log is {log}")]
+    ExitedEarly {
+        /// Which.
+        node: u16,
+        /// How.
+        exit_status: String,
+        /// Where to look.
+        log: PathBuf,
+    },
+    /// Not all nodes got ready.
+    #[error("node {node} was not ready after {} seconds: {reason}; its log is {log}", READY_TIMEOUT.as_secs())]
+    NotReady {
+        /// Which.
+        node: u16,
+        /// What it said last.
+        reason: String,
+        /// Where to look.
+        log: PathBuf,
+    },
+    /// No node is left.
+    #[error("all nodes have ended; start again on the same --data-dir to go on")]
+    AllNodesExited,
+    /// A second signal came.
+    #[error("interrupted: the nodes were killed")]
+    Interrupted,
+}
+
+/// What is in `cluster.json`.
+#[derive(Serialize)]
+struct ManifestFile {
+    format: u32,
+    admin_token_file: PathBuf,
+    mosaic_key: Option<String>,
+    nodes: Vec<ManifestEntry>,
+}
+
+#[derive(Serialize)]
+struct ManifestEntry {
+    id: u16,
+    pid: u32,
+    http_url: String,
+    admin_url: String,
+    mqtt_url: String,
+    mosaic_url: String,
+    data_dir: PathBuf,
+    config: PathBuf,
+    log: PathBuf,
+}
+
+type NodeExit = (u16, io::Result<ExitStatus>);
+
+struct Supervisor<'a> {
+    layout: &'a DevLayout,
+    program: PathBuf,
+    pids: BTreeMap<u16, u32>,
+    processes: JoinSet<NodeExit>,
+    desired_state: watch::Sender<DesiredState>,
+    /// By what Mosaic clients know the cluster.
+    mosaic_key: Option<String>,
+    /// Asks for the nodes that have ended.
+    restart_signal: Signal,
+}
+
+/// Runs the cluster until a signal, or until no node is left.
+pub(super) async fn run(layout: &DevLayout) -> Result<(), ExitError> {
+    let mut signals = Signals::listen().context("cannot listen for signals")?;
+    let program = std::env::current_exe().context("cannot find this program's own file")?;
+    remove_if_exists(&layout.manifest_path())?;
+    let mut supervisor = Supervisor {
+        layout,
+        program,
+        pids: BTreeMap::new(),
+        processes: JoinSet::new(),
+        desired_state: watch::Sender::new(DesiredState::Run),
+        mosaic_key: None,
+        restart_signal: signal(SignalKind::user_defined1()).context("cannot listen for signals")?,
+    };
+    let result = supervisor.start_and_watch(&mut signals).await;
+    let stopped = supervisor.stop(&mut signals).await;
+    let removed = remove_if_exists(&layout.manifest_path());
+    result.and(stopped).and(removed)
+}
+
+impl Supervisor<'_> {
+    async fn start_and_watch(&mut self, signals: &mut Signals) -> Result<(), ExitError> {
+        outln!("Starting {} nodes on {} …", self.layout.nodes.len(), self.layout.dir.display());
+        self.start_missing()?;
+        if !self.wait_until_ready(signals).await? {
+            return Ok(());
+        }
+        self.mosaic_key = readiness::wait_for_mosaic_key(self.layout.nodes[0].http).await;
+        self.write_manifest()?;
+        quickstart::print(self.layout, &self.pids);
+        self.watch(signals).await
+    }
+
+    /// Starts all nodes that do not run.
+    fn start_missing(&mut self) -> Result<Vec<u16>, ExitError> {
+        let layout = self.layout;
+        let missing = layout.nodes.iter().filter(|node| !self.pids.contains_key(&node.id));
+        let missing: Vec<&NodeLayout> = missing.collect();
+        for node in &missing {
+            let process = NodeProcess::spawn(&self.program, node)
+                .with_context(|| format!("cannot start node {}", node.id))?;
+            self.pids.insert(node.id, process.pid);
+            self.processes.spawn(process.run(self.desired_state.subscribe()));
+        }
+        Ok(missing.iter().map(|node| node.id).collect())
+    }
+
+    /// Waits until all nodes are ready; answers false when a signal came first.
+    async fn wait_until_ready(&mut self, signals: &mut Signals) -> Result<bool, ExitError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        let mut probes = JoinSet::new();
+        for (index, node) in self.layout.nodes.iter().enumerate() {
+            let address = node.http;
+            probes.spawn(
+                async move { (index, readiness::wait_until_ready(address, deadline).await) },
+            );
+        }
+        let bar = console::progress_bar(
+            "  {spinner} {pos} of {len} nodes ready ({elapsed})",
+            self.layout.nodes.len() as u64,
+        );
+        loop {
+            tokio::select! {
+                // A person's wish first, then bad news, then good.
+                biased;
+                _ = signals.recv() => return Ok(false),
+                Some(exit) = self.processes.join_next() => {
+                    bar.finish_and_clear();
+                    let (node, status) = exit.context("the watch over a node failed")?;
+                    return Err(self.early_exit_error(node, &status));
+                }
+                readiness = probes.join_next() => match readiness {
+                    None => break,
+                    Some(readiness) => {
+                        let (index, readiness) = readiness.context("asking a node failed")?;
+                        let node = &self.layout.nodes[index];
+                        ensure_ready(node, readiness)?;
+                        bar.inc(1);
+                        bar.suspend(|| outln!("  node {} is ready: {}", node.id, node.http_url()));
+                    }
+                },
+            }
+        }
+        bar.finish_and_clear();
+        Ok(true)
+    }
+
+    async fn watch(&mut self, signals: &mut Signals) -> Result<(), ExitError> {
+        loop {
+            tokio::select! {
+                biased;
+                _ = signals.recv() => return Ok(()),
+                exit = self.processes.join_next() => {
+                    let Some(exit) = exit else {
+                        return Err(ExitError::new(ExitReason::RuntimeFailure, SupervisorError::AllNodesExited));
+                    };
+                    let (id, status) = exit.context("the watch over a node failed")?;
+                    self.pids.remove(&id);
+                    self.report_exit(id, &status);
+                }
+                _ = self.restart_signal.recv() => {
+                    for id in self.start_missing()? {
+                        outln!("node {id} starts again");
+                    }
+                    self.write_manifest()?;
+                }
+            }
+        }
+    }
+
+    /// Stops what runs: cleanly, then by force.
+    async fn stop(&mut self, signals: &mut Signals) -> Result<(), ExitError> {
+        if self.processes.is_empty() {
+            return Ok(());
+        }
+        outln!("\nStopping {} nodes …", self.processes.len());
+        self.desired_state.send_replace(DesiredState::Terminate);
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        loop {
+            tokio::select! {
+                biased;
+                exit = self.processes.join_next() => match exit {
+                    None => return Ok(()),
+                    Some(Ok((id, status))) if !status.as_ref().is_ok_and(ExitStatus::success) => {
+                        self.report_exit(id, &status);
+                    }
+                    Some(_) => {}
+                },
+                _ = signals.recv() => {
+                    self.kill().await;
+                    return Err(ExitError::new(ExitReason::Interrupted, SupervisorError::Interrupted));
+                }
+                () = tokio::time::sleep_until(deadline) => {
+                    let remaining = self.processes.len();
+                    outln!("{remaining} nodes did not stop within {} s: killed", STOP_TIMEOUT.as_secs());
+                    self.kill().await;
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    async fn kill(&mut self) {
+        self.desired_state.send_replace(DesiredState::Kill);
+        while self.processes.join_next().await.is_some() {}
+    }
+
+    fn node(&self, id: u16) -> &NodeLayout {
+        let find = |node: &&NodeLayout| node.id == id;
+        self.layout.nodes.iter().find(find).expect("only nodes of the layout are started")
+    }
+
+    fn early_exit_error(&self, id: u16, status: &io::Result<ExitStatus>) -> ExitError {
+        let log = self.node(id).log_path();
+        print_tail(&log);
+        let exit_status = format_exit_status(status);
+        ExitError::new(
+            ExitReason::RuntimeFailure,
+            SupervisorError::ExitedEarly { node: id, exit_status, log },
+        )
+    }
+
+    fn report_exit(&self, id: u16, status: &io::Result<ExitStatus>) {
+        let node = self.node(id);
+        outln!("\nnode {id} has ended: {}. Its last log lines:", format_exit_status(status));
+        print_tail(&node.log_path());
+        if *self.desired_state.borrow() == DesiredState::Run {
+            outln!("{} nodes go on. To bring it back:", self.processes.len());
+            outln!("  kill -USR1 {}", std::process::id());
+        }
+    }
+
+    fn write_manifest(&self) -> Result<(), ExitError> {
+        let entry = |node: &NodeLayout| ManifestEntry {
+            id: node.id,
+            pid: self.pids.get(&node.id).copied().unwrap_or_default(),
+            http_url: node.http_url(),
+            admin_url: node.admin_url(),
+            mqtt_url: node.mqtt_url(),
+            mosaic_url: node.mosaic_url(),
+            data_dir: node.data_dir(),
+            config: node.config_path(),
+            log: node.log_path(),
+        };
+        let manifest = ManifestFile {
+            format: 1,
+            admin_token_file: self.layout.token_path(),
+            mosaic_key: self.mosaic_key.clone(),
+            nodes: self.layout.nodes.iter().map(entry).collect(),
+        };
+        let mut json = serde_json::to_vec_pretty(&manifest).context("cannot write JSON")?;
+        json.push(b'\n');
+        let path = self.layout.manifest_path();
+        fs_util::write_atomic(&path, &json, FileMode::Public)
+            .with_context(|| format!("cannot write {}", path.display()))
+            .or_exit(ExitReason::DataDirectory)
+    }
+}
+
+fn ensure_ready(node: &NodeLayout, readiness: Readiness) -> Result<(), ExitError> {
+    let reason = match readiness {
+        Readiness::Ready => return Ok(()),
+        Readiness::NotReady(reason) => reason,
+        Readiness::Unreachable => "it does not answer".to_owned(),
+    };
+    let log = node.log_path();
+    print_tail(&log);
+    Err(ExitError::new(
+        ExitReason::Cluster,
+        SupervisorError::NotReady { node: node.id, reason, log },
+    ))
+}
+
+fn format_exit_status(status: &io::Result<ExitStatus>) -> String {
+    match status {
+        Ok(status) => status.to_string(),
+        Err(error) => error.to_string(),
+    }
+}
+
+fn print_tail(log: &Path) {
+    for line in tail_log(log) {
+        outln!("  | {line}");
+    }
+}
+
+fn remove_if_exists(path: &Path) -> Result<(), ExitError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error)
+            .with_context(|| format!("cannot remove {}", path.display()))
+            .or_exit(ExitReason::DataDirectory),
+        _ => Ok(()),
+    }
+}

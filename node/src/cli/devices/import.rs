@@ -1,0 +1,257 @@
+//! `heliograph devices import`: ids and keys of an older gateway, from a file.
+
+use std::fs;
+
+use anyhow::Context as _;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::args::ImportArgs;
+use crate::{
+    cli::{
+        cluster::ClusterClient,
+        console::{OutputFormat, outln, progress_bar},
+    },
+    exit::{ExitError, ExitReason, OrExit as _},
+};
+
+/// Devices in one request, and the bytes of their ids and keys: the operators' port takes 16 KiB.
+const MAX_BATCH_DEVICES: usize = 200;
+const MAX_BATCH_BYTES: usize = 8 * 1024;
+/// What stands around an id and a key in a request, and what escapes may add.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
+
+/// Why the command ends without success.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+enum ImportError {
+    /// Some did not get their ids, and were printed.
+    #[error("{0} devices were refused: see above")]
+    Rejected(usize),
+}
+
+/// A device of the file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ImportEntry {
+    line: u64,
+    device: String,
+    public_key: String,
+}
+
+/// A line that came to nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct RejectedLine {
+    line: u64,
+    device: String,
+    code: String,
+    detail: String,
+}
+
+impl RejectedLine {
+    fn unreadable(line: u64, detail: impl Into<String>) -> Self {
+        Self { line, device: String::new(), code: "unreadable".to_owned(), detail: detail.into() }
+    }
+}
+
+/// Runs the command. It may be run again at any time: what is there stays.
+pub(super) async fn run(args: &ImportArgs) -> Result<(), ExitError> {
+    let text = fs::read_to_string(&args.file)
+        .with_context(|| format!("cannot read {}", args.file.display()))
+        .or_exit(ExitReason::Configuration)?;
+    let (devices, mut rejected) = parse(&text);
+    let client = ClusterClient::from_args(&args.admin)?;
+    let bar = progress_bar("{bar:40} {pos}/{len} devices {eta}", devices.len() as u64);
+    let (mut imported, mut existing) = (0, 0);
+    for batch in split_batches(&devices) {
+        let pair = |entry: &ImportEntry| (entry.device.clone(), entry.public_key.clone());
+        let pairs: Vec<_> = batch.iter().map(pair).collect();
+        let response = client.import_devices(&pairs).await?;
+        imported += response.imported;
+        existing += response.existing;
+        rejected.extend(response.rejected.into_iter().filter_map(|item| {
+            let entry = batch.get(item.index)?.clone();
+            let ImportEntry { line, device, .. } = entry;
+            Some(RejectedLine { line, device, code: item.code, detail: item.detail })
+        }));
+        bar.inc(batch.len() as u64);
+    }
+    bar.finish_and_clear();
+    rejected.sort_by_key(|item| item.line);
+    print_report(args.admin.output, (imported, existing), &rejected);
+    match rejected.len() {
+        0 => Ok(()),
+        count => Err(ExitError::new(ExitReason::Remote, ImportError::Rejected(count))),
+    }
+}
+
+fn print_report(output: OutputFormat, (imported, existing): (u64, u64), rejected: &[RejectedLine]) {
+    if output == OutputFormat::Json {
+        let rejected: Vec<_> = rejected
+            .iter()
+            .map(|RejectedLine { line, device, code, detail }| {
+                json!({ "line": line, "device": device, "code": code, "detail": detail })
+            })
+            .collect();
+        outln!("{}", json!({ "imported": imported, "known": existing, "refused": rejected }));
+        return;
+    }
+    for RejectedLine { line, device, detail, .. } in rejected {
+        match device.is_empty() {
+            true => outln!("line {line}: {detail}"),
+            false => outln!("line {line}, {device:?}: {detail}"),
+        }
+    }
+    outln!("{imported} ids are kept now, {existing} were before, {} were refused", rejected.len());
+}
+
+/// What one request takes at a time.
+fn split_batches(devices: &[ImportEntry]) -> Vec<&[ImportEntry]> {
+    let (mut batches, mut rest) = (Vec::new(), devices);
+    while !rest.is_empty() {
+        let mut bytes = 0;
+        let fits = rest.iter().take(MAX_BATCH_DEVICES).take_while(|entry| {
+            bytes += entry.device.len() + entry.public_key.len() + ENTRY_OVERHEAD_BYTES;
+            bytes <= MAX_BATCH_BYTES
+        });
+        // What is too large for any request is judged there.
+        let (batch, tail) = rest.split_at(fits.count().max(1));
+        batches.push(batch);
+        rest = tail;
+    }
+    batches
+}
+
+/// Reads devices, and says which lines are none.
+fn parse(text: &str) -> (Vec<ImportEntry>, Vec<RejectedLine>) {
+    // Spreadsheets begin with it.
+    let text = text.trim_start_matches('\u{feff}');
+    // Else lines would be counted one late.
+    let text = &text.replace("\r\n", "\n");
+    match text.trim_start().starts_with('{') {
+        true => parse_json(text),
+        false => parse_csv(text),
+    }
+}
+
+#[derive(Deserialize)]
+struct JsonLine {
+    #[serde(alias = "id", alias = "device")]
+    device_id: String,
+    #[serde(alias = "key")]
+    public_key: String,
+}
+
+fn parse_json(text: &str) -> (Vec<ImportEntry>, Vec<RejectedLine>) {
+    let (mut devices, mut rejected) = (Vec::new(), Vec::new());
+    for (line, text) in (1..).zip(text.lines()).filter(|(_, text)| !text.trim().is_empty()) {
+        match serde_json::from_str(text) {
+            Ok(JsonLine { device_id: device, public_key }) => {
+                devices.push(ImportEntry { line, device, public_key });
+            }
+            Err(_) => rejected.push(RejectedLine::unreadable(
+                line,
+                "must be {\"device_id\": \"…\", \"public_key\": \"…\"}",
+            )),
+        }
+    }
+    (devices, rejected)
+}
+
+fn parse_csv(text: &str) -> (Vec<ImportEntry>, Vec<RejectedLine>) {
+    let (mut devices, mut rejected) = (Vec::new(), Vec::new());
+    let mut reader = csv::ReaderBuilder::new();
+    reader.has_headers(false).flexible(true).trim(csv::Trim::All);
+    let mut columns = (0, 1);
+    for (number, record) in reader.from_reader(text.as_bytes()).records().enumerate() {
+        let record = match record {
+            Ok(record) => record,
+            Err(error) => {
+                let line = error.position().map_or(0, csv::Position::line);
+                rejected.push(RejectedLine::unreadable(line, error.to_string()));
+                continue;
+            }
+        };
+        if number == 0
+            && let Some(header_columns) = parse_header(&record)
+        {
+            columns = header_columns;
+            continue;
+        }
+        let line = record.position().map_or(0, csv::Position::line);
+        match (record.get(columns.0), record.get(columns.1)) {
+            (Some(device), Some(public_key)) => devices.push(ImportEntry {
+                line,
+                device: device.to_owned(),
+                public_key: public_key.to_owned(),
+            }),
+            _ => rejected.push(RejectedLine::unreadable(line, "must have an id and a public key")),
+        }
+    }
+    (devices, rejected)
+}
+
+/// In which columns ids and keys are, if the first line says so.
+fn parse_header(record: &csv::StringRecord) -> Option<(usize, usize)> {
+    let find = |names: [&str; 3]| {
+        record.iter().position(|column| names.iter().any(|name| column.eq_ignore_ascii_case(name)))
+    };
+    Some((find(["device_id", "device", "id"])?, find(["public_key", "publickey", "key"])?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse_ok(text: &str) -> Vec<(u64, String, String)> {
+        let (devices, rejected) = parse(text);
+        assert_eq!(rejected, []);
+        devices.into_iter().map(|item| (item.line, item.device, item.public_key)).collect()
+    }
+
+    fn row(line: u64, device: &str, key: &str) -> (u64, String, String) {
+        (line, device.to_owned(), key.to_owned())
+    }
+
+    #[test]
+    fn parses_csv_and_json_lines_exports() {
+        let expected = [row(1, "alice", "aa"), row(2, "bob, jr", "bb")];
+        assert_eq!(parse_ok("alice,aa\n\"bob, jr\", bb\n"), expected);
+        let entries = parse_ok("\u{feff}Public_Key;x,Name\nalice,aa");
+        assert_eq!(entries.len(), 2, "no names of columns that we know");
+        assert_eq!(
+            parse_ok("since,public_key,device_id\r\n7,aa,alice\r\n"),
+            [row(2, "alice", "aa")]
+        );
+        let pem = parse_ok("id,key\nalice,\"-----BEGIN\nx\n\"\nbob,bb\n");
+        assert_eq!((pem[0].0, &pem[1]), (2, &row(5, "bob", "bb")));
+        let lines = "{\"device_id\":\"alice\",\"public_key\":\"aa\",\"more\":1}\n\n{\"id\":\"b\",\"key\":\"bb\"}\n";
+        assert_eq!(parse_ok(lines), [row(1, "alice", "aa"), row(3, "b", "bb")]);
+        assert_eq!(parse_ok(""), []);
+    }
+
+    #[test]
+    fn invalid_lines_are_reported_with_line_number() {
+        for text in [
+            "alice,aa\nbob\ncarol,cc",
+            "{\"id\":\"a\",\"key\":\"b\"}\n{\n{\"id\":\"a\",\"key\":\"b\"}",
+        ] {
+            let (devices, rejected) = parse(text);
+            assert_eq!((devices.len(), rejected.len(), rejected[0].line), (2, 1, 2), "{text}");
+        }
+    }
+
+    #[test]
+    fn batches_keep_all_entries_and_isolate_oversized_entry() {
+        let entry = |bytes: usize| ImportEntry {
+            line: 1,
+            device: "x".repeat(bytes),
+            public_key: String::new(),
+        };
+        let small = vec![entry(10); 2 * MAX_BATCH_DEVICES + 1];
+        let batch_sizes = |entries: &[ImportEntry]| {
+            split_batches(entries).iter().map(|item| item.len()).collect::<Vec<_>>()
+        };
+        assert_eq!(batch_sizes(&small).iter().sum::<usize>(), small.len());
+        assert_eq!(batch_sizes(&[entry(3 * MAX_BATCH_BYTES), entry(1), entry(1)]), [1, 2]);
+    }
+}

@@ -1,0 +1,281 @@
+//! `heliograph devices`: who gets in, over a node's admin port.
+
+mod args;
+mod import;
+
+use heliograph_client::{AdminDeviceInfo, Invitation};
+use heliograph_contracts::{Quota, Size};
+use indicatif::HumanBytes;
+use serde_json::json;
+
+pub(crate) use args::DevicesArgs;
+
+use self::args::{
+    ApproveTakeoverArgs, DeviceArgs, DeviceListArgs, DevicesCommand, InviteArgs, QuotaArgs,
+    RevokeInvitationArgs,
+};
+use crate::{
+    cli::{
+        cluster::{AdminArgs, ClusterClient, block_on},
+        console::{OutputFormat, format_duration, outln, print_done},
+    },
+    clock,
+    exit::ExitError,
+};
+
+/// What stands for an address that the node was not told.
+const PLACEHOLDER_URL: &str = "https://ADDRESS-OF-THE-GATEWAY";
+
+/// Runs the command.
+pub(crate) fn run(args: &DevicesArgs) -> Result<(), ExitError> {
+    match &args.command {
+        DevicesCommand::Invite(args) => block_on(create_invitation(args)),
+        DevicesCommand::Invitations(args) => block_on(list_invitations(&args.admin)),
+        DevicesCommand::Withdraw(args) => block_on(revoke_invitation(args)),
+        DevicesCommand::Release(args) => block_on(approve_takeover(args)),
+        DevicesCommand::Waiting(args) => block_on(list_takeover_requests(&args.admin)),
+        DevicesCommand::List(args) => block_on(list_devices(args)),
+        DevicesCommand::Show(args) => block_on(show_device(args)),
+        DevicesCommand::Quota(args) => block_on(set_quota(args)),
+        DevicesCommand::Ban(args) => block_on(set_banned(args, true)),
+        DevicesCommand::Unban(args) => block_on(set_banned(args, false)),
+        DevicesCommand::Import(args) => block_on(import::run(args)),
+    }
+}
+
+async fn create_invitation(args: &InviteArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let (token, invitation) = client.create_invitation(args.devices, args.time, &args.note).await?;
+    let base = invitation.gateway.as_deref().unwrap_or(PLACEHOLDER_URL).trim_end_matches('/');
+    let address = format!("{base}/invited/{token}");
+    if args.admin.output == OutputFormat::Json {
+        outln!("{}", json!({ "token": token, "address": address, "invitation": invitation }));
+        return Ok(());
+    }
+    let devices = match invitation.devices {
+        1 => "One device".to_owned(),
+        count => format!("{count} devices"),
+    };
+    outln!(
+        "{devices} may register within {}. This is shown once:\n",
+        format_time_left(&invitation)
+    );
+    outln!("{address}\n");
+    outln!("Type it in as the gateway's address, or send the token as `invite` when you register.");
+    Ok(())
+}
+
+async fn list_invitations(args: &AdminArgs) -> Result<(), ExitError> {
+    let invitations = ClusterClient::from_args(args)?.invitations().await?;
+    if args.output == OutputFormat::Json {
+        outln!("{}", json!({ "invitations": invitations }));
+        return Ok(());
+    }
+    if invitations.is_empty() {
+        outln!("nobody is invited");
+        return Ok(());
+    }
+    outln!("{:<32}  {:>11}  {:<12}  NOTE", "ID", "REGISTERED", "ENDS IN");
+    for invitation in &invitations {
+        let registered = format!("{} of {}", invitation.registered, invitation.devices);
+        outln!(
+            "{:<32}  {registered:>11}  {:<12}  {}",
+            invitation.id,
+            format_time_left(invitation),
+            invitation.note
+        );
+    }
+    Ok(())
+}
+
+async fn revoke_invitation(args: &RevokeInvitationArgs) -> Result<(), ExitError> {
+    ClusterClient::from_args(&args.admin)?.revoke_invitation(&args.id).await?;
+    print_done(args.admin.output, "nobody gets in by it any more");
+    Ok(())
+}
+
+async fn approve_takeover(args: &ApproveTakeoverArgs) -> Result<(), ExitError> {
+    ClusterClient::from_args(&args.admin)?.approve_takeover(&args.code, &args.device).await?;
+    print_done(args.admin.output, "the phone gets in when it registers again");
+    Ok(())
+}
+
+async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
+    let requests = ClusterClient::from_args(args)?.takeover_requests().await?;
+    if args.output == OutputFormat::Json {
+        outln!("{}", json!({ "waiting": requests }));
+        return Ok(());
+    }
+    if requests.is_empty() {
+        outln!("no phone waits");
+        return Ok(());
+    }
+    outln!("{:<9}  {:<10}  DEVICE", "CODE", "WAITS FOR");
+    let now = clock::since_epoch().as_secs();
+    for request in &requests {
+        let waited = format_duration(now.saturating_sub(request.since));
+        outln!("{:<9}  {waited:<10}  {}", request.code, request.device);
+    }
+    Ok(())
+}
+
+/// Prints page after page: there may be millions.
+async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
+    let (client, mut cursor, mut count) = (ClusterClient::from_args(&args.admin)?, None, 0);
+    loop {
+        let page = client.devices(args.names, cursor.as_deref()).await?;
+        if args.admin.output == OutputFormat::Text && count == 0 && !page.devices.is_empty() {
+            outln!(
+                "{:<12}  {:<15}  {:>4}  {:>17}  {:>17}  {:>17}  {:<9}  DEVICE",
+                "PSEUDONYM",
+                "REGISTERED",
+                "KEYS",
+                "WAITING",
+                "FOR OTHERS",
+                "FILES",
+                "STATE"
+            );
+        }
+        for device in &page.devices {
+            match args.admin.output {
+                OutputFormat::Text => outln!("{}", format_row(device)),
+                OutputFormat::Json => outln!("{}", json!(device)),
+            }
+        }
+        count += page.devices.len();
+        cursor = page.next;
+        if cursor.is_none() {
+            break;
+        }
+    }
+    if args.admin.output == OutputFormat::Text && count == 0 {
+        outln!("no device is registered");
+    }
+    Ok(())
+}
+
+async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {
+    let device = ClusterClient::from_args(&args.admin)?.device(&args.device).await?;
+    if args.admin.output == OutputFormat::Json {
+        outln!("{}", json!(device));
+        return Ok(());
+    }
+    outln!("{:?} ({}): {}", args.device, device.pseudonym, state_label(&device));
+    outln!("registered  {} ago", format_age(&device));
+    outln!("API keys    {}", device.api_keys);
+    outln!(
+        "waiting     {}",
+        format_count_and_size(device.waiting_messages.into(), device.waiting_bytes)
+    );
+    outln!(
+        "for others  {}",
+        format_count_and_size(device.stored_messages.into(), device.stored_bytes)
+    );
+    outln!("files       {}", format_count_and_size(device.files, device.file_bytes));
+    for (label, value) in format_quota_overrides(&device.quota) {
+        outln!("{label:<10}  {value}");
+    }
+    Ok(())
+}
+
+/// What a device has in place of what all have.
+fn format_quota_overrides(quota: &Quota) -> Vec<(&'static str, String)> {
+    let messages = |limit: u32| match limit {
+        0 => "any number of messages may wait".to_owned(),
+        limit => format!("{limit} messages may wait"),
+    };
+    let sizes = |limit: u64| match limit {
+        0 => "any size may wait".to_owned(),
+        limit => format!("{} may wait", Size(limit)),
+    };
+    let rate = |rate: u64| match rate {
+        0 => "no bound".to_owned(),
+        rate => format!("{} a second", Size(rate)),
+    };
+    let lines = [
+        ("for others", quota.stored_messages.map(messages)),
+        ("for others", quota.stored_bytes.map(sizes)),
+        ("for itself", quota.mailbox_messages.map(messages)),
+        ("for itself", quota.mailbox_bytes.map(sizes)),
+        ("its files", quota.file_bytes.map(sizes)),
+        ("rate", quota.rate.map(rate)),
+    ];
+    lines.into_iter().filter_map(|(label, value)| Some((label, value?))).collect()
+}
+
+async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    // Which also says that there is such a device.
+    let quota = args.apply(client.device(&args.device).await?.quota);
+    client.set_quota(&args.device, quota).await?;
+    if args.admin.output == OutputFormat::Json {
+        outln!("{}", json!({ "outcome": "done", "quota": quota }));
+        return Ok(());
+    }
+    match format_quota_overrides(&quota) {
+        overrides if overrides.is_empty() => outln!("done: it has what all have"),
+        overrides => overrides.iter().for_each(|(label, value)| outln!("{label:<10}  {value}")),
+    }
+    Ok(())
+}
+
+async fn set_banned(args: &DeviceArgs, is_banned: bool) -> Result<(), ExitError> {
+    let outcome =
+        ClusterClient::from_args(&args.admin)?.set_banned(&args.device, is_banned).await?;
+    let summary = match (is_banned, outcome.messages, outcome.files) {
+        (false, ..) => "it gets in when it registers again".to_owned(),
+        (true, 0, 0) => "its keys have ended, and it cannot register".to_owned(),
+        (true, messages, files) => format!(
+            "its keys have ended, it cannot register, and {messages} messages and {files} files of it are dropped"
+        ),
+    };
+    match args.admin.output {
+        OutputFormat::Text => outln!("done: {summary}"),
+        OutputFormat::Json => {
+            let (messages, files) = (outcome.messages, outcome.files);
+            outln!("{}", json!({ "outcome": "done", "dropped": messages, "dropped_files": files }));
+        }
+    }
+    Ok(())
+}
+
+fn format_row(device: &AdminDeviceInfo) -> String {
+    let id = device.device.as_deref().map(|id| format!("{id:?}")).unwrap_or_default();
+    let age = format!("{} ago", format_age(device));
+    let queued = format_count_and_size(device.waiting_messages.into(), device.waiting_bytes);
+    let stored = format_count_and_size(device.stored_messages.into(), device.stored_bytes);
+    let files = format_count_and_size(device.files, device.file_bytes);
+    let row = format!(
+        "{:<12}  {age:<15}  {:>4}  {queued:>17}  {stored:>17}  {files:>17}  {:<9}  {id}",
+        device.pseudonym,
+        device.api_keys,
+        state_label(device)
+    );
+    row.trim_end().to_owned()
+}
+
+fn state_label(device: &AdminDeviceInfo) -> &'static str {
+    match device {
+        AdminDeviceInfo { banned: true, .. } => "banned",
+        AdminDeviceInfo { connected: true, .. } => "connected",
+        AdminDeviceInfo { unused: true, .. } => "unused",
+        _ => "away",
+    }
+}
+
+fn format_age(device: &AdminDeviceInfo) -> String {
+    format_duration(clock::since_epoch().as_secs().saturating_sub(device.registered))
+}
+
+/// How many there are, and what they take.
+fn format_count_and_size(count: u64, bytes: u64) -> String {
+    match count {
+        0 => "–".to_owned(),
+        count => format!("{count}, {}", HumanBytes(bytes)),
+    }
+}
+
+/// How long an invitation lasts still.
+fn format_time_left(invitation: &Invitation) -> String {
+    format_duration(invitation.expires.saturating_sub(clock::since_epoch().as_secs()))
+}

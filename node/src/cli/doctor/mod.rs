@@ -1,0 +1,185 @@
+//! `heliograph doctor`: looks at a machine and a configuration, and says what would keep a node from doing its work.
+//!
+//! - [`system`]: the clock, the disk, and what the system allows.
+//! - [`network`]: this node's ports, and the other nodes.
+
+mod network;
+mod system;
+
+use std::{fs, path::PathBuf};
+
+use clap::Args;
+use heliograph_contracts::admin::CertificateKind;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::{
+    cli::console::{OutputFormat, outln},
+    clock,
+    config::{Config, drift::EffectiveConfig},
+    exit::{ExitError, ExitReason},
+    pki::certificate,
+    serve,
+};
+
+/// Arguments of `doctor`.
+#[derive(Debug, Args)]
+pub(crate) struct DoctorArgs {
+    /// The node's configuration
+    #[arg(long, value_name = "FILE", default_value = "/etc/heliograph/heliograph.toml")]
+    config: PathBuf,
+    /// Lines for people, or one JSON object a line
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
+}
+
+/// How it is about something.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Severity {
+    Ok,
+    /// The node works, and not as well as it could; or not for long.
+    Warning,
+    /// The node does not start, or is of no use.
+    #[serde(rename = "wrong")]
+    Error,
+}
+
+/// What was found, and what to do about it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+struct Finding {
+    #[serde(rename = "what")]
+    check: &'static str,
+    #[serde(rename = "state")]
+    severity: Severity,
+    #[serde(rename = "says")]
+    message: String,
+    advice: Option<String>,
+}
+
+impl Finding {
+    fn ok(check: &'static str, message: impl Into<String>) -> Self {
+        Self { check, severity: Severity::Ok, message: message.into(), advice: None }
+    }
+
+    fn warning(check: &'static str, message: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self {
+            check,
+            severity: Severity::Warning,
+            message: message.into(),
+            advice: Some(advice.into()),
+        }
+    }
+
+    fn error(check: &'static str, message: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self {
+            check,
+            severity: Severity::Error,
+            message: message.into(),
+            advice: Some(advice.into()),
+        }
+    }
+}
+
+/// Too much is wrong for a node.
+#[derive(Debug, thiserror::Error)]
+#[error("what is WRONG keeps the node from doing its work")]
+struct ChecksFailed;
+
+/// Runs the command.
+pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
+    let mut has_errors = false;
+    let mut lacks_quorum = false;
+    let mut report = |finding: Finding| {
+        has_errors |= finding.severity == Severity::Error;
+        lacks_quorum |= finding.check == network::QUORUM_CHECK;
+        print_finding(args.output, &finding);
+    };
+    match serve::load_config(&args.config) {
+        Ok(config) => {
+            report(check_config(&args.config, &config));
+            check_drift(&config).into_iter().for_each(&mut report);
+            check_certificates(&config).into_iter().for_each(&mut report);
+            system::run_checks(&config).into_iter().for_each(&mut report);
+            network::run_checks(&config, report);
+        }
+        Err(failure) => {
+            report(Finding::error("configuration", failure.to_string(), "mend it, then ask again"));
+        }
+    }
+    if lacks_quorum {
+        return Err(ExitError::new(ExitReason::Unavailable, ChecksFailed));
+    }
+    if has_errors {
+        return Err(ExitError::new(ExitReason::Configuration, ChecksFailed));
+    }
+    Ok(())
+}
+
+fn print_finding(output: OutputFormat, finding: &Finding) {
+    let Finding { check, severity, message, advice } = finding;
+    if output == OutputFormat::Json {
+        return outln!("{}", json!(finding));
+    }
+    let severity = match severity {
+        Severity::Ok => "ok",
+        Severity::Warning => "warning",
+        Severity::Error => "WRONG",
+    };
+    outln!("{severity:<8} {check:<14} {message}");
+    if let Some(advice) = advice {
+        outln!("{:<8} {:<14} -> {advice}", "", "");
+    }
+}
+
+fn check_config(path: &std::path::Path, config: &Config) -> Finding {
+    match serve::validate_files(config) {
+        Ok(()) => Finding::ok("configuration", path.display().to_string()),
+        Err(failure) => Finding::error(
+            "configuration",
+            failure.to_string(),
+            "mend what it names; files must be readable for the user that runs the node",
+        ),
+    }
+}
+
+/// Compares the configuration with the values that the node last saw in force.
+fn check_drift(config: &Config) -> Vec<Finding> {
+    const CHECK: &str = "drift";
+    // A node that has not joined a cluster has nothing to compare with.
+    let Some(effective) = EffectiveConfig::load(&config.node.data_dir) else { return Vec::new() };
+    let drift = effective.drift(config);
+    if drift.is_empty() {
+        return vec![Finding::ok(CHECK, "the configuration matches the cluster")];
+    }
+    drift.into_iter().map(|drift| Finding::warning(CHECK, drift.problem, drift.fix)).collect()
+}
+
+fn check_certificates(config: &Config) -> Vec<Finding> {
+    let now = clock::since_epoch().as_secs();
+    let not_after = |path: &PathBuf| certificate::earliest_expiry(&fs::read(path).ok()?).ok();
+    // What cannot be read was told already.
+    let files = serve::certificate_files(config).into_iter();
+    let files = files.filter_map(|(kind, path)| Some((kind, not_after(&path)?, path)));
+    let findings = files.map(|(kind, not_after, path)| {
+        let label = match kind {
+            CertificateKind::Peer => "for peers",
+            CertificateKind::Ca => "authority",
+            _ => "for clients",
+        };
+        let days = not_after.saturating_sub(now) / clock::SECS_PER_DAY;
+        let message = format!("{label}: ends in {days} days ({})", path.display());
+        let advice = "renew it: docs/operations.md, Certificates";
+        match () {
+            () if not_after <= now => {
+                let message = format!("{label}: has ended ({})", path.display());
+                Finding::error("certificate", message, advice)
+            }
+            () if days < certificate::EXPIRY_WARNING_DAYS => {
+                Finding::warning("certificate", message, advice)
+            }
+            () => Finding::ok("certificate", message),
+        }
+    });
+    findings.collect()
+}

@@ -1,0 +1,155 @@
+//! This node's ports, and the other nodes.
+
+use std::{
+    io::ErrorKind,
+    net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use heliograph_transport::{
+    Identity, NodeId,
+    quic::{ProbeError, probe},
+};
+
+use super::{Finding, Severity};
+use crate::{
+    cli::cluster::block_on,
+    config::Config,
+    data_dir::{DataDir, DataDirError},
+    pki::cluster_file::ClusterFile,
+    serve,
+};
+
+/// How long another node may take to answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The subject of findings about another node.
+const PEER_CHECK: &str = "peer";
+/// The subject of the finding that most other nodes are unreachable.
+pub(super) const QUORUM_CHECK: &str = "quorum";
+
+pub(super) fn run_checks(config: &Config, mut report: impl FnMut(Finding)) {
+    let is_running =
+        matches!(DataDir::open_existing(&config.node.data_dir), Err(DataDirError::Locked(_)));
+    for (key, address) in listen_addresses(config) {
+        report(if is_running {
+            check_port_listening(key, address)
+        } else {
+            check_port_free(key, address)
+        });
+    }
+    // An unusable certificate was already reported with the configuration.
+    let Ok(identity) = serve::load_identity(config) else { return };
+    let cluster_id = ClusterFile::from(config).cluster_id;
+    let members = &config.cluster.members;
+    let peers = members.iter().filter(|member| member.id != config.node.id);
+    let probes = peers.map(|peer| probe_peer(&identity, cluster_id, peer.id, &peer.address));
+    let findings = match block_on(async { Ok(join_all(probes).await) }) {
+        Ok(findings) => findings,
+        Err(failure) => {
+            return report(Finding::error(PEER_CHECK, failure.to_string(), "try again"));
+        }
+    };
+    let failed = findings.iter().filter(|finding| finding.severity != Severity::Ok).count();
+    findings.into_iter().for_each(&mut report);
+    // Before the first start it is normal that the other nodes are down.
+    if is_running && failed * 2 >= members.len() {
+        report(Finding::error(
+            QUORUM_CHECK,
+            format!("{failed} of the {} nodes in `cluster.members` are unreachable", members.len()),
+            "run `heliograph cluster status` to see which shards are unavailable",
+        ));
+    }
+}
+
+fn listen_addresses(config: &Config) -> Vec<(&'static str, SocketAddr)> {
+    let mut addresses =
+        vec![("peer.listen", config.peer.listen), ("client.listen", config.client.listen)];
+    addresses
+        .extend(config.admin.token_file.as_ref().map(|_| ("admin.listen", config.admin.listen)));
+    addresses.extend(config.health.listen.map(|listen| ("health.listen", listen)));
+    addresses.extend(config.mesh.listen.map(|listen| ("mesh.listen", listen)));
+    addresses.extend(config.mosaic.listen.map(|listen| ("mosaic.listen", listen)));
+    addresses
+}
+
+/// A running node's port.
+fn check_port_listening(key: &str, mut address: SocketAddr) -> Finding {
+    if address.ip().is_unspecified() {
+        address.set_ip(match address {
+            SocketAddr::V4(_) => std::net::Ipv4Addr::LOCALHOST.into(),
+            SocketAddr::V6(_) => std::net::Ipv6Addr::LOCALHOST.into(),
+        });
+    }
+    match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
+        Ok(_) => Finding::ok("port", format!("{key}: the node answers at {address}")),
+        Err(error) => Finding::error(
+            "port",
+            format!("{key}: the node runs, and does not answer at {address}: {error}"),
+            "its log says why; it may still be opening its data",
+        ),
+    }
+}
+
+/// A port that a node will want.
+fn check_port_free(key: &str, address: SocketAddr) -> Finding {
+    let result = TcpListener::bind(address).and_then(|_| UdpSocket::bind(address));
+    let message = |state: &str| format!("{key}: {address} {state}");
+    match result {
+        Ok(_) => Finding::ok("port", message("is free")),
+        Err(error) if error.kind() == ErrorKind::AddrInUse => {
+            let advice = format!("`ss -lnptu 'sport = :{}'` says by whom", address.port());
+            Finding::error("port", message("is taken"), advice)
+        }
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Finding::warning(
+            "port",
+            message("is not for this user"),
+            "ports below 1024 need CAP_NET_BIND_SERVICE, which the package's service has",
+        ),
+        Err(error) => {
+            Finding::error("port", message(&error.to_string()), "name an address of this machine")
+        }
+    }
+}
+
+/// Checks both paths to a peer: QUIC for all traffic, and TCP for the tripwire.
+async fn probe_peer(identity: &Identity, cluster_id: [u8; 16], node: u16, name: &str) -> Finding {
+    let addresses = match tokio::net::lookup_host(name).await {
+        Ok(addresses) => addresses,
+        Err(error) => {
+            let message = format!("node {node}: {name} is not known here: {error}");
+            return Finding::error(PEER_CHECK, message, "give it a name in DNS, or in /etc/hosts");
+        }
+    };
+    let mut failure = ProbeError::Timeout;
+    for address in addresses {
+        match probe(identity, cluster_id, NodeId(node), address).await {
+            Ok(()) => return probe_tripwire(node, address).await,
+            // A rejection says more than a timeout at another address of the same name.
+            Err(_) if matches!(failure, ProbeError::Rejected(_)) => {}
+            Err(error) => failure = error,
+        }
+    }
+    let message = format!("node {node}: the QUIC handshake with {name} failed: {failure}");
+    if matches!(failure, ProbeError::Rejected(_)) {
+        let advice = "check the address, and that both nodes have certificates from the same CA";
+        return Finding::error(PEER_CHECK, message, advice);
+    }
+    Finding::warning(
+        PEER_CHECK,
+        message,
+        "check that the node is running and that UDP reaches this port",
+    )
+}
+
+async fn probe_tripwire(node: u16, address: SocketAddr) -> Finding {
+    let message = format!("node {node} completed a QUIC handshake at {address}");
+    match tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(address)).await {
+        Ok(Ok(_)) => Finding::ok(PEER_CHECK, message),
+        _ => Finding::warning(
+            PEER_CHECK,
+            format!("{message}, but accepts no TCP connection"),
+            "allow TCP to this port; without it, failover after a crash is slower",
+        ),
+    }
+}

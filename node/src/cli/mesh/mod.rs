@@ -1,0 +1,242 @@
+//! `heliograph mesh`: radios that are gateways, and plans of web users, over a node's admin port.
+
+mod args;
+
+use heliograph_client::GatewayCredentials;
+use serde_json::json;
+
+pub(crate) use args::MeshArgs;
+
+use self::args::{
+    GatewayArgs, GatewayCommand, GrantArgs, ListArgs, MeshCommand, MessageArgs, RefundArgs,
+};
+use crate::{
+    cli::{
+        cluster::{ClusterClient, block_on},
+        console::{OutputFormat, format_duration, outln, print_done},
+    },
+    clock,
+    exit::ExitError,
+};
+
+/// What stands for a host that the node was not told.
+const PLACEHOLDER_HOST: &str = "ADDRESS-OF-A-NODE";
+
+/// Runs the command.
+pub(crate) fn run(args: &MeshArgs) -> Result<(), ExitError> {
+    match &args.command {
+        MeshCommand::Gateway(GatewayCommand::Add(args)) => block_on(add_gateway(args)),
+        MeshCommand::Gateway(GatewayCommand::List(args)) => block_on(list_gateways(args)),
+        MeshCommand::Gateway(GatewayCommand::Pause(args)) => {
+            block_on(set_gateway_paused(args, true))
+        }
+        MeshCommand::Gateway(GatewayCommand::Resume(args)) => {
+            block_on(set_gateway_paused(args, false))
+        }
+        MeshCommand::Gateway(GatewayCommand::Remove(args)) => block_on(remove_gateway(args)),
+        MeshCommand::Grant(args) => block_on(grant_plan(args)),
+        MeshCommand::Refund(args) => block_on(refund(args)),
+        MeshCommand::Message(args) => block_on(show_message(args)),
+        MeshCommand::Orders(args) => block_on(list_orders(args)),
+        MeshCommand::Webhooks(args) => block_on(list_failing_webhooks(args)),
+    }
+}
+
+async fn grant_plan(args: &GrantArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let until = client.grant_plan(&args.account, &args.plan, args.months).await?;
+    let remaining = format_duration(until.saturating_sub(clock::since_epoch().as_secs()));
+    match args.admin.output {
+        OutputFormat::Text => outln!("done: {} for {remaining}", args.plan),
+        OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "until": until })),
+    }
+    Ok(())
+}
+
+async fn add_gateway(args: &GatewayArgs) -> Result<(), ExitError> {
+    let access = ClusterClient::from_args(&args.admin)?.add_gateway(&args.node).await?;
+    if args.admin.output == OutputFormat::Json {
+        outln!("{}", json!(access));
+        return Ok(());
+    }
+    outln!("{} may connect. Enter this in its settings; the password is shown once:\n", args.node);
+    let settings = radio_settings(&access);
+    let width = settings.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
+    for (name, value) in &settings {
+        outln!("  {name:<width$}  {value}");
+    }
+    outln!(
+        "\nThe channel is its primary one. Where your mesh calls that otherwise, or has a key of"
+    );
+    outln!("its own, tell the nodes first: `mesh.channel`, `mesh.channel-key-file`.");
+    outln!("\nOr with the radio on a cable:\n");
+    let flags = settings.iter().map(|(name, value)| match name.strip_prefix("channel ") {
+        Some(name) => format!(" --ch-set {name} {}", shell_quote(value)),
+        None => format!(" --set {name} {}", shell_quote(value)),
+    });
+    outln!("  meshtastic --ch-index 0{}", flags.collect::<String>());
+    outln!(
+        "\nA radio without Internet speaks through `heliograph-bridge`, by the same password: docs/bridge.md"
+    );
+    Ok(())
+}
+
+/// As one word of a shell, which has a use of its own for an id's first sign.
+fn shell_quote(value: &str) -> String {
+    format!("'{}'", value.replace('\'', r"'\''"))
+}
+
+/// The settings of a Meshtastic node, as its own tools name them.
+fn radio_settings(access: &GatewayCredentials) -> [(&'static str, String); 11] {
+    let host = access.host.as_deref().unwrap_or(PLACEHOLDER_HOST);
+    let (on, tls) = ("true".to_owned(), access.tls.to_string());
+    [
+        ("mqtt.address", format!("{host}:{}", access.port)),
+        ("mqtt.username", access.node_id.clone()),
+        ("mqtt.password", access.password.clone()),
+        ("mqtt.tls_enabled", tls),
+        ("mqtt.encryption_enabled", on.clone()),
+        ("mqtt.enabled", on.clone()),
+        // Acknowledgements reach us by it.
+        ("lora.config_ok_to_mqtt", on.clone()),
+        // Fresh radios in Europe drop all that comes from us.
+        ("lora.ignore_mqtt", "false".to_owned()),
+        // A radio takes only what names its channel, letter by letter.
+        ("channel name", access.channel.clone()),
+        ("channel uplink_enabled", on.clone()),
+        ("channel downlink_enabled", on),
+    ]
+}
+
+async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
+    let gateways = ClusterClient::from_args(&args.admin)?.gateways().await?;
+    if args.admin.output == OutputFormat::Json {
+        outln!("{}", json!({ "gateways": gateways }));
+        return Ok(());
+    }
+    if gateways.is_empty() {
+        outln!("no radio has signed in: `heliograph mesh gateway add` lets one in");
+        return Ok(());
+    }
+    outln!(
+        "{:<9}  {:<15}  {:>7}  {:<12}  {:>6}  {:>11}",
+        "GATEWAY",
+        "SIGNED IN",
+        "WAITING",
+        "SINCE",
+        "RADIOS",
+        "AIR IN 1 H"
+    );
+    let now = clock::since_epoch().as_secs();
+    for gateway in &gateways {
+        let since = format_duration(now.saturating_sub(gateway.signed_in));
+        let since = format!("{since} ago");
+        let oldest_wait =
+            gateway.waiting_since.map(|since| format_duration(now.saturating_sub(since)));
+        let oldest_wait = oldest_wait.unwrap_or_else(|| "–".to_owned());
+        let note = if gateway.is_paused { "  paused" } else { "" };
+        let (id, waiting, radios) = (&gateway.node_id, gateway.waiting, gateway.neighbors);
+        let airtime = format!("{} s", gateway.airtime_seconds);
+        outln!(
+            "{id:<9}  {since:<15}  {waiting:>7}  {oldest_wait:<12}  {radios:>6}  {airtime:>11}{note}"
+        );
+    }
+    Ok(())
+}
+
+async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
+    let orders = ClusterClient::from_args(&args.admin)?.orders().await?;
+    if args.admin.output == OutputFormat::Json {
+        outln!("{}", json!({ "orders": orders }));
+        return Ok(());
+    }
+    if orders.is_empty() {
+        outln!("all orders are settled");
+        return Ok(());
+    }
+    outln!("{:<32}  {:<5}  {:<12}  {:>15}  INVOICE", "ORDER", "STATE", "MADE", "AMOUNT");
+    let now = clock::since_epoch().as_secs();
+    for order in &orders {
+        let created = format!("{} ago", format_duration(now.saturating_sub(order.created)));
+        let amount = format!("{} {}", order.amount, order.currency);
+        let invoice = order.invoice_id.as_deref().unwrap_or("–");
+        let note = if order.is_overpaid { "  too much" } else { "" };
+        outln!(
+            "{:<32}  {:<5}  {created:<12}  {amount:>15}  {invoice}{note}",
+            order.order_id,
+            order.state
+        );
+    }
+    Ok(())
+}
+
+async fn list_failing_webhooks(args: &ListArgs) -> Result<(), ExitError> {
+    let webhooks = ClusterClient::from_args(&args.admin)?.failing_webhooks().await?;
+    if args.admin.output == OutputFormat::Json {
+        outln!("{}", json!({ "webhooks": webhooks }));
+        return Ok(());
+    }
+    if webhooks.is_empty() {
+        outln!("all webhooks take what they are told");
+        return Ok(());
+    }
+    outln!("{:<16}  {:<43}  {:>8}  {:<12}  HOST", "WEBHOOK", "ACCOUNT", "FAILURES", "NEXT");
+    let now = clock::since_epoch().as_secs();
+    for webhook in &webhooks {
+        let next =
+            webhook.next.map(|next| format!("in {}", format_duration(next.saturating_sub(now))));
+        let next = next.unwrap_or_else(|| "off".to_owned());
+        let (id, account, host) = (&webhook.webhook_id, &webhook.account, webhook.host.as_deref());
+        outln!(
+            "{id:<16}  {account:<43}  {:>8}  {next:<12}  {}",
+            webhook.failures,
+            host.unwrap_or("–")
+        );
+    }
+    Ok(())
+}
+
+async fn set_gateway_paused(args: &GatewayArgs, is_paused: bool) -> Result<(), ExitError> {
+    ClusterClient::from_args(&args.admin)?.pause_gateway(&args.node, is_paused).await?;
+    print_done(
+        args.admin.output,
+        if is_paused { "it transmits nothing" } else { "it transmits again" },
+    );
+    Ok(())
+}
+
+async fn refund(args: &RefundArgs) -> Result<(), ExitError> {
+    ClusterClient::from_args(&args.admin)?.refund(&args.account, args.messages).await?;
+    print_done(args.admin.output, "the account has them again");
+    Ok(())
+}
+
+async fn show_message(args: &MessageArgs) -> Result<(), ExitError> {
+    let message =
+        ClusterClient::from_args(&args.admin)?.mesh_message(&args.account, &args.message).await?;
+    if args.admin.output == OutputFormat::Json {
+        outln!("{}", json!(message));
+        return Ok(());
+    }
+    let now = clock::since_epoch().as_secs();
+    for step in &message.states {
+        let ago = format_duration(now.saturating_sub(step.at / 1000));
+        outln!("{:<12}  {ago} ago, says the {}", step.state, step.evidence);
+    }
+    if let Some(gateway) = &message.gateway_node_id {
+        outln!("through the gateway {gateway}");
+    }
+    if let Some(reason) = &message.reason {
+        outln!("because of `{reason}`");
+    }
+    if message.is_late {
+        outln!("no gateway is there for it: `heliograph mesh gateway list`");
+    }
+    Ok(())
+}
+
+async fn remove_gateway(args: &GatewayArgs) -> Result<(), ExitError> {
+    ClusterClient::from_args(&args.admin)?.remove_gateway(&args.node).await?;
+    print_done(args.admin.output, "its password has ended");
+    Ok(())
+}

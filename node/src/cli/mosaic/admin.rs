@@ -1,0 +1,158 @@
+//! What operators of Mosaic servers do: whose server it is, and what nobody gets.
+
+use heliograph_client::MosaicUser;
+use heliograph_mosaic_wire::Reference;
+use serde_json::json;
+
+use super::args::UserCommand;
+use crate::{
+    cli::{
+        cluster::{AdminArgs, ClusterClient},
+        console::{OutputFormat, format_duration, outln, print_done, sanitize},
+    },
+    clock,
+    exit::ExitError,
+};
+
+/// Lists what is hidden.
+pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
+    let entries = ClusterClient::from_args(admin)?.hidden_records().await?;
+    if admin.output == OutputFormat::Json {
+        outln!("{}", json!({ "hidden": entries }));
+        return Ok(());
+    }
+    if entries.is_empty() {
+        outln!("nothing is hidden");
+    }
+    for entry in entries {
+        let note = if entry.removed { ", removed" } else { "" };
+        outln!(
+            "{}\n  {} ({} ago{note})",
+            entry.key,
+            sanitize(&entry.reason),
+            format_age(entry.since)
+        );
+    }
+    Ok(())
+}
+
+/// Lists what waits for a moderator.
+pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> {
+    let records = ClusterClient::from_args(admin)?.unapproved_records().await?;
+    if admin.output == OutputFormat::Json {
+        outln!("{}", json!({ "records": records }));
+        return Ok(());
+    }
+    if records.is_empty() {
+        outln!("nothing waits");
+    }
+    for entry in records {
+        outln!(
+            "{}\n  by {}, {} ago, {} bytes",
+            entry.id,
+            entry.author,
+            format_age(entry.since),
+            entry.bytes
+        );
+        for line in entry.text.iter().flat_map(|text| text.lines()) {
+            outln!("  > {}", sanitize(line));
+        }
+    }
+    Ok(())
+}
+
+/// Says whether everybody gets these.
+pub(super) async fn moderate(
+    admin: &AdminArgs,
+    records: &[Reference],
+    approve: bool,
+) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(admin)?;
+    for id in records {
+        client.moderate_record(&id.to_string(), approve).await?;
+        print_done(admin.output, if approve { "approved" } else { "declined" });
+    }
+    Ok(())
+}
+
+/// Prints what moderators did.
+pub(super) async fn print_moderation_log(admin: &AdminArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(admin)?;
+    let mut page = client.moderations(u64::MAX).await?;
+    if page.is_empty() && admin.output == OutputFormat::Text {
+        outln!("no moderator has done anything yet");
+    }
+    while let Some(last) = page.last() {
+        for entry in &page {
+            match admin.output {
+                OutputFormat::Json => outln!("{}", json!(entry)),
+                OutputFormat::Text => outln!(
+                    "{} {} ago  {}\n  {}",
+                    entry.action,
+                    format_age(entry.time),
+                    sanitize(&entry.reason),
+                    entry.key
+                ),
+            }
+        }
+        page = client.moderations(last.number).await?;
+    }
+    Ok(())
+}
+
+/// Changes or lists whose server it is.
+pub(super) async fn run_user_command(command: &UserCommand) -> Result<(), ExitError> {
+    match command {
+        UserCommand::Add { term: ttl, key, admin } => {
+            let until = ttl.map(|ttl| clock::since_epoch().saturating_add(ttl).as_secs());
+            ClusterClient::from_args(admin)?.add_mosaic_user(&key.to_string(), until).await?;
+            print_done(admin.output, "added");
+        }
+        UserCommand::Remove { key, admin } => {
+            ClusterClient::from_args(admin)?.remove_mosaic_user(&key.to_string()).await?;
+            print_done(admin.output, "removed; what is there stays");
+        }
+        UserCommand::List { admin } => list_users(admin).await?,
+    }
+    Ok(())
+}
+
+async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
+    let (client, mut cursor) = (ClusterClient::from_args(admin)?, None);
+    let mut is_first = true;
+    loop {
+        let page = client.mosaic_users(cursor.as_deref()).await?;
+        if is_first && admin.output == OutputFormat::Text {
+            match (&page.serves[..], page.users.is_empty()) {
+                ("added", true) => outln!("nobody was added yet, so the server takes nothing"),
+                ("added", false) => {}
+                _ => outln!(
+                    "the server is everybody's; `mosaic.users = \"added\"` makes it theirs alone who are listed"
+                ),
+            }
+        }
+        is_first = false;
+        for MosaicUser { key, since, until } in page.users {
+            let expiry =
+                match until.map(|until| until.saturating_sub(clock::since_epoch().as_secs())) {
+                    None => String::new(),
+                    Some(0) => ", over".to_owned(),
+                    Some(remaining) => format!(", {} left", format_duration(remaining)),
+                };
+            match admin.output {
+                OutputFormat::Text => outln!("{key}  {} ago{expiry}", format_age(since)),
+                OutputFormat::Json => {
+                    outln!("{}", json!({ "key": key, "since": since, "until": until }))
+                }
+            }
+        }
+        cursor = page.next;
+        if cursor.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+fn format_age(since: u64) -> String {
+    format_duration(clock::since_epoch().as_secs().saturating_sub(since))
+}

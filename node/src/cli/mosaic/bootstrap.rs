@@ -1,0 +1,132 @@
+//! Which servers users have, and where those are: the DHT of BitTorrent says so, and a server looks there.
+
+use anyhow::{Context as _, anyhow};
+use heliograph_mosaic_client::MosaicConnection;
+use heliograph_mosaic_wire::{
+    Bootstrap, BootstrapKind, Kind, MosaicMessage, PublicKey, ResultCode, SecretKey, ServerRole,
+    ServerUsage, parse_server_urls,
+};
+use serde_json::json;
+
+use super::{
+    REQUEST_TIMEOUT, args::ServerArgs, connect::connect, connect_for_reading, new_draft,
+    rejection_error, submit,
+};
+use crate::{
+    cli::console::{OutputFormat, outln, sanitize},
+    clock,
+    exit::{ExitError, ExitReason, OrExit as _},
+};
+
+/// Names the server as one's own.
+pub(super) async fn publish_server_list(
+    args: &ServerArgs,
+    secret_key: &SecretKey,
+    roles: &[ServerRole],
+) -> Result<(), ExitError> {
+    let connection = connect(args, Some(secret_key)).await?;
+    let server = connection.server_key();
+    let current = dht_lookup(&connection, BootstrapKind::User, secret_key.public_key()).await?;
+    let current = current.and_then(|text| ServerUsage::parse_list(&text).ok()).unwrap_or_default();
+    let others = current.into_iter().filter(|entry| entry.server != server);
+    let roles = roles.iter().copied().collect();
+    let servers: Vec<ServerUsage> =
+        [ServerUsage { server, roles }].into_iter().chain(others).collect();
+    // It rises with each text.
+    let seq = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
+    let payload =
+        Bootstrap::sign(secret_key, BootstrapKind::User, seq, ServerUsage::format_list(&servers))
+            .to_payload();
+    let request = new_draft(secret_key, Kind::BOOTSTRAP, &[], &payload);
+    let request =
+        request.sign(secret_key).context("it is too long").or_exit(ExitReason::Configuration)?;
+    // The server tells it at once, which takes some seconds.
+    let outcome = submit(&connection, &request, 3 * REQUEST_TIMEOUT).await?;
+    connection.close().await;
+    match outcome {
+        ResultCode::ACCEPTED => {}
+        ResultCode::UNAUTHORIZED => {
+            let reason =
+                "the server is not yours, or not for all of that: name what it is to you with --as";
+            return Err(ExitError::new(ExitReason::Remote, anyhow!(reason)));
+        }
+        ResultCode::DUPLICATE => {
+            let reason = "others were told something newer: is the clock of this machine right?";
+            return Err(ExitError::new(ExitReason::Remote, anyhow!(reason)));
+        }
+        outcome => return rejection_error(outcome),
+    }
+    servers.iter().for_each(|entry| print_server(args.output, entry, &[]));
+    Ok(())
+}
+
+/// Prints what is known of a key.
+pub(super) async fn lookup(args: &ServerArgs, key: PublicKey) -> Result<(), ExitError> {
+    let connection = connect_for_reading(args).await?;
+    let urls = lookup_server_urls(&connection, key).await?;
+    let servers = dht_lookup(&connection, BootstrapKind::User, key).await?;
+    let servers = servers.and_then(|text| ServerUsage::parse_list(&text).ok()).unwrap_or_default();
+    if urls.is_empty() && servers.is_empty() {
+        return Err(ExitError::new(ExitReason::Remote, anyhow!("nobody tells anything of {key}")));
+    }
+    for url in urls {
+        match args.output {
+            OutputFormat::Text => outln!("{}", sanitize(&url)),
+            OutputFormat::Json => outln!("{}", json!({ "url": url })),
+        }
+    }
+    for entry in servers {
+        print_server(
+            args.output,
+            &entry,
+            &self::lookup_server_urls(&connection, entry.server).await?,
+        );
+    }
+    connection.close().await;
+    Ok(())
+}
+
+/// Prints a server that somebody has, and where it is.
+fn print_server(output: OutputFormat, entry: &ServerUsage, urls: &[String]) {
+    let (server, roles) = (entry.server.to_string(), &entry.roles);
+    match output {
+        OutputFormat::Text => {
+            let roles: Vec<_> = roles.iter().map(ServerRole::to_string).collect();
+            outln!("{server}  {}", roles.join(", "));
+            urls.iter().for_each(|url| outln!("  {}", sanitize(url)));
+        }
+        OutputFormat::Json => {
+            outln!("{}", json!({ "server": server, "roles": roles, "urls": urls }))
+        }
+    }
+}
+
+/// Where a server is, as far as somebody says so.
+async fn lookup_server_urls(
+    connection: &MosaicConnection,
+    server: PublicKey,
+) -> Result<Vec<String>, ExitError> {
+    let text = dht_lookup(connection, BootstrapKind::Server, server).await?;
+    Ok(text.and_then(|text| parse_server_urls(&text).ok()).unwrap_or_default())
+}
+
+async fn dht_lookup(
+    connection: &MosaicConnection,
+    subject: BootstrapKind,
+    key: PublicKey,
+) -> Result<Option<String>, ExitError> {
+    let request =
+        async { connection.request(&MosaicMessage::DhtLookup(subject, key)).await?.recv().await };
+    let response = tokio::time::timeout(2 * REQUEST_TIMEOUT, request).await;
+    let response = response.context("the server takes too long").or_exit(ExitReason::Remote)?;
+    match response.context("the server did not answer").or_exit(ExitReason::Remote)? {
+        MosaicMessage::DhtResponse(ResultCode::SUCCESS, text) => {
+            Ok(String::from_utf8(text.to_vec()).ok())
+        }
+        MosaicMessage::DhtResponse(ResultCode::NOT_FOUND, _) => Ok(None),
+        MosaicMessage::DhtResponse(outcome, _) | MosaicMessage::Closing(outcome) => {
+            rejection_error(outcome).map(|()| None)
+        }
+        _ => Err(ExitError::new(ExitReason::Remote, anyhow!("the server does not know lookups"))),
+    }
+}

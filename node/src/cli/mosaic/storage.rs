@@ -1,0 +1,99 @@
+//! `heliograph mosaic usage` and `heliograph mosaic prune`.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use heliograph_client::{MosaicSelector, MosaicUsage, MosaicUsagePage};
+use indicatif::HumanBytes;
+use serde_json::json;
+
+use super::args::SelectorArgs;
+use crate::{
+    cli::{
+        cluster::{AdminArgs, ClusterClient},
+        console::{OutputFormat, outln},
+    },
+    exit::ExitError,
+};
+
+/// Rows that `prune` prints. They fit on one screen, and the total covers the rest.
+const MAX_PRUNE_ROWS: usize = 20;
+
+/// Prints the selected data.
+pub(super) async fn usage(
+    admin: &AdminArgs,
+    selector: &SelectorArgs,
+    top: usize,
+) -> Result<(), ExitError> {
+    let (client, selector) = (ClusterClient::from_args(admin)?, selector.into());
+    let usage = collect_usage(async |cursor| client.mosaic_usage(&selector, cursor).await).await?;
+    print_usage(admin.output, usage, top, "Total");
+    Ok(())
+}
+
+/// Removes the selected data, and prints it.
+pub(super) async fn prune(
+    admin: &AdminArgs,
+    selector: &SelectorArgs,
+    dry_run: bool,
+) -> Result<(), ExitError> {
+    let (client, selector) = (ClusterClient::from_args(admin)?, selector.into());
+    let usage =
+        collect_usage(async |cursor| client.prune_mosaic(&selector, dry_run, cursor).await).await?;
+    print_usage(
+        admin.output,
+        usage,
+        MAX_PRUNE_ROWS,
+        if dry_run { "Would remove" } else { "Removed" },
+    );
+    Ok(())
+}
+
+impl From<&SelectorArgs> for MosaicSelector {
+    fn from(SelectorArgs { key, kind, older_than }: &SelectorArgs) -> Self {
+        Self { key: key.clone(), kind: kind.clone(), older_than: *older_than }
+    }
+}
+
+/// Fetches all pages, and returns their totals by key and kind, largest first.
+async fn collect_usage(
+    fetch: impl AsyncFn(Option<&str>) -> Result<MosaicUsagePage, ExitError>,
+) -> Result<Vec<MosaicUsage>, ExitError> {
+    let (mut totals, mut cursor) = (BTreeMap::<_, (u64, u64)>::new(), None);
+    loop {
+        let page = fetch(cursor.as_deref()).await?;
+        for MosaicUsage { key, kind, items, bytes } in page.usage {
+            let total = totals.entry((key, kind)).or_default();
+            *total = (total.0 + items, total.1 + bytes);
+        }
+        cursor = page.next;
+        if cursor.is_none() {
+            break;
+        }
+    }
+    let rows = totals.into_iter();
+    let mut rows: Vec<_> =
+        rows.map(|((key, kind), (items, bytes))| MosaicUsage { key, kind, items, bytes }).collect();
+    rows.sort_by_key(|row| Reverse(row.bytes));
+    Ok(rows)
+}
+
+fn print_usage(output: OutputFormat, mut rows: Vec<MosaicUsage>, top: usize, label: &str) {
+    let items: u64 = rows.iter().map(|row| row.items).sum();
+    let bytes: u64 = rows.iter().map(|row| row.bytes).sum();
+    let omitted = if top == 0 { 0 } else { rows.len().saturating_sub(top) };
+    rows.truncate(rows.len() - omitted);
+    if output == OutputFormat::Json {
+        outln!("{}", json!({ "usage": rows, "omitted": omitted, "items": items, "bytes": bytes }));
+        return;
+    }
+    if !rows.is_empty() {
+        outln!("{:<58}  {:<16}  {:>8}  {:>11}", "KEY", "KIND", "ITEMS", "SIZE");
+    }
+    for MosaicUsage { key, kind, items, bytes } in rows {
+        outln!("{key:<58}  {kind:<16}  {items:>8}  {:>11}", HumanBytes(bytes).to_string());
+    }
+    if omitted > 0 {
+        outln!("({omitted} smaller rows are not shown)");
+    }
+    outln!("{label}: {items} {}, {}", if items == 1 { "item" } else { "items" }, HumanBytes(bytes));
+}

@@ -1,0 +1,162 @@
+//! Where a simulated radio connects, and who it is.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use heliograph_mesh_radio::Seed;
+
+use super::RadioArgs;
+use crate::{
+    cli::dev,
+    exit::{ExitError, ExitReason, OrExit as _},
+    fs_util::{self, FileMode},
+};
+
+/// By which a radio is the same again: 32 bytes in hexadecimal digits.
+const KEY_FILE: &str = "radio.key";
+
+/// A command line that names no nodes.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+enum SetupError {
+    /// `dev` does not run there.
+    #[error(
+        "no `heliograph dev` runs on {0}: start it in another terminal, or name a node with --url"
+    )]
+    DevNotRunning(PathBuf),
+    /// `dev` of an earlier release runs there.
+    #[error("the `heliograph dev` on {0} knows no radios: restart it with this release")]
+    DevTooOld(PathBuf),
+    /// Something else lies there.
+    #[error("{0} is no key of a radio: remove it, and the radio gets a new one")]
+    InvalidKeyFile(PathBuf),
+}
+
+/// See the module.
+pub(super) struct RadioSetup {
+    pub(super) mqtt_urls: Vec<String>,
+    /// Where people write to it from, if we know.
+    pub(super) http_url: Option<String>,
+    pub(super) seed: Seed,
+}
+
+impl RadioSetup {
+    /// Finds what the command line names.
+    pub(super) fn from_args(args: &RadioArgs) -> Result<Self, ExitError> {
+        let dir = &args.data_dir;
+        let (mqtt_urls, http_url) = match (&args.listen, args.url.is_empty()) {
+            // Whoever connects knows the relay.
+            (Some(_), _) => {
+                (Vec::new(), endpoints_from_dev(dir).ok().and_then(|(_, http_url)| http_url))
+            }
+            (None, true) => endpoints_from_dev(dir)?,
+            (None, false) => (args.url.clone(), None),
+        };
+        let seed = Seed { identity: load_or_create_key(dir)?, run: random_bytes() };
+        Ok(Self { mqtt_urls, http_url, seed })
+    }
+}
+
+/// The addresses for radios, and the first one for people.
+fn endpoints_from_dev(dir: &Path) -> Result<(Vec<String>, Option<String>), ExitError> {
+    let Some(cluster) = dev::read_manifest(dir).ok().flatten() else {
+        return Err(ExitError::new(
+            ExitReason::Configuration,
+            SetupError::DevNotRunning(dir.to_owned()),
+        ));
+    };
+    let http_url = cluster.nodes.first().map(|node| node.http_url.clone());
+    let urls: Vec<String> = cluster.nodes.into_iter().filter_map(|node| node.mqtt_url).collect();
+    if urls.is_empty() {
+        return Err(ExitError::new(
+            ExitReason::Configuration,
+            SetupError::DevTooOld(dir.to_owned()),
+        ));
+    }
+    Ok((urls, http_url))
+}
+
+/// The radios' secret, made when there is none.
+fn load_or_create_key(dir: &Path) -> Result<[u8; 32], ExitError> {
+    let path = dir.join(KEY_FILE);
+    let context = || format!("cannot keep the radio's key in {}", path.display());
+    match fs::read_to_string(&path) {
+        Ok(text) => {
+            let mut key = [0; 32];
+            hex::decode_to_slice(text.trim(), &mut key).map_err(|_| {
+                ExitError::new(ExitReason::DataDirectory, SetupError::InvalidKeyFile(path.clone()))
+            })?;
+            Ok(key)
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let key = random_bytes();
+            fs_util::create_private_dir(dir)
+                .and_then(|()| {
+                    fs_util::create_new(&path, hex::encode(key).as_bytes(), FileMode::Private)
+                })
+                .with_context(context)
+                .or_exit(ExitReason::DataDirectory)?;
+            Ok(key)
+        }
+        Err(error) => Err(error).with_context(context).or_exit(ExitReason::DataDirectory),
+    }
+}
+
+fn random_bytes() -> [u8; 32] {
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes).expect("the operating system gives randomness");
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct TestCli {
+        #[command(flatten)]
+        args: RadioArgs,
+    }
+
+    fn setup(dir: &Path, extra_args: &[&str]) -> Result<RadioSetup, ExitError> {
+        let dir = dir.to_str().unwrap();
+        let argv = ["radio", "--data-dir", dir].into_iter().chain(extra_args.iter().copied());
+        RadioSetup::from_args(&TestCli::parse_from(argv).args)
+    }
+
+    #[test]
+    fn setup_discovers_dev_nodes_and_persists_identity() {
+        let dir = tempfile::tempdir().unwrap();
+        let error = setup(dir.path(), &[]).err().unwrap();
+        assert!(error.to_string().contains("start it in another terminal"), "{error}");
+        let write = |nodes: &str| {
+            fs::write(
+                dir.path().join("cluster.json"),
+                format!(r#"{{"nodes":[{nodes}],"more":1}}"#),
+            )
+            .unwrap();
+        };
+        write(r#"{"http_url":"http://a"}"#);
+        let error = setup(dir.path(), &[]).err().unwrap();
+        assert!(error.to_string().contains("restart it with this release"), "{error}");
+        write(
+            r#"{"http_url":"http://a","mqtt_url":"mqtt://a"},{"http_url":"http://b","mqtt_url":"mqtt://b"}"#,
+        );
+        let first = setup(dir.path(), &[]).unwrap();
+        assert_eq!(first.mqtt_urls, ["mqtt://a", "mqtt://b"]);
+        assert_eq!(first.http_url.as_deref(), Some("http://a"));
+        let second = setup(dir.path(), &["--url", "mqtt://c"]).unwrap();
+        assert_eq!((second.mqtt_urls, second.http_url), (vec!["mqtt://c".into()], None));
+        let third = setup(dir.path(), &["--listen", "127.0.0.1:4403"]).unwrap();
+        assert_eq!((third.mqtt_urls.len(), third.http_url.as_deref()), (0, Some("http://a")));
+        assert_eq!(first.seed.identity, second.seed.identity);
+        assert_ne!(first.seed.run, second.seed.run, "ids of packets never come again");
+        fs::write(dir.path().join(KEY_FILE), "abc").unwrap();
+        assert!(setup(dir.path(), &[]).err().unwrap().to_string().contains("remove it"));
+    }
+}

@@ -1,0 +1,245 @@
+//! `heliograph verify`: reads everything in a stopped node's data directory and says what is wrong
+//! where. Changes nothing in it: sled cannot be opened without writing, so a copy of its files is.
+//!
+//! - [`args`]: the command line.
+//! - [`report`]: what was found, for people and for scripts.
+//! - [`consistency`]: whether log, rows and snapshots fit together.
+//! - [`progress`]: the bar for long work.
+
+mod args;
+mod consistency;
+mod progress;
+mod report;
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, TryLockError},
+    io,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use heliograph_storage::{
+    Error, GroupId, Keyring, LogExpectations, RecoveryReport, SledConfig, SnapshotReport,
+    StateInspection, inspect_log, inspect_snapshots, inspect_state,
+};
+
+pub(crate) use self::args::VerifyArgs;
+use self::{
+    progress::Progress,
+    report::{Finding, Report},
+};
+use crate::{
+    cli::console::{OutputFormat, outln},
+    data_dir::{self, DataDirError},
+    exit::{ExitError, ExitReason, OrExit as _},
+    fs_util, serve,
+};
+
+/// Why there is nothing to verify, or what came of it.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+enum VerifyError {
+    /// There is no lock file.
+    #[error("{0} is not a node's data directory: it has no `lock` file")]
+    NotADataDir(PathBuf),
+    /// Damage was found, and printed.
+    #[error("{count} places are damaged: see above")]
+    Corrupt {
+        /// How many.
+        count: usize,
+    },
+}
+
+/// Runs the command.
+pub(crate) fn run(args: &VerifyArgs) -> Result<(), ExitError> {
+    let dir = &args.dir;
+    let _lock = acquire_lock(dir)?;
+    let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
+    let progress = Progress::new(&files);
+    let keys = args.key_dir.clone().unwrap_or_else(|| dir.join(data_dir::KEYS_DIR));
+    let keys = serve::open_keyring_read_only(&keys)?;
+    let report = Verifier { dir, scratch: args.scratch.as_deref(), keys, progress: &progress };
+    let report = report.verify(files)?;
+    progress.finish();
+    match args.output {
+        OutputFormat::Text => outln!("{}", report.to_text().trim_end()),
+        OutputFormat::Json => outln!("{}", report.to_json()),
+    }
+    match report.finding_count() {
+        0 => Ok(()),
+        count => Err(ExitError::new(ExitReason::Corruption, VerifyError::Corrupt { count })),
+    }
+}
+
+/// Takes the directory's lock without creating or writing it.
+fn acquire_lock(dir: &Path) -> Result<File, ExitError> {
+    let path = dir.join(data_dir::LOCK_FILE);
+    let file = File::open(&path).map_err(|source| match source.kind() {
+        io::ErrorKind::NotFound => {
+            ExitError::new(ExitReason::DataDirectory, VerifyError::NotADataDir(dir.to_owned()))
+        }
+        _ => ExitError::new(ExitReason::DataDirectory, DataDirError::Io { path, source }),
+    })?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => {
+            Err(ExitError::new(ExitReason::DataDirectory, DataDirError::Locked(dir.to_owned())))
+        }
+        Err(TryLockError::Error(source)) => {
+            let path = dir.to_owned();
+            Err(ExitError::new(ExitReason::DataDirectory, DataDirError::Io { path, source }))
+        }
+    }
+}
+
+/// What reads a directory.
+struct Verifier<'a> {
+    dir: &'a Path,
+    scratch: Option<&'a Path>,
+    keys: Keyring,
+    progress: &'a Progress,
+}
+
+impl Verifier<'_> {
+    fn verify(&self, files: BTreeMap<PathBuf, u64>) -> Result<Report, ExitError> {
+        let mut report = Report::new(self.dir, files);
+        if let Err(error) = data_dir::check_identity(self.dir) {
+            report.add(Finding::corrupt_identity(&error));
+        }
+        let state = self.verify_state(&mut report)?;
+        let expectations = match &state {
+            Some(state) => state.expectations.clone(),
+            None => LogExpectations::default(),
+        };
+        let log = self.verify_log(&expectations, &mut report)?;
+        let snapshots = self.verify_snapshots(&mut report)?;
+        consistency::check_groups(state.as_ref(), &log, &snapshots, &mut report);
+        Ok(report)
+    }
+
+    /// Reads the rows, in a copy. None where the database as a whole is unreadable.
+    fn verify_state(&self, report: &mut Report) -> Result<Option<StateInspection>, ExitError> {
+        let state_dir = self.dir.join("state");
+        if !state_dir.is_dir() {
+            report.add_note(
+                "state/ is not there: it is rebuilt from snapshots and log at the next start",
+            );
+            return Ok(None);
+        }
+        let copy = copy_to_temp_dir(&state_dir, self.scratch, self.progress)
+            .context("cannot copy the state database: name a directory with room by --scratch")
+            .or_exit(ExitReason::DataDirectory)?;
+        let config = SledConfig::default();
+        let mut progress = |bytes| self.progress.advance(bytes);
+        let inspection = match inspect_state(copy.path(), &config, &self.keys, &mut progress) {
+            Ok(inspection) => inspection,
+            Err(error) if !is_corruption(&error) => return Err(read_error(error)),
+            Err(error) => {
+                report.add(Finding::corrupt_database(&error));
+                return Ok(None);
+            }
+        };
+        for group in &inspection.groups {
+            if let Err(error) = &group.result {
+                report.add(Finding::corrupt_rows(group.group, error));
+            }
+        }
+        Ok(Some(inspection))
+    }
+
+    fn verify_log(
+        &self,
+        expectations: &LogExpectations,
+        report: &mut Report,
+    ) -> Result<RecoveryReport, ExitError> {
+        let path = self.dir.join("log");
+        let log = match path.is_dir() {
+            true => inspect_log(&path, expectations, &self.keys).map_err(read_error)?,
+            false => RecoveryReport::default(),
+        };
+        self.progress.advance(log.bytes_read);
+        for corruption in &log.corruptions {
+            let groups: Vec<GroupId> = log
+                .corrupt_groups
+                .iter()
+                .filter(|(_, other)| other.path == corruption.path)
+                .map(|(group, _)| *group)
+                .collect();
+            report.add(Finding::corrupt_log(corruption, &groups));
+        }
+        // Groups that lost something without a place that tells it.
+        for (group, corruption) in &log.corrupt_groups {
+            if !log.corruptions.iter().any(|other| other.path == corruption.path) {
+                report.add(Finding::corrupt_log(corruption, &[*group]));
+            }
+        }
+        if let Some(torn_write) = &log.torn_write {
+            let name = torn_write.path.strip_prefix(self.dir).unwrap_or(&torn_write.path).display();
+            report.add_note(&format!(
+                "{name} ends in a write that never finished, at byte {}: it is cut at the next start",
+                torn_write.offset
+            ));
+        }
+        Ok(log)
+    }
+
+    fn verify_snapshots(&self, report: &mut Report) -> Result<Vec<SnapshotReport>, ExitError> {
+        let path = self.dir.join("snapshots");
+        if !path.is_dir() {
+            return Ok(Vec::new());
+        }
+        let mut progress = |bytes| self.progress.advance(bytes);
+        let findings = inspect_snapshots(&path, &self.keys, &mut progress).map_err(read_error)?;
+        for snapshot in &findings {
+            match &snapshot.result {
+                Ok(_) => {}
+                Err(error) if !is_corruption(error) => return Err(read_error(error.clone())),
+                Err(error) => report.add(Finding::corrupt_snapshot(snapshot, error)),
+            }
+        }
+        Ok(findings)
+    }
+}
+
+/// Whether an error tells of the data, and not of what hinders reading it.
+fn is_corruption(error: &Error) -> bool {
+    !matches!(
+        error,
+        Error::UnsupportedVersion { .. } | Error::KeysMissing { .. } | Error::Io { .. }
+    )
+}
+
+fn read_error(error: Error) -> ExitError {
+    let hint = match error {
+        Error::KeysMissing { .. } => "cannot read what is sealed: name its keys by --key-dir",
+        _ => "cannot read the data",
+    };
+    ExitError::new(ExitReason::DataDirectory, anyhow::Error::new(error).context(hint))
+}
+
+/// A copy of a directory of files that goes when it is dropped.
+fn copy_to_temp_dir(
+    from: &Path,
+    scratch: Option<&Path>,
+    progress: &Progress,
+) -> io::Result<tempfile::TempDir> {
+    let temp_dir = match scratch {
+        Some(scratch) => tempfile::tempdir_in(scratch)?,
+        None => tempfile::tempdir()?,
+    };
+    let mut dirs = vec![PathBuf::new()];
+    while let Some(current) = dirs.pop() {
+        for entry in fs::read_dir(from.join(&current))? {
+            let entry = entry?;
+            let name = current.join(entry.file_name());
+            if entry.file_type()?.is_dir() {
+                fs::create_dir(temp_dir.path().join(&name))?;
+                dirs.push(name);
+            } else {
+                progress.advance(fs::copy(entry.path(), temp_dir.path().join(&name))?);
+            }
+        }
+    }
+    Ok(temp_dir)
+}

@@ -1,0 +1,161 @@
+//! Renews this node's certificate long before it ends, where the cluster has the authority that signs nodes in its care.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use anyhow::{Context as _, ensure};
+use heliograph_contracts::entities::Entities;
+use heliograph_transport::{NodeId, identity::node_dns_name};
+use rustls::{RootCertStore, crypto::ring::default_provider, server::WebPkiClientVerifier};
+use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    clock::{self, SECS_PER_DAY},
+    config::Config,
+    frontends::ClusterCa,
+    fs_util::{self, FileMode},
+    pki::{
+        ca::{self, CertifiedKeyPem, LEAF_VALIDITY_DAYS, Validity},
+        certificate,
+        cluster_file::ClusterFile,
+    },
+};
+
+/// In the data directory: the certificate that the node signed for itself, and its key.
+const RENEWED_CERT_FILE: &str = "node.pem";
+/// With less than a third of its time left a certificate is renewed: months remain to mend what keeps that from happening.
+const RENEWAL_WINDOW_SECS: u64 = LEAF_VALIDITY_DAYS / 3 * SECS_PER_DAY;
+/// How often it is looked at, beside whenever the authority changes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Between two looks for the cluster.
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// For a question to the cluster.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The files of this node's certificate and of its key: those that the configuration names or, if peers believe that and it
+/// is good for longer, what the node signed for itself.
+pub(super) fn peer_certificate_files(config: &Config) -> [PathBuf; 2] {
+    let peer = &config.peer;
+    let renewed_path = config.node.data_dir.join(RENEWED_CERT_FILE);
+    let prefers_renewed = || {
+        let (renewed_pem, configured_pem) =
+            (fs::read(&renewed_path).ok()?, fs::read(&peer.certificate_file).ok()?);
+        let expiries = (
+            certificate::earliest_expiry(&renewed_pem).ok()?,
+            certificate::earliest_expiry(&configured_pem).ok()?,
+        );
+        Some(expiries.0 > expiries.1 && is_trusted(&renewed_pem, &fs::read(&peer.ca_file).ok()?))
+    };
+    match prefers_renewed() {
+        Some(true) => [renewed_path.clone(), renewed_path],
+        _ => [peer.certificate_file.clone(), peer.private_key_file.clone()],
+    }
+}
+
+/// Ends once certificates are to be read again: this node has signed itself one, the one it had is not good any more, or
+/// somebody has put other files in their place.
+pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
+    let mut watch = loop {
+        match entities.watch(&ClusterCa::entity_id()) {
+            Ok(watch) => break watch,
+            Err(_) => sleep(WATCH_RETRY_DELAY).await,
+        }
+    };
+    let initial_mtimes = certificate_mtimes(config);
+    loop {
+        // Whether it changed or not.
+        let _ = timeout(CHECK_INTERVAL, watch.changed()).await;
+        if certificate_mtimes(config) != initial_mtimes {
+            return;
+        }
+        let (current, _) = &initial_mtimes[0];
+        match renew_if_due(config, current, entities).await {
+            Ok(true) => return,
+            Ok(false) => {}
+            Err(error) => {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "cannot renew this node's certificate"
+                );
+            }
+        }
+    }
+}
+
+/// The files that are read, the node's own certificate first, and since when they are as they are.
+fn certificate_mtimes(config: &Config) -> Vec<(PathBuf, Option<SystemTime>)> {
+    let [certificate, key] = peer_certificate_files(config);
+    let client = [&config.client.certificate_file, &config.client.private_key_file];
+    let files = [certificate, key, config.peer.ca_file.clone()].into_iter();
+    let files = files.chain(client.into_iter().flatten().cloned());
+    let mtime = |path: &PathBuf| fs::metadata(path).and_then(|file| file.modified()).ok();
+    files.map(|path| (path.clone(), mtime(&path))).collect()
+}
+
+/// Answers whether there is another one than `current`.
+async fn renew_if_due(
+    config: &Config,
+    current: &Path,
+    entities: &Entities,
+) -> anyhow::Result<bool> {
+    let current = fs::read(current)?;
+    let not_after = certificate::earliest_expiry(&current)?;
+    let now = clock::since_epoch();
+    if not_after.saturating_sub(now.as_secs()) > RENEWAL_WINDOW_SECS {
+        return Ok(false);
+    }
+    let entity_id = ClusterCa::entity_id();
+    let stored_ca =
+        entities.read(&entity_id, Instant::now() + REQUEST_TIMEOUT, ClusterCa::load).await;
+    let Some(ClusterCa { certificate, key }) = stored_ca.context("the cluster does not answer")?
+    else {
+        return Ok(false);
+    };
+    // As long as the present one has been: peers whose clocks are right believe it also where this one is ahead.
+    let not_before = certificate::not_before(&current)?.min(now.as_secs());
+    let days = LEAF_VALIDITY_DAYS + (now.as_secs() - not_before) / SECS_PER_DAY;
+    let validity = Validity { start: Duration::from_secs(not_before), days };
+    let name = node_dns_name(NodeId(config.node.id), ClusterFile::from(config).cluster_id);
+    let signed = ca::CertificateAuthority::load(&CertifiedKeyPem { certificate, key })
+        .and_then(|ca| ca.sign_node(name, validity))
+        .context("the authority in the cluster's care cannot be used")?;
+    // Of an authority that ends soon itself.
+    if certificate::earliest_expiry(signed.certificate.as_bytes())? < not_after + SECS_PER_DAY {
+        return Ok(false);
+    }
+    let bundle = signed.certificate + &signed.key;
+    ensure!(
+        is_trusted(bundle.as_bytes(), &fs::read(&config.peer.ca_file)?),
+        "`peer.ca-file` does not have the authority that is in the cluster's care"
+    );
+    fs_util::write_atomic(
+        &config.node.data_dir.join(RENEWED_CERT_FILE),
+        bundle.as_bytes(),
+        FileMode::Private,
+    )?;
+    tracing::info!("this node has renewed its certificate");
+    Ok(true)
+}
+
+/// Whether who believes the authorities in `roots` believes a certificate now; both PEM.
+fn is_trusted(certificate: &[u8], roots: &[u8]) -> bool {
+    let verify = || {
+        let mut store = RootCertStore::empty();
+        for root in CertificateDer::pem_slice_iter(roots) {
+            store.add(root.ok()?).ok()?;
+        }
+        let verifier = WebPkiClientVerifier::builder_with_provider(
+            Arc::new(store),
+            Arc::new(default_provider()),
+        );
+        let certificate = CertificateDer::from_pem_slice(certificate).ok()?;
+        let now = UnixTime::since_unix_epoch(clock::since_epoch());
+        verifier.build().ok()?.verify_client_cert(&certificate, &[], now).ok()
+    };
+    verify().is_some()
+}

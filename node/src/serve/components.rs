@@ -1,0 +1,373 @@
+//! Opens what a node is made of, each with its own way to fail.
+
+use std::{fs, io::ErrorKind, panic, path::Path, sync::Arc, thread, time::Duration};
+
+use anyhow::Context as _;
+use heliograph_cluster::{self as cluster, Stores};
+use heliograph_contracts::{Env, JoinToken};
+use heliograph_server::{self as server, ListenerConfig, PemSource, Security, TlsConfig};
+use heliograph_storage::{
+    Error as StorageError, FileBlobStore, FileSnapshots, Keyring, RecoveryReport, SegmentLog,
+    SegmentLogConfig, SledConfig, SledStore, StateOpenOutcome, log_expectations,
+};
+use heliograph_transport::{
+    Capabilities, NodeId,
+    identity::Identity,
+    quic::{BindError, QuicConfig, QuicLimits, QuicNetwork},
+};
+
+use super::certificate_renewal;
+use crate::{
+    config::{ClientTls, Config, StorageSection},
+    data_dir::{DataDir, DataDirOwner},
+    exit::{ExitError, ExitReason, OrExit as _},
+    frontends::{self, AcmeFrontend},
+    pki::cluster_file::ClusterFile,
+};
+
+/// Checks the files that the configuration names, as far as that goes without serving.
+pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
+    load_identity(config)?;
+    load_join_token(config)?;
+    frontends::validate_config(config)
+}
+
+/// Reads this node's identity and checks that it is this node's.
+pub(crate) fn load_identity(config: &Config) -> Result<Identity, ExitError> {
+    let read = |key: &str, path: &Path| {
+        fs::read(path)
+            .with_context(|| format!("`{key}`: cannot read {}", path.display()))
+            .or_exit(ExitReason::Configuration)
+    };
+    let peer = &config.peer;
+    let [chain, key] = certificate_renewal::peer_certificate_files(config);
+    let chain = read("peer.certificate-file", &chain)?;
+    let key = read("peer.private-key-file", &key)?;
+    let roots = read("peer.ca-file", &peer.ca_file)?;
+    let cluster_file = ClusterFile::from(config);
+    Identity::from_pem(&chain, &key, &roots)
+        .and_then(|identity| {
+            identity.verify_node(NodeId(config.node.id), cluster_file.cluster_id)?;
+            Ok(identity)
+        })
+        .context("`peer.certificate-file`, `peer.private-key-file`, `peer.ca-file`")
+        .or_exit(ExitReason::Configuration)
+}
+
+/// Opens the data directory.
+pub(crate) fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
+    let owner =
+        DataDirOwner { node: config.node.id, cluster_id: ClusterFile::from(config).cluster_id };
+    DataDir::open(&config.node.data_dir, owner).or_exit(ExitReason::DataDirectory)
+}
+
+/// Opens the stores. Blocks, for long where there is much to read.
+pub(crate) fn open_stores(config: &StorageSection, dir: &DataDir) -> Result<Stores, ExitError> {
+    let keys = open_keyring(&config.key_dir.clone().unwrap_or_else(|| dir.keys_dir()))?;
+    let snapshots = FileSnapshots::open_encrypted(&dir.snapshots_dir(), keys.clone())
+        .context("cannot open the snapshot files")
+        .or_exit(ExitReason::DataDirectory)?;
+    let blobs = FileBlobStore::open(&dir.blobs_dir())
+        .context("cannot open the pieces of blobs")
+        .or_exit(ExitReason::DataDirectory)?;
+    let mut salt = [0; 8];
+    getrandom::fill(&mut salt).context("the operating system gives no randomness")?;
+    let mut log = SegmentLogConfig::new(dir.log_dir(), u64::from_le_bytes(salt));
+    log.keys = keys.clone();
+    log.segment_bytes = config.log_segment_size.bytes();
+    let (state, log, report) = open_state_and_log(config, dir, log, &keys)?;
+    tracing::info!(
+        segments = report.segments,
+        records = report.records,
+        outlined = report.indexed_segments,
+        bytes = report.bytes_read,
+        epoch = report.epoch,
+        torn = report.torn_write.is_some(),
+        "log opened"
+    );
+    for corruption in &report.corruptions {
+        tracing::error!(
+            path = %corruption.path.display(),
+            offset = corruption.offset,
+            reason = corruption.reason,
+            "the log is damaged: replicas that lost something do not vote; check this disk"
+        );
+    }
+    let (log, snapshots, blobs) = (Arc::new(log), Arc::new(snapshots), Arc::new(blobs));
+    Ok(Stores { log, state, snapshots, blobs, keys })
+}
+
+/// Opens rows and log at the same time: either may have much to read. The log is written to once
+/// the rows have said what it must hold.
+fn open_state_and_log(
+    config: &StorageSection,
+    dir: &DataDir,
+    log: SegmentLogConfig,
+    keys: &Keyring,
+) -> Result<(Arc<SledStore>, SegmentLog, RecoveryReport), ExitError> {
+    let mut state = None;
+    let result = thread::scope(|scope| -> Result<_, ExitError> {
+        let state_thread = thread::Builder::new().name("state-open".into());
+        let state_thread = state_thread.spawn_scoped(scope, || open_state(config, dir, keys));
+        let state_thread =
+            state_thread.context("cannot start a thread").or_exit(ExitReason::DataDirectory)?;
+        let result = SegmentLog::open_with_expectations(log, || {
+            let state_result =
+                state_thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
+            let expectations = match &state_result {
+                Ok(state_result) => log_expectations(&**state_result),
+                Err(_) => Err(StorageError::Closed),
+            };
+            state = Some(state_result);
+            expectations
+        });
+        Ok(result)
+    })?;
+    // Why the rows did not open comes before that the log was not opened for it.
+    let state = state.transpose()?;
+    let (log, report) = result.context("cannot open the log").or_exit(ExitReason::DataDirectory)?;
+    let state =
+        state.context("the log did not ask for the rows").or_exit(ExitReason::DataDirectory)?;
+    Ok((state, log, report))
+}
+
+fn open_state(
+    config: &StorageSection,
+    dir: &DataDir,
+    keys: &Keyring,
+) -> Result<Arc<SledStore>, ExitError> {
+    let cache_bytes = config.state_cache_size.bytes();
+    let sled = SledConfig { cache_bytes, ..SledConfig::default() };
+    let (state, outcome) = SledStore::open_encrypted(&dir.state_dir(), sled, keys)
+        .context("cannot open the state database")
+        .or_exit(ExitReason::DataDirectory)?;
+    if let StateOpenOutcome::Rebuilt { moved_to } = outcome {
+        tracing::warn!(
+            moved_to = %moved_to.display(),
+            "the state database was unreadable: it is rebuilt from snapshots and log"
+        );
+    }
+    Ok(state)
+}
+
+/// Opens the storage keys of a stopped node, to read; nothing in the directory changes.
+pub(crate) fn open_keyring_read_only(dir: &Path) -> Result<Keyring, ExitError> {
+    Keyring::inspect(dir, Box::new(fill_random))
+        .context("cannot read the storage keys")
+        .or_exit(ExitReason::DataDirectory)
+}
+
+fn fill_random(bytes: &mut [u8]) {
+    getrandom::fill(bytes).expect("the operating system gives randomness after boot");
+}
+
+/// Opens the storage keys in a directory, and draws one for this life of the process.
+pub(crate) fn open_keyring(dir: &Path) -> Result<Keyring, ExitError> {
+    let now_ms = Env::system().clock.wall_ms();
+    Keyring::open(dir, Box::new(fill_random), now_ms)
+        .context("cannot open the storage keys")
+        .or_exit(ExitReason::DataDirectory)
+}
+
+/// Whether an address may be free a little later, or this machine's only then: as networks come up after a power cut.
+pub(super) fn is_transient_bind_error(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable)
+}
+
+/// Binds the node's address for peers.
+pub(super) fn bind_network(config: &Config, dir: &DataDir) -> Result<Arc<QuicNetwork>, ExitError> {
+    let listen = config.peer.listen;
+    let quic = QuicConfig {
+        node: NodeId(config.node.id),
+        cluster_id: ClusterFile::from(config).cluster_id,
+        incarnation: dir.incarnation(),
+        listen,
+        identity: load_identity(config)?,
+        limits: QuicLimits::default(),
+        capabilities: Capabilities::new(Env::system().random_u64(), cluster::SUPPORTED_FEATURES),
+    };
+    QuicNetwork::bind(quic).map_err(|error| {
+        let reason = match &error {
+            BindError::Socket { source, .. } if is_transient_bind_error(source.kind()) => {
+                ExitReason::AddressInUse
+            }
+            _ => ExitReason::Configuration,
+        };
+        let context = format!("`peer.listen`: cannot listen on {listen} (UDP and TCP)");
+        ExitError::new(reason, anyhow::Error::new(error).context(context))
+    })
+}
+
+/// The token with which this node joins, while there is one.
+fn load_join_token(config: &Config) -> Result<Option<JoinToken>, ExitError> {
+    let Some(path) = &config.node.join_token_file else { return Ok(None) };
+    let text = match fs::read_to_string(path) {
+        Ok(text) => text,
+        // It was checked that a node has it which could not be here without.
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            tracing::info!(path = %path.display(), "there is no token to join with: going on without");
+            return Ok(None);
+        }
+        Err(error) => return Err(ExitError::new(ExitReason::Configuration, error)),
+    };
+    text.parse()
+        .map(Some)
+        .map_err(anyhow::Error::new)
+        .with_context(|| format!("`node.join-token-file`: {}", path.display()))
+        .or_exit(ExitReason::Configuration)
+}
+
+/// What the cluster is told.
+pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitError> {
+    let cluster_id = ClusterFile::from(config).cluster_id;
+    let members = config.cluster.members.iter().map(|member| cluster::InitialMember {
+        id: NodeId(member.id),
+        address: member.address.clone(),
+        zone: member.zone.clone(),
+    });
+    let members = members.collect();
+    let mut cluster = cluster::Config::new(NodeId(config.node.id), cluster_id, members);
+    cluster.shards = config.cluster.shards;
+    cluster.replicas = config.cluster.replicas;
+    cluster.settings = config.initial_settings();
+    cluster.join_token = load_join_token(config)?;
+    cluster.replace_after = config.cluster.replace_after;
+    cluster.client_url.clone_from(&config.client.websocket_url);
+    cluster.key_epoch = config.storage.key_epoch;
+    cluster.min_free_disk_bytes = config.storage.disk_free_min.bytes();
+    cluster.scrub.interval = config.storage.scrub_interval;
+    cluster.scrub.bytes_per_second = config.storage.scrub_rate.bytes();
+    cluster.checkpoint.max_age = config.storage.checkpoint_age;
+    cluster.checkpoint.max_snapshot_age = config.storage.snapshot_age;
+    cluster.checkpoint.snapshot_log_bytes = config.storage.snapshot_log_size.bytes();
+    Ok(cluster)
+}
+
+/// Where the node is to be spoken to, and with which limits.
+pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> server::ServerConfig {
+    let client = &config.client;
+    let mut client_listener = ListenerConfig::new(client.listen, client_security(config, acme));
+    client_listener.limits.max_connections = client.connections_max;
+    client_listener.limits.frontend_cpu_percent = client.frontend_cpu_share;
+    if let Some(size) = client.memory_max {
+        client_listener.limits.max_memory_bytes =
+            usize::try_from(size.bytes()).unwrap_or(usize::MAX);
+    }
+    client_listener.limits.drain_timeout =
+        ShutdownBudget::new(config.shutdown.deadline).request_drain;
+    client_listener.trusted_proxies.clone_from(&client.trusted_proxies);
+    let admin_listener = config.admin.token_file.as_ref();
+    let admin_listener = admin_listener
+        .map(|_| ListenerConfig::internal(config.admin.listen, admin_security(config, acme)));
+    server::ServerConfig {
+        client: client_listener,
+        admin: admin_listener,
+        health: config.health.listen,
+    }
+}
+
+/// Operators never speak plain text off this machine.
+pub(super) fn admin_security(config: &Config, acme: Option<&AcmeFrontend>) -> Security {
+    match client_security(config, acme) {
+        _ if config.admin.listen.ip().is_loopback() => Security::Plaintext,
+        // Operators get in also while clients have no certificate yet.
+        Security::Plaintext | Security::Acme(_) => {
+            let [certificate, key] =
+                certificate_renewal::peer_certificate_files(config).map(PemSource::File);
+            Security::Tls(TlsConfig { certificate, key })
+        }
+        tls => tls,
+    }
+}
+
+/// What each step of a clean shutdown may take of its deadline. Together three quarters: the rest
+/// is for closing handshakes and the last checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ShutdownBudget {
+    /// Moving leaderships: milliseconds, unless the heirs lag.
+    pub(super) leadership_transfer: Duration,
+    /// Until proxies have noticed: as long as the next, at the same time.
+    pub(super) readiness_propagation: Duration,
+    /// Sending WebSockets away in turn: 50,000 of them at the default deadline make 10,000 a
+    /// second on all other nodes together.
+    pub(super) connection_drain: Duration,
+    /// Finishing requests under way.
+    pub(super) request_drain: Duration,
+    /// Leaderships that came late, and last acknowledgements.
+    pub(super) node_shutdown: Duration,
+}
+
+impl ShutdownBudget {
+    pub(super) fn new(deadline: Duration) -> Self {
+        Self {
+            leadership_transfer: deadline / 8,
+            readiness_propagation: deadline / 4,
+            connection_drain: deadline / 4,
+            request_drain: deadline / 4,
+            node_shutdown: deadline / 16,
+        }
+    }
+}
+
+/// The certificate of the client port, or none on loopback.
+pub(super) fn client_security(config: &Config, acme: Option<&AcmeFrontend>) -> Security {
+    let client = &config.client;
+    if let Some(acme) = acme {
+        return Security::Acme(acme.cert_resolver());
+    }
+    match (client.tls, &client.certificate_file, &client.private_key_file) {
+        (ClientTls::Required, Some(certificate), Some(key)) => Security::Tls(TlsConfig {
+            certificate: PemSource::File(certificate.clone()),
+            key: PemSource::File(key.clone()),
+        }),
+        (ClientTls::Required, ..) => unreachable!("the configuration was checked"),
+        (ClientTls::Off, ..) => Security::Plaintext,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admin_security_for(extra: &str, listen: &str) -> Security {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["n.crt", "n.key", "ca.crt", "s.crt", "s.key"] {
+            std::fs::write(dir.path().join(name), "").unwrap();
+        }
+        std::fs::write(dir.path().join("token"), "0123456789abcdef".repeat(2)).unwrap();
+        let path = dir.path().join("heliograph.toml");
+        let text = format!(
+            "[node]\nid = 1\ndata-dir = \"data\"\n\
+             [cluster]\nid = \"{}\"\nreplicas = 1\n\
+             members = [{{ id = 1, address = \"a:7400\" }}]\n\
+             [peer]\ncertificate-file = \"n.crt\"\nprivate-key-file = \"n.key\"\n\
+             ca-file = \"ca.crt\"\n[client]\n{extra}\n\
+             [admin]\nlisten = \"{listen}\"\ntoken-file = \"token\"\n",
+            "00".repeat(16)
+        );
+        std::fs::write(&path, text).unwrap();
+        let config = crate::config::load(&path, []).unwrap();
+        admin_security(&config, None)
+    }
+
+    fn certificate_file_name(security: &Security) -> Option<String> {
+        let Security::Tls(TlsConfig { certificate: PemSource::File(path), .. }) = security else {
+            return None;
+        };
+        Some(path.file_name()?.to_str()?.to_owned())
+    }
+
+    #[test]
+    fn admin_port_uses_tls_unless_on_loopback() {
+        let with_tls = "certificate-file = \"s.crt\"\nprivate-key-file = \"s.key\"";
+        let without_tls = "listen = \"127.0.0.1:1\"\ntls = \"off\"";
+        for extra in [with_tls, without_tls] {
+            for loopback in ["127.0.0.1:7401", "[::1]:7401"] {
+                assert!(matches!(admin_security_for(extra, loopback), Security::Plaintext));
+            }
+        }
+        let name = |extra| certificate_file_name(&admin_security_for(extra, "0.0.0.0:7401"));
+        assert_eq!(name(with_tls).as_deref(), Some("s.crt"));
+        assert_eq!(name(without_tls).as_deref(), Some("n.crt"), "the node's own");
+    }
+}

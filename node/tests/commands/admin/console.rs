@@ -1,0 +1,33 @@
+//! The operators' console at the admin port, in a real browser, as whoever is woken by an alert sees it.
+
+use std::path::Path;
+
+use crate::{
+    interop::run_script,
+    support::{self, DevCluster, utf8},
+};
+
+#[test]
+fn console_shows_problems_and_remedies_in_browser() {
+    if !support::is_installed("chromium") {
+        eprintln!("skipped: there is no chromium");
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 3);
+    dev.wait_until_ready();
+    // The console names settings as the command does that changes them.
+    let listed =
+        support::heliograph(&["cluster", "settings", "--data-dir", dir.path().to_str().unwrap()]);
+    let listed = utf8(&listed.stdout);
+    let names: Vec<_> =
+        listed.lines().skip(1).filter_map(|line| line.split_whitespace().next()).collect();
+    assert!(names.contains(&"message-size"), "{listed}");
+
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/admin/files");
+    let cluster = dir.path().join("cluster.json");
+    let args = [page, cluster.to_str().unwrap(), &names.join(",")];
+    let packages = "node_modules/playwright-core";
+    let output = run_script("node", "console.mjs", packages, &args, Path::new(""));
+    assert!(output.is_none_or(|output| output == "they know what to do"));
+}

@@ -1,0 +1,456 @@
+//! All that clients say to a gateway, with a mark in each part of it.
+
+use std::{
+    io::{Read as _, Write as _},
+    net::{TcpListener, TcpStream},
+    time::Duration,
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use serde_json::{Value, json};
+use tokio_tungstenite::tungstenite::{self, Message, WebSocket, client::IntoClientRequest as _};
+
+use super::canary::{Canaries, Retention};
+use crate::support::{self, DevNode, HttpClient};
+
+/// More than fits into a row.
+const LARGE_CONTENT_BYTES: usize = 100 << 10;
+
+/// A device at a node.
+pub(super) struct TestDevice {
+    pub(super) id: String,
+    pub(super) key: String,
+    client: HttpClient,
+    /// What it takes back in the end: its id, and for whom it was.
+    sent: Vec<(String, String)>,
+}
+
+impl TestDevice {
+    fn new(node: &DevNode, canaries: &mut Canaries, [id, public, key]: [&'static str; 3]) -> Self {
+        let (id, client) = (canaries.add(id, Retention::Device), HttpClient::new(&node.url));
+        // Any 32 bytes may be a key of X25519.
+        let public = canaries.add(public, Retention::Device);
+        let body = json!({"device_id": id, "public_key": STANDARD.encode(public)});
+        let response = support::eventually(30, || {
+            client
+                .post("/api/v1/auth/register", "", &body.to_string())
+                .filter(|(status, _)| *status == 200)
+                .ok_or("not registered")
+        });
+        let api_key = response.1["api_key"].as_str().unwrap().to_owned();
+        canaries.insert(key, Retention::Never, &api_key);
+        Self { id, key: api_key, client, sent: Vec::new() }
+    }
+
+    /// A call that answers this status.
+    fn call(&self, expected: u16, method: &str, path: &str, body: &Value) -> Value {
+        support::eventually(60, || {
+            let body = if body.is_null() { String::new() } else { body.to_string() };
+            match self.client.request(method, path, &self.key, &body) {
+                Some((status, response)) if status == expected => Ok(response),
+                other => Err((method.to_owned(), path.to_owned(), other)),
+            }
+        })
+    }
+
+    fn post(&self, expected: u16, path: &str, body: &Value) -> Value {
+        self.call(expected, "POST", path, body)
+    }
+
+    /// Takes back what was for nobody, and files that nobody has heard of.
+    pub(super) fn cancel_sent(&self) {
+        for (id, recipient) in &self.sent {
+            let (id, recipient) = (percent_encode(id), percent_encode(recipient));
+            let path = format!("/api/v1/messages/{id}?recipient_id={recipient}");
+            assert_eq!(self.call(200, "DELETE", &path, &Value::Null)["status"], "cancelled");
+        }
+    }
+
+    /// Acknowledges all that waits, and sleeps for good.
+    pub(super) fn ack_all(&self) {
+        self.call(200, "DELETE", "/api/v1/push", &Value::Null);
+        let path = format!("/api/v1/messages/receive/{}", percent_encode(&self.id));
+        support::eventually(60, || {
+            let pending = self.call(200, "GET", &path, &Value::Null);
+            let messages = pending.as_array().unwrap();
+            let seq =
+                |message: &Value| json!({"priority": message["priority"], "seq": message["seq"]});
+            let seqs: Vec<Value> = messages.iter().map(seq).collect();
+            if messages.is_empty() {
+                return Ok(());
+            }
+            self.post(200, "/api/v1/messages/acknowledge", &json!({"seqs": seqs}));
+            Err(messages.len())
+        });
+    }
+}
+
+/// A part of a path as clients write it.
+fn percent_encode(text: &str) -> String {
+    text.replace('é', "%C3%A9")
+}
+
+/// Says all of it. What it leaves waits for whoever is answered; the last one hears what became of it.
+pub(super) fn run_workload(
+    nodes: &[DevNode],
+    token: &str,
+    canaries: &mut Canaries,
+) -> [TestDevice; 3] {
+    let mut alice =
+        TestDevice::new(&nodes[0], canaries, ["alice", "alice's public key", "alice's API key"]);
+    let bob = TestDevice::new(&nodes[1], canaries, ["bob", "bob's public key", "bob's API key"]);
+    let carol =
+        TestDevice::new(&nodes[2], canaries, ["carol", "carol's public key", "carol's API key"]);
+    exercise_push(&alice, &carol, canaries);
+    exercise_contacts(&bob, &carol, canaries);
+    exercise_registration(&nodes[1], token, canaries);
+    exercise_recovery_and_linking(&nodes[2], canaries);
+    exercise_invalid_requests(&alice, canaries);
+    exercise_websockets(&alice, &bob, &carol, canaries);
+    exercise_sse(&bob);
+    exercise_messages(&mut alice, &bob, canaries);
+    exercise_files(&mut alice, &bob, canaries);
+    [bob, carol, alice]
+}
+
+fn message_body(to: &str, id: &str, content: &str) -> Value {
+    json!({"recipient_id": to, "message_id": id, "content": STANDARD.encode(content)})
+}
+
+fn exercise_messages(alice: &mut TestDevice, bob: &TestDevice, canaries: &mut Canaries) {
+    let id = canaries.add("message id", Retention::Message);
+    let content = canaries.add("content", Retention::Message);
+    let mut sent = message_body(&bob.id, &id, &content);
+    sent["caption"] = canaries.add("field of a message", Retention::Message).into();
+    sent["receipt"] = true.into();
+    let send = "/api/v1/messages/send";
+    alice.post(202, send, &sent);
+    assert_eq!(alice.post(202, send, &sent)["duplicate"], true);
+    let other = canaries.add("content of a conflict", Retention::Transient);
+    alice.post(409, send, &message_body(&bob.id, &id, &other));
+    let status_path = format!(
+        "/api/v1/messages/{}/status?recipient_id={}",
+        percent_encode(&id),
+        percent_encode(&bob.id)
+    );
+    assert_eq!(alice.call(200, "GET", &status_path, &Value::Null)["status"], "queued");
+
+    let large =
+        canaries.add("large content", Retention::Message) + &"0".repeat(LARGE_CONTENT_BYTES);
+    alice.post(202, send, &message_body(&bob.id, "large", &large));
+
+    // Nobody has this id.
+    let unregistered_id = canaries.add("id of nobody", Retention::Never);
+    let content = canaries.add("content for nobody", Retention::Message);
+    alice.post(202, send, &message_body(&unregistered_id, "lost", &content));
+    alice.sent.push(("lost".to_owned(), unregistered_id));
+}
+
+fn exercise_files(alice: &mut TestDevice, bob: &TestDevice, canaries: &mut Canaries) {
+    let mut data =
+        |name| STANDARD.encode(canaries.add(name, Retention::Message) + &"0".repeat(9_000));
+    let (single, first, last) = (data("file"), data("first chunk"), data("last chunk"));
+    let id = canaries.add("upload id", Retention::Message);
+    let mut file = json!({
+        "recipient_id": bob.id, "file_data": single, "message_id": id,
+        "file_name": canaries.add("file name", Retention::Message),
+        "mime_type": canaries.add("media type", Retention::Message),
+    });
+    let sent = alice.post(202, "/api/v1/files/send", &file);
+    let path = format!("/api/v1/files/{}", sent["file_id"].as_str().unwrap());
+    assert!(bob.call(200, "GET", &path, &Value::Null).as_str().unwrap().ends_with("000"));
+    alice.sent.push((id, bob.id.clone()));
+
+    let id = canaries.add("id of chunks", Retention::Message);
+    let name = canaries.add("name of chunks", Retention::Message);
+    for (index, data) in [first, last].into_iter().enumerate() {
+        file = json!({
+            "message_id": id, "chunk_index": index, "total_chunks": 2, "chunk_data": data,
+            "file_name": name,
+        });
+        alice.post(200, "/api/v1/files/chunk", &file);
+    }
+    // Whoever gets a message under the same id gets the file.
+    let reader = canaries.add("reader without a key", Retention::Message);
+    alice.post(202, "/api/v1/messages/send", &message_body(&reader, &id, "a film"));
+    alice.sent.push((id, reader));
+}
+
+/// Wakes a phone by a push service on this machine.
+fn exercise_push(alice: &TestDevice, carol: &TestDevice, canaries: &mut Canaries) {
+    // Those of RFC 8291, section 5.
+    let key =
+        "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4";
+    let secret = "BTBZMqHH6r4Tts7J_aSIgg";
+    canaries.insert("push key", Retention::Never, key);
+    canaries.insert("push secret", Retention::Never, secret);
+    let path = canaries.add_ascii("address at the push service", Retention::Message);
+    let service = TcpListener::bind("127.0.0.1:0").unwrap();
+    // As long as real ones, which do not fit into a page of rows.
+    let endpoint = format!("http://{}/{path}{}", service.local_addr().unwrap(), "0".repeat(250));
+    let body = json!({"endpoint": endpoint, "keys": {"p256dh": key, "auth": secret}});
+    carol.call(200, "PUT", "/api/v1/push", &body);
+    assert_eq!(carol.call(200, "GET", "/api/v1/push", &Value::Null)["endpoint"], endpoint);
+    let content = canaries.add("content that wakes", Retention::Message);
+    alice.post(202, "/api/v1/messages/send", &message_body(&carol.id, "wake up", &content));
+    service.set_nonblocking(true).unwrap();
+    let (mut stream, _) = support::eventually(60, || service.accept());
+    stream.set_nonblocking(false).unwrap();
+    let mut request = [0; 4096];
+    let length = stream.read(&mut request).unwrap();
+    assert!(String::from_utf8_lossy(&request[..length]).contains(&path));
+    stream.write_all(b"HTTP/1.1 201 Created\r\ncontent-length: 0\r\n\r\n").unwrap();
+}
+
+fn exercise_contacts(bob: &TestDevice, carol: &TestDevice, canaries: &mut Canaries) {
+    let contact_path = |id: &str| format!("/api/v1/contacts/{}", percent_encode(id));
+    let friend = contact_path(&canaries.add("friend", Retention::Never));
+    bob.call(200, "PUT", &friend, &json!({"state": "approved"}));
+    assert_eq!(bob.call(200, "GET", &friend, &Value::Null)["state"], "approved");
+    bob.call(200, "PUT", &contact_path(&carol.id), &json!({"state": "blocked"}));
+    let content = canaries.add("content that is not accepted", Retention::Transient);
+    carol.post(403, "/api/v1/messages/send", &message_body(&bob.id, "refused", &content));
+}
+
+fn exercise_registration(node: &DevNode, token: &str, canaries: &mut Canaries) {
+    let (admin, client) = (HttpClient::new(&node.admin_url), HttpClient::new(&node.url));
+    let note = canaries.add("note of an invitation", Retention::Device);
+    let invitation = json!({"seconds": 600, "note": note}).to_string();
+    let (_, invited) = admin.post("/admin/v1/invitations", token, &invitation).unwrap();
+    let invitation = invited["token"].as_str().unwrap();
+    canaries.insert("invitation", Retention::Never, invitation);
+    let path = format!("/invited/{invitation}/api/v1/auth/register");
+    let id = canaries.add("dora", Retention::Device);
+    let register = |key: &str, extra: Value| {
+        let mut body = json!({"device_id": id, "public_key": STANDARD.encode(key)});
+        body.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+        client.post(&path, "", &body.to_string()).unwrap()
+    };
+    let key = canaries.add("dora's public key", Retention::Transient);
+    let challenge_path = format!("/api/v1/auth/challenge?device_id={}", percent_encode(&id));
+    let (_, challenge) = client.get(&challenge_path, "").unwrap();
+    let challenge = challenge["challenge"].as_str().unwrap();
+    canaries.insert("challenge", Retention::Never, challenge);
+    let signature = canaries.add("signature", Retention::Never);
+    let signed = json!({"signature": STANDARD.encode(signature), "challenge": challenge});
+    assert_eq!(register(&key, signed).0, 401);
+    let (_, registered) = register(&key, json!({}));
+    let old = registered["api_key"].as_str().unwrap();
+    canaries.insert("dora's API key", Retention::Never, old);
+    let (_, rotated) = client.post("/api/v1/auth/rotate", old, "").unwrap();
+    canaries.insert("dora's next API key", Retention::Never, rotated["api_key"].as_str().unwrap());
+
+    // Her next phone, which an operator lets in.
+    let next = canaries.add("dora's next public key", Retention::Device);
+    let (status, conflict) = register(&next, json!({}));
+    assert_eq!(status, 409, "{conflict}");
+    let release = json!({"code": conflict["release_code"], "device": id}).to_string();
+    let (status, released) = admin.post("/admin/v1/devices/release", token, &release).unwrap();
+    assert_eq!(status, 200, "{released}");
+}
+
+/// Somebody gets a lost phone's id back by a recovery code, and links a tablet with the new one.
+fn exercise_recovery_and_linking(node: &DevNode, canaries: &mut Canaries) {
+    let client = HttpClient::new(&node.url);
+    // A call with the proof of the key of this seed.
+    let signed_request = |(id, seed): (&str, u8), method, path, key: &Value, mut body: Value| {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap();
+        let challenge = format!("/api/v1/auth/challenge?device_id={}", percent_encode(id));
+        let (_, challenge) = client.get(&challenge, "").unwrap();
+        let signature = pair.sign(challenge["text"].as_str().unwrap().as_bytes());
+        body["device_id"] = id.into();
+        body["public_key"] = STANDARD.encode(pair.public_key()).into();
+        body["signature"] = STANDARD.encode(signature).into();
+        body["challenge"] = challenge["challenge"].clone();
+        let key = key["api_key"].as_str().unwrap_or_default();
+        let (status, response) = client.request(method, path, key, &body.to_string()).unwrap();
+        assert_eq!(status, 200, "{path}: {response}");
+        response
+    };
+    let register = |identity, body| {
+        signed_request(identity, "POST", "/api/v1/auth/register", &Value::Null, body)
+    };
+    let ids = ["erin's phone", "erin's tablet"].map(|name| canaries.add(name, Retention::Device));
+    let (lost, phone, tablet) = ((&*ids[0], 1), (&*ids[0], 2), (&*ids[1], 3));
+    let code = canaries.add_ascii("recovery code", Retention::Never);
+    let groups: Vec<_> = (0..code.len()).step_by(4).map(|at| &code[at..at + 4]).collect();
+    let formatted_code = groups.join("-");
+    canaries.insert("recovery code on paper", Retention::Never, &formatted_code);
+    let key = register(lost, json!({}));
+    signed_request(lost, "PUT", "/api/v1/auth/recovery", &key, json!({"new_code": code}));
+    let key = register(phone, json!({"recovery_code": formatted_code}));
+    canaries.insert("recovered API key", Retention::Never, key["api_key"].as_str().unwrap());
+
+    let link = "/api/v1/devices/link";
+    let keys = canaries.add("keys of a link", Retention::Device);
+    let link_offer = signed_request(phone, "POST", link, &key, json!({"keys": keys}));
+    let code = link_offer["code"].as_str().unwrap();
+    canaries.insert("code of a link", Retention::Never, code);
+    canaries.insert("digits of a link", Retention::Never, &code.replace('-', ""));
+    let key = register(tablet, json!({}));
+    assert_eq!(signed_request(tablet, "POST", link, &key, json!({"code": code}))["keys"], keys);
+}
+
+/// Requests that are wrong, each in its way.
+fn exercise_invalid_requests(alice: &TestDevice, canaries: &mut Canaries) {
+    let mut canary = |name| canaries.add(name, Retention::Never);
+    let send = "/api/v1/messages/send";
+    let text = json!({"recipient_id": [canary("id of a wrong type")], "message_id": canary("refused id").repeat(9)});
+    alice.post(400, send, &text);
+    let path = format!("/api/v1/messages/receive/{}", percent_encode(&canary("foreign mailbox")));
+    alice.call(403, "GET", &path, &Value::Null);
+    let path = format!(
+        "/{}?token={}",
+        percent_encode(&canary("unknown path")),
+        percent_encode(&canary("query"))
+    );
+    alice.call(404, "GET", &path, &Value::Null);
+    let broken = format!("{{\"recipient_id\": \"{}", canary("broken JSON"));
+    let (status, _) = alice.client.post(send, &alice.key, &broken).unwrap();
+    assert_eq!(status, 400);
+    let (status, _) = alice
+        .client
+        .post(send, &canaries.add_ascii("unknown API key", Retention::Never), "{}")
+        .unwrap();
+    assert_eq!(status, 401);
+    let key = &alice.key;
+    for (status, request) in [
+        ("400", format!("GET {} nonsense", canaries.add_ascii("no HTTP", Retention::Never))),
+        (
+            "401",
+            format!(
+                "GET /api/v1/push HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\nx-mosa-timestamp: {}",
+                canaries.add_ascii("no timestamp", Retention::Never),
+            ),
+        ),
+        (
+            "406",
+            format!(
+                "GET /api/v1/push HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\naccept: {}",
+                canaries.add_ascii("unknown type", Retention::Never),
+            ),
+        ),
+    ] {
+        let mut stream = TcpStream::connect(alice.client.address()).unwrap();
+        write!(stream, "{request}\r\nconnection: close\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+    }
+}
+
+/// A connection of another make.
+struct Socket {
+    ws: WebSocket<TcpStream>,
+    is_msgpack: bool,
+}
+
+impl Socket {
+    fn connect(device: &TestDevice, is_msgpack: bool) -> Self {
+        let address = device.client.address();
+        let mut request = format!("ws://{address}/ws").into_client_request().unwrap();
+        if is_msgpack {
+            let protocol = "mosa.v1.msgpack".parse().unwrap();
+            request.headers_mut().insert("sec-websocket-protocol", protocol);
+        }
+        let stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        let (ws, _) = tungstenite::client(request, stream).unwrap();
+        Self { ws, is_msgpack }
+    }
+
+    fn connect_and_auth(device: &TestDevice, is_msgpack: bool) -> Self {
+        let mut socket = Self::connect(device, is_msgpack);
+        socket.send(&json!({"type": "auth", "token": device.key, "ack": "explicit"}));
+        socket.read_until("auth_success");
+        socket
+    }
+
+    fn send(&mut self, frame: &Value) {
+        let frame = match self.is_msgpack {
+            true => Message::binary(rmp_serde::to_vec_named(frame).unwrap()),
+            false => Message::text(frame.to_string()),
+        };
+        self.ws.send(frame).unwrap();
+    }
+
+    /// Reads until something comes that has this in it.
+    fn read_until(&mut self, expected: &str) {
+        loop {
+            let data = self.ws.read().unwrap().into_data();
+            if data.windows(expected.len()).any(|window| window == expected.as_bytes()) {
+                return;
+            }
+        }
+    }
+}
+
+fn exercise_websockets(
+    alice: &TestDevice,
+    bob: &TestDevice,
+    carol: &TestDevice,
+    canaries: &mut Canaries,
+) {
+    let mut canary = |name, retention| canaries.add(name, retention);
+    let (mut text, mut msgpack) =
+        (Socket::connect_and_auth(alice, false), Socket::connect_and_auth(bob, true));
+    let id = canary("id of a frame", Retention::Message);
+    let mut frame = message_body(&bob.id, &id, &canary("content of a frame", Retention::Message));
+    frame["type"] = "message".into();
+    frame["note"] = canary("field of a frame", Retention::Message).into();
+    text.send(&frame);
+    text.read_until("accepted");
+    msgpack.read_until(frame["note"].as_str().unwrap());
+    let id = canary("id of MessagePack", Retention::Message);
+    let mut frame =
+        message_body(&alice.id, &id, &canary("content of MessagePack", Retention::Message));
+    frame["type"] = "message".into();
+    msgpack.send(&frame);
+    msgpack.read_until("accepted");
+    text.read_until(frame["content"].as_str().unwrap());
+
+    for kind in ["audio_stream", "video_signal"] {
+        let data = canary(kind, Retention::Never);
+        text.send(&json!({"type": kind, "recipient_id": bob.id, "data": data}));
+        msgpack.read_until(&data);
+    }
+    let unregistered_id = canary("id of nobody who is called", Retention::Never);
+    text.send(&json!({"type": "video_signal", "recipient_id": unregistered_id, "data": "x"}));
+
+    text.send(&json!({"type": "attach", "token": carol.key}));
+    text.read_until("attached");
+    let foreign = canary("id that is not attached", Retention::Never);
+    text.send(
+        &json!({"type": "message", "recipient_id": bob.id, "sender_id": foreign, "content": ""}),
+    );
+    text.read_until("not_attached");
+    text.send(&json!({"type": canary("type of a frame", Retention::Never)}));
+    text.read_until("unknown_type");
+    text.send(
+        &json!({"type": "ack", "message_ids": [canary("id to acknowledge", Retention::Never)]}),
+    );
+    text.ws.send(Message::text(format!("{{{}", canary("broken frame", Retention::Never)))).unwrap();
+    while text.ws.read().is_ok() {}
+    let mut unauthenticated = Socket::connect(bob, false);
+    unauthenticated
+        .send(&json!({"type": "auth", "token": canary("token of a stranger", Retention::Never)}));
+    unauthenticated.read_until("auth_error");
+}
+
+/// Server-Sent Events.
+fn exercise_sse(bob: &TestDevice) {
+    let address = bob.client.address();
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    let path = "/api/v1/messages/stream";
+    let key = &bob.key;
+    write!(stream, "GET {path} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {key}\r\n\r\n")
+        .unwrap();
+    let (mut received, mut buf) = (String::new(), [0; 4096]);
+    while !received.contains("\"content\"") {
+        let length = stream.read(&mut buf).unwrap();
+        assert!(length > 0, "{received}");
+        received.push_str(&String::from_utf8_lossy(&buf[..length]));
+    }
+}

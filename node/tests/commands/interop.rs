@@ -1,0 +1,147 @@
+//! Clients that know nothing but the published document, as programs of their own (`node/tests/strangers`), against
+//! a cluster with the configuration of the operator's guide: a phone gets in at the first try.
+
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use crate::{
+    support::{self, DevCluster, TestProcess, utf8},
+    tls_cluster::{self, TlsNode},
+};
+
+/// What they import, as `.ci/run` installs it.
+pub(crate) fn packages_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/strangers")
+}
+
+/// What a program says, if there is what it needs.
+pub(crate) fn run_script(
+    program: &str,
+    script: &str,
+    required_package: &str,
+    args: &[&str],
+    ca_file: &Path,
+) -> Option<String> {
+    let packages = packages_dir();
+    if !support::is_installed(program) || !packages.join(required_package).exists() {
+        eprintln!("skipped: {program} with {required_package} is not there");
+        return None;
+    }
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/strangers").join(script);
+    let output = Command::new(program)
+        .arg(script)
+        .args(args)
+        .env("PYTHONPATH", packages.join("python"))
+        .env("NODE_PATH", packages.join("node_modules"))
+        .env("NODE_EXTRA_CA_CERTS", ca_file)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{program}: {}{}", utf8(&output.stdout), utf8(&output.stderr));
+    Some(utf8(&output.stdout).trim().to_owned())
+}
+
+#[test]
+fn clients_written_from_mosa_spec_register_and_exchange_messages() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = tls_cluster::start(dir.path(), 397);
+    nodes.iter().for_each(TlsNode::wait_until_ready);
+    let ca_file = dir.path().join("tls/client-ca.crt");
+    // With a slash at its end, as people type it.
+    let gateway = |node: &TlsNode| format!("https://127.0.0.1:{}/", node.http);
+    let args = [&gateway(&nodes[0]), ca_file.to_str().unwrap(), &gateway(&nodes[2])];
+    let python = run_script("python3", "phone.py", "python/websockets", &args, &ca_file);
+    let node = run_script("node", "phone.js", "node_modules/ws", &[&gateway(&nodes[1])], &ca_file);
+    for output in [python, node].into_iter().flatten() {
+        assert_eq!(output, "they talked");
+    }
+}
+
+#[test]
+fn web_app_encryption_interoperates_with_pyhpke() {
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/page/files");
+    let output = run_script("python3", "seal.py", "python/pyhpke", &[page], Path::new(""));
+    assert!(output.is_none_or(|output| output == "they agree"));
+}
+
+#[test]
+fn web_app_encryption_interoperates_with_meshtastic() {
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/page/files");
+    let output = run_script("node", "radio.mjs", "node_modules", &[page], Path::new(""));
+    assert!(output.is_none_or(|output| output == "they agree"));
+}
+
+#[test]
+fn cli_encryption_interoperates_with_pyhpke() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 1);
+    let nodes = dev.wait_until_ready();
+    let args = [env!("CARGO_BIN_EXE_heliograph"), &nodes[0].url];
+    let output = run_script("python3", "client.py", "python/pyhpke", &args, Path::new(""));
+    assert!(output.is_none_or(|output| output == "they agree"));
+}
+
+#[test]
+fn clients_generated_from_openapi_exchange_messages() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 1);
+    let nodes = dev.wait_until_ready();
+    for (program, script, required_package) in [
+        ("python3", "generated.py", "python/openapi_python_client"),
+        ("node", "generated.js", "node_modules/openapi-fetch"),
+    ] {
+        let output = run_script(program, script, required_package, &[&nodes[0].url], Path::new(""));
+        assert!(output.is_none_or(|output| output == "they talked"), "{script}");
+    }
+}
+
+#[test]
+fn mqtt_listener_interoperates_with_paho() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 1);
+    dev.wait_until_ready();
+    let cluster = dir.path().join("cluster.json");
+    let args = [cluster.to_str().unwrap()];
+    let output = run_script("python3", "gateway.py", "python/paho", &args, Path::new(""));
+    assert!(output.is_none_or(|output| output == "they understand each other"));
+}
+
+/// In a real browser, over two nodes, as whoever follows the README sees it.
+#[test]
+fn two_browsers_exchange_messages_in_web_app() {
+    if !support::is_installed("chromium") {
+        eprintln!("skipped: there is no chromium");
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 3);
+    let nodes = dev.wait_until_ready();
+    let output = run_script(
+        "node",
+        "page.js",
+        "node_modules/playwright-core",
+        &[&nodes[0].url],
+        Path::new(""),
+    );
+    assert!(output.is_none_or(|output| output == "they talked"));
+}
+
+/// The same for the page that writes to radios, by somebody who has none: a second terminal is one.
+#[test]
+fn web_app_exchanges_messages_with_radio() {
+    if !support::is_installed("chromium") {
+        eprintln!("skipped: there is no chromium");
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let tiles = ("HELIOGRAPH_OPERATOR__MAP_TILES", "https://tiles.example.org/{z}/{x}/{y}.png");
+    let mut dev = DevCluster::start_with_env(dir.path(), 3, &[tiles]);
+    let nodes = dev.wait_until_ready();
+    let (name, reply) = ("Alp Hut", "Kommt herauf!");
+    let _radio = TestProcess::spawn(&["radio", "--name", name, "--answer", reply], dir.path());
+    let args = [&nodes[0].url, name, reply];
+    let packages_dir = "node_modules/playwright-core";
+    let output = run_script("node", "messages.js", packages_dir, &args, Path::new(""));
+    assert!(output.is_none_or(|output| output == "they talked"));
+}

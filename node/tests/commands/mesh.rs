@@ -1,0 +1,196 @@
+//! Web users write to radios while nodes die: what was accepted arrives, once. And what operators do with `heliograph mesh`.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{Read as _, Write as _},
+    path::Path,
+    time::Duration,
+};
+
+use heliograph_client::{Client, ClientConfig, ClientError, MeshUser};
+use heliograph_mesh_radio::{RadioSimConfig, RadioSimEvent, Seed, start};
+use hyper::Method;
+use rustls::version::TLS12;
+use serde_json::Value;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    support::{self, DevCluster, TestProcess, kill, utf8},
+    tls_cluster,
+};
+
+/// A packet takes the air for two seconds, and each text brings two others.
+const TIMEOUT: Duration = Duration::from_secs(90);
+const MESSAGES_PER_USER: usize = 3;
+const PLANS: &str = r#"[{name="free",messages=5},{name="wanderer",messages=50}]"#;
+
+/// Until it is answered: the gateway has to hear the radio first, and nodes go away.
+async fn retry<T>(mut request: impl AsyncFnMut() -> Result<T, ClientError>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match request().await {
+            Ok(response) => return response,
+            Err(error) => assert!(Instant::now() < deadline, "{error}"),
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn web_messages_reach_radios_once_despite_node_kill() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start_with_env(dir.path(), 3, &[("HELIOGRAPH_MESH__PLANS", PLANS)]);
+    let nodes = dev.wait_until_ready();
+    let file = fs::read(dir.path().join("cluster.json")).unwrap();
+    let cluster: Value = serde_json::from_slice(&file).unwrap();
+    let url = |node: &Value| node["mqtt_url"].as_str().unwrap().to_owned();
+    let mqtt_urls = cluster["nodes"].as_array().unwrap().iter().map(url).collect();
+
+    let config = RadioSimConfig {
+        nodes: 3,
+        reconnect_delay: Duration::from_secs(1),
+        ..RadioSimConfig::default()
+    };
+    let seed = Seed { identity: [1; 32], run: [2; 32] };
+    let mut radios = start(config, &seed, mqtt_urls).unwrap();
+    let mut users = Vec::new();
+    // The gateway is at the first node, they are at the others.
+    for (node, radio) in [(1, 1), (2, 2)] {
+        let client = Client::new(&nodes[node].url, &ClientConfig::default()).unwrap();
+        let secret = [u8::try_from(node).unwrap(); 16];
+        let sign_in = async || MeshUser::sign_in(client.clone(), &secret, "Ann").await;
+        users.push((retry(sign_in).await, radios.node_numbers()[radio].to_string()));
+    }
+    for (index, (user, radio)) in users.iter().enumerate() {
+        for text in 0..MESSAGES_PER_USER {
+            let text = format!("{index}-{text}");
+            let encrypted = retry(async || user.encrypt(radio, &text, &text).await).await;
+            retry(async || user.send(&encrypted).await).await;
+        }
+    }
+    let mut received = BTreeMap::<String, u32>::new();
+    let receive_all = async {
+        while received.len() < users.len() * MESSAGES_PER_USER {
+            if let RadioSimEvent::Text { text, .. } =
+                radios.next_event().await.expect("they are on")
+            {
+                *received.entry(text).or_default() += 1;
+                if received.len() == 1 {
+                    kill(nodes[0].pid);
+                }
+            }
+        }
+    };
+    timeout(TIMEOUT, receive_all).await.expect("all texts arrive");
+    dev.restart_exited_nodes();
+    for (user, _) in &users {
+        let (mut cursor, mut delivered) = (0, 0);
+        while delivered < MESSAGES_PER_USER {
+            let request = async || user.changes(cursor, Duration::from_secs(5)).await;
+            let (messages, next) = retry(request).await;
+            delivered += messages.iter().filter(|message| message.state == "DELIVERED").count();
+            assert!(messages.iter().all(|message| message.text.is_some()));
+            cursor = next;
+        }
+    }
+    assert!(received.values().all(|count| *count == 1), "{received:?}");
+    check_operator_commands(&users[0].0, &radios.node_numbers()[0].to_string(), dir.path()).await;
+}
+
+/// `heliograph mesh`: what it prints, or why it fails.
+fn run_mesh(command: &[&str], target: &[&str]) -> Result<String, String> {
+    let output = support::heliograph(&[&["mesh"], command, target].concat());
+    if output.status.success() { Ok(utf8(&output.stdout)) } else { Err(utf8(&output.stderr)) }
+}
+
+/// Operators find a message of somebody who has written three, give two back, and a plan.
+async fn check_operator_commands(user: &MeshUser, gateway: &str, dir: &Path) {
+    let account = user.node_id();
+    let target = ["--account", &account, "--data-dir", dir.to_str().unwrap()];
+    // A node is on its way back.
+    let history = support::eventually(60, || run_mesh(&["message", "0-0"], &target));
+    let words: Vec<_> = history.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(words, ["PENDING", "QUEUED", "TRANSMITTED", "DELIVERED", "through"], "{history}");
+    assert!(history.contains("says the radio") && history.contains(gateway), "{history}");
+    let unknown = run_mesh(&["message", "other"], &target).unwrap_err();
+    assert!(unknown.contains("no message of this id"), "{unknown}");
+
+    let request = async || user.call(Method::GET, "billing/subscription", None, None).await;
+    assert_eq!(retry(request).await["messages_left"], 2);
+    run_mesh(&["refund", "--messages", "2"], &target).unwrap();
+    assert_eq!(retry(request).await["messages_left"], 4);
+    run_mesh(&["grant", "--plan", "wanderer"], &target).unwrap();
+    assert_eq!(retry(request).await["messages_left"], 50);
+}
+
+/// Signs in as firmware does, which knows nothing newer than TLS 1.2 and MQTT 3.1.1. Answers the connection, or the
+/// code of the refusal.
+fn mqtt_connect(
+    tls: &Path,
+    port: u16,
+    (radio, password): (&str, &str),
+) -> Result<tls_cluster::TlsStream, u8> {
+    let mut body = b"\0\x04MQTT\x04\xc2\0\x3c".to_vec();
+    for field in [radio, radio, password] {
+        body.extend(u16::try_from(field.len()).unwrap().to_be_bytes());
+        body.extend(field.bytes());
+    }
+    let mut stream = tls_cluster::connect(tls, port, &[&TLS12]).unwrap();
+    stream.sock.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.write_all(&[&[0x10, u8::try_from(body.len()).unwrap()], &body[..]].concat()).unwrap();
+    let mut connack = [0; 4];
+    stream.read_exact(&mut connack).unwrap();
+    assert_eq!(connack[..3], [0x20, 2, 0]);
+    if connack[3] == 0 { Ok(stream) } else { Err(connack[3]) }
+}
+
+#[test]
+fn gateway_connects_with_printed_credentials_until_removed() {
+    const RADIO: &str = "!a1b2c3d4";
+    let dir = tempfile::tempdir().unwrap();
+    tls_cluster::init_tls(dir.path(), &["--node", &format!("1=127.0.0.1,{}", tls_cluster::HOST)]);
+    let (tls, token) = (dir.path().join("tls"), dir.path().join("token"));
+    fs::write(&token, "0123456789abcdef".repeat(2)).unwrap();
+    let [http, admin, mqtt] = [(); 3].map(|()| support::free_port());
+    let sections = format!(
+        "[client]\nlisten = \"127.0.0.1:{http}\"\npublic-url = \"https://relay.example.org\"\n\
+         certificate-file = \"node-1-https.crt\"\nprivate-key-file = \"node-1-https.key\"\n\
+         [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"../token\"\n\
+         [mesh]\nlisten = \"127.0.0.1:{mqtt}\"\nchannel = \"Ann's hut\"\n"
+    );
+    let config = support::configure_single_node(dir.path(), "replicas = 1\nshards = 1", &sections);
+    let _node = TestProcess::serve(&config);
+    let url = format!("http://127.0.0.1:{admin}");
+    let target = ["--url", &url, "--token-file", token.to_str().unwrap()];
+    let list = || run_mesh(&["gateway", "list"], &target);
+    let gateway = |verb| run_mesh(&["gateway", verb, RADIO], &target);
+    assert!(support::eventually(60, list).contains("no radio has signed in"));
+
+    // As the radio's own tool gets it from a shell.
+    let output = gateway("add").unwrap();
+    let line = output.lines().find_map(|line| line.strip_prefix("  meshtastic ")).unwrap();
+    let words = support::run_bash(&format!("printf '%s\\n' {line}"));
+    let setting = |name| words.lines().skip_while(|word| *word != name).nth(1).expect(name);
+    assert_eq!(setting("mqtt.address"), format!("relay.example.org:{mqtt}"));
+    let others = ["mqtt.tls_enabled", "lora.ignore_mqtt", "name"].map(setting);
+    assert_eq!(others, ["true", "false", "Ann's hut"]);
+
+    let login = (setting("mqtt.username"), setting("mqtt.password"));
+    assert_eq!(mqtt_connect(&tls, mqtt, (RADIO, "large4cats")).err(), Some(4), "a wrong password");
+    let _connection = mqtt_connect(&tls, mqtt, login).unwrap();
+    support::eventually(30, || {
+        list().and_then(|listing| listing.contains(RADIO).then_some(()).ok_or(listing))
+    });
+    for (verb, is_paused) in [("pause", true), ("resume", false)] {
+        gateway(verb).unwrap();
+        assert_eq!(list().unwrap().contains("paused"), is_paused);
+    }
+    gateway("remove").unwrap();
+    assert_eq!(
+        mqtt_connect(&tls, mqtt, login).err(),
+        Some(4),
+        "the same code as for a wrong password"
+    );
+    assert!(gateway("remove").unwrap_err().contains("has no password"));
+}

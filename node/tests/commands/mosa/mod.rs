@@ -1,0 +1,6 @@
+//! TODO: describe this module.
+
+mod client;
+mod files;
+mod recovery_and_linking;
+mod turn;

@@ -1,0 +1,81 @@
+//! Calls behind home routers: what status tells a phone opens the TURN server of the operator's guide.
+
+use std::{
+    fs,
+    process::{Child, Command, Stdio},
+};
+
+use crate::support::{self, HttpClient, utf8};
+
+/// A TURN server with the configuration of the guide. Dropping it ends it.
+struct TurnServer(Child);
+
+impl TurnServer {
+    fn start(config: &str, port: u16) -> Self {
+        let mut command = Command::new("turnserver");
+        command.args(["-c", config, "-L", "127.0.0.1", "-p", &port.to_string()]);
+        // Here both ends of the call are on this machine.
+        command.args(["--allow-loopback-peers", "--allowed-peer-ip", "127.0.0.1"]);
+        command.args(["--pidfile", &format!("{config}.pid")]);
+        Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    }
+}
+
+impl Drop for TurnServer {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn status_issues_working_turn_credentials_to_devices_only() {
+    if !support::is_installed("turnserver") {
+        eprintln!("skipped: there is no coturn");
+        return;
+    }
+    const SECRET: &str = "0123456789abcdef";
+    let dir = tempfile::tempdir().unwrap();
+    let (http, turn) = (support::free_port(), support::free_port());
+    let documented_config = include_str!("../../../../docs/turnserver.conf");
+    let config = dir.path().join("turnserver.conf");
+    fs::write(&config, documented_config.replace("CHANGE-THIS-SECRET", SECRET)).unwrap();
+    fs::write(dir.path().join("turn-secret"), format!("{SECRET}\n")).unwrap();
+    let _turn = TurnServer::start(config.to_str().unwrap(), turn);
+    support::init_tls(dir.path());
+    let sections = format!(
+        "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n\n\
+         [calls]\nstun-urls = [\"stun:127.0.0.1:{turn}\"]\nturn-urls = [\"turn:127.0.0.1:{turn}\"]\n\
+         turn-secret-file = \"../turn-secret\"\n"
+    );
+    let _node = support::TestProcess::serve(&support::configure_single_node(
+        dir.path(),
+        "replicas = 1",
+        &sections,
+    ));
+    let node = HttpClient::new(&format!("http://127.0.0.1:{http}"));
+    let key = node.register("alice");
+    let servers = |key: &str| {
+        let (_, status) = node.get("/api/v1/gateway/status", key).unwrap();
+        status["capabilities"]["ice_servers"].as_array().unwrap().clone()
+    };
+    assert_eq!(servers("").len(), 1, "TURN servers are for devices");
+    // Once all of the cluster knows how to name a device without saying who it is.
+    let ice_server = support::eventually(20, || {
+        servers(&key).pop().filter(|ice_server| !ice_server["username"].is_null()).ok_or(())
+    });
+    let username = ice_server["username"].as_str().unwrap();
+    assert!(!username.contains("alice"), "{username}");
+    let call = |password: &str| {
+        let port = turn.to_string();
+        let args = ["-p", &port, "-u", username, "-w", password, "-n", "1", "-y", "127.0.0.1"];
+        let output = Command::new("turnutils_uclient").args(args).output().unwrap();
+        (output.status.success(), utf8(&output.stdout) + &utf8(&output.stderr))
+    };
+    let password = ice_server["credential"].as_str().unwrap();
+    support::eventually(20, || match call(password) {
+        (true, output) if output.contains("Total lost packets 0") => Ok(()),
+        other => Err(other),
+    });
+    assert!(!call("another").0);
+}

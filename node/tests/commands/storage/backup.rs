@@ -1,0 +1,395 @@
+//! Real processes: a cluster under traffic is copied, and new clusters of other sizes are made of the
+//! copy.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{BufRead as _, BufReader},
+    path::Path,
+    process::{Child, Command, Output, Stdio},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    thread::{self, JoinHandle},
+};
+
+use crate::{
+    interop,
+    support::{self, DevCluster, HttpClient, eventually, heliograph, utf8},
+};
+use serde_json::Value;
+
+const RECIPIENTS: [&str; 4] = ["bob", "carol", "dave", "erin"];
+/// Messages that wait before the backup begins.
+const MESSAGES_BEFORE_BACKUP: usize = 40;
+
+/// The devices of a cluster, by their keys.
+struct Devices {
+    alice: String,
+    recipients: Vec<(&'static str, String)>,
+}
+
+impl Devices {
+    fn register(node: &HttpClient) -> Self {
+        let recipients = RECIPIENTS.map(|name| (name, node.register(name)));
+        Self { alice: node.register("alice"), recipients: recipients.into() }
+    }
+}
+
+/// What a message says, in Base64, by its id: some of it is too large for a row.
+fn content(id: &str) -> String {
+    if id.ends_with('0') { "aGVsbG8h".repeat(12_000) } else { "aGVsbG8=".to_owned() }
+}
+
+/// Sends message `number` until it is accepted, or `None` where it is not.
+fn send(node: &HttpClient, key: &str, to: &str, id: &str) -> Option<()> {
+    let content = content(id);
+    let body = format!(r#"{{"recipient_id":"{to}","content":"{content}","message_id":"{id}"}}"#);
+    matches!(node.post("/api/v1/messages/send", key, &body)?.0, 200..=202).then_some(())
+}
+
+/// All that waits for a device: id and number.
+fn fetch_pending(node: &HttpClient, name: &str, key: &str) -> Vec<(String, u64)> {
+    let mut messages: Vec<(String, u64)> = Vec::new();
+    loop {
+        let after =
+            messages.last().map_or(String::new(), |(_, seq)| format!("&after=normal:{seq}"));
+        let path = format!("/api/v1/messages/receive/{name}?limit=100{after}");
+        let (_, response) = eventually(60, || match node.get(&path, key) {
+            Some(response @ (200, _)) => Ok(response),
+            other => Err(other),
+        });
+        let page = response.as_array().unwrap();
+        if page.is_empty() {
+            return messages;
+        }
+        let item = |message: &Value| {
+            let id = message["message_id"].as_str().unwrap().to_owned();
+            assert!(message["content"] == content(&id), "{id} says something else");
+            (id, message["seq"].as_u64().unwrap())
+        };
+        messages.extend(page.iter().map(item));
+    }
+}
+
+/// Sends to all recipients in turn, one message after the other, until told to end; answers what was
+/// accepted.
+fn spawn_sender(
+    url: &str,
+    key: &str,
+    stop: &Arc<AtomicBool>,
+    count: &Arc<AtomicUsize>,
+) -> JoinHandle<Vec<(usize, String)>> {
+    let (node, key) = (HttpClient::new(url), key.to_owned());
+    let (stop, count) = (Arc::clone(stop), Arc::clone(count));
+    thread::spawn(move || {
+        let mut accepted = Vec::new();
+        for number in 0.. {
+            if stop.load(Ordering::Relaxed) {
+                break;
+            }
+            let (to, id) = (number % RECIPIENTS.len(), format!("m{number}"));
+            if send(&node, &key, RECIPIENTS[to], &id).is_some() {
+                accepted.push((to, id));
+                count.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        accepted
+    })
+}
+
+fn parse_json(output: &Output) -> Value {
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+fn run_backup(dev: &Path, to: &Path, keys: &Path) -> Value {
+    let [dev, to, keys] = [dev, to, keys].map(|path| path.to_str().unwrap());
+    let args = ["backup", "--data-dir", dev, "--to", to, "--keys", keys, "--output", "json"];
+    parse_json(&heliograph(&args))
+}
+
+/// A cluster of `nodes` out of the backup: it is formed empty, for its configuration, and its data is
+/// replaced.
+fn restore_cluster(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (DevCluster, Vec<Value>) {
+    let mut dev = DevCluster::start(dir, nodes);
+    let initial_nodes = dev.wait_until_ready();
+    dev.interrupt();
+    assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
+    let [from, keys] = [from, keys].map(|path| path.to_str().unwrap());
+    let run_restore = |keys: &str, config: &str| {
+        let args = ["restore", "--from", from, "--keys", keys, "--config", config];
+        heliograph(&[&args[..], &["--output", "json"]].concat())
+    };
+    // Not into data that somebody may need.
+    let rejected = run_restore(keys, &initial_nodes[0].config);
+    assert_eq!(rejected.status.code(), Some(4));
+    let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
+    assert!(stderr.contains("holds a node's data already"), "{stderr}");
+    // Nor without the keys.
+    let empty = dir.join("no-keys");
+    fs::create_dir(&empty).unwrap();
+    let rejected = run_restore(empty.to_str().unwrap(), &initial_nodes[0].config);
+    let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
+    assert_eq!(rejected.status.code(), Some(4), "{stderr}");
+    let reports = initial_nodes.iter().map(|node| {
+        fs::remove_dir_all(&node.data_dir).unwrap();
+        parse_json(&run_restore(keys, &node.config))
+    });
+    let reports = reports.collect();
+    fs::remove_file(dir.join("cluster.json")).ok();
+    (DevCluster::start(dir, nodes), reports)
+}
+
+#[test]
+fn backup_under_load_restores_to_different_cluster_sizes() {
+    let dir = tempfile::tempdir().unwrap();
+    let path_of = |name: &str| dir.path().join(name);
+    let mut dev = DevCluster::start(&path_of("old"), 3);
+    let nodes = dev.wait_until_ready();
+    let node = HttpClient::new(&nodes[1].url);
+    let devices = Devices::register(&node);
+    let bob = &devices.recipients[0].1;
+
+    // Some wait, some are acknowledged, others come all the time.
+    let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let sender = spawn_sender(&nodes[0].url, &devices.alice, &stop, &count);
+    eventually(120, || match count.load(Ordering::Relaxed) >= MESSAGES_BEFORE_BACKUP {
+        true => Ok(()),
+        false => Err(count.load(Ordering::Relaxed)),
+    });
+    let acknowledge = |number: usize| {
+        let (id, _) = fetch_pending(&node, "bob", bob).swap_remove(number);
+        let body = format!(r#"{{"message_ids":["{id}"]}}"#);
+        let response = node.post("/api/v1/messages/acknowledge", bob, &body);
+        assert!(matches!(response, Some((200, _))), "{response:?}");
+        id
+    };
+    let acknowledged_before = acknowledge(0);
+    let before = count.load(Ordering::Relaxed);
+    let manifest = run_backup(&path_of("old"), &path_of("backup"), &path_of("keys"));
+    let acknowledged_after = acknowledge(0);
+    let after = count.load(Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
+    let accepted = sender.join().unwrap();
+    let old_max_seq: u64 = devices
+        .recipients
+        .iter()
+        .map(|(name, key)| fetch_pending(&node, name, key).last().map_or(0, |(_, seq)| *seq))
+        .max()
+        .unwrap();
+    dev.interrupt();
+    assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
+    eprintln!(
+        "{before} accepted before the backup, {after} when it ended, {} in all",
+        accepted.len()
+    );
+
+    assert_eq!(manifest["shards"], support::SHARDS);
+    let backed_up = manifest["total"]["messages"].as_u64().unwrap() as usize;
+    assert!((before - 1..=after).contains(&backed_up), "{backed_up} of {before} to {after}");
+    assert_eq!(manifest["total"]["devices"], 5);
+
+    for size in [1, 5] {
+        let new = path_of(&format!("new-{size}"));
+        let (mut dev, reports) = restore_cluster(&new, size, &path_of("backup"), &path_of("keys"));
+        assert_eq!(reports.len(), usize::from(size));
+        for report in &reports {
+            assert_eq!(report["may_be_delivered_again_max"], backed_up);
+        }
+        let nodes = dev.wait_until_ready();
+        let node = HttpClient::new(&nodes[nodes.len() - 1].url);
+        let mut found = BTreeSet::new();
+        for (name, key) in &devices.recipients {
+            found.extend(fetch_pending(&node, name, key).into_iter().map(|(id, _)| id));
+        }
+        assert_eq!(found.len(), backed_up, "{size} nodes hold what the manifest counts");
+        for (_, id) in &accepted[..before] {
+            let is_restored = found.contains(id);
+            assert_eq!(is_restored, *id != acknowledged_before, "{id} in {size} nodes");
+        }
+        // It was acknowledged, and comes again: the backup cannot know.
+        assert!(found.contains(&acknowledged_after));
+        // What is sent now gets numbers that the old cluster gave to nothing.
+        eventually(60, || send(&node, &devices.alice, "bob", "new").ok_or(()));
+        let (id, seq) = fetch_pending(&node, "bob", bob).pop().unwrap();
+        assert_eq!(id, "new");
+        assert!(seq > 1 << 32 && old_max_seq < 1 << 32, "{seq} and {old_max_seq}");
+        dev.interrupt();
+        assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
+    }
+}
+
+/// An object store; it ends with its input.
+struct ObjectStore {
+    _process: Child,
+    url: String,
+}
+
+impl ObjectStore {
+    fn start(dir: &Path) -> Option<Self> {
+        let packages = interop::packages_dir().join("node_modules");
+        if !support::is_installed("node") || !packages.join("s3rver").exists() {
+            eprintln!("skipped: node with s3rver is not there");
+            return None;
+        }
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/strangers/store.js");
+        let mut process = Command::new("node");
+        let process = process.arg(script).arg(dir).env("NODE_PATH", packages);
+        let mut process = process.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut url = String::new();
+        BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut url).unwrap();
+        Some(Self { _process: process, url: url.trim().to_owned() })
+    }
+
+    fn run(&self, key: &str, args: &[&str]) -> Output {
+        Command::new(env!("CARGO_BIN_EXE_heliograph"))
+            .args(args)
+            .env("AWS_ENDPOINT_URL", &self.url)
+            .env("AWS_ACCESS_KEY_ID", key)
+            .env("AWS_SECRET_ACCESS_KEY", "S3RVER")
+            .env("AWS_ALLOW_HTTP", "true")
+            .output()
+            .unwrap()
+    }
+}
+
+#[test]
+fn s3_backups_are_rotated_authenticated_and_restorable() {
+    let dir = tempfile::tempdir().unwrap();
+    let path_of = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let Some(store) = ObjectStore::start(&dir.path().join("store")) else { return };
+    let mut dev = DevCluster::start(&dir.path().join("old"), 1);
+    let node = HttpClient::new(&dev.wait_until_ready()[0].url);
+    let [alice, bob] = ["alice", "bob"].map(|name| node.register(name));
+    let (from, keys) = (path_of("old"), path_of("keys"));
+    let into = ["backup", "--data-dir", &from, "--into", "s3://backups/heliograph", "--keep", "2"];
+    let with_keys = [&into[..], &["--keys", &keys]].concat();
+
+    let rejected = store.run("S3RVER", &into);
+    let stderr = utf8(&rejected.stderr);
+    assert!(stderr.contains("must not have them"), "{stderr}");
+    let rejected = store.run("somebody", &with_keys);
+    assert!(utf8(&rejected.stderr).contains("InvalidAccessKeyId"), "{}", utf8(&rejected.stderr));
+    // `m10` is too large for a row.
+    for (number, id) in ["m1", "m2", "m10"].into_iter().enumerate() {
+        eventually(60, || send(&node, &alice, "bob", id).ok_or(()));
+        let output = store.run("S3RVER", &with_keys);
+        let output = (utf8(&output.stdout), utf8(&output.stderr));
+        assert!(
+            output.0.contains(&format!("{} messages in s3://backups/", number + 1)),
+            "{output:?}"
+        );
+    }
+    // All nodes know, for who watches them.
+    eventually(20, || {
+        let (_, metrics) = node.get("/metrics", "").ok_or(None)?;
+        let line = metrics
+            .as_str()
+            .unwrap()
+            .lines()
+            .find(|line| line.starts_with("heliograph_admin_last_backup"));
+        let timestamp = line.and_then(|line| line.split(' ').nth(1)?.parse::<f64>().ok());
+        if timestamp > Some(1.7e9) { Ok(()) } else { Err(line.map(str::to_owned)) }
+    });
+    dev.interrupt();
+    dev.wait_for_exit();
+
+    // Whoever names the folder hears what is in it; the oldest one went, and the keys of all that are gone.
+    support::init_tls(dir.path());
+    let address = format!("127.0.0.1:{}", support::free_port());
+    let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
+    let config = support::configure_single_node(dir.path(), "replicas = 1", &client);
+    let restore = |from: &str, keys: &str| {
+        let args = ["restore", "--from", from, "--keys", keys, "--config", &config];
+        store.run("S3RVER", &[&args[..], &["--output", "json"]].concat())
+    };
+    let stderr = utf8(&restore("s3://backups/heliograph", &keys).stderr);
+    let (_, names) = stderr.split_once("name one of those below it: ").expect(&stderr);
+    let names: Vec<_> = names.trim().split(", ").collect();
+    assert_eq!(names.len(), 2, "{names:?}");
+    let newest = names[1];
+    // Who can write there, and has no keys, makes no other one of it.
+    let object = format!("store/backups/heliograph/{}/manifest.json._S3rver_object", names[0]);
+    let manifest = fs::read_to_string(dir.path().join(&object)).unwrap();
+    fs::write(dir.path().join(&object), manifest.replace("\"messages\": 2", "\"messages\": 0"))
+        .unwrap();
+    let rejected =
+        restore(&format!("s3://backups/heliograph/{}", names[0]), &format!("{keys}/{}", names[0]));
+    assert!(utf8(&rejected.stderr).contains("was changed since"), "{}", utf8(&rejected.stderr));
+    let restored =
+        restore(&format!("s3://backups/heliograph/{newest}"), &format!("{keys}/{newest}"));
+    assert_eq!(parse_json(&restored)["messages_here"], 3);
+    let _node = support::TestProcess::serve(&config);
+    let node = HttpClient::new(&format!("http://{address}"));
+    eventually(60, || match node.get("/readyz", "") {
+        Some((200, _)) => Ok(()),
+        other => Err(other),
+    });
+    assert_eq!(fetch_pending(&node, "bob", &bob).len(), 3);
+    assert!(fs::read_dir(&keys).unwrap().count() <= 3);
+}
+
+/// Set to a release, its backup is written anew instead of being read.
+const WRITE_FIXTURES_ENV: &str = "HELIOGRAPH_WRITE_FIXTURES";
+/// Beside a kept backup: the API key of a device that is in it.
+const BOB_API_KEY_FILE: &str = "backup-bob.api-key";
+
+/// Keeps a backup of today: two devices, and two messages that wait.
+fn write_fixture(release: &Path) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 1);
+    let node = HttpClient::new(&dev.wait_until_ready()[0].url);
+    let [alice, bob] = ["alice", "bob"].map(|name| node.register(name));
+    for id in ["m1", "m2"] {
+        eventually(60, || send(&node, &alice, "bob", id).ok_or(()));
+    }
+    let to = release.join("backup");
+    fs::remove_dir_all(&to).ok();
+    run_backup(dir.path(), &to, &to.join("keys"));
+    fs::remove_file(to.join("keys/lock")).unwrap();
+    fs::write(release.join(BOB_API_KEY_FILE), bob).unwrap();
+}
+
+/// Each release's backup stays readable, and a node lives on it. Its messages have expired some day.
+#[test]
+fn backups_of_past_releases_are_restored_and_served() {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures");
+    if let Ok(release) = std::env::var(WRITE_FIXTURES_ENV) {
+        return write_fixture(&fixtures.join(release));
+    }
+    let mut restored = 0;
+    for release in fs::read_dir(fixtures).unwrap() {
+        let release = release.unwrap().path();
+        let from = release.join("backup");
+        if !from.exists() {
+            continue;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        support::init_tls(dir.path());
+        let address = format!("127.0.0.1:{}", support::free_port());
+        let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
+        let config = support::configure_single_node(dir.path(), "replicas = 1", &client);
+        let from = from.to_str().unwrap();
+        let args = ["restore", "--from", from, "--config", &config, "--output", "json"];
+        let report = parse_json(&heliograph(&args));
+        assert_eq!((&report["messages"], &report["devices"]), (&2.into(), &2.into()), "{from}");
+        let manifest = fs::read(release.join("backup/manifest.json")).unwrap();
+        let manifest: Value = serde_json::from_slice(&manifest).unwrap();
+        let groups = manifest["groups"].as_array().unwrap().len();
+        assert_eq!((&report["messages_here"], &report["groups_here"]), (&2.into(), &groups.into()));
+
+        let _node = support::TestProcess::serve(&config);
+        let node = HttpClient::new(&format!("http://{address}"));
+        eventually(60, || match node.get("/readyz", "") {
+            Some((200, _)) => Ok(()),
+            other => Err(other),
+        });
+        let bob = fs::read_to_string(release.join(BOB_API_KEY_FILE)).unwrap();
+        eventually(60, || send(&node, &bob, "bob", "new").ok_or(()));
+        assert_eq!(fetch_pending(&node, "bob", &bob).pop().unwrap().0, "new");
+        restored += 1;
+    }
+    assert!(restored > 0);
+}

@@ -1,0 +1,5 @@
+//! TODO: describe this module.
+
+mod backup;
+mod lost_blobs;
+mod verify;

@@ -1,0 +1,5 @@
+//! TODO: describe this module.
+
+mod logging;
+mod metrics;
+pub(crate) mod traces;

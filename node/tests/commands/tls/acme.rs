@@ -1,0 +1,192 @@
+//! A cluster gets its certificate from an authority by itself (Let's Encrypt's own test server, pebble).
+
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    net::TcpStream,
+    path::Path,
+    process::{Child, Command, Stdio},
+};
+
+use serde_json::json;
+
+use crate::{
+    support,
+    tls_cluster::{self, TlsNode},
+};
+
+/// A process that ends with the test.
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A port that nobody listens at.
+const CLOSED_PORT: u16 = 9;
+
+/// Starts the authority: it finds `trio::HOST` on loopback, and looks at these ports, by plain HTTP and by TLS. Answers
+/// its own two.
+fn start_pebble(dir: &Path, http: u16, tls: u16) -> (u16, u16, Vec<KillOnDrop>) {
+    let [dns_port, dns_management_port, acme_port, management_port] =
+        [0; 4].map(|_| support::free_port());
+    let spawn = |command: &mut Command, name: &str| {
+        let log = fs::File::create(dir.join(name)).unwrap();
+        let stderr = log.try_clone().unwrap();
+        KillOnDrop(command.stdin(Stdio::null()).stdout(log).stderr(stderr).spawn().unwrap())
+    };
+    let loopback = |port: u16| format!("127.0.0.1:{port}");
+    let mut dns = Command::new("pebble-challtestsrv");
+    dns.args([
+        "-dns01",
+        &loopback(dns_port),
+        "-management",
+        &loopback(dns_management_port),
+        "-defaultIPv6",
+        "",
+    ]);
+    dns.args(["-http01", "", "-https01", "", "-tlsalpn01", ""]);
+    let config = json!({ "pebble": {
+        "listenAddress": loopback(acme_port),
+        "managementListenAddress": loopback(management_port),
+        "certificate": dir.join("tls/node-1-https.crt"),
+        "privateKey": dir.join("tls/node-1-https.key"),
+        "httpPort": http,
+        "tlsPort": tls,
+    }});
+    fs::write(dir.join("pebble.json"), config.to_string()).unwrap();
+    let mut pebble = Command::new("pebble");
+    pebble.arg("-config").arg(dir.join("pebble.json")).args(["-dnsserver", &loopback(dns_port)]);
+    pebble.env("PEBBLE_VA_NOSLEEP", "1");
+    (acme_port, management_port, vec![spawn(&mut dns, "dns.log"), spawn(&mut pebble, "pebble.log")])
+}
+
+/// Three nodes without a certificate get one, each with `more` in its configuration. The authority looks at the ports
+/// that `looks` says.
+fn start_acme_cluster(
+    dir: &Path,
+    challenge_ports: impl Fn(&[TlsNode]) -> (u16, u16),
+    extra_config: impl Fn(usize) -> String,
+) -> (Vec<TlsNode>, Vec<KillOnDrop>) {
+    let mut nodes = tls_cluster::start(dir, 90);
+    let (http, tls) = challenge_ports(&nodes);
+    let (acme_port, management_port, ca_processes) = start_pebble(dir, http, tls);
+    fs::copy(dir.join("tls/client-ca.crt"), dir.join("tls/acme-ca.crt")).unwrap();
+    let acme = format!(
+        "\n[acme]\nnames = [\"{}\"]\ndirectory = \"https://127.0.0.1:{acme_port}/dir\"\n\
+         contact = \"admin@example.org\"\nca-file = \"acme-ca.crt\"\n",
+        tls_cluster::HOST
+    );
+    for node in &mut nodes {
+        node.wait_until_ready();
+    }
+    for (index, node) in nodes.iter_mut().enumerate() {
+        node.kill();
+        node.reconfigure(|config| {
+            let lines = config.lines().filter(|line| !line.contains("-https."));
+            lines.collect::<Vec<_>>().join("\n") + &acme + &extra_config(index)
+        });
+        node.restart();
+    }
+    // Whoever believes the authority alone now gets in, at each of them.
+    let root = support::eventually(30, || {
+        let request = format!("GET /roots/0 HTTP/1.0\r\nhost: {}\r\n\r\n", tls_cluster::HOST);
+        let response =
+            tls_cluster::send_request(&dir.join("tls"), management_port, request.as_bytes());
+        let response = response.ok_or("no answer")?;
+        response
+            .find("-----BEGIN")
+            .map(|index| response[index..].to_owned())
+            .ok_or("no certificate")
+    });
+    fs::write(dir.join("tls/client-ca.crt"), root).unwrap();
+    for node in &nodes {
+        node.wait_until_ready();
+        assert!(node.days_left("client") > 1.0);
+    }
+    let order_counts =
+        nodes.iter().map(|node| node.log().matches("asking for a certificate").count());
+    assert_eq!(order_counts.sum::<usize>(), 1, "once for all");
+    (nodes, ca_processes)
+}
+
+#[test]
+fn cluster_obtains_certificate_with_tls_alpn_challenge() {
+    if !support::is_installed("pebble") {
+        eprintln!("skipped: there is no pebble");
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let challenge_ports = |nodes: &[TlsNode]| (CLOSED_PORT, nodes[2].http);
+    let (mut nodes, _ca_processes) =
+        start_acme_cluster(dir.path(), challenge_ports, |_| String::new());
+    let (url, token) = (format!("http://127.0.0.1:{}", nodes[0].admin), dir.path().join("token"));
+    let args = ["cluster", "certificates", "--url", &url, "--token-file", token.to_str().unwrap()];
+    let listed = support::heliograph(&args);
+    assert_eq!(support::utf8(&listed.stdout).matches("acme ").count(), 3, "{listed:?}");
+    // It is not asked for again: all know it.
+    nodes[0].kill();
+    nodes[0].restart();
+    nodes[0].wait_until_ready();
+    assert!(!nodes[0].log().contains("BEGIN"), "no key in the log");
+}
+
+#[test]
+fn cluster_obtains_certificate_with_http_challenge() {
+    if !support::is_installed("pebble") {
+        eprintln!("skipped: there is no pebble");
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let http_ports = [0; 3].map(|_| support::free_port());
+    let listen = |index: usize| format!("http-listen = \"127.0.0.1:{}\"\n", http_ports[index]);
+    let (_nodes, _ca_processes) =
+        start_acme_cluster(dir.path(), |_| (http_ports[1], CLOSED_PORT), listen);
+    for port in http_ports {
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        write!(stream, "GET /x HTTP/1.1\r\nhost: {}\r\n\r\n", tls_cluster::HOST).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let location = format!("location: https://{}/x\r\n", tls_cluster::HOST);
+        assert!(response.starts_with("HTTP/1.1 308") && response.contains(&location), "{response}");
+    }
+}
+
+#[test]
+fn node_without_certificate_is_not_ready_or_healthy() {
+    let dir = tempfile::tempdir().unwrap();
+    support::init_tls(dir.path());
+    let token = dir.path().join("token");
+    fs::write(&token, "0123456789abcdef".repeat(2)).unwrap();
+    let [client, health, admin] = [0; 3].map(|_| format!("127.0.0.1:{}", support::free_port()));
+    let sections = format!(
+        "[client]\nlisten = \"{client}\"\n[health]\nlisten = \"{health}\"\n\
+         [admin]\nlisten = \"{admin}\"\ntoken-file = \"../token\"\n\
+         [acme]\nnames = [\"{}\"]\ndirectory = \"https://127.0.0.1:{CLOSED_PORT}/dir\"\n",
+        tls_cluster::HOST
+    );
+    let _node =
+        KillOnDrop(support::spawn_single_node(dir.path(), "replicas = 1\nshards = 1", &sections));
+    let health_client = support::HttpClient::new(&format!("http://{health}"));
+    support::eventually(120, || match health_client.get("/readyz?exclude=certificate", "") {
+        Some((200, _)) => Ok(()),
+        other => Err(other),
+    });
+    let (code, problem) = health_client.get("/readyz", "").unwrap();
+    assert!(code == 503 && problem.to_string().contains("client certificate"), "{problem}");
+
+    let url = format!("http://{admin}");
+    let args = ["cluster", "status", "--url", &url, "--token-file", token.to_str().unwrap()];
+    let status = || support::utf8(&support::heliograph(&args).stdout);
+    assert!(status().contains(": degraded, "), "{}", status());
+    support::eventually(120, || match status() {
+        status if status.contains("ALARM certificate-missing") => Ok(()),
+        status => Err(status),
+    });
+    let metrics = health_client.get("/metrics", "").unwrap().1;
+    let alarm = "heliograph_cluster_alarms{kind=\"certificate-missing\"} 1";
+    assert!(metrics.as_str().unwrap().contains(alarm));
+}

@@ -1,0 +1,92 @@
+//! A running cluster gets new certificates, and new authorities, and nobody is disconnected.
+
+use crate::{
+    support::{self, utf8},
+    tls_cluster::{self, TlsNode, init_tls},
+};
+
+#[test]
+fn certificate_and_ca_rotation_keeps_peers_connected() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = tls_cluster::start(dir.path(), 2);
+    for node in &nodes {
+        node.wait_until_ready();
+        // Two whole days are left until the second is over in which the certificates were made.
+        assert!((1.0..=2.0).contains(&node.days_left("peer")));
+        assert!((1.0..=2.0).contains(&node.days_left("client")));
+        assert!(node.days_left("ca") > 3_000.0);
+        assert!(node.log().contains("a certificate ends soon"), "{}", node.log());
+    }
+    let url = format!("http://127.0.0.1:{}", nodes[0].admin);
+    let token = dir.path().join("token");
+    let status = ["cluster", "status", "--url", &url, "--token-file", token.to_str().unwrap()];
+    let status = utf8(&support::heliograph(&status).stdout);
+    let reports_expiry_in =
+        |days: u8| status.contains(&format!("ends in {days} days: renew it, with `"));
+    assert!(reports_expiry_in(1) || reports_expiry_in(2), "{status}");
+    let connects = |nodes: &[TlsNode]| -> f64 {
+        nodes.iter().map(|node| node.metric("heliograph_transport_connects_total")).sum()
+    };
+    let connects_before = connects(&nodes);
+
+    // New authorities beside the old ones, certificates by the new ones, the old ones go.
+    for step in ["--new-authorities", "--renew", "--retire-authorities"] {
+        init_tls(dir.path(), &[step]);
+        for node in &nodes {
+            node.reload();
+        }
+    }
+    for node in &nodes {
+        assert!(node.days_left("peer") > 390.0 && node.days_left("client") > 390.0);
+        assert!(node.get("/readyz").unwrap().starts_with("HTTP/1.1 200"));
+    }
+    assert_eq!(connects(&nodes), connects_before, "nobody was disconnected");
+
+    // A process that knows the new authorities alone is one of them.
+    nodes[2].kill();
+    nodes[2].restart();
+    nodes[2].wait_until_ready();
+}
+
+#[test]
+fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = tls_cluster::start(dir.path(), 2);
+    nodes.iter().for_each(TlsNode::wait_until_ready);
+    let url = format!("http://127.0.0.1:{}", nodes[0].admin);
+    let (token, tls) = (dir.path().join("token"), dir.path().join("tls"));
+    let cluster = |command: &[&str]| {
+        let target = ["--url", &url, "--token-file", token.to_str().unwrap()];
+        let output = support::heliograph(&[&["cluster"], command, &target].concat());
+        assert!(output.status.success(), "{output:?}");
+        utf8(&output.stdout)
+    };
+    assert!(cluster(&["certificates"]).contains("with --keep nodes renew"));
+    cluster(&["certificates", "--keep", tls.to_str().unwrap()]);
+    for node in &nodes {
+        support::eventually(30, || match node.days_left("peer") {
+            days if days > 390.0 => Ok(()),
+            days => Err(days),
+        });
+        assert!(node.days_left("client") < 3.0, "that is somebody else's business");
+    }
+    let listed = cluster(&["certificates"]);
+    assert!(listed.contains("by themselves"));
+    assert_eq!(listed.matches("peer         ends in 39").count(), 3, "{listed}");
+    let audit = cluster(&["audit"]);
+    assert!(audit.lines().nth(1).is_some_and(|last| last.contains("authority")), "{audit}");
+
+    // It proves itself with the new one, which its configuration does not name.
+    nodes[2].kill();
+    nodes[2].restart();
+    nodes[2].wait_until_ready();
+    assert!(nodes[2].days_left("peer") > 390.0);
+
+    // Other files are found without a signal. Nodes look each minute, and at once when the authority changes.
+    init_tls(dir.path(), &["--renew"]);
+    cluster(&["certificates", "--forget"]);
+    support::eventually(90, || match nodes[0].days_left("client") {
+        days if days > 390.0 => Ok(()),
+        days => Err(days),
+    });
+}

@@ -1,0 +1,5 @@
+//! TODO: describe this module.
+
+mod acme;
+mod certificates;
+mod proxies;

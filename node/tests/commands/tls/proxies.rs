@@ -1,0 +1,224 @@
+//! The proxies of `docs/proxies/`, as documented, in front of three nodes that restart in turn.
+
+use std::{
+    fs,
+    path::Path,
+    process::{Child, Command, Stdio},
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+};
+
+use crate::{
+    support::{self, PUBLIC_KEY},
+    tls_cluster::{self, HOST, TlsNode},
+};
+
+const NGINX_CONFIG: &str = include_str!("../../../../docs/proxies/nginx.conf");
+const CADDY_CONFIG: &str = include_str!("../../../../docs/proxies/Caddyfile");
+
+/// A proxy on loopback. Dropping it ends it.
+struct Proxy<'a> {
+    name: &'static str,
+    port: u16,
+    dir: &'a Path,
+    child: Child,
+}
+
+impl Drop for Proxy<'_> {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            let log = fs::read_to_string(self.dir.join(format!("{}.log", self.name)));
+            eprintln!("--- {}\n{}", self.name, log.unwrap_or_default());
+        }
+        // nginx ends its workers when it is asked to end.
+        support::signal(self.child.id(), rustix::process::Signal::TERM);
+        let _ = self.child.wait();
+    }
+}
+
+/// `text` with each of these replaced: all of them are there.
+fn replace_all(text: &str, replacements: &[(&str, &str)]) -> String {
+    replacements.iter().fold(text.to_owned(), |text, (from, to)| {
+        assert!(text.contains(from), "{from} is not in\n{text}");
+        text.replace(from, to)
+    })
+}
+
+/// The documented file, for these nodes and this machine.
+fn render_config(text: &str, nodes: &[TlsNode], extra: &[(&str, &str)]) -> String {
+    let replacements = (1..).zip(nodes);
+    let replacements = replacements.map(|(id, node): (u8, _)| {
+        (format!("relay-{id}.example.org:8443"), format!("127.0.0.1:{}", node.http))
+    });
+    let replacements: Vec<_> = replacements.collect();
+    let nodes = replacements.iter().map(|(from, to)| (from.as_str(), to.as_str()));
+    replace_all(text, &nodes.chain(extra.iter().copied()).collect::<Vec<_>>())
+}
+
+impl<'a> Proxy<'a> {
+    fn start(name: &'static str, port: u16, dir: &'a Path, command: &mut Command) -> Self {
+        let log = fs::File::create(dir.join(format!("{name}.log"))).unwrap();
+        let command = command.current_dir(dir).env("HOME", dir).stdin(Stdio::null());
+        let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+        Self { name, port, dir, child }
+    }
+
+    fn nginx(dir: &'a Path, nodes: &[TlsNode]) -> Self {
+        let (port, tls) = (support::free_port(), dir.join("tls"));
+        let tls = tls.to_str().unwrap();
+        // Where it may write without being root.
+        let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+            .map(|kind| format!("{kind}_temp_path {}/{kind};", dir.display()));
+        let text = render_config(
+            NGINX_CONFIG,
+            nodes,
+            &[
+                ("http {", &format!("http {{ access_log off; {}", temp_paths.join(" "))),
+                ("listen 443 ssl", &format!("listen 127.0.0.1:{port} ssl")),
+                ("/etc/nginx/relay.crt", &format!("{tls}/node-1-https.crt")),
+                ("/etc/nginx/relay.key", &format!("{tls}/node-1-https.key")),
+                ("/etc/nginx/client-ca.crt", &format!("{tls}/client-ca.crt")),
+            ],
+        );
+        let config = dir.join("nginx.conf");
+        fs::write(&config, text).unwrap();
+        let globals = format!("daemon off; error_log stderr; pid {}/nginx.pid;", dir.display());
+        let mut command = Command::new("nginx");
+        command.arg("-p").arg(dir).arg("-e").arg("stderr").arg("-c").arg(config);
+        Self::start("nginx", port, dir, command.args(["-g", &globals]))
+    }
+
+    fn caddy(dir: &'a Path, nodes: &[TlsNode]) -> Self {
+        let (port, tls) = (support::free_port(), dir.join("tls"));
+        let tls = tls.to_str().unwrap();
+        let site = format!(
+            "\n{{\n\tadmin off\n\tauto_https off\n}}\n\nhttps://{HOST}:{port} {{\n\t\
+             tls {tls}/node-1-https.crt {tls}/node-1-https.key\n"
+        );
+        let replacements = [("\nrelay.example.org {\n", site.as_str()), ("/etc/caddy", tls)];
+        let config = dir.join("Caddyfile");
+        fs::write(&config, render_config(CADDY_CONFIG, nodes, &replacements)).unwrap();
+        let mut command = Command::new("caddy");
+        let command = command.args(["run", "--adapter", "caddyfile", "--config"]).arg(config);
+        Self::start("caddy", port, dir, command)
+    }
+
+    /// Sends a request and answers what comes back.
+    fn request(&self, request_line: &str, headers: &str, body: &[u8]) -> String {
+        let head = format!(
+            "{request_line} HTTP/1.1\r\nhost: {HOST}:{}\r\nx-mosa-timestamp: {}\r\n{headers}\r\n",
+            self.port,
+            support::unix_seconds()
+        );
+        let request = [head.as_bytes(), body].concat();
+        tls_cluster::send_request(&self.dir.join("tls"), self.port, &request).unwrap_or_default()
+    }
+
+    fn post(&self, path: &str, key: &str, body: &str) -> String {
+        let headers = format!(
+            "connection: close\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\
+             authorization: Bearer {key}\r\n",
+            body.len()
+        );
+        self.request(&format!("POST {path}"), &headers, body.as_bytes())
+    }
+
+    fn get(&self, path: &str, key: &str) -> String {
+        let headers = format!("connection: close\r\nauthorization: Bearer {key}\r\n");
+        self.request(&format!("GET {path}"), &headers, b"")
+    }
+
+    /// Registers a device; its API key.
+    fn register(&self, device: &str) -> String {
+        let body = format!(r#"{{"device_id":"{device}","public_key":"{PUBLIC_KEY}"}}"#);
+        let response =
+            support::eventually(30, || match self.post("/api/v1/auth/register", "", &body) {
+                response if response.starts_with("HTTP/1.1 200") => Ok(response),
+                response => Err(response),
+            });
+        response.split(r#""api_key":""#).nth(1).unwrap().split('"').next().unwrap().to_owned()
+    }
+
+    /// What clients need beside plain requests.
+    fn assert_websocket_and_long_poll_work(&self, key: &str) {
+        let status = self.get("/api/v1/gateway/status", "");
+        let address = format!(r#""websocket_url":"wss://{HOST}:{}/ws""#, self.port);
+        assert!(status.contains(&address), "{}: {status}", self.name);
+        let upgrade = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
+                       sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
+        // A masked close frame, so that the connection ends.
+        let upgraded = self.request("GET /ws", upgrade, &[0x88, 0x80, 0, 0, 0, 0]);
+        assert!(upgraded.starts_with("HTTP/1.1 101"), "{}: {upgraded}", self.name);
+        let polled = self.get("/api/v1/messages/receive/alice?wait=2", key);
+        assert!(polled.starts_with("HTTP/1.1 200") && polled.contains("[]"), "{polled}");
+    }
+}
+
+/// Sends through all proxies in turn until it is `over`; answers how many were accepted, or the first
+/// answer that is none.
+fn send_until_stopped(
+    proxies: &[Proxy<'_>],
+    alice: &str,
+    stop: &AtomicBool,
+) -> Result<usize, String> {
+    for number in 0.. {
+        let proxy = &proxies[number % proxies.len()];
+        let body = format!(
+            r#"{{"recipient_id":"bob","message_id":"m{number}","priority":"normal","content":"aGk="}}"#
+        );
+        let response = proxy.post("/api/v1/messages/send", alice, &body);
+        if !response.starts_with("HTTP/1.1 202") {
+            return Err(format!("{}, message {number}: {response:?}", proxy.name));
+        }
+        if stop.load(Ordering::Relaxed) {
+            return Ok(number + 1);
+        }
+    }
+    unreachable!("there are enough numbers")
+}
+
+#[test]
+fn rolling_restart_behind_documented_proxies_fails_no_request() {
+    let dir = tempfile::tempdir().unwrap();
+    if !support::is_installed("nginx") && !support::is_installed("caddy") {
+        eprintln!("skipped: there is neither nginx nor caddy");
+        return;
+    }
+    let mut nodes = tls_cluster::start(dir.path(), 397);
+    nodes.iter().for_each(TlsNode::wait_until_ready);
+    let mut proxies = Vec::new();
+    if support::is_installed("nginx") {
+        proxies.push(Proxy::nginx(dir.path(), &nodes));
+    }
+    if support::is_installed("caddy") {
+        proxies.push(Proxy::caddy(dir.path(), &nodes));
+    }
+    let alice = proxies[0].register("alice");
+    proxies[0].register("bob");
+    for proxy in &proxies {
+        support::eventually(30, || match proxy.get("/readyz", "") {
+            response if response.starts_with("HTTP/1.1 200") => Ok(()),
+            response => Err(response),
+        });
+        proxy.assert_websocket_and_long_poll_work(&alice);
+    }
+    with_traffic(&proxies, &alice, || {
+        for node in &mut nodes {
+            node.stop();
+            node.restart();
+            node.wait_until_ready();
+        }
+    });
+}
+
+/// Does `work` while messages go through the proxies: all of them are accepted.
+fn with_traffic(proxies: &[Proxy<'_>], alice: &str, work: impl FnOnce()) {
+    let stop = AtomicBool::new(false);
+    let accepted = thread::scope(|scope| {
+        let sender = scope.spawn(|| send_until_stopped(proxies, alice, &stop));
+        work();
+        stop.store(true, Ordering::Relaxed);
+        sender.join().unwrap()
+    });
+    assert!(accepted.as_ref().is_ok_and(|count| *count > 5), "{accepted:?}");
+}

@@ -1,0 +1,174 @@
+//! The Helm chart against the binary: values against their schema, and a node reads the configuration that comes of
+//! them.
+
+use std::{collections::BTreeSet, fs, path::Path, process::Command};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::helm_template::render;
+
+const VALUES: &str = include_str!("../../../helm/heliograph/values.yaml");
+const SCHEMA: &str = include_str!("../../../helm/heliograph/values.schema.json");
+const CONFIGMAP_TEMPLATE: &str = include_str!("../../../helm/heliograph/templates/configmap.yaml");
+const CHART_YAML: &str = include_str!("../../../helm/heliograph/Chart.yaml");
+const OPERATIONS_GUIDE: &str = include_str!("../../../docs/operations.md");
+
+/// The chart's values: YAML that is indented by two, each value on its line.
+fn values() -> Value {
+    let mut values = json!({});
+    let mut path = Vec::new();
+    let is_content = |line: &&str| !line.is_empty() && !line.trim_start().starts_with('#');
+    for line in VALUES.lines().filter(is_content) {
+        let (key, value) = line.trim_start().split_once(':').unwrap();
+        path.truncate((line.len() - line.trim_start().len()) / 2);
+        let parent = path.iter().fold(&mut values, |parent, key| &mut parent[key]);
+        parent[key] = match value.trim() {
+            "" => json!({}),
+            value => serde_json::from_str(value).unwrap_or_else(|_| value.into()),
+        };
+        path.push(key);
+    }
+    values
+}
+
+/// `parent.child` for all there is in these values, or in their schema.
+fn keys(value: &Value, is_schema: bool) -> BTreeSet<String> {
+    let children = if is_schema { &value["properties"] } else { value };
+    let children = children.as_object().into_iter().flatten();
+    let keys = children.flat_map(|(key, value)| {
+        let nested =
+            keys(value, is_schema).into_iter().map(move |nested| format!("{key}.{nested}"));
+        std::iter::once(key.clone()).chain(nested)
+    });
+    keys.collect()
+}
+
+#[test]
+fn values_and_schema_have_same_keys() {
+    let mut schema = keys(&serde_json::from_str(SCHEMA).unwrap(), true);
+    // Helm's own.
+    assert!(schema.remove("global"));
+    // Free in the schema: what Kubernetes takes there.
+    let mut values = keys(&values(), false);
+    values.retain(|key| !key.starts_with("resources."));
+    assert_eq!(values, schema);
+}
+
+fn heliograph(dir: &Path, args: &[&str]) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));
+    let output = command.args(args).current_dir(dir).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// All that the chart mounts, for one node.
+fn create_mounts() -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    heliograph(dir.path(), &["init-tls", "--dir", "tls", "--node", "1=127.0.0.1"]);
+    fs::create_dir(dir.path().join("client")).unwrap();
+    for (source, target) in [("node-1", "tls/node"), ("node-1-https", "client/tls")] {
+        for kind in ["crt", "key"] {
+            let path = |name: &str| dir.path().join(format!("{name}.{kind}"));
+            fs::copy(path(&format!("tls/{source}")), path(target)).unwrap();
+        }
+    }
+    for (path, text) in [
+        ("calls/turn-secret", "0123456789abcdef"),
+        ("mesh/channel-key", "AQ=="),
+        ("mesh/btcpay/api-key", "key"),
+        ("mesh/btcpay/webhook-secret", "secret"),
+        ("mesh/issuers/school", "0123456789abcdef0123456789abcdef"),
+        ("admin/token", "0123456789abcdef0123456789abcdef"),
+    ] {
+        let path = dir.path().join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+    dir
+}
+
+/// Has a node check the configuration that the chart makes of these values.
+fn assert_config_valid(dir: &TempDir, values: &Value) {
+    // Whom it forms a cluster with `init-tls` said already.
+    let cluster_toml = fs::read_to_string(dir.path().join("tls/cluster.toml")).unwrap();
+    let cluster_toml = cluster_toml.replace("[cluster]", "[cluster]\nreplicas = 1");
+    let template = &CONFIGMAP_TEMPLATE[CONFIGMAP_TEMPLATE.find("    [peer]").unwrap()..];
+    let sections = render(template, values).replace("/etc/heliograph/", "");
+    let config = format!("{cluster_toml}\n[node]\nid = 1\ndata-dir = \"data\"\n{sections}");
+    fs::write(dir.path().join("heliograph.toml"), config).unwrap();
+    heliograph(dir.path(), &["serve", "--check", "--config", "heliograph.toml"]);
+}
+
+#[test]
+fn rendered_config_passes_serve_check() {
+    let (dir, mut values) = (create_mounts(), values());
+    assert_config_valid(&dir, &values);
+    for (key, value) in [
+        ("/client/registration", json!("closed")),
+        ("/client/acknowledgement", json!("explicit")),
+        ("/push/enabled", json!(false)),
+        ("/client/publicUrl", json!("https://relay.example.org")),
+        ("/client/trustedProxies", json!(["10.0.0.0/8"])),
+        ("/operator/name", json!("The \"harbour\" club")),
+        ("/operator/contact", json!("admin@example.org")),
+        ("/operator/terms", json!("https://example.org/terms")),
+        ("/operator/mapTiles", json!("https://tiles.example.org/{z}/{x}/{y}.png")),
+        ("/operator/mapCredit", json!("© OpenStreetMap contributors")),
+        ("/push/contact", json!("admin@example.org")),
+        ("/push/networks", json!(["10.0.0.0/8"])),
+        ("/calls/stunUrls", json!(["stun:turn.example.org:3478"])),
+        ("/calls/turnUrls", json!(["turn:turn.example.org:3478"])),
+        ("/calls/turnSecretName", json!("turn")),
+        ("/mesh/enabled", json!(true)),
+        ("/mesh/channelSecretName", json!("channel")),
+        ("/mesh/trustedNetworks", json!(["10.0.0.0/8"])),
+        ("/mesh/networks", json!(["10.0.0.0/8"])),
+        ("/mesh/hopsMax", json!(3)),
+        ("/mesh/refusedWords", json!(["casino"])),
+        ("/mesh/billing/url", json!("https://pay.example.org")),
+        ("/mesh/billing/secretName", json!("btcpay")),
+        ("/mosaic/enabled", json!(true)),
+        ("/admin/secretName", json!("admin")),
+        ("/admin/service/enabled", json!(true)),
+    ] {
+        *values.pointer_mut(key).unwrap() = value;
+    }
+    let plan = json!({ "name": "free", "messages": 0, "answers": 5, "nodes": 1 });
+    let paid = json!({ "name": "club", "members": 9, "api": true, "price": "4.99" });
+    values["mesh"]["plans"] = json!([plan, paid]);
+    values["mesh"]["issuers"] = json!([
+        { "issuer": "https://id.example.org", "audience": "a", "keysUrl": "https://id.example.org/k" },
+        { "issuer": "school", "audience": "a", "secretName": "school" },
+    ]);
+    assert_config_valid(&dir, &values);
+    values["acme"] = json!({
+        "names": ["relay.example.org"],
+        "contact": "admin@example.org",
+        "directory": "https://acme.example.org/directory",
+        "http": true,
+    });
+    assert_config_valid(&dir, &values);
+}
+
+#[test]
+fn chart_app_version_matches_binary() {
+    let expected = format!("appVersion: \"{}\"", env!("CARGO_PKG_VERSION"));
+    assert!(CHART_YAML.contains(&expected), "{CHART_YAML}");
+}
+
+/// What an operator may want to say differs from one to the next: the chart has a value for each such key.
+#[test]
+fn chart_exposes_all_operator_and_frontend_config_keys() {
+    for section in ["operator", "push", "calls", "mesh", "mesh.billing", "mosaic"] {
+        let (_, text) = CONFIGMAP_TEMPLATE.split_once(&format!("    [{section}]\n")).unwrap();
+        let text = text.split("\n    [").next().unwrap();
+        let row = format!("\n| `{section}.");
+        let documented =
+            OPERATIONS_GUIDE.split(&row).skip(1).filter_map(|row| row.split('`').next());
+        let missing: Vec<&str> = documented
+            .filter(|key| !key.contains('.') && !text.contains(&format!("    {key} = ")))
+            .filter(|key| !CONFIGMAP_TEMPLATE.contains(&format!("    [[{section}.{key}]]\n")))
+            .collect();
+        assert_eq!(missing, [""; 0], "{section}");
+    }
+}

@@ -1,0 +1,262 @@
+//! Where key files are: a directory, or memory.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions},
+    io::{self, Write},
+    os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use parking_lot::Mutex;
+use zeroize::Zeroizing;
+
+use crate::{
+    Error,
+    error::{io_error, sync_dir},
+    file_lock::lock,
+};
+
+const SUFFIX: &str = ".key";
+/// A key that is not yet durable; no byte was sealed with it.
+const TEMP_SUFFIX: &str = ".key.new";
+/// Held by the process that has the keys open: two nodes must not share a directory.
+const LOCK_FILE: &str = "lock";
+/// A key file is some tens of bytes: what a larger stray file holds is not read into memory.
+const MAX_READ_BYTES: u64 = 4096;
+
+/// A key file's name and bytes.
+pub(super) type RawKeyFile = (u32, Zeroizing<Vec<u8>>);
+
+/// Where key files are.
+pub(super) trait KeyDisk: Send + Sync {
+    /// The key files, by number. What never got its name is removed.
+    fn list(&self) -> Result<Vec<RawKeyFile>, Error>;
+
+    /// Makes a key file; durable when it returns.
+    fn create(&self, key_id: u32, content: &[u8]) -> Result<(), Error>;
+
+    /// Overwrites a key file with `noise`, removes it, and makes both durable. One that is not
+    /// there is gone already.
+    fn destroy(&self, key_id: u32, filler: &[u8]) -> Result<(), Error>;
+
+    /// The path of a key file, for errors.
+    fn path(&self, key_id: u32) -> PathBuf;
+}
+
+/// What is in a directory of a stopped node, in memory: nothing there is changed.
+pub(super) fn load_into_memory(dir: &Path) -> Result<MemoryKeyDisk, Error> {
+    let list_error = |source| io_error("list", dir, source);
+    let disk = MemoryKeyDisk::new();
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(disk),
+        entries => entries.map_err(list_error)?,
+    };
+    for entry in entries {
+        let entry = entry.map_err(list_error)?;
+        let Some(key_id) = entry.file_name().to_str().and_then(key_id) else { continue };
+        let path = entry.path();
+        let content = read_key_file(&path).map_err(|source| io_error("read", &path, source))?;
+        disk.create(key_id, &content)?;
+    }
+    Ok(disk)
+}
+
+/// Key files in a directory that nobody but this user can read.
+pub(super) struct KeyDir {
+    dir: PathBuf,
+    /// Keeps other processes out.
+    _lock: File,
+}
+
+impl KeyDir {
+    pub(super) fn open(dir: &Path) -> Result<KeyDir, Error> {
+        let result = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        result.map_err(|source| io_error("create", dir, source))?;
+        let path = dir.join(LOCK_FILE);
+        let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
+        let file = file.map_err(|source| io_error("open", &path, source))?;
+        lock(&file).map_err(|errno| io_error("lock", &path, errno.into()))?;
+        // A directory just made is as durable as the keys in it must be.
+        for ancestor in
+            dir.ancestors().skip(1).filter(|ancestor| !ancestor.as_os_str().is_empty()).take(2)
+        {
+            sync_dir(ancestor)?;
+        }
+        Ok(KeyDir { dir: dir.to_path_buf(), _lock: file })
+    }
+}
+
+impl KeyDisk for KeyDir {
+    fn list(&self) -> Result<Vec<RawKeyFile>, Error> {
+        let list_error = |source| io_error("list", &self.dir, source);
+        let mut keys = Vec::new();
+        for entry in fs::read_dir(&self.dir).map_err(list_error)? {
+            let entry = entry.map_err(list_error)?;
+            let (path, name) = (entry.path(), entry.file_name());
+            let Some(name) = name.to_str() else { continue };
+            if name.ends_with(TEMP_SUFFIX) {
+                fs::remove_file(&path).map_err(|source| io_error("remove", &path, source))?;
+                continue;
+            }
+            let Some(key_id) = key_id(name) else { continue };
+            keys.push((
+                key_id,
+                read_key_file(&path).map_err(|source| io_error("read", &path, source))?,
+            ));
+        }
+        // What a killed process renamed last is not durable yet.
+        sync_dir(&self.dir)?;
+        Ok(keys)
+    }
+
+    fn create(&self, key_id: u32, content: &[u8]) -> Result<(), Error> {
+        let path = self.path(key_id);
+        let temp_path = path.with_extension("key.new");
+        let mut options = OpenOptions::new();
+        let file = options.write(true).create_new(true).mode(0o600).open(&temp_path);
+        let mut file = file.map_err(|source| io_error("create", &temp_path, source))?;
+        file.write_all(content).map_err(|source| io_error("write", &temp_path, source))?;
+        file.sync_all().map_err(|source| io_error("fsync", &temp_path, source))?;
+        fs::rename(&temp_path, &path).map_err(|source| io_error("rename", &temp_path, source))?;
+        sync_dir(&self.dir)
+    }
+
+    fn destroy(&self, key_id: u32, filler: &[u8]) -> Result<(), Error> {
+        let path = self.path(key_id);
+        let file = match OpenOptions::new().write(true).open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return sync_dir(&self.dir),
+            file => file.map_err(|source| io_error("open", &path, source))?,
+        };
+        file.write_all_at(filler, 0).map_err(|source| io_error("write", &path, source))?;
+        file.sync_all().map_err(|source| io_error("fsync", &path, source))?;
+        fs::remove_file(&path).map_err(|source| io_error("remove", &path, source))?;
+        sync_dir(&self.dir)
+    }
+
+    fn path(&self, key_id: u32) -> PathBuf {
+        self.dir.join(format!("{key_id:08x}{SUFFIX}"))
+    }
+}
+
+fn key_id(name: &str) -> Option<u32> {
+    let digits = name.strip_suffix(SUFFIX).filter(|digits| digits.len() == 8)?;
+    u32::from_str_radix(digits, 16).ok()
+}
+
+fn read_key_file(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
+    use std::io::Read;
+    let mut content = Zeroizing::new(Vec::with_capacity(MAX_READ_BYTES as usize));
+    let file = File::open(path)?;
+    file.sync_all()?;
+    file.take(MAX_READ_BYTES).read_to_end(&mut content)?;
+    Ok(content)
+}
+
+/// Key files in memory, for tests and simulations: survives a [`Keyring`](super::Keyring), can be
+/// inspected, and opened again.
+#[derive(Clone, Default)]
+pub struct MemoryKeyDisk {
+    inner: Arc<Mutex<MemoryKeys>>,
+}
+
+#[derive(Default)]
+struct MemoryKeys {
+    files: BTreeMap<u32, Vec<u8>>,
+    /// Writes until the power goes, if it goes.
+    writes_until_power_loss: Option<usize>,
+}
+
+impl MemoryKeyDisk {
+    /// An empty disk.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// The key files, by number.
+    pub fn files(&self) -> BTreeMap<u32, Vec<u8>> {
+        self.inner.lock().files.clone()
+    }
+
+    /// Returns an independent copy of the disk, as a volume snapshot would.
+    pub fn duplicate(&self) -> Self {
+        let keys = MemoryKeys { files: self.files(), writes_until_power_loss: None };
+        Self { inner: Arc::new(Mutex::new(keys)) }
+    }
+
+    /// Deletes a key file, as damage does.
+    pub fn remove(&self, key_id: u32) {
+        self.inner.lock().files.remove(&key_id);
+    }
+
+    /// Deletes all files, as a replaced disk.
+    pub fn wipe(&self) {
+        self.inner.lock().files.clear();
+    }
+
+    /// Lets `writes` more writes happen; all after that answer [`Error::Closed`] and leave nothing,
+    /// until [`MemoryKeyDisk::power_on`].
+    pub fn power_off_after(&self, writes: usize) {
+        self.inner.lock().writes_until_power_loss = Some(writes);
+    }
+
+    /// Takes the files away from a process that is dead: its later writes answer
+    /// [`Error::Closed`] and change nothing.
+    pub fn detach(&self) -> MemoryKeyDisk {
+        let mut old = self.inner.lock();
+        old.writes_until_power_loss = Some(0);
+        let new_keys = MemoryKeys { files: old.files.clone(), writes_until_power_loss: None };
+        MemoryKeyDisk { inner: Arc::new(Mutex::new(new_keys)) }
+    }
+
+    /// Takes writes again.
+    pub fn power_on(&self) {
+        self.inner.lock().writes_until_power_loss = None;
+    }
+}
+
+impl std::fmt::Debug for MemoryKeyDisk {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("MemoryKeyDisk")
+    }
+}
+
+impl MemoryKeys {
+    fn write(&mut self, write: impl FnOnce(&mut BTreeMap<u32, Vec<u8>>)) -> Result<(), Error> {
+        if let Some(remaining) = &mut self.writes_until_power_loss {
+            *remaining = remaining.checked_sub(1).ok_or(Error::Closed)?;
+        }
+        write(&mut self.files);
+        Ok(())
+    }
+}
+
+impl KeyDisk for MemoryKeyDisk {
+    fn list(&self) -> Result<Vec<RawKeyFile>, Error> {
+        let inner = self.inner.lock();
+        let files = inner.files.iter();
+        Ok(files.map(|(key_id, file)| (*key_id, Zeroizing::new(file.clone()))).collect())
+    }
+
+    fn create(&self, key_id: u32, content: &[u8]) -> Result<(), Error> {
+        self.inner.lock().write(|files| {
+            files.insert(key_id, content.to_vec());
+        })
+    }
+
+    fn destroy(&self, key_id: u32, filler: &[u8]) -> Result<(), Error> {
+        let mut inner = self.inner.lock();
+        // Two steps, between which the power may go.
+        inner.write(|files| {
+            files.entry(key_id).and_modify(|file| file.clone_from(&filler.to_vec()));
+        })?;
+        inner.write(|files| {
+            files.remove(&key_id);
+        })
+    }
+
+    fn path(&self, key_id: u32) -> PathBuf {
+        PathBuf::from(format!("{key_id:08x}{SUFFIX}"))
+    }
+}

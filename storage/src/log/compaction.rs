@@ -1,0 +1,201 @@
+//! Gives space back: dead segments go, oldest first, and what still lives in a mostly dead one is
+//! written again at the end of the log. Votes and marks need no care of their own, since every
+//! segment begins with all of them.
+
+use std::{collections::VecDeque, io::ErrorKind, path::Path};
+
+use bytes::Bytes;
+
+use super::{
+    config::SegmentLogConfig,
+    format::{RECORD_HEADER_BYTES, align_up, body},
+    recovery::{replay::segment_path, report::Corruption},
+    shared::{Inner, ReadSpan, Shared},
+    written_group::EntryLocation,
+};
+use crate::{Error, GroupId, LogEntry, LogPosition, encryption::KeyView};
+
+/// What one step moves at most: a few milliseconds of the writer's time.
+const MAX_STEP_BYTES: u64 = 1 << 20;
+/// A segment is mostly dead when at most one part in so many lives.
+const LIVE_RATIO_DIVISOR: u64 = 4;
+/// Dead segments that a less dead oldest one may keep alive before it is rewritten all the same.
+const MAX_PINNED_SEGMENTS: u64 = 4;
+
+const REASON_TRUNCATED: &str = "the file ends before an entry that was durable";
+const REASON_UNREADABLE: &str =
+    "an entry that was durable is unreadable, or its storage key is missing";
+
+/// A segment being emptied, of all or of what old keys have sealed.
+#[derive(Debug)]
+pub(super) struct Compaction {
+    segment: u64,
+    filter: EntryFilter,
+    remaining: VecDeque<(GroupId, u64)>,
+}
+
+/// Which entries are to be moved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EntryFilter {
+    All,
+    /// Those that are sealed with a key before this one, or not at all.
+    KeyOlderThan(u32),
+}
+
+impl EntryFilter {
+    fn matches(self, location: &EntryLocation) -> bool {
+        match self {
+            EntryFilter::All => true,
+            EntryFilter::KeyOlderThan(key_id) => location.key_id < key_id,
+        }
+    }
+}
+
+/// The entries of one record to be written again.
+#[derive(Debug)]
+pub(super) struct Relocation {
+    pub(super) group: GroupId,
+    pub(super) entries: Vec<LogEntry>,
+}
+
+impl Relocation {
+    /// The bytes of its record, where sealing an entry adds `overhead`.
+    pub(super) fn record_bytes(&self, overhead: usize) -> usize {
+        RECORD_HEADER_BYTES + align_up(body::encoded_entries_len(&self.entries, overhead))
+    }
+}
+
+impl Inner {
+    /// The segments that nothing lives in and nothing older pins.
+    pub(super) fn dead_segments(&self, active: u64) -> Vec<u64> {
+        let older = self.segments.keys().copied().take_while(|segment| *segment != active);
+        older.take_while(|segment| self.usage.live_bytes_in(*segment) == 0).collect()
+    }
+
+    /// The first segment with entries that are to be sealed with a later key, if any.
+    pub(super) fn next_segment_to_reencrypt(&self) -> Option<u64> {
+        if !self.usage.has_entries_with_older_key(self.reencrypt_below) {
+            return None;
+        }
+        let locations = self.written.values().flat_map(|written| written.locations());
+        let stale = locations.filter(|(_, location)| location.key_id < self.reencrypt_below);
+        stale.map(|(_, location)| location.segment).min()
+    }
+
+    /// The segment that is to be emptied now, if any.
+    pub(super) fn next_segment_to_compact(
+        &self,
+        active: u64,
+        config: &SegmentLogConfig,
+    ) -> Option<u64> {
+        let (oldest, segment) = self.segments.first_key_value()?;
+        let live = self.usage.live_bytes_in(*oldest);
+        if *oldest == active || live == 0 {
+            return None;
+        }
+        let total: u64 = self.segments.values().map(|segment| segment.bytes).sum();
+        let max_total =
+            2 * self.usage.total_live_bytes() + MAX_PINNED_SEGMENTS * config.segment_bytes;
+        (live * LIVE_RATIO_DIVISOR <= segment.bytes || total > max_total).then_some(*oldest)
+    }
+}
+
+impl Compaction {
+    /// Lists what lives in `segment`.
+    pub(super) fn new(inner: &Inner, segment: u64, filter: EntryFilter) -> Compaction {
+        let is_selected =
+            move |location: &EntryLocation| location.segment == segment && filter.matches(location);
+        let groups = inner.written.iter().flat_map(|(group, written)| {
+            let selected = written.locations().filter(move |(_, location)| is_selected(location));
+            selected.map(|(index, _)| (*group, index))
+        });
+        Compaction { segment, filter, remaining: groups.collect() }
+    }
+
+    /// Whether all was moved.
+    pub(super) fn is_done(&self) -> bool {
+        self.remaining.is_empty()
+    }
+
+    /// Reads the next entries to move. An unreadable one costs its group.
+    pub(super) fn step(&mut self, shared: &Shared) -> Result<Vec<Relocation>, Error> {
+        let (spans, keys) = {
+            let inner = shared.inner.lock();
+            // Keys of what lives are there: none is destroyed before its entries have moved.
+            (self.take_spans(&inner), shared.config.keys.view())
+        };
+        let mut relocations: Vec<Relocation> = Vec::new();
+        for (group, span) in spans {
+            match read_span(&shared.config.dir, group, &span, &keys)? {
+                Ok(entries) => relocations.push(Relocation { group, entries }),
+                Err(corruption) => {
+                    shared.inner.lock().mark_group_corrupt(group, self.segment, &corruption)
+                }
+            }
+        }
+        relocations.retain(|relocation| shared.inner.lock().corruption(relocation.group).is_none());
+        Ok(relocations)
+    }
+
+    fn take_spans(&mut self, inner: &Inner) -> Vec<(GroupId, ReadSpan)> {
+        let mut spans: Vec<(GroupId, Vec<ReadSpan>)> = Vec::new();
+        let mut next: Option<u64> = None;
+        let mut bytes = 0;
+        while bytes < MAX_STEP_BYTES {
+            let Some((group, index)) = self.remaining.pop_front() else { break };
+            let location = inner.written.get(&group).and_then(|written| written.location(index));
+            let is_selected = |location: &EntryLocation| {
+                location.segment == self.segment && self.filter.matches(location)
+            };
+            let Some(location) = location.filter(is_selected) else { continue };
+            let is_contiguous =
+                next == Some(index) && spans.last().is_some_and(|(last, _)| *last == group);
+            if !is_contiguous {
+                spans.push((group, Vec::new()));
+            }
+            next = index.checked_add(1);
+            let (_, group_spans) = spans.last_mut().expect("one was just pushed where none was");
+            inner.add_to_spans(group_spans, index, location);
+            bytes += location.bytes();
+        }
+        let flat = spans.into_iter().flat_map(|(group, s)| s.into_iter().map(move |s| (group, s)));
+        flat.collect()
+    }
+}
+
+/// Reads and opens the entries of a span; the inner error is damage.
+pub(super) fn read_span(
+    dir: &Path,
+    group: GroupId,
+    span: &ReadSpan,
+    keys: &KeyView,
+) -> Result<Result<Vec<LogEntry>, Corruption>, Error> {
+    let path = || segment_path(dir, span.segment);
+    let size = usize::try_from(span.bytes).expect("segments are below 4 GiB");
+    let mut bytes = vec![0; size];
+    if let Err(source) = span.file.read_at(&mut bytes, span.start) {
+        if source.kind() == ErrorKind::UnexpectedEof {
+            return Ok(Err(Corruption {
+                path: path(),
+                offset: span.start,
+                reason: REASON_TRUNCATED,
+            }));
+        }
+        return Err(crate::error::io_error("read", &path(), source));
+    }
+    let mut payloads = Vec::with_capacity(span.entries.len());
+    for (index, location) in &span.entries {
+        let offset = u64::from(location.offset);
+        let relative_offset =
+            usize::try_from(offset - span.start).expect("an offset inside the span");
+        let position = LogPosition { term: location.term, index: *index };
+        match body::decrypt_entry(&mut bytes, relative_offset, group, position, keys) {
+            Some(payload) => payloads.push((position, payload)),
+            None => return Ok(Err(Corruption { path: path(), offset, reason: REASON_UNREADABLE })),
+        }
+    }
+    let bytes = Bytes::from(bytes);
+    let entry =
+        |(position, relative_offset)| LogEntry { position, payload: bytes.slice(relative_offset) };
+    Ok(Ok(payloads.into_iter().map(entry).collect()))
+}

@@ -1,0 +1,231 @@
+//! What is inside a record, for each kind that has a body.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::{u32_at, u64_at};
+use crate::{
+    GroupId, LogEntry, LogPosition,
+    encryption::{CIPHERTEXT_OFFSET, Encryptor, KeyView, NO_KEY},
+};
+
+/// Before the entries of a record: the first index and how many there are.
+pub(crate) const ENTRIES_HEADER_BYTES: usize = 16;
+/// Before an entry's payload: its term, length, storage key and checksum.
+pub(crate) const ENTRY_HEADER_BYTES: usize = 20;
+
+const FLAG_VOTE: u32 = 1;
+const FLAG_PURGED: u32 = 2;
+const FLAG_LAST: u32 = 4;
+const FLAG_CORRUPT: u32 = 8;
+/// The fixed part of a group in a state record.
+const STATE_GROUP_BYTES: usize = 4 + 4 + 8 + 16 + 16 + 8 + 8 + 4;
+
+/// Where an entry of a record lies, relative to the record's body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct EntryHeader {
+    pub(crate) position: LogPosition,
+    /// Of the entry's header.
+    pub(crate) offset: usize,
+    /// Of the payload alone, as it is stored.
+    pub(crate) payload_len: usize,
+    /// The storage key it is sealed with.
+    pub(crate) key_id: u32,
+}
+
+/// A group as a state record tells it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct GroupSummary {
+    pub(crate) group: u32,
+    /// The number of the group's last record.
+    pub(crate) record_number: u64,
+    pub(crate) vote: Option<Bytes>,
+    pub(crate) purged: Option<LogPosition>,
+    pub(crate) last: Option<LogPosition>,
+    /// The first entry's index; 0 where there is no entry.
+    pub(crate) first_index: u64,
+    /// How many entries it has.
+    pub(crate) entry_count: u64,
+    /// It was found damaged and not dropped since.
+    pub(crate) is_corrupt: bool,
+}
+
+/// The bytes an entries record of these entries has in its body, where sealing adds `overhead`.
+pub(crate) fn encoded_entries_len(entries: &[LogEntry], overhead: usize) -> usize {
+    let bytes = |entry: &LogEntry| ENTRY_HEADER_BYTES + overhead + entry.payload.len();
+    ENTRIES_HEADER_BYTES + entries.iter().map(bytes).sum::<usize>()
+}
+
+/// Appends the body of an entries record, each entry sealed.
+pub(crate) fn encode_entries(
+    out: &mut Vec<u8>,
+    group: GroupId,
+    entries: &[LogEntry],
+    encryptor: &Encryptor,
+) {
+    let first_index = entries.first().map_or(0, |entry| entry.position.index);
+    let count = u32::try_from(entries.len()).expect("an append is bounded far below 2^32 entries");
+    out.extend_from_slice(&first_index.to_le_bytes());
+    out.extend_from_slice(&count.to_le_bytes());
+    out.extend_from_slice(&0u32.to_le_bytes());
+    for entry in entries {
+        let bytes = entry.payload.len() + encryptor.overhead();
+        let bytes = u32::try_from(bytes).expect("payloads are bounded below 4 GiB");
+        let start = out.len();
+        out.extend_from_slice(&entry.position.term.to_le_bytes());
+        out.extend_from_slice(&bytes.to_le_bytes());
+        out.extend_from_slice(&encryptor.key().to_le_bytes());
+        out.extend_from_slice(&[0; 4]);
+        encryptor.encrypt(&aad(encryptor.key(), group, entry.position), &entry.payload, out);
+        let (header, stored) = out[start..].split_at(ENTRY_HEADER_BYTES);
+        let crc = entry_crc(entry.position.index, &header[..16], stored);
+        out[start + 16..start + 20].copy_from_slice(&crc.to_le_bytes());
+    }
+}
+
+/// Where the entries of a record's body lie; `None` where the body is not one of entries.
+pub(crate) fn decode_entry_headers(body: &[u8]) -> Option<Vec<EntryHeader>> {
+    let header = body.get(..ENTRIES_HEADER_BYTES)?;
+    let (first_index, count) = (u64_at(header, 0), u64::from(u32_at(header, 8)));
+    let mut offset = ENTRIES_HEADER_BYTES;
+    let mut entries = Vec::new();
+    for i in 0..count {
+        let header = body.get(offset..offset.checked_add(ENTRY_HEADER_BYTES)?)?;
+        let payload_len = usize::try_from(u32_at(header, 8)).ok()?;
+        let position = LogPosition { term: u64_at(header, 0), index: first_index.checked_add(i)? };
+        entries.push(EntryHeader { position, offset, payload_len, key_id: u32_at(header, 12) });
+        offset = offset.checked_add(ENTRY_HEADER_BYTES)?.checked_add(payload_len)?;
+    }
+    (offset == body.len()).then_some(entries)
+}
+
+/// The entry whose header starts at `offset` of `bytes`, opened in place: where its payload lies.
+/// `None` where its checksum, index or term is not what was written, or its key is not there.
+pub(crate) fn decrypt_entry(
+    bytes: &mut [u8],
+    offset: usize,
+    group: GroupId,
+    position: LogPosition,
+    keys: &KeyView,
+) -> Option<Range<usize>> {
+    let header = bytes.get(offset..offset.checked_add(ENTRY_HEADER_BYTES)?)?;
+    let start = offset + ENTRY_HEADER_BYTES;
+    let end = start.checked_add(usize::try_from(u32_at(header, 8)).ok()?)?;
+    let stored = bytes.get(start..end)?;
+    let is_valid = u64_at(header, 0) == position.term
+        && entry_crc(position.index, &header[..16], stored) == u32_at(header, 16);
+    if !is_valid {
+        return None;
+    }
+    let key_id = u32_at(header, 12);
+    let payload_len =
+        keys.decrypt_in_place(key_id, &aad(key_id, group, position), &mut bytes[start..end])?.len();
+    let start = if key_id == NO_KEY { start } else { start + CIPHERTEXT_OFFSET };
+    Some(start..start + payload_len)
+}
+
+/// Which entry of which group a sealed payload is: it opens as no other.
+fn aad(key_id: u32, group: GroupId, position: LogPosition) -> [u8; 28] {
+    let mut aad = [0; 28];
+    aad[..4].copy_from_slice(b"HGLE");
+    aad[4..8].copy_from_slice(&key_id.to_le_bytes());
+    aad[8..12].copy_from_slice(&group.0.to_le_bytes());
+    aad[12..20].copy_from_slice(&position.index.to_le_bytes());
+    aad[20..].copy_from_slice(&position.term.to_le_bytes());
+    aad
+}
+
+/// Appends the body of a truncate record: the position that is the last one from then on, if any.
+pub(crate) fn encode_truncate(out: &mut Vec<u8>, last: Option<LogPosition>) {
+    if let Some(last) = last {
+        encode_position(out, last);
+    }
+}
+
+/// Reads the body of a truncate record.
+pub(crate) fn decode_truncate(body: &[u8]) -> Option<Option<LogPosition>> {
+    if body.is_empty() { Some(None) } else { decode_position(body).map(Some) }
+}
+
+/// Appends the body of a purge record.
+pub(crate) fn encode_position(out: &mut Vec<u8>, position: LogPosition) {
+    out.extend_from_slice(&position.term.to_le_bytes());
+    out.extend_from_slice(&position.index.to_le_bytes());
+}
+
+/// Reads the body of a purge record.
+pub(crate) fn decode_position(body: &[u8]) -> Option<LogPosition> {
+    let body: &[u8; 16] = body.try_into().ok()?;
+    Some(LogPosition { term: u64_at(body, 0), index: u64_at(body, 8) })
+}
+
+/// Reads the body of a head record: the first segment of the log.
+pub(crate) fn decode_head(body: &[u8]) -> Option<u64> {
+    let body: &[u8; 8] = body.try_into().ok()?;
+    Some(u64::from_le_bytes(*body))
+}
+
+/// Appends the body of a state record.
+pub(crate) fn encode_state(out: &mut Vec<u8>, first_segment: u64, groups: &[GroupSummary]) {
+    let count = u32::try_from(groups.len()).expect("groups are numbered by u32");
+    out.extend_from_slice(&first_segment.to_le_bytes());
+    out.extend_from_slice(&count.to_le_bytes());
+    for summary in groups {
+        let mut flags = 0;
+        let zero = LogPosition { term: 0, index: 0 };
+        flags |= if summary.vote.is_some() { FLAG_VOTE } else { 0 };
+        flags |= if summary.purged.is_some() { FLAG_PURGED } else { 0 };
+        flags |= if summary.last.is_some() { FLAG_LAST } else { 0 };
+        flags |= if summary.is_corrupt { FLAG_CORRUPT } else { 0 };
+        let vote = summary.vote.as_deref().unwrap_or_default();
+        out.extend_from_slice(&summary.group.to_le_bytes());
+        out.extend_from_slice(&flags.to_le_bytes());
+        out.extend_from_slice(&summary.record_number.to_le_bytes());
+        encode_position(out, summary.purged.unwrap_or(zero));
+        encode_position(out, summary.last.unwrap_or(zero));
+        out.extend_from_slice(&summary.first_index.to_le_bytes());
+        out.extend_from_slice(&summary.entry_count.to_le_bytes());
+        let bytes = u32::try_from(vote.len()).expect("votes are bounded");
+        out.extend_from_slice(&bytes.to_le_bytes());
+        out.extend_from_slice(vote);
+    }
+}
+
+/// Reads the body of a state record: the log's first segment and its groups.
+pub(crate) fn decode_state(body: &[u8]) -> Option<(u64, Vec<GroupSummary>)> {
+    let header = body.get(..12)?;
+    let mut offset: usize = 12;
+    let mut summaries = Vec::new();
+    for _ in 0..u32_at(header, 8) {
+        let row = body.get(offset..offset.checked_add(STATE_GROUP_BYTES)?)?;
+        offset += STATE_GROUP_BYTES;
+        let flags = u32_at(row, 4);
+        let vote = usize::try_from(u32_at(row, 64)).ok()?;
+        let vote = body.get(offset..offset.checked_add(vote)?)?;
+        offset += vote.len();
+        summaries.push(GroupSummary {
+            group: u32_at(row, 0),
+            record_number: u64_at(row, 8),
+            vote: (flags & FLAG_VOTE != 0).then(|| Bytes::copy_from_slice(vote)),
+            purged: if flags & FLAG_PURGED != 0 { decode_position(&row[16..32]) } else { None },
+            last: if flags & FLAG_LAST != 0 { decode_position(&row[32..48]) } else { None },
+            first_index: u64_at(row, 48),
+            entry_count: u64_at(row, 56),
+            is_corrupt: flags & FLAG_CORRUPT != 0,
+        });
+    }
+    (offset == body.len()).then_some((u64_at(header, 0), summaries))
+}
+
+impl GroupSummary {
+    /// Whose row it is.
+    pub(crate) fn id(&self) -> GroupId {
+        GroupId(self.group)
+    }
+}
+
+fn entry_crc(index: u64, header: &[u8], payload: &[u8]) -> u32 {
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&index.to_le_bytes()), header);
+    crc32c::crc32c_append(crc, payload)
+}

@@ -1,0 +1,314 @@
+//! The log of all groups of a node, in segment files: the [`LogStore`] on disk.
+//!
+//! A call makes its change visible at once and queues it. One thread writes what is queued with one
+//! write and one sync, and runs the callbacks. Recent entries stay in memory; older ones are read
+//! from the files by a second thread. The bytes are told in `docs/reference/log-format.md`.
+//!
+//! - `format`, `body`: bytes; `scan`, `replay`, `recover`, `open`: reading them back.
+//! - `note`: what tells a write that never finished from damage.
+//! - `outline`, `outliner`: what spares an open the reading of sealed segments, and who writes it.
+//! - `visible`: what callers see; `index`: what is written; `shared`: both behind the lock.
+//! - `writer`, `compact`: writing, and giving space back; `reader`: reading older entries.
+//! - `scrub`: reading all of it, slowly; `inspect`: the log of a stopped node, without a change.
+
+mod clock;
+mod compaction;
+mod config;
+mod disk;
+mod format;
+pub(crate) mod memory;
+mod reader;
+mod recovery;
+mod scrub;
+mod segment;
+mod segment_index;
+mod shared;
+pub(crate) mod store;
+mod sync_watermark;
+#[cfg(test)]
+mod tests;
+mod visible_group;
+mod writer;
+mod written_group;
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    future::{Future, ready},
+    ops::Range,
+    pin::Pin,
+    sync::{Arc, Weak},
+    thread::JoinHandle,
+};
+
+use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
+
+pub use config::{
+    DEFAULT_SEGMENT_BYTES, LogExpectations, MAX_APPEND_BYTES, MAX_SEGMENT_BYTES, MAX_VOTE_BYTES,
+    MIN_SEGMENT_BYTES, SegmentLogConfig,
+};
+pub use recovery::{
+    inspect::inspect_log,
+    report::{Corruption, RecoveryReport, TornWrite},
+};
+
+use self::{
+    disk::{Disk, DiskFile, RealDisk},
+    reader::Reader,
+    scrub::LogScrubber,
+    segment_index::builder::IndexBuilder,
+    shared::{Inner, OnCorruption, Phase, Shared, WriteOp, WriterState, record_bytes},
+    visible_group::VisibleGroup,
+    writer::Writer,
+};
+use crate::{
+    Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, ScrubStep, StoreHealth,
+    WriteCallback, encryption::EncryptedStore,
+};
+
+/// The segment log of a node. Dropping it closes it.
+pub struct SegmentLog {
+    shared: Arc<Shared>,
+    threads: Mutex<Option<Threads>>,
+    scrubber: Mutex<LogScrubber>,
+    index_builder: Mutex<IndexBuilder>,
+}
+
+struct Threads {
+    writer: JoinHandle<()>,
+    reader: Reader,
+    /// Keeps other processes out until the log is closed, also when it is fail-safe.
+    _lock: Arc<dyn DiskFile>,
+}
+
+impl SegmentLog {
+    /// Opens the log in `config.dir`, or starts one there. Everything it then answers is durable.
+    ///
+    /// # Errors
+    /// [`Error::Io`] where the files cannot be read, written or locked (another process has them),
+    /// [`Error::UnsupportedVersion`] where another build wrote them. Damage is no error: see [`RecoveryReport`].
+    pub fn open(config: SegmentLogConfig) -> Result<(SegmentLog, RecoveryReport), Error> {
+        SegmentLog::open_with_disk(Arc::new(RealDisk::default()), config)
+    }
+
+    /// Like [`SegmentLog::open`], where what other files expect of the log is known only later: it is
+    /// asked for once the log is read, so that both can be read at the same time.
+    ///
+    /// # Errors
+    /// As [`SegmentLog::open`], and what `expect` answers.
+    pub fn open_with_expectations(
+        config: SegmentLogConfig,
+        load_expectations: impl FnOnce() -> Result<LogExpectations, Error>,
+    ) -> Result<(SegmentLog, RecoveryReport), Error> {
+        SegmentLog::open_inner(Arc::new(RealDisk::default()), config, Box::new(load_expectations))
+    }
+
+    fn open_with_disk(
+        disk: Arc<dyn Disk>,
+        config: SegmentLogConfig,
+    ) -> Result<(SegmentLog, RecoveryReport), Error> {
+        let expectations = config.expectations.clone();
+        SegmentLog::open_inner(disk, config, Box::new(|| Ok(expectations)))
+    }
+
+    fn open_inner(
+        disk: Arc<dyn Disk>,
+        mut config: SegmentLogConfig,
+        load_expectations: recovery::open::LoadExpectations<'_>,
+    ) -> Result<(SegmentLog, RecoveryReport), Error> {
+        config.segment_bytes = config.segment_bytes.clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES);
+        let (opened, report) = recovery::open::open(&*disk, &mut config, load_expectations)?;
+        let visible =
+            opened.groups.iter().map(|(id, group)| (*id, VisibleGroup::new(group))).collect();
+        let dir = config.dir.clone();
+        let shared = Arc::new(Shared {
+            config,
+            inner: Mutex::new(Inner {
+                visible,
+                written: opened.groups,
+                usage: opened.usage,
+                segments: opened.segments,
+                queue: VecDeque::new(),
+                queue_bytes: 0,
+                last_write_id: 0,
+                phase: Phase::Open,
+                failure: None,
+                writer_state: WriterState::Busy,
+                corrupt_segments: BTreeSet::new(),
+                needs_roll: false,
+                reencrypt_below: 0,
+                writer_thread: None,
+            }),
+            work_available: Condvar::new(),
+            queue_not_full: Condvar::new(),
+            watermark: opened.watermark,
+        });
+        let store: Weak<dyn EncryptedStore> =
+            Arc::downgrade(&(shared.clone() as Arc<dyn EncryptedStore>));
+        shared.config.keys.register(store);
+        let spawn_error = |source| crate::error::io_error("start a thread", &dir, source);
+        let reader = Reader::spawn(shared.clone()).map_err(spawn_error)?;
+        let index_builder = Mutex::new(IndexBuilder::new(disk.clone(), opened.indexed));
+        let writer = Writer::new(shared.clone(), disk, opened.active);
+        let thread = std::thread::Builder::new().name("log-writer".into());
+        let writer = thread.spawn(move || writer.run()).map_err(spawn_error)?;
+        let threads = Mutex::new(Some(Threads { writer, reader, _lock: opened.lock }));
+        Ok((SegmentLog { shared, threads, scrubber: Mutex::default(), index_builder }, report))
+    }
+
+    fn enqueue(
+        &self,
+        group: GroupId,
+        done: WriteCallback,
+        bytes: usize,
+        prepare: impl FnOnce(&mut Inner, u64) -> WriteOp,
+    ) {
+        self.shared.enqueue(group, done, bytes, OnCorruption::Reject, prepare);
+    }
+}
+
+impl LogStore for SegmentLog {
+    fn groups(&self) -> Vec<GroupId> {
+        self.shared.inner.lock().visible.keys().copied().collect()
+    }
+
+    fn group(&self, group: GroupId) -> GroupLogState {
+        let inner = self.shared.inner.lock();
+        inner.visible.get(&group).map(VisibleGroup::log_state).unwrap_or_default()
+    }
+
+    fn durable_record_count(&self, group: GroupId) -> u64 {
+        self.shared.inner.lock().written.get(&group).map_or(0, |written| written.record_number)
+    }
+
+    fn bytes_after(&self, group: GroupId, index: u64) -> u64 {
+        let inner = self.shared.inner.lock();
+        inner.written.get(&group).map_or(0, |written| written.bytes_after(index))
+    }
+
+    fn index_before_tail(&self, group: GroupId, bytes: u64) -> u64 {
+        let inner = self.shared.inner.lock();
+        inner.written.get(&group).map_or(0, |written| written.index_before_tail(bytes))
+    }
+
+    fn append(&self, group: GroupId, entries: Vec<LogEntry>, done: WriteCallback) {
+        let op = WriteOp::Append(entries);
+        let bytes = record_bytes(&op, 0);
+        if bytes > MAX_APPEND_BYTES {
+            return done(Err(Error::TooLarge { bytes, max_bytes: MAX_APPEND_BYTES }));
+        }
+        self.enqueue(group, done, bytes, |inner, write_id| match op {
+            WriteOp::Append(entries) if !entries.is_empty() => {
+                inner.visible.entry(group).or_default().append(&entries, write_id);
+                WriteOp::Append(entries)
+            }
+            _ => WriteOp::Noop,
+        });
+    }
+
+    fn save_vote(&self, group: GroupId, vote: Bytes, done: WriteCallback) {
+        if vote.len() > MAX_VOTE_BYTES {
+            let bytes = vote.len();
+            return done(Err(Error::TooLarge { bytes, max_bytes: MAX_VOTE_BYTES }));
+        }
+        self.enqueue(group, done, vote.len(), |inner, _| {
+            inner.visible.entry(group).or_default().vote = Some(vote.clone());
+            WriteOp::Vote(vote)
+        });
+    }
+
+    fn truncate_after(&self, group: GroupId, index: Option<u64>, done: WriteCallback) {
+        self.enqueue(group, done, 0, |inner, _| {
+            let written = inner.written.get(&group);
+            match inner.visible.get_mut(&group) {
+                Some(visible) => WriteOp::Truncate(visible.truncate(index, written)),
+                None => WriteOp::Noop,
+            }
+        });
+    }
+
+    fn purge(&self, group: GroupId, up_to: LogPosition, done: WriteCallback) {
+        self.enqueue(group, done, 0, |inner, _| {
+            match inner.visible.entry(group).or_default().purge(up_to) {
+                true => WriteOp::Purge(up_to),
+                false => WriteOp::Noop,
+            }
+        });
+    }
+
+    fn drop_group(&self, group: GroupId, done: WriteCallback) {
+        self.shared.enqueue(group, done, 0, OnCorruption::Accept, |inner, _| {
+            match inner.visible.remove(&group) {
+                Some(_) => WriteOp::Drop,
+                None => WriteOp::Noop,
+            }
+        });
+    }
+
+    fn read(
+        &self,
+        group: GroupId,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> Pin<Box<dyn Future<Output = Result<Vec<LogEntry>, Error>> + Send>> {
+        let plan = match self.shared.plan(group, range, max_bytes) {
+            Ok(plan) if !plan.spans.is_empty() => plan,
+            Ok(plan) => return Box::pin(ready(Ok(plan.cached))),
+            Err(error) => return Box::pin(ready(Err(error))),
+        };
+        let result_rx =
+            self.threads.lock().as_ref().map(|threads| threads.reader.read(group, plan));
+        Box::pin(async move {
+            match result_rx {
+                Some(result_rx) => result_rx.await.unwrap_or(Err(Error::Closed)),
+                None => Err(Error::Closed),
+            }
+        })
+    }
+
+    fn corruption(&self, group: GroupId) -> Option<Error> {
+        self.shared.inner.lock().corruption(group)
+    }
+
+    fn scrub(&self, max_bytes: usize) -> Result<ScrubStep, Error> {
+        self.scrubber.lock().step(&self.shared, max_bytes)
+    }
+
+    fn build_indexes(&self, max_bytes: usize) -> Result<u64, Error> {
+        self.shared.watermark.sync_if_due()?;
+        self.index_builder.lock().step(&self.shared, max_bytes)
+    }
+
+    fn probe(&self, done: WriteCallback) {
+        self.shared.probe(done);
+    }
+
+    fn health(&self) -> StoreHealth {
+        self.shared.inner.lock().health()
+    }
+
+    fn close(&self) {
+        {
+            let mut inner = self.shared.inner.lock();
+            if inner.phase == Phase::Open {
+                inner.phase = Phase::Closing;
+            }
+        }
+        self.shared.work_available.notify_all();
+        self.shared.queue_not_full.notify_all();
+        // Whoever takes the threads waits for them; a second close meanwhile returns at once.
+        let threads = self.threads.lock().take();
+        if let Some(threads) = threads {
+            threads.reader.stop();
+            // A writer that panicked has turned the log fail-safe already.
+            let _ = threads.writer.join();
+            self.shared.inner.lock().phase = Phase::Closed;
+        }
+    }
+}
+
+impl Drop for SegmentLog {
+    fn drop(&mut self) {
+        self.close();
+    }
+}

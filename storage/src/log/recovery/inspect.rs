@@ -1,0 +1,70 @@
+//! Reading the log of a stopped node without changing a byte.
+
+use std::{fs::OpenOptions, io, path::Path, sync::Arc};
+
+use super::{open::inspect_segments, report::RecoveryReport};
+use crate::{
+    Error, Keyring,
+    file_cache::{FileCache, LazyFile},
+    log::{
+        config::LogExpectations,
+        disk::{Disk, DiskFile, RealDisk},
+    },
+};
+
+/// What opening the log in `dir` would find. Nothing is written, and nothing is locked: the caller
+/// makes sure that no node runs.
+///
+/// # Errors
+/// [`Error::Io`] where the files cannot be read, [`Error::UnsupportedVersion`] where another build wrote them.
+pub fn inspect_log(
+    dir: &Path,
+    expectations: &LogExpectations,
+    keys: &Keyring,
+) -> Result<RecoveryReport, Error> {
+    inspect_segments(&ReadOnlyDisk::default(), dir, expectations, keys)
+}
+
+/// The file system, with every way to change it shut.
+#[derive(Default)]
+struct ReadOnlyDisk(Arc<FileCache>);
+
+fn read_only_error<T>() -> io::Result<T> {
+    Err(io::ErrorKind::ReadOnlyFilesystem.into())
+}
+
+impl Disk for ReadOnlyDisk {
+    fn create_dir(&self, _dir: &Path) -> io::Result<()> {
+        read_only_error()
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        RealDisk::default().list(dir)
+    }
+
+    fn create(&self, _path: &Path, _bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
+        read_only_error()
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        let file = LazyFile::new(&self.0, path, OpenOptions::new().read(true));
+        file.get()?;
+        Ok(Arc::new(file))
+    }
+
+    fn lock(&self, _path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        read_only_error()
+    }
+
+    fn rename(&self, _from: &Path, _to: &Path) -> io::Result<()> {
+        read_only_error()
+    }
+
+    fn remove(&self, _path: &Path) -> io::Result<()> {
+        read_only_error()
+    }
+
+    fn sync_dir(&self, _dir: &Path) -> io::Result<()> {
+        read_only_error()
+    }
+}

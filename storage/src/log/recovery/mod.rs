@@ -1,0 +1,327 @@
+//! Reads back what the segments hold: those that are sealed by their outlines, where these are sound,
+//! the others and the last one byte by byte.
+
+pub(crate) mod inspect;
+pub(crate) mod open;
+pub(crate) mod replay;
+pub(crate) mod report;
+pub(crate) mod scan;
+
+use std::{collections::BTreeSet, path::Path};
+
+use super::{
+    disk::Disk,
+    format::{HeaderError, RecordHeader, RecordKind, SEGMENT_HEADER_BYTES, SegmentHeader},
+    segment::Segment,
+    segment_index::{INDEX_SUFFIX, SegmentFingerprint, SegmentIndex, index_path},
+    sync_watermark::SyncedOffset,
+};
+use crate::{Error, error::io_error};
+use replay::{RecordData, Replay, segment_path};
+use report::TornWrite;
+use scan::{ScanItem, scan};
+
+const SEGMENT_SUFFIX: &str = ".log";
+/// What the disk is asked for at a time, and how far ahead. The rows are opened at the same time, with
+/// hundreds of small reads one after another: each waits behind what was asked for before, 4 MiB some
+/// 8 ms at 500 MB/s, a whole segment 130.
+const READ_CHUNK_BYTES: usize = 4 << 20;
+/// A stray file with a larger number would leave none for the segments to come.
+const MAX_SEQUENCE: u64 = u64::MAX >> 1;
+
+/// Why a segment that is not there is damage.
+pub(super) const REASON_MISSING_FILE: &str = "the file is missing";
+const REASON_BAD_HEADER: &str = "the segment's header is damaged";
+const REASON_SEQUENCE_MISMATCH: &str = "the segment bears another number than its name";
+const REASON_CORRUPT: &str = "bytes that were durable are unsound";
+const REASON_ENDS_EARLY: &str = "the segment ends before records that were durable";
+const REASON_TRUNCATED: &str = "the last segment is shorter than it was made";
+const REASON_TOO_LONG: &str = "the file is longer than a segment can be";
+
+/// What there is in the log's directory, by sequence.
+#[derive(Debug, Default)]
+pub(super) struct DirListing {
+    /// Ascending.
+    pub(super) segments: Vec<u64>,
+    pub(super) indexes: BTreeSet<u64>,
+}
+
+/// A record after the part of the last segment that is known to be durable. It is written again.
+pub(super) struct UnconfirmedRecord {
+    pub(super) header: RecordHeader,
+    pub(super) body: Vec<u8>,
+}
+
+/// What was read.
+#[derive(Default)]
+pub(super) struct Recovered {
+    /// The files, and how much of each counts.
+    pub(super) segments: Vec<(u64, Segment)>,
+    /// Those of them that an outline told of.
+    pub(super) indexed: BTreeSet<u64>,
+    pub(super) unconfirmed: Vec<UnconfirmedRecord>,
+    /// The last segment's durable bytes and checksum, for the next header.
+    pub(super) previous: (u64, u32),
+    pub(super) last_sequence: u64,
+    pub(super) epoch: u64,
+    pub(super) bytes: u64,
+    pub(super) torn_write: Option<TornWrite>,
+}
+
+/// A segment of which only the header is read.
+struct OpenedSegment {
+    sequence: u64,
+    segment: Segment,
+    header: Result<SegmentHeader, &'static str>,
+}
+
+impl DirListing {
+    /// What there is in `dir`.
+    pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<DirListing, Error> {
+        let mut listing = DirListing::default();
+        for name in disk.list(dir).map_err(|source| io_error("list", dir, source))? {
+            if let Some(sequence) = sequence(&name, SEGMENT_SUFFIX) {
+                listing.segments.push(sequence);
+            } else if let Some(sequence) = sequence(&name, INDEX_SUFFIX) {
+                listing.indexes.insert(sequence);
+            }
+        }
+        listing.segments.sort_unstable();
+        Ok(listing)
+    }
+}
+
+fn sequence(name: &str, suffix: &str) -> Option<u64> {
+    let number = name.strip_suffix(suffix).filter(|number| number.len() == 16)?;
+    u64::from_str_radix(number, 16).ok().filter(|number| *number <= MAX_SEQUENCE)
+}
+
+/// Reads the segments of `names` into `replay`; sealed ones by their outlines, as far as `names` has
+/// them.
+pub(super) fn recover(
+    disk: &dyn Disk,
+    dir: &Path,
+    listing: &DirListing,
+    replay: &mut Replay,
+) -> Result<Recovered, Error> {
+    let opened_segments =
+        listing.segments.iter().map(|sequence| OpenedSegment::open(disk, dir, *sequence));
+    let opened_segments = opened_segments.collect::<Result<Vec<_>, Error>>()?;
+    let watermark = SyncedOffset::read(disk, dir);
+    let mut recovered = Recovered::default();
+    // Memory is used again: fresh memory costs more than reading from the page cache.
+    let mut bytes = Vec::new();
+    for (i, opened) in opened_segments.iter().enumerate() {
+        if let Ok(header) = &opened.header {
+            recovered.epoch = recovered.epoch.max(header.epoch);
+        }
+        recovered.last_sequence = opened.sequence;
+        let mut segment = opened.segment.clone();
+        if let Some(next) = opened_segments.get(i + 1) {
+            let is_consecutive = next.sequence == opened.sequence + 1;
+            let successor =
+                next.header.ok().filter(|next| is_consecutive && next.previous_bytes > 0);
+            let indexed_successor =
+                successor.filter(|_| listing.indexes.contains(&opened.sequence));
+            let index_result = indexed_successor
+                .and_then(|next| opened.replay_from_index(disk, dir, &next, replay, &mut bytes));
+            if index_result.is_some() {
+                recovered.indexed.insert(opened.sequence);
+            } else {
+                opened.read_all(dir, Some(next), &mut bytes)?;
+                replay_sealed(opened, &bytes, successor.as_ref(), replay);
+            }
+            if let Some(next) = successor {
+                // A cut of what was set aside may have been lost with the power.
+                segment.bytes = segment.bytes.min(next.previous_bytes);
+            }
+            if !is_consecutive {
+                replay.report_corruption((opened.sequence + 1, 0), REASON_MISSING_FILE);
+            }
+        } else {
+            opened.read_all(dir, None, &mut bytes)?;
+            replay_last(dir, opened, &bytes, watermark, replay, &mut recovered);
+        }
+        recovered.bytes += bytes.len() as u64;
+        recovered.segments.push((opened.sequence, segment));
+    }
+    if watermark.is_some_and(|watermark| watermark.sequence > recovered.last_sequence) {
+        replay.report_corruption((recovered.last_sequence + 1, 0), REASON_MISSING_FILE);
+    }
+    Ok(recovered)
+}
+
+impl OpenedSegment {
+    fn open(disk: &dyn Disk, dir: &Path, sequence: u64) -> Result<OpenedSegment, Error> {
+        let path = segment_path(dir, sequence);
+        let error = |source| io_error("read", &path, source);
+        let file = disk.open(&path).map_err(error)?;
+        let len = file.len().map_err(error)?;
+        let segment = Segment { file, bytes: len };
+        if len > u64::from(u32::MAX) {
+            return Ok(OpenedSegment { sequence, segment, header: Err(REASON_TOO_LONG) });
+        }
+        if len < SEGMENT_HEADER_BYTES as u64 {
+            return Ok(OpenedSegment { sequence, segment, header: Err(REASON_BAD_HEADER) });
+        }
+        let mut bytes = [0; SEGMENT_HEADER_BYTES];
+        segment.file.read_at(&mut bytes, 0).map_err(error)?;
+        let header = match SegmentHeader::decode(&bytes) {
+            Ok(header) if header.sequence == sequence => Ok(header),
+            Ok(_) => Err(REASON_SEQUENCE_MISMATCH),
+            Err(HeaderError::Invalid) => Err(REASON_BAD_HEADER),
+            Err(HeaderError::UnsupportedVersion(version)) => {
+                return Err(Error::UnsupportedVersion { path, version });
+            }
+        };
+        Ok(OpenedSegment { sequence, segment, header })
+    }
+
+    /// Takes what the segment's outline tells; `None`, and nothing taken, where there is none that fits what
+    /// `next`, its successor, says of it.
+    fn replay_from_index(
+        &self,
+        disk: &dyn Disk,
+        dir: &Path,
+        next: &SegmentHeader,
+        replay: &mut Replay,
+        bytes: &mut Vec<u8>,
+    ) -> Option<()> {
+        let expected = SegmentFingerprint {
+            sequence: self.sequence,
+            seed: self.header.ok()?.seed(),
+            bytes: next.previous_bytes,
+            last_crc: next.previous_crc,
+        };
+        if self.segment.bytes < expected.bytes {
+            return None;
+        }
+        // The segment tells the same, whatever keeps its outline from being read.
+        let file = disk.open(&index_path(dir, self.sequence)).ok()?;
+        // It leaves out more of each part than it adds.
+        let len = file.len().ok().filter(|len| *len <= expected.bytes)?;
+        bytes.resize(usize::try_from(len).ok()?, 0);
+        file.read_at(bytes, 0).ok()?;
+        let index = SegmentIndex::decode(bytes).filter(|index| index.fingerprint == expected)?;
+        for record in index.records() {
+            let location = (self.sequence, record.offset);
+            replay.apply_record(location, &record.header, RecordData::Indexed(record.data));
+        }
+        Some(())
+    }
+
+    /// Reads all of the segment into `bytes`; the disk goes on with `next` meanwhile.
+    fn read_all(
+        &self,
+        dir: &Path,
+        next: Option<&OpenedSegment>,
+        bytes: &mut Vec<u8>,
+    ) -> Result<(), Error> {
+        let error = |source| io_error("read", &segment_path(dir, self.sequence), source);
+        let len = if self.header == Err(REASON_TOO_LONG) { 0 } else { self.segment.bytes };
+        bytes.resize(usize::try_from(len).expect("checked against u32"), 0);
+        let mut at = 0;
+        for chunk in bytes.chunks_mut(READ_CHUNK_BYTES) {
+            let (offset, size) = (at, chunk.len() as u64);
+            at += size;
+            match next {
+                Some(next) if at == len => next.segment.file.read_ahead(0, READ_CHUNK_BYTES as u64),
+                _ => self.segment.file.read_ahead(at, READ_CHUNK_BYTES as u64),
+            }
+            self.segment.file.read_at(chunk, offset).map_err(error)?;
+        }
+        Ok(())
+    }
+}
+
+/// A segment that has a successor: the successor says how much of it counts.
+fn replay_sealed(
+    opened: &OpenedSegment,
+    bytes: &[u8],
+    next: Option<&SegmentHeader>,
+    replay: &mut Replay,
+) {
+    let header = match &opened.header {
+        Ok(header) => header,
+        Err(reason) => return replay.report_corruption((opened.sequence, 0), reason),
+    };
+    let limit = next.and_then(|next| usize::try_from(next.previous_bytes).ok());
+    let bytes = &bytes[..limit.unwrap_or(bytes.len()).min(bytes.len())];
+    let mut scanned = scan(bytes, header, bytes.len());
+    let ends_early = limit.is_some_and(|limit| scanned.end != limit)
+        || next.is_some_and(|next| next.previous_crc != scanned.chain.last_crc);
+    replay_items(opened.sequence, &mut scanned.items, replay);
+    if ends_early || scanned.end < header.initial_bytes as usize {
+        replay.report_corruption((opened.sequence, scanned.end as u64), REASON_ENDS_EARLY);
+    }
+}
+
+/// The last segment: what comes after its durable part may be unfinished, and is written again. Where
+/// something is missing behind it, all that is left was durable.
+fn replay_last(
+    dir: &Path,
+    opened: &OpenedSegment,
+    bytes: &[u8],
+    watermark: Option<SyncedOffset>,
+    replay: &mut Replay,
+    recovered: &mut Recovered,
+) {
+    let sequence = opened.sequence;
+    let header = match &opened.header {
+        Ok(header) => header,
+        Err(reason) => return replay.report_corruption((sequence, 0), reason),
+    };
+    let matches_segment = |watermark: &SyncedOffset| {
+        watermark.sequence == sequence && watermark.seed == header.seed()
+    };
+    let synced = watermark.filter(matches_segment).map_or(0, |watermark| watermark.bytes as usize);
+    let is_truncated = bytes.len() < header.allocated_bytes as usize;
+    let has_successor = watermark.is_some_and(|watermark| watermark.sequence > sequence);
+    let min_durable = if is_truncated || has_successor { bytes.len() } else { synced };
+    let mut scanned = scan(bytes, header, min_durable);
+    let durable = scanned.durable;
+    let split = scanned.items.partition_point(|item| match item {
+        ScanItem::Record(offset, _) | ScanItem::Gap(offset) => *offset < durable,
+    });
+    let unconfirmed = scanned.items.split_off(split);
+    replay_items(sequence, &mut scanned.items, replay);
+    let end = scanned.end as u64;
+    if is_truncated {
+        replay.report_corruption((sequence, end), REASON_TRUNCATED);
+    } else if scanned.end < synced.max(header.initial_bytes as usize) {
+        replay.report_corruption((sequence, end), REASON_ENDS_EARLY);
+    } else if scanned.is_torn {
+        recovered.torn_write = Some(TornWrite { path: segment_path(dir, sequence), offset: end });
+    }
+    recovered.previous = (end.min(durable as u64), scanned.durable_crc);
+    recovered.unconfirmed = unconfirmed.iter().filter_map(to_unconfirmed_record).collect();
+}
+
+fn to_unconfirmed_record(item: &ScanItem<'_>) -> Option<UnconfirmedRecord> {
+    match item {
+        // These tell of their own file; the new one has its own.
+        ScanItem::Record(_, record)
+            if matches!(record.header.kind, RecordKind::SyncMark | RecordKind::State) =>
+        {
+            None
+        }
+        ScanItem::Record(_, record) => {
+            Some(UnconfirmedRecord { header: record.header, body: record.body.to_vec() })
+        }
+        ScanItem::Gap(_) => unreachable!("a gap above the durable part cuts the log"),
+    }
+}
+
+fn replay_items(sequence: u64, items: &mut [ScanItem<'_>], replay: &mut Replay) {
+    for item in items {
+        match item {
+            ScanItem::Record(offset, record) => {
+                let data = RecordData::Body(record.body);
+                replay.apply_record((sequence, *offset as u64), &record.header, data);
+            }
+            ScanItem::Gap(offset) => {
+                replay.report_corruption((sequence, *offset as u64), REASON_CORRUPT)
+            }
+        }
+    }
+}

@@ -1,0 +1,404 @@
+//! Rebuilds what the log holds from its records, and finds out which groups lost something.
+//!
+//! Pure: bytes in, groups out. A lost record is missed by its group's numbers: by the next record of
+//! the group or by the next state record. Behind damage in the last segment a group without a later
+//! record cannot be told to be whole, so it counts as damaged too.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+
+use super::report::Corruption;
+use crate::{
+    GroupId,
+    encryption::KeyView,
+    log::{
+        config::LogExpectations,
+        format::{
+            LOG_GROUP, RECORD_HEADER_BYTES, RecordHeader, RecordKind,
+            body::{self, EntryHeader, GroupSummary},
+        },
+        segment_index,
+        written_group::{EntryLocation, SegmentUsage, WrittenGroup},
+    },
+};
+
+const REASON_MISSING_RECORDS: &str = "records of this group are missing";
+const REASON_PREVIOUSLY_CORRUPT: &str = "found at an earlier open";
+const REASON_MISSING_ENTRIES: &str = "entries are missing";
+const REASON_BEHIND_CHECKPOINT: &str = "the log ends before what a checkpoint noted";
+const REASON_UNREADABLE_TAIL: &str = "records behind this group's last one are unreadable";
+const REASON_MISSING_KEY: &str = "the storage key of entries of this group is missing";
+const REASON_MALFORMED_BODY: &str = "a record's body is not of its kind";
+
+/// Where a record stands: segment and offset. Places are ordered as the log is.
+pub(crate) type RecordLocation = (u64, u64);
+
+/// What is known of a record beside its frame.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RecordData<'a> {
+    /// Its body.
+    Body(&'a [u8]),
+    /// Its entries without their payloads, from an outline.
+    Indexed(&'a [u8]),
+}
+
+/// The groups as the records so far leave them.
+#[derive(Debug, Default)]
+pub(crate) struct Replay {
+    corruptions: Vec<(RecordLocation, Corruption)>,
+    /// The first segment of the log, as the last record about it says.
+    pub(crate) first_segment: u64,
+    records: u64,
+    groups: BTreeMap<GroupId, ReplayGroup>,
+    usage: SegmentUsage,
+    dir: PathBuf,
+    /// A state record was read: groups it does not name do not exist.
+    has_state_record: bool,
+}
+
+#[derive(Debug, Default)]
+struct ReplayGroup {
+    written: WrittenGroup,
+    /// Entries that a state record told of and whose segment is gone: they were moved to records
+    /// that are still to come.
+    pending_relocations: Range<u64>,
+    relocated: BTreeMap<u64, EntryLocation>,
+    last_record: RecordLocation,
+}
+
+/// What the log holds.
+#[derive(Debug, Default)]
+pub(crate) struct ReplayOutput {
+    /// By group.
+    pub(crate) groups: BTreeMap<GroupId, WrittenGroup>,
+    /// What of each segment lives.
+    pub(crate) usage: SegmentUsage,
+    /// All places of damage.
+    pub(crate) corruptions: Vec<Corruption>,
+    /// How many groups have living entries whose storage key is missing.
+    pub(crate) missing_keys: usize,
+    /// How many records there were.
+    pub(crate) records: u64,
+}
+
+/// The file of a segment.
+pub(crate) fn segment_path(dir: &Path, sequence: u64) -> PathBuf {
+    dir.join(format!("{sequence:016x}.log"))
+}
+
+impl Replay {
+    /// Nothing yet.
+    pub(crate) fn new(dir: &Path) -> Replay {
+        Replay { dir: dir.to_owned(), ..Replay::default() }
+    }
+
+    /// Notes damage at `place`.
+    pub(crate) fn report_corruption(&mut self, location: RecordLocation, reason: &'static str) {
+        let corruption = self.corruption_at(location, reason);
+        self.corruptions.push((location, corruption));
+    }
+
+    /// Applies the record that starts at `place`.
+    pub(crate) fn apply_record(
+        &mut self,
+        location: RecordLocation,
+        header: &RecordHeader,
+        data: RecordData<'_>,
+    ) {
+        self.records += 1;
+        let applied = match header.kind {
+            RecordKind::SyncMark => Some(()),
+            RecordKind::Head => {
+                body::decode_head(data.body()).map(|first| self.first_segment = first)
+            }
+            RecordKind::State => body::decode_state(data.body()).map(|(first, summaries)| {
+                self.first_segment = first;
+                self.apply_state_record(location, summaries);
+            }),
+            _ => self.apply_group_record(location, header, data),
+        };
+        if applied.is_none() {
+            self.report_corruption(location, REASON_MALFORMED_BODY);
+        }
+    }
+
+    /// All groups as they stand, as a state record tells them.
+    pub(crate) fn summaries(&self) -> Vec<GroupSummary> {
+        let summaries = self.groups.iter().map(|(id, group)| {
+            let summary = group.written.summary(*id);
+            match group.pending_relocations.is_empty() {
+                true => summary,
+                false => GroupSummary {
+                    first_index: group.pending_relocations.start,
+                    entry_count: summary.entry_count
+                        + (group.pending_relocations.end - group.pending_relocations.start),
+                    ..summary
+                },
+            }
+        });
+        summaries.collect()
+    }
+
+    /// Ends: what is still missing is lost.
+    pub(crate) fn finish(mut self, expectations: &LogExpectations, keys: &KeyView) -> ReplayOutput {
+        let mut usage = std::mem::take(&mut self.usage);
+        let (mut groups, mut missing_keys) = (BTreeMap::new(), Vec::new());
+        for (id, mut group) in self.groups {
+            let location = group.last_record;
+            let path = segment_path(&self.dir, location.0);
+            if let Some((_, corruption)) =
+                self.corruptions.iter().find(|(corrupt_at, _)| *corrupt_at > location)
+            {
+                group.written.mark_corrupt(
+                    Corruption { reason: REASON_UNREADABLE_TAIL, ..corruption.clone() },
+                    &mut usage,
+                );
+            } else if !group.merge_relocated(&mut usage) {
+                let corruption =
+                    Corruption { path, offset: location.1, reason: REASON_MISSING_ENTRIES };
+                group.written.mark_corrupt(corruption, &mut usage);
+            }
+            let undecryptable = group
+                .written
+                .locations()
+                .find(|(_, entry_location)| !keys.contains(entry_location.key_id));
+            if let Some((_, entry_location)) = undecryptable {
+                let path = segment_path(&self.dir, entry_location.segment);
+                let corruption = Corruption {
+                    path,
+                    offset: u64::from(entry_location.offset),
+                    reason: REASON_MISSING_KEY,
+                };
+                missing_keys.push(corruption.clone());
+                group.written.mark_corrupt(corruption, &mut usage);
+            }
+            let min = expectations.min_records.get(&id);
+            if min.is_some_and(|min| group.written.record_number < *min) {
+                let corruption = Corruption {
+                    path: self.dir.clone(),
+                    offset: 0,
+                    reason: REASON_BEHIND_CHECKPOINT,
+                };
+                group.written.mark_corrupt(corruption, &mut usage);
+            }
+            groups.insert(id, group.written);
+        }
+        let (records, count) = (self.records, missing_keys.len());
+        let corruption = self
+            .corruptions
+            .into_iter()
+            .map(|(_, corruption)| corruption)
+            .chain(missing_keys)
+            .collect();
+        ReplayOutput { groups, usage, corruptions: corruption, missing_keys: count, records }
+    }
+
+    /// Makes a group known that other files, or records still to come, tell of.
+    pub(crate) fn ensure_group(&mut self, group: GroupId) {
+        if group != LOG_GROUP {
+            self.groups.entry(group).or_default();
+        }
+    }
+
+    fn corruption_at(&self, location: RecordLocation, reason: &'static str) -> Corruption {
+        Corruption { path: segment_path(&self.dir, location.0), offset: location.1, reason }
+    }
+
+    fn apply_state_record(&mut self, location: RecordLocation, summaries: Vec<GroupSummary>) {
+        let missing = self.corruption_at(location, REASON_MISSING_RECORDS);
+        let listed: BTreeSet<GroupId> = summaries.iter().map(GroupSummary::id).collect();
+        for (_, group) in self.groups.iter_mut().filter(|(id, _)| !listed.contains(id)) {
+            // Absence never deletes: its drop was not read.
+            group.mark_corrupt(missing.clone(), &mut self.usage);
+            group.last_record = location;
+        }
+        for summary in summaries {
+            let is_first = !self.has_state_record && !self.groups.contains_key(&summary.id());
+            let group = self.groups.entry(summary.id()).or_default();
+            if is_first {
+                group.pending_relocations =
+                    summary.first_index..summary.first_index.saturating_add(summary.entry_count);
+            } else if group.written.record_number != summary.record_number {
+                group.mark_corrupt(missing.clone(), &mut self.usage);
+            }
+            if summary.is_corrupt {
+                group.mark_corrupt(
+                    Corruption { reason: REASON_PREVIOUSLY_CORRUPT, ..missing.clone() },
+                    &mut self.usage,
+                );
+            }
+            group.apply_summary(&summary);
+            group.last_record = location;
+        }
+        self.has_state_record = true;
+    }
+
+    fn apply_group_record(
+        &mut self,
+        location: RecordLocation,
+        header: &RecordHeader,
+        data: RecordData<'_>,
+    ) -> Option<()> {
+        if header.group == LOG_GROUP {
+            return None;
+        }
+        let corruption = |reason| Corruption {
+            path: segment_path(&self.dir, location.0),
+            offset: location.1,
+            reason,
+        };
+        let group = self.groups.entry(header.group).or_default();
+        if group.written.record_number.checked_add(1) != Some(header.record_number) {
+            group.mark_corrupt(corruption(REASON_MISSING_RECORDS), &mut self.usage);
+        }
+        group.written.record_number = header.record_number;
+        group.last_record = location;
+        if header.kind == RecordKind::Drop {
+            group.written.clear(&mut self.usage);
+            self.groups.remove(&header.group);
+            return Some(());
+        }
+        let applied = group.apply(location, header, data, &mut self.usage);
+        if applied.is_none() {
+            group.mark_corrupt(corruption(REASON_MALFORMED_BODY), &mut self.usage);
+        }
+        applied
+    }
+}
+
+impl<'a> RecordData<'a> {
+    /// The body of a record that has no entries: outlines tell all of it.
+    fn body(self) -> &'a [u8] {
+        match self {
+            RecordData::Body(body) | RecordData::Indexed(body) => body,
+        }
+    }
+
+    /// Where the entries lie; `key` is their record's.
+    fn entries(self, key_id: u32) -> Option<Vec<EntryHeader>> {
+        match self {
+            RecordData::Body(body) => body::decode_entry_headers(body),
+            RecordData::Indexed(data) => segment_index::decode_entry_headers(data, key_id),
+        }
+    }
+}
+
+impl ReplayGroup {
+    fn mark_corrupt(&mut self, corruption: Corruption, usage: &mut SegmentUsage) {
+        self.written.mark_corrupt(corruption, usage);
+        self.relocated.clear();
+        self.pending_relocations = 0..0;
+    }
+
+    /// A state record is the later word on votes and marks; entries come from their own records.
+    fn apply_summary(&mut self, summary: &GroupSummary) {
+        self.written.record_number = summary.record_number;
+        self.written.vote = summary.vote.clone();
+        self.written.purged = summary.purged;
+        self.written.last = summary.last;
+    }
+
+    fn apply(
+        &mut self,
+        location: RecordLocation,
+        header: &RecordHeader,
+        data: RecordData<'_>,
+        usage: &mut SegmentUsage,
+    ) -> Option<()> {
+        match header.kind {
+            RecordKind::Vote => self.written.vote = Some(Bytes::copy_from_slice(data.body())),
+            RecordKind::Entries => {
+                for entry in data.entries(header.key_id)? {
+                    self.append(entry, entry_location(location, &entry)?, usage)?;
+                }
+            }
+            RecordKind::Relocated => {
+                for entry in data.entries(header.key_id)? {
+                    self.relocate(entry, entry_location(location, &entry)?, usage);
+                }
+            }
+            RecordKind::Truncate => {
+                let last = body::decode_truncate(data.body())?;
+                let end = last
+                    .map_or(self.pending_relocations.start, |last| last.index.saturating_add(1));
+                self.pending_relocations.end = self.pending_relocations.end.min(end);
+                self.relocated.split_off(&end);
+                self.written.truncate(last, usage);
+            }
+            RecordKind::Purge => {
+                let up_to = body::decode_position(data.body())?;
+                let start = up_to.index.saturating_add(1);
+                self.pending_relocations.start = self.pending_relocations.start.max(start);
+                self.relocated = self.relocated.split_off(&start);
+                self.written.purge(up_to, usage);
+            }
+            RecordKind::Drop | RecordKind::State | RecordKind::Head | RecordKind::SyncMark => {
+                return None;
+            }
+        }
+        Some(())
+    }
+
+    fn append(
+        &mut self,
+        entry: EntryHeader,
+        location: EntryLocation,
+        usage: &mut SegmentUsage,
+    ) -> Option<()> {
+        let index = entry.position.index;
+        let is_next = match self.written.last {
+            Some(last) => last.index.checked_add(1) == Some(index),
+            None => index <= 1,
+        };
+        // A state record may have told of another last one than there is.
+        let is_adjacent = self.written.end_index().is_none_or(|end| end == index);
+        let is_contiguous = self.written.corruption.is_some() || (is_next && is_adjacent);
+        is_contiguous.then(|| self.written.append(index, location, usage))
+    }
+
+    fn relocate(&mut self, entry: EntryHeader, location: EntryLocation, usage: &mut SegmentUsage) {
+        let index = entry.position.index;
+        if self.pending_relocations.contains(&index) {
+            self.relocated.insert(index, location);
+        } else if self.written.location(index).is_some_and(|old| old.term == location.term) {
+            self.written.relocate(index, location, usage);
+        }
+    }
+
+    /// Puts the entries that were moved before those that were not; `false` where some are missing.
+    fn merge_relocated(&mut self, usage: &mut SegmentUsage) -> bool {
+        if self.written.corruption.is_some() {
+            return true;
+        }
+        if !self.pending_relocations.is_empty() {
+            let is_complete = self.relocated.len() as u64
+                == self.pending_relocations.end - self.pending_relocations.start
+                && self
+                    .written
+                    .first_index()
+                    .is_none_or(|first| first == self.pending_relocations.end);
+            if !is_complete {
+                return false;
+            }
+            let relocated = std::mem::take(&mut self.relocated);
+            self.written.prepend(self.pending_relocations.start, relocated.into_values(), usage);
+        }
+        self.written.is_complete()
+    }
+}
+
+fn entry_location(location: RecordLocation, entry: &EntryHeader) -> Option<EntryLocation> {
+    let offset = location.1 + RECORD_HEADER_BYTES as u64 + entry.offset as u64;
+    Some(EntryLocation {
+        segment: location.0,
+        term: entry.position.term,
+        offset: u32::try_from(offset).ok()?,
+        payload_len: u32::try_from(entry.payload_len).ok()?,
+        key_id: entry.key_id,
+    })
+}

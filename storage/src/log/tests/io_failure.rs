@@ -1,0 +1,231 @@
+//! What a failed write or sync means: it is final, and nobody is told otherwise.
+
+use std::{sync::mpsc, time::Duration};
+
+use bytes::Bytes;
+
+use super::{
+    sim_disk::SimDisk,
+    support::{
+        TIMEOUT, block_on, callback_channel, config, entry, open, read_group, write_and_wait,
+    },
+};
+use crate::{
+    Error, GroupId, LogPosition, LogStore, StoreHealth,
+    log::{SegmentLog, recovery::open::open as open_files},
+};
+
+const A: GroupId = GroupId(1);
+
+fn append(log: &SegmentLog, index: u64) -> Result<(), Error> {
+    write_and_wait(log, |log, done| log.append(A, vec![entry(A, 1, index, 100)], done))
+}
+
+fn open_intact(disk: &SimDisk) -> SegmentLog {
+    let (log, report) = open(disk).expect("the disk is sound");
+    assert!(report.corruptions.is_empty(), "{report:?}");
+    log
+}
+
+#[test]
+fn sync_failure_is_permanent_but_reads_continue() {
+    let disk = SimDisk::new(1);
+    let log = open_intact(&disk);
+    append(&log, 1).expect("durable");
+    assert!(matches!(log.health(), StoreHealth::Healthy));
+    disk.fail_next_sync();
+    let failed = append(&log, 2);
+    assert!(matches!(failed, Err(Error::Io { operation: "fdatasync", .. })), "{failed:?}");
+    assert!(matches!(log.health(), StoreHealth::FailSafe(Error::Io { .. })));
+    assert!(matches!(append(&log, 3), Err(Error::FailSafe)));
+    let vote = write_and_wait(&log, |log, done| log.save_vote(A, Bytes::from_static(b"v"), done));
+    assert!(matches!(vote, Err(Error::FailSafe)));
+    let read = block_on(log.read(A, 1..9, 1 << 20)).expect("it is in memory");
+    assert_eq!(read, vec![entry(A, 1, 1, 100), entry(A, 1, 2, 100)]);
+    log.close();
+}
+
+#[test]
+fn sync_failure_fails_batch_and_queued_writes() {
+    let disk = SimDisk::new(2);
+    let log = open_intact(&disk);
+    disk.block_syncs();
+    disk.fail_next_sync();
+    let (sender, results) = mpsc::channel();
+    for index in 1..=50 {
+        let sender = sender.clone();
+        let done = Box::new(move |result| sender.send((index, result)).expect("the test waits"));
+        log.append(A, vec![entry(A, 1, index, 10)], done);
+    }
+    disk.unblock_syncs();
+    for expected in 1..=50 {
+        let (index, result) = results.recv_timeout(TIMEOUT).expect("an answer");
+        assert_eq!(index, expected);
+        assert!(matches!(result, Err(Error::Io { .. } | Error::FailSafe)), "{result:?}");
+    }
+}
+
+#[test]
+fn tail_left_by_failed_sync_is_rewritten_on_open() {
+    let disk = SimDisk::new(3);
+    let log = open_intact(&disk);
+    append(&log, 1).expect("durable");
+    disk.fail_next_sync();
+    append(&log, 2).expect_err("the sync failed");
+    drop(log);
+    // The page cache still gives entry 2, and no later sync of that file writes it.
+    let log = open_intact(&disk);
+    let contents = read_group(&log, A).expect("readable");
+    assert_eq!(contents.entries.len(), 2);
+    disk.crash_after(0);
+    drop(log);
+    disk.power_cut();
+    assert_eq!(read_group(&open_intact(&disk), A).expect("readable"), contents);
+}
+
+#[test]
+fn blocked_caller_is_released_when_log_fails() {
+    let disk = SimDisk::new(4);
+    let mut log_config = config(std::path::Path::new("/log"));
+    log_config.max_queue_writes = 2;
+    let (log, _) = SegmentLog::open_with_disk(std::sync::Arc::new(disk.clone()), log_config)
+        .expect("it opens");
+    disk.block_syncs();
+    disk.fail_next_sync();
+    let (sender, results) = mpsc::channel();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for index in 1..=20 {
+                let sender = sender.clone();
+                let done = Box::new(move |result| sender.send(result).expect("the test waits"));
+                log.append(A, vec![entry(A, 1, index, 10)], done);
+                assert!(log.shared.inner.lock().queue.len() <= 2, "the queue is bounded");
+            }
+        });
+        // One write is with the writer and two are queued: nobody is answered while a sync hangs.
+        assert!(results.recv_timeout(Duration::from_millis(1)).is_err());
+        disk.unblock_syncs();
+        for _ in 1..=20 {
+            let result = results.recv_timeout(TIMEOUT).expect("an answer");
+            assert!(matches!(result, Err(Error::Io { .. } | Error::FailSafe)), "{result:?}");
+        }
+    });
+}
+
+#[test]
+fn oversized_writes_are_rejected_and_log_stays_usable() {
+    let disk = SimDisk::new(5);
+    let log = open_intact(&disk);
+    let large = entry(A, 1, 1, crate::log::MAX_APPEND_BYTES);
+    let rejected = write_and_wait(&log, |log, done| log.append(A, vec![large], done));
+    assert!(matches!(rejected, Err(Error::TooLarge { .. })), "{rejected:?}");
+    let vote = Bytes::from(vec![0; crate::log::MAX_VOTE_BYTES + 1]);
+    let rejected = write_and_wait(&log, |log, done| log.save_vote(A, vote, done));
+    assert!(matches!(rejected, Err(Error::TooLarge { .. })), "{rejected:?}");
+    append(&log, 1).expect("durable");
+    assert_eq!(read_group(&log, A).expect("readable").entries.len(), 1);
+}
+
+#[test]
+fn append_larger_than_segment_survives_reopen() {
+    let disk = SimDisk::new(6);
+    let log = open_intact(&disk);
+    append(&log, 1).expect("durable");
+    let large = entry(A, 1, 2, 100 << 10);
+    write_and_wait(&log, |log, done| log.append(A, vec![large.clone()], done)).expect("durable");
+    append(&log, 3).expect("durable");
+    drop(log);
+    let contents = read_group(&open_intact(&disk), A).expect("readable");
+    assert_eq!(contents.entries, vec![entry(A, 1, 1, 100), large, entry(A, 1, 3, 100)]);
+}
+
+#[test]
+fn compaction_relocates_slow_group_and_deletes_dead_segments() {
+    let disk = SimDisk::new(7);
+    let log = open_intact(&disk);
+    let slow_group = GroupId(9);
+    write_and_wait(&log, |log, done| {
+        log.append(slow_group, vec![entry(slow_group, 1, 1, 100)], done)
+    })
+    .expect("durable");
+    write_and_wait(&log, |log, done| log.save_vote(slow_group, Bytes::from_static(b"v"), done))
+        .expect("durable");
+    for index in 1..=2000 {
+        append(&log, index).expect("durable");
+        if index % 50 == 0 {
+            let up_to = LogPosition { term: 1, index };
+            write_and_wait(&log, |log, done| log.purge(A, up_to, done)).expect("durable");
+        }
+    }
+    let log = {
+        drop(log);
+        open_intact(&disk)
+    };
+    assert!(disk.contents().len() <= 8, "{} files are left", disk.contents().len());
+    let contents = read_group(&log, slow_group).expect("readable");
+    assert_eq!(contents.entries, vec![entry(slow_group, 1, 1, 100)]);
+    assert_eq!(contents.state.vote, Some(Bytes::from_static(b"v")));
+    assert_eq!(log.group(A).last, Some(LogPosition { term: 1, index: 2000 }));
+}
+
+#[test]
+fn second_open_of_locked_directory_fails() {
+    let dir = tempfile::TempDir::new().expect("a directory");
+    let (log, _) = SegmentLog::open(config(dir.path())).expect("it opens");
+    let second = SegmentLog::open(config(dir.path())).map(|_| ());
+    assert!(matches!(second, Err(Error::Io { operation: "lock", .. })), "{second:?}");
+    drop(log);
+    SegmentLog::open(config(dir.path())).expect("it is free again");
+}
+
+#[test]
+fn callback_can_write_when_queue_is_full() {
+    let disk = SimDisk::new(8);
+    let mut log_config = config(std::path::Path::new("/log"));
+    log_config.max_queue_writes = 1;
+    let log =
+        SegmentLog::open_with_disk(std::sync::Arc::new(disk), log_config).expect("it opens").0;
+    let log = std::sync::Arc::new(log);
+    let (first_done, first_rx) = callback_channel();
+    let (second_done, second_rx) = callback_channel();
+    let nested_log = log.clone();
+    let outer_done = Box::new(move |result: Result<(), Error>| {
+        result.expect("durable");
+        nested_log.save_vote(A, Bytes::from_static(b"1"), first_done);
+        nested_log.save_vote(A, Bytes::from_static(b"2"), second_done);
+    });
+    log.save_vote(A, Bytes::from_static(b"0"), outer_done);
+    first_rx.recv_timeout(TIMEOUT).expect("an answer").expect("durable");
+    second_rx.recv_timeout(TIMEOUT).expect("an answer").expect("durable");
+}
+
+#[test]
+fn open_syncs_all_files_before_returning() {
+    let disk = SimDisk::new(10);
+    let log = open_intact(&disk);
+    for index in 1..=300 {
+        append(&log, index).expect("durable");
+    }
+    let file_count = disk.contents().len();
+    drop(log);
+    let before = disk.sync_count();
+    let mut log_config = config(std::path::Path::new("/log"));
+    let load_expectations = Box::new(|| Ok(crate::LogExpectations::default()));
+    open_files(&disk, &mut log_config, load_expectations).map(|_| ()).expect("it opens");
+    assert!(disk.sync_count() - before > file_count as u64, "each file and the new one are synced");
+}
+
+#[test]
+fn probe_of_idle_log_syncs_without_adding_record() {
+    let disk = SimDisk::new(1);
+    let log = open_intact(&disk);
+    disk.block_syncs();
+    let (callback, result) = callback_channel();
+    log.probe(callback);
+    let early = result.recv_timeout(Duration::from_millis(200));
+    disk.unblock_syncs();
+    assert!(early.is_err(), "the probe completed although the disk was stalled");
+    result.recv_timeout(TIMEOUT).expect("the probe completes").expect("the sync succeeds");
+    log.close();
+    assert_eq!(open_intact(&disk).groups(), []);
+}

@@ -1,0 +1,20 @@
+//! TODO: describe this module.
+
+#[cfg(test)]
+mod corruption;
+#[cfg(test)]
+mod crash;
+#[cfg(test)]
+mod format;
+#[cfg(test)]
+mod io_failure;
+#[cfg(test)]
+mod key_rotation;
+#[cfg(test)]
+mod rng;
+#[cfg(test)]
+mod segment_index;
+#[cfg(test)]
+pub(crate) mod sim_disk;
+#[cfg(test)]
+mod support;

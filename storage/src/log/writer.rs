@@ -1,0 +1,523 @@
+//! The one thread that writes: it takes what is queued, writes it with one write and one sync, and
+//! then runs the callbacks in order.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use super::{
+    clock::now,
+    compaction::{Compaction, EntryFilter, Relocation},
+    disk::Disk,
+    format::{LOG_GROUP, RECORD_HEADER_BYTES, RecordHeader, RecordKind, body},
+    recovery::{open::roll_segment, replay::segment_path},
+    segment::{ActiveSegment, Segment},
+    shared::{
+        Inner, Phase, QueuedWrite, Shared, WriteOp, WriterState, entry_locations, record_bytes,
+    },
+    sync_watermark::SyncedOffset,
+};
+use crate::{
+    Error, GroupId, LogEntry,
+    encryption::{Encryptor, NO_KEY},
+    error::io_error,
+    metrics,
+};
+
+/// From this many writes in a sync on the log is under load, and the next sync is spaced: fewer
+/// than that are a few closed loops, which waiting would only slow.
+const MIN_WRITES_TO_LINGER: usize = 32;
+/// A head record's body.
+const HEAD_BODY_BYTES: usize = 8;
+/// A probe causes no sync of its own if another sync began this recently. Probes therefore cost a
+/// busy log nothing, and an idle log at most one sync per second.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The writer's own state.
+pub(super) struct Writer {
+    shared: Arc<Shared>,
+    disk: Arc<dyn Disk>,
+    active: ActiveSegment,
+    /// The number of each group's last record.
+    record_numbers: BTreeMap<GroupId, u64>,
+    buffer: Vec<u8>,
+    compaction: Option<Compaction>,
+    /// How many writes the last sync made durable, and when it began.
+    last_sync: Option<(usize, Instant)>,
+    /// The last record is a mark.
+    ends_with_sync_mark: bool,
+    /// What was last noted.
+    last_watermark: SyncedOffset,
+    /// When a probe last caused a sync.
+    probed_at: Option<Instant>,
+}
+
+enum WriterAction {
+    Writes(Vec<QueuedWrite>),
+    Maintenance,
+    Close,
+}
+
+/// What goes into a batch beside the callers' writes.
+#[derive(Default)]
+struct Maintenance {
+    relocations: Vec<Relocation>,
+    dead_segments: Vec<u64>,
+}
+
+/// Turns the log fail-safe if the writer panics: nobody would ever run the callbacks.
+struct FailOnPanic(Arc<Shared>);
+
+impl Drop for FailOnPanic {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            enter_fail_safe(&self.0, &Error::FailSafe, Vec::new());
+        }
+    }
+}
+
+impl Writer {
+    /// The writer of an open log.
+    pub(super) fn new(shared: Arc<Shared>, disk: Arc<dyn Disk>, active: ActiveSegment) -> Writer {
+        let record_numbers =
+            shared.inner.lock().written.iter().map(|(id, g)| (*id, g.record_number)).collect();
+        let last_watermark = active.synced_offset();
+        Writer {
+            shared,
+            disk,
+            active,
+            record_numbers,
+            buffer: Vec::new(),
+            compaction: None,
+            last_sync: None,
+            ends_with_sync_mark: false,
+            last_watermark,
+            probed_at: None,
+        }
+    }
+
+    /// Writes until the log is closed or a write fails.
+    pub(super) fn run(mut self) {
+        let shared = self.shared.clone();
+        let _guard = FailOnPanic(shared.clone());
+        shared.inner.lock().writer_thread = Some(std::thread::current().id());
+        loop {
+            let (writes, closing) = match self.next_action() {
+                WriterAction::Writes(writes) => (writes, false),
+                WriterAction::Maintenance => (Vec::new(), false),
+                WriterAction::Close => (Vec::new(), true),
+            };
+            let result = if closing { self.close() } else { self.step(writes) };
+            if let Err((error, writes)) = result {
+                enter_fail_safe(&shared, &error, writes);
+                return;
+            }
+            if closing {
+                shared.inner.lock().phase = Phase::Closed;
+                return;
+            }
+        }
+    }
+
+    fn next_action(&mut self) -> WriterAction {
+        let shared = self.shared.clone();
+        let mut inner = shared.inner.lock();
+        while inner.queue.is_empty() {
+            if inner.phase != Phase::Open {
+                return WriterAction::Close;
+            }
+            if self.needs_maintenance(&inner) {
+                return WriterAction::Maintenance;
+            }
+            inner.writer_state = WriterState::Idle;
+            shared.work_available.wait(&mut inner);
+            inner.writer_state = WriterState::Busy;
+        }
+        if let Some(due) = self.due() {
+            while inner.phase == Phase::Open
+                && inner.queue_bytes < shared.config.max_batch_bytes
+                && now() < due
+            {
+                inner.writer_state = WriterState::Lingering;
+                shared.work_available.wait_until(&mut inner, due);
+                inner.writer_state = WriterState::Busy;
+            }
+        }
+        let mut writes = Vec::new();
+        let mut bytes = 0;
+        while let Some(write) = inner.queue.front() {
+            if !writes.is_empty() && bytes + write.bytes > shared.config.max_batch_bytes {
+                break;
+            }
+            bytes += write.bytes;
+            writes.extend(inner.queue.pop_front());
+        }
+        inner.queue_bytes -= bytes;
+        metrics::log_queue(inner.queue.len(), inner.queue_bytes);
+        drop(inner);
+        shared.queue_not_full.notify_all();
+        WriterAction::Writes(writes)
+    }
+
+    /// When the next sync is due, if the log is under load.
+    fn due(&self) -> Option<Instant> {
+        let (writes, started_at) = self.last_sync?;
+        (writes >= MIN_WRITES_TO_LINGER).then(|| started_at + self.shared.config.min_sync_interval)
+    }
+
+    fn needs_maintenance(&self, inner: &Inner) -> bool {
+        let active = self.active.sequence;
+        self.compaction.is_some()
+            || inner.needs_roll
+            || !inner.dead_segments(active).is_empty()
+            || inner.next_segment_to_compact(active, &self.shared.config).is_some()
+            || inner.next_segment_to_reencrypt().is_some()
+    }
+
+    fn step(&mut self, writes: Vec<QueuedWrite>) -> Result<(), (Error, Vec<QueuedWrite>)> {
+        // Held until what it has sealed is in the books.
+        let encryptor = self.shared.config.keys.encryptor();
+        let result = self.maintenance().and_then(|maintenance| {
+            let offsets = self.write(&maintenance, &writes, &encryptor)?;
+            if writes.iter().any(|write| matches!(write.op, WriteOp::Probe)) {
+                self.probe()?;
+            }
+            Ok((maintenance, offsets))
+        });
+        let (maintenance, (relocation_offsets, write_offsets)) = match result {
+            Ok(result) => result,
+            Err(error) => return Err((error, writes)),
+        };
+        let idle =
+            self.apply(&maintenance, &relocation_offsets, &writes, &write_offsets, &encryptor);
+        drop(encryptor);
+        for write in writes {
+            (write.done)(Ok(()));
+        }
+        self.update_watermark().map_err(|error| (error, Vec::new()))?;
+        self.remove_segments(&maintenance.dead_segments).map_err(|error| (error, Vec::new()))?;
+        if idle { self.write_sync_mark().map_err(|error| (error, Vec::new())) } else { Ok(()) }
+    }
+
+    /// Rewrites and syncs the sync watermark, unless a recent sync shows that the disk works.
+    fn probe(&mut self) -> Result<(), Error> {
+        let latest = self.probed_at.max(self.last_sync.map(|(_, started_at)| started_at));
+        if latest.is_some_and(|started_at| now() < started_at + MIN_PROBE_INTERVAL) {
+            return Ok(());
+        }
+        self.probed_at = Some(now());
+        self.shared.watermark.write(self.last_watermark)?;
+        self.shared.watermark.sync()
+    }
+
+    fn maintenance(&mut self) -> Result<Maintenance, Error> {
+        if std::mem::take(&mut self.shared.inner.lock().needs_roll) {
+            self.roll()?;
+        }
+        let mut maintenance = Maintenance::default();
+        {
+            let inner = self.shared.inner.lock();
+            maintenance.dead_segments = inner.dead_segments(self.active.sequence);
+            if self.compaction.is_none() && maintenance.dead_segments.is_empty() {
+                let to_compact =
+                    inner.next_segment_to_compact(self.active.sequence, &self.shared.config);
+                let to_reencrypt = || {
+                    let filter = EntryFilter::KeyOlderThan(inner.reencrypt_below);
+                    inner.next_segment_to_reencrypt().map(|segment| (segment, filter))
+                };
+                let next =
+                    to_compact.map(|segment| (segment, EntryFilter::All)).or_else(to_reencrypt);
+                self.compaction =
+                    next.map(|(segment, filter)| Compaction::new(&inner, segment, filter));
+            }
+        }
+        if let Some(compaction) = &mut self.compaction {
+            maintenance.relocations = compaction.step(&self.shared)?;
+            if compaction.is_done() {
+                self.compaction = None;
+            }
+        }
+        Ok(maintenance)
+    }
+
+    /// Writes a batch and makes it durable; tells where each record starts.
+    fn write(
+        &mut self,
+        maintenance: &Maintenance,
+        writes: &[QueuedWrite],
+        encryptor: &Encryptor,
+    ) -> Result<(Vec<u64>, Vec<u64>), Error> {
+        let overhead = encryptor.overhead();
+        let relocated = maintenance
+            .relocations
+            .iter()
+            .map(|relocated| relocated.record_bytes(overhead))
+            .sum::<usize>();
+        let head = if maintenance.dead_segments.is_empty() {
+            0
+        } else {
+            RECORD_HEADER_BYTES + HEAD_BODY_BYTES
+        };
+        let bytes = writes.iter().map(|write| record_bytes(&write.op, overhead));
+        let bytes = relocated + head + bytes.sum::<usize>();
+        if bytes == 0 {
+            return Ok((Vec::new(), vec![0; writes.len()]));
+        }
+        if self.active.end + bytes as u64 > self.shared.config.segment_bytes {
+            self.roll()?;
+        }
+        self.buffer.clear();
+        self.buffer.reserve(bytes);
+        // Moves come first: they were read from the log as it is before these writes.
+        let relocated = maintenance
+            .relocations
+            .iter()
+            .map(|relocated| self.push_relocation(relocated, encryptor))
+            .collect();
+        if let Some(last) = maintenance.dead_segments.last() {
+            let first = last + 1;
+            self.push_record(RecordKind::Head, LOG_GROUP, |out| {
+                out.extend_from_slice(&first.to_le_bytes())
+            });
+        }
+        let write_offsets = writes.iter().map(|write| self.push_write(write, encryptor)).collect();
+        let started_at = now();
+        self.flush()?;
+        metrics::log_synced(writes.len(), bytes, now().saturating_duration_since(started_at));
+        self.last_sync = Some((writes.len(), started_at));
+        if self.buffer.capacity() > 2 * self.shared.config.max_batch_bytes {
+            self.buffer = Vec::new();
+        }
+        Ok((relocated, write_offsets))
+    }
+
+    fn push_record(
+        &mut self,
+        kind: RecordKind,
+        group: GroupId,
+        body: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        self.push_record_with_key(kind, group, NO_KEY, body)
+    }
+
+    fn push_record_with_key(
+        &mut self,
+        kind: RecordKind,
+        group: GroupId,
+        key_id: u32,
+        body: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        let offset = self.active.end + self.buffer.len() as u64;
+        let record_number = match (kind, group) {
+            (_, LOG_GROUP) => 0,
+            (RecordKind::Drop, _) => self.record_numbers.remove(&group).unwrap_or(0) + 1,
+            _ => {
+                let number = self.record_numbers.entry(group).or_default();
+                *number += 1;
+                *number
+            }
+        };
+        let synced_offset = u32::try_from(self.active.synced).expect("segments are below 4 GiB");
+        let header = RecordHeader { kind, group, record_number, key_id, synced_offset };
+        self.active.chain.append_record(&mut self.buffer, header, body);
+        offset
+    }
+
+    fn push_entries(
+        &mut self,
+        kind: RecordKind,
+        group: GroupId,
+        entries: &[LogEntry],
+        encryptor: &Encryptor,
+    ) -> u64 {
+        let key_id = encryptor.key();
+        self.push_record_with_key(kind, group, key_id, |out| {
+            body::encode_entries(out, group, entries, encryptor)
+        })
+    }
+
+    fn push_relocation(&mut self, relocation: &Relocation, encryptor: &Encryptor) -> u64 {
+        self.push_entries(RecordKind::Relocated, relocation.group, &relocation.entries, encryptor)
+    }
+
+    fn push_write(&mut self, write: &QueuedWrite, encryptor: &Encryptor) -> u64 {
+        let group = write.group;
+        match &write.op {
+            WriteOp::Append(entries) => {
+                self.push_entries(RecordKind::Entries, group, entries, encryptor)
+            }
+            WriteOp::Vote(vote) => {
+                self.push_record(RecordKind::Vote, group, |out| out.extend_from_slice(vote))
+            }
+            WriteOp::Truncate(last) => self
+                .push_record(RecordKind::Truncate, group, |out| body::encode_truncate(out, *last)),
+            WriteOp::Purge(up_to) => {
+                self.push_record(RecordKind::Purge, group, |out| body::encode_position(out, *up_to))
+            }
+            WriteOp::Drop => self.push_record(RecordKind::Drop, group, |_| ()),
+            WriteOp::Noop | WriteOp::Probe => 0,
+        }
+    }
+
+    fn flush(&mut self) -> Result<(), Error> {
+        let active = &mut self.active;
+        let path = || segment_path(&self.shared.config.dir, active.sequence);
+        if crate::injected_bug::InjectedBug::AckBeforeSync.is_enabled() {
+            // What is written below is synced with the next batch, after it was answered.
+            active.file.sync_data().map_err(|source| io_error("fdatasync", &path(), source))?;
+        }
+        let result = active.file.write_at(&self.buffer, active.end);
+        result.map_err(|source| io_error("write", &path(), source))?;
+        if !crate::injected_bug::InjectedBug::AckBeforeSync.is_enabled() {
+            active.file.sync_data().map_err(|source| io_error("fdatasync", &path(), source))?;
+        }
+        active.end += self.buffer.len() as u64;
+        active.synced = active.end;
+        self.ends_with_sync_mark = false;
+        Ok(())
+    }
+
+    fn apply(
+        &self,
+        maintenance: &Maintenance,
+        relocated: &[u64],
+        writes: &[QueuedWrite],
+        write_offsets: &[u64],
+        encryptor: &Encryptor,
+    ) -> bool {
+        let mut guard = self.shared.inner.lock();
+        let inner = &mut *guard;
+        let segment = self.active.sequence;
+        if let Some(active) = inner.segments.get_mut(&segment) {
+            active.bytes = self.active.end;
+        }
+        for (relocated, offset) in maintenance.relocations.iter().zip(relocated) {
+            if let Some(written) = inner.written.get_mut(&relocated.group) {
+                for (index, location) in
+                    entry_locations(segment, *offset, &relocated.entries, encryptor)
+                {
+                    written.relocate(index, location, &mut inner.usage);
+                    metrics::log_bytes_relocated(location.bytes());
+                }
+            }
+        }
+        let cache_bytes = self.shared.config.group_cache_bytes(inner.visible.len());
+        for (write, offset) in writes.iter().zip(write_offsets) {
+            inner.apply(write, segment, *offset, encryptor);
+            if let Some(visible) = inner.visible.get_mut(&write.group) {
+                visible.evict(cache_bytes, write.write_id);
+            }
+        }
+        for (group, number) in &self.record_numbers {
+            if let Some(written) = inner.written.get_mut(group) {
+                written.record_number = *number;
+            }
+        }
+        metrics::log_segments(inner.segments.len(), inner.usage.total_live_bytes());
+        inner.queue.is_empty()
+    }
+
+    /// Removes segments that the head record no longer counts.
+    fn remove_segments(&mut self, dead_segments: &[u64]) -> Result<(), Error> {
+        for segment in dead_segments {
+            {
+                let mut inner = self.shared.inner.lock();
+                inner.segments.remove(segment);
+                inner.usage.remove_segment(*segment);
+            }
+            let path = segment_path(&self.shared.config.dir, *segment);
+            self.disk.remove(&path).map_err(|source| io_error("remove", &path, source))?;
+        }
+        Ok(())
+    }
+
+    /// Notes how far the log is synced: whoever was answered has not waited for it.
+    fn update_watermark(&mut self) -> Result<(), Error> {
+        if crate::injected_bug::InjectedBug::AckBeforeSync.is_enabled() {
+            // It would tell what is missing: such a fault is found by what it loses.
+            return Ok(());
+        }
+        let synced = self.active.synced_offset();
+        if std::mem::replace(&mut self.last_watermark, synced) == synced {
+            return Ok(());
+        }
+        self.shared.watermark.write(synced)
+    }
+
+    /// Notes the same in the log itself, where it tells even without its note, once the log is idle.
+    fn write_sync_mark(&mut self) -> Result<(), Error> {
+        if self.ends_with_sync_mark
+            || self.active.end + RECORD_HEADER_BYTES as u64 > self.shared.config.segment_bytes
+        {
+            return Ok(());
+        }
+        self.buffer.clear();
+        self.push_record(RecordKind::SyncMark, LOG_GROUP, |_| ());
+        let active = &mut self.active;
+        let path = || segment_path(&self.shared.config.dir, active.sequence);
+        let result = active.file.write_at(&self.buffer, active.end);
+        result.map_err(|source| io_error("write", &path(), source))?;
+        active.end += self.buffer.len() as u64;
+        self.ends_with_sync_mark = true;
+        Ok(())
+    }
+
+    fn roll(&mut self) -> Result<(), Error> {
+        let (dir, active) = (&self.shared.config.dir, &self.active);
+        let path = segment_path(dir, active.sequence);
+        if active.end > active.synced {
+            active.file.sync_data().map_err(|source| io_error("fdatasync", &path, source))?;
+        }
+        let (first, summaries) = {
+            let inner = self.shared.inner.lock();
+            let summaries: Vec<_> =
+                inner.written.iter().map(|(id, group)| group.summary(*id)).collect();
+            (inner.segments.keys().next().copied().unwrap_or(active.sequence), summaries)
+        };
+        let next = roll_segment(&*self.disk, &self.shared.config, active, first, &summaries)?;
+        // What was set aside and not used.
+        active.file.set_len(active.end).map_err(|source| io_error("truncate", &path, source))?;
+        let segment = Segment { file: next.file.clone(), bytes: next.end };
+        // From now on it is one of many that are read now and again.
+        let file = self.disk.open(&path).map_err(|source| io_error("open", &path, source))?;
+        let sealed = Segment { file, bytes: active.end };
+        let mut inner = self.shared.inner.lock();
+        inner.segments.insert(active.sequence, sealed);
+        inner.segments.insert(next.sequence, segment);
+        drop(inner);
+        self.active = next;
+        self.ends_with_sync_mark = false;
+        Ok(())
+    }
+
+    fn close(&mut self) -> Result<(), (Error, Vec<QueuedWrite>)> {
+        self.write_sync_mark().map_err(|error| (error, Vec::new()))?;
+        let path = segment_path(&self.shared.config.dir, self.active.sequence);
+        let sync_result = self.active.file.sync_data();
+        sync_result.map_err(|source| (io_error("fdatasync", &path, source), Vec::new()))?;
+        self.active.synced = self.active.end;
+        let result = self.update_watermark().and_then(|()| self.shared.watermark.sync());
+        result.map_err(|error| (error, Vec::new()))
+    }
+}
+
+/// The end of all writing: what was being written fails with `error`, the rest as fail-safe.
+fn enter_fail_safe(shared: &Shared, error: &Error, writes: Vec<QueuedWrite>) {
+    tracing::error!(%error, "the log turns fail-safe: restart the node once the disk is sound");
+    metrics::log_fail_safe();
+    let queued = {
+        let mut inner = shared.inner.lock();
+        inner.failure = Some(error.clone());
+        inner.queue_bytes = 0;
+        std::mem::take(&mut inner.queue)
+    };
+    shared.queue_not_full.notify_all();
+    for write in writes {
+        (write.done)(Err(error.clone()));
+    }
+    for write in queued {
+        (write.done)(Err(Error::FailSafe));
+    }
+}

@@ -1,0 +1,320 @@
+//! The guards through which a group's rows are read and written.
+
+use std::{collections::btree_map::Range, iter::Peekable};
+
+use bytes::Bytes;
+use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
+
+use super::{
+    keys::{PREFIX_BYTES, StoreKeyRange, successor},
+    memtable::{
+        Memtable, MemtableEntry, RowKey, frozen::PendingCheckpoint, negative_cache::NegativeCache,
+        set::MemtableSet,
+    },
+    store::{Lookup, MAX_KEY_BYTES, MAX_VALUE_BYTES, StateStore},
+};
+use crate::{Error, RowsRead, RowsWrite};
+
+/// The least number of rows fetched from the store at once by a scan, so that a few deletions in
+/// the overlay do not cost a second look-up.
+const MIN_SCAN_BATCH_ROWS: usize = 16;
+
+/// The most rows fetched at once: 256 of 64 KiB are 16 MiB.
+const MAX_SCAN_BATCH_ROWS: usize = 256;
+
+/// Reads a group's rows.
+pub struct GroupReadGuard<'a> {
+    store: &'a dyn StateStore,
+    memtables: RwLockReadGuard<'a, MemtableSet>,
+}
+
+impl<'a> GroupReadGuard<'a> {
+    pub(super) fn new(
+        store: &'a dyn StateStore,
+        memtables: RwLockReadGuard<'a, MemtableSet>,
+    ) -> Self {
+        Self { store, memtables }
+    }
+
+    /// The applied position these rows belong to.
+    pub fn applied(&self) -> Option<&Bytes> {
+        self.memtables.applied.as_ref()
+    }
+}
+
+impl RowsRead for GroupReadGuard<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        get(self.store, &self.memtables, key)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        scan(self.store, &self.memtables, from, to, limit)
+    }
+}
+
+/// Reads and writes a group's rows.
+pub struct GroupWriteGuard<'a> {
+    store: &'a dyn StateStore,
+    memtables: RwLockWriteGuard<'a, MemtableSet>,
+}
+
+impl<'a> GroupWriteGuard<'a> {
+    pub(super) fn new(
+        store: &'a dyn StateStore,
+        memtables: RwLockWriteGuard<'a, MemtableSet>,
+    ) -> Self {
+        Self { store, memtables }
+    }
+
+    /// Notes the applied position that the rows now belong to.
+    pub fn set_applied(&mut self, applied: Bytes) {
+        self.memtables.applied = Some(applied);
+    }
+
+    /// Freezes what was written since the last freeze, for one checkpoint. `None` while an earlier
+    /// layer is not yet committed, or a snapshot is written or installed.
+    pub fn freeze(&mut self) -> Option<PendingCheckpoint> {
+        self.memtables.freeze()
+    }
+
+    /// Writes `key` to the active layer; `write` is told what the frozen one says of the key.
+    fn with_active_memtable(
+        &mut self,
+        key: &[u8],
+        write: impl FnOnce(&mut Memtable, Option<&MemtableEntry>),
+    ) {
+        let memtables = &mut *self.memtables;
+        let frozen_change = memtables.frozen.as_ref().and_then(|frozen| frozen.memtable.get(key));
+        write(&mut memtables.active, frozen_change);
+    }
+}
+
+impl RowsRead for GroupWriteGuard<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        get(self.store, &self.memtables, key)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        scan(self.store, &self.memtables, from, to, limit)
+    }
+}
+
+impl RowsWrite for GroupWriteGuard<'_> {
+    /// # Panics
+    /// If key or value exceed their bounds: every replica would fail to checkpoint the row.
+    fn put(&mut self, key: &[u8], value: Bytes) {
+        assert_size_limits(key, &value);
+        let memtables = &mut *self.memtables;
+        // Only a deletion below makes a difference.
+        let frozen_with_deletes =
+            memtables.frozen.as_ref().filter(|frozen| frozen.memtable.may_have_tombstones());
+        memtables.active.put(
+            key,
+            value,
+            frozen_with_deletes.and_then(|frozen| frozen.memtable.get(key)),
+        );
+    }
+
+    /// # Panics
+    /// If key or value exceed their bounds; in debug builds also if the row exists.
+    fn put_new(&mut self, key: &[u8], value: Bytes) {
+        assert_size_limits(key, &value);
+        debug_assert!(!matches!(self.get(key), Ok(Some(_))), "put_new of a row that exists");
+        self.with_active_memtable(key, |active, frozen_change| {
+            active.put_new(key, value, frozen_change)
+        });
+    }
+
+    fn delete(&mut self, key: &[u8]) {
+        self.with_active_memtable(key, |active, frozen_change| active.delete(key, frozen_change));
+    }
+
+    fn take(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        if let Some(taken) = self.memtables.active.take(key) {
+            return Ok(taken);
+        }
+        let value = get_from_frozen_or_store(self.store, &self.memtables, key)?;
+        if value.is_some() {
+            self.delete(key);
+        }
+        Ok(value)
+    }
+}
+
+fn assert_size_limits(key: &[u8], value: &[u8]) {
+    let max_key_bytes = MAX_KEY_BYTES - PREFIX_BYTES;
+    assert!(key.len() <= max_key_bytes, "key of {} bytes exceeds {max_key_bytes}", key.len());
+    assert!(
+        value.len() <= MAX_VALUE_BYTES,
+        "value of {} bytes exceeds {MAX_VALUE_BYTES}",
+        value.len()
+    );
+}
+
+fn get(
+    store: &dyn StateStore,
+    memtables: &MemtableSet,
+    key: &[u8],
+) -> Result<Option<Bytes>, Error> {
+    if let Some(change) = memtables.active.get(key) {
+        return Ok(change.value().cloned());
+    }
+    get_from_frozen_or_store(store, memtables, key)
+}
+
+/// What lies below the active layer.
+fn get_from_frozen_or_store(
+    store: &dyn StateStore,
+    memtables: &MemtableSet,
+    key: &[u8],
+) -> Result<Option<Bytes>, Error> {
+    if let Some(change) = memtables.frozen.as_ref().and_then(|frozen| frozen.memtable.get(key)) {
+        return Ok(change.value().cloned());
+    }
+    let key = memtables.generation.key(key);
+    if memtables.negative_cache.contains(&key) {
+        return Ok(None);
+    }
+    Ok(match store.lookup(&key)? {
+        Lookup::Found(value) => Some(value),
+        Lookup::Gap(gap) => {
+            memtables.negative_cache.insert(gap);
+            None
+        }
+    })
+}
+
+fn scan(
+    store: &dyn StateStore,
+    memtables: &MemtableSet,
+    from: &[u8],
+    to: &[u8],
+    limit: usize,
+) -> Result<Vec<(Bytes, Bytes)>, Error> {
+    let mut rows = Vec::new();
+    if from >= to || limit == 0 {
+        return Ok(rows);
+    }
+    let mut changes = MemtableIter::new(memtables, from, to).peekable();
+    let mut stored = StoreCursor::new(store, memtables, from, to, limit);
+    while rows.len() < limit {
+        let stored_key = stored.peek()?.map(|(key, _)| key.clone());
+        let use_memtable = match (changes.peek(), &stored_key) {
+            (None, None) => break,
+            (Some((memtable_key, _)), Some(stored_key)) => memtable_key[..] <= stored_key[..],
+            (memtable_key, _) => memtable_key.is_some(),
+        };
+        if !use_memtable {
+            rows.extend(stored.pop());
+        } else if let Some((key, change)) = changes.next() {
+            if stored_key.as_deref() == Some(&key[..]) {
+                stored.pop();
+            }
+            let value = change.value();
+            rows.extend(value.map(|value| (Bytes::copy_from_slice(key), value.clone())));
+        }
+    }
+    Ok(rows)
+}
+
+/// The changes of both layers in a range, ascending, the active one over the frozen one.
+struct MemtableIter<'a> {
+    active: Peekable<Range<'a, RowKey, MemtableEntry>>,
+    frozen: Option<Peekable<Range<'a, RowKey, MemtableEntry>>>,
+}
+
+impl<'a> MemtableIter<'a> {
+    fn new(memtables: &'a MemtableSet, from: &[u8], to: &[u8]) -> Self {
+        let range = |memtable: &'a Memtable| memtable.range(from, to).peekable();
+        let frozen = memtables.frozen.as_ref().map(|frozen| range(&frozen.memtable));
+        Self { active: range(&memtables.active), frozen }
+    }
+}
+
+impl<'a> Iterator for MemtableIter<'a> {
+    type Item = (&'a RowKey, &'a MemtableEntry);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let Some(frozen) = &mut self.frozen else {
+            return self.active.next();
+        };
+        match (self.active.peek(), frozen.peek()) {
+            (Some((active_key, _)), Some((frozen_key, _))) if active_key == frozen_key => {
+                frozen.next();
+                self.active.next()
+            }
+            (Some((active_key, _)), Some((frozen_key, _))) if active_key > frozen_key => {
+                frozen.next()
+            }
+            (None, _) => frozen.next(),
+            _ => self.active.next(),
+        }
+    }
+}
+
+/// The store's rows in a range, fetched page by page.
+struct StoreCursor<'a> {
+    store: &'a dyn StateStore,
+    negative_cache: &'a NegativeCache,
+    from: Bytes,
+    to: Bytes,
+    batch_rows: usize,
+    batch: std::vec::IntoIter<(Bytes, Bytes)>,
+    next: Option<(Bytes, Bytes)>,
+    is_exhausted: bool,
+}
+
+impl<'a> StoreCursor<'a> {
+    fn new(
+        store: &'a dyn StateStore,
+        memtables: &'a MemtableSet,
+        from: &[u8],
+        to: &[u8],
+        limit: usize,
+    ) -> Self {
+        Self {
+            store,
+            negative_cache: &memtables.negative_cache,
+            from: memtables.generation.key(from),
+            to: memtables.generation.key(to),
+            batch_rows: limit.clamp(MIN_SCAN_BATCH_ROWS, MAX_SCAN_BATCH_ROWS),
+            batch: Vec::new().into_iter(),
+            next: None,
+            is_exhausted: false,
+        }
+    }
+
+    /// The next row, its key without the generation.
+    fn peek(&mut self) -> Result<Option<&(Bytes, Bytes)>, Error> {
+        if self.next.is_none() {
+            if self.batch.len() == 0 && !self.is_exhausted {
+                self.fetch_batch()?;
+            }
+            let row = self.batch.next();
+            self.next = row.map(|(key, value)| (key.slice(PREFIX_BYTES..), value));
+        }
+        Ok(self.next.as_ref())
+    }
+
+    /// Takes the row last peeked at.
+    fn pop(&mut self) -> Option<(Bytes, Bytes)> {
+        self.next.take()
+    }
+
+    fn fetch_batch(&mut self) -> Result<(), Error> {
+        if self.negative_cache.contains_range(&self.from, &self.to) {
+            self.is_exhausted = true;
+            return Ok(());
+        }
+        let rows = self.store.scan(&self.from, &self.to, self.batch_rows)?;
+        self.is_exhausted = rows.len() < self.batch_rows;
+        match rows.last() {
+            Some((last, _)) => self.from = successor(last),
+            None => self
+                .negative_cache
+                .insert(StoreKeyRange { from: self.from.clone(), to: self.to.clone() }),
+        }
+        self.batch = rows.into_iter();
+        Ok(())
+    }
+}

@@ -1,0 +1,5 @@
+//! TODO: describe this module.
+
+pub(crate) mod page;
+pub(crate) mod reader;
+pub(crate) mod writer;

@@ -1,0 +1,252 @@
+//! How the rows of a batch become pages, and large values stand apart.
+//!
+//! Pages are written anew at each commit that changes one of their rows, large values live as long as
+//! their rows: each kind has files of its own, so that one that is full of dead pages is given back
+//! without moving messages.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{
+    page::{self, MAX_INLINE_BYTES, PageRow, PageValue},
+    reader::{LoadedPage, PageReader, VALUE_MISSING},
+};
+use crate::{
+    Error,
+    encryption::Encryptor,
+    state::{
+        journal::Change,
+        sled_store::SledStore,
+        value_codec::{encode_value, encryption_key_id},
+        value_log::{FileUsage, ValueLog, ValueLogWriter, ValuePointer},
+    },
+};
+
+/// A change of a row, its value as a page has it.
+pub(crate) type RowChange<'a> = (&'a [u8], Option<PageValue<'a>>);
+
+/// What one commit at a time writes beside sled.
+pub(crate) struct ValueLogWriters {
+    /// Large values.
+    pub(crate) values: ValueLogWriter,
+    pub(crate) pages: ValueLogWriter,
+    /// What of each file is named; `None` where it is to be counted.
+    pub(crate) usage: Option<FileUsage>,
+}
+
+impl ValueLogWriters {
+    pub(crate) fn new(files: &Arc<ValueLog>) -> Self {
+        let writer = || ValueLogWriter::new(files.clone());
+        Self { values: writer(), pages: writer(), usage: None }
+    }
+
+    /// Whether the file may still grow.
+    pub(crate) fn is_active(&self, file_id: u32) -> bool {
+        [&self.values, &self.pages].iter().any(|writer| writer.active() == Some(file_id))
+    }
+
+    fn mark_live(&mut self, pointer: ValuePointer) {
+        if let Some(usage) = &mut self.usage {
+            usage.add(pointer);
+        }
+    }
+
+    fn mark_dead(&mut self, pointer: ValuePointer) {
+        if let Some(usage) = &mut self.usage {
+            usage.free(pointer);
+        }
+    }
+}
+
+/// Collects what changes of pages. An error leaves the files' usage wrong: the store has failed then.
+pub(crate) struct PageWriter<'a> {
+    store: &'a SledStore,
+    files: &'a mut ValueLogWriters,
+    encryptor: &'a Encryptor,
+    changes: Vec<Change>,
+}
+
+/// What sealing a page anew read and wrote.
+pub(crate) struct ReencryptStats {
+    pub(crate) read_bytes: usize,
+    pub(crate) rewritten_bytes: u64,
+}
+
+impl<'a> PageWriter<'a> {
+    pub(crate) fn new(
+        store: &'a SledStore,
+        files: &'a mut ValueLogWriters,
+        encryptor: &'a Encryptor,
+    ) -> Self {
+        Self { store, files, encryptor, changes: Vec::new() }
+    }
+
+    /// What is to change of the pages that sled names; what they stand for in files is synced.
+    pub(crate) fn finish(self) -> Result<Vec<Change>, Error> {
+        self.files.values.sync()?;
+        self.files.pages.sync()?;
+        Ok(self.changes)
+    }
+
+    /// Takes changes of rows in, keys ascending.
+    pub(crate) fn apply_changes(&mut self, changes: &[Change]) -> Result<(), Error> {
+        let mut rows: Vec<RowChange<'_>> = Vec::with_capacity(changes.len());
+        for (key, value) in changes {
+            let entry = value.as_ref().map(|value| self.store_value(key, value)).transpose()?;
+            rows.push((key, entry));
+        }
+        let mut reader = PageReader::new(self.store);
+        let mut rest = &rows[..];
+        while let Some((first, _)) = rest.first() {
+            let existing = reader.take_page_at(first)?;
+            let key = existing.as_ref().map(LoadedPage::key);
+            let next = self.store.with_index(|db| db.page_after(key))?;
+            let is_in_page =
+                |(key, _): &RowChange<'_>| next.as_ref().is_none_or(|next| **key < *next.0);
+            let (page_changes, remaining) = rest.split_at(rest.partition_point(is_in_page));
+            self.update_page(existing.as_ref(), page_changes)?;
+            rest = remaining;
+        }
+        Ok(())
+    }
+
+    /// A value as its page has it.
+    pub(crate) fn store_value<'b>(
+        &mut self,
+        key: &[u8],
+        value: &'b [u8],
+    ) -> Result<PageValue<'b>, Error> {
+        if value.len() <= MAX_INLINE_BYTES {
+            return Ok(PageValue::Inline(value));
+        }
+        let stored = encode_value(key, value, self.encryptor);
+        let pointer = self.files.values.append(key, &stored)?;
+        self.files.mark_live(pointer);
+        Ok(PageValue::External(pointer))
+    }
+
+    /// Changes rows of one page, which may become several.
+    fn update_page(
+        &mut self,
+        existing: Option<&LoadedPage>,
+        changes: &[RowChange<'_>],
+    ) -> Result<(), Error> {
+        let rows = self.merge_rows(existing, changes);
+        let key = existing.map_or(&[][..], LoadedPage::key);
+        if rows.is_empty() {
+            self.changes.extend(existing.map(|_| (Bytes::copy_from_slice(key), None)));
+            return Ok(());
+        }
+        let pages = page::split(&rows);
+        // The last one first: until the first is there, which has the rows of all now, nothing is missing.
+        for rows in pages[1..].iter().rev() {
+            self.write_page(rows[0].0, rows)?;
+        }
+        self.write_page(key, pages[0])
+    }
+
+    /// Writes a page anew if it, or any large value of its rows, stands in this file.
+    pub(crate) fn relocate_from(
+        &mut self,
+        file_id: u32,
+        existing: &LoadedPage,
+    ) -> Result<(), Error> {
+        let mut moved: Vec<RowChange<'_>> = Vec::new();
+        for (key, entry) in existing.page.rows() {
+            if let PageValue::External(pointer) = entry
+                && pointer.file_id() == file_id
+            {
+                let stored = self.store.read_raw_value(pointer)?;
+                let stored = stored.ok_or_else(|| self.store.corruption_error(VALUE_MISSING))?;
+                let pointer = self.files.values.append(key, &stored)?;
+                self.files.mark_live(pointer);
+                moved.push((key, Some(PageValue::External(pointer))));
+            }
+        }
+        let is_page_in_file = existing.pointer().is_some_and(|page| page.file_id() == file_id);
+        if is_page_in_file || !moved.is_empty() { self.rewrite(existing, &moved) } else { Ok(()) }
+    }
+
+    /// Writes a page anew if it, or any large value of its rows, is sealed with a key before this one.
+    pub(crate) fn reencrypt(
+        &mut self,
+        existing: &LoadedPage,
+        min_key_id: u32,
+    ) -> Result<ReencryptStats, Error> {
+        let is_outdated = |key: &[u8], stored: &[u8]| {
+            encryption_key_id(key, stored).is_ok_and(|key| key < min_key_id)
+        };
+        let page = self.store.read_raw_page(&existing.entry)?.unwrap_or_default();
+        let mut stats = ReencryptStats { read_bytes: page.len(), rewritten_bytes: 0 };
+        let mut decrypted = Vec::new();
+        let keys = self.store.keys.view();
+        for (key, entry) in existing.page.rows() {
+            let PageValue::External(pointer) = entry else { continue };
+            let stored = self.store.read_raw_value(pointer)?.unwrap_or_default();
+            stats.read_bytes += stored.len();
+            if is_outdated(key, &stored)
+                && let Ok(value) = self.store.decode_value(key, &stored, &keys)
+            {
+                stats.rewritten_bytes += stored.len() as u64;
+                decrypted.push((key, value));
+            }
+        }
+        if decrypted.is_empty() && !is_outdated(existing.key(), &page) {
+            return Ok(stats);
+        }
+        stats.rewritten_bytes += page.len() as u64;
+        let mut changes: Vec<RowChange<'_>> = Vec::with_capacity(decrypted.len());
+        for (key, value) in &decrypted {
+            changes.push((key, Some(self.store_value(key, value)?)));
+        }
+        self.rewrite(existing, &changes)?;
+        Ok(stats)
+    }
+
+    /// Writes a page anew as one page, whatever its size: each such change counts by itself.
+    pub(crate) fn rewrite(
+        &mut self,
+        existing: &LoadedPage,
+        changes: &[RowChange<'_>],
+    ) -> Result<(), Error> {
+        let rows = self.merge_rows(Some(existing), changes);
+        self.write_page(existing.key(), &rows)
+    }
+
+    /// The rows of a page after changes; what it named before is not named any longer.
+    fn merge_rows<'b>(
+        &mut self,
+        existing: Option<&'b LoadedPage>,
+        changes: &[RowChange<'b>],
+    ) -> Vec<PageRow<'b>> {
+        let mut rows = Vec::new();
+        let mut old = existing.into_iter().flat_map(|existing| existing.page.rows()).peekable();
+        for (key, entry) in changes {
+            while let Some(row) = old.next_if(|(old, _)| old < key) {
+                rows.push(row);
+            }
+            if let Some((_, PageValue::External(replaced))) = old.next_if(|(old, _)| old == key) {
+                self.files.mark_dead(replaced);
+            }
+            rows.extend(entry.map(|entry| (*key, entry)));
+        }
+        rows.extend(old);
+        existing
+            .and_then(LoadedPage::pointer)
+            .into_iter()
+            .for_each(|page| self.files.mark_dead(page));
+        rows
+    }
+
+    fn write_page(&mut self, key: &[u8], rows: &[PageRow<'_>]) -> Result<(), Error> {
+        let mut stored = encode_value(key, &page::encode(rows), self.encryptor);
+        if stored.len() > MAX_INLINE_BYTES {
+            let pointer = self.files.pages.append(key, &stored)?;
+            self.files.mark_live(pointer);
+            stored = pointer.encode(key).to_vec();
+        }
+        self.changes.push((Bytes::copy_from_slice(key), Some(stored.into())));
+        Ok(())
+    }
+}

@@ -1,0 +1,137 @@
+//! Whether a start may do without reading all rows, and what it costs to keep that so.
+
+use std::{fs::File, path::Path};
+
+use super::{
+    SledStore,
+    commit::CommitState,
+    log_scan::{LogScan, replay_start},
+    manifest::{ManifestFile, SegmentManifest},
+    open::DATABASE_FILE,
+};
+use crate::{Error, error::io_error, metrics, state::verify};
+
+/// What a start may have to read of sled's log: a fifth of a second from the page cache, half a second
+/// from a disk.
+const DEFAULT_MAX_REPLAY_BYTES: u64 = 256 * 1024 * 1024;
+/// Of a large file it may read this part: reopening also clears the free segments, which may be as
+/// much again.
+const REPLAY_FILE_SIZE_DIVISOR: u64 = 4;
+
+/// What a database looks like before sled opens it, and clears what it takes for torn.
+pub(crate) struct PreOpenCheck {
+    manifest: SegmentManifest,
+    log_end: u64,
+}
+
+impl PreOpenCheck {
+    /// `None` where something may be missing of what sled will read. sled then clears what it cannot
+    /// read, and the next start would not notice: so the record goes first.
+    pub(crate) fn run_or_invalidate(dir: &Path) -> Result<Option<Self>, Error> {
+        let check = Self::run(dir)?;
+        if check.is_none() {
+            ManifestFile::open(dir)?.invalidate()?;
+        }
+        Ok(check)
+    }
+
+    fn run(dir: &Path) -> Result<Option<Self>, Error> {
+        let Some(manifest) = SegmentManifest::read(dir)? else { return Ok(None) };
+        let path = dir.join(DATABASE_FILE);
+        let scan_log = || -> std::io::Result<Option<u64>> {
+            let file = File::open(&path)?;
+            let scan = LogScan::scan(&file)?;
+            let is_intact = scan.is_intact(&file, &manifest, replay_start(dir)?)?;
+            Ok(is_intact.then_some(scan.end))
+        };
+        match scan_log() {
+            Ok(log_end) => Ok(log_end.map(|log_end| Self { manifest, log_end })),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(io_error("read", &path, error)),
+        }
+    }
+
+    /// Whether sled read its log to the end, and what it found is what the record was written after.
+    pub(crate) fn matches_opened(&self, dir: &Path, sequence: u64) -> Result<bool, Error> {
+        let replayed_to = replay_start(dir).map_err(|error| io_error("read", dir, error))?;
+        let next = self.manifest.sequence + 1;
+        Ok(replayed_to >= self.log_end && (sequence == self.manifest.sequence || sequence == next))
+    }
+}
+
+impl SledStore {
+    /// Syncs the database and records which of its segments stands where.
+    pub(crate) fn sync_database(
+        &self,
+        writer: &mut CommitState,
+        sequence: u64,
+    ) -> Result<(), Error> {
+        self.with_index(|db| db.flush())?;
+        // What is recorded is durable before it is recorded.
+        let scan = self.scan_log(writer.log_end)?;
+        let result = writer.database.sync_data();
+        result.map_err(|error| io_error("fdatasync", &self.path, error))?;
+        writer.log_end = scan.end;
+        self.write_manifest(SegmentManifest::new(sequence, scan))
+    }
+
+    /// Records how the database was opened, or closed.
+    pub(crate) fn refresh_manifest(&self, sequence: u64) -> Result<(), Error> {
+        self.write_manifest(SegmentManifest::new(sequence, self.scan_log(0)?))
+    }
+
+    /// Of a log that ended at `known` before; 0 where that is not known.
+    fn scan_log(&self, known_end: u64) -> Result<LogScan, Error> {
+        LogScan::scan_from(&self.file, known_end)
+            .map_err(|error| io_error("read", &self.path, error))
+    }
+
+    fn write_manifest(&self, manifest: SegmentManifest) -> Result<(), Error> {
+        let file = self.manifest.lock();
+        // What failed has taken the record away, and what is not yet found sound has none.
+        if self.has_failed() || !self.is_serving() { Ok(()) } else { file.write(&manifest) }
+    }
+
+    /// The next start reads all rows.
+    pub(crate) fn invalidate_manifest(&self) {
+        if let Err(error) = self.manifest.lock().invalidate() {
+            tracing::error!(%error, "cannot take the record of the state database back");
+        }
+    }
+
+    /// Reopens the database where a start would have much of its log to read: that writes down
+    /// where each page is.
+    pub(crate) fn reopen_if_replay_too_long(&self, writer: &mut CommitState) -> Result<(), Error> {
+        let max_bytes = self.config.max_replay_bytes;
+        let max_bytes = max_bytes.unwrap_or_else(|| {
+            DEFAULT_MAX_REPLAY_BYTES.max(self.file_bytes() / REPLAY_FILE_SIZE_DIVISOR)
+        });
+        if writer.log_end.saturating_sub(writer.replay_start) < max_bytes {
+            return Ok(());
+        }
+        let mut check = None;
+        self.reopen(|| {
+            check = PreOpenCheck::run(&self.dir)?;
+            Ok(())
+        })?;
+        metrics::state_reopened();
+        writer.replay_start = self.replay_start()?;
+        let is_trusted = match check {
+            Some(check) => check.matches_opened(&self.dir, writer.sequence)?,
+            None => false,
+        };
+        if !is_trusted {
+            self.manifest.lock().invalidate()?;
+            verify::check_all_groups(self, &writer.groups_digest)?;
+        }
+        self.refresh_manifest(writer.sequence)
+    }
+
+    pub(crate) fn replay_start(&self) -> Result<u64, Error> {
+        replay_start(&self.dir).map_err(|error| io_error("read", &self.dir, error))
+    }
+
+    fn file_bytes(&self) -> u64 {
+        self.file.metadata().map_or(0, |metadata| metadata.len())
+    }
+}

@@ -1,0 +1,142 @@
+//! Rows are sealed on disk, move to the current storage key, and need no journal to do so.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::*;
+use crate::{
+    MemoryKeyDisk, RetirementProgress,
+    state::{digest::Digest, journal::Change, value_codec::encryption_key_id},
+};
+
+const SECRET: &str = "a body nobody may read";
+
+fn open_keyring(disk: &MemoryKeyDisk) -> Keyring {
+    static CALLS: AtomicU64 = AtomicU64::new(1);
+    let entropy = |bytes: &mut [u8]| {
+        let call = CALLS.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let call = (call ^ (call >> 29)).to_le_bytes();
+        bytes.iter_mut().zip(call.iter().cycle()).for_each(|(byte, value)| *byte = *value);
+    };
+    Keyring::open_memory(disk, Box::new(entropy), 0).unwrap()
+}
+
+fn open(dir: &Path, keys: &Keyring) -> Arc<SledStore> {
+    let (store, outcome) = SledStore::open_encrypted(dir, SledConfig::default(), keys).unwrap();
+    assert_eq!(outcome, StateOpenOutcome::Opened);
+    store
+}
+
+fn rows(range: std::ops::Range<u32>) -> Vec<Change> {
+    let row = |row: u32| {
+        let value = format!("{SECRET} {row} ").repeat(1 + row as usize % 40);
+        (Bytes::from(format!("key {row:05}")), Some(Bytes::from(value)))
+    };
+    range.map(row).collect()
+}
+
+fn all_rows(store: &SledStore) -> Vec<(Bytes, Bytes)> {
+    store.scan(b"a", b"z", usize::MAX).unwrap()
+}
+
+fn to_rows(changes: Vec<Change>) -> Vec<(Bytes, Bytes)> {
+    changes.into_iter().map(|(key, value)| (key, value.unwrap())).collect()
+}
+
+fn contains_plaintext(dir: &Path) -> bool {
+    let contains =
+        |bytes: &[u8]| bytes.windows(SECRET.len()).any(|window| window == SECRET.as_bytes());
+    let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    files.filter(|path| path.is_file()).any(|path| contains(&fs::read(path).unwrap()))
+}
+
+fn retire_old_keys(keys: &Keyring) -> usize {
+    let mut steps = 0;
+    while keys.retire_step().unwrap() != RetirementProgress::Complete {
+        steps += 1;
+    }
+    steps
+}
+
+#[test]
+fn rows_are_encrypted_and_reencrypted_after_rotation() {
+    let dir = tempfile::tempdir().unwrap();
+    let key_disk = MemoryKeyDisk::new();
+    let keys = open_keyring(&key_disk);
+    let store = open(dir.path(), &keys);
+    store.commit(rows(0..1_500)).unwrap();
+    assert!(!contains_plaintext(dir.path()));
+    for epoch in 1..3 {
+        keys.rotate(epoch).unwrap();
+        // Written under the new key while the old rows move.
+        store.commit(rows(1_500..1_500 + epoch as u32)).unwrap();
+        assert!(retire_old_keys(&keys) >= 3, "several steps");
+        assert_eq!(key_disk.files().len(), 1);
+        assert_eq!(all_rows(&store), to_rows(rows(0..1_500 + epoch as u32)));
+    }
+    drop(store);
+    let keys = open_keyring(&key_disk);
+    let store = open(dir.path(), &keys);
+    assert_eq!(all_rows(&store), to_rows(rows(0..1_502)));
+    let first = key_disk.files().into_keys().next().unwrap();
+    drop(store);
+    key_disk.remove(first);
+    let keys = open_keyring(&key_disk);
+    // Without their key the rows are lost, and are rebuilt.
+    let (_, outcome) = SledStore::open_encrypted(dir.path(), SledConfig::default(), &keys).unwrap();
+    assert!(matches!(outcome, StateOpenOutcome::Rebuilt { .. }), "{outcome:?}");
+}
+
+#[test]
+fn legacy_plaintext_rows_are_readable_and_get_encrypted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = SledStore::open(dir.path(), SledConfig::default()).unwrap();
+    store.commit(rows(0..40)).unwrap();
+    drop(store);
+    assert!(contains_plaintext(dir.path()));
+    let key_disk = MemoryKeyDisk::new();
+    let keys = open_keyring(&key_disk);
+    let store = open(dir.path(), &keys);
+    assert_eq!(all_rows(&store), to_rows(rows(0..40)));
+    keys.rotate(1).unwrap();
+    retire_old_keys(&keys);
+    let page = store.with_index(|db| db.page_after(None)).unwrap().unwrap();
+    let stored = store.read_raw_page(&page).unwrap().unwrap();
+    assert_eq!(encryption_key_id(&page.0, &stored), Ok(keys.status().unwrap().current));
+    assert_eq!(all_rows(&store), to_rows(rows(0..40)));
+    drop(store);
+    for other in [Keyring::unencrypted(), open_keyring(&MemoryKeyDisk::new())] {
+        let result = SledStore::open_with(dir.path(), SledConfig::default(), &other).map(|_| ());
+        assert!(matches!(result, Err(Error::KeysMissing { .. })), "{result:?}");
+    }
+}
+
+#[test]
+fn failed_store_blocks_key_retirement() {
+    let dir = tempfile::tempdir().unwrap();
+    let key_disk = MemoryKeyDisk::new();
+    let keys = open_keyring(&key_disk);
+    let store = open(dir.path(), &keys);
+    store.commit(rows(0..9)).unwrap();
+    keys.rotate(1).unwrap();
+    store.enter_fail_safe(&Error::Closed);
+    assert!(matches!(keys.retire_step(), Err(Error::FailSafe)));
+    assert_eq!(key_disk.files().len(), 2);
+    assert_eq!(all_rows(&store), to_rows(rows(0..9)));
+}
+
+/// A crash after the journal was written and before sled has its rows: the journal needs no key.
+#[test]
+fn interrupted_encrypted_commit_is_replayed_on_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let key_disk = MemoryKeyDisk::new();
+    let keys = open_keyring(&key_disk);
+    let store = open(dir.path(), &keys);
+    store.commit(rows(0..2)).unwrap();
+    let pages = store.build_pages(&rows(1..5));
+    store.writer.lock().journal.write(2, &Digest::default(), &pages).unwrap();
+    drop(store);
+    assert!(!contains_plaintext(dir.path()));
+    let keys = open_keyring(&key_disk);
+    let store = open(dir.path(), &keys);
+    assert_eq!(all_rows(&store), to_rows(rows(0..5)));
+}

@@ -1,0 +1,148 @@
+//! A row's value as sled stores it: sealed, with a checksum.
+//!
+//! Sealed: storage key (u32, big-endian), the sealed value, CRC-32C over `HGRW`, the row's key, and
+//! all before. Unsealed, as earlier builds wrote it: the value, CRC-32C over the row's key and the
+//! value. For the same bytes the two checksums always differ, so neither passes for the other.
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use crate::encryption::{ENCRYPTION_OVERHEAD_BYTES, Encryptor, KeyView, NO_KEY};
+
+/// What storing adds to a value, at most.
+pub(super) const MAX_ENCODING_OVERHEAD_BYTES: usize =
+    KEY_ID_BYTES + ENCRYPTION_OVERHEAD_BYTES + CRC_BYTES;
+
+const CRC_BYTES: usize = 4;
+const KEY_ID_BYTES: usize = 4;
+/// Leads associated data and checksum of a sealed row.
+const TAG: [u8; 4] = *b"HGRW";
+
+/// Why a value does not open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ValueDecodeError {
+    /// It is not what was stored.
+    Corrupt,
+    /// The storage key is not at hand.
+    KeyMissing,
+}
+
+/// The value of a row of the store's own, which is never sealed.
+pub(super) fn encode_system_value(key: &[u8], value: &[u8]) -> Vec<u8> {
+    [value, &plain_crc(key, value).to_be_bytes()].concat()
+}
+
+/// The value as it is stored.
+pub(super) fn encode_value(key: &[u8], value: &[u8], encryptor: &Encryptor) -> Vec<u8> {
+    let mut stored =
+        Vec::with_capacity(KEY_ID_BYTES + value.len() + encryptor.overhead() + CRC_BYTES);
+    let crc = if encryptor.key() == NO_KEY {
+        stored.extend_from_slice(value);
+        plain_crc(key, value)
+    } else {
+        stored.extend_from_slice(&encryptor.key().to_be_bytes());
+        encryptor.encrypt(&associated_data(encryptor.key(), key), value, &mut stored);
+        encrypted_crc(key, &stored)
+    };
+    stored.extend_from_slice(&crc.to_be_bytes());
+    stored
+}
+
+/// The storage key a sound value is sealed with.
+pub(super) fn encryption_key_id(key: &[u8], stored: &[u8]) -> Result<u32, ValueDecodeError> {
+    let (value, crc) = stored.split_last_chunk::<CRC_BYTES>().ok_or(ValueDecodeError::Corrupt)?;
+    let crc = u32::from_be_bytes(*crc);
+    // Nearly all are sealed.
+    match value.first_chunk::<KEY_ID_BYTES>() {
+        Some(key_id) if encrypted_crc(key, value) == crc => Ok(u32::from_be_bytes(*key_id)),
+        _ if plain_crc(key, value) == crc => Ok(NO_KEY),
+        _ => Err(ValueDecodeError::Corrupt),
+    }
+}
+
+/// The value that was stored.
+pub(super) fn decode_value(
+    key: &[u8],
+    stored: &[u8],
+    keys: &KeyView,
+) -> Result<Bytes, ValueDecodeError> {
+    let key_id = encryption_key_id(key, stored)?;
+    let stored = &stored[..stored.len() - CRC_BYTES];
+    if key_id == NO_KEY {
+        return Ok(Bytes::copy_from_slice(stored));
+    }
+    if !keys.contains(key_id) {
+        return Err(ValueDecodeError::KeyMissing);
+    }
+    let decrypted = keys.decrypt(key_id, &associated_data(key_id, key), &stored[KEY_ID_BYTES..]);
+    decrypted.map(Bytes::from).ok_or(ValueDecodeError::Corrupt)
+}
+
+/// Associated data. Hardly a key is so long that it needs the heap.
+fn associated_data(key_id: u32, key: &[u8]) -> SmallVec<[u8; 64]> {
+    let mut associated_data = SmallVec::with_capacity(TAG.len() + KEY_ID_BYTES + key.len());
+    for part in [&TAG[..], &key_id.to_le_bytes(), key] {
+        associated_data.extend_from_slice(part);
+    }
+    associated_data
+}
+
+fn plain_crc(key: &[u8], value: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(key), value)
+}
+
+fn encrypted_crc(key: &[u8], stored: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&TAG), key), stored)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Keyring, MemoryKeyDisk};
+
+    fn test_keyring() -> Keyring {
+        let fill = Box::new(|bytes: &mut [u8]| bytes.fill(7));
+        Keyring::open_memory(&MemoryKeyDisk::new(), fill, 0).unwrap()
+    }
+
+    #[test]
+    fn encrypted_and_plaintext_values_round_trip_and_detect_corruption() {
+        let keyring = test_keyring();
+        let keys = keyring.view();
+        for value in [&b""[..], b"x", &[9; 5_000]] {
+            let plain = encode_value(b"key", value, &Keyring::unencrypted().encryptor());
+            assert_eq!(encryption_key_id(b"key", &plain), Ok(NO_KEY));
+            assert_eq!(decode_value(b"key", &plain, &keys).unwrap(), value);
+            let encrypted = encode_value(b"key", value, &keyring.encryptor());
+            assert_eq!(encryption_key_id(b"key", &encrypted), Ok(0x0707_0708));
+            assert_eq!(decode_value(b"key", &encrypted, &keys).unwrap(), value);
+            for stored in [&plain, &encrypted] {
+                assert_eq!(decode_value(b"kez", stored, &keys), Err(ValueDecodeError::Corrupt));
+                for offset in 0..stored.len() {
+                    let mut flipped = stored.clone();
+                    flipped[offset] ^= 1;
+                    assert_eq!(
+                        decode_value(b"key", &flipped, &keys),
+                        Err(ValueDecodeError::Corrupt)
+                    );
+                    let truncated = decode_value(b"key", &stored[..offset], &keys);
+                    assert_eq!(truncated, Err(ValueDecodeError::Corrupt));
+                }
+            }
+            let no_keys = Keyring::unencrypted().view();
+            assert_eq!(
+                decode_value(b"key", &encrypted, &no_keys),
+                Err(ValueDecodeError::KeyMissing)
+            );
+        }
+    }
+
+    /// The bytes as docs/reference/state-format.md shows them.
+    #[test]
+    fn format_matches_documentation() {
+        let stored = encode_value(b"key", b"value", &test_keyring().encryptor());
+        let hex: String = stored.iter().map(|byte| format!("{byte:02x}")).collect();
+        let reference = include_str!("../../../docs/reference/state-format.md");
+        assert!(reference.replace(char::is_whitespace, "").contains(&hex), "not shown: {hex}");
+    }
+}

@@ -1,0 +1,259 @@
+//! The layout of value files, version 1.
+//!
+//! Integers are big-endian. A file begins with the magic `HELIOVAL`, its version u32 = 1 and its
+//! number u32. Records follow: length of the key u16, length of the value u32, CRC-32C u32 over both
+//! and the key, the key, the value as a row stores it (`row_seal`), which ends in a checksum of its
+//! own. What follows the last whole record was never named by a row.
+//!
+//! A reference, which stands in place of such a value: number of the file u32, where in it the value
+//! begins u32, its length u32. Where it stands by itself, in sled, CRC-32C u32 over `HGRF`, the key, and
+//! all before follow. For the same bytes that always differs from the checksum of an unsealed value, and
+//! no sealed one is so short.
+
+use std::{fs::File, io, os::unix::fs::FileExt};
+
+use bytes::{Buf, BufMut};
+
+use crate::state::{
+    store::{MAX_KEY_BYTES, MAX_VALUE_BYTES},
+    value_codec::MAX_ENCODING_OVERHEAD_BYTES,
+};
+
+/// Leads the checksum of a reference.
+const TAG: [u8; 4] = *b"HGRF";
+const MAGIC: [u8; 8] = *b"HELIOVAL";
+const VERSION: u32 = 1;
+/// The bytes before the first record.
+pub(super) const FILE_HEADER_BYTES: usize = 8 + 4 + 4;
+const RECORD_HEADER_BYTES: usize = 2 + 4 + 4;
+/// The largest value as it is stored.
+const MAX_STORED_BYTES: usize = MAX_VALUE_BYTES + MAX_ENCODING_OVERHEAD_BYTES;
+
+/// Where a value stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ValuePointer {
+    /// The number of the file.
+    pub(super) file_id: u32,
+    /// Where in the file the value begins.
+    pub(super) offset: u32,
+    /// The length of the value.
+    pub(super) bytes: u32,
+}
+
+impl ValuePointer {
+    /// The bytes of a reference among others, under their checksum.
+    pub(crate) const FIELDS_BYTES: usize = 12;
+    /// The bytes of one that stands by itself.
+    pub(crate) const BYTES: usize = Self::FIELDS_BYTES + 4;
+
+    /// What stands among others in place of the value.
+    pub(crate) fn fields(&self) -> [u8; Self::FIELDS_BYTES] {
+        let mut fields = [0; Self::FIELDS_BYTES];
+        let mut rest = &mut fields[..];
+        rest.put_u32(self.file_id);
+        rest.put_u32(self.offset);
+        rest.put_u32(self.bytes);
+        fields
+    }
+
+    /// The reference of these fields; `None` where no value is so long.
+    pub(crate) fn from_fields(fields: &[u8; Self::FIELDS_BYTES]) -> Option<Self> {
+        let mut rest = &fields[..];
+        let pointer =
+            Self { file_id: rest.get_u32(), offset: rest.get_u32(), bytes: rest.get_u32() };
+        (pointer.bytes as usize <= MAX_STORED_BYTES).then_some(pointer)
+    }
+
+    /// What stands by itself at `key`, in place of the value.
+    pub(crate) fn encode(&self, key: &[u8]) -> [u8; Self::BYTES] {
+        let mut encoded = [0; Self::BYTES];
+        let (fields, crc) = encoded.split_at_mut(Self::FIELDS_BYTES);
+        fields.copy_from_slice(&self.fields());
+        crc.copy_from_slice(&pointer_crc(key, fields).to_be_bytes());
+        encoded
+    }
+
+    /// The reference that stands at `key`; `None` where a value does.
+    pub(crate) fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
+        let stored = <&[u8; Self::BYTES]>::try_from(stored).ok()?;
+        let (fields, crc) = stored.split_first_chunk()?;
+        let is_pointer = crc == pointer_crc(key, fields).to_be_bytes();
+        is_pointer.then(|| Self::from_fields(fields)).flatten()
+    }
+
+    /// The number of the file.
+    pub(crate) fn file_id(&self) -> u32 {
+        self.file_id
+    }
+
+    /// Where the value ends.
+    pub(super) fn end(&self) -> u64 {
+        u64::from(self.offset) + u64::from(self.bytes)
+    }
+}
+
+/// A value as it was found in a file.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ValueRecord {
+    /// The key that it stands at: a row's, or a page's.
+    pub(crate) key: Vec<u8>,
+    /// Where the value stands.
+    pub(crate) pointer: ValuePointer,
+}
+
+impl ValueRecord {
+    /// Where the next record begins.
+    pub(crate) fn end(&self) -> u64 {
+        self.pointer.end()
+    }
+
+    /// The record at `at` in a file of this number and length; `None` where no whole one is.
+    pub(super) fn read(
+        file: &File,
+        file_id: u32,
+        pos: u64,
+        bytes: u64,
+    ) -> io::Result<Option<Self>> {
+        let mut header = [0; RECORD_HEADER_BYTES];
+        if pos + RECORD_HEADER_BYTES as u64 > bytes {
+            return Ok(None);
+        }
+        file.read_exact_at(&mut header, pos)?;
+        let mut fields = &header[..];
+        let (key_bytes, value_bytes) = (usize::from(fields.get_u16()), fields.get_u32());
+        let key_offset = pos + RECORD_HEADER_BYTES as u64;
+        let offset = key_offset + key_bytes as u64;
+        let fits = key_bytes <= MAX_KEY_BYTES
+            && value_bytes as usize <= MAX_STORED_BYTES
+            && offset + u64::from(value_bytes) <= bytes;
+        let (true, Ok(offset)) = (fits, u32::try_from(offset)) else { return Ok(None) };
+        let mut key = vec![0; key_bytes];
+        file.read_exact_at(&mut key, key_offset)?;
+        if fields.get_u32() != record_crc(&header, &key) {
+            return Ok(None);
+        }
+        let pointer = ValuePointer { file_id: file_id, offset, bytes: value_bytes };
+        Ok(Some(Self { key, pointer }))
+    }
+}
+
+/// Begins a file.
+pub(super) fn put_file_header(file_id: u32, out: &mut Vec<u8>) {
+    out.put_slice(&MAGIC);
+    out.put_u32(VERSION);
+    out.put_u32(file_id);
+}
+
+/// Appends a record; answers how far behind its start the value begins.
+pub(super) fn put_record(key: &[u8], value: &[u8], out: &mut Vec<u8>) -> usize {
+    let start = out.len();
+    out.put_u16(key.len() as u16);
+    out.put_u32(value.len() as u32);
+    let crc = record_crc(&out[start..], key);
+    out.put_u32(crc);
+    out.put_slice(key);
+    out.put_slice(value);
+    RECORD_HEADER_BYTES + key.len()
+}
+
+fn pointer_crc(key: &[u8], fields: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&TAG), key), fields)
+}
+
+/// Over the two lengths that `header` begins with, and the key.
+fn record_crc(header: &[u8], key: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&header[..RECORD_HEADER_BYTES - 4]), key)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+    use crate::{
+        Keyring,
+        state::value_codec::{ValueDecodeError, decode_value, encode_value},
+    };
+
+    fn hex(bytes: &[u8]) -> String {
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// The bytes as docs/reference/state-format.md shows them.
+    #[test]
+    fn format_matches_documentation() {
+        let mut file = Vec::new();
+        put_file_header(7, &mut file);
+        assert_eq!(file.len(), FILE_HEADER_BYTES);
+        let value_offset = file.len() + put_record(b"key", b"value", &mut file);
+        let pointer = ValuePointer { file_id: 7, offset: value_offset as u32, bytes: 5 };
+        let docs = include_str!("../../../../docs/reference/state-format.md");
+        let documented = docs.replace(char::is_whitespace, "");
+        for bytes in [&file[..], &pointer.encode(b"key")] {
+            assert!(documented.contains(&hex(bytes)), "not shown: {}", hex(bytes));
+        }
+        assert_eq!(ValuePointer::decode(b"key", &pointer.encode(b"key")), Some(pointer));
+    }
+
+    #[test]
+    fn invalid_pointer_decodes_as_none() {
+        let valid = ValuePointer { file_id: 1, offset: 2, bytes: MAX_STORED_BYTES as u32 };
+        let encoded = valid.encode(b"k");
+        assert_eq!(ValuePointer::decode(b"k", &encoded), Some(valid));
+        let large = ValuePointer { bytes: valid.bytes + 1, ..valid };
+        assert_eq!(ValuePointer::decode(b"k", &large.encode(b"k")), None);
+        assert_eq!(ValuePointer::decode(b"l", &encoded), None);
+        assert_eq!(ValuePointer::decode(b"k", &encoded[1..]), None);
+        assert_eq!(ValuePointer::decode(b"k", &[0; ValuePointer::BYTES + 1]), None);
+        for pos in 0..encoded.len() {
+            let mut flipped = encoded;
+            flipped[pos] ^= 1;
+            assert_eq!(ValuePointer::decode(b"k", &flipped), None, "byte {pos}");
+        }
+    }
+
+    #[test]
+    fn pointer_sized_value_is_not_decoded_as_pointer() {
+        let value = &encode_plaintext(b"k", &[7; ValuePointer::BYTES - 4]);
+        assert_eq!((value.len(), ValuePointer::decode(b"k", value)), (ValuePointer::BYTES, None));
+        let pointer = ValuePointer { file_id: 1, offset: 2, bytes: 3 };
+        let decoded = decode_value(b"k", &pointer.encode(b"k"), &Keyring::unencrypted().view());
+        assert_eq!(decoded, Err(ValueDecodeError::Corrupt));
+    }
+
+    fn encode_plaintext(key: &[u8], value: &[u8]) -> Vec<u8> {
+        encode_value(key, value, &Keyring::unencrypted().encryptor())
+    }
+
+    #[test]
+    fn record_scan_stops_at_truncated_or_corrupt_record() {
+        let mut content = Vec::new();
+        put_file_header(3, &mut content);
+        let second_offset = {
+            put_record(b"one", &[1; 5_000], &mut content);
+            content.len()
+        };
+        put_record(b"two", &[2; 70], &mut content);
+        let read = |content: &[u8]| {
+            let mut file = tempfile::tempfile().unwrap();
+            file.write_all(content).unwrap();
+            let mut found = Vec::new();
+            let mut pos = FILE_HEADER_BYTES as u64;
+            while let Some(record) = ValueRecord::read(&file, 3, pos, content.len() as u64).unwrap()
+            {
+                pos = record.end();
+                found.push(record.key);
+            }
+            found
+        };
+        assert_eq!(read(&content), [b"one", b"two"]);
+        for end in second_offset..content.len() {
+            assert_eq!(read(&content[..end]), [b"one"]);
+        }
+        for pos in second_offset..second_offset + RECORD_HEADER_BYTES + 3 {
+            let mut flipped = content.clone();
+            flipped[pos] ^= 0x10;
+            assert_eq!(read(&flipped), [b"one"], "byte {pos}");
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! How much of each value file rows still name, and which file is worth giving up.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut};
+
+use super::ValuePointer;
+
+/// While less than so many files' bytes are dead nothing is moved, however little lives: the parts of
+/// a busy shard's deduplication table go whole files at a time, and moving them before is wasted.
+const MIN_GARBAGE_FILES: u64 = 2;
+
+/// Files that are too small to count: each process leaves one that is not full.
+const MAX_SMALL_FILES: u64 = 8;
+
+const FILE_USAGE_BYTES: usize = 4 + 8;
+
+/// The bytes in each file that rows name.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct FileUsage {
+    live_bytes: BTreeMap<u32, u64>,
+}
+
+impl FileUsage {
+    /// The bytes of each file, as [`Self::encode`] wrote them; `None` where these are none.
+    pub(crate) fn decode(mut encoded: &[u8]) -> Option<Self> {
+        let mut live_bytes = BTreeMap::new();
+        while encoded.len() >= FILE_USAGE_BYTES {
+            live_bytes.insert(encoded.get_u32(), encoded.get_u64());
+        }
+        encoded.is_empty().then_some(Self { live_bytes })
+    }
+
+    /// For each file that rows name, ascending: its number u32, the bytes u64, big-endian.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut encoded = Vec::with_capacity(FILE_USAGE_BYTES * self.live_bytes.len());
+        for (file, bytes) in &self.live_bytes {
+            encoded.put_u32(*file);
+            encoded.put_u64(*bytes);
+        }
+        encoded
+    }
+
+    /// The files that rows name.
+    pub(crate) fn files(&self) -> impl Iterator<Item = u32> {
+        self.live_bytes.keys().copied()
+    }
+
+    /// A row names a value.
+    pub(crate) fn add(&mut self, pointer: ValuePointer) {
+        *self.live_bytes.entry(pointer.file_id).or_default() += u64::from(pointer.bytes);
+    }
+
+    /// A row names it no longer.
+    pub(crate) fn free(&mut self, pointer: ValuePointer) {
+        let live_bytes = self.live_bytes.get_mut(&pointer.file_id);
+        let remaining = live_bytes.and_then(|live_bytes| {
+            *live_bytes = live_bytes.checked_sub(u64::from(pointer.bytes))?;
+            Some(*live_bytes)
+        });
+        let remaining = remaining.expect("no more is freed than was named");
+        if remaining == 0 {
+            self.live_bytes.remove(&pointer.file_id);
+        }
+    }
+
+    /// What lives in a file.
+    pub(crate) fn live_bytes(&self, file: u32) -> u64 {
+        self.live_bytes.get(&file).copied().unwrap_or(0)
+    }
+
+    /// Those of `files` (bytes by number) in which nothing lives.
+    pub(crate) fn dead_files(&self, files: &BTreeMap<u32, u64>) -> Vec<u32> {
+        files.keys().copied().filter(|file_id| self.live_bytes(*file_id) == 0).collect()
+    }
+
+    /// The one of `files` (bytes by number, `file_bytes` for a full one) whose values are to move, so
+    /// that it can go: more than half of all is dead, and it has the most of that; or there are many
+    /// more files than what lives would fill, and least is to move of it.
+    pub(crate) fn pick_compaction_candidate(
+        &self,
+        files: &BTreeMap<u32, u64>,
+        file_bytes: u64,
+    ) -> Option<u32> {
+        let live_bytes: u64 = files.keys().map(|file_id| self.live_bytes(*file_id)).sum();
+        let dead_bytes = files.values().sum::<u64>().saturating_sub(live_bytes);
+        let dead_bytes_of =
+            |(file_id, bytes): &(&u32, &u64)| bytes.saturating_sub(self.live_bytes(**file_id));
+        if dead_bytes > live_bytes.max(MIN_GARBAGE_FILES * file_bytes) {
+            return files.iter().max_by_key(dead_bytes_of).map(|(file_id, _)| *file_id);
+        }
+        if files.len() as u64 > MAX_SMALL_FILES + 2 * live_bytes / file_bytes {
+            return files.keys().copied().min_by_key(|file_id| self.live_bytes(*file_id));
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE_BYTES: u64 = 1_000;
+
+    fn pointer(file_id: u32, bytes: u64) -> ValuePointer {
+        ValuePointer { file_id, offset: 16, bytes: bytes as u32 }
+    }
+
+    fn usage(live_bytes: &[u64]) -> FileUsage {
+        let mut usage = FileUsage::default();
+        for (file, bytes) in (0..).zip(live_bytes) {
+            usage.add(pointer(file, *bytes));
+        }
+        usage
+    }
+
+    fn full_files(count: u32) -> BTreeMap<u32, u64> {
+        (0..count).map(|file_id| (file_id, FILE_BYTES)).collect()
+    }
+
+    #[test]
+    fn file_is_dead_after_all_values_are_freed() {
+        let mut usage = usage(&[5, 7]);
+        usage.add(pointer(0, 4));
+        let files = full_files(3);
+        assert_eq!(usage.dead_files(&files), [2]);
+        usage.free(pointer(0, 5));
+        assert_eq!((usage.live_bytes(0), usage.dead_files(&files)), (4, vec![2]));
+        usage.free(pointer(0, 4));
+        assert_eq!((usage.live_bytes(0), usage.dead_files(&files)), (0, vec![0, 2]));
+    }
+
+    #[test]
+    fn encoding_round_trips_and_is_stable() {
+        let usage = usage(&[0x1234, 9]);
+        let expected =
+            [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x12, 0x34, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 9];
+        assert_eq!(usage.encode(), expected);
+        assert_eq!(FileUsage::decode(&expected), Some(usage));
+        assert_eq!(FileUsage::decode(&expected[1..]), None);
+        assert_eq!(FileUsage::decode(&[]), Some(FileUsage::default()));
+    }
+
+    #[test]
+    #[should_panic(expected = "no more is freed than was named")]
+    fn freeing_more_than_live_bytes_panics() {
+        usage(&[5]).free(pointer(0, 6));
+    }
+
+    #[test]
+    fn compaction_starts_when_dead_bytes_exceed_live_bytes() {
+        let half = FILE_BYTES / 2;
+        assert_eq!(
+            usage(&[half, half, half, half]).pick_compaction_candidate(&full_files(4), FILE_BYTES),
+            None
+        );
+        assert_eq!(
+            usage(&[half - 1; 3]).pick_compaction_candidate(&full_files(3), FILE_BYTES),
+            None,
+            "too little"
+        );
+        assert_eq!(
+            usage(&[half, half, 9, half, half, half])
+                .pick_compaction_candidate(&full_files(6), FILE_BYTES),
+            Some(2)
+        );
+        assert_eq!(
+            usage(&[FILE_BYTES; 6]).pick_compaction_candidate(&full_files(6), FILE_BYTES),
+            None
+        );
+    }
+
+    #[test]
+    fn compaction_picks_smallest_of_many_small_files() {
+        let small = |count| (0..count).map(|file_id| (file_id, 100)).collect();
+        assert_eq!(usage(&[90; 9]).pick_compaction_candidate(&small(9), FILE_BYTES), None);
+        let mut live = [90; 10];
+        live[4] = 50;
+        assert_eq!(usage(&live).pick_compaction_candidate(&small(10), FILE_BYTES), Some(4));
+    }
+}
