@@ -32,7 +32,7 @@ chaos PROFILE="smoke" *ARGS:
 clients URL="http://127.0.0.1:8080":
     mkdir -p target/clients
     npx -y -p typescript@5 -p openapi-typescript openapi-typescript {{URL}}/openapi.json -o target/clients/heliograph.ts
-    PYTHONPATH=target/strangers/python PATH=$PWD/target/strangers/python/bin:$PATH python3 -m openapi_python_client \
+    PYTHONPATH=target/interop/python PATH=$PWD/target/interop/python/bin:$PATH python3 -m openapi_python_client \
         generate --url {{URL}}/openapi.json --overwrite --output-path target/clients/python
 
 # What is released, in target/package: slow to build, quicker to run.

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     JoinToken,
     admin::{Host, NullHost},
     entities::HandlerRegistry,

@@ -1,6 +1,6 @@
 //! Sharded, replicated mailboxes.
 //!
-//! `cluster` knows what a relay is. Front doors see `heliograph_contracts`, nothing else: this crate keeps
+//! `cluster` knows what a relay is. Front doors see `heliograph_cluster_api`, nothing else: this crate keeps
 //! its promises.
 //!
 //! - `machine`: pure state machines, functions of (rows, command); `meta`: the meta group's.

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use heliograph_contracts::admin::AlarmKind;
+use heliograph_cluster_api::admin::AlarmKind;
 use metrics::{Counter, Gauge, Histogram};
 
 /// Commands in one Raft entry.

@@ -10,15 +10,15 @@ use heliograph_acme as acme;
 pub(crate) use heliograph_acme::AcmeFrontend;
 use heliograph_admin::{self as admin, AdminFrontend, AdminToken};
 pub(crate) use heliograph_admin::{ClusterCa, METRICS};
-use heliograph_contracts::entities::HandlerRegistry;
+use heliograph_cluster_api::entities::HandlerRegistry;
 pub(crate) use heliograph_mesh::Plan;
 use heliograph_mesh::{self as mesh, BillingConfig, ExternalIssuer, IssuerKeys, MeshFrontend};
 use heliograph_mosa::{self as mosa, MosaFrontend, TurnSecret};
 use heliograph_mosaic::{self as mosaic, MosaicFrontend};
 pub(crate) use heliograph_mosaic::{InboxPolicy, StorageLimits, UserPolicy};
-pub(crate) use heliograph_page::OperatorInfo;
-use heliograph_page::WebFrontend;
 use heliograph_server::{Frontend, HealthFrontend, Security};
+pub(crate) use heliograph_web::OperatorInfo;
+use heliograph_web::WebFrontend;
 use metrics_exporter_prometheus::PrometheusHandle;
 use zeroize::Zeroizing;
 

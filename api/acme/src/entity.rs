@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
     time_until,
 };
@@ -219,7 +219,7 @@ impl EntityHandler for CertificateHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::TestEntity;
+    use heliograph_cluster_api::entities::TestEntity;
 
     use super::*;
 

@@ -12,7 +12,9 @@ mod resolver;
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
-use heliograph_contracts::entities::{ChangeError, Entities, EntityHandler, Transaction, TxnError};
+use heliograph_cluster_api::entities::{
+    ChangeError, Entities, EntityHandler, Transaction, TxnError,
+};
 use heliograph_server::{Frontend, FrontendContext, Security, ServerBuilder};
 use rustls::{RootCertStore, crypto::ring::default_provider, server::ResolvesServerCert};
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};

@@ -3,7 +3,7 @@
 use std::{pin::Pin, time::Duration};
 
 use bytes::Bytes;
-use heliograph_contracts::entities::{Entities, Transaction};
+use heliograph_cluster_api::entities::{Entities, Transaction};
 use http::Request;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{

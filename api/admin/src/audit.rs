@@ -2,7 +2,9 @@
 //! kept as rows of an entity. Of what they sent it has nothing but the number of a node.
 
 use bytes::Bytes;
-use heliograph_contracts::entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{
+    Entities, EntityId, EntityKind, Row, Transaction, TxnError,
+};
 use heliograph_server::{AuditEvent, HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -115,7 +117,7 @@ fn parse_sequence(key: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::TestEntity;
+    use heliograph_cluster_api::entities::TestEntity;
 
     use super::*;
 

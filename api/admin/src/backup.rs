@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use heliograph_contracts::admin::{BackupSnapshot, BlobChunkRef, ClusterAdmin, PendingSnapshot};
+use heliograph_cluster_api::admin::{BackupSnapshot, BlobChunkRef, ClusterAdmin, PendingSnapshot};
 use heliograph_server::{HttpResponse, Problem, RequestContext, bytes_response, json_response};
 use http::StatusCode;
 use serde::Deserialize;

@@ -3,7 +3,9 @@
 
 use std::fmt;
 
-use heliograph_contracts::entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{
+    Entities, EntityId, EntityKind, Row, Transaction, TxnError,
+};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! What operators are told when the cluster refuses.
 
-use heliograph_contracts::admin::AdminError;
+use heliograph_cluster_api::admin::AdminError;
 use heliograph_server::{FieldError, Problem, codes};
 
 pub(super) fn to_problem(error: AdminError) -> Problem {

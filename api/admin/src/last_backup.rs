@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{
+    Entities, EntityId, EntityKind, Row, Transaction, TxnError,
+};
 use heliograph_server::{FrontendContext, HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 
 use std::{str::FromStr, sync::Arc};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Quota,
     admin::{
         AdminCommand, AdminOutcome, ClockAction, ClusterAdmin, DeadLetterAction, DeadLetterId,
@@ -382,7 +382,7 @@ fn numeric_param<N: FromStr + ToString>(ctx: &RequestContext, name: &str) -> Res
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::fakes;
+    use heliograph_cluster_api::fakes;
     use http::Request;
 
     use super::*;

@@ -4,7 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use heliograph_contracts::model::{DeviceId, MessageId, Priority};
+use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
 use http::{HeaderValue, Method, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};

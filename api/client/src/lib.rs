@@ -6,7 +6,7 @@
 //!
 //! ```no_run
 //! use heliograph_client::{Client, ClientConfig, DeviceKey, Fetch, Letter};
-//! use heliograph_contracts::model::DeviceId;
+//! use heliograph_cluster_api::model::DeviceId;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let client = Client::new("http://127.0.0.1:8080", &ClientConfig::default())?;
@@ -71,4 +71,4 @@ pub use websocket::{
     event::{AuthMethod, ClientEvent},
 };
 
-pub use heliograph_contracts::{AckItem, ApiKey, RecoveryCode, RevokeScope};
+pub use heliograph_cluster_api::{AckItem, ApiKey, RecoveryCode, RevokeScope};

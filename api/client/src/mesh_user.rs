@@ -8,7 +8,7 @@ use base64::{
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
 use ed25519_dalek::{Signer as _, SigningKey};
-use heliograph_contracts::ApiKey;
+use heliograph_cluster_api::ApiKey;
 use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
 use http::{HeaderValue, Method};
 use parking_lot::Mutex;

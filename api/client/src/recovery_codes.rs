@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{ApiKey, RecoveryCode, model::DeviceId};
+use heliograph_cluster_api::{ApiKey, RecoveryCode, model::DeviceId};
 use http::Method;
 use serde_json::json;
 

@@ -4,7 +4,7 @@ use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AcceptPolicy, AckItem, ApiKey, Clock, ContactState, Env, RecoveryCode, RevokeScope,
     model::DeviceId,
 };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Row, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
 /// Where the turn is among the rows of an entity: behind all ids.
@@ -31,7 +31,7 @@ pub(crate) fn try_acquire(
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::TestEntity;
+    use heliograph_cluster_api::entities::TestEntity;
 
     use super::*;
     use crate::accounts::rows::account_entity;

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::entities::Transaction;
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_server::Problem;
 use metrics::{counter, gauge};
 

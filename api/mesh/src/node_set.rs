@@ -1,6 +1,6 @@
 //! Numbers of nodes in keys of rows, eight hexadecimal digits each, and sets of them.
 
-use heliograph_contracts::entities::{Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 /// A node that is in a set.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_contracts::entities::{Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use heliograph_push::{
     EgressClient, InvalidSubscription, PushClient, PushError, PushSubscription, VapidKey,
 };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_contracts::entities::{EntityHandler, NoopHandler};
+use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
 use heliograph_mesh_wire::Channel;
 use heliograph_server::{Frontend, FrontendContext, Port, Routes, ServerBuilder, Subnet};
 use http::Method;

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use heliograph_contracts::entities::Transaction;
+use heliograph_cluster_api::entities::Transaction;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
@@ -162,7 +162,7 @@ impl Simulation {
     }
 }
 
-fn user_entity(user: u32) -> heliograph_contracts::entities::EntityId {
+fn user_entity(user: u32) -> heliograph_cluster_api::entities::EntityId {
     account_entity(&user.to_string())
 }
 

@@ -2,12 +2,12 @@
 
 use std::sync::{Arc, Weak};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Env,
     entities::{Entities, Transaction},
 };
+use heliograph_egress::{EgressClient, EgressPolicy};
 use heliograph_mesh_wire::Channel;
-use heliograph_outgoing::{EgressClient, EgressPolicy};
 use heliograph_server::{
     ClientAddr, DrainController, FrontendContext, Problem, Rate, RateLimiter, RequestContext,
 };

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     ChangeSet, EntityHandler, EntityId, EntityMessage, OutboxMessage, TestEntity, Transaction,
 };
 use rand::{Rng as _, rngs::StdRng};

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{ClientPolicy, Relay, model::DeviceId};
+use heliograph_cluster_api::{ClientPolicy, Relay, model::DeviceId};
 use heliograph_server::{BandwidthLimiter, RequestContext, Throttle, TrafficDirection};
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::{Row, Transaction, TxnError},
     model::DeviceId,
 };

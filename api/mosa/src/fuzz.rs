@@ -1,7 +1,7 @@
 //! What fuzzers feed: any bytes as a client would send them; it panics where a promise is broken. `fuzz/` runs it
 //! under libFuzzer, the test below on a kept corpus.
 
-use heliograph_contracts::ClientPolicy;
+use heliograph_cluster_api::ClientPolicy;
 
 use crate::{
     auth::routes,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Env, Feature, NewMessage, Principal, Relay,
     entities::Entities,
     model::{DeviceId, MessageId},

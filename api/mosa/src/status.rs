@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     ClientPolicy,
     model::{MAX_DEVICE_ID_BYTES, MAX_MESSAGE_ID_BYTES},
 };
@@ -32,7 +32,7 @@ impl Gateway {
         headers::check_accept(&ctx.parts.headers)?;
         let (status, policy) = (self.relay.status(), self.relay.client_policy());
         let health = if self.drain.is_draining() {
-            heliograph_contracts::RelayHealth::Draining
+            heliograph_cluster_api::RelayHealth::Draining
         } else {
             status.health
         };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_contracts::entities::{RowRange, Transaction};
+use heliograph_cluster_api::entities::{RowRange, Transaction};
 use heliograph_mosaic_wire::{PublicKey, Tag};
 use heliograph_server::ClientAddr;
 use parking_lot::Mutex;

@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     blobs::Upload,
     entities::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, RowRange, Transaction,
@@ -387,7 +387,7 @@ impl MosaicState {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{ChangeSet, OutboxMessage, TestEntity, decode, encode};
+    use heliograph_cluster_api::entities::{ChangeSet, OutboxMessage, TestEntity, decode, encode};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Env,
     entities::{ChangeError, Entities, EntityId, Row, TxnError},
 };

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::entities::{EntityHandler, NoopHandler};
+use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
 use heliograph_server::{
     Frontend, FrontendContext, HttpResponse, Port, Problem, RequestContext, Security,
     ServerBuilder, json_response,

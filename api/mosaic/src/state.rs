@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Cluster, Env, Relay,
     blobs::BlobService,
     entities::{ChangeError, Entities, TxnError},

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use heliograph_contracts::entities::{EntityId, EntityKind, Row, RowRange, Transaction, TxnError};
+use heliograph_cluster_api::entities::{
+    EntityId, EntityKind, Row, RowRange, Transaction, TxnError,
+};
 use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, ServerRole, Tag};
 use heliograph_server::{
     ClientAddr, FieldError, HttpResponse, Problem, Rate, RequestContext, json_response,

@@ -10,13 +10,13 @@ mod vapid;
 
 use std::{fmt, time::Duration};
 
-use heliograph_outgoing::{RequestError, RequestLimits};
+use heliograph_egress::{RequestError, RequestLimits};
 use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 
-pub use heliograph_outgoing::{EgressClient, EgressPolicy};
+pub use heliograph_egress::{EgressClient, EgressPolicy};
 pub use vapid::{VAPID_KEY, VapidKey};
 
 /// How long a push service may keep the call for a phone that is away: a day. The message waits longer.
@@ -80,7 +80,7 @@ impl PushSubscription {
         }
         let decode = |text: &str| {
             // The published schema allows both alphabets within one value.
-            heliograph_contracts::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
+            heliograph_cluster_api::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
         };
         let is_point = |key: &Vec<u8>| key.len() == encryption::PUBLIC_KEY_BYTES && key[0] == 4;
         let key = decode(key).filter(is_point).ok_or(InvalidSubscription::Key)?;

@@ -1,7 +1,7 @@
 //! Who calls: the key by which a push service knows a server again (VAPID, RFC 8292).
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     ChangeError, Entities, EntityError, EntityId, EntityKind, Row, TxnError,
 };
 use http::Uri;

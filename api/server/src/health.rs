@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_contracts::{Relay, admin::NO_CLIENT_CERTIFICATE};
+use heliograph_cluster_api::{Relay, admin::NO_CLIENT_CERTIFICATE};
 use http::{HeaderValue, Response, header};
 use metrics_exporter_prometheus::PrometheusHandle;
 

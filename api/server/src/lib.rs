@@ -22,7 +22,7 @@ pub use config::{
 };
 pub use frontend::{Frontend, FrontendContext};
 pub use health::HealthFrontend;
-pub use heliograph_contracts::{ParseSubnetError, Subnet};
+pub use heliograph_cluster_api::{ParseSubnetError, Subnet};
 #[doc(hidden)]
 pub use http::problem_code::ProblemCodeInfo;
 pub use http::{

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use heliograph_contracts::Cluster;
+use heliograph_cluster_api::Cluster;
 use tokio_util::sync::CancellationToken;
 
 use crate::{

@@ -12,7 +12,7 @@ use heliograph_cluster::{
     machine::{Command, CommandBatch, Effect, Enqueue, ShardConfig, MessageOrigin, ShardStateMachine, SendOrder},
     model::MailboxKey,
 };
-use heliograph_contracts::model::{DeviceId, MessageId, Priority};
+use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
 use heliograph_storage::{GroupId, GroupState, MemoryStateDisk, MemoryStore};
 
 /// Commands of a batch: what gathers in some 8 ms at 15,000 a second.

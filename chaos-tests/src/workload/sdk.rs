@@ -7,7 +7,7 @@ use heliograph_client::{
     AckItem, AckMode, ApiKey, Client, ClientConfig, ClientError, ClientEvent, OutgoingMessage,
     send_until_accepted,
 };
-use heliograph_contracts::model::{DeviceId, MessageId, Priority};
+use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use heliograph_contracts::admin::{AdminError, BackupSnapshot, BlobChunkRef, PendingSnapshot};
+use heliograph_cluster_api::admin::{AdminError, BackupSnapshot, BlobChunkRef, PendingSnapshot};
 use heliograph_storage::{BlobId, GroupId, SnapshotInfo};
 use heliograph_transport::{Lane, NodeId};
 use openraft::ReadPolicy;

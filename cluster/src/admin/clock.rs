@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use heliograph_contracts::admin::{AdminError, ClockAction};
+use heliograph_cluster_api::admin::{AdminError, ClockAction};
 use heliograph_transport::Lane;
 use tokio::time::Instant;
 

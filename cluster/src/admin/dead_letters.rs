@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use heliograph_contracts::admin::{
+use heliograph_cluster_api::admin::{
     AdminError, DeadLetter, DeadLetterAction, DeadLetterId, PendingIssues,
 };
 use heliograph_storage as storage;
@@ -169,7 +169,7 @@ pub(super) async fn resolve_local(
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::admin::IssueKind;
+    use heliograph_cluster_api::admin::IssueKind;
 
     use super::*;
 

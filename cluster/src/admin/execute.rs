@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_contracts::admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil};
+use heliograph_cluster_api::admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil};
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use heliograph_contracts::admin::{
+use heliograph_cluster_api::admin::{
     Alarm, GroupStatus, Liveness, MoveStatus, NodeState, NodeStatus,
 };
 

@@ -1,6 +1,6 @@
 //! What the registry is told for its operators.
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Entropy, JoinToken,
     admin::{AdminCommand, AdminOutcome, DrainUntil},
 };

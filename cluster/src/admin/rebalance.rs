@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_contracts::admin::AdminError;
+use heliograph_cluster_api::admin::AdminError;
 use heliograph_transport::Lane;
 use tokio::time::Instant;
 

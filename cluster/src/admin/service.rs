@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use heliograph_contracts::admin::{
+use heliograph_cluster_api::admin::{
     AdminCommand, AdminError, AdminOutcome, BackupSnapshot, BlobChunkRef, ClockAction,
     ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, GroupStatus, NodeNumber,
     PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use heliograph_contracts::admin::{
+use heliograph_cluster_api::admin::{
     ClusterHealth, ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeState, NodeStatus,
     RebalanceProgress, ReplicaLag, ReplicaStatus, UnhealthyReplica,
 };
@@ -254,7 +254,7 @@ fn node_status(inputs: &StatusInputs<'_>, member: &Member, groups: &[GroupStatus
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::admin::{AdminError, Alarm, AlarmKind, UpgradeStatus};
+    use heliograph_cluster_api::admin::{AdminError, Alarm, AlarmKind, UpgradeStatus};
 
     use super::*;
     use crate::{metadata::topology::ClusterSettings, raft::raft_id};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_contracts::admin::{AdminError, UpgradeStatus};
+use heliograph_cluster_api::admin::{AdminError, UpgradeStatus};
 use heliograph_transport::NodeId;
 
 use super::{status::NodeObservation, wire::NodeReport};

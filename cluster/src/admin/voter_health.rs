@@ -139,7 +139,7 @@ pub(crate) async fn check_voter_changes(
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::admin::{Alarm, AlarmKind};
+    use heliograph_cluster_api::admin::{Alarm, AlarmKind};
 
     use super::*;
     use crate::admin::wire::GroupReport;

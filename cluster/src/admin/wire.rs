@@ -3,7 +3,7 @@
 //! other's additions.
 
 use bytes::Bytes;
-use heliograph_contracts::admin::{
+use heliograph_cluster_api::admin::{
     Alarm, BackupSnapshot, CertificateExpiry, ClockAction, ClusterStatus, DeadLetter,
     DeadLetterAction, DiskUsage, PendingSnapshot, RebalanceProgress,
 };

@@ -1,6 +1,6 @@
 //! What a backup holds: plain data, the same in JSON as here. Fields are added, never renamed.
 
-use heliograph_contracts::admin::BackupSnapshot;
+use heliograph_cluster_api::admin::BackupSnapshot;
 use serde::{Deserialize, Serialize};
 
 use super::BackupStats;

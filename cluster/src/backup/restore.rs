@@ -306,7 +306,7 @@ pub(super) fn corrupt_error(group: GroupId, reason: &'static str) -> RestoreErro
 mod tests {
     use std::sync::Arc;
 
-    use heliograph_contracts::admin::BackupSnapshot;
+    use heliograph_cluster_api::admin::BackupSnapshot;
     use heliograph_storage::{
         Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
         MemorySnapshots, RowsRead as _, RowsWrite as _,

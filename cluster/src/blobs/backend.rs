@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     blobs::{BlobError, BlobService, Upload},
     entities::EntityId,
 };

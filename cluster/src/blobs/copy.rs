@@ -1,6 +1,6 @@
 //! Copies contents of messages from one shard to another, for linked devices.
 
-use heliograph_contracts::RelayError;
+use heliograph_cluster_api::RelayError;
 use tokio::time::{Instant, timeout_at};
 
 use super::{

@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_contracts::admin::{AlarmKind, Alarms};
+use heliograph_cluster_api::admin::{AlarmKind, Alarms};
 use heliograph_storage::{BlobId, GroupId};
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;

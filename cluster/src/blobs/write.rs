@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use heliograph_contracts::RelayError;
+use heliograph_cluster_api::RelayError;
 use heliograph_storage::{BLOB_KEY_BYTES, BlobId, BlobKey, checksum_of, compute_root_checksum};
 use tokio::time::{Instant, timeout_at};
 

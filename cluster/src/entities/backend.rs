@@ -1,8 +1,8 @@
-//! [`heliograph_contracts::entities`] over the cluster: asks the leader of the entity's shard, as for mailboxes.
+//! [`heliograph_cluster_api::entities`] over the cluster: asks the leader of the entity's shard, as for mailboxes.
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Env, RelayError,
     entities::{
         ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityProposal,

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::admin::IssueKind;
+use heliograph_cluster_api::admin::IssueKind;
 
 use crate::{
     machine::entities::queries::{self, EntityCounts},

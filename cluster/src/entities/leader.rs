@@ -2,7 +2,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use heliograph_contracts::entities::{ChangeCause, EntityView, RowRange};
+use heliograph_cluster_api::entities::{ChangeCause, EntityView, RowRange};
 use heliograph_storage::{self as storage, RowsRead};
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
@@ -187,7 +187,7 @@ fn has_capacity(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use heliograph_contracts::entities::{EntityId, EntityKind, IdempotencyKey};
+    use heliograph_cluster_api::entities::{EntityId, EntityKind, IdempotencyKey};
 
     use super::*;
     use crate::{

@@ -1,4 +1,4 @@
-//! Between [`heliograph_contracts::entities`] and the shards: the way to an entity's leader, what the leader answers, and
+//! Between [`heliograph_cluster_api::entities`] and the shards: the way to an entity's leader, what the leader answers, and
 //! the courier that brings messages of entities where they belong.
 
 mod backend;

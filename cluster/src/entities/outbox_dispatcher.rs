@@ -5,7 +5,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     RelayError,
     admin::IssueKind,
     entities::{ChangeError, Entities, HandlerPanicked, HandlerRegistry},

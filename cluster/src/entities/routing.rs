@@ -1,6 +1,6 @@
 //! From what a domain wants to a command: who is meant becomes where they live.
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     NewMessage,
     entities::{
         ChangeSet, EntityError, EntityId, EntityProposal, MailboxMessage, OutboxMessage, index,

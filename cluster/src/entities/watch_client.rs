@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures_util::{Stream, StreamExt, task::AtomicWaker};
-use heliograph_contracts::entities::{EntityError, EntityWatch};
+use heliograph_cluster_api::entities::{EntityError, EntityWatch};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 

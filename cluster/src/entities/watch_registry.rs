@@ -173,7 +173,7 @@ impl Watchers {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{EntityId, EntityKind};
+    use heliograph_cluster_api::entities::{EntityId, EntityKind};
 
     use super::*;
     use crate::model::Slot;

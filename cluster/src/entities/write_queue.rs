@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::entities::ChangeCause;
+use heliograph_cluster_api::entities::ChangeCause;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 
@@ -124,7 +124,7 @@ impl WriteQueue {
 mod tests {
     use std::sync::Arc;
 
-    use heliograph_contracts::entities::{EntityId, EntityKind};
+    use heliograph_cluster_api::entities::{EntityId, EntityKind};
 
     use super::*;
     use crate::model::Slot;

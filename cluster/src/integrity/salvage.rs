@@ -3,7 +3,7 @@
 use std::{error::Error, sync::Arc};
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     RelayError,
     admin::{AdminError, NodeNumber, SalvageAction, SalvageReport},
 };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use heliograph_contracts::admin::{SalvageAction, SalvageReport};
+use heliograph_cluster_api::admin::{SalvageAction, SalvageReport};
 use heliograph_storage::GroupId;
 use heliograph_transport::{Lane, Network, NodeId};
 use serde::{Deserialize, Serialize};

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::AckItem;
+use heliograph_cluster_api::AckItem;
 use heliograph_storage as storage;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::{

@@ -7,7 +7,7 @@ use std::{
     task::{Poll, Waker},
 };
 
-use heliograph_contracts::{AckItem, DeliveryWindow};
+use heliograph_cluster_api::{AckItem, DeliveryWindow};
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::sync::oneshot;

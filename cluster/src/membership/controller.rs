@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use heliograph_contracts::admin::RebalanceProgress;
+use heliograph_cluster_api::admin::RebalanceProgress;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use ractor::{Actor, ActorProcessingErr, ActorRef};

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use heliograph_contracts::admin::RebalanceProgress;
+use heliograph_cluster_api::admin::RebalanceProgress;
 
 /// See the module.
 #[derive(Debug, Default)]

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::JoinToken;
+use heliograph_cluster_api::JoinToken;
 use heliograph_transport::{CallError, Lane, NodeId};
 use tokio::time::Instant;
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{ClientPolicy, SettingError};
+use heliograph_cluster_api::{ClientPolicy, SettingError};
 use serde::{Deserialize, Serialize};
 
 use crate::{metadata::topology::ClusterSettings, model::MAX_CONTENT_BYTES};
@@ -222,7 +222,7 @@ fn count_invalid_urls(urls: Option<&[String]>, schemes: [&str; 2]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::Setting;
+    use heliograph_cluster_api::Setting;
 
     use super::*;
 

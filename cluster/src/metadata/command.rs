@@ -1,7 +1,7 @@
 //! What the meta group's log says.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use heliograph_contracts::{Quota, Setting};
+use heliograph_cluster_api::{Quota, Setting};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 //! operator finishes the upgrade. None is ever switched off, and a process that does not know one
 //! cannot take part any more.
 
-pub use heliograph_contracts::{Feature, SUPPORTED_FEATURES};
+pub use heliograph_cluster_api::{Feature, SUPPORTED_FEATURES};
 use heliograph_transport::NodeId;
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Acknowledgement, ClientPolicy, Feature, Quota, RegistrationPolicy, Setting, SettingError,
     Subnet,
 };
@@ -55,18 +55,18 @@ pub struct RuntimeSettings {
     pub new_device_capacity_percent: u8,
     /// What single devices have, by their mailboxes.
     pub quotas: BTreeMap<MailboxKey, Quota>,
-    /// See [`Relay::is_shared_address`](heliograph_contracts::Relay::is_shared_address).
+    /// See [`Relay::is_shared_address`](heliograph_cluster_api::Relay::is_shared_address).
     pub shared_networks: Vec<Subnet>,
     /// See [`ClientPolicy::max_sender_file_bytes`].
     pub sender_file_bytes: u64,
-    /// See [`Relay::is_banned_address`](heliograph_contracts::Relay::is_banned_address).
+    /// See [`Relay::is_banned_address`](heliograph_cluster_api::Relay::is_banned_address).
     pub banned_networks: Vec<Subnet>,
     /// See [`ClientPolicy::max_timestamp_skew`]. This and what follows as `registration`: each node goes by its file until somebody
     /// sets it.
     pub timestamp_skew_ms: Option<u64>,
     /// See [`ClientPolicy::acknowledgement`].
     pub acknowledgement: Option<Acknowledgement>,
-    /// See [`Relay::ice_server_urls`](heliograph_contracts::Relay::ice_server_urls).
+    /// See [`Relay::ice_server_urls`](heliograph_cluster_api::Relay::ice_server_urls).
     pub stun_urls: Option<Vec<String>>,
     /// The same.
     pub turn_urls: Option<Vec<String>>,

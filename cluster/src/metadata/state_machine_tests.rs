@@ -1,6 +1,6 @@
 //! The registry: what its commands do, what they refuse, and that old bytes are read.
 
-use heliograph_contracts::Setting;
+use heliograph_cluster_api::Setting;
 use heliograph_storage::{GroupId, MemoryRows, RowsRead, RowsWrite};
 use heliograph_transport::NodeId;
 

@@ -2,6 +2,6 @@
 
 mod key;
 
-pub use heliograph_contracts::model::*;
+pub use heliograph_cluster_api::model::*;
 
 pub use key::{MailboxKey, MailboxKeyHasher, MailboxMap, RoutingHasher, SLOT_COUNT, ShardId, Slot};

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use heliograph_contracts::{Env, admin::Alarms};
+use heliograph_cluster_api::{Env, admin::Alarms};
 use heliograph_storage::{Error as StorageError, GroupId, GroupState};
 use heliograph_transport::{Network, NodeId};
 use parking_lot::{Mutex, RwLock};

@@ -11,7 +11,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use heliograph_contracts::admin::{AlarmKind, DiskUsage};
+use heliograph_cluster_api::admin::{AlarmKind, DiskUsage};
 use tokio::time::{sleep, timeout};
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use heliograph_contracts::admin::AlarmKind;
+use heliograph_cluster_api::admin::AlarmKind;
 use heliograph_transport::NodeId;
 
 use crate::{membership::failure_detector::HEARTBEAT_INTERVAL, node::context::Context};

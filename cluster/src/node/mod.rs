@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Env, Relay,
     admin::{Alarms, ClusterAdmin},
     blobs::BlobService,

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::admin::{AlarmKind, NO_CLIENT_CERTIFICATE};
+use heliograph_cluster_api::admin::{AlarmKind, NO_CLIENT_CERTIFICATE};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use tokio::time::Instant;

@@ -4,7 +4,7 @@
 //! [`ReplicaCondition::problem`]. Readiness applies it to the node's own state. The others apply it to
 //! the reports of the nodes, and add what a node cannot know about itself (see `admin::voters`).
 
-use heliograph_contracts::admin::{Alarm, AlarmKind};
+use heliograph_cluster_api::admin::{Alarm, AlarmKind};
 use heliograph_storage::GroupId;
 
 use crate::node::context::Context;

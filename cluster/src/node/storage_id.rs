@@ -4,7 +4,7 @@
 //! It is kept twice: a group of the log whose records are damaged takes no writes until it is
 //! dropped, and the mark must outlive that.
 
-use heliograph_contracts::Env;
+use heliograph_cluster_api::Env;
 use heliograph_storage::{Error, GroupId};
 
 use crate::{config::Stores, raft::write_durably};

@@ -5,7 +5,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Accepted, AttributeValue, NewMessage, RelayError, Span, TraceSink, TraceStage,
 };
 use tokio::time::Instant;

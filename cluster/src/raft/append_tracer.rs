@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use heliograph_contracts::{AttributeValue, TraceStage};
+use heliograph_cluster_api::{AttributeValue, TraceStage};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use heliograph_contracts::{EphemeralFrame, EphemeralOutcome, Feature, RelayError};
+use heliograph_cluster_api::{EphemeralFrame, EphemeralOutcome, Feature, RelayError};
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::{sync::OnceCell, time::Instant};

@@ -1,6 +1,6 @@
 //! The keyed fingerprints by which a shard knows a message again (design decision 20).
 
-use heliograph_contracts::NewMessage;
+use heliograph_cluster_api::NewMessage;
 
 use crate::model::{DeviceId, MessageId};
 

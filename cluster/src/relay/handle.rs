@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AcceptPolicy, Accepted, AckItem, ApiKey, ClientPolicy, CloseReason, ContactChange,
     ContactState, DeliveryWindow, DeviceCursor, DeviceInfo, DeviceLink, DevicePage, EphemeralFrame,
     EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, NewMessage, Principal, Push,

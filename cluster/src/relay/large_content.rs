@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use heliograph_contracts::{CloseReason, NewMessage, Push, RelayError};
+use heliograph_cluster_api::{CloseReason, NewMessage, Push, RelayError};
 use tokio::time::Instant;
 
 use super::{

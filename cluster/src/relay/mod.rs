@@ -34,7 +34,7 @@ use crate::{
 use bytes::Bytes;
 use ephemeral::EphemeralRouter;
 use handle::RelayHandle;
-use heliograph_contracts::{Accepted, CloseReason, Relay, RelayError, entities::Entities};
+use heliograph_cluster_api::{Accepted, CloseReason, Relay, RelayError, entities::Entities};
 use heliograph_transport::{BoxFuture, NodeId, PeerEvent};
 use leader::service::{NoticeSink, ShardService, ShardServiceDeps};
 use router::ShardRouter;

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::{FetchOptions, RelayError};
+use heliograph_cluster_api::{FetchOptions, RelayError};
 use tokio::time::Instant;
 
 use super::{

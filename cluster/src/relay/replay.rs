@@ -1,6 +1,6 @@
 //! Stores messages again that were salvaged from a diverged replica.
 
-use heliograph_contracts::{Accepted, RelayError};
+use heliograph_cluster_api::{Accepted, RelayError};
 use tokio::time::Instant;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{Feature, MessageRef, MessageStatus, QuotaCheck, RelayError};
+use heliograph_cluster_api::{Feature, MessageRef, MessageStatus, QuotaCheck, RelayError};
 use tokio::time::Instant;
 
 use super::{
@@ -38,7 +38,7 @@ impl RelayHandle {
         }
     }
 
-    /// See [`heliograph_contracts::Relay::check_quota`].
+    /// See [`heliograph_cluster_api::Relay::check_quota`].
     pub(crate) async fn check_send_quota(
         &self,
         check: QuotaCheck,

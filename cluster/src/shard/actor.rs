@@ -4,7 +4,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use heliograph_contracts::{AttributeValue, TraceStage};
+use heliograph_cluster_api::{AttributeValue, TraceStage};
 use heliograph_storage::RowsRead;
 use heliograph_transport::BoxFuture;
 use ractor::{Actor, ActorProcessingErr, ActorRef};

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::admin::{AlarmKind, ClockAction};
+use heliograph_cluster_api::admin::{AlarmKind, ClockAction};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@
 pub(crate) mod compat;
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AcceptPolicy, ContactState, JoinToken, Quota, RegistrationPolicy, Setting,
     admin::{DeadLetterAction, IssueKind},
 };

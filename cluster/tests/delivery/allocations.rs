@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use allocation_counter::measure;
 use futures_util::future::join_all;
-use heliograph_contracts::{AckItem, model::Priority};
+use heliograph_cluster_api::{AckItem, model::Priority};
 
 use crate::support::{
     cluster::{Cluster, NODES, deadline, eventually},

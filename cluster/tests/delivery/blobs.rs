@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     FetchOptions, NewMessage, RelayError,
     admin::{AdminError, AlarmKind, BlobChunkRef, ClusterHealth},
     blobs::BlobError,

@@ -4,7 +4,7 @@
 use std::{fs, time::Duration};
 
 use futures_util::future::join_all;
-use heliograph_contracts::entities::{EntityId, EntityKind, Transaction, TxnError};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Transaction, TxnError};
 
 use crate::{
     simulate,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     DeviceCursor, Registration, RegistrationProof, RelayError, model::Priority,
 };
 

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     QuotaCheck, RelayError,
     admin::{DiskUsage, Host},
     entities::{EntityId, EntityKind, Transaction, TxnError},

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     CloseReason, Principal, PushSink, RelayError, RelayHealth, ResumeHint, RevokeScope,
     admin::ClusterHealth, model::Priority,
 };
@@ -180,7 +180,7 @@ fn sim_messages_reported_on_resume_are_ackable_and_not_redelivered() {
         let mut connection = connect(&cluster, 1, &principal, &[1, 2, 3]);
         connection.wait_for_messages(1).await;
         assert_eq!(connection.ids(), ["m4"]);
-        let first = heliograph_contracts::AckItem::Seq(Priority::Normal, 1);
+        let first = heliograph_cluster_api::AckItem::Seq(Priority::Normal, 1);
         assert_eq!(connection.session.acknowledge(&[first]), 1);
         drop(connection);
         let mut remaining = Vec::new();

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use heliograph_cluster::machine::{
     Command, EntityAddress, EntityChange, EntityCommand, OutboxEpoch, RoutedMessage,
 };
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     admin::{
         AdminCommand, AdminError, ClusterAdmin, DeadLetterAction, IssueKind, PendingIssues,
         UpgradeStatus,

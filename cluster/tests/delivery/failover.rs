@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use heliograph_contracts::{CloseReason, RelayError, RevokeScope, model::Priority};
+use heliograph_cluster_api::{CloseReason, RelayError, RevokeScope, model::Priority};
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::FetchOptions;
+use heliograph_cluster_api::FetchOptions;
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::{

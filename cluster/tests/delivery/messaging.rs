@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AckItem, ApiKey, CloseReason, DeliveryWindow, EphemeralFrame, EphemeralOutcome, Push, PushSink,
     Registration, RegistrationProof, RelayError, RelayHealth, RevokeScope, model::Priority,
 };
@@ -342,7 +342,7 @@ fn sim_messages_are_deduplicated_by_id() {
             assert_eq!(result, Err(RelayError::MessageConflict));
         }
         let mut large = alice.message(&bob, "large", Priority::Low);
-        large.content = vec![0; heliograph_contracts::model::MAX_CONTENT_BYTES + 1].into();
+        large.content = vec![0; heliograph_cluster_api::model::MAX_CONTENT_BYTES + 1].into();
         assert_eq!(cluster.relay(0).send(large, deadline()).await, Err(RelayError::TooLarge));
     });
 }

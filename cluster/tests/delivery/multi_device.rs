@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{DeviceLink, NewMessage, model::Priority};
+use heliograph_cluster_api::{DeviceLink, NewMessage, model::Priority};
 
 use crate::{
     simulate,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{Receipt, RelayError, model::Priority};
+use heliograph_cluster_api::{Receipt, RelayError, model::Priority};
 
 use crate::{
     simulate,
@@ -97,8 +97,8 @@ fn sim_receipt_arrives_once_despite_leader_crash() {
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert_eq!(alice.receive(&cluster, leader, Duration::ZERO).await, []);
         // What it asked for comes, whomever it takes messages from.
-        let listed_only = heliograph_contracts::ContactChange::SetPolicy(
-            heliograph_contracts::AcceptPolicy::Listed,
+        let listed_only = heliograph_cluster_api::ContactChange::SetPolicy(
+            heliograph_cluster_api::AcceptPolicy::Listed,
         );
         cluster
             .relay(node)

@@ -1,6 +1,6 @@
 //! A phone takes a device over by its recovery code: on all nodes at once.
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     CloseReason, Env, RecoveryCode, RecoveryProof, Registration, RegistrationProof, RelayError,
 };
 

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::select_all;
-use heliograph_contracts::{ContactChange, DeliveryWindow, PushSink, model::Priority};
+use heliograph_cluster_api::{ContactChange, DeliveryWindow, PushSink, model::Priority};
 
 use crate::{
     simulate,
@@ -68,7 +68,7 @@ fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
         let enable_push = ContactChange::SetPushEnabled(true);
         cluster.relay(0).update_contacts(&bob.id, enable_push, None, deadline()).await.unwrap();
         // Who is woken within this time.
-        let next_to_wake = async |relays: Vec<Arc<dyn heliograph_contracts::Relay>>, seconds| {
+        let next_to_wake = async |relays: Vec<Arc<dyn heliograph_cluster_api::Relay>>, seconds| {
             let next = relays.iter().map(|relay| relay.next_device_to_wake());
             let next = tokio::time::timeout(Duration::from_secs(seconds), select_all(next)).await;
             next.ok().map(|(device, ..)| device.as_str().to_owned())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use heliograph_cluster::{CheckpointConfig, SUPPORTED_FEATURES};
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Feature, MessageRef, MessageStatus, RevokeScope, Setting,
     admin::{AdminCommand, AdminError},
     model::MessageId,

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use heliograph_contracts::{FetchOptions, Relay, RelayError, model::Priority};
+use heliograph_cluster_api::{FetchOptions, Relay, RelayError, model::Priority};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

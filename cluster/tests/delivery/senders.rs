@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AcceptPolicy, ContactChange, ContactState, EphemeralFrame, EphemeralOutcome, MessageRef,
     MessageStatus, Push, QuotaCheck, RelayError,
     model::{DeviceId, MessageId, Priority},

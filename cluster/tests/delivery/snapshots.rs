@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use heliograph_cluster::CheckpointConfig;
-use heliograph_contracts::{NewMessage, model::Priority};
+use heliograph_cluster_api::{NewMessage, model::Priority};
 use tokio::time::Instant;
 
 use crate::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use heliograph_cluster::Tracer;
-use heliograph_contracts::{AttributeValue, Span, TraceSink, TraceStage};
+use heliograph_cluster_api::{AttributeValue, Span, TraceSink, TraceStage};
 use parking_lot::Mutex;
 
 use crate::{

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     FetchOptions, Relay,
     entities::{
         ChangeError, Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError,
@@ -168,7 +168,7 @@ pub(crate) async fn run_transfers(
         let to = account((from + rng.random_range(1..ACCOUNTS)) % ACCOUNTS);
         let amount = rng.random_range(1..60);
         transfers.borrow_mut().in_flight += 1;
-        let idempotency_key = heliograph_contracts::entities::IdempotencyKey(rng.random());
+        let idempotency_key = heliograph_cluster_api::entities::IdempotencyKey(rng.random());
         let is_committed = loop {
             let Some((_, entities)) = random_client(&clients, &mut rng) else {
                 tokio::time::sleep(Duration::from_millis(200)).await;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use heliograph_contracts::model::Priority;
+use heliograph_cluster_api::model::Priority;
 
 /// A message as the ledger names it: who it is for, and its number there.
 pub(crate) type QueuePosition = (Priority, u64);

@@ -3,7 +3,7 @@
 use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AckItem, DeliveryWindow, FetchOptions, NewMessage, Principal, Push, PushSink, Registration,
     RegistrationProof, Relay, RelayError,
     model::{DeviceId, Message, MessageId, Priority},

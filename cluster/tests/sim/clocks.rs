@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster::model::ShardId;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     FetchOptions, NewMessage,
     admin::{AdminError, ClockAction},
     model::{MessageId, Priority},

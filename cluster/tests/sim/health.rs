@@ -2,7 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use heliograph_contracts::admin::{
+use heliograph_cluster_api::admin::{
     AdminCommand, AlarmKind, ClusterHealth, ClusterStatus, DrainUntil, NodeState,
 };
 use tokio::time::{Instant, sleep, timeout};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use heliograph_cluster::model::ShardId;
-use heliograph_contracts::admin::{
+use heliograph_cluster_api::admin::{
     AdminError,
     AlarmKind::{DiskRollback, ReplicaDiverged},
     ClusterHealth,

@@ -22,7 +22,7 @@ use heliograph_cluster::{
     Config, InitialMember, Node, NodeFailure, Role, SUPPORTED_FEATURES, ShardHandle, Stores,
     model::ShardId,
 };
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Clock, Entropy, Env, JoinToken, Principal,
     entities::{EntityHandler, HandlerRegistry},
 };

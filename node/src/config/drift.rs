@@ -14,7 +14,7 @@ use std::{
 };
 
 use heliograph_cluster::{ClusterSettings, MemberState, Topology};
-use heliograph_contracts::Setting;
+use heliograph_cluster_api::Setting;
 use serde::{Deserialize, Serialize};
 
 use super::Config;
@@ -259,7 +259,7 @@ fn setting_values(settings: &ClusterSettings) -> BTreeMap<String, String> {
 #[cfg(test)]
 mod tests {
     use heliograph_cluster::{Member, NodeId, Placement};
-    use heliograph_contracts::RegistrationPolicy;
+    use heliograph_cluster_api::RegistrationPolicy;
 
     use super::*;
     use crate::config::LimitsSection;

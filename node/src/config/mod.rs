@@ -20,8 +20,8 @@ use heliograph_cluster::{
     ClientLimits, ClusterSettings, RuntimeSettings,
     machine::{SenderShares, ShardQuotas},
 };
-pub(crate) use heliograph_contracts::Size;
-use heliograph_contracts::{Acknowledgement, ClientPolicy, RegistrationPolicy};
+pub(crate) use heliograph_cluster_api::Size;
+use heliograph_cluster_api::{Acknowledgement, ClientPolicy, RegistrationPolicy};
 use heliograph_server::Subnet;
 use serde::{Deserialize, Serialize};
 

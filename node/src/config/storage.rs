@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use heliograph_cluster::{CheckpointConfig, ScrubConfig};
-use heliograph_contracts::Size;
+use heliograph_cluster_api::Size;
 use serde::{Deserialize, Serialize};
 
 /// What this node keeps on disk.

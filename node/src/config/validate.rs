@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::SettingError;
+use heliograph_cluster_api::SettingError;
 use heliograph_mosaic_wire::{MAX_BOOTSTRAP_BYTES, format_server_urls};
 
 use super::{CallsSection, ClientTls, Config, Size, TracesSection};

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use heliograph_contracts::entities::Entities;
+use heliograph_cluster_api::entities::Entities;
 use heliograph_transport::{NodeId, identity::node_dns_name};
 use rustls::{RootCertStore, crypto::ring::default_provider, server::WebPkiClientVerifier};
 use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject as _};

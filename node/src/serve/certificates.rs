@@ -4,7 +4,9 @@
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use heliograph_contracts::admin::{AlarmKind, Alarms, CertificateExpiry, CertificateKind as Kind};
+use heliograph_cluster_api::admin::{
+    AlarmKind, Alarms, CertificateExpiry, CertificateKind as Kind,
+};
 use heliograph_server::Server;
 use heliograph_transport::QuicNetwork;
 use parking_lot::Mutex;

@@ -4,7 +4,7 @@ use std::{fs, io::ErrorKind, panic, path::Path, sync::Arc, thread, time::Duratio
 
 use anyhow::Context as _;
 use heliograph_cluster::{self as cluster, Stores};
-use heliograph_contracts::{Env, JoinToken};
+use heliograph_cluster_api::{Env, JoinToken};
 use heliograph_server::{self as server, ListenerConfig, PemSource, Security, TlsConfig};
 use heliograph_storage::{
     Error as StorageError, FileBlobStore, FileSnapshots, Keyring, RecoveryReport, SegmentLog,

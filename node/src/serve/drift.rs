@@ -3,7 +3,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use heliograph_cluster::Node;
-use heliograph_contracts::admin::{AlarmKind, Alarms};
+use heliograph_cluster_api::admin::{AlarmKind, Alarms};
 
 use crate::{
     config::{

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use heliograph_contracts::admin::{CertificateExpiry, DiskUsage, Host};
+use heliograph_cluster_api::admin::{CertificateExpiry, DiskUsage, Host};
 
 use super::certificates::CertificateMonitor;
 

@@ -4,7 +4,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use heliograph_cluster::{Node, NodeFailure, StartError};
-use heliograph_contracts::{Cluster, Env, entities::Entities};
+use heliograph_cluster_api::{Cluster, Env, entities::Entities};
 use heliograph_server::{Server, ServerStartError};
 use heliograph_transport::QuicNetwork;
 use metrics_exporter_prometheus::PrometheusHandle;

@@ -5,7 +5,7 @@
 
 use std::{fs, path::Path};
 
-use heliograph_outgoing as outgoing;
+use heliograph_egress as outgoing;
 use heliograph_server as server;
 use heliograph_transport as transport;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

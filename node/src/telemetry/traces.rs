@@ -5,8 +5,8 @@ use std::{fmt, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use heliograph_cluster::Tracer;
-use heliograph_contracts::{AttributeValue, Span, TraceSink, TraceStage};
-use heliograph_outgoing::{EgressClient, EgressPolicy, RequestLimits};
+use heliograph_cluster_api::{AttributeValue, Span, TraceSink, TraceStage};
+use heliograph_egress::{EgressClient, EgressPolicy, RequestLimits};
 use http_body_util::Full;
 use hyper::{Request, Response};
 use opentelemetry::{

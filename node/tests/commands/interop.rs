@@ -1,4 +1,4 @@
-//! Clients that know nothing but the published document, as programs of their own (`node/tests/strangers`), against
+//! Clients that know nothing but the published document, as programs of their own (`node/tests/interop`), against
 //! a cluster with the configuration of the operator's guide: a phone gets in at the first try.
 
 use std::{
@@ -13,7 +13,7 @@ use crate::{
 
 /// What they import, as `.ci/run` installs it.
 pub(crate) fn packages_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/strangers")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/interop")
 }
 
 /// What a program says, if there is what it needs.
@@ -29,7 +29,7 @@ pub(crate) fn run_script(
         eprintln!("skipped: {program} with {required_package} is not there");
         return None;
     }
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/strangers").join(script);
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop").join(script);
     let output = Command::new(program)
         .arg(script)
         .args(args)
@@ -60,14 +60,14 @@ fn clients_written_from_mosa_spec_register_and_exchange_messages() {
 
 #[test]
 fn web_app_encryption_interoperates_with_pyhpke() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/page/files");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/web/files");
     let output = run_script("python3", "seal.py", "python/pyhpke", &[page], Path::new(""));
     assert!(output.is_none_or(|output| output == "they agree"));
 }
 
 #[test]
 fn web_app_encryption_interoperates_with_meshtastic() {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/page/files");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/web/files");
     let output = run_script("node", "radio.mjs", "node_modules", &[page], Path::new(""));
     assert!(output.is_none_or(|output| output == "they agree"));
 }

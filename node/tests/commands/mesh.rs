@@ -9,7 +9,7 @@ use std::{
 };
 
 use heliograph_client::{Client, ClientConfig, ClientError, MeshUser};
-use heliograph_mesh_radio::{RadioSimConfig, RadioSimEvent, Seed, start};
+use heliograph_mesh_sim::{RadioSimConfig, RadioSimEvent, Seed, start};
 use hyper::Method;
 use rustls::version::TLS12;
 use serde_json::Value;

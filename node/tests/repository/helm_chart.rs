@@ -13,8 +13,7 @@ use std::{
 use serde_json::{Value, json};
 
 const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
-const PYTHON_PACKAGES_DIR: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../target/strangers/python");
+const PYTHON_PACKAGES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/interop/python");
 /// The oldest Kubernetes that the chart is for, and the newest that the check knows.
 const KUBERNETES_VERSIONS: [&str; 2] = ["1.28", "1.37"];
 /// What is not Kubernetes' own, and has no schema there.

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 /// What a door uses. The client is for its tests.
 const FRONTEND_DEPENDENCIES: &[&str] =
-    &["heliograph-client", "heliograph-contracts", "heliograph-server", "heliograph-websocket"];
+    &["heliograph-client", "heliograph-cluster-api", "heliograph-server", "heliograph-websocket"];
 
 /// Which crates of the workspace each may use. `chaos-tests` drives the built binary and the typed
 /// client; it uses `cluster` for simulation.
@@ -25,13 +25,16 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-transport", &[]),
     ("heliograph-storage", &[]),
     // What doors see of the cluster.
-    ("heliograph-contracts", &[]),
-    ("heliograph-cluster", &["heliograph-contracts", "heliograph-storage", "heliograph-transport"]),
+    ("heliograph-cluster-api", &[]),
+    (
+        "heliograph-cluster",
+        &["heliograph-cluster-api", "heliograph-storage", "heliograph-transport"],
+    ),
     ("heliograph-websocket", &[]),
-    ("heliograph-server", &["heliograph-contracts", "heliograph-websocket"]),
+    ("heliograph-server", &["heliograph-cluster-api", "heliograph-websocket"]),
     (
         "heliograph-client",
-        &["heliograph-contracts", "heliograph-mesh-wire", "heliograph-websocket"],
+        &["heliograph-cluster-api", "heliograph-mesh-wire", "heliograph-websocket"],
     ),
     ("heliograph-acme", FRONTEND_DEPENDENCIES),
     ("heliograph-admin", FRONTEND_DEPENDENCIES),
@@ -41,31 +44,31 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             // In its tests.
             "heliograph-bridge",
             "heliograph-client",
-            "heliograph-contracts",
+            "heliograph-cluster-api",
             // In its tests.
-            "heliograph-mesh-radio",
+            "heliograph-mesh-sim",
             "heliograph-mesh-wire",
-            "heliograph-outgoing",
+            "heliograph-egress",
             "heliograph-push",
             "heliograph-server",
             "heliograph-websocket",
         ],
     ),
     // A program of its own, with nothing of a node's in it. The radio is for its tests.
-    ("heliograph-bridge", &["heliograph-mesh-radio", "heliograph-mesh-wire"]),
+    ("heliograph-bridge", &["heliograph-mesh-sim", "heliograph-mesh-wire"]),
     // Stands in for radios; knows no side but theirs.
-    ("heliograph-mesh-radio", &["heliograph-mesh-wire"]),
+    ("heliograph-mesh-sim", &["heliograph-mesh-wire"]),
     // What radio nodes speak: bytes alone.
     ("heliograph-mesh-wire", &[]),
     // Calls others; knows nothing of what for.
-    ("heliograph-outgoing", &[]),
+    ("heliograph-egress", &[]),
     // Wakes phones; knows nothing of what for.
-    ("heliograph-push", &["heliograph-contracts", "heliograph-outgoing"]),
+    ("heliograph-push", &["heliograph-cluster-api", "heliograph-egress"]),
     (
         "heliograph-mosa",
         &[
             "heliograph-client",
-            "heliograph-contracts",
+            "heliograph-cluster-api",
             "heliograph-push",
             "heliograph-server",
             "heliograph-websocket",
@@ -74,7 +77,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "heliograph-mosaic",
         &[
-            "heliograph-contracts",
+            "heliograph-cluster-api",
             // In its tests.
             "heliograph-mosaic-client",
             "heliograph-mosaic-wire",
@@ -85,7 +88,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-mosaic-client", &["heliograph-mosaic-wire"]),
     // What clients and servers say: bytes alone.
     ("heliograph-mosaic-wire", &[]),
-    ("heliograph-page", FRONTEND_DEPENDENCIES),
+    ("heliograph-web", FRONTEND_DEPENDENCIES),
     (
         "heliograph-node",
         &[
@@ -93,16 +96,16 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-admin",
             "heliograph-client",
             "heliograph-cluster",
-            "heliograph-contracts",
+            "heliograph-cluster-api",
             "heliograph-mesh",
-            "heliograph-mesh-radio",
+            "heliograph-mesh-sim",
             "heliograph-mesh-wire",
             "heliograph-mosa",
             "heliograph-mosaic",
             "heliograph-mosaic-client",
             "heliograph-mosaic-wire",
-            "heliograph-outgoing",
-            "heliograph-page",
+            "heliograph-egress",
+            "heliograph-web",
             "heliograph-server",
             "heliograph-storage",
             "heliograph-transport",
@@ -114,10 +117,10 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "heliograph-client",
             "heliograph-cluster",
-            "heliograph-contracts",
+            "heliograph-cluster-api",
             "heliograph-mosaic-wire",
             // In its tests: radios, and a door on simulated nodes.
-            "heliograph-mesh-radio",
+            "heliograph-mesh-sim",
             "heliograph-mosaic",
             "heliograph-mosaic-client",
             "heliograph-storage",
@@ -258,7 +261,7 @@ fn layer_check_reports_forbidden_dependencies() {
         list.iter().map(|(name, uses)| ((*name).to_owned(), set(uses))).collect::<DependencyGraph>()
     };
     let server: &str = "heliograph-server";
-    let contracts: &str = "heliograph-contracts";
+    let contracts: &str = "heliograph-cluster-api";
     let cluster: &str = "heliograph-cluster";
     assert_eq!(violations(&crates(&[(server, &[contracts, "bytes"]), (contracts, &[])])).len(), 0);
     assert_eq!(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::admin::NodeNumber;
+use heliograph_cluster_api::admin::NodeNumber;
 use http::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

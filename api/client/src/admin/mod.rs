@@ -7,7 +7,7 @@ pub(crate) mod mosaic;
 use std::time::Duration;
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     ApiKey, Quota, Setting,
     admin::{
         BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction, DeadLetterId,

@@ -12,7 +12,7 @@
 
 use std::io::{self, Read, Write};
 
-use heliograph_contracts::model::DeviceId;
+use heliograph_cluster_api::model::DeviceId;
 use hpke::{
     Deserializable as _, Kem, OpModeR, OpModeS, Serializable as _,
     aead::{AeadCtxS, AesGcm256},

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use heliograph_contracts::model::{DeviceId, Priority};
+use heliograph_cluster_api::model::{DeviceId, Priority};
 use heliograph_websocket::{
     FastRng, accept_key,
     codec::{self, Decoder, EndpointRole, Flow, Opcode, write_masked_frame},

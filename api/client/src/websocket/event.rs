@@ -1,6 +1,6 @@
 //! What comes over a WebSocket from a gateway.
 
-use heliograph_contracts::model::{DeviceId, Priority};
+use heliograph_cluster_api::model::{DeviceId, Priority};
 use serde_json::Value;
 
 use crate::{error::ApiError, types::ReceivedMessage};

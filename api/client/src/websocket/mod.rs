@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{AckItem, model::DeviceId};
+use heliograph_cluster_api::{AckItem, model::DeviceId};
 use serde_json::{Map, Value, json};
 use tokio::{
     sync::{mpsc, oneshot},

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AckItem,
     model::{MessageId, Priority},
 };

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use heliograph_outgoing::{EgressClient, RequestLimits};
+use heliograph_egress::{EgressClient, RequestLimits};
 use http::Request;
 use http_body_util::Full;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, jwk::JwkSet};

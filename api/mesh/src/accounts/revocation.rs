@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 use super::token::TOKEN_TTL_SECS;

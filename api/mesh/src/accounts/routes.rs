@@ -5,7 +5,7 @@ use base64::{
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
 use ed25519_dalek::{Signature, VerifyingKey};
-use heliograph_contracts::entities::Transaction;
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::NodeNum;
 use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
@@ -38,7 +38,7 @@ pub(crate) fn invalid_field(
 /// Bytes of Base64 in either alphabet, padded or not.
 pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
     // Release 0.2 accepted both alphabets within one value.
-    heliograph_contracts::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
+    heliograph_cluster_api::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
 }
 
 fn parse_key(field: &'static str, text: &str) -> Result<[u8; 32], Problem> {

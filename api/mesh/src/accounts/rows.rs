@@ -1,6 +1,6 @@
 //! What is kept of a web user. What it wrote and got lies beside it: see [`crate::message_count`].
 
-use heliograph_contracts::entities::{EntityId, EntityKind, Row};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
 use crate::plans::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use super::rows::{AccountRow, UsedChallengeRow, VirtualNode};
 use crate::messages::AccountMessage;
@@ -79,7 +79,7 @@ impl AccountRow {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::TestEntity;
+    use heliograph_cluster_api::entities::TestEntity;
 
     use super::*;
     use crate::accounts::rows::account_entity;

@@ -1,7 +1,7 @@
 //! Tokens of web users: JSON Web Tokens (RFC 7519) that each node checks by itself.
 
 use ed25519_dalek::SigningKey;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Env,
     entities::{ChangeError, Entities, EntityId, Row, TxnError, time_until},
 };

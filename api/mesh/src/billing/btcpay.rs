@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_outgoing::{EgressClient, EgressPolicy, RequestLimits};
+use heliograph_egress::{EgressClient, EgressPolicy, RequestLimits};
 use heliograph_server::Problem;
 use http::{HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::Full;

@@ -1,6 +1,6 @@
 //! Orders: made by web users, paid at the billing server, which tells us.
 
-use heliograph_contracts::entities::{EntityId, Transaction};
+use heliograph_cluster_api::entities::{EntityId, Transaction};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;

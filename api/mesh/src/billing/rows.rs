@@ -1,6 +1,6 @@
 //! What is kept of orders.
 
-use heliograph_contracts::entities::{EntityId, EntityKind, Row};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
 use super::Amount;

@@ -3,7 +3,7 @@
 
 mod routes;
 
-use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use crate::node_set::NodeSet;
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::rows::AirtimeLog;
-use heliograph_contracts::entities::time_until;
+use heliograph_cluster_api::entities::time_until;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
 /// In such parts it is remembered when something was transmitted.

@@ -246,7 +246,7 @@ fn to_outbound_packet(envelope: &Envelope) -> OutboundPacket {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{Transaction, TxnError};
+    use heliograph_cluster_api::entities::{Transaction, TxnError};
     use heliograph_mesh_wire::{Data, NodeNum, PacketBuilder};
 
     use super::*;

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use heliograph_contracts::entities::{ChangeError, EntityWatch, Transaction, TxnError};
+use heliograph_cluster_api::entities::{ChangeError, EntityWatch, Transaction, TxnError};
 use heliograph_server::ClientAddr;
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;

@@ -1,6 +1,6 @@
 //! Operators decide which radios are gateways.
 
-use heliograph_contracts::entities::Transaction;
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::NodeNum;
 use heliograph_server::{HttpResponse, Problem, RequestContext, Security, json_response};
 use http::StatusCode;

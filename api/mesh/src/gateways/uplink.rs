@@ -18,7 +18,7 @@ use crate::{
     },
     packets::{Uplink, UplinkPayload},
 };
-use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::plaintext;
 use parking_lot::Mutex;
 use tokio::time::Instant;

@@ -1,7 +1,7 @@
 //! What was said with each radio: under `p/` and its number how much there is, and under `t/`, its number and a number
 //! that falls which messages they are, so that the newest comes first.
 
-use heliograph_contracts::entities::{Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 use super::{

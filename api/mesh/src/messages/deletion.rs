@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 use super::{

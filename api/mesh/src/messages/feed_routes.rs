@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use heliograph_contracts::entities::{EntityWatch, Transaction};
+use heliograph_cluster_api::entities::{EntityWatch, Transaction};
 use heliograph_mesh_wire::NodeNum;
 use heliograph_server::{
     BodyError, HttpResponse, LongPoll, Problem, RequestContext, json_response, sse_response,

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_contracts::entities::Transaction;
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::{DEFAULT_HOPS, MAX_HOPS, MAX_PAYLOAD_BYTES, NodeNum};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use heliograph_contracts::entities::Row;
+use heliograph_cluster_api::entities::Row;
 use serde::{Deserialize, Serialize};
 
 /// What one packet says.

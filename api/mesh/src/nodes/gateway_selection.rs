@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use heliograph_contracts::entities::Transaction;
+use heliograph_cluster_api::entities::Transaction;
 
 use super::{
     NodeMessage,

@@ -1,6 +1,6 @@
 //! What the person at a radio wants of the relay: to hear of nobody, or of somebody again.
 
-use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use super::{
     rows::{DeliveryPhase, NodeRow},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 
 use super::rows::{NodeRow, ReplyTarget};
 use crate::blocks::is_blocked;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::{StreamExt as _, stream};
-use heliograph_contracts::entities::Transaction;
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::NodeNum;
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError, time_until,
 };
 use serde::{Deserialize, Serialize};
@@ -584,7 +584,7 @@ impl EntityHandler for NodeHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::TestEntity;
+    use heliograph_cluster_api::entities::TestEntity;
 
     use super::*;
     use crate::{

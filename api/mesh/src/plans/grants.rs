@@ -3,7 +3,7 @@
 //! Whoever pays for the plan that they have has it for longer, and the first month's worth of messages at once, beside what
 //! is left. Another plan begins at once; the one before rests meanwhile, and goes on as it was.
 
-use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 use super::{BILLING_MONTH, PlanGrant, QuotaUsage, members, quota::current_usage};
@@ -178,7 +178,7 @@ fn months_to_ms(months: u32) -> u64 {
 mod tests {
     use std::time::Duration;
 
-    use heliograph_contracts::entities::{ClockOffsets, TestEntity};
+    use heliograph_cluster_api::entities::{ClockOffsets, TestEntity};
 
     use super::*;
     use crate::{accounts::rows::account_entity, test_world::TestWorld};

@@ -1,6 +1,6 @@
 //! Organisations share a plan with people: each of them has what the plan has, and counts for themselves.
 
-use heliograph_contracts::entities::{Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 use super::{PlanCatalog, PlanGrant};

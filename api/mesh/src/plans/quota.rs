@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
 use super::{BILLING_MONTH, Plan, PlanCatalog, refunds};
@@ -194,7 +194,7 @@ pub(crate) fn refund_messages(txn: &mut Transaction<'_>, messages: u32) -> Resul
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::TestEntity;
+    use heliograph_cluster_api::entities::TestEntity;
 
     use super::*;
     use crate::{

@@ -1,6 +1,6 @@
 //! How many messages were given back to their months, in all: accounts tell one entity, and who oversees the mesh reads it.
 
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};

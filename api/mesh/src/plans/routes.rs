@@ -1,6 +1,6 @@
 //! What web users learn of their plan, and what operators give them.
 
-use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::NodeNum;
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;

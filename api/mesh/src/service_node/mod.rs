@@ -3,7 +3,7 @@
 
 mod command;
 
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     ChangeError, EntityId, IdempotencyKey, Transaction, TxnError,
 };
 use heliograph_mesh_wire::{Data, NodeNum, SecretKey};

@@ -4,8 +4,8 @@ use std::{collections::HashMap, convert::Infallible, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use heliograph_contracts::entities::{ChangeError, Transaction, TxnError};
-use heliograph_outgoing::RequestLimits;
+use heliograph_cluster_api::entities::{ChangeError, Transaction, TxnError};
+use heliograph_egress::RequestLimits;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use metrics::counter;

@@ -1,7 +1,7 @@
 //! Programs say where they are told.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::{StatusCode, Uri};
 use serde::Deserialize;

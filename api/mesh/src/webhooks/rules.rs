@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError, time_until,
 };
 
@@ -230,7 +230,7 @@ impl EntityHandler for WebhookListHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{TestEntity, encode};
+    use heliograph_cluster_api::entities::{TestEntity, encode};
 
     use super::*;
     use crate::{

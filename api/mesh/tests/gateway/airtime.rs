@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use heliograph_mesh::{MeshConfig, Plan};
-use heliograph_mesh_radio::Seed;
+use heliograph_mesh_sim::Seed;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster, free_addr};
@@ -19,9 +19,9 @@ async fn airtime_is_reported_and_lower_quota_applies_immediately() {
         )
     };
     let node = node_with_quota(9);
-    let config = heliograph_mesh_radio::RadioSimConfig::default();
+    let config = heliograph_mesh_sim::RadioSimConfig::default();
     let seed = Seed { identity: [5; 32], run: [6; 32] };
-    let radio = heliograph_mesh_radio::start(config, &seed, vec![node.mqtt_url.clone()]).unwrap();
+    let radio = heliograph_mesh_sim::start(config, &seed, vec![node.mqtt_url.clone()]).unwrap();
     let (mut alice, to) =
         (TestSender::register(node.client_addr, 1).await, radio.node_numbers()[0]);
     assert_eq!(alice.send_text(to, "hello").await.0, 202);

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use futures_util::{SinkExt as _, StreamExt as _};
-use heliograph_contracts::Env;
+use heliograph_cluster_api::Env;
 use heliograph_mesh::{ExternalIssuer, IssuerKeys, MeshConfig};
 use heliograph_mesh_wire::NodeNum;
 use jsonwebtoken::{EncodingKey, Header};

@@ -8,7 +8,7 @@ use std::{
 };
 
 use heliograph_mesh::{BillingConfig, MeshConfig, Plan};
-use heliograph_mesh_radio::{RadioSimConfig, Seed, start};
+use heliograph_mesh_sim::{RadioSimConfig, Seed, start};
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Bytes;

@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use clap::Parser as _;
 use heliograph_bridge::{Args, run};
-use heliograph_mesh_radio::{RadioSimConfig, RadioSimHandle, Seed, listen};
+use heliograph_mesh_sim::{RadioSimConfig, RadioSimHandle, Seed, listen};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};

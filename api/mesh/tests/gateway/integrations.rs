@@ -11,7 +11,7 @@ use base64::{
 };
 use ed25519_dalek::SigningKey;
 use heliograph_mesh::{ExternalIssuer, IssuerKeys, MeshConfig, Plan};
-use heliograph_mesh_radio::Seed;
+use heliograph_mesh_sim::Seed;
 use heliograph_server::Subnet;
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
@@ -51,8 +51,8 @@ async fn webhook_receives_signed_status_without_content() {
     assert_eq!(status, 201, "{webhook}");
 
     let seed = Seed { identity: [5; 32], run: [6; 32] };
-    let config = heliograph_mesh_radio::RadioSimConfig::default();
-    let radio = heliograph_mesh_radio::start(config, &seed, vec![node.mqtt_url.clone()]).unwrap();
+    let config = heliograph_mesh_sim::RadioSimConfig::default();
+    let radio = heliograph_mesh_sim::start(config, &seed, vec![node.mqtt_url.clone()]).unwrap();
     let sent = alice.send_text(radio.node_numbers()[0], "hello").await;
     assert_eq!(sent.0, 202, "{sent:?}");
     let delivered = async {

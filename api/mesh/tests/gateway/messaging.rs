@@ -1,7 +1,7 @@
 //! A web user and a simulated radio talk, each over another node, and the relay reads nothing.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_mesh_radio::{RadioSimEvent, RadioSimHandle, Seed};
+use heliograph_mesh_sim::{RadioSimEvent, RadioSimHandle, Seed};
 use heliograph_mesh_wire::{NodeNum, SecretKey};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -31,10 +31,10 @@ pub(crate) async fn next_text(
 async fn web_user_and_radio_exchange_encrypted_messages() {
     let cluster = fake_cluster();
     let [gateway_node, web_node] = [MeshTestNode::start(&cluster), MeshTestNode::start(&cluster)];
-    let config = heliograph_mesh_radio::RadioSimConfig::default();
+    let config = heliograph_mesh_sim::RadioSimConfig::default();
     let seed = Seed { identity: [5; 32], run: [6; 32] };
     let mut radio =
-        heliograph_mesh_radio::start(config, &seed, vec![gateway_node.mqtt_url.clone()]).unwrap();
+        heliograph_mesh_sim::start(config, &seed, vec![gateway_node.mqtt_url.clone()]).unwrap();
     assert_round_trip(&mut radio, &gateway_node, &web_node).await;
 }
 
@@ -149,9 +149,8 @@ async fn invalid_requests_return_specific_error_codes() {
 async fn stop_blocks_web_messages_until_start() {
     let node = MeshTestNode::start(&fake_cluster());
     let seed = Seed { identity: [5; 32], run: [6; 32] };
-    let config = heliograph_mesh_radio::RadioSimConfig::default();
-    let mut radio =
-        heliograph_mesh_radio::start(config, &seed, vec![node.mqtt_url.clone()]).unwrap();
+    let config = heliograph_mesh_sim::RadioSimConfig::default();
+    let mut radio = heliograph_mesh_sim::start(config, &seed, vec![node.mqtt_url.clone()]).unwrap();
     let number = radio.node_numbers()[0];
     let alice = TestSender::register(node.client_addr, 1).await;
     assert_eq!(alice.send_text(number, "hello").await.0, 202);

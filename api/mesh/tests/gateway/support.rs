@@ -12,7 +12,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signer as _, SigningKey};
-use heliograph_contracts::{Cluster, entities::HandlerRegistry, fakes};
+use heliograph_cluster_api::{Cluster, entities::HandlerRegistry, fakes};
 use heliograph_mesh::{MeshConfig, MeshFrontend};
 use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
 use heliograph_server::{

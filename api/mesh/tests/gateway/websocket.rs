@@ -3,9 +3,7 @@
 use std::net::SocketAddr;
 
 use futures_util::{SinkExt as _, StreamExt as _};
-use heliograph_mesh_radio::{
-    ConnectRejection, RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed,
-};
+use heliograph_mesh_sim::{ConnectRejection, RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -61,7 +59,7 @@ async fn websocket_gateway_requires_password_on_trusted_network() {
     let seed = Seed { identity: [7; 32], run: [8; 32] };
     let address = spawn_phone_proxy(node.client_addr).await;
     let mut radio =
-        heliograph_mesh_radio::start(RadioSimConfig::default(), &seed, vec![address.clone()])
+        heliograph_mesh_sim::start(RadioSimConfig::default(), &seed, vec![address.clone()])
             .unwrap();
     // Also from a trusted network: a proxy there brings everybody.
     assert_eq!(
@@ -73,7 +71,7 @@ async fn websocket_gateway_requires_password_on_trusted_network() {
 
     let password = node.add_gateway(number).await;
     let config = RadioSimConfig { password, ..RadioSimConfig::default() };
-    let mut radio = heliograph_mesh_radio::start(config, &seed, vec![address]).unwrap();
+    let mut radio = heliograph_mesh_sim::start(config, &seed, vec![address]).unwrap();
     assert_eq!(next_event(&mut radio).await, RadioSimEvent::Connected);
     TestUser::sign_in(node.client_addr, 4).await.wait_for_radio(number).await;
 }

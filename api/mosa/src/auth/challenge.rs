@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
         TxnError,

@@ -3,7 +3,7 @@
 
 use std::iter::once;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Feature,
     entities::{EntityId, EntityKind, Row, Transaction, TxnError, time_until},
     model::DeviceId,
@@ -235,7 +235,7 @@ impl Gateway {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::TestEntity;
+    use heliograph_cluster_api::entities::TestEntity;
 
     use super::*;
 

@@ -5,7 +5,7 @@
 //! drawn from a secret of the cluster.
 
 use ::base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_contracts::model::DeviceId;
+use heliograph_cluster_api::model::DeviceId;
 use heliograph_server::Problem;
 use hpke::{
     Deserializable as _, Kem, OpModeS, Serializable as _, aead::AesGcm256, kdf::HkdfSha256,

@@ -1,7 +1,7 @@
 //! Recovery codes: `PUT /api/v1/auth/recovery` sets one, `register` takes one. With it a new phone has a device's id, and
 //! what waits for it, without the operator.
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     ApiKey, RecoveryCode, RecoveryProof, Registration, RelayError, model::DeviceId,
 };
 use heliograph_server::{FieldError, HttpResponse, Problem, Rate, RequestContext, json_response};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     ClientPolicy, Feature,
     entities::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
@@ -167,7 +167,7 @@ impl Gateway {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{TestEntity, encode};
+    use heliograph_cluster_api::entities::{TestEntity, encode};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     ApiKey, DeviceInfo, Registration, RegistrationPolicy, RegistrationProof, RelayError,
     RevokeScope,
     entities::{EntityId, Transaction},

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use heliograph_contracts::{DeviceCursor, DeviceInfo, SenderUsage, model::DeviceId};
+use heliograph_cluster_api::{DeviceCursor, DeviceInfo, SenderUsage, model::DeviceId};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;

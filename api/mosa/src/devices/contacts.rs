@@ -1,7 +1,9 @@
 //! `/api/v1/contacts/…`: from whom a device takes messages and calls.
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use heliograph_contracts::{AcceptPolicy, ContactChange, ContactState, Principal, model::DeviceId};
+use heliograph_cluster_api::{
+    AcceptPolicy, ContactChange, ContactState, Principal, model::DeviceId,
+};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde_json::json;

@@ -2,7 +2,7 @@
 //! phones come.
 
 use futures_util::{StreamExt as _, stream};
-use heliograph_contracts::{RelayError, model::DeviceId};
+use heliograph_cluster_api::{RelayError, model::DeviceId};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;

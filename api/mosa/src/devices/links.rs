@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     DeviceLink, RelayError,
     entities::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
@@ -240,7 +240,7 @@ impl Gateway {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::TestEntity;
+    use heliograph_cluster_api::entities::TestEntity;
 
     use super::*;
 

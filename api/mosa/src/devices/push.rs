@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     ContactChange, Feature,
     entities::{EntityId, EntityKind, Row, Transaction, TxnError},
     model::DeviceId,

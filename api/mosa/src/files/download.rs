@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Feature, Principal,
     blobs::BlobError,
     entities::{EntityId, Transaction},

@@ -2,7 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::{EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError},
     model::{Blob, DeviceId, MessageId, Priority, UploadedBlob},
 };
@@ -518,7 +518,7 @@ impl EntityHandler for FileHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{ChangeSet, EntityId, OutboxMessage, TestEntity};
+    use heliograph_cluster_api::entities::{ChangeSet, EntityId, OutboxMessage, TestEntity};
 
     use super::*;
 
@@ -779,8 +779,10 @@ mod tests {
         }
         let mut freed = 0;
         let mut expire = |file: &mut TestEntity| {
-            let expiry =
-                EntityMessage::new(entity(), heliograph_contracts::entities::encode(&FileExpired));
+            let expiry = EntityMessage::new(
+                entity(),
+                heliograph_cluster_api::entities::encode(&FileExpired),
+            );
             let ((), change) = file.transact(|txn| FileHandler.on_message(txn, &expiry)).unwrap();
             freed += usage_delta(&change);
             change.timers.iter().any(|timer| timer.schedule.is_some())
@@ -813,7 +815,7 @@ mod tests {
         assert_eq!(notify_recipients(&mut file).len(), 1, "bob's is whole");
         assert!(cancel(&mut file, &alice, &bob) && !cancel(&mut file, &alice, &bob));
         let expiry =
-            EntityMessage::new(entity(), heliograph_contracts::entities::encode(&FileExpired));
+            EntityMessage::new(entity(), heliograph_cluster_api::entities::encode(&FileExpired));
         let ((), change) = file.transact(|txn| FileHandler.on_message(txn, &expiry)).unwrap();
         assert_eq!(usage_delta(&change), -20);
         assert_eq!(

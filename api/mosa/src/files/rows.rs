@@ -1,6 +1,6 @@
 //! What is kept of files.
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::{EntityId, EntityKind, Row},
     model::{Blob, DeviceId, MessageId, Priority},
 };

@@ -1,6 +1,6 @@
 //! What a sender asks about its files by the ids that it gave them, and their end where it is banned.
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     MessageRef, MessageStatus,
     entities::{EntityId, Transaction},
     model::{DeviceId, MessageId},

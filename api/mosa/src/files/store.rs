@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Env, Feature, NewMessage, QuotaCheck, Relay, RelayError,
     blobs::{BlobError, BlobService, Upload},
     entities::{ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction},
@@ -447,7 +447,7 @@ mod tests {
         entity::FileAttributes, upload_matcher::chunked_file_id,
     };
     use futures_util::future::join_all;
-    use heliograph_contracts::{
+    use heliograph_cluster_api::{
         ContactChange, ContactState, Quota,
         entities::{EntityHandler, HandlerRegistry, TxnError},
         fakes::{self, InMemoryBlobs, InMemoryRelay},

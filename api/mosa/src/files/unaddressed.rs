@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
         TxnError,
@@ -253,7 +253,7 @@ impl EntityHandler for SenderListHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{OutboxMessage, TestEntity, encode};
+    use heliograph_cluster_api::entities::{OutboxMessage, TestEntity, encode};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Feature, QuotaCheck, RelayError,
     entities::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
@@ -126,7 +126,7 @@ impl FileStore {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::TestEntity;
+    use heliograph_cluster_api::entities::TestEntity;
 
     use super::*;
 

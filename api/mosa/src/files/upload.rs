@@ -1,7 +1,7 @@
 //! `POST /api/v1/files/…`: a file at once, or in chunks, which may come out of order, twice, at once and through
 //! different nodes.
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     ClientPolicy,
     entities::{Entities, EntityId, Transaction},
     model::{DeviceId, MessageId},

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::Entities,
     model::{DeviceId, MessageId},
 };

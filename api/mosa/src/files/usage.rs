@@ -1,6 +1,6 @@
 //! What each device has stored in files, as those tell it.
 
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};
@@ -97,7 +97,7 @@ impl EntityHandler for FileUsageHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::{
+    use heliograph_cluster_api::{
         entities::{ChangeSet, OutboxMessage, TestEntity, encode},
         model::DeviceId,
     };

@@ -1,6 +1,6 @@
 //! From where a device goes on, by Server-Sent Events or by long poll.
 
-use heliograph_contracts::model::{PRIORITY_COUNT, Priority};
+use heliograph_cluster_api::model::{PRIORITY_COUNT, Priority};
 
 /// How far a device is: the last number that it got in each priority, the lowest first, and when the newest message of
 /// all was accepted. As text what `Last-Event-ID` says.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     FetchOptions, MessageRef, MessageStatus, RelayError,
     model::{DeviceId, Message, Priority},
 };

@@ -4,7 +4,7 @@
 //! change lowers a figure, its bound goes down as well.
 
 use allocation_counter::measure;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     ClientPolicy,
     model::{DeviceId, Message, MessageId, Priority},
 };

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AckItem, DeliveryWindow, Principal, Push, PushSink, Relay, Session,
     model::{DeviceId, Priority},
 };

@@ -1,6 +1,6 @@
 //! The JSON frames a gateway sends.
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     ResumeHint,
     model::{DeviceId, Priority},
 };

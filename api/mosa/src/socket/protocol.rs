@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Acknowledgement, ApiKey, Principal, RelayError, ResumeTicket, model::Priority,
 };
 use heliograph_server::{MemoryBudget, Problem, TrafficDirection, UpgradeRequest};

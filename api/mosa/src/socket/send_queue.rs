@@ -6,7 +6,7 @@ use std::{collections::VecDeque, sync::Arc, task::Context};
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     CloseReason, Push, PushSink,
     model::{Message, PRIORITY_COUNT, Priority},
 };
@@ -362,7 +362,7 @@ fn message_bytes(message: &Message) -> usize {
 mod tests {
     use std::task::Waker;
 
-    use heliograph_contracts::model::{DeviceId, MessageId};
+    use heliograph_cluster_api::model::{DeviceId, MessageId};
     use heliograph_server::MemoryBudget;
 
     use super::*;

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     DeliveryWindow, Principal, Session,
     model::{Message, Priority},
 };

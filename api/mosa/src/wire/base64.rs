@@ -1,7 +1,7 @@
 //! Base64 encoding and decoding of message content.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-pub(crate) use heliograph_contracts::base64::decode;
+pub(crate) use heliograph_cluster_api::base64::decode;
 
 /// Encodes in the standard alphabet, padded, onto `out`.
 pub(crate) fn encode_into(bytes: &[u8], out: &mut Vec<u8>) {

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use heliograph_contracts::model::{DeviceId, IdError, MAX_MESSAGE_ID_BYTES, MessageId, Priority};
+use heliograph_cluster_api::model::{DeviceId, IdError, MAX_MESSAGE_ID_BYTES, MessageId, Priority};
 use serde::{
     Deserialize, Deserializer,
     de::{MapAccess, Visitor},

@@ -3,7 +3,7 @@
 use std::{io::Write as _, time::Duration};
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AckItem, ClientPolicy,
     model::{DeviceId, Message, MessageId, Priority},
 };

@@ -6,8 +6,8 @@ use heliograph_client::{
     AckItem, AckMode, ApiKey, AuthMethod, Client, ClientConfig, ClientError, ClientEvent,
     DeviceKey, EphemeralKind, OutgoingMessage, ReceiveOptions, RevokeScope, send_until_accepted,
 };
-use heliograph_contracts::RegistrationPolicy;
-use heliograph_contracts::{
+use heliograph_cluster_api::RegistrationPolicy;
+use heliograph_cluster_api::{
     CloseReason, Push, RelayError,
     model::{DeviceId, Priority},
 };

@@ -1,6 +1,6 @@
 //! From whom a device takes messages, and what senders learn of theirs.
 
-use heliograph_contracts::ApiKey;
+use heliograph_cluster_api::ApiKey;
 use serde_json::{Value, json};
 
 use super::support::{

@@ -4,7 +4,7 @@ use heliograph_client::{
     Client, ClientConfig, ClientError, DeviceEncryptionKey, DeviceKey, LinkCode, OutgoingMessage,
     ReceiveOptions, RevokeScope,
 };
-use heliograph_contracts::model::DeviceId;
+use heliograph_cluster_api::model::DeviceId;
 use serde_json::json;
 
 use crate::support::{

@@ -1,6 +1,6 @@
 //! What operators ask about devices.
 
-use heliograph_contracts::ApiKey;
+use heliograph_cluster_api::ApiKey;
 use serde_json::json;
 
 use super::{

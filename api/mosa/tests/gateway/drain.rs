@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use heliograph_contracts::ApiKey;
+use heliograph_cluster_api::ApiKey;
 use serde_json::{Value, json};
 
 use super::support::{

@@ -1,7 +1,7 @@
 //! Photos, videos, documents: from one phone to another.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_contracts::ApiKey;
+use heliograph_cluster_api::ApiKey;
 use serde_json::{Value, json};
 
 use super::support::{

@@ -9,7 +9,7 @@ use std::{
 };
 
 use allocation_counter::measure;
-use heliograph_contracts::ApiKey;
+use heliograph_cluster_api::ApiKey;
 use heliograph_server::{PemSource, Security, TlsConfig};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tokio::sync::oneshot;

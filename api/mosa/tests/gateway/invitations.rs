@@ -1,6 +1,6 @@
 //! Who gets in where an operator decides it.
 
-use heliograph_contracts::RegistrationPolicy;
+use heliograph_cluster_api::RegistrationPolicy;
 use serde_json::{Value, json};
 
 use super::support::{

@@ -11,7 +11,7 @@ use crate::{
         ws::{RawWsClient, WsClient, WsEvent},
     },
 };
-use heliograph_contracts::{ApiKey, fakes::PANIC_MESSAGE_ID};
+use heliograph_cluster_api::{ApiKey, fakes::PANIC_MESSAGE_ID};
 use heliograph_server::MIN_MEMORY_BYTES;
 use heliograph_websocket::codec::Opcode;
 use serde_json::json;

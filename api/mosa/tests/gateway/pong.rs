@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::ApiKey;
+use heliograph_cluster_api::ApiKey;
 use heliograph_websocket::codec::Opcode;
 use serde_json::Value;
 

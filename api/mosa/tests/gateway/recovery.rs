@@ -4,7 +4,7 @@ use heliograph_client::{
     ApiKey, Client, ClientConfig, ClientError, DeviceKey, OutgoingMessage, ReceiveOptions,
     RecoveryCode, RevokeScope,
 };
-use heliograph_contracts::{Env, RegistrationPolicy, model::DeviceId};
+use heliograph_cluster_api::{Env, RegistrationPolicy, model::DeviceId};
 use serde_json::json;
 
 use super::support::{

@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use heliograph_contracts::RelayError;
+use heliograph_cluster_api::RelayError;
 
 use super::support::{
     TestConfig, TestServer,

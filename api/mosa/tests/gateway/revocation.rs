@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_contracts::ApiKey;
+use heliograph_cluster_api::ApiKey;
 use heliograph_websocket::codec::Opcode;
 use serde_json::json;
 use tokio::{

@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use heliograph_contracts::{Acknowledgement, Push, RelayError, model::Priority};
+use heliograph_cluster_api::{Acknowledgement, Push, RelayError, model::Priority};
 use heliograph_websocket::codec::Opcode;
 use serde_json::{Value, json};
 use tokio_tungstenite::{

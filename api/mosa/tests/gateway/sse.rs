@@ -1,6 +1,6 @@
 //! The live feed where no WebSocket gets through.
 
-use heliograph_contracts::ApiKey;
+use heliograph_cluster_api::ApiKey;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
-use heliograph_contracts::entities::Transaction;
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_mosaic_wire::{
     Bootstrap, BootstrapKind, PublicKey, Record, ResultCode, ServerUsage, format_server_urls,
 };

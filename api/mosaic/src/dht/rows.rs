@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
 use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey};
 use serde::{Deserialize, Serialize};
 
@@ -239,7 +239,7 @@ pub(super) fn remove(
 mod tests {
     use std::slice;
 
-    use heliograph_contracts::entities::TestEntity;
+    use heliograph_cluster_api::entities::TestEntity;
     use heliograph_mosaic_wire::SecretKey;
 
     use super::*;

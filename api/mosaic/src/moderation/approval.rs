@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::entities::{EntityId, RowRange};
+use heliograph_cluster_api::entities::{EntityId, RowRange};
 use heliograph_server::{HttpResponse, Problem, RequestContext, codes, json_response};
 use http::StatusCode;
 use metrics::gauge;

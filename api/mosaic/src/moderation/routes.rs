@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::Transaction;
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, codes, json_response};
 use http::StatusCode;
 use serde::Deserialize;

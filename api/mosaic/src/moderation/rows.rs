@@ -5,7 +5,7 @@
 //! l  number (8), turned over       Logged: the last one first
 //! ```
 
-use heliograph_contracts::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 /// The list.
@@ -111,7 +111,7 @@ fn log_key(number: u64) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::TestEntity;
+    use heliograph_cluster_api::entities::TestEntity;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::{fmt, net::IpAddr, sync::Arc};
 
-use heliograph_contracts::Cluster;
+use heliograph_cluster_api::Cluster;
 use heliograph_server::{CpuBudget, Io, MemoryBudget};
 
 use crate::{

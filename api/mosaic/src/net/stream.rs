@@ -3,7 +3,7 @@
 use std::{collections::HashMap, io, pin::pin, slice, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::EntityId,
     model::{Blob, CHUNK_BYTES},
 };

@@ -1,6 +1,6 @@
 //! What users' key schedules say of other keys.
 
-use heliograph_contracts::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mosaic_wire::{Record, Timestamp, subkeys};
 
 use super::rows::{PositionRow, RecordPosition, SubkeyRow, revocation_key, subkey_key};

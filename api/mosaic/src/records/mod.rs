@@ -6,7 +6,7 @@ pub(crate) mod rules;
 pub(crate) mod scan_plan;
 pub(crate) mod store;
 
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction,
 };
 

@@ -35,7 +35,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::{EntityId, EntityKind, Row},
     model::Blob,
 };

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::{EntityId, MAX_CHANGE_OPS, RowRange, Transaction, TxnError},
     model::UploadedBlob,
 };
@@ -611,7 +611,7 @@ pub(crate) fn positions_at_address(
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{
+    use heliograph_cluster_api::entities::{
         ChangeSet, EntityHandler as _, EntityMessage, OutboxMessage, TestEntity, decode,
     };
     use heliograph_mosaic_wire::{Filter, FilterElement, RecordDraft, SecretKey, Timestamp};

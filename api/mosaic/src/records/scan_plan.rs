@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::{
         RowRange, Transaction, TxnError,
         index::{self, INDEX_KIND},

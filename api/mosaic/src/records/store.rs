@@ -4,7 +4,7 @@ use std::{io, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::FuturesUnordered};
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Feature,
     blobs::{BlobError, Upload},
     entities::{

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use futures_util::future::try_join_all;
-use heliograph_contracts::entities::{EntityId, Transaction, index::INDEX_KIND};
+use heliograph_cluster_api::entities::{EntityId, Transaction, index::INDEX_KIND};
 use heliograph_mosaic_wire::{
     Filter, FilterElement, FilterMatcher, QueryId, ReadAccess, Record, ResultCode, Tag, Tags,
 };

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::{join_all, try_join_all};
-use heliograph_contracts::entities::{EntityId, EntityWatch, Transaction, index::INDEX_KIND};
+use heliograph_cluster_api::entities::{EntityId, EntityWatch, Transaction, index::INDEX_KIND};
 use heliograph_mosaic_wire::{Filter, MosaicMessage, QueryId, ResultCode};
 use heliograph_server::{MemoryReservation, metrics::GaugeGuard};
 use tokio::time::{sleep, timeout};

@@ -1,7 +1,7 @@
 //! Users take back what they published. Mosaic has no message for it, so they say it in a record, which every transport
 //! carries and nobody keeps: see [`Kind::WITHDRAWAL`](heliograph_mosaic_wire::Kind::WITHDRAWAL).
 
-use heliograph_contracts::entities::Transaction;
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_mosaic_wire::{Record, Reference, ResultCode};
 
 use crate::{

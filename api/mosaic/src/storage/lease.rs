@@ -4,12 +4,12 @@
 //! creates or deletes the row also sends the difference to the ledger. Messages between entities
 //! are received exactly once, so the ledger converges on the sum of all leases.
 //!
-//! Leases are only created once [`Feature::MosaicExpiry`](heliograph_contracts::Feature) is on.
+//! Leases are only created once [`Feature::MosaicExpiry`](heliograph_cluster_api::Feature) is on.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
 };
 use heliograph_mosaic_wire::Record;
@@ -142,7 +142,7 @@ impl Expiry {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{ClockOffsets, TestEntity};
+    use heliograph_cluster_api::entities::{ClockOffsets, TestEntity};
 
     use super::*;
 

@@ -14,7 +14,7 @@ mod usage;
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Feature, QuotaCheck,
     admin::{AlarmKind, Alarms},
     model::DeviceId,

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::{EntityId, RowRange, Transaction, TxnError, index},
     model::Blob,
 };

@@ -28,7 +28,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Env,
     admin::Alarms,
     entities::HandlerRegistry,

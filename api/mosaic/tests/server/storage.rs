@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use heliograph_contracts::admin::AlarmKind;
+use heliograph_cluster_api::admin::AlarmKind;
 use heliograph_mosaic::{MosaicConfig, StorageLimits};
 use heliograph_mosaic_wire::{FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag};
 use serde_json::Value;

@@ -1,6 +1,6 @@
 //! The token in a request's `Authorization` field (RFC 6750, section 2.1).
 
-use heliograph_contracts::ApiKey;
+use heliograph_cluster_api::ApiKey;
 use http::{HeaderMap, header};
 
 use crate::{Problem, codes};

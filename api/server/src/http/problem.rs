@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     RelayError,
     blobs::BlobError,
     entities::{ChangeError, EntityError, TxnError},

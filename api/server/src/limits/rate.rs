@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::ClientPolicy;
+use heliograph_cluster_api::ClientPolicy;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use metrics::counter;
 use parking_lot::Mutex;
@@ -181,7 +181,7 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::model::DeviceId;
+    use heliograph_cluster_api::model::DeviceId;
 
     use super::*;
 

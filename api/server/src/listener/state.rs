@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use heliograph_contracts::Relay;
+use heliograph_cluster_api::Relay;
 use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::{
@@ -213,7 +213,7 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt as _;
-    use heliograph_contracts::fakes::InMemoryRelay;
+    use heliograph_cluster_api::fakes::InMemoryRelay;
     use tokio::time::timeout;
 
     use super::*;

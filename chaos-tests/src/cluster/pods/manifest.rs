@@ -19,7 +19,7 @@ pub(super) const WORKSPACE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/.."
 /// The chart in it.
 pub(super) const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
 /// Where `.ci/run` installs `helm`, and what reads YAML.
-const PYTHON_PACKAGES_DIR: &str = "target/strangers/python";
+const PYTHON_PACKAGES_DIR: &str = "target/interop/python";
 /// YAML documents to one JSON array.
 const YAML_TO_JSON_SCRIPT: &str = "import json, sys, yaml; json.dump([part for part in yaml.safe_load_all(sys.stdin) if part], sys.stdout)";
 /// The label that Kubernetes gives each pod of a StatefulSet: its number.

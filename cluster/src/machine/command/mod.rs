@@ -9,7 +9,7 @@ pub(crate) mod outcome;
 use std::num::NonZeroU16;
 
 use bytes::Bytes;
-use heliograph_contracts::{AcceptPolicy, ContactState};
+use heliograph_cluster_api::{AcceptPolicy, ContactState};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::{
@@ -188,7 +188,7 @@ pub struct Register {
     /// Whether what the owner before said of senders and of being woken ends, where a signature takes the id from
     /// who proved nothing; never by the former rules: [`Feature::OwnerChangeReset`].
     ///
-    /// [`Feature::OwnerChangeReset`]: heliograph_contracts::Feature::NewOwners
+    /// [`Feature::OwnerChangeReset`]: heliograph_cluster_api::Feature::NewOwners
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub clears_contacts: bool,
 }
@@ -207,7 +207,7 @@ pub struct ReleaseDevice {
     pub requested_ms: u64,
     /// Whether what the owner before said of senders and of being woken ends: [`Feature::OwnerChangeReset`].
     ///
-    /// [`Feature::OwnerChangeReset`]: heliograph_contracts::Feature::NewOwners
+    /// [`Feature::OwnerChangeReset`]: heliograph_cluster_api::Feature::NewOwners
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub clears_contacts: bool,
 }
@@ -221,7 +221,7 @@ pub struct UpdateContacts {
     pub change: ContactsChange,
     /// The API key that asked for it, which has to be the device's still: [`Feature::OwnerChangeReset`].
     ///
-    /// [`Feature::OwnerChangeReset`]: heliograph_contracts::Feature::NewOwners
+    /// [`Feature::OwnerChangeReset`]: heliograph_cluster_api::Feature::NewOwners
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<u64>,
 }

@@ -21,7 +21,7 @@ mod subscription;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use heliograph_contracts::{AckItem, DeliveryWindow};
+use heliograph_cluster_api::{AckItem, DeliveryWindow};
 use offers::OfferedMessages;
 pub use passivation::PassivatedDelivery;
 use priority_queue::{PriorityQueue, QueueHead};

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use heliograph_contracts::DeliveryWindow;
+use heliograph_cluster_api::DeliveryWindow;
 use proptest::prelude::*;
 
 use crate::{

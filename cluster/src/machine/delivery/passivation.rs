@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_contracts::DeliveryWindow;
+use heliograph_cluster_api::DeliveryWindow;
 
 use super::{
     DeliveryLimits, DeliveryState, OfferedMessages, PriorityQueue, Subscription, SubscriptionId,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_contracts::DeliveryWindow;
+use heliograph_cluster_api::DeliveryWindow;
 
 use super::{QueuePage, SubscriptionResume};
 use crate::model::{PRIORITY_COUNT, Priority};

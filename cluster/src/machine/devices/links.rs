@@ -274,7 +274,7 @@ fn make_copy(enqueue: &Enqueue, link: &LinkRow) -> LinkedCopy {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::{AcceptPolicy, ContactState};
+    use heliograph_cluster_api::{AcceptPolicy, ContactState};
 
     use super::*;
     use crate::{

@@ -3,7 +3,7 @@
 pub(crate) mod links;
 pub(crate) mod recovery_codes;
 
-use heliograph_contracts::RecoveryCodes;
+use heliograph_cluster_api::RecoveryCodes;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use super::{

@@ -1,7 +1,7 @@
-//! Devices get recovery codes, and phones take devices over by them: see [`heliograph_contracts::RecoveryCodes`], which
+//! Devices get recovery codes, and phones take devices over by them: see [`heliograph_cluster_api::RecoveryCodes`], which
 //! is a part of the device's row. So whatever ends the device ends them.
 
-use heliograph_contracts::SetCodeError;
+use heliograph_cluster_api::SetCodeError;
 use heliograph_storage::{self as storage, RowsWrite};
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +43,7 @@ pub struct SetRecoveryCode {
     pub proof: RecoveryProofHash,
 }
 
-/// See [`heliograph_contracts::RecoveryProof`].
+/// See [`heliograph_cluster_api::RecoveryProof`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecoveryProofHash {
     /// A code that counts.
@@ -140,7 +140,7 @@ fn take_over<R: RowsWrite + ?Sized>(
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::{AcceptPolicy, ContactState};
+    use heliograph_cluster_api::{AcceptPolicy, ContactState};
 
     use super::*;
     use crate::machine::{

@@ -1,7 +1,7 @@
 //! Applies commands to the rows of entities.
 
 use bytes::Bytes;
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     ChangeCause, CommitOutcome, Increment, MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, RowRange, TimerUpdate,
     decode, index,
 };
@@ -244,7 +244,7 @@ fn write_rows(
     }
     put_all(target, entity, &change.rows);
     for (key, total) in counters {
-        target.put(&layout::row(entity, &key), heliograph_contracts::entities::encode(&total));
+        target.put(&layout::row(entity, &key), heliograph_cluster_api::entities::encode(&total));
     }
     let (from, to) = layout::row_range(entity, &RowRange::all());
     let deletes = change.rows.iter().any(|(_, value)| value.is_none());

@@ -1,7 +1,7 @@
 //! What the log says of entities. Replicas only put and delete rows: no domain's code runs here.
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     admin::{DeadLetterAction, IssueKind},
     entities::{ChangeCause, CommitOutcome, EntityId, Increment, TimerUpdate, index::IndexUpdate},
 };
@@ -84,7 +84,7 @@ pub struct OutboxEpoch {
     pub previous_last_seq: u64,
 }
 
-/// See [`EntityCommand::Change`]; its parts are those of [`heliograph_contracts::entities::Change`].
+/// See [`EntityCommand::Change`]; its parts are those of [`heliograph_cluster_api::entities::Change`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EntityChange {
     /// The entity.

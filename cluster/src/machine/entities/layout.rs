@@ -4,7 +4,7 @@
 //! then a byte that says what the row is.
 
 use bytes::Bytes;
-use heliograph_contracts::entities::{EntityId, EntityKind, IdempotencyKey, RowRange};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, IdempotencyKey, RowRange};
 
 use super::EntityAddress;
 use crate::model::{EntityKey, ShardId, Slot};

@@ -1,5 +1,5 @@
 //! Entities in a shard's rows: one command changes any of them. A pure function of (rows, command), like
-//! all of the state machine; a domain's rules are in [`heliograph_contracts::entities`] and never run here.
+//! all of the state machine; a domain's rules are in [`heliograph_cluster_api::entities`] and never run here.
 //!
 //! A version is the number of the change of the whole shard that was an entity's last, so that none comes
 //! twice, even if an entity goes and comes again. An entity without rows has none, and leaves nothing.

@@ -5,7 +5,7 @@
 //! is repeated.
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     admin::{DeadLetterAction, IssueKind},
     entities::{EntityId, MAX_ROW_BYTES},
 };

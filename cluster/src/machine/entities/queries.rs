@@ -1,7 +1,7 @@
 //! What leaders read of entities.
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     admin::{DeadLetter, DeadLetterId},
     entities::{EntityMessage, EntityView, IdempotencyKey, RowRange},
 };

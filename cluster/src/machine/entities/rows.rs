@@ -1,7 +1,7 @@
 //! What the rows of entities say, but for those of their domains: `docs/reference/rows.md`.
 
 use bytes::Bytes;
-use heliograph_contracts::{admin::IssueKind, entities::EntityId};
+use heliograph_cluster_api::{admin::IssueKind, entities::EntityId};
 use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 

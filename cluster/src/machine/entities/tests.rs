@@ -1,5 +1,5 @@
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     admin::{DeadLetter, DeadLetterAction, DeadLetterId, IssueKind},
     entities::{
         ChangeCause, CommitOutcome, EntityId, EntityKind, IdempotencyKey, Increment, RowRange,

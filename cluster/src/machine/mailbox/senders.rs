@@ -1,6 +1,6 @@
 //! Who may write to a mailbox, and how much of it each of them may fill.
 
-use heliograph_contracts::{AcceptPolicy, ContactState};
+use heliograph_cluster_api::{AcceptPolicy, ContactState};
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 

@@ -8,7 +8,7 @@ pub(crate) mod types;
 use std::{cmp::Reverse, collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
-use heliograph_contracts::{AcceptPolicy, ContactState};
+use heliograph_cluster_api::{AcceptPolicy, ContactState};
 use heliograph_storage::{self as storage, RowsRead};
 
 use super::{

@@ -66,7 +66,7 @@ impl QuotaQuery {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::ContactState;
+    use heliograph_cluster_api::ContactState;
 
     use super::*;
     use crate::machine::{

@@ -9,7 +9,7 @@ pub(crate) mod merged;
 use std::{path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
-use heliograph_contracts::RecoveryCodes;
+use heliograph_cluster_api::RecoveryCodes;
 use heliograph_storage as storage;
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 

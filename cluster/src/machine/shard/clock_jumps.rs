@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_contracts::{admin::ClockAction, entities::CommitOutcome};
+use heliograph_cluster_api::{admin::ClockAction, entities::CommitOutcome};
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
@@ -174,7 +174,7 @@ impl ShardStateMachine {
 mod tests {
     //! Tests of how a shard applies jumps of the wall clock.
 
-    use heliograph_contracts::entities::{
+    use heliograph_cluster_api::entities::{
         ChangeCause, EntityId, EntityKind, IdempotencyKey, TimerUpdate,
     };
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_contracts::{AcceptPolicy, ContactState};
+use heliograph_cluster_api::{AcceptPolicy, ContactState};
 use proptest::prelude::*;
 
 use crate::{

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use heliograph_contracts::{admin::ClockAction, entities::ClockOffsets};
+use heliograph_cluster_api::{admin::ClockAction, entities::ClockOffsets};
 use serde::{Deserialize, Serialize};
 
 use super::clock::{JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS};

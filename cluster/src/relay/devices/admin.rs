@@ -1,6 +1,6 @@
 //! Devices as operators see them, over all shards.
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     DeviceCursor, DeviceInfo, DevicePage, Feature, RelayError, SenderUsage,
 };
 use tokio::time::Instant;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use heliograph_contracts::{ApiKey, Env};
+use heliograph_cluster_api::{ApiKey, Env};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 

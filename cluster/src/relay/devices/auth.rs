@@ -1,6 +1,6 @@
 //! Devices and their API keys, as front doors of this node ask for them.
 
-use heliograph_contracts::{ApiKey, Principal, Registration, RegistrationProof, RelayError};
+use heliograph_cluster_api::{ApiKey, Principal, Registration, RegistrationProof, RelayError};
 use tokio::time::Instant;
 
 use super::api_keys::{CacheInsertResult, KeyParts};

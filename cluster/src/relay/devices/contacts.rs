@@ -1,11 +1,11 @@
 //! Whom devices write to, for those that take messages from these alone ([`AcceptPolicy::Contacted`]): their mailbox has to know
 //! before the first answer can come.
 //!
-//! [`AcceptPolicy::Contacted`]: heliograph_contracts::Accepts::Known
+//! [`AcceptPolicy::Contacted`]: heliograph_cluster_api::Accepts::Known
 
 use std::{collections::BTreeMap, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AcceptPolicy, ContactChange, ContactState, Feature, NewMessage, RelayError,
 };
 use parking_lot::Mutex;

@@ -1,7 +1,7 @@
 //! Links between the devices of one person, as nodes ask for them. What they do is up to the shards:
 //! [`crate::machine::LinkRow`].
 
-use heliograph_contracts::{DeviceLink, RelayError};
+use heliograph_cluster_api::{DeviceLink, RelayError};
 use tokio::time::Instant;
 
 use crate::{

@@ -1,7 +1,7 @@
 //! Recovery codes: how a node asks for them, and what the leader of the device's shard does.
 
 use futures_util::future::try_join_all;
-use heliograph_contracts::{ApiKey, RecoveryCode, RecoveryProof, Registration, RelayError};
+use heliograph_cluster_api::{ApiKey, RecoveryCode, RecoveryProof, Registration, RelayError};
 use tokio::time::Instant;
 
 use crate::{

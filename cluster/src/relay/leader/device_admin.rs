@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use heliograph_contracts::{DeviceInfo, Feature};
+use heliograph_cluster_api::{DeviceInfo, Feature};
 use tokio::time::Instant;
 
 use super::service::{ShardService, storage_error};

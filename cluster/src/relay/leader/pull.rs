@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_contracts::AckItem;
+use heliograph_cluster_api::AckItem;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::service::{MAX_ACK_ITEMS, MAX_RECEIVE_WAIT, ShardService};

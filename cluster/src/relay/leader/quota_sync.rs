@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use heliograph_contracts::Feature;
+use heliograph_cluster_api::Feature;
 use tokio::time::Instant;
 
 use super::service::ShardService;

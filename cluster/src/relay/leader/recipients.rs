@@ -1,7 +1,7 @@
 //! Who is there to get a message: ids that nobody registered have little room, so that nobody fills the disks with
 //! messages that no one will ever read.
 
-use heliograph_contracts::Feature;
+use heliograph_cluster_api::Feature;
 use heliograph_storage as storage;
 use parking_lot::Mutex;
 

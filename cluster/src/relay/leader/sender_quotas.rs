@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{Feature, Quota};
+use heliograph_cluster_api::{Feature, Quota};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
@@ -146,7 +146,7 @@ impl ShardService {
             .is_none_or(|admission| admission.admits(origin == MessageOrigin::NewDevice, bytes))
     }
 
-    /// See [`heliograph_contracts::Relay::disk_used_percent`].
+    /// See [`heliograph_cluster_api::Relay::disk_used_percent`].
     pub(crate) fn disk_used_percent(&self) -> u8 {
         self.sender_quotas.disk_used_percent.load(Relaxed)
     }

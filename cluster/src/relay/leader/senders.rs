@@ -1,6 +1,6 @@
 //! What a leader knows of those who write to its mailboxes: who gets through, and what became of what they sent.
 
-use heliograph_contracts::{AcceptPolicy, Feature, MessageStatus};
+use heliograph_cluster_api::{AcceptPolicy, Feature, MessageStatus};
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_contracts::Env;
+use heliograph_cluster_api::Env;
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};

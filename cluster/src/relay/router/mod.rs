@@ -12,7 +12,7 @@ mod sequencer;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_contracts::{Env, RelayError};
+use heliograph_cluster_api::{Env, RelayError};
 use heliograph_transport::{CallError, NodeId, quic::MAX_CALLS_PER_PEER};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},

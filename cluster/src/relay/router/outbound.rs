@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_contracts::{Accepted, Feature, NewMessage, Receipt, RelayError};
+use heliograph_cluster_api::{Accepted, Feature, NewMessage, Receipt, RelayError};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use heliograph_contracts::{CloseReason, DeliveryWindow, Push, PushSink};
+use heliograph_cluster_api::{CloseReason, DeliveryWindow, Push, PushSink};
 use parking_lot::Mutex;
 
 use super::{shard_subscriber::ShardSubscriber, state::SessionState};

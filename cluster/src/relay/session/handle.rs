@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::{Accepted, AckItem, CloseReason, NewMessage, RelayError, Session};
+use heliograph_cluster_api::{Accepted, AckItem, CloseReason, NewMessage, RelayError, Session};
 use heliograph_transport::BoxFuture;
 use tokio::{sync::Mutex, time::Instant};
 

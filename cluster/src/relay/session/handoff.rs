@@ -1,6 +1,6 @@
 //! Where the connections of a node that goes away go on, and how they are known again there.
 
-use heliograph_contracts::{Feature, Principal, RelayError, ResumeHint, ResumeTicket};
+use heliograph_cluster_api::{Feature, Principal, RelayError, ResumeHint, ResumeTicket};
 use tokio::time::Instant;
 
 use super::tickets::{self, Bearer, TICKET_TTL};

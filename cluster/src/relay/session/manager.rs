@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AckItem, CloseReason, DeliveryWindow, Feature, Principal, Push, PushSink, Session,
 };
 use heliograph_transport::NodeId;

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::CloseReason;
+use heliograph_cluster_api::CloseReason;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, Semaphore},

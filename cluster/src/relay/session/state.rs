@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use heliograph_contracts::{AckItem, Push};
+use heliograph_cluster_api::{AckItem, Push};
 
 use crate::{
     model::{MessageId, PRIORITY_COUNT, Priority},
@@ -386,7 +386,7 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
-    use heliograph_contracts::DeliveryWindow;
+    use heliograph_cluster_api::DeliveryWindow;
 
     use super::*;
     use crate::{

@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use heliograph_contracts::ResumeTicket;
+use heliograph_cluster_api::ResumeTicket;
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;

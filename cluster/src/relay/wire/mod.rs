@@ -9,7 +9,7 @@ mod notice;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AcceptPolicy, AckItem, ContactState, DeliveryWindow, DeviceInfo, MessageStatus,
     entities::{ChangeCause, EntityView, RowRange},
 };
@@ -447,7 +447,7 @@ pub(crate) struct KeyRecord {
 pub(crate) struct SenderRecord {
     /// When it registered, milliseconds since the Unix epoch.
     pub(crate) registered_ms: u64,
-    /// See [`heliograph_contracts::Principal`].
+    /// See [`heliograph_cluster_api::Principal`].
     pub(crate) auto_approves_contacts: bool,
 }
 
@@ -492,7 +492,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 pub(crate) mod tests {
     //! The bytes of the wire: a change here is a change of protocol.
 
-    use heliograph_contracts::{
+    use heliograph_cluster_api::{
         AcceptPolicy, ContactState,
         entities::{
             CommitOutcome, EntityId, EntityKind, IdempotencyKey, Increment, TimerUpdate, index,

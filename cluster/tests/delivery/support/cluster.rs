@@ -6,7 +6,7 @@ use heliograph_cluster::{
     CheckpointConfig, Config, InitialMember, Node, SUPPORTED_FEATURES, Stores, Topology, machine,
     model::ShardId,
 };
-use heliograph_contracts::{Clock, Entropy, Env, Relay, model::DeviceId};
+use heliograph_cluster_api::{Clock, Entropy, Env, Relay, model::DeviceId};
 use heliograph_storage::{
     GroupId, Keyring, LogPosition, LogStore as _, MemoryBlobDisk, MemoryBlobStore, MemoryLog,
     MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AckItem, ApiKey, CloseReason, DeliveryWindow, FetchOptions, NewMessage, Principal, Push,
     PushSink, Registration, RegistrationProof, RelayError, Session,
     model::{DeviceId, Message, MessageId, Priority},

@@ -8,7 +8,7 @@ use heliograph_cluster::{
     backup::{BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, restore},
     group_name,
 };
-use heliograph_contracts::{Entropy as _, admin::ClusterAdmin};
+use heliograph_cluster_api::{Entropy as _, admin::ClusterAdmin};
 use heliograph_storage::{
     GroupId, Keyring, MemoryBlobStore, MemoryLog, MemorySnapshotDisk, MemorySnapshots, MemoryStore,
     SnapshotStore as _,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use heliograph_cluster::Node;
-use heliograph_contracts::{Clock as _, admin::AlarmKind};
+use heliograph_cluster_api::{Clock as _, admin::AlarmKind};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use tokio::time::{Instant, sleep};
 

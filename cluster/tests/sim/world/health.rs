@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use heliograph_cluster::Node;
-use heliograph_contracts::admin::ClusterStatus;
+use heliograph_cluster_api::admin::ClusterStatus;
 use tokio::time::{Instant, sleep};
 
 use super::{SETTLE_TIMEOUT, World};

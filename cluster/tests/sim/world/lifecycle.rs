@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use heliograph_cluster::{Placement, Topology, model::ShardId};
-use heliograph_contracts::admin::{AdminCommand, AdminError, AdminOutcome, ClusterAdmin};
+use heliograph_cluster_api::admin::{AdminCommand, AdminError, AdminOutcome, ClusterAdmin};
 use heliograph_storage::{GroupId, LogStore as _, MemoryLog};
 use tokio::time::Instant;
 

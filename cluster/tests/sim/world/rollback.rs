@@ -7,7 +7,7 @@ use heliograph_cluster::{
     model::ShardId,
     quorum_recovery::{self, Survivor},
 };
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AckItem, FetchOptions, NewMessage, RelayError,
     admin::{AdminError, AlarmKind, ClusterHealth, SalvageAction, SalvageReport},
     model::{DeviceId, MessageId, Priority},

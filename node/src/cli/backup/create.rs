@@ -8,7 +8,7 @@ use heliograph_cluster::{
     backup::{BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, ReferencedBlob},
     group_name,
 };
-use heliograph_contracts::admin::{BackupSnapshot, BlobChunkRef, PendingSnapshot};
+use heliograph_cluster_api::admin::{BackupSnapshot, BlobChunkRef, PendingSnapshot};
 use heliograph_storage::{
     BlobStore as _, FileBlobStore, FileSnapshots, GroupId, SnapshotStore as _,
 };

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, anyhow};
 use async_trait::async_trait;
 use futures_util::TryStreamExt as _;
-use heliograph_outgoing::{EgressClient, EgressPolicy, RequestError, RequestLimits};
+use heliograph_egress::{EgressClient, EgressPolicy, RequestError, RequestLimits};
 use http_body_util::{BodyExt as _, Full};
 use indicatif::{HumanBytes, ProgressBar};
 use object_store::{

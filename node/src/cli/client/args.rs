@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
 use heliograph_client::DeviceKey;
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AcceptPolicy,
     model::{DeviceId, Priority},
 };

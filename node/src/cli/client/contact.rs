@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use heliograph_client::{Client, ClientError, Contact, DeviceEncryptionKey, DeviceKey};
-use heliograph_contracts::{ContactState, model::DeviceId};
+use heliograph_cluster_api::{ContactState, model::DeviceId};
 use qrcodegen::{QrCode, QrCodeEcc};
 use serde_json::json;
 

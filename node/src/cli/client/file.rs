@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use heliograph_client::{Client, FILE_MAGIC, FileMetadata, FileUpload, UploadStatus};
-use heliograph_contracts::model::{DeviceId, MessageId, Priority};
+use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
 use serde_json::json;
 
 use super::{

@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use heliograph_client::{Client, DeviceEncryptionKey, LinkCode};
-use heliograph_contracts::model::DeviceId;
+use heliograph_cluster_api::model::DeviceId;
 use qrcodegen::{QrCode, QrCodeEcc};
 use serde_json::json;
 use tokio::time::{Instant, sleep};

@@ -7,7 +7,7 @@ use heliograph_client::{
     AckMode, Client, ClientError, ClientEvent, DeviceEncryptionKey, EventStream, MessageSender,
     ReceiveOptions, ReceivedMessage,
 };
-use heliograph_contracts::model::Priority;
+use heliograph_cluster_api::model::Priority;
 
 use super::{
     args::ReceiveArgs,

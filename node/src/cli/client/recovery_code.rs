@@ -5,7 +5,7 @@ use std::{io, time::Duration};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use heliograph_client::RecoveryCode;
-use heliograph_contracts::Env;
+use heliograph_cluster_api::Env;
 use serde_json::json;
 
 use super::{

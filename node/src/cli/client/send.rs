@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Context as _;
 use heliograph_client::{ClientError, OutgoingMessage, SendReceipt, send_until_accepted};
-use heliograph_contracts::model::{DeviceId, MAX_CONTENT_BYTES, MessageId};
+use heliograph_cluster_api::model::{DeviceId, MAX_CONTENT_BYTES, MessageId};
 use tokio::time::Instant;
 
 use super::{

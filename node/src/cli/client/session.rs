@@ -12,7 +12,7 @@ use heliograph_client::{
     ApiKey, Client, ClientError, Contact, DeviceEncryptionKey, DeviceKey, RecoveryCode,
     retry_with_failover,
 };
-use heliograph_contracts::model::DeviceId;
+use heliograph_cluster_api::model::DeviceId;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 

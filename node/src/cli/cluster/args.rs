@@ -6,7 +6,7 @@ use clap::{
     Args, Subcommand,
     builder::{PossibleValue, PossibleValuesParser},
 };
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Setting, SettingError,
     admin::{DeadLetterId, ParseDeadLetterIdError},
 };

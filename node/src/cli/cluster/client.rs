@@ -15,7 +15,7 @@ use heliograph_client::{
     MeshMessageInfo, ModerationLogEntry, MosaicSelector, MosaicUsagePage, MosaicUserPage,
     NodeChange, NodeChangeOutcome, OrderInfo, TakeoverRequest, UnapprovedRecord, WebhookInfo,
 };
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Quota, Setting,
     admin::{
         BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction, DeadLetterId,

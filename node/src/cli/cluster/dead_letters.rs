@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use heliograph_contracts::admin::{DeadLetter, DeadLetterAction, PendingIssues};
+use heliograph_cluster_api::admin::{DeadLetter, DeadLetterAction, PendingIssues};
 use serde_json::json;
 
 use super::{args::DeadLettersArgs, client::ClusterClient, render::format_table};
@@ -83,7 +83,7 @@ fn dead_letter_row(dead_letter: &DeadLetter, now_ms: u64) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::admin::{DeadLetterId, IssueKind};
+    use heliograph_cluster_api::admin::{DeadLetterId, IssueKind};
 
     use super::*;
 

@@ -27,7 +27,7 @@ use std::future::Future;
 
 use anyhow::Context as _;
 use heliograph_client::{NodeChange, NodeChangeOutcome};
-use heliograph_contracts::admin::{
+use heliograph_cluster_api::admin::{
     ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
 };
 use serde_json::json;

@@ -5,7 +5,7 @@ use std::{
     fmt::Write as _,
 };
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Setting,
     admin::{
         CertificateKind, ClusterStatus, GroupStatus, NodeNumber, NodeStatus, ReplicaStatus,
@@ -276,7 +276,7 @@ pub(super) fn format_table(rows: &[Vec<String>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::admin::CertificateExpiry;
+    use heliograph_cluster_api::admin::CertificateExpiry;
     use serde_json::json;
 
     use super::*;
@@ -370,7 +370,7 @@ shard 0  3   -     12
 
     #[test]
     fn status_shows_why_node_cannot_leave() {
-        use heliograph_contracts::admin::{Liveness, NodeState};
+        use heliograph_cluster_api::admin::{Liveness, NodeState};
         let mut sample = sample_status();
         sample.nodes[0].state = NodeState::Leaving;
         let output_contains =

@@ -1,7 +1,7 @@
 //! `heliograph cluster salvage`: recovers messages from the copies of diverged replicas.
 
 use anyhow::{Context as _, anyhow};
-use heliograph_contracts::admin::{SalvageAction, SalvageReport};
+use heliograph_cluster_api::admin::{SalvageAction, SalvageReport};
 
 use super::{args::SalvageArgs, client::ClusterClient};
 use crate::{

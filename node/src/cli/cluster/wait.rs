@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use heliograph_client::NodeChange;
-use heliograph_contracts::admin::{ClusterStatus, NodeNumber, NodeState};
+use heliograph_cluster_api::admin::{ClusterStatus, NodeNumber, NodeState};
 use indicatif::ProgressBar;
 use tokio::time::Instant;
 

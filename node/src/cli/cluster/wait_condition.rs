@@ -1,6 +1,6 @@
 //! When a change is done, as status tells it. Pure.
 
-use heliograph_contracts::admin::{
+use heliograph_cluster_api::admin::{
     ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeNumber, NodeState, NodeStatus,
 };
 
@@ -222,7 +222,7 @@ fn has_replica_on(group: &GroupStatus, id: NodeNumber) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::admin::UnhealthyReplica;
+    use heliograph_cluster_api::admin::UnhealthyReplica;
     use serde_json::json;
 
     use super::*;

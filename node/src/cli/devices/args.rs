@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use heliograph_contracts::{Quota, Size};
+use heliograph_cluster_api::{Quota, Size};
 
 use crate::cli::cluster::AdminArgs;
 

@@ -4,7 +4,7 @@ mod args;
 mod import;
 
 use heliograph_client::{AdminDeviceInfo, Invitation};
-use heliograph_contracts::{Quota, Size};
+use heliograph_cluster_api::{Quota, Size};
 use indicatif::HumanBytes;
 use serde_json::json;
 

@@ -9,7 +9,7 @@ mod system;
 use std::{fs, path::PathBuf};
 
 use clap::Args;
-use heliograph_contracts::admin::CertificateKind;
+use heliograph_cluster_api::admin::CertificateKind;
 use serde::Serialize;
 use serde_json::json;
 

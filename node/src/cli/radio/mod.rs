@@ -6,7 +6,7 @@ mod setup;
 use std::{fs, io, thread, time::Duration};
 
 use anyhow::Context as _;
-use heliograph_mesh_radio::{
+use heliograph_mesh_sim::{
     ConnectRejection, RadioSimConfig, RadioSimEvent, RadioSimHandle, listen, start,
 };
 use heliograph_mesh_wire::NodeNum;

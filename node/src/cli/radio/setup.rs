@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use heliograph_mesh_radio::Seed;
+use heliograph_mesh_sim::Seed;
 
 use super::RadioArgs;
 use crate::{

@@ -1,6 +1,6 @@
 //! What strangers once did to a running cluster, done again to three real nodes: each attack fails, and Alice goes on
 //! writing to Bob over all of them. Crowds, and what they take of a node's memory, are in
-//! `chaos-tests/tests/trials/resource_exhaustion.rs`.
+//! `chaos-tests/tests/scenarios/resource_exhaustion.rs`.
 
 use std::{
     io::{Read as _, Write as _},
@@ -13,7 +13,7 @@ use heliograph_client::{
     AckMode, ApiKey, Client, ClientConfig, ClientEvent, DeviceKey, EphemeralKind, EventStream,
     MessageSender, OutgoingMessage,
 };
-use heliograph_contracts::{AcceptPolicy, ContactState, model::DeviceId};
+use heliograph_cluster_api::{AcceptPolicy, ContactState, model::DeviceId};
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 

@@ -4,7 +4,7 @@ use crate::{
     radio_transports::send_encrypted_hello,
     support::{BridgeProcess, ENVELOPE_FILTER, FakeRelay, MqttConn, TEST_TIMEOUT},
 };
-use heliograph_mesh_radio::{RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed, listen};
+use heliograph_mesh_sim::{RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed, listen};
 use heliograph_mesh_wire::plaintext::{INBOUND_TOPIC, STATUS_TOPIC};
 use rmqtt_codec::v3::Packet;
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use std::{fs::File, os::unix::fs::symlink, path::PathBuf};
 
 use bytes::Bytes;
-use heliograph_mesh_radio::{RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed, attach, listen};
+use heliograph_mesh_sim::{RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed, attach, listen};
 use heliograph_mesh_wire::{
     Channel, Data, Envelope, MalformedPacket, NodeNum, PacketBuilder, SecretKey, User,
 };

@@ -1,4 +1,4 @@
-use heliograph_contracts::entities::TxnError;
+use heliograph_cluster_api::entities::TxnError;
 
 use super::*;
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::{EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError},
     model::DeviceId,
 };
@@ -167,7 +167,7 @@ impl EntityHandler for InvitationListHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{EntityId, OutboxMessage, TestEntity};
+    use heliograph_cluster_api::entities::{EntityId, OutboxMessage, TestEntity};
 
     use super::*;
 
@@ -259,7 +259,7 @@ mod tests {
     fn list_reflects_redemption_and_revocation() {
         let mut entity = invitation(5);
         let mut list_state = TestEntity::new(list_entity());
-        let mut apply = |change: heliograph_contracts::entities::ChangeSet| {
+        let mut apply = |change: heliograph_cluster_api::entities::ChangeSet| {
             for outgoing in change.outbox {
                 let OutboxMessage::Entity(to, body) = outgoing else { panic!("{outgoing:?}") };
                 assert_eq!(to, list_entity());

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::entities::EntityId;
+use heliograph_cluster_api::entities::EntityId;
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;

@@ -1,6 +1,6 @@
 //! What is kept of invitations, and what they say to their list.
 
-use heliograph_contracts::entities::{EntityId, EntityKind, Row};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
 /// An invitation. Its key is its id: half of the hash of its token, hexadecimal.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     entities::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
         TxnError,
@@ -114,7 +114,7 @@ impl EntityHandler for TakeoverListHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_contracts::entities::{TestEntity, encode};
+    use heliograph_cluster_api::entities::{TestEntity, encode};
 
     use super::*;
 

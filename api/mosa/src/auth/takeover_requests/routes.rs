@@ -1,6 +1,6 @@
 //! What such a phone is told, and what operators ask for.
 
-use heliograph_contracts::{Registration, entities::Transaction, model::DeviceId};
+use heliograph_cluster_api::{Registration, entities::Transaction, model::DeviceId};
 use heliograph_server::{HttpResponse, Problem, Rate, RequestContext, json_response};
 use http::StatusCode;
 use metrics::gauge;

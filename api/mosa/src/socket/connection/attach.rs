@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, task::Context};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Acknowledgement, ApiKey, CloseReason, Principal,
     model::{DeviceId, Priority},
 };

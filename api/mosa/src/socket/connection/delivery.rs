@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     AckItem, Acknowledgement,
     model::{DeviceId, Message, Priority},
 };

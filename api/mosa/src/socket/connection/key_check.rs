@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use heliograph_contracts::{AckItem, Principal, RelayError};
+use heliograph_cluster_api::{AckItem, Principal, RelayError};
 use heliograph_websocket::{SendBuffer, codec::CloseCode};
 
 use super::DeviceConnection;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     Accepted, AckItem, Acknowledgement, CloseReason, DeliveryWindow, EphemeralFrame,
     EphemeralOutcome, Principal, RelayError, Session,
     model::{DeviceId, MessageId, Priority},

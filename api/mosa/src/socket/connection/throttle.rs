@@ -7,7 +7,7 @@
 use std::{future::poll_fn, sync::Arc, task::Poll};
 
 use futures_util::future::BoxFuture;
-use heliograph_contracts::{Accepted, NewMessage, RelayError, Session, model::DeviceId};
+use heliograph_cluster_api::{Accepted, NewMessage, RelayError, Session, model::DeviceId};
 use heliograph_server::{Problem, TrafficDirection};
 use tokio::time::Instant;
 

@@ -80,7 +80,7 @@ impl Request {
         self
     }
 
-    pub fn bearer(self, key: &heliograph_contracts::ApiKey) -> Self {
+    pub fn bearer(self, key: &heliograph_cluster_api::ApiKey) -> Self {
         self.header("authorization", &format!("Bearer {}", key.expose()))
     }
 

@@ -6,7 +6,7 @@ pub mod ws;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use heliograph_contracts::{
+use heliograph_cluster_api::{
     ContactChange, ContactState, RegistrationPolicy, Relay as _, entities::HandlerRegistry, fakes,
     model::DeviceId,
 };

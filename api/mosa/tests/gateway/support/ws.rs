@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, net::SocketAddr};
 
 use futures_util::{SinkExt as _, StreamExt as _};
-use heliograph_contracts::ApiKey;
+use heliograph_cluster_api::ApiKey;
 use heliograph_websocket::codec::{
     DecodeEvent, Decoder, EndpointRole, Flow, Opcode, write_masked_frame,
 };

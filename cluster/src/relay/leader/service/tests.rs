@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use heliograph_contracts::DeliveryWindow;
+use heliograph_cluster_api::DeliveryWindow;
 use heliograph_storage::{self as storage, MemoryRows, RowsRead};
 use heliograph_transport::{BoxFuture, SimFabric};
 
@@ -24,7 +24,7 @@ use crate::{
 mod rest {
     //! Those who read over REST.
 
-    use heliograph_contracts::AckItem;
+    use heliograph_cluster_api::AckItem;
     use tokio::task::JoinSet;
 
     use super::*;

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_contracts::entities::{
+use heliograph_cluster_api::entities::{
     ChangeError, Entities, EntityId, EntityKind, IdempotencyKey, Transaction, TxnError,
 };
 use heliograph_server::{

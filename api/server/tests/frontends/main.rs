@@ -9,7 +9,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use echo::EchoFrontend;
 use futures_util::{SinkExt as _, StreamExt as _};
-use heliograph_contracts::fakes;
+use heliograph_cluster_api::fakes;
 use heliograph_server::{
     Frontend, HealthFrontend, ListenerConfig, ListenerLimits, PemSource, Port, Security, Server,
     ServerConfig, ServerStartError, Subnet, TlsConfig,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use heliograph_cluster::{Config, InitialMember, Node, SUPPORTED_FEATURES, Stores};
-use heliograph_contracts::{Clock, Cluster, Entropy, Env, entities::HandlerRegistry};
+use heliograph_cluster_api::{Clock, Cluster, Entropy, Env, entities::HandlerRegistry};
 use heliograph_mosaic::{self as mosaic, InProcessServer};
 use heliograph_mosaic_client::MessageStream;
 use heliograph_storage::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::Result;
-use heliograph_mesh_radio::{RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed, start};
+use heliograph_mesh_sim::{RadioSimConfig, RadioSimEvent, RadioSimHandle, Seed, start};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},

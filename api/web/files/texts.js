@@ -1,4 +1,4 @@
-// What people read, in their language. The page brings it along; api/page/files/texts has a file for each language.
+// What people read, in their language. The page brings it along; api/web/files/texts has a file for each language.
 
 const texts = JSON.parse(document.querySelector("#texts").textContent);
 
