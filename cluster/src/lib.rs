@@ -36,6 +36,7 @@ mod rpc;
 mod shard;
 #[cfg(test)]
 mod tests;
+pub mod watch;
 
 pub use heliograph_transport::NodeId;
 

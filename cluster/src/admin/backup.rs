@@ -30,8 +30,9 @@ use crate::{
     backup::barrier::BARRIER_TTL,
     blobs::{self, BlobReadError},
     metadata::group_ids::{METADATA_GROUP, group_of, shard_of},
-    node::{context::Context, watch},
+    node::context::Context,
     raft::{RaftGroup, position, spawn_blocking},
+    watch,
 };
 
 /// Bytes of a piece: half a frame. It goes by the bulk connection, which delays nobody.

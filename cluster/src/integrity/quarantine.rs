@@ -22,8 +22,9 @@ use crate::{
     ShardObserver,
     machine::{RowKind, row_kind},
     metadata::group_ids::{QUARANTINE_GROUPS, shard_of},
-    node::{context::Context, watch},
+    node::context::Context,
     raft::{GroupKind, GroupLog, Proposer, ReplicaState, spawn_blocking, write_durably},
+    watch,
 };
 
 /// Size at which a page is written. Each page costs one sync of the shared log, which the page

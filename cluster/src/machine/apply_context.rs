@@ -3,7 +3,7 @@
 use super::{Effect, mailbox::cache::MailboxCache};
 
 /// What a batch is applied to.
-pub(super) struct ApplyContext<'a, R: ?Sized> {
+pub(crate) struct ApplyContext<'a, R: ?Sized> {
     pub(super) rows: &'a mut R,
     pub(super) mailboxes: MailboxCache,
     /// `None` where nobody hears of them.

@@ -82,7 +82,7 @@ pub fn commit_deadline_ms(id: BlobId) -> u64 {
 
 /// What the shard has of its blobs beside rows.
 #[derive(Debug, Default)]
-pub(super) struct BlobTracker {
+pub(crate) struct BlobTracker {
     /// The voters in force; two sets while they change.
     pub(super) voters: Vec<BTreeSet<u64>>,
     /// Let go since this was last asked.

@@ -19,7 +19,7 @@ use crate::{
         runtime_settings::RuntimeSettings,
     },
     model::{RoutingHasher, SLOT_COUNT, ShardId, Slot},
-    node::watch,
+    watch,
 };
 
 /// What the cluster agreed on at its start. Replicated; the same on every node.

@@ -37,12 +37,12 @@ use crate::{
         disk_health::DiskHealth,
         failure::{NodeFailure, OpenError},
         message::NodeMessage,
-        watch,
     },
     raft::{
         GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
         RevertedReplicas, WriteStall, raft_id, spawn_blocking, write_durably,
     },
+    watch,
 };
 
 /// A leadership on its way to another node. Until it arrives the leader takes no proposals.

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use crate::node::watch;
+use crate::watch;
 
 /// Once short, a node has enough space again with this many parts in a hundred more than the
 /// minimum: else it would hand leaderships to and fro at the edge.

@@ -14,7 +14,6 @@ mod readiness;
 pub(crate) mod replica_health;
 pub(crate) mod storage_id;
 pub(crate) mod traces;
-pub mod watch;
 
 use std::{
     sync::{Arc, OnceLock},
@@ -52,11 +51,8 @@ use crate::{
     node::{
         actor::{NodeActor, NodeArguments},
         context::Context,
-        disk_watchdog, drain,
         failure::NodeFailure,
-        health_monitor,
         message::NodeMessage,
-        readiness, storage_id, watch,
     },
     raft::GroupLog,
     relay::RelayService,
@@ -336,7 +332,7 @@ fn new_context(
         groups: Default::default(),
         shards: Arc::new(LocalShards::default()),
         leaders: Arc::new(LeaderTable::default()),
-        topology: watch::Sender::new(None),
+        topology: crate::watch::Sender::new(None),
         detector: Mutex::new(FailureDetector::default()),
         peer_clocks: Mutex::default(),
         controller: ControllerHandle::default(),
@@ -346,11 +342,11 @@ fn new_context(
         discovered_peers: Mutex::default(),
         transfers: Mutex::default(),
         postponed_voter_changes: Mutex::default(),
-        failure: watch::Sender::new(None),
+        failure: crate::watch::Sender::new(None),
         disk_health: Default::default(),
         stopping: CancellationToken::new(),
         is_draining: false.into(),
-        has_caught_up: watch::Sender::new(false),
+        has_caught_up: crate::watch::Sender::new(false),
         blob_repairer: Default::default(),
         storage_id,
         corrupt_replicas: Mutex::default(),

@@ -17,8 +17,8 @@ use crate::{
     Stores, Topology,
     integrity::inspect::group_name,
     metadata::group_ids::{METADATA_GROUP, is_reserved},
-    node::watch,
     raft::{AppliedState, GroupKind, GroupLog, Proposer, ReplicaState},
+    watch,
 };
 
 /// A stopped node that is to go on.

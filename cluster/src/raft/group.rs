@@ -26,8 +26,8 @@ use super::{
     types::{EntryData, EntryResponse, TypeConfig, incarnation_of, node_of},
 };
 use crate::{
-    node::watch,
     shard::handle::{Leadership, ProposeError, Role},
+    watch,
 };
 
 /// How long a leader's licence lasts after a quorum last answered it (design decision 4).

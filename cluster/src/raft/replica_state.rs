@@ -33,8 +33,8 @@ use crate::{
     },
     metadata::{MetadataCommand, MetadataStateMachine, topology::Topology},
     model::ShardId,
-    node::watch,
     shard::handle::{ShardObserver, ShardUsage},
+    watch,
 };
 
 /// What a group's entries mean, and who hears of it.

@@ -25,8 +25,8 @@ use crate::{
         test_support::{mailbox, message},
     },
     model::ShardId,
-    node::watch,
     shard::handle::{Leadership, ShardObserver},
+    watch,
 };
 
 const GROUP: GroupId = GroupId(0);

@@ -1,4 +1,4 @@
-//! [`crate::node::watch`] as openraft wants it.
+//! [`crate::watch`] as openraft wants it.
 
 use openraft::OptionalSend;
 use openraft_rt::{
@@ -6,7 +6,7 @@ use openraft_rt::{
     watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender},
 };
 
-use crate::node::watch::{Receiver, Ref, Sender};
+use crate::watch::{Receiver, Ref, Sender};
 
 /// The kind of watched values openraft uses.
 #[derive(Debug)]

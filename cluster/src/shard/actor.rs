@@ -22,9 +22,10 @@ use crate::{
     machine::{Calendar, Command, CommandBatch, Outcome, RemovalReason, UsageTotals},
     metrics,
     model::ShardId,
-    node::{context::Context, watch},
+    node::context::Context,
     raft::{EntryResponse, RaftGroup},
     shard::handle::{Fence, Leadership, ProposeError, Role, ShardBackend, ShardUsage},
+    watch,
 };
 
 /// Commands that may wait for a shard at once; more are refused as overloaded. Two full entries:

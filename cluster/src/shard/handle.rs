@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::{
     machine::{Calendar, Command, Effect, Outcome, RemovalReason, UsageTotals},
     model::ShardId,
-    node::watch,
+    watch,
 };
 
 /// What a replica is to its shard.

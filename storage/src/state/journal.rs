@@ -48,7 +48,7 @@ pub(super) type Change = (Bytes, Option<Bytes>);
 
 /// The last batch that was written.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct JournalEntry {
+pub(crate) struct JournalEntry {
     pub(super) sequence: u64,
     /// Of all groups' rows as the batch leaves them.
     pub(super) groups_digest: Digest,
@@ -57,7 +57,7 @@ pub(super) struct JournalEntry {
 }
 
 /// The journal's file.
-pub(super) struct Journal {
+pub(crate) struct Journal {
     pub(super) file: Box<dyn DiskFile>,
     path: PathBuf,
     /// The length of the file.

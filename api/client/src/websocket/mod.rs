@@ -23,7 +23,7 @@ use crate::{
     AckMode, AuthMethod, Client, ClientError, ClientEvent, OutgoingMessage, SendReceipt,
     types::{ack_frame, auth_frame},
     websocket::{
-        connection::{self, Connection},
+        connection::Connection,
         reconnect::Reconnector,
         shared::{PendingSend, Shared},
     },

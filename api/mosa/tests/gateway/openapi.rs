@@ -171,7 +171,7 @@ fn reference_documents_every_frame_and_close_code() {
     let frames: Vec<&str> = frames.chain(["accepted", "auth_error", "error", "message"]).collect();
     assert!(frames.len() > 9, "{frames:?}");
     frames.iter().for_each(|frame| assert_documented(&format!("{{\"type\":\"{frame}\"")));
-    let codes = include_str!("../../../websocket/src/codec/close.rs").split(" => ");
+    let codes = include_str!("../../../websocket/src/codec/close_code.rs").split(" => ");
     let codes = codes.filter_map(|rest| rest.split_once(',')?.0.parse().ok());
     let codes: Vec<u16> = codes.collect();
     assert!(codes.len() > 9, "{codes:?}");

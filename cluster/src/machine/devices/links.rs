@@ -8,7 +8,7 @@ use bytes::Bytes;
 use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
-use super;
+use crate::machine::devices;
 use crate::{
     machine::{
         Effect, Enqueue, MessageOrigin, Outcome, RoutedMessage, SendOrder, ShardStateMachine,

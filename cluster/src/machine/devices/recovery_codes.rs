@@ -5,7 +5,7 @@ use heliograph_cluster_api::SetCodeError;
 use heliograph_storage::{self as storage, RowsWrite};
 use serde::{Deserialize, Serialize};
 
-use super;
+use crate::machine::devices;
 use crate::{
     machine::{
         Outcome, Register, ShardConfig,

@@ -142,7 +142,7 @@ impl std::fmt::Debug for ApiKeyRow {
 
 /// A mailbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-pub(super) struct MailboxRow {
+pub(crate) struct MailboxRow {
     /// By priority level.
     pub(super) queues: [QueueRow; PRIORITY_COUNT],
     /// Bytes of the pending messages' rows and blobs.

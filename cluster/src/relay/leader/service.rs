@@ -33,9 +33,9 @@ use crate::{
         registry::MailboxRegistry,
     },
     model::{MailboxKey, ShardId, Slot},
-    node::watch,
     relay::wire::{self, KeyRecord, LeaderError, RelayNotice, RelayRequest, RelayResponse},
     rpc::peer_client::PeerClient,
+    watch,
 };
 
 /// The longest a leader lets a read wait: the asking node asks again, perhaps another leader.

@@ -26,8 +26,9 @@ use super::{
 use crate::{
     LeaderTable, Topology, metrics,
     model::{MailboxKey, ShardId},
-    node::{context::Context, watch},
+    node::context::Context,
     rpc::peer_client::PeerClient,
+    watch,
 };
 use plan::{RouteFailure, RoutePlan, RouteStep};
 

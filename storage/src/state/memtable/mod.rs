@@ -92,7 +92,7 @@ impl MemtableEntry {
 
 /// Changed rows, and what they take.
 #[derive(Debug, Default)]
-pub(super) struct Memtable {
+pub(crate) struct Memtable {
     changes: BTreeMap<RowKey, MemtableEntry>,
     bytes: usize,
     may_have_tombstones: bool,
