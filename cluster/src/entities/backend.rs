@@ -1,4 +1,5 @@
-//! [`heliograph_cluster_api::entities`] over the cluster: asks the leader of the entity's shard, as for mailboxes.
+//! Implements [`heliograph_cluster_api::entities`] by sending each request to the leader of the
+//! entity's shard.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,18 +29,19 @@ use crate::{
     },
 };
 
-/// See the module.
+/// The [`EntityBackend`] that forwards entity reads, changes and watches to shard leaders.
 pub(crate) struct ClusterEntityBackend {
     pub(crate) router: Arc<ShardRouter>,
     pub(crate) env: Env,
     pub(crate) watches: Arc<WatchClient>,
 }
 
-/// How long a request waits for that: a moment, in a cluster that has just formed.
+/// Maximum time that a request waits for the `Entities` feature. A new cluster needs a moment to
+/// enable the feature.
 const FEATURE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ClusterEntityBackend {
-    /// Waits for [`Self::topology`].
+    /// Waits until the `Entities` feature is enabled, then returns the topology.
     async fn wait_for_topology(&self, deadline: Instant) -> Result<Arc<Topology>, EntityError> {
         if let Ok(topology) = self.topology() {
             return Ok(topology);
@@ -50,7 +52,8 @@ impl ClusterEntityBackend {
         timeout_at(wait_deadline, ready).await.ok().flatten().ok_or(EntityError::Unavailable)
     }
 
-    /// Entities wait until every node of the cluster reads what the log says of them.
+    /// Returns the topology, or `Unavailable` until every node can read entity commands from the
+    /// Raft log.
     fn topology(&self) -> Result<Arc<Topology>, EntityError> {
         let topology = self.router.topology().ok();
         topology
@@ -124,7 +127,7 @@ impl EntityBackend for ClusterEntityBackend {
     }
 
     fn shard_count(&self) -> Result<u16, EntityError> {
-        Ok(u16::try_from(self.topology()?.shards.len()).expect("there are 256 at most"))
+        Ok(u16::try_from(self.topology()?.shards.len()).expect("a cluster has at most 256 shards"))
     }
 
     fn features(&self) -> u64 {
@@ -146,7 +149,7 @@ impl EntityBackend for ClusterEntityBackend {
     }
 }
 
-/// How [`metrics::ENTITY_CHANGES_TOTAL`] counts it.
+/// Returns the `outcome` label of [`metrics::ENTITY_CHANGES_TOTAL`] for a result.
 fn outcome_label(result: &Result<CommitOutcome, EntityError>) -> &'static str {
     match result {
         Ok(CommitOutcome::Applied) => "done",

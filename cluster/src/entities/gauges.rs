@@ -1,4 +1,4 @@
-//! Measures what waits for the entities of the shards led here, and for a person.
+//! Gauges for the entity message queues and dead letters of the shards that this node leads.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,15 +10,15 @@ use crate::{
     node::context::Context,
 };
 
-/// How often: a row of each shard is read.
+/// Interval between gauge updates. Each update reads one row per shard.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Measures until dropped.
+/// Updates the entity gauges periodically until the future is dropped.
 pub(crate) async fn report_gauges(context: Arc<Context>) {
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
         let led_shards = context.shards.all().into_iter().filter(|shard| shard.fence().is_some());
-        // Whoever cannot read its rows is told of elsewhere.
+        // Ignore read errors here, because storage failures are reported elsewhere.
         let counts = led_shards.filter_map(|shard| shard.read(|rows| queries::counts(rows)).ok());
         let EntityCounts {
             inbox_len,

@@ -1,4 +1,4 @@
-//! What a leader answers about the entities of its shards.
+//! Serves entity reads, changes and watches on a shard's leader.
 
 use std::{pin::pin, time::Duration};
 
@@ -17,31 +17,37 @@ use crate::{
     },
 };
 
-/// What a shard has room for.
+/// Per-shard limits on entity bookkeeping rows.
 #[derive(Clone, Copy)]
 struct EntityLimits {
-    /// Things done once that it remembers; more changes are refused until a day has passed over the oldest.
+    /// Maximum number of stored idempotency keys. At the limit, changes that need a new key are
+    /// rejected until the oldest keys expire after 24 hours.
     max_idempotency_keys: u64,
-    /// Messages that may wait for its entities before it takes in no more from others.
+    /// Maximum number of inbox messages. At the limit, the shard rejects messages from other
+    /// shards.
     max_inbox_messages: u64,
-    /// Messages that may wait to be sent to another shard before changes that would send it more are refused;
-    /// also what waits here then refuses them. What a domain does about a message is never refused: two shards
-    /// would wait for each other.
+    /// Maximum number of outbox messages per destination shard. At the limit, changes that send
+    /// more messages are rejected. The same limit applies to the local inbox.
+    ///
+    /// Changes made by message handlers are exempt, because two shards could otherwise deadlock.
     max_outbox_messages: u64,
 }
 
-/// 5 million things: 58 changes a second all day, and a GB of rows. 100,000 messages: some minutes of work for their
-/// domains.
+/// The entity limits of every shard.
+///
+/// 5 million idempotency keys allow 58 changes per second for 24 hours and take about 1 GB. Message
+/// handlers need a few minutes to process 100,000 inbox messages.
 const LIMITS: EntityLimits = EntityLimits {
     max_idempotency_keys: 5_000_000,
     max_inbox_messages: 100_000,
     max_outbox_messages: 20_000,
 };
-/// How long a node that watches entities waits for a change before it is answered that there was none.
+/// Maximum time that the leader holds a watch request open before it returns an empty list of
+/// changes.
 pub(super) const WATCH_POLL_TIMEOUT: Duration = Duration::from_secs(7);
 
 impl ShardService {
-    /// Reads rows of an entity, once it is the turn of whoever asks for one.
+    /// Reads an entity's rows. If `lock_for` is set, first waits for the entity's write lock.
     pub(crate) async fn read_entity(
         &self,
         entity: &EntityAddress,
@@ -53,7 +59,7 @@ impl ShardService {
         if let Some(cause) = lock_for {
             self.acquire_write_lock(entity, cause, deadline).await?;
         }
-        // It may have waited for long.
+        // Check leadership again, because it may have changed while waiting for the lock.
         let (shard, _) = self.require_slot_leader(entity.slot)?;
         let (now_ms, offsets) = (shard.now_ms(), shard.calendar().offsets());
         let view = shard.read(|rows| queries::view(rows, entity, ranges, now_ms));
@@ -75,7 +81,7 @@ impl ShardService {
         }
     }
 
-    /// Has something done to the entities of a shard.
+    /// Proposes an entity command to a shard, unless the shard's entity limits are reached.
     pub(crate) async fn change_entities(
         &self,
         shard: ShardId,
@@ -90,7 +96,8 @@ impl ShardService {
             EntityCommand::Change(change) => Some((change.entity.clone(), change.cause)),
             _ => None,
         };
-        // It may have read without one. Else a stream of such would keep whoever reads twice from ever being done.
+        // An `Ensure` change may have been prepared without the write lock. Acquire the lock now,
+        // or a stream of such changes could starve a writer that needs two reads.
         if let Some((entity, cause @ ChangeCause::Ensure(_))) = &lock_for {
             self.acquire_write_lock(entity, *cause, deadline).await?;
         }
@@ -101,7 +108,8 @@ impl ShardService {
         Ok(RelayResponse::Done(outcome))
     }
 
-    /// Tells a node of changes of the entities that it watches, once there are some.
+    /// Updates a node's watched entities and returns those that changed. A long poll waits for the
+    /// first change.
     pub(crate) async fn watch_entities(
         &self,
         from: NodeId,
@@ -116,7 +124,8 @@ impl ShardService {
         let mut long_poll = request.long_poll;
         let mut poll_timeout = pin!(tokio::time::sleep(WATCH_POLL_TIMEOUT));
         loop {
-            // Counts from here on, so that no change slips between the look and the wait.
+            // Register for notification before checking, so that no change is missed between the
+            // check and the wait.
             let mut notified = pin!(notify.notified());
             notified.as_mut().enable();
             match registry.unacked(from, shard, request.lease) {
@@ -127,14 +136,15 @@ impl ShardService {
                 Some(_) => {}
             }
             tokio::select! {
-                biased; // a change first
+                biased; // Prefer a change over the timeout.
                 () = notified => {}
                 () = &mut poll_timeout => long_poll = false,
             }
         }
     }
 
-    /// The same for the courier of this node, which leads the shard.
+    /// Proposes an entity command for this node's outbox dispatcher, without checking the entity
+    /// limits.
     pub(super) async fn propose_entity_command(
         &self,
         shard: &ShardHandle,
@@ -145,8 +155,10 @@ impl ShardService {
     }
 }
 
-/// Whether the shard's rows have room for what comes of a command. What was done before needs none: whoever lost the
-/// answer gets it again.
+/// Returns `true` if the shard's entity limits allow the command.
+///
+/// A retry of an applied change is always allowed, so that a caller that lost the response can get
+/// it again.
 fn has_capacity(
     rows: &dyn RowsRead,
     command: &EntityCommand,
@@ -222,6 +234,6 @@ mod tests {
             .unwrap()
         };
         assert!(has_capacity(2, 2) && !has_capacity(2, 1));
-        assert!(has_capacity(1, 1), "it was done before");
+        assert!(has_capacity(1, 1), "a retry of an applied change should be admitted");
     }
 }

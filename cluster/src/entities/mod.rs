@@ -1,5 +1,7 @@
-//! Between [`heliograph_cluster_api::entities`] and the shards: the way to an entity's leader, what the leader answers, and
-//! the courier that brings messages of entities where they belong.
+//! Implements [`heliograph_cluster_api::entities`] on top of the shards.
+//!
+//! This module routes entity reads and changes to shard leaders, serves them on the leader, reports
+//! changes to watchers, and dispatches messages between entities.
 
 mod backend;
 mod gauges;
@@ -16,7 +18,8 @@ pub(super) use gauges::report_gauges;
 pub(super) use outbox_dispatcher::OutboxDispatcher;
 pub(super) use watch_client::WatchClient;
 
-/// What a leader keeps for entities beside their rows. Nothing is lost with it.
+/// A leader's in-memory state for entities. The state is not replicated, and losing it loses no
+/// data.
 #[derive(Debug, Default)]
 pub(super) struct EntityLeaderState {
     write_queue: write_queue::WriteQueue,

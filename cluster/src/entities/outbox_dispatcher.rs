@@ -1,6 +1,8 @@
-//! The courier of a node: for each shard that it leads it sends messages of entities to other shards, and
-//! has those that arrived received by their domains. Everything that it knows is in rows; whoever leads next
-//! goes on where it was.
+//! Dispatches entity messages for the shards that this node leads.
+//!
+//! The dispatcher sends outbox messages to other shards and passes inbox messages to their
+//! handlers. All progress is stored in replicated rows, so a new leader continues where the
+//! previous leader stopped.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -30,23 +32,26 @@ use crate::{
     },
 };
 
-/// Messages sent in one go.
+/// Maximum number of messages in one batch to another shard.
 const MAX_BATCH_MESSAGES: usize = 256;
-/// Bytes sent in one go, about: a quarter of a log entry.
+/// Approximate maximum size of one message batch: 25% of a Raft entry's size limit.
 const MAX_BATCH_BYTES: usize = 256 * 1024;
-/// How long one step may take; then it is tried again.
+/// Timeout for one dispatch step. A step that times out is retried.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same where a content has to be written first: as long as connections wait for one.
+/// Timeout for copying a message's blob to another shard. Equal to the time that a connection waits
+/// for a blob.
 const BLOB_COPY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Messages that one entity receives before others have their turn.
+/// Maximum number of messages that one entity handles in a row, so that other entities are not
+/// starved.
 const MAX_MESSAGES_PER_JOB: usize = 32;
-/// How often a message is tried before it is set aside. Six times take three seconds.
+/// Number of delivery attempts before a message is dead-lettered. With backoff, 6 attempts take 3
+/// s.
 const MAX_ATTEMPTS: u32 = 6;
-/// Messages of a shard that may be set aside: more than a person looks through. Further ones stay, and hold
-/// up their entities.
+/// Maximum number of dead letters per shard, which is more than an operator can review. At the
+/// limit, a failing message stays in the inbox and blocks its entity.
 const MAX_DEAD_LETTERS: u64 = 10_000;
 
-/// Wakes the courier.
+/// Wakes the outbox dispatcher and records which shards to scan.
 #[derive(Debug, Default)]
 pub(crate) struct DispatchSignal {
     shards: Mutex<BTreeSet<ShardId>>,
@@ -54,14 +59,14 @@ pub(crate) struct DispatchSignal {
 }
 
 impl DispatchSignal {
-    /// There may be something to do for a shard.
+    /// Schedules a scan of the shard for pending entity messages.
     pub(crate) fn wake(&self, shard: ShardId) {
         self.shards.lock().insert(shard);
         self.notify.notify_one();
     }
 }
 
-/// See the module.
+/// Background task that sends entity messages between shards and runs their handlers.
 pub(crate) struct OutboxDispatcher {
     pub(crate) service: Arc<ShardService>,
     pub(crate) router: Arc<ShardRouter>,
@@ -71,7 +76,7 @@ pub(crate) struct OutboxDispatcher {
 }
 
 impl OutboxDispatcher {
-    /// Works until dropped.
+    /// Dispatches entity messages until the future is dropped.
     pub(crate) async fn run(self) {
         let mut queue = RetryQueue::default();
         let mut running = FuturesUnordered::new();
@@ -94,7 +99,7 @@ impl OutboxDispatcher {
                 }
             };
             tokio::select! {
-                biased; // what has ended makes room for what comes
+                biased; // Handle finished jobs first, to free capacity for new jobs.
                 Some((job, outcome)) = running.next() => {
                     queue.finish(&job, outcome, Instant::now());
                     signal.wake(job.shard());
@@ -105,7 +110,8 @@ impl OutboxDispatcher {
         }
     }
 
-    /// What there is to do for a shard and is not under way: it is from here on.
+    /// Scans a shard for jobs that can start and marks them as running. Returns each job with its
+    /// failure count.
     fn start_ready_jobs(&self, shard: ShardId, queue: &mut RetryQueue) -> Vec<(DispatchJob, u32)> {
         queue.on_scan_started(shard, Instant::now());
         let handle = match self.service.require_leader(shard) {
@@ -125,7 +131,8 @@ impl OutboxDispatcher {
                 jobs.extend(queue.try_start(DispatchJob::Send(shard, to), now));
                 from = ShardId(to.0 + 1);
             }
-            // On from where the last look ended, then from the start: each entity has its turn.
+            // Continue from the previous scan's cursor, then wrap around, so that no entity is
+            // starved.
             for mut after in [queue.cursor(shard), None] {
                 while queue.has_capacity(shard)
                     && let Some(entity) = queries::next_inbox_entity(rows, after.as_ref())?
@@ -141,7 +148,7 @@ impl OutboxDispatcher {
             Ok::<_, heliograph_storage::Error>(jobs)
         });
         jobs.unwrap_or_else(|error| {
-            tracing::error!(shard = shard.0, %error, "messages of entities cannot be read");
+            tracing::error!(shard = shard.0, %error, "failed to read entity message queues");
             queue.postpone(shard, Instant::now());
             Vec::new()
         })
@@ -156,14 +163,15 @@ impl OutboxDispatcher {
         };
         let outcome = match result {
             Ok(()) => JobOutcome::Done,
-            // Of those that are nobody's fault one is as good as the next.
+            // Cluster unavailability is not the message's fault, so it causes a backoff but does
+            // not count toward dead-lettering.
             Err(JobError::Unavailable) => JobOutcome::Failed(failures.clamp(1, MAX_ATTEMPTS - 1)),
             Err(JobError::Rejected(failures)) => JobOutcome::Failed(failures),
         };
         (job, outcome)
     }
 
-    /// Sends what waits in `from` for `to`.
+    /// Sends the outbox messages of shard `from` that are addressed to shard `to`.
     async fn send_outbox(&self, from: ShardId, to: ShardId) -> Result<(), JobError> {
         loop {
             let (handle, fence) = self.service.require_leader(from)?;
@@ -174,7 +182,8 @@ impl OutboxDispatcher {
             if messages.is_empty() {
                 return Ok(());
             }
-            // Only after the look: what was posted since the hold began must not be told.
+            // Check the backup barrier after reading the batch. Messages queued after the barrier
+            // was raised must not be sent.
             self.check_backup_barrier(fence)?;
             self.copy_blob((from, to), &mut messages).await?;
             let deadline = Instant::now() + STEP_TIMEOUT;
@@ -192,8 +201,13 @@ impl OutboxDispatcher {
                 _ => return Err(JobError::Unavailable),
             };
             if last.is_none_or(|last| last + 1 < first_seq) {
-                // One of the two was restored or recovered: it knows nothing of what the other has forgotten.
-                tracing::error!(from = from.0, to = to.0, "messages between shards are lost");
+                // One of the two shards was restored or recovered. The receiver lacks messages that
+                // the sender has already deleted from its outbox.
+                tracing::error!(
+                    from = from.0,
+                    to = to.0,
+                    "entity messages between shards were lost, starting a new outbox epoch"
+                );
                 let epoch = EntityCommand::StartEpoch;
                 self.service
                     .propose_entity_command(&handle, epoch, Instant::now() + STEP_TIMEOUT)
@@ -203,7 +217,8 @@ impl OutboxDispatcher {
             if last.is_some_and(|last| last < last_sent) {
                 return Err(JobError::Unavailable);
             }
-            // What the other one took in since the hold began must be found here as well.
+            // Do not truncate the outbox during a backup. Messages that the receiver accepted after
+            // the barrier was raised must remain in this shard's snapshot.
             self.check_backup_barrier(fence)?;
             let sent = EntityCommand::TruncateOutbox { to, last_seq: last_sent };
             self.service
@@ -212,8 +227,10 @@ impl OutboxDispatcher {
         }
     }
 
-    /// Has the content of the first message on the replicas of the shard that it is for, if it is too large for a row.
-    /// Whichever has one goes alone, so that what is before it does not wait.
+    /// Copies the first message's blob, if it has one, to the replicas of the destination shard.
+    ///
+    /// Truncates the batch so that a message with a blob is sent alone. Earlier messages then do
+    /// not wait for the copy.
     async fn copy_blob(
         &self,
         shards: (ShardId, ShardId),
@@ -229,14 +246,15 @@ impl OutboxDispatcher {
         let copy = blobs::copy(self.router.context(), shards, &uploaded.blob, deadline);
         copied.message.blob = match Box::pin(copy).await {
             Ok(uploaded) => uploaded.map(Box::new),
-            // The device hears of the message all the same, and nothing behind it waits for space.
+            // The destination is out of space. Send the message without its content, so that the
+            // device still learns of it and later messages are not blocked.
             Err(RelayError::NoSpace) => None,
             Err(_) => return Err(JobError::Unavailable),
         };
         Ok(())
     }
 
-    /// Whether the shard's messages may go on: see [`BackupBarrier`].
+    /// Returns an error while a [`BackupBarrier`] pauses the shard's outbox.
     fn check_backup_barrier(&self, fence: Fence) -> Result<(), JobError> {
         match self.backup_barrier.is_held(fence, Instant::now()) {
             true => Err(JobError::Unavailable),
@@ -244,7 +262,7 @@ impl OutboxDispatcher {
         }
     }
 
-    /// Has an entity's domain receive what waits for it, in order.
+    /// Passes an entity's inbox messages to its handler, in order.
     async fn process_inbox(
         &self,
         shard: ShardId,
@@ -257,7 +275,8 @@ impl OutboxDispatcher {
             let Some((seq, message)) = first.map_err(|_| JobError::Unavailable)? else {
                 return Ok(());
             };
-            // A release that does not know the kind yet leaves it to those that do.
+            // This release may have no handler for the entity kind. Leave the message for a leader
+            // with a newer release.
             let handler = self.handlers.get(entity.id.kind).ok_or(JobError::Unavailable)?;
             let deadline = Instant::now() + STEP_TIMEOUT;
             let result =
@@ -274,7 +293,8 @@ impl OutboxDispatcher {
                     };
                     (reason, error.to_string())
                 }
-                // A row of a newer release, too, is left to those who read it.
+                // Retryable errors include rows written by a newer release. Leave the message for a
+                // leader that can read those rows.
                 Err(ChangeError::Failed(error)) if error.is_retryable() => {
                     return Err(JobError::Unavailable);
                 }
@@ -302,10 +322,15 @@ impl OutboxDispatcher {
         reason: IssueKind,
         mut detail: String,
     ) -> Result<(), JobError> {
-        /// Words for an operator.
+        /// Maximum length of the error text that is stored with a dead letter for the operator.
         const MAX_DETAIL_CHARS: usize = 200;
         let kind = entity.id.kind.0;
-        tracing::error!(shard = shard.id().0, kind, seq, "a message of an entity is set aside");
+        tracing::error!(
+            shard = shard.id().0,
+            kind,
+            seq,
+            "entity message moved to the dead-letter queue"
+        );
         if let Some((end, _)) = detail.char_indices().nth(MAX_DETAIL_CHARS) {
             detail.truncate(end);
         }
@@ -316,11 +341,11 @@ impl OutboxDispatcher {
     }
 }
 
-/// Why an errand did not get on.
+/// The reason that a dispatch job failed.
 enum JobError {
-    /// The cluster could not do it now.
+    /// The cluster is temporarily unable to run the job.
     Unavailable,
-    /// A domain did not take the message, so often by now.
+    /// The handler rejected the message. Contains the number of failed attempts so far.
     Rejected(u32),
 }
 

@@ -1,4 +1,6 @@
-//! What the courier has to do, and what waits until it is tried again. Pure: time comes in.
+//! Tracks the outbox dispatcher's running jobs and their retry backoff.
+//!
+//! This module does no I/O. The caller passes in the current time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,23 +11,24 @@ use tokio::time::Instant;
 
 use crate::{machine::EntityAddress, model::ShardId};
 
-/// Errands of one shard under way. 64: each is mostly waiting for a log entry, which they share.
+/// Maximum number of concurrent jobs per shard. Jobs mostly wait for a Raft commit, and concurrent
+/// jobs share one log entry.
 const MAX_JOBS_PER_SHARD: usize = 64;
-/// The first pause after something failed; doubled each time.
+/// Base delay for retrying a failed job. The delay doubles with each failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-/// The longest pause.
+/// Maximum delay before a failed job is retried.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// When a shard is looked at again that this node leads and may not act for: a majority did not answer it
+/// Delay before rescanning a shard whose leader lease is not valid, because no quorum responded
 /// within the last second.
 const RESCAN_DELAY: Duration = Duration::from_millis(500);
 
-/// Something to be done for a shard that this node leads.
+/// A unit of dispatch work for a shard that this node leads.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DispatchJob {
-    /// Send messages to another shard.
+    /// Sends outbox messages from the first shard to the second.
     Send(ShardId, ShardId),
-    /// Have an entity's domain receive its messages.
+    /// Passes an entity's inbox messages to its handler.
     Receive(ShardId, EntityAddress),
 }
 
@@ -36,46 +39,48 @@ impl DispatchJob {
     }
 }
 
-/// How an errand ended.
+/// The result of a dispatch job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum JobOutcome {
-    /// All is done, or enough for this time.
+    /// The job processed all of its messages or reached the per-job limit.
     Done,
-    /// It could not be done now: its first message has failed so often.
+    /// The job must be retried. Contains the number of times that its first message has failed.
     Failed(u32),
 }
 
-/// See the module.
+/// The running jobs, retry backoffs and scan positions of the outbox dispatcher.
 #[derive(Debug, Default)]
 pub(super) struct RetryQueue {
     running: BTreeSet<DispatchJob>,
-    /// What failed: how often, and until when it rests; `None` once its shard was looked at after that.
+    /// Failure count and retry time of each failed job. The time becomes `None` once the shard is
+    /// scanned after the backoff has expired.
     backoffs: BTreeMap<DispatchJob, (u32, Option<Instant>)>,
-    /// Up to which entity each shard was looked through last.
+    /// The entity at which the last scan of each shard stopped.
     cursor: BTreeMap<ShardId, EntityAddress>,
-    /// Shards that could not be looked at, and when they are.
+    /// Shards that could not be scanned, with the time of the next attempt.
     postponed: BTreeMap<ShardId, Instant>,
 }
 
 impl RetryQueue {
-    /// Whether the shard may have one more under way.
+    /// Returns `true` if the shard can run another job.
     pub(super) fn has_capacity(&self, shard: ShardId) -> bool {
         self.running.iter().filter(|job| job.shard() == shard).count() < MAX_JOBS_PER_SHARD
     }
 
-    /// Up to which entity the shard was looked through.
+    /// Returns the entity at which the last scan of the shard stopped.
     pub(super) fn cursor(&self, shard: ShardId) -> Option<EntityAddress> {
         self.cursor.get(&shard).cloned()
     }
 
-    /// Notes up to which entity the shard was looked through.
+    /// Records the entity at which a scan of the shard stopped.
     pub(super) fn set_cursor(&mut self, shard: ShardId, entity: Option<EntityAddress>) {
         if let Some(entity) = entity {
             self.cursor.insert(shard, entity);
         }
     }
 
-    /// Begins an errand, unless it is under way or rests; answers it with how often it has failed.
+    /// Marks a job as running and returns it with its failure count. Returns `None` if the job is
+    /// already running or in backoff.
     pub(super) fn try_start(
         &mut self,
         job: DispatchJob,
@@ -94,7 +99,7 @@ impl RetryQueue {
         Some((job, failures))
     }
 
-    /// Notes how an errand ended.
+    /// Records a job's outcome, and schedules a retry if the job failed.
     pub(super) fn finish(&mut self, job: &DispatchJob, outcome: JobOutcome, now: Instant) {
         self.running.remove(job);
         if let JobOutcome::Failed(failures) = outcome {
@@ -103,13 +108,15 @@ impl RetryQueue {
         }
     }
 
-    /// Puts off looking at a shard. Nobody else might say that there is something to do.
+    /// Schedules a later scan of the shard, because no other event may wake the dispatcher for it.
     pub(super) fn postpone(&mut self, shard: ShardId, now: Instant) {
         self.postponed.insert(shard, now + RESCAN_DELAY);
     }
 
-    /// A shard is looked at. What has rested asks for that only once: it may have been done by others, or find
-    /// no room.
+    /// Clears the shard's expired retry times at the start of a scan.
+    ///
+    /// An expired backoff must trigger only one scan, because the job may no longer exist or may
+    /// find no capacity.
     pub(super) fn on_scan_started(&mut self, shard: ShardId, now: Instant) {
         self.postponed.remove(&shard);
         for (_, (_, retry_at)) in self.backoffs.iter_mut().filter(|(job, _)| job.shard() == shard) {
@@ -117,18 +124,19 @@ impl RetryQueue {
         }
     }
 
-    /// All that there is to do for a shard was found: what has rested and is not under way now is none of it.
+    /// Removes the shard's expired backoffs after a full scan. A job that the scan did not restart
+    /// has no work left.
     pub(super) fn on_scan_completed(&mut self, shard: ShardId) {
         self.backoffs.retain(|job, (_, retry_at)| job.shard() != shard || retry_at.is_some());
     }
 
-    /// Forgets what rests for a shard that this node does not lead any more.
+    /// Removes the backoffs and the scan cursor of a shard that this node no longer leads.
     pub(super) fn remove_shard(&mut self, shard: ShardId) {
         self.backoffs.retain(|job, _| job.shard() != shard);
         self.cursor.remove(&shard);
     }
 
-    /// When the next errand has rested or the next shard is to be looked at, and which shard that is.
+    /// Returns the time and shard of the earliest scheduled retry or postponed scan.
     pub(super) fn next_retry(&self) -> Option<(Instant, ShardId)> {
         let backoffs = self.backoffs.iter();
         let backoffs =
@@ -159,14 +167,18 @@ mod tests {
         queue.finish(&job, JobOutcome::Failed(3), now);
         queue.on_scan_started(ShardId(1), now);
         queue.on_scan_completed(ShardId(1));
-        let (retry_at, _) = queue.next_retry().expect("it still rests");
+        let (retry_at, _) = queue.next_retry().expect("the job should still be in backoff");
         queue.on_scan_started(ShardId(1), retry_at);
         assert_eq!(queue.next_retry(), None);
         assert_eq!(queue.try_start(job.clone(), retry_at), Some((job.clone(), 3)));
         queue.finish(&job, JobOutcome::Failed(4), now);
         queue.on_scan_started(ShardId(1), retry_at + MAX_BACKOFF);
         queue.on_scan_completed(ShardId(1));
-        assert_eq!(queue.try_start(job.clone(), retry_at), Some((job, 0)), "it was done");
+        assert_eq!(
+            queue.try_start(job.clone(), retry_at),
+            Some((job, 0)),
+            "a full scan should clear the failure count"
+        );
     }
 
     #[test]
@@ -179,9 +191,9 @@ mod tests {
         };
         for failures in 0..9 {
             assert_eq!(try_start(&mut queue, now), Some(failures));
-            assert_eq!(try_start(&mut queue, now), None, "it is under way");
+            assert_eq!(try_start(&mut queue, now), None, "a running job should not start again");
             queue.finish(&job, JobOutcome::Failed(failures + 1), now);
-            assert_eq!(try_start(&mut queue, now), None, "it rests");
+            assert_eq!(try_start(&mut queue, now), None, "a job in backoff should not start");
             let (retry_at, shard) = queue.next_retry().unwrap();
             assert_eq!(shard, ShardId(1));
             backoffs.push((retry_at - now).as_millis());

@@ -1,4 +1,5 @@
-//! From what a domain wants to a command: who is meant becomes where they live.
+//! Converts entity proposals to shard commands by resolving entity ids and recipients to slots and
+//! shards.
 
 use heliograph_cluster_api::{
     NewMessage,
@@ -14,7 +15,7 @@ use crate::{
     relay::router::outbound::build_enqueue,
 };
 
-/// Where an entity lives.
+/// Returns the entity's address, which includes its slot.
 pub(super) fn locate(entity: &EntityId, topology: &Topology) -> EntityAddress {
     let slot = match index::shard(entity) {
         Some(shard) => topology.first_slot(ShardId(shard)),
@@ -23,7 +24,8 @@ pub(super) fn locate(entity: &EntityId, topology: &Topology) -> EntityAddress {
     EntityAddress { slot, id: entity.clone() }
 }
 
-/// The command for a proposal, and the shard that it is for.
+/// Converts a proposal to an entity change, and returns the change with the shard that must apply
+/// it.
 pub(super) fn route_proposal(
     entity: &EntityId,
     proposal: EntityProposal,

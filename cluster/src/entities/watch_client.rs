@@ -1,5 +1,7 @@
-//! The entities that somebody on this node watches: for each shard one task, which is told of changes by the
-//! shard's leader ([`super::watch_registry`]).
+//! Client side of entity watches.
+//!
+//! One task per shard long-polls the shard's leader for changes and wakes this node's watchers. The
+//! leader side is in [`super::watch_registry`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,32 +30,35 @@ use crate::{
     },
 };
 
-/// Watches of a node; one more is refused. Twice the connections that a node is sized for, and 50 MB.
+/// Maximum number of watches per node: twice the connections that a node is sized for. They take
+/// about 50 MB.
 const MAX_WATCHES: usize = 100_000;
-/// Entities named in one request: 600 KiB at most.
+/// Maximum number of entities added or removed in one watch request (at most 600 KiB).
 const MAX_ENTITIES_PER_REQUEST: usize = 4096;
-/// How long a leader may take to answer, who answers within [`super::leader::WATCH_POLL_TIMEOUT`].
+/// Timeout for a watch request. Must be longer than the leader's
+/// [`super::leader::WATCH_POLL_TIMEOUT`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Before a leader is asked again that could not answer at once.
+/// Delay before a failed watch request is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// What tells one watch of a change. Small: each gateway of radios has one.
+/// Wakes one watch when its entity changes. Kept small because every Meshtastic gateway has a
+/// watch.
 #[derive(Debug)]
 struct ChangeSignal {
     has_changed: AtomicBool,
     waker: AtomicWaker,
 }
 
-/// What is watched of one shard.
+/// This node's entity watches on one shard.
 #[derive(Debug, Default)]
 struct ShardWatches {
-    /// By entity, and by the number of the watch.
+    /// Change signals, keyed by entity and watch id.
     watched: BTreeMap<(EntityAddress, u64), Arc<ChangeSignal>>,
-    /// Of these the leader does not know yet.
+    /// Watched entities that are not yet registered with the leader.
     added: BTreeSet<EntityAddress>,
-    /// These it may forget.
+    /// Entities that are no longer watched and must be unregistered from the leader.
     removed: BTreeSet<EntityAddress>,
-    /// Wakes the shard's task: there are such.
+    /// Wakes the shard's watch task when `added` or `removed` gains an entry.
     notify: Arc<Notify>,
 }
 
@@ -66,13 +71,13 @@ impl ShardWatches {
 
 #[derive(Debug, Default)]
 struct WatchState {
-    /// Counts all watches that there ever were.
+    /// The most recently assigned watch id.
     last_id: u64,
     shards: BTreeMap<ShardId, ShardWatches>,
     count: usize,
 }
 
-/// See the module.
+/// Manages this node's entity watches, with one polling task per shard.
 pub(crate) struct WatchClient {
     router: Arc<ShardRouter>,
     sessions: Arc<SessionManager>,
@@ -84,7 +89,7 @@ impl WatchClient {
         Arc::new(Self { router, sessions, state: Mutex::default() })
     }
 
-    /// Watches an entity until the answer is dropped.
+    /// Watches an entity until the returned [`EntityWatch`] is dropped.
     pub(super) fn watch(
         self: &Arc<Self>,
         shard: ShardId,
@@ -105,7 +110,8 @@ impl WatchClient {
             shard_watches.added.insert(entity.clone());
             shard_watches.notify.notify_one();
         }
-        // Others have watched it for a while: what it is now counts as news.
+        // If the entity is already registered with the leader, signal immediately so that the new
+        // watcher reads the current state.
         let has_changed = AtomicBool::new(!shard_watches.added.contains(&entity));
         let signal = Arc::new(ChangeSignal { has_changed, waker: AtomicWaker::new() });
         shard_watches.watched.insert((entity.clone(), id), Arc::clone(&signal));
@@ -118,7 +124,7 @@ impl WatchClient {
         ))
     }
 
-    /// Has the shard's leader tell of changes, until nothing of the shard is watched any more.
+    /// Polls the shard's leader for changes until no entity in the shard is watched.
     async fn run_shard_watch(self: Arc<Self>, shard: ShardId) {
         let (mut lease, mut is_first, mut acked_seq) = (self.router.random(), true, 0);
         loop {
@@ -130,9 +136,10 @@ impl WatchClient {
             let deadline = Instant::now() + REQUEST_TIMEOUT;
             let call = self.router.call_shard(shard, RequestClass::Internal, &request, deadline);
             let response = tokio::select! {
-                biased; // what was told is taken first
+                biased; // Prefer a response that has already arrived.
                 response = call => response.map(|routed| routed.response),
-                // Whoever only waits is asked anew; who was told something answers at once.
+                // Restart a long poll when the set of watched entities changes. Other requests
+                // return immediately and need no interruption.
                 () = notify.notified(), if long_poll => continue,
             };
             let RelayRequest::Watch { request: watch_request, .. } = request else { return };
@@ -142,7 +149,8 @@ impl WatchClient {
                     self.notify_watchers(shard, &watch_request, &changes);
                 }
                 response => {
-                    // Another leader, or one that forgot us.
+                    // The leader changed or dropped the watch lease. Register all entities again
+                    // under a new lease.
                     (lease, is_first, acked_seq) = (self.router.random(), true, 0);
                     self.reset_shard(shard);
                     if response != Ok(RelayResponse::UnknownLease) {
@@ -153,7 +161,8 @@ impl WatchClient {
         }
     }
 
-    /// What the leader is to be told next; `None` where nothing is watched any more.
+    /// Returns the entities to add and remove in the next watch request, or `None` if the shard has
+    /// no watches left.
     fn next_request(
         &self,
         shard: ShardId,
@@ -161,7 +170,7 @@ impl WatchClient {
         let mut state = self.state.lock();
         let shard_watches = state.shards.get_mut(&shard)?;
         if shard_watches.watched.is_empty() {
-            // The leader's board lapses.
+            // No request is needed: the watch lease expires on the leader.
             state.shards.remove(&shard);
             return None;
         }
@@ -192,7 +201,7 @@ impl WatchClient {
         }
     }
 
-    /// The next leader has to be told everything.
+    /// Marks all watched entities of the shard for registration with the next leader.
     fn reset_shard(&self, shard: ShardId) {
         let mut state = self.state.lock();
         let Some(shard_watches) = state.shards.get_mut(&shard) else { return };
@@ -202,7 +211,7 @@ impl WatchClient {
     }
 }
 
-/// One watch.
+/// A stream that yields an item when the watched entity changes.
 struct WatchStream {
     client: Arc<WatchClient>,
     shard: ShardId,
@@ -215,7 +224,8 @@ impl Stream for WatchStream {
     type Item = ();
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<()>> {
-        // First, so that no change slips between the look and the wait.
+        // Register the waker before checking, so that no change is missed between the check and the
+        // wait.
         self.signal.waker.register(cx.waker());
         let has_changed = self.signal.has_changed.swap(false, Ordering::AcqRel);
         if has_changed { Poll::Ready(Some(())) } else { Poll::Pending }

@@ -1,6 +1,10 @@
-//! What nodes watch of the entities led here. A node has one board a shard, under a lease that it prolongs
-//! by asking on; it is told of each change until it says that it heard of it, so that no answer that is lost
-//! matters. Nothing of this is in Raft: who finds no board begins anew and takes it that all has changed.
+//! Leader side of entity watches.
+//!
+//! The leader keeps one watcher per node and shard, under a lease that each poll renews. A change
+//! is reported until the node acknowledges it, so a lost response is harmless.
+//!
+//! Watchers are not replicated. If a node's watcher is missing, the node registers again and treats
+//! all of its entities as changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,22 +23,23 @@ use crate::{
     relay::wire::{EntityChanges, WatchRequest},
 };
 
-/// Changes told in one answer: 600 KiB at most.
+/// Maximum number of changed entities in one watch response (at most 600 KiB).
 const MAX_CHANGES_PER_RESPONSE: usize = 4096;
-/// A board lapses when its node has not asked for so long: three times as long as an answer may take.
+/// A watcher expires if its node does not poll for this long: 3 times the watch request timeout.
 const WATCH_LEASE_TTL: Duration = Duration::from_secs(30);
 
-/// What one node watches of one shard.
+/// The entities that one node watches on one shard.
 #[derive(Debug)]
 struct Watcher {
     lease: u64,
     term: u64,
     renewed_at: Instant,
-    /// Counts changes.
+    /// Sequence number of the most recent change.
     last_seq: u64,
-    /// What is watched, and the number of its last change; 0 where the node has heard of that.
+    /// Watched entities, each with the sequence number of its unacknowledged change, or 0 if there
+    /// is none.
     watched: BTreeMap<EntityAddress, u64>,
-    /// Changes that the node has not heard of.
+    /// Changes that the node has not acknowledged, keyed by sequence number.
     unacked: BTreeMap<u64, EntityAddress>,
     notify: Arc<Notify>,
 }
@@ -42,17 +47,18 @@ struct Watcher {
 #[derive(Debug, Default)]
 struct Watchers {
     watchers: BTreeMap<(ShardId, NodeId), Watcher>,
-    /// Whom a change of an entity is to be told.
+    /// Index from each watched entity to the nodes that watch it.
     by_entity: BTreeSet<(EntityAddress, ShardId, NodeId)>,
 }
 
-/// See the module.
+/// Records which nodes watch the entities of the shards that this node leads.
 #[derive(Debug, Default)]
 pub(crate) struct WatchRegistry(Mutex<Watchers>);
 
 impl WatchRegistry {
-    /// Takes what a node says; answers by what it is woken when there is something to tell. `None` where it
-    /// has no board here under this lease, and begins none.
+    /// Applies a node's watch request and returns the `Notify` that signals new changes.
+    ///
+    /// Returns `None` if the lease is unknown and the request is not the first under that lease.
     pub(super) fn update(
         &self,
         node: NodeId,
@@ -101,7 +107,8 @@ impl WatchRegistry {
         Some(Arc::clone(&watcher.notify))
     }
 
-    /// What there is to tell a node; `None` where it has no board any more.
+    /// Returns the changes that a node has not acknowledged, or `None` if its watcher no longer
+    /// exists.
     pub(super) fn unacked(
         &self,
         node: NodeId,
@@ -119,7 +126,7 @@ impl WatchRegistry {
         })
     }
 
-    /// An entity has changed.
+    /// Records a change to an entity and wakes the long polls that watch the entity.
     pub(crate) fn on_entity_changed(&self, entity: &EntityAddress) {
         let mut watchers = self.0.lock();
         let Watchers { watchers, by_entity } = &mut *watchers;
@@ -138,7 +145,7 @@ impl WatchRegistry {
         }
     }
 
-    /// Ends the boards of a shard that stand under another licence than `fence`.
+    /// Removes a shard's watchers, except those created in the term of `fence`.
     pub(crate) fn remove_shard(&self, shard: ShardId, fence: Option<Fence>) {
         let term = fence.map(|fence| fence.term);
         self.0.lock().remove_where(|(watcher_shard, _), watcher| {
@@ -146,7 +153,7 @@ impl WatchRegistry {
         });
     }
 
-    /// Ends the boards that lapsed.
+    /// Removes watchers whose lease has expired.
     pub(crate) fn remove_expired(&self, now: Instant) {
         self.0.lock().remove_where(|_, watcher| {
             now.saturating_duration_since(watcher.renewed_at) > WATCH_LEASE_TTL
@@ -166,7 +173,7 @@ impl Watchers {
         for entity in watcher.watched.into_keys() {
             self.by_entity.remove(&(entity, key.0, key.1));
         }
-        // Who waits learns that it is over.
+        // Wake pending long polls so that they detect the removal.
         watcher.notify.notify_waiters();
     }
 }
@@ -191,7 +198,7 @@ mod tests {
         WatchRequest { lease: 7, is_first, acked_seq, added, removed, long_poll: false }
     }
 
-    /// Up to which change, and of what.
+    /// Returns the last sequence number and the keys of the unacknowledged changes.
     fn unacked(registry: &WatchRegistry) -> Option<(u64, Vec<String>)> {
         let changes = registry.unacked(NODE, FENCE.shard, 7)?;
         let keys = changes.entities.iter().map(|entity| entity.id.key.as_str().to_owned());
@@ -209,7 +216,11 @@ mod tests {
         }
         let expected = Some((3, vec!["b".to_owned(), "a".into()]));
         assert_eq!(unacked(&registry), expected);
-        assert_eq!(unacked(&registry), expected, "the answer may have been lost");
+        assert_eq!(
+            unacked(&registry),
+            expected,
+            "changes should be reported again until acknowledged"
+        );
         registry.update(NODE, FENCE, &request(false, 2, &[], &[]), now).unwrap();
         assert_eq!(unacked(&registry), Some((3, vec!["a".into()])));
         registry.update(NODE, FENCE, &request(false, 3, &[], &["a"]), now).unwrap();

@@ -1,5 +1,7 @@
-//! Who may change an entity next, at its leader. The version decides whether a change is done; turns only
-//! spare those who would be too late the work, and let each come to it, first come, first served.
+//! Per-entity FIFO write locks on the shard's leader.
+//!
+//! The locks are advisory: the entity's version check decides whether a change is applied. They
+//! avoid wasted work on conflicting changes and prevent starvation.
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
@@ -12,15 +14,15 @@ use tokio::{sync::oneshot, time::Instant};
 
 use crate::machine::EntityAddress;
 
-/// How long a turn lasts at most: a change takes some milliseconds, and who died must not hold up those
-/// behind.
+/// Maximum time that a write lock is held. A change takes a few milliseconds, and a crashed holder
+/// must not block other writers.
 const LOCK_TTL: Duration = Duration::from_millis(100);
-/// Those who may wait for one entity: they are served within seconds.
+/// Maximum number of writers that wait for one entity. A full queue drains within seconds.
 const MAX_WAITERS: usize = 256;
-/// Entities whose last turn may lie about until somebody looks: 1 MB.
+/// Number of lock entries (about 1 MB) at which expired locks without waiters are removed.
 const MAX_IDLE_LOCKS: usize = 8192;
 
-/// The turns of one entity.
+/// The write lock of one entity and its queue of waiters.
 #[derive(Debug)]
 struct EntityLock {
     holder: ChangeCause,
@@ -37,7 +39,7 @@ impl EntityLock {
         self.acquired_at + LOCK_TTL
     }
 
-    /// Gives the turn to the next one who still waits; `false` where nobody does.
+    /// Passes the lock to the next waiter that has not given up. Returns `false` if there is none.
     fn grant_next(&mut self) -> bool {
         while let Some((next, granted)) = self.waiters.pop_front() {
             if granted.send(()).is_ok() {
@@ -49,25 +51,26 @@ impl EntityLock {
     }
 }
 
-/// See the module.
+/// Advisory write locks that serve the writers of each entity in FIFO order.
 #[derive(Debug, Default)]
 pub(crate) struct WriteQueue(Mutex<BTreeMap<EntityAddress, EntityLock>>);
 
 impl WriteQueue {
-    /// Waits for the turn of `cause`; `false` where too many do.
+    /// Waits until `cause` holds the entity's lock. Returns `false` if the queue of waiters is
+    /// full.
     pub(super) async fn acquire(&self, entity: &EntityAddress, cause: ChangeCause) -> bool {
         let Some(mut granted) = self.acquire_or_enqueue(entity, cause) else { return true };
         loop {
             let Some(expires_at) = self.check_expiry(entity) else { return true };
             tokio::select! {
-                biased; // a turn that is there counts
+                biased; // Prefer a granted lock over the expiry timer.
                 granted = &mut granted => return granted.is_ok(),
                 () = tokio::time::sleep_until(expires_at) => {}
             }
         }
     }
 
-    /// Ends the turn of `cause`, if it has it.
+    /// Releases the entity's lock if `cause` holds it.
     pub(super) fn release(&self, entity: &EntityAddress, cause: ChangeCause) {
         let mut locks = self.0.lock();
         if let Some(lock) = locks.get_mut(entity)
@@ -78,7 +81,8 @@ impl WriteQueue {
         }
     }
 
-    /// Takes the turn at once, for `None`, or a place in the queue.
+    /// Acquires the lock and returns `None` if the lock is available. Otherwise joins the queue and
+    /// returns a receiver for the grant.
     fn acquire_or_enqueue(
         &self,
         entity: &EntityAddress,
@@ -104,11 +108,12 @@ impl WriteQueue {
         if lock.waiters.len() < MAX_WAITERS {
             lock.waiters.push_back((cause, grant));
         }
-        // Where there is no room `grant` ends here, and tells so.
+        // If the queue is full, `grant` is dropped here and the receiver gets an error.
         Some(granted)
     }
 
-    /// Passes on a turn that has lapsed; answers when the present one will.
+    /// Passes an expired lock to the next waiter. Returns when the current hold expires, or `None`
+    /// if the lock is free.
     fn check_expiry(&self, entity: &EntityAddress) -> Option<Instant> {
         let mut locks = self.0.lock();
         let lock = locks.get_mut(entity)?;
@@ -164,10 +169,13 @@ mod tests {
         let queue = WriteQueue::default();
         let started = Instant::now();
         assert!(queue.acquire(&entity(), ChangeCause::Message(0)).await);
-        assert!(queue.acquire(&entity(), ChangeCause::Message(0)).await, "it has the turn already");
+        assert!(
+            queue.acquire(&entity(), ChangeCause::Message(0)).await,
+            "the holder should reacquire its own lock"
+        );
         assert!(queue.acquire(&entity(), ChangeCause::Message(1)).await);
         assert!(started.elapsed() >= LOCK_TTL && started.elapsed() < LOCK_TTL * 2);
-        // Whoever comes late ends nobody else's turn.
+        // A late release by the previous holder must not release the current holder's lock.
         queue.release(&entity(), ChangeCause::Message(0));
         assert_eq!(queue.0.lock().len(), 1);
     }
@@ -179,7 +187,7 @@ mod tests {
         let receivers = (1..=MAX_WAITERS as u64).map(|number| {
             queue
                 .acquire_or_enqueue(&entity(), ChangeCause::Message(number))
-                .expect("it is another's turn")
+                .expect("the lock should already be held")
         });
         let _waiters: Vec<_> = receivers.collect();
         assert!(!queue.acquire(&entity(), ChangeCause::Message(u64::MAX)).await);

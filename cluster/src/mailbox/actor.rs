@@ -1,11 +1,13 @@
-//! The mailbox actor: runs a [`DeliveryState`] on the shard's leader while something happens to a mailbox
-//! that is listened to; in between the mailbox rests ([`super::passivation`]). Owned by
-//! [`crate::relay`]'s registry, supervised by its supervisor.
+//! The mailbox actor, which drives a [`DeliveryState`] on the shard's leader.
 //!
-//! Everything reaches it through a bounded inbox; its ractor mailbox gets [`Run`] alone, since
-//! a second queue behind the first would cost each message two more ways through it. It
-//! acts only under its leader's licence ([`crate::Fence`]): without one the inbox waits, and when the
-//! term is over the actor stops. What it knew its connections present to the next leader.
+//! An actor runs only while its mailbox is active. An idle mailbox with subscribers is passivated
+//! (see [`super::passivation`]). The mailbox registry owns and supervises the actors.
+//!
+//! All events arrive through a bounded inbox. The ractor queue carries only [`Run`], because a
+//! second queue would add an enqueue and a dequeue for every event.
+//!
+//! The actor processes events only while the leader lease ([`crate::Fence`]) is valid, and it stops
+//! when the term ends. Connections then send their delivery state to the next leader.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque, hash_map::Entry},
@@ -37,43 +39,49 @@ use crate::{
     relay::wire::{Deliver, DeliveryPayload, MessagePosition, UpdateResult},
 };
 
-/// An actor ends after this long without an event, if nothing is under way: a REST client reads and
-/// acknowledges within it, and whoever gets a message every few seconds keeps the actor.
+/// An actor with nothing in flight stops after this long without an event.
+///
+/// This is long enough for a REST client to read and acknowledge, and for a device that receives a
+/// message every few seconds to keep its actor.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often an actor without a licence looks whether it has one again.
+/// Interval at which an actor without a valid leader lease checks the lease again.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Bytes of content in one delivery: a quarter of a frame.
+/// Maximum content size of one delivery: 25% of the transport's frame limit.
 const MAX_DELIVERY_BYTES: usize = 1024 * 1024;
-/// Long polls that a mailbox answers at once when something comes; further ones look again when their
-/// time is up. 256: a device has a few, and each costs a look at what comes.
+/// Maximum number of long polls per mailbox that are woken by a new message. Further polls read the
+/// mailbox when their wait time ends.
+///
+/// A device normally has only a few polls, and each poll adds work for every new message.
 const MAX_WAITERS: usize = 256;
 
-/// What a mailbox actor does to the world.
+/// The services that a mailbox actor needs from its node.
 pub(crate) trait MailboxHost: Send + Sync + 'static {
     /// Sends a delivery to the connection's node.
     fn deliver(&self, id: SubscriptionId, deliver: Deliver);
-    /// The device has too many connections: this one is to be closed.
+    /// Closes a connection that was evicted because its device has too many connections.
     fn on_subscription_dropped(&self, id: SubscriptionId, generation: u32);
-    /// The actor ends by itself: nobody listens, or its licence is over.
+    /// Called when the actor stops because its mailbox has no subscribers or long polls left.
     fn on_stopped(&self, handle: &Arc<MailboxHandle>);
-    /// What a message to `recipient` with this id is found by; `None` before the cluster is formed.
+    /// Returns the lookup fingerprint for a recipient and message id, or `None` before the cluster
+    /// is formed.
     fn fingerprint(&self, recipient: &DeviceId, id: &MessageId) -> Option<u128>;
-    /// Something happens to a mailbox at rest: starts an actor for it.
+    /// Starts an actor for a passivated mailbox that received an event.
     fn activate(&self, handle: &Arc<MailboxHandle>, passivated: Box<PassivatedMailbox>);
 }
 
-/// What a mailbox actor is told, once: its inbox knows it, and is its own until it ends.
+/// The only ractor message of a mailbox actor. Starts the event loop once the actor is attached to
+/// its inbox.
 pub(crate) struct Run;
 
-/// The mailbox actor.
+/// The actor that delivers one mailbox's messages.
 pub(crate) struct MailboxActor;
 
-/// What a mailbox actor starts with.
+/// Startup arguments of a mailbox actor.
 pub(crate) struct MailboxArguments {
     pub(crate) handle: Arc<MailboxHandle>,
     pub(crate) shard: ShardHandle,
     pub(crate) host: Arc<dyn MailboxHost>,
-    /// What the mailbox was, where it rested before.
+    /// The saved state to resume from, if the mailbox was passivated.
     pub(crate) passivated: Option<Box<PassivatedMailbox>>,
 }
 
@@ -81,22 +89,25 @@ pub(crate) struct MailboxState {
     handle: Arc<MailboxHandle>,
     shard: ShardHandle,
     host: Arc<dyn MailboxHost>,
-    /// Made with the first event, from rows of the leader's own term.
+    /// Delivery state. Created on the first event, so that it is based on rows read in the leader's
+    /// own term.
     delivery: Option<DeliveryState>,
     subscriptions: BTreeMap<SubscriptionId, SubscriptionCursor>,
     waiters: VecDeque<PendingFetch>,
-    /// Whether anything happened since it last looked whether it is idle.
+    /// Whether the actor handled an event since the last idle check.
     was_active: bool,
-    /// Whether anything happened but comings and goings of connections. One that only greeted
-    /// does not wait for more: most of those that connect have nothing to get.
+    /// Whether the actor handled any event other than a subscribe or unsubscribe.
+    ///
+    /// Without such traffic, the actor passivates immediately, because most new connections have no
+    /// messages to receive.
     has_traffic: bool,
 }
 
-/// Why a mailbox actor failed: its supervisor ends the mailbox's subscriptions, and their nodes
-/// subscribe again.
+/// A fatal error in a mailbox actor. The supervisor cancels the mailbox's subscriptions, and the
+/// connections resubscribe.
 #[derive(Debug, thiserror::Error)]
 enum MailboxError {
-    #[error("rows of a mailbox cannot be read")]
+    #[error("failed to read mailbox rows")]
     Storage(#[from] storage::Error),
 }
 
@@ -153,19 +164,20 @@ impl MailboxState {
         }
     }
 
-    /// Works whenever something has come, until the actor is to end.
+    /// Processes inbox events until the actor passivates, is closed or loses leadership.
     async fn run(&mut self) -> Result<(), MailboxError> {
         let (mut idle, mut is_first) = (pin!(sleep(IDLE_TIMEOUT)), true);
         loop {
-            // However much comes, others get the thread.
+            // Yield periodically so that a busy mailbox does not starve other tasks.
             consume_budget().await;
             let idle_expired = tokio::select! {
-                biased; // who has work is not idle
+                biased; // Prefer pending events over the idle timeout.
                 is_open = self.handle.wait_for_work() => if is_open { false } else { return Ok(()) },
                 () = &mut idle => true,
             };
             match self.lease_state() {
-                // Also when it is time: what left meanwhile may wait in the inbox.
+                // Process the inbox on an idle timeout too, because it may hold deferred removal
+                // events.
                 LeaseState::Held => self.process_batch()?,
                 _ if idle_expired => {}
                 LeaseState::Pending => {
@@ -202,8 +214,8 @@ impl MailboxState {
         self.subscriptions.is_empty() && self.waiters.is_empty()
     }
 
-    /// Puts the mailbox to rest where nothing is under way, and forgets it where nobody listens.
-    /// Answers whether the actor is to end.
+    /// Passivates the mailbox if nothing is in flight, or removes it if it has no subscribers or
+    /// long polls. Returns `true` if the actor must stop.
     fn try_passivate(&mut self) -> bool {
         if self.is_idle() {
             let closed = self.handle.close_if_empty();
@@ -253,12 +265,13 @@ impl MailboxState {
             }
             MailboxEvent::Removed { items, reason } => {
                 self.handle_input(DeliveryInput::Removed { items, reason })?;
-                // A copy that was held back may be free now.
+                // The removal may unblock a message copy that was held back from long polls.
                 self.serve_waiters()
             }
             MailboxEvent::Subscribe { id, generation, connected_ms, window, resume } => {
                 self.subscriptions.insert(id, SubscriptionCursor { generation, delivery_no: 0 });
-                // What the connection acknowledged before comes again as an update.
+                // Ignore the accepted acknowledgements. The connection resends them in its next
+                // update.
                 self.handle_input(DeliveryInput::Subscribe { id, connected_ms, window, resume })
                     .map(drop)
             }
@@ -269,7 +282,7 @@ impl MailboxState {
             MailboxEvent::Update { id, generation, written, acked, reply } => {
                 let subscription = self.subscriptions.get(&id);
                 if subscription.is_none_or(|subscription| subscription.generation != generation) {
-                    // Who asked may have given up.
+                    // Ignore a send error: the caller may have timed out.
                     let _ = reply.send(Err(UpdateResult::Unknown));
                     return Ok(());
                 }
@@ -287,7 +300,7 @@ impl MailboxState {
             }
             MailboxEvent::Fetch(request) => self.fetch(request),
             MailboxEvent::IsDelivered { position, reply } => {
-                // Who asked may have given up.
+                // Ignore a send error: the caller may have timed out.
                 let _ = reply.send(self.delivery()?.is_delivered(position));
                 Ok(())
             }
@@ -322,19 +335,20 @@ impl MailboxState {
         Ok(retained)
     }
 
-    /// The mailbox's delivery; made when first needed.
+    /// Returns the mailbox's delivery state, creating it on first use.
     fn delivery(&mut self) -> Result<&mut DeliveryState, MailboxError> {
         let mailbox = self.handle.mailbox;
         if self.delivery.is_none() {
             let counts = self.shard.read(|rows| queries::mailbox_counts(rows, &mailbox))?;
-            // Whatever was accepted until now may have been offered by an earlier actor.
+            // An earlier actor may already have offered any message that was accepted up to now.
             let since_ms = self.shard.time_ms() + 1;
             self.delivery = Some(DeliveryState::new(DeliveryLimits::default(), &counts, since_ms));
         }
-        Ok(self.delivery.as_mut().expect("it was made above"))
+        Ok(self.delivery.as_mut().expect("the delivery state was initialized above"))
     }
 
-    /// Feeds the core and does what it says; answers which acknowledgements pass.
+    /// Passes an input to the delivery state machine and executes its outputs. Returns the accepted
+    /// acknowledgements.
     fn handle_input(&mut self, input: DeliveryInput) -> Result<Vec<MessagePosition>, MailboxError> {
         let mailbox = self.handle.mailbox;
         let now_ms = self.shard.time_ms();
@@ -397,7 +411,7 @@ impl MailboxState {
     fn fetch(&mut self, request: PendingFetch) -> Result<(), MailboxError> {
         let offered = self.offer(&request)?;
         if !offered.is_empty() || request.mode == FetchMode::Immediate {
-            // Who asked may have given up; the offer stands all the same.
+            // The caller may have timed out. The messages still count as offered.
             let _ = request.reply.send(Some(offered));
             return Ok(());
         }
@@ -413,7 +427,8 @@ impl MailboxState {
     fn offer(&mut self, request: &PendingFetch) -> Result<Vec<Arc<Message>>, MailboxError> {
         let (mailbox, now_ms) = (self.handle.mailbox, self.shard.time_ms());
         let PendingFetch { limit, max_bytes, after, .. } = *request;
-        // The offers must know of this mailbox from before the read on.
+        // Create the delivery state before the read, so that it tracks every message that the read
+        // offers.
         self.delivery()?;
         let mut offered = self.shard.read(|rows| {
             queries::pending_messages(rows, &mailbox, after, limit, max_bytes, now_ms)
@@ -424,7 +439,7 @@ impl MailboxState {
     }
 
     fn serve_waiters(&mut self) -> Result<(), MailboxError> {
-        // Most want the same: that is read once.
+        // Most long polls have the same parameters, so cache each read.
         let mut cache: Vec<(FetchKey, Vec<Arc<Message>>)> = Vec::new();
         for waiter in std::mem::take(&mut self.waiters) {
             if waiter.reply.is_closed() {
@@ -448,18 +463,19 @@ impl MailboxState {
         Ok(())
     }
 
-    /// What the names of an acknowledgement over REST mean.
+    /// Resolves the items of a REST acknowledgement to message positions.
     fn resolve(&mut self, items: &[AckItem]) -> Result<Vec<MessagePosition>, MailboxError> {
         let (mut positions, unknown) = self.delivery()?.resolve_acks(items);
         if !unknown.is_empty() {
             let mailbox = self.handle.mailbox;
             let device = self.shard.read(|rows| queries::device(rows, &mailbox))?;
-            // Read once, however many names there are for them: they may be as many as fit the mailbox.
+            // Look up each original id only once. Many items can be aliases of one id, and that id
+            // can match every message in the mailbox.
             let mut by_id = HashMap::new();
             for item in unknown {
                 let found = match item {
                     AckItem::Id(id) => {
-                        // Messages are found by what their senders call them.
+                        // Messages are indexed by the id that the sender chose, without any suffix.
                         let original_id = id.without_suffix().unwrap_or_else(|| id.clone());
                         let candidates = match by_id.entry(original_id) {
                             Entry::Occupied(entry) => entry.into_mut(),
@@ -487,7 +503,7 @@ impl MailboxState {
         Ok(positions)
     }
 
-    /// The pending copy of a message for a linked device that is shown under this id.
+    /// Finds the pending copy of a linked device's message that is exposed under `id`.
     fn find_copy(
         &self,
         device: Option<&DeviceRow>,
@@ -500,7 +516,8 @@ impl MailboxState {
         Ok(found.into_iter().find(|found| found.message_id == *id))
     }
 
-    /// The pending messages to which their senders gave this id; `device` is whose mailbox this is.
+    /// Finds the pending messages whose sender-assigned id is `id`. `device` is the mailbox's
+    /// owner.
     fn find_by_id(
         &self,
         device: Option<&DeviceRow>,
@@ -513,7 +530,7 @@ impl MailboxState {
     }
 }
 
-/// What a long poll asks for: so many messages and bytes, after which.
+/// The parameters of a long poll: message limit, byte limit and the position to read after.
 type FetchKey = (usize, usize, Option<MessagePosition>);
 
 impl Drop for MailboxState {

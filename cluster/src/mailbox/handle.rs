@@ -1,4 +1,4 @@
-//! A mailbox actor's address: what may happen to it, and the bounded inbox through which it does.
+//! The handle of a mailbox actor: its event types and its bounded inbox.
 
 use std::{
     collections::VecDeque,
@@ -20,113 +20,118 @@ use crate::{
     relay::wire::{MessagePosition, UpdateResult},
 };
 
-/// Events that may wait for the actor. Two full entries of a shard, all for one mailbox; past it
-/// the actor ends and its connections subscribe again, which reads the rows anew.
+/// Inbox capacity: enough for 2 full Raft entries that are all for one mailbox.
+///
+/// On overflow, the actor is stopped. Its connections resubscribe, and a new actor reads the
+/// mailbox from storage.
 const MAX_INBOX_EVENTS: usize = 8192;
-/// Events handled under one look at the licence.
+/// Maximum number of events handled per check of the leader lease.
 const MAX_BATCH_EVENTS: usize = 128;
-/// Room for so many events is kept between batches: most have one or two, and each would allocate.
+/// Largest event buffer that is reused between batches. Most batches have 1 or 2 events, so reuse
+/// avoids an allocation per batch.
 const MAX_RETAINED_CAPACITY: usize = 4;
-/// Events that wait for the next one that matters, or for the actor's look at whether it is idle.
+/// Maximum number of removal events that are queued without waking the actor. They are handled with
+/// the next event or idle check.
 pub(crate) const MAX_DEFERRED_EVENTS: usize = 32;
 
-/// What happens to a mailbox.
+/// An event for a mailbox actor.
 pub(crate) enum MailboxEvent {
-    /// A message was accepted.
+    /// A message was accepted into the mailbox.
     Enqueued(Arc<Message>),
-    /// Messages left.
+    /// Messages were removed from the mailbox.
     Removed {
-        /// Which.
+        /// Positions of the removed messages.
         items: Vec<MessagePosition>,
-        /// Why.
+        /// The reason that the messages were removed.
         reason: RemovalReason,
     },
-    /// A connection subscribes.
+    /// A connection subscribes to the mailbox.
     Subscribe {
-        /// Who.
+        /// The node and session id of the connection.
         id: SubscriptionId,
-        /// Which of its subscriptions.
+        /// The subscription's generation, which increases each time the connection resubscribes.
         generation: u32,
-        /// When it connected.
+        /// Time at which the client connected, in milliseconds since the Unix epoch.
         connected_ms: u64,
-        /// Its window.
+        /// The connection's flow control window.
         window: DeliveryWindow,
-        /// What it has.
+        /// The messages that the connection has already received.
         resume: SubscriptionResume,
     },
-    /// A connection is gone.
+    /// A connection closed or its subscription ended.
     Unsubscribe(SubscriptionId),
-    /// A connection wrote and acknowledged messages. The answer is what to acknowledge.
+    /// A connection reports the messages that it wrote and that its client acknowledged.
     Update {
-        /// Who.
+        /// The node and session id of the connection.
         id: SubscriptionId,
-        /// Which of its subscriptions.
+        /// The subscription's generation, which increases each time the connection resubscribes.
         generation: u32,
-        /// Written.
+        /// Messages written to the client's socket.
         written: Vec<MessagePosition>,
-        /// Acknowledged.
+        /// Messages that the device acknowledged.
         acked: Vec<MessagePosition>,
-        /// What of it may be proposed, or [`UpdateResult::Unknown`].
+        /// Receives the acknowledgements to propose, or [`UpdateResult::Unknown`] if the
+        /// subscription does not exist.
         reply: oneshot::Sender<Result<Vec<MessagePosition>, UpdateResult>>,
     },
-    /// A REST client reads.
+    /// A REST client reads pending messages.
     Fetch(PendingFetch),
-    /// A REST client acknowledges. The answer is what that means.
+    /// Resolves a REST client's acknowledgement to message positions.
     Resolve {
-        /// What it named.
+        /// The message ids or sequence numbers that the client acknowledged.
         items: Vec<AckItem>,
-        /// What may be proposed.
+        /// Receives the positions of the messages to acknowledge through Raft.
         reply: oneshot::Sender<Vec<MessagePosition>>,
     },
-    /// A sender wants to know whether somebody got its message.
+    /// A sender queries whether its message was delivered.
     IsDelivered {
-        /// Which message.
+        /// The message's position in the mailbox.
         position: MessagePosition,
-        /// Whether somebody has it and did not acknowledge it.
+        /// Receives `true` if the message was delivered but not yet acknowledged.
         reply: oneshot::Sender<bool>,
     },
 }
 
-/// A read over REST.
+/// A REST client's request to read pending messages.
 pub(crate) struct PendingFetch {
-    /// At most so many messages.
+    /// Maximum number of messages to return.
     pub(crate) limit: usize,
-    /// At most so many bytes, but at least one message.
+    /// Maximum number of bytes to return. The first message is returned even if it is larger.
     pub(crate) max_bytes: usize,
-    /// Only what comes after this.
+    /// If set, only messages after this position are returned.
     pub(crate) after: Option<MessagePosition>,
-    /// Whether to answer only when there is something.
+    /// Whether to wait for a message if none is pending.
     pub(crate) mode: FetchMode,
-    /// The answer; `None` where too many wait already.
+    /// Receives the messages, or `None` if the mailbox already has too many long polls.
     pub(crate) reply: oneshot::Sender<Option<Vec<Arc<Message>>>>,
 }
 
-/// Whether a read waits for a first message.
+/// Whether a mailbox read waits for a message when none is pending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FetchMode {
-    /// It answers at once.
+    /// The read returns immediately, possibly with no messages.
     Immediate,
-    /// It answers when there is something.
+    /// The read waits until at least one message is pending.
     LongPoll,
 }
 
-/// Why an event was not taken.
+/// The reason that a mailbox's inbox rejected an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TrySendError {
-    /// The actor has ended or is ending: there may be a new one.
+    /// The actor has stopped or is stopping. A retry may reach a new actor.
     Closed,
     /// The inbox is full.
     Full,
 }
 
-/// What a mailbox actor does about messages that leave its mailbox.
+/// Whether a message removal wakes the mailbox actor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RemovalPolicy {
-    /// It may have something to push then.
+    /// Wakes the actor, because the removal may free window space for queued messages.
     #[default]
     Wake,
-    /// It only has to forget them: that can be done with the next event. Nearly every message leaves
-    /// so, and would wake an actor for nothing.
+    /// Queues the removal until the next event, because the actor has nothing to push. This is the
+    /// common case and saves a wakeup per message.
     Defer,
 }
 
@@ -134,21 +139,21 @@ pub(crate) enum RemovalPolicy {
 struct Inbox {
     events: VecDeque<MailboxEvent>,
     is_closed: bool,
-    /// A wake is under way, or the actor works.
+    /// Whether the actor is processing events or has already been woken.
     is_awake: bool,
-    /// What the actor does about messages that leave.
+    /// Whether a message removal wakes the actor.
     removal_policy: RemovalPolicy,
     actor: Option<ActorRef<Run>>,
-    /// Of the actor, while it waits.
+    /// The actor's waker, set while the actor waits for events.
     waker: Option<Waker>,
-    /// What the mailbox is while it has no actor; the next event starts one.
+    /// The mailbox's saved state while it has no actor. The next event starts a new actor.
     passivated: Option<Box<PassivatedMailbox>>,
 }
 
-/// A mailbox actor's address.
+/// A handle for sending events to a mailbox actor.
 pub(crate) struct MailboxHandle {
     pub(crate) mailbox: MailboxKey,
-    /// The licence it was started under.
+    /// The shard and leader term in which the mailbox was opened.
     pub(crate) fence: Fence,
     inbox: Mutex<Inbox>,
 }
@@ -158,7 +163,7 @@ impl MailboxHandle {
         Self { mailbox, fence, inbox: Mutex::default() }
     }
 
-    /// Gives the handle its actor, right after that was started.
+    /// Attaches a newly spawned actor to this handle and starts its event loop.
     pub(crate) fn attach(&self, actor: ActorRef<Run>) {
         let mut inbox = self.inbox.lock();
         if inbox.is_closed {
@@ -166,12 +171,14 @@ impl MailboxHandle {
             return;
         }
         inbox.is_awake = true;
-        // An actor that has ended takes nothing; its supervisor tells the registry.
+        // The cast fails if the actor has already stopped. The supervisor then notifies the
+        // registry.
         let _ = actor.cast(Run);
         inbox.actor = Some(actor);
     }
 
-    /// Puts an event into the inbox, and hands it back when it cannot. A mailbox at rest is woken.
+    /// Queues an event, and reactivates the mailbox if it is passivated. On failure, returns the
+    /// event with the error.
     pub(crate) fn try_send(
         self: &Arc<Self>,
         event: MailboxEvent,
@@ -192,7 +199,7 @@ impl MailboxHandle {
             inbox.is_awake = true;
             inbox.wake();
         }
-        // What comes until the new actor is attached waits in the inbox.
+        // Events that arrive before the new actor is attached wait in the inbox.
         let passivated = inbox.passivated.take();
         drop(inbox);
         if let Some(passivated) = passivated {
@@ -201,7 +208,7 @@ impl MailboxHandle {
         Ok(())
     }
 
-    /// Takes no more events and ends the actor; those who wait for an answer get none.
+    /// Closes the inbox and stops the actor. Queued events are dropped without a reply.
     pub(crate) fn close(&self) {
         let mut inbox = self.inbox.lock();
         inbox.is_closed = true;
@@ -213,24 +220,24 @@ impl MailboxHandle {
         }
     }
 
-    /// Whether it has no actor and needs none until something happens.
+    /// Returns `true` if the mailbox is passivated.
     #[cfg(test)]
     pub(crate) fn is_passivated(&self) -> bool {
         self.inbox.lock().passivated.is_some()
     }
 
-    /// How many events wait in the inbox.
+    /// Returns the number of events in the inbox.
     #[cfg(test)]
     pub(crate) fn queued_events(&self) -> usize {
         self.inbox.lock().events.len()
     }
 
-    /// The actor's id, while it runs.
+    /// Returns the actor's id, or `None` if no actor is attached.
     pub(crate) fn actor_id(&self) -> Option<ractor::ActorId> {
         self.inbox.lock().actor.as_ref().map(|actor| actor.get_id())
     }
 
-    /// Waits until the actor has something to do; `false` once the inbox is closed.
+    /// Waits until the actor has events to process. Returns `false` if the inbox is closed.
     pub(crate) async fn wait_for_work(&self) -> bool {
         poll_fn(|cx| {
             let mut inbox = self.inbox.lock();
@@ -243,7 +250,7 @@ impl MailboxHandle {
         .await
     }
 
-    /// The next batch.
+    /// Removes and returns the next batch of events from the inbox.
     pub(crate) fn take_batch(&self) -> VecDeque<MailboxEvent> {
         let mut inbox = self.inbox.lock();
         let count = inbox.events.len().min(MAX_BATCH_EVENTS);
@@ -251,7 +258,8 @@ impl MailboxHandle {
         std::mem::replace(&mut inbox.events, remaining)
     }
 
-    /// After a batch: the actor stays awake if there is more. `spent` is what held it, and may hold the next.
+    /// Completes a batch of events. The actor stays awake if more events are queued. `buffer` is
+    /// the emptied batch, whose allocation may be reused.
     pub(crate) fn finish_batch(
         &self,
         buffer: VecDeque<MailboxEvent>,
@@ -265,7 +273,8 @@ impl MailboxHandle {
         inbox.is_awake = !inbox.events.is_empty();
     }
 
-    /// Takes what the mailbox is from its actor, which then ends, unless something came meanwhile.
+    /// Stores the mailbox's state and detaches its actor. Returns `false` if the inbox is closed or
+    /// a new event has arrived.
     pub(crate) fn passivate(&self, passivated: PassivatedMailbox) -> bool {
         let mut inbox = self.inbox.lock();
         if inbox.is_closed || inbox.is_awake || !inbox.events.is_empty() {
@@ -276,7 +285,7 @@ impl MailboxHandle {
         true
     }
 
-    /// Closes the inbox, unless something came meanwhile.
+    /// Closes the inbox if it is empty. Returns `true` if the inbox is closed.
     pub(crate) fn close_if_empty(&self) -> bool {
         let mut inbox = self.inbox.lock();
         inbox.is_closed |= inbox.events.is_empty();

@@ -1,5 +1,7 @@
-//! A mailbox that is listened to and has nothing to do: a record in place of an actor, which takes
-//! some twenty times as much. The next event starts an actor out of it.
+//! Saved state of idle mailboxes that still have subscribers.
+//!
+//! An actor takes about 20 times as much memory as the saved state. The mailbox's next event starts
+//! a new actor from that state.
 
 use std::sync::Arc;
 
@@ -9,14 +11,14 @@ use crate::{
     machine::{PassivatedDelivery, SubscriptionId},
 };
 
-/// How far the deliveries of a subscription are.
+/// A subscription's generation and the number of its last delivery.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SubscriptionCursor {
     pub(crate) generation: u32,
     pub(crate) delivery_no: u64,
 }
 
-/// See the module.
+/// The saved state of an idle mailbox that has subscribers but no actor.
 pub(crate) struct PassivatedMailbox {
     pub(crate) shard: ShardHandle,
     pub(crate) host: Arc<dyn MailboxHost>,
@@ -25,7 +27,7 @@ pub(crate) struct PassivatedMailbox {
 }
 
 impl PassivatedMailbox {
-    /// Has an actor started that goes on with this.
+    /// Starts an actor that resumes from this saved state.
     pub(crate) fn activate(self: Box<Self>, handle: &Arc<MailboxHandle>) {
         let host = Arc::clone(&self.host);
         host.activate(handle, self);

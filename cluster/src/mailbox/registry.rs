@@ -1,6 +1,7 @@
-//! The mailboxes led by this node that somebody asked for: each an actor, or at rest. Actors are
-//! started when something happens, found by mailbox, ended with the leadership. Their supervisor is
-//! an actor too.
+//! Registry of the active and passivated mailboxes that this node leads.
+//!
+//! Actors are started on demand and stopped when the node loses leadership of their shard. A
+//! supervisor actor reports their failures.
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -18,17 +19,17 @@ use crate::{
     model::{MailboxKey, MailboxMap, ShardId},
 };
 
-/// Mailboxes of a node, actors and those at rest; past it a request for a further one is refused as
-/// overloaded. Ten times the connections a node is sized for.
+/// Maximum number of active and passivated mailboxes per node: 10 times the connections that a node
+/// is sized for. Requests for further mailboxes fail as overloaded.
 const MAX_MAILBOXES: usize = 200_000;
 
-/// Hears of actors that failed.
+/// Receives notifications of mailbox actor failures.
 pub(crate) trait MailboxWatcher: Send + Sync + 'static {
-    /// An actor failed: its mailbox's subscriptions are void.
+    /// Called when a mailbox actor fails, which invalidates the mailbox's subscriptions.
     fn on_actor_failed(&self, actor: ActorId);
 }
 
-/// See the module.
+/// Maps mailboxes to their actors and starts actors on demand.
 #[derive(Default)]
 pub(crate) struct MailboxRegistry {
     handles: RwLock<MailboxMap<Arc<MailboxHandle>>>,
@@ -36,16 +37,16 @@ pub(crate) struct MailboxRegistry {
 }
 
 impl MailboxRegistry {
-    /// Starts the supervisor.
+    /// Starts the actor that supervises all mailbox actors.
     pub(crate) fn start(&self, watcher: Weak<dyn MailboxWatcher>) {
         let args = SupervisorState { watcher };
         let spawned = ActorRuntime::spawn_instant(None, MailboxSupervisor, args);
-        let (supervisor, _) = spawned.expect("an actor without a name can always be started");
-        // Started once.
+        let (supervisor, _) = spawned.expect("spawning an unnamed actor cannot fail");
+        // `start` is called only once, so the cell is empty.
         let _ = self.supervisor.set(supervisor);
     }
 
-    /// Ends all actors and the supervisor.
+    /// Stops all mailbox actors and their supervisor.
     pub(crate) fn stop(&self) {
         for handle in std::mem::take(&mut *self.handles.write()).into_values() {
             handle.close();
@@ -55,7 +56,7 @@ impl MailboxRegistry {
         }
     }
 
-    /// Puts an event into the mailbox's actor, which is started when there is none.
+    /// Sends an event to the mailbox's actor, starting an actor if necessary.
     pub(crate) fn send(
         &self,
         mailbox: MailboxKey,
@@ -64,7 +65,8 @@ impl MailboxRegistry {
         host: &Arc<dyn MailboxHost>,
         event: MailboxEvent,
     ) -> Result<(), TrySendError> {
-        /// An actor may end between being found and being told; the next one hardly does.
+        /// Number of send attempts. An actor can stop between the lookup and the send, but this
+        /// rarely happens twice in a row.
         const MAX_ATTEMPTS: usize = 3;
         let mut event = Box::new(event);
         for _ in 0..MAX_ATTEMPTS {
@@ -81,18 +83,18 @@ impl MailboxRegistry {
         Err(TrySendError::Closed)
     }
 
-    /// The mailbox's actor, if there is one.
+    /// Returns the mailbox's handle if the mailbox is active or passivated.
     pub(crate) fn get(&self, mailbox: &MailboxKey) -> Option<Arc<MailboxHandle>> {
         self.handles.read().get(mailbox).cloned()
     }
 
-    /// The mailbox whose actor this is.
+    /// Returns the handle of the mailbox that the given actor serves.
     pub(crate) fn get_by_actor(&self, actor: ActorId) -> Option<Arc<MailboxHandle>> {
         let mailboxes = self.handles.read();
         mailboxes.values().find(|handle| handle.actor_id() == Some(actor)).cloned()
     }
 
-    /// Forgets a mailbox.
+    /// Removes a handle from the registry, unless a newer handle has replaced it.
     pub(crate) fn remove(&self, handle: &Arc<MailboxHandle>) {
         let mut mailboxes = self.handles.write();
         if mailboxes.get(&handle.mailbox).is_some_and(|existing| Arc::ptr_eq(existing, handle)) {
@@ -101,7 +103,7 @@ impl MailboxRegistry {
         }
     }
 
-    /// Starts an actor for a mailbox that rested.
+    /// Starts an actor for a passivated mailbox.
     pub(crate) fn reactivate(
         &self,
         handle: &Arc<MailboxHandle>,
@@ -116,12 +118,12 @@ impl MailboxRegistry {
         };
         match self.supervisor.get() {
             Some(supervisor) => spawn_actor(supervisor, args),
-            // Never started, so nothing ever came to rest.
+            // Not expected: without a supervisor, no actor could have run and passivated.
             None => handle.close(),
         }
     }
 
-    /// Ends the mailboxes of a shard that are held under another licence than `fence`.
+    /// Closes a shard's mailboxes, except those opened under `fence`.
     pub(crate) fn close_shard(&self, shard: ShardId, fence: Option<Fence>) {
         let mut closed = Vec::new();
         let mut mailboxes = self.handles.write();
@@ -181,7 +183,7 @@ impl MailboxRegistry {
 fn spawn_actor(supervisor: &ActorRef<()>, args: MailboxArguments) {
     let (handle, supervisor) = (Arc::clone(&args.handle), supervisor.get_cell());
     let spawned = ActorRuntime::spawn_linked_instant(None, MailboxActor, args, supervisor);
-    let (actor, _) = spawned.expect("an actor without a name can always be started");
+    let (actor, _) = spawned.expect("spawning an unnamed actor cannot fail");
     handle.attach(actor);
 }
 
@@ -213,7 +215,7 @@ impl Actor for MailboxSupervisor {
         if let SupervisionEvent::ActorFailed(actor, error) = event
             && let Some(watcher) = state.watcher.upgrade()
         {
-            tracing::error!(%error, "a mailbox actor failed; its connections subscribe again");
+            tracing::error!(%error, "mailbox actor failed, its connections will resubscribe");
             watcher.on_actor_failed(actor.get_id());
         }
         Ok(())

@@ -1,8 +1,9 @@
-//! Live frames: never stored, sent straight to the nodes that hold the recipient's connections.
+//! Ephemeral frames, which are never stored and go directly to the nodes that hold the recipient's
+//! connections.
 //!
-//! The shard's leader knows those nodes; the sender's node asks for the first frame and again when
-//! its knowledge is a second old, or when a node says that the recipient has gone. Frames are lost
-//! under pressure.
+//! The sender's node gets the list of those nodes from the shard's leader and caches it. The list
+//! is refreshed after 1 s, or when a node reports that the recipient has disconnected. Frames may
+//! be dropped under load.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,18 +21,19 @@ use super::{
 };
 use crate::{metrics, model::MailboxKey};
 
-/// How long a device's nodes are believed. A call then asks its leader once a second, not fifty
-/// times; a device that moves misses a second at most.
+/// Time for which a recipient's location is cached. A voice call then queries the leader once per
+/// second instead of 50 times. A device that moves to another node misses at most 1 s of frames.
 const LOCATION_TTL: Duration = Duration::from_secs(1);
-/// How long it is believed that a device has no connection.
+/// Time for which a recipient is cached as offline.
 const OFFLINE_TTL: Duration = Duration::from_millis(250);
-/// Recipients remembered; past it all are forgotten, which costs each one question.
+/// Capacity of the location cache. A full cache is cleared, which costs one extra lookup per
+/// recipient.
 const MAX_CACHED_RECIPIENTS: usize = 65_536;
 
-/// Where a recipient is for a sender.
+/// The nodes through which a given sender can reach a recipient.
 struct RecipientLocation {
     nodes: Vec<NodeId>,
-    /// Whether the sender may know that there are none.
+    /// Whether the sender is allowed to learn that the recipient is offline.
     is_presence_visible: bool,
 }
 
@@ -50,11 +52,12 @@ impl LocationEntry {
     }
 }
 
-/// See the module.
+/// Forwards ephemeral frames to the nodes that hold the recipient's connections.
 pub(crate) struct EphemeralRouter {
     router: Arc<ShardRouter>,
     sessions: Arc<SessionManager>,
-    /// By recipient, and the sender's fingerprint: not everybody gets through.
+    /// Cached locations, keyed by recipient and sender fingerprint, because a recipient may block
+    /// some senders.
     cache: Mutex<BTreeMap<(MailboxKey, u64), Arc<LocationEntry>>>,
 }
 
@@ -74,7 +77,7 @@ impl EphemeralRouter {
         let shard = topology.shard_of(mailbox.slot());
         let sender = fingerprint::hash_sender(&frame.sender, &topology.settings.secret_key);
         let entry = self.cache_entry((mailbox, sender));
-        // Frames that come while the leader is asked wait for the same answer.
+        // Concurrent frames for the same recipient and sender share one lookup.
         let location = entry.location.get_or_try_init(|| self.locate((mailbox, sender), deadline));
         let location = tokio::time::timeout_at(deadline, location)
             .await
@@ -103,7 +106,8 @@ impl EphemeralRouter {
         Ok(outcome)
     }
 
-    /// A peer sends a frame for connections of this node.
+    /// Pushes a peer's frame to the recipient's local connections, or notifies the peer that there
+    /// are none.
     pub(crate) fn on_frame(&self, from: NodeId, mailbox: MailboxKey, payload: &Bytes) {
         if self.sessions.push_ephemeral(&mailbox, payload) {
             return;
@@ -114,7 +118,7 @@ impl EphemeralRouter {
         }
     }
 
-    /// What was believed of a recipient is wrong.
+    /// Removes all cached locations of a recipient.
     pub(crate) fn invalidate(&self, mailbox: &MailboxKey) {
         let mut cache = self.cache.lock();
         let keys: Vec<_> =

@@ -1,22 +1,23 @@
-//! The keyed fingerprints by which a shard knows a message again (design decision 20).
+//! Keyed hashes that shards use to deduplicate and look up messages.
 
 use heliograph_cluster_api::NewMessage;
 
 use crate::model::{DeviceId, MessageId};
 
-/// See [`crate::machine::Enqueue`].
+/// The keyed hashes of a message that go into an [`crate::machine::Enqueue`] command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprints {
-    /// Of recipient and message id.
+    /// Keyed hash of the recipient and the message id.
     pub(crate) message: u128,
-    /// Of the sender.
+    /// Keyed hash of the sender's device id.
     pub(crate) sender: u64,
-    /// Of the content.
+    /// Keyed hash of the message content.
     pub(crate) content: u64,
 }
 
 impl Fingerprints {
-    /// Those of `message` under the cluster's key. The same on every node.
+    /// Computes a message's fingerprints with the cluster's secret key. Every node gets the same
+    /// result.
     pub(crate) fn new(message: &NewMessage, key: &[u8; 32]) -> Self {
         Self {
             message: hash_message_id(&message.recipient, &message.message_id, key),
@@ -31,12 +32,12 @@ pub(crate) fn hash_content(content: &[u8], key: &[u8; 32]) -> u64 {
     truncate_to_u64(&digest(key, b"content", [content]))
 }
 
-/// That of a device as a sender.
+/// Returns the fingerprint that identifies a device as a sender.
 pub(crate) fn hash_sender(sender: &DeviceId, key: &[u8; 32]) -> u64 {
     truncate_to_u64(&digest(key, b"sender", [sender.as_str().as_bytes()]))
 }
 
-/// That of a recipient and a message id.
+/// Returns the fingerprint of a recipient and a message id.
 pub(crate) fn hash_message_id(recipient: &DeviceId, id: &MessageId, key: &[u8; 32]) -> u128 {
     let hash = digest(key, b"message", [recipient.as_str().as_bytes(), id.as_str().as_bytes()]);
     let mut bytes = [0; 16];
@@ -44,7 +45,7 @@ pub(crate) fn hash_message_id(recipient: &DeviceId, id: &MessageId, key: &[u8; 3
     u128::from_le_bytes(bytes)
 }
 
-/// What a device is called outside the cluster on one day.
+/// Returns a device's pseudonym for use outside the cluster. The pseudonym changes every day.
 pub(crate) fn pseudonym(device: &DeviceId, day: u64, key: &[u8; 32]) -> u64 {
     truncate_to_u64(&digest(
         key,
@@ -53,11 +54,13 @@ pub(crate) fn pseudonym(device: &DeviceId, day: u64, key: &[u8; 32]) -> u64 {
     ))
 }
 
-/// What is hashed in one go. 1 KiB: a chunk of BLAKE3; nearly all ids and most contents fit.
+/// Largest input that is hashed in a single call. 1 KiB is one BLAKE3 chunk, and fits nearly all
+/// ids and most message contents.
 const MAX_ONE_SHOT_BYTES: usize = 1024;
 
 fn digest<const N: usize>(key: &[u8; 32], domain: &[u8], parts: [&[u8]; N]) -> [u8; 32] {
-    // With its length: what is at a part's end cannot move to the next one's beginning.
+    // Prefix each part with its length, so that different splits of the same bytes hash
+    // differently.
     let lengths = parts.map(|part| (part.len() as u64).to_le_bytes());
     let chunks = || {
         let parts = lengths.iter().zip(parts).flat_map(|(length, part)| [&length[..], part]);
@@ -65,7 +68,7 @@ fn digest<const N: usize>(key: &[u8; 32], domain: &[u8], parts: [&[u8]; N]) -> [
     };
     let bytes: usize = chunks().map(<[u8]>::len).sum();
     if bytes <= MAX_ONE_SHOT_BYTES {
-        // A hasher is two kilobytes of tables to be set up; a chunk needs none.
+        // Hash short inputs in one call, which avoids initializing the 2 KB state of a `Hasher`.
         let mut buffer = [0; MAX_ONE_SHOT_BYTES];
         let mut offset = 0;
         for chunk in chunks() {
@@ -143,7 +146,7 @@ mod tests {
 
     #[test]
     fn fingerprint_values_are_stable() {
-        // They are in the rows of running clusters.
+        // Existing clusters store these fingerprints, so the values must never change.
         let base = fingerprints("a", "b", "id", "x");
         let Fingerprints { message, sender, content } = base;
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The cluster as front doors of this node see it.
+//! Implements the [`Relay`] trait, through which this node's frontends use the cluster.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -31,7 +31,8 @@ use crate::{
     node::context::Context,
 };
 
-/// What a front door of this node is given: [`Relay`] over router, sessions, keys and live frames.
+/// The [`Relay`] implementation for frontends, built on the shard router, sessions, API keys and
+/// ephemeral frames.
 pub(crate) struct RelayHandle {
     pub(crate) router: Arc<ShardRouter>,
     pub(crate) sessions: Arc<SessionManager>,
@@ -65,7 +66,7 @@ impl RelayHandle {
     ) -> Result<Accepted, RelayError> {
         let trace = self.context.trace_send(&message);
         if message.auto_approves_contacts {
-            // Boxed: what few messages need shall not make all of them larger.
+            // Box this rarely used future so that it does not enlarge the future of every send.
             Box::pin(self.sessions.contacts.record(&self.router, &message, deadline)).await?;
         }
         let (enqueue, content) = large_content::prepare_enqueue(message, &self.router)?;
@@ -383,7 +384,8 @@ impl Relay for RelayHandle {
                 None => CloseReason::TryAgainLater,
             }
         };
-        // A queue that is full already has no connection behind it.
+        // Ignore a push error: a new connection's queue rejects a push only if the connection is
+        // already gone.
         let _ = sink.push(Push::Close(reason));
         let outbound = OrderedSender::new(self.context.env.random_u64());
         Arc::new(RejectedSession { router: Arc::clone(&self.router), outbound })
@@ -445,7 +447,7 @@ impl Relay for RelayHandle {
 
     fn client_policy(&self) -> ClientPolicy {
         let topology = self.router.topology().ok();
-        // Until there is a cluster what it will form with.
+        // Until the cluster is formed, use the settings from the local configuration.
         let local = &self.context.config.settings;
         let settings = topology.as_ref().map_or(local, |current| &current.settings);
         let mut policy = ClientPolicy::from(settings);
@@ -466,7 +468,8 @@ impl Relay for RelayHandle {
     }
 }
 
-/// The session of a connection that was told to close at once, and may say something before it goes.
+/// The session of a connection that was closed immediately. It receives nothing, but the client can
+/// still send messages until it disconnects.
 struct RejectedSession {
     router: Arc<ShardRouter>,
     outbound: OrderedSender,

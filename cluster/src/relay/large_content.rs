@@ -1,5 +1,8 @@
-//! Contents that are too large for a row, on their way: to the replicas of the recipient's shard before a
-//! message is stored, and back to whoever reads it. In between it travels without.
+//! Handles message contents that are too large to store in a row.
+//!
+//! The content is uploaded as a blob to the replicas of the recipient's shard before the message is
+//! enqueued. The message carries only a reference, and the recipient's node fetches the blob on
+//! delivery.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -19,12 +22,14 @@ use crate::{
     model::{MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, Message, ShardId},
 };
 
-/// How long a connection waits for a content before it is told to come again: those who have it may be
-/// starting.
+/// Timeout for fetching a blob for a connection, after which the client must reconnect. Allows time
+/// for the replicas that hold the blob to start.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a shard is asked for a message that stands alone, and its content where that is to be uploaded: boxed, since
-/// every message on its way has room for it.
+/// Builds the enqueue command for a message, and splits off the content if it must be uploaded as a
+/// blob.
+///
+/// The content is boxed to keep the future of every send small.
 pub(crate) fn prepare_enqueue(
     message: NewMessage,
     router: &ShardRouter,
@@ -50,7 +55,8 @@ pub(crate) fn prepare_enqueue(
     Ok((enqueue, content))
 }
 
-/// Uploads the content of a request that has none yet.
+/// Uploads `content` as a blob and attaches it to an enqueue request, unless the request already
+/// has a blob.
 pub(crate) async fn upload(
     router: &ShardRouter,
     request: &mut RelayRequest,
@@ -67,8 +73,10 @@ pub(crate) async fn upload(
     Ok(())
 }
 
-/// Whether the shard wants the content written anew: others vote now, or its time is over. Then the request
-/// has none any more.
+/// Removes the request's blob and returns `true` if the shard rejected the upload.
+///
+/// A shard rejects an upload if its voters have changed or the upload has expired. The caller must
+/// then upload again.
 pub(crate) fn reset_if_upload_rejected(
     request: &mut RelayRequest,
     response: &RelayResponse,
@@ -99,7 +107,8 @@ pub(crate) async fn load_content(
     match blobs::read(router.context(), shard, blob, 0, deadline).await {
         Ok(content) => {
             message.blob = None;
-            // Copies for linked devices have something before it.
+            // A copy for a linked device stores a prefix inline, which goes before the blob's
+            // content.
             message.content = match message.content.is_empty() {
                 true => content,
                 false => [message.content, content].concat().into(),
@@ -112,7 +121,8 @@ pub(crate) async fn load_content(
     }
 }
 
-/// Hands a push to its connection, in its turn: where a content has to be fetched, all that follows waits.
+/// Passes a push to its connection, preserving order. While a blob is being fetched, later pushes
+/// are queued.
 pub(crate) fn push_in_order(
     manager: &Arc<SessionManager>,
     entry: &Arc<SessionEntry>,
@@ -134,7 +144,7 @@ fn needs_blob_fetch(push: &Push) -> bool {
     matches!(push, Push::Messages(messages) if messages.iter().any(|message| message.blob.is_some()))
 }
 
-/// Fetches contents for a connection, until nothing waits.
+/// Fetches blobs and delivers a connection's queued pushes until the queue is empty.
 async fn drain_push_queue(manager: Arc<SessionManager>, entry: Arc<SessionEntry>) {
     while let Some(push) = pop_queued(&entry) {
         let result = match push {
@@ -148,9 +158,10 @@ async fn drain_push_queue(manager: Arc<SessionManager>, entry: Arc<SessionEntry>
     }
 }
 
-/// The connection did not take this. Where it is patient, what waits behind it comes again with it.
+/// Handles a push that the connection rejected. If the connection supports backpressure, that push
+/// and all queued pushes are redelivered later.
 fn on_push_rejected(entry: &SessionEntry, push: Push) -> Result<(), CloseReason> {
-    // Nothing joins those who wait meanwhile: deliveries hold the same lock.
+    // No push can be queued concurrently, because deliveries hold the same session lock.
     let can_redeliver = entry.with_state(|state| {
         let queue = entry.push_queue.lock().as_mut().map(std::mem::take).unwrap_or_default();
         std::iter::once(push).chain(queue).all(|push| entry.on_push_rejected(state, &push).is_ok())
@@ -158,7 +169,8 @@ fn on_push_rejected(entry: &SessionEntry, push: Push) -> Result<(), CloseReason>
     if can_redeliver { Ok(()) } else { Err(CloseReason::SlowReader) }
 }
 
-/// What waits first. Where that is nothing, whatever comes is pushed at once again.
+/// Pops the next queued push. If the queue is empty, removes it so that later pushes go directly to
+/// the connection.
 fn pop_queued(entry: &SessionEntry) -> Option<Push> {
     let mut queue = entry.push_queue.lock();
     let push = queue.as_mut().and_then(VecDeque::pop_front);
@@ -177,7 +189,7 @@ async fn fetch_and_push(
         if entry.is_closed() {
             return Ok(());
         }
-        // Those who are slow to take theirs must not have them all in memory.
+        // Limit concurrent fetches so that slow clients cannot keep many blobs in memory.
         let Ok(_permit) = entry.subscriber.fetch_permits.acquire().await else { return Ok(()) };
         let message = match load_content(
             manager.router(),
@@ -189,7 +201,8 @@ async fn fetch_and_push(
         {
             Ok(Some(loaded)) => Arc::new(loaded),
             Ok(None) => {
-                // It left its mailbox meanwhile: nobody waits for it.
+                // The message was removed during the fetch. Mark it as written to free its window
+                // space.
                 entry.on_written(&[(messages[index].priority, messages[index].seq)]);
                 continue;
             }

@@ -1,9 +1,15 @@
-//! From a front door to a mailbox and back: router, sessions, subscriptions, live frames, keys.
+//! Carries messages between frontends and mailboxes.
 //!
-//! Two sides meet here. The *node of a connection* has the [`router::ShardRouter`], the
-//! [`session::manager::SessionManager`], the cached keys and the [`ephemeral::Live`] frames. The *leader of a shard*
-//! has the [`leader::service::ShardService`] with its mailbox actors and the [`leader::granted_leases::GrantedLeases`] it granted.
-//! Every node is both; they speak [`wire`] with each other, over the network or directly.
+//! Every node plays two roles:
+//!
+//! - For its client connections, it runs the [`router::ShardRouter`], the
+//!   [`session::manager::SessionManager`], the API key cache and the
+//!   [`ephemeral::EphemeralRouter`].
+//! - For the shards that it leads, it runs the [`leader::service::ShardService`], which owns the
+//!   mailbox actors and the [`leader::granted_leases::GrantedLeases`].
+//!
+//! The two roles exchange [`wire`] messages, either over the network or by a direct call on the
+//! same node.
 
 mod devices;
 mod ephemeral;
@@ -46,7 +52,8 @@ use tokio::time::Instant;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use wire::{RelayNotice, RelayRequest};
 
-/// The delivery side of a node: serves peers, and front doors through [`RelayService::relay`].
+/// A node's message relay. Serves requests from peers, and from frontends through
+/// [`RelayService::relay`].
 pub(crate) struct RelayService {
     service: Arc<ShardService>,
     sessions: Arc<SessionManager>,
@@ -64,7 +71,8 @@ impl std::fmt::Debug for RelayService {
 }
 
 impl RelayService {
-    /// Starts delivery; called before any shard runs, within a Tokio runtime.
+    /// Starts the relay's background tasks. Must be called within a Tokio runtime, before any shard
+    /// starts.
     pub(crate) fn start(context: &Arc<Context>) -> Arc<Self> {
         let env = context.env.clone();
         let service = ShardService::new(ShardServiceDeps {
@@ -115,12 +123,12 @@ impl RelayService {
         Arc::new(Self { service, sessions, ephemeral, handle, entities, tasks, shutdown })
     }
 
-    /// What front doors use.
+    /// Returns the [`Relay`] implementation for frontends.
     pub(crate) fn relay(&self) -> Arc<dyn Relay> {
         Arc::clone(&self.handle) as Arc<dyn Relay>
     }
 
-    /// The cluster's entities.
+    /// Returns the handle for reading and changing the cluster's entities.
     pub(crate) fn entities(&self) -> Entities {
         self.entities.clone()
     }
@@ -144,16 +152,19 @@ impl RelayService {
         replay::replay(&self.handle.router, message, ttl_ms, deadline).await
     }
 
-    /// The node is going away: connections that are left are told to go elsewhere, and what they
-    /// acknowledged last is brought to its end, for `patience` at most.
+    /// Closes all remaining connections before shutdown, then waits up to `timeout` for their last
+    /// acknowledgements to be committed.
     pub(crate) async fn drain(&self, timeout: Duration) {
         self.sessions.close_all(CloseReason::NodeRestarting);
         if !self.sessions.flush_acks(timeout).await {
-            tracing::info!("last acknowledgements are unconfirmed: their messages come again");
+            tracing::info!(
+                "drain timed out with unconfirmed acknowledgements, their messages will be \
+                 redelivered"
+            );
         }
     }
 
-    /// Ends all tasks and actors.
+    /// Stops all relay tasks and mailbox actors.
     pub(crate) async fn stop(&self) {
         self.shutdown.cancel();
         self.service.stop();
@@ -161,7 +172,8 @@ impl RelayService {
         self.tasks.wait().await;
     }
 
-    /// Answers a peer's request (without its envelope); `None` for bytes this build does not know.
+    /// Handles a peer's request, given without its service tag. Returns `None` if this build cannot
+    /// decode the request.
     pub(crate) fn handle_request(
         self: Arc<Self>,
         from: NodeId,
@@ -175,7 +187,7 @@ impl RelayService {
         })
     }
 
-    /// Takes a peer's notice (without its envelope).
+    /// Handles a peer's one-way notice, given without its service tag.
     pub(crate) fn on_notice(&self, from: NodeId, payload: Bytes) {
         match wire::decode(&payload) {
             Some(RelayNotice::Orphaned { session_id }) => {
@@ -187,11 +199,13 @@ impl RelayService {
             Some(RelayNotice::RecipientOffline { mailbox }) => self.ephemeral.invalidate(&mailbox),
             Some(RelayNotice::SenderUsage(report)) => self.service.on_usage_report(report),
             Some(notice) => self.sessions.on_notice(from, notice),
-            None => tracing::warn!(peer = %from, "a relay notice is not of this version"),
+            None => {
+                tracing::warn!(peer = %from, "ignoring relay notice that this version cannot decode")
+            }
         }
     }
 
-    /// Takes a change of a peer's connection.
+    /// Handles a peer connection event. Losing a peer invalidates the leases that the peer granted.
     pub(crate) fn on_peer_event(&self, event: PeerEvent) {
         match event {
             PeerEvent::Disconnected(node) | PeerEvent::TripwireBroken(node) => {

@@ -1,4 +1,4 @@
-//! Reads what waits in a mailbox, for whoever has no connection to be pushed to.
+//! Mailbox reads and long polling for clients without a push connection.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,9 +14,9 @@ use super::{
 };
 use crate::model::{DeviceId, MailboxKey, Message};
 
-/// The longest long poll, whatever a door asks for.
+/// Upper limit on the long poll duration that a frontend can request.
 const MAX_LONG_POLL_WAIT: Duration = Duration::from_secs(60);
-/// How often a long poll looks for messages where too many wait already.
+/// Polling interval used when the limit on concurrent long polls is reached.
 const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl RelayHandle {
@@ -37,7 +37,7 @@ impl RelayHandle {
             let request = RelayRequest::Receive {
                 mailbox,
                 limit: u32::try_from(fetch.limit).unwrap_or(u32::MAX),
-                // Rounded up: what is left of a millisecond must not become no wait at all.
+                // Round up, so that a wait of less than 1 ms does not become 0.
                 wait_ms: u32::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u32::MAX),
                 after,
             };
@@ -50,14 +50,16 @@ impl RelayHandle {
                         self.context.trace_delivery(&device, &messages);
                         return Ok(messages);
                     }
-                    // All of them have left meanwhile: what is behind them counts.
+                    // All of these messages were removed during the fetch. Continue with the
+                    // messages after them.
                 }
                 Ok(RelayResponse::Messages(_)) if Instant::now() >= wait_deadline => {
                     return Ok(Vec::new());
                 }
                 Ok(RelayResponse::Messages(_)) => {}
                 Ok(_) => return Err(RelayError::Unavailable),
-                // Whoever fills all places keeps nobody from their messages.
+                // All long poll slots are taken. Fall back to periodic polling so that the client
+                // still gets its messages.
                 Err(RelayError::Overloaded) if class == RequestClass::LongPoll => {
                     can_long_poll = false
                 }
@@ -69,7 +71,8 @@ impl RelayHandle {
         }
     }
 
-    /// The messages with their contents, but for those that left the mailbox meanwhile.
+    /// Loads the blob contents of messages, omitting messages that have since been removed from the
+    /// mailbox.
     async fn load_contents(
         &self,
         mailbox: &MailboxKey,
@@ -87,7 +90,7 @@ impl RelayHandle {
                 .await
             {
                 Ok(message) => loaded.extend(message),
-                // What comes before it is there.
+                // Return the messages that were loaded before the error.
                 Err(_) if !loaded.is_empty() => return Ok(loaded),
                 Err(error) => return Err(error),
             }

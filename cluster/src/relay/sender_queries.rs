@@ -1,4 +1,4 @@
-//! What senders ask of the cluster: whether there is room for something, and what became of a message.
+//! Queries for senders: quota checks, message status and cancellation.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use super::{
 use crate::machine::{self, MessageOrigin, sender_hash};
 
 impl RelayHandle {
-    /// What became of a message, after it was taken back if it `cancels`.
+    /// Returns a message's status. If `cancel` is set, first cancels the message unless it was
+    /// already delivered.
     pub(crate) async fn query_status(
         &self,
         message: MessageRef,
@@ -38,7 +39,8 @@ impl RelayHandle {
         }
     }
 
-    /// See [`heliograph_cluster_api::Relay::check_quota`].
+    /// Implements [`heliograph_cluster_api::Relay::check_quota`]. Returns the longest allowed
+    /// retention time if the data would be accepted.
     pub(crate) async fn check_send_quota(
         &self,
         check: QuotaCheck,

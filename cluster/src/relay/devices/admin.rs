@@ -1,4 +1,4 @@
-//! Devices as operators see them, over all shards.
+//! Operator actions on devices across all shards: listing, usage reports and bans.
 
 use heliograph_cluster_api::{
     DeviceCursor, DeviceInfo, DevicePage, Feature, RelayError, SenderUsage,
@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl RelayHandle {
-    /// The next devices. Shards follow each other by their slots.
+    /// Returns the next page of devices, visiting shards in slot order.
     pub(crate) async fn list_devices(
         &self,
         DeviceCursor(from): DeviceCursor,
@@ -62,7 +62,8 @@ impl RelayHandle {
         }
     }
 
-    /// What waits of devices for others, in their order.
+    /// Returns the cluster-wide totals of pending messages sent by each device, in the order of
+    /// `devices`.
     pub(crate) async fn collect_sender_usage(
         &self,
         devices: Vec<DeviceId>,
@@ -124,7 +125,7 @@ impl RelayHandle {
         Ok(dropped)
     }
 
-    /// The topology of a cluster whose nodes all know that senders are told apart.
+    /// Returns the topology, or `Unavailable` if the `SenderControls` feature is not enabled.
     pub(crate) fn require_senders_feature(
         &self,
     ) -> Result<std::sync::Arc<crate::Topology>, RelayError> {

@@ -1,5 +1,7 @@
-//! API keys on the node that is asked: their text, their hash, and the cache that lives under the
-//! leases of their shards (design decision 21).
+//! API key format, hashing and caching.
+//!
+//! A node caches a key only under a lease from the leader of the key's shard. This limits how long
+//! a revoked key can remain usable.
 
 use std::{
     collections::BTreeMap,
@@ -16,14 +18,14 @@ use crate::{
     relay::{session::held_leases::Grant, wire::KeyRecord},
 };
 
-/// What every key's text begins with.
+/// Prefix of every API key.
 const PREFIX: &str = "hg1_";
-/// Slot (2), key id (8), secret (32).
+/// Decoded length of an API key: slot (2 bytes), key id (8 bytes) and secret (32 bytes).
 const KEY_BYTES: usize = 42;
-/// Keys a node keeps: ten times the connections it is sized for.
+/// Capacity of a node's API key cache: 10 times the connections that the node is sized for.
 const MAX_CACHED_KEYS: usize = 100_000;
 
-/// An API key's parts.
+/// The decoded fields of an API key.
 pub(crate) struct KeyParts {
     pub(crate) slot: Slot,
     pub(crate) key_id: u64,
@@ -31,18 +33,18 @@ pub(crate) struct KeyParts {
 }
 
 impl KeyParts {
-    /// A new key for a device of `slot`.
+    /// Generates a random API key for a device in `slot`.
     pub(crate) fn generate(slot: Slot, env: &Env) -> Self {
         let mut secret = [0; 32];
         env.entropy.fill(&mut secret);
         Self { slot, key_id: env.random_u64(), secret }
     }
 
-    /// Reads a key's text; `None` for what is none.
+    /// Parses an API key. Returns `None` if the key is malformed.
     pub(crate) fn parse(key: &ApiKey) -> Option<Self> {
         let text = key.expose().strip_prefix(PREFIX)?;
         let mut bytes = [0; KEY_BYTES];
-        // Longer text is refused by the decoder, for want of room.
+        // Decoding fails if the text is too long for the buffer.
         let length = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
         if length != KEY_BYTES {
             return None;
@@ -53,7 +55,7 @@ impl KeyParts {
         (slot < SLOT_COUNT).then_some(Self { slot: Slot(slot), key_id, secret })
     }
 
-    /// The text, for its owner.
+    /// Encodes the API key as the text that is given to the device.
     pub(crate) fn to_api_key(&self) -> ApiKey {
         let mut bytes = Vec::with_capacity(KEY_BYTES);
         bytes.extend_from_slice(&self.slot.0.to_be_bytes());
@@ -62,8 +64,10 @@ impl KeyParts {
         ApiKey::from_text(&format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)))
     }
 
-    /// What the shard keeps of it: BLAKE3 of slot, key id and secret under the cluster's key. The
-    /// id salts it: equal secrets have different hashes.
+    /// Returns the hash that the shard stores: BLAKE3 of the slot, key id and secret, keyed with
+    /// the cluster's secret key.
+    ///
+    /// The key id acts as a salt, so equal secrets have different hashes.
     pub(crate) fn hash(&self, secret_key: &[u8; 32]) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_keyed(secret_key);
         hasher.update(b"heliograph api key v1");
@@ -73,7 +77,8 @@ impl KeyParts {
         *hasher.finalize().as_bytes()
     }
 
-    /// Whether this is the key that the shard keeps; takes the same time for every wrong secret.
+    /// Returns `true` if this API key matches the stored record. The comparison takes constant
+    /// time.
     pub(crate) fn matches(&self, record: &KeyRecord, secret_key: &[u8; 32]) -> bool {
         self.hash(secret_key).ct_eq(&record.hash).into()
     }
@@ -86,16 +91,18 @@ struct CachedKey {
     grant: Grant,
 }
 
-/// Keys of devices that use this node. An entry counts only while its grant does.
+/// Cache of the API keys used on this node. An entry is valid only while the leader's grant for it
+/// is valid.
 #[derive(Default)]
 pub(crate) struct KeyCache {
     entries: Mutex<BTreeMap<(Slot, u64), CachedKey>>,
-    /// Count revocations, by slot: what was asked for before one must not be kept after it.
+    /// Revocation counters, indexed by slot modulo 32. They prevent caching a key that was revoked
+    /// during its lookup.
     epochs: [AtomicU64; 32],
 }
 
 impl KeyCache {
-    /// The key, with what it was granted under.
+    /// Returns a cached key record with its shard and the grant under which it was cached.
     pub(crate) fn get(&self, slot: Slot, key_id: u64) -> Option<(KeyRecord, ShardId, Grant)> {
         let entries = self.entries.lock();
         let cached = entries.get(&(slot, key_id))?;
@@ -106,13 +113,15 @@ impl KeyCache {
         &self.epochs[usize::from(slot.0) % self.epochs.len()]
     }
 
-    /// To be taken before a key of this slot is asked for.
+    /// Returns the slot's revocation counter. Read the counter before looking up a key, and pass it
+    /// to `insert`.
     pub(crate) fn revocation_epoch(&self, slot: Slot) -> u64 {
         self.epochs(slot).load(Ordering::Acquire)
     }
 
-    /// Keeps a key that was asked for when `revocations` had this value; when there is no room,
-    /// those whose grant does not count make some.
+    /// Caches a key, unless the slot's revocation counter has changed from `revocation_epoch`.
+    ///
+    /// If the cache is full, entries with invalid grants are evicted first.
     pub(crate) fn insert(
         &self,
         (slot, key_id): (Slot, u64),
@@ -134,7 +143,7 @@ impl KeyCache {
         CacheInsertResult::Valid
     }
 
-    /// Forgets revoked keys.
+    /// Removes one of a device's keys from the cache, or all of them if `key_id` is `None`.
     pub(crate) fn invalidate(&self, mailbox: &MailboxKey, key_id: Option<u64>) {
         let mut entries = self.entries.lock();
         let slot = mailbox.slot();
@@ -155,12 +164,12 @@ impl KeyCache {
     }
 }
 
-/// Whether an answer about a key may be used.
+/// Whether the result of an API key lookup is safe to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CacheInsertResult {
-    /// It may.
+    /// No revocation occurred during the lookup, so the key record can be used.
     Valid,
-    /// A revocation came between question and answer: ask again.
+    /// A revocation occurred during the lookup, so the lookup must be repeated.
     Stale,
 }
 

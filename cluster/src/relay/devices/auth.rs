@@ -1,4 +1,5 @@
-//! Devices and their API keys, as front doors of this node ask for them.
+//! Device registration, and API key verification, rotation and revocation, for this node's
+//! frontends.
 
 use heliograph_cluster_api::{ApiKey, Principal, Registration, RegistrationProof, RelayError};
 use tokio::time::Instant;
@@ -17,10 +18,10 @@ use crate::{
     },
 };
 
-/// How often a key's id may be taken by another device of the slot: with 64 random bits once is
-/// too often already.
+/// Number of attempts to generate a key id that is unused in the slot. Ids have 64 random bits, so
+/// even one collision is very unlikely.
 const MAX_KEY_ID_ATTEMPTS: usize = 3;
-/// How often a revocation may come between the question for a key and the answer.
+/// Number of attempts to look up an API key when concurrent revocations invalidate the result.
 const MAX_AUTHENTICATE_ATTEMPTS: usize = 8;
 
 impl RelayHandle {
@@ -37,7 +38,7 @@ impl RelayHandle {
         self.issue_key(&mailbox, register, deadline).await
     }
 
-    /// What the shard of a device that registers is asked, but for the API key's id and hash.
+    /// Builds the `Register` command for a device. The caller fills in the API key's id and hash.
     pub(crate) fn build_register_command(
         &self,
         request: Registration,
@@ -62,7 +63,8 @@ impl RelayHandle {
         })
     }
 
-    /// Has a device get another API key, by a request that names the key's id and hash.
+    /// Generates an API key and stores it on the device's shard. `request` builds the request from
+    /// the key's id and hash.
     pub(crate) async fn issue_key(
         &self,
         mailbox: &MailboxKey,
@@ -105,7 +107,7 @@ impl RelayHandle {
             RelayRequest::Rotate(Box::new(RotateKey { mailbox, old_key_id, key_id, key_hash }))
         };
         self.issue_key(&mailbox, rotate, deadline).await.map_err(|error| match error {
-            // The key ended a moment ago.
+            // The old key was revoked after the client authenticated.
             RelayError::DeviceTaken => RelayError::Unauthenticated,
             error => error,
         })
@@ -155,7 +157,7 @@ impl RelayHandle {
         Ok(Principal { device, key_id, registered_ms, auto_approves_contacts })
     }
 
-    /// What the shard keeps of a key, from the cache or from the shard.
+    /// Returns an API key's record from the cache, or fetches it from the shard's leader.
     pub(crate) async fn find_key(
         &self,
         slot: Slot,

@@ -1,7 +1,7 @@
-//! Whom devices write to, for those that take messages from these alone ([`AcceptPolicy::Contacted`]): their mailbox has to know
-//! before the first answer can come.
+//! Contact management, and automatic approval of the recipients that a device writes to.
 //!
-//! [`AcceptPolicy::Contacted`]: heliograph_cluster_api::Accepts::Known
+//! A device with [`AcceptPolicy::Contacted`] accepts messages only from devices that it has written
+//! to. Its mailbox must record each recipient before the first reply can arrive.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -22,12 +22,13 @@ use crate::{
     },
 };
 
-/// For how long a contact need not be noted again.
+/// Time for which a recorded contact is cached and not recorded again.
 const CONTACT_CACHE_TTL: Duration = Duration::from_secs(60);
-/// Contacts remembered; past it all are noted again.
+/// Capacity of the contact cache. A full cache is cleared, and contacts are recorded again on their
+/// next use.
 const MAX_CACHED_CONTACTS: usize = 65_536;
 
-/// Has a mailbox change what it knows of its contacts.
+/// Sends a contact change to the leader of the mailbox's shard.
 pub(crate) async fn propose_change(
     router: &ShardRouter,
     contacts: UpdateContacts,
@@ -89,12 +90,13 @@ impl RelayHandle {
     }
 }
 
-/// What this node had noted, by the mailbox of the sender and the recipient's fingerprint as a sender.
+/// Contacts that this node recently recorded, keyed by the sender's mailbox and the recipient's
+/// fingerprint.
 #[derive(Default)]
 pub(crate) struct ContactCache(Mutex<BTreeMap<(MailboxKey, u64), Instant>>);
 
 impl ContactCache {
-    /// What a device says of its contacts has changed.
+    /// Removes a device's cached contacts after its contact settings change.
     pub(crate) fn invalidate(&self, mailbox: &MailboxKey) {
         let mut cache = self.0.lock();
         let keys: Vec<_> =
@@ -104,7 +106,7 @@ impl ContactCache {
         }
     }
 
-    /// Has the recipient of a message noted where its sender's answers come from.
+    /// Records a message's recipient as a contact of the sender, so that replies are accepted.
     pub(crate) async fn record(
         &self,
         router: &ShardRouter,

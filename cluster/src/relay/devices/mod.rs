@@ -1,4 +1,5 @@
-//! TODO: describe this module.
+//! Device operations: registration, API keys, contacts, links between devices, recovery codes and
+//! administration.
 
 mod admin;
 pub(crate) mod api_keys;

@@ -1,5 +1,6 @@
-//! Links between the devices of one person, as nodes ask for them. What they do is up to the shards:
-//! [`crate::machine::LinkRow`].
+//! Requests to add, remove and list links between one user's devices.
+//!
+//! The shard state machine implements the effect of a link. See [`crate::machine::LinkRow`].
 
 use heliograph_cluster_api::{DeviceLink, RelayError};
 use tokio::time::Instant;

@@ -1,4 +1,4 @@
-//! Recovery codes: how a node asks for them, and what the leader of the device's shard does.
+//! Setting and redeeming recovery codes, on both the requesting node and the shard's leader.
 
 use futures_util::future::try_join_all;
 use heliograph_cluster_api::{ApiKey, RecoveryCode, RecoveryProof, Registration, RelayError};
@@ -18,7 +18,8 @@ use crate::{
     },
 };
 
-/// What the shard keeps of a code: BLAKE3 under the cluster's key. The mailbox salts it.
+/// Returns the hash that the shard stores for a recovery code: BLAKE3 keyed with the cluster's
+/// secret key and salted with the mailbox key.
 fn hash_code(code: &RecoveryCode, mailbox: &MailboxKey, secret_key: &[u8; 32]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_keyed(secret_key);
     hasher.update(b"heliograph recovery code v1");
@@ -86,7 +87,8 @@ impl ShardService {
         let leader_since = self.enter_term(fence);
         let outcome = self.propose_to(&shard, Command::Recovery(command), deadline).await?;
         if let Outcome::Recovered { key_ids } = &outcome {
-            // By their ids: a request that comes late ends no connection of the new phone.
+            // Revoke the old keys by id, so that a delayed request cannot close connections that
+            // use the new key.
             let notifications = key_ids.iter().map(|key_id| {
                 self.notify_key_holders(mailbox, KeyEvent::Revoked(Some(*key_id)), deadline)
             });

@@ -1,4 +1,4 @@
-//! What a leader does with what connections have written and acknowledged.
+//! Processes the written and acknowledged messages that connections report to the leader.
 
 use heliograph_transport::{BoxFuture, NodeId};
 use tokio::{sync::oneshot, time::Instant};
@@ -13,10 +13,10 @@ use crate::{
     relay::wire::{LeaderError, MessagePosition, RelayResponse, UpdateEntry, UpdateResult},
 };
 
-/// What becomes of one entry of an update.
+/// The processing state of one connection's update.
 enum PendingUpdate {
     Done(UpdateResult),
-    /// Its acknowledgements and its messages to retain are in the shard's queue.
+    /// The update's acknowledge and retain commands are queued for Raft.
     Proposed([Option<Proposal>; 2]),
 }
 
@@ -38,7 +38,8 @@ impl PendingUpdate {
     }
 }
 
-/// The mailbox, the messages to retain, and the acknowledgements that the actor lets pass.
+/// An update that was sent to a mailbox actor: the mailbox, the messages to retain, and a receiver
+/// for the accepted acknowledgements.
 type DispatchedUpdate = Option<(
     MailboxKey,
     Vec<MessagePosition>,
@@ -60,7 +61,8 @@ impl ShardService {
         }
         let dispatched: Vec<_> =
             entries.into_iter().map(|entry| self.dispatch_update(from, entry)).collect();
-        // One after the other: all are under way, and whoever waits for the first is woken once.
+        // The actors already process all updates concurrently. Awaiting the replies in order needs
+        // fewer wakeups than joining them.
         let mut pending = Vec::with_capacity(dispatched.len());
         for dispatched in dispatched {
             pending.push(self.propose_update(&handle, dispatched, deadline).await);
@@ -72,7 +74,7 @@ impl ShardService {
         Ok(RelayResponse::Updated(results))
     }
 
-    /// Hands an update to its mailbox's actor.
+    /// Sends a connection's update to its mailbox actor.
     fn dispatch_update(&self, from: NodeId, entry: UpdateEntry) -> DispatchedUpdate {
         let UpdateEntry { session_id, generation, written, acked, retained } = entry;
         let id = SubscriptionId { node: from.0, number: session_id };
@@ -84,7 +86,8 @@ impl ShardService {
         Some((mailbox, retained, reply_rx))
     }
 
-    /// Proposes the acknowledgements that passed.
+    /// Waits for the mailbox actor's reply, then proposes the accepted acknowledgements and the
+    /// messages to retain.
     async fn propose_update(
         &self,
         shard: &ShardHandle,

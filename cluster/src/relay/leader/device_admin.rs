@@ -1,4 +1,4 @@
-//! What a leader tells operators of the devices of its shards, and does to those they want gone.
+//! Leader side of device administration: listing devices, banning them and purging their messages.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use crate::{
     relay::wire::{LeaderError, RelayResponse},
 };
 
-/// Devices in one answer.
+/// Maximum number of devices in one response.
 const MAX_DEVICES_PER_PAGE: usize = 500;
-/// For so long messages are dropped for one request; who asks goes on with the next.
+/// Time limit for one purge request. The caller sends another request to continue.
 const PURGE_TIME_BUDGET: Duration = Duration::from_secs(1);
-/// Messages, and bytes of them, that are looked at and dropped together.
+/// Maximum number of messages that are read and purged in one batch.
 const PURGE_BATCH_SIZE: usize = 500;
 const PURGE_BATCH_BYTES: usize = 1024 * 1024;
 
 impl ShardService {
-    /// The slots of a shard from this one on.
+    /// Returns the shard's slots, starting at `from`.
     fn slots(&self, shard: ShardId, from: Slot) -> Result<Vec<Slot>, LeaderError> {
         let topology = self.deps.topology.borrow().clone().ok_or(LeaderError::NotReady)?;
         let slots = (from.0..SLOT_COUNT).map(Slot);
@@ -86,7 +86,7 @@ impl ShardService {
             && shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
         Ok(DeviceInfo {
             device: row.device,
-            // The first bytes are its slot's.
+            // Skip the first 2 bytes of the mailbox key, which encode the slot.
             pseudonym: hex::encode(&mailbox.0[2..8]),
             registered_ms: shard.calendar().to_date_ms(row.registered_ms),
             api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),
@@ -107,7 +107,8 @@ impl ShardService {
         self.revoke(ban.mailbox, None, Command::Ban(ban), deadline).await
     }
 
-    /// Drops what a sender has stored in a shard's mailboxes, from a slot on; answers from where to go on.
+    /// Deletes a sender's pending messages from a shard, starting at slot `from`. Returns the
+    /// number deleted and the slot to continue from.
     pub(crate) async fn purge_sender(
         &self,
         shard: ShardId,
@@ -124,14 +125,14 @@ impl ShardService {
             for mailbox in found.map_err(storage_error)? {
                 purged += purge_from_mailbox(&handle, mailbox, sender, deadline).await?;
             }
-            // A shard has hundreds of slots, and others want its thread.
+            // A shard has hundreds of slots, so yield between slots to let other tasks run.
             tokio::task::yield_now().await;
         }
         Ok(RelayResponse::Purged(purged, None))
     }
 }
 
-/// Drops a sender's messages in one mailbox; answers how many.
+/// Deletes a sender's pending messages from one mailbox and returns their number.
 async fn purge_from_mailbox(
     shard: &ShardHandle,
     mailbox: MailboxKey,

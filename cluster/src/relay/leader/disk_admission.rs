@@ -1,36 +1,47 @@
-//! Whom there is no room for while the disks fill up: new devices first, and what is largest. What was accepted stays. Pure.
+//! Admission control based on disk usage.
+//!
+//! As disks fill up, messages from new devices and the largest messages are rejected first.
+//! Accepted messages are never deleted. This module does no I/O.
 
 use crate::model::MAX_CONTENT_BYTES;
 
-/// From so many hundredths on, refusals begin.
+/// Disk usage at which new devices are rejected and the maximum message size starts to shrink.
 const HIGH_WATERMARK_PERCENT: u64 = 80;
-/// What always passes until the disk is short: a text, or a call's beginning. Newcomers have half of their room for it
-/// alone: the files of one of them silence no other.
+/// Size of a message that is admitted until the disk is almost full, such as a text or a call
+/// invitation.
+///
+/// Half of the quota for new devices is reserved for such messages, so that one device's files
+/// cannot block the other devices.
 const SMALL_MESSAGE_BYTES: u64 = 4 * 1024;
 
-/// What a leader goes by.
+/// The size limits that a leader enforces at the current disk usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskAdmission {
-    /// The largest that those may store who registered within a day; `None` for nothing.
+    /// Maximum size accepted from devices registered within the last 24 hours. `None` rejects all
+    /// of their messages.
     pub(crate) max_new_device_bytes: Option<u64>,
-    /// The largest content that is taken, and the largest file.
+    /// Maximum size of a message content or file from any sender.
     pub(crate) max_bytes: u64,
 }
 
-/// Nothing is refused.
+/// Admission limits that accept every message.
 pub(crate) const UNLIMITED: DiskAdmission =
     DiskAdmission { max_new_device_bytes: Some(u64::MAX), max_bytes: u64::MAX };
 
-/// Returns how full a disk is, in percent. Returns `None` if its size is unknown, or if a `share` of
-/// 100 turns off the limits that depend on disk usage.
+/// Returns the disk usage in percent. Returns `None` if the disk size is unknown, or if a
+/// `quota_percent` of 100 disables the limits that depend on disk usage.
 pub(crate) fn used_percent((free, total): (u64, u64), quota_percent: u8) -> Option<u8> {
     let free_percent = (u128::from(free.min(total)) * 100).checked_div(total.into())?;
     u8::try_from(100 - free_percent).ok().filter(|_| quota_percent < 100)
 }
 
 impl DiskAdmission {
-    /// That of a cluster whose disks are as this one, `free` of `total` bytes, and hold everything on one of `parts` of them:
-    /// newcomers, who have `newcomers` bytes, may fill `share` hundredths of all. 100 bounds nothing.
+    /// Computes the limits from the local disk's `free` and `total` bytes, assuming that all nodes
+    /// have similar disks.
+    ///
+    /// One copy of the cluster's data is spread over `disk_count` disks. New devices currently
+    /// store `new_device_bytes` and may use `quota_percent` of that capacity. A `quota_percent` of
+    /// 100 disables all limits.
     pub(crate) fn new(
         (free, total): (u64, u64),
         disk_count: u64,
@@ -53,7 +64,7 @@ impl DiskAdmission {
         Self { max_new_device_bytes, max_bytes: max_bytes.max(SMALL_MESSAGE_BYTES) }
     }
 
-    /// Whether it lets this pass.
+    /// Returns `true` if the limits allow a message of this size from this kind of sender.
     pub(crate) fn admits(self, is_new_device: bool, bytes: u64) -> bool {
         let is_admitted =
             !is_new_device || self.max_new_device_bytes.is_some_and(|max| bytes <= max);
@@ -75,7 +86,11 @@ mod tests {
         assert_eq!(admission(90, 0), UNLIMITED);
         let used = |free: u64, quota_percent| used_percent((free * GIB, 100 * GIB), quota_percent);
         assert_eq!([used(41, 10), used(40, 10), used(40, 100)], [Some(59), Some(60), None]);
-        assert_eq!(admission(21, 9 * GIB), UNLIMITED, "half a tenth of two disks");
+        assert_eq!(
+            admission(21, 9 * GIB),
+            UNLIMITED,
+            "9 GiB should be below half of the 20 GiB quota"
+        );
         for new_device_bytes in [10 * GIB, 19 * GIB] {
             let small_only = admission(21, new_device_bytes);
             assert!(
@@ -90,7 +105,7 @@ mod tests {
         );
         assert!(
             admission(90, 20 * GIB).admits(false, GIB) && !admission(20, 0).admits(false, GIB),
-            "a file"
+            "a large file should be admitted only below the high watermark"
         );
         let full = admission(19, 0);
         assert!(!full.admits(true, 1) && full.admits(false, 900_000));
@@ -101,7 +116,7 @@ mod tests {
         );
         assert!(
             admission(0, 0).admits(false, SMALL_MESSAGE_BYTES),
-            "what stops that is the disk's own bound"
+            "small messages should be left to the low disk space check"
         );
     }
 
@@ -109,6 +124,10 @@ mod tests {
     fn unknown_disk_size_or_disabled_quota_rejects_nothing() {
         assert_eq!(DiskAdmission::new((0, 0), 1, GIB, 10), UNLIMITED);
         assert_eq!(DiskAdmission::new((0, GIB), 1, GIB, 100), UNLIMITED);
-        assert_eq!(DiskAdmission::new((5, 7), 1, GIB, 10).max_new_device_bytes, None, "a tiny one");
+        assert_eq!(
+            DiskAdmission::new((5, 7), 1, GIB, 10).max_new_device_bytes,
+            None,
+            "a disk of a few bytes should reject new devices"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! What the leader's side hears: of its mailbox actors, of applied entries, of leadership.
+//! Leader-side callbacks for mailbox actor events, applied Raft entries and leadership changes.
 
 use std::sync::Arc;
 
@@ -78,7 +78,8 @@ impl ShardObserver for ShardService {
                 Effect::Removed { mailbox, items, reason } => {
                     (mailbox, MailboxEvent::Removed { items, reason })
                 }
-                // Whoever asked for a revocation waits until all know; nobody does for other ends.
+                // Notify key holders in the background. An explicit revocation waits for the
+                // holders itself, but keys can also be revoked as a side effect.
                 Effect::KeysRevoked { mailbox, key_ids } => {
                     self.revoked_keys.push(mailbox, &key_ids);
                     continue;
@@ -94,8 +95,9 @@ impl ShardObserver for ShardService {
             };
             let Some(handle) = self.mailboxes.get(&mailbox) else { continue };
             if let Err((TrySendError::Full, _)) = handle.try_send(event) {
-                // It would miss something: its connections begin anew from the rows.
-                tracing::warn!("a mailbox actor could not keep up and starts anew");
+                // The actor would miss this event. Stop it, so that its connections resubscribe and
+                // read the mailbox from storage.
+                tracing::warn!("mailbox actor inbox overflowed, restarting the actor");
                 self.stop_mailbox(&handle);
             }
         }

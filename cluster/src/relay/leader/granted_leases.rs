@@ -1,8 +1,10 @@
-//! What a leader has granted to nodes: one lease a node, which carries all its subscriptions and
-//! all API keys it may honour. Pure: time comes in.
+//! The leases that this node has granted as a shard leader.
 //!
-//! A lease lapses here a little later than at its holder, who counts from the moment it asked. So
-//! what a lapsed lease covered is certainly not honoured any more.
+//! Each node holds one lease, which covers all of its subscriptions and cached API keys. The holder
+//! counts the lease from when it sent the request, so the lease expires there first. Once a lease
+//! expires here, the holder is guaranteed to have stopped using it.
+//!
+//! This module does no I/O. The caller passes in the current time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,14 +19,15 @@ use crate::{
     model::{MailboxKey, ShardId, Slot},
 };
 
-/// How long a lease lives unless it is renewed (design decision 18).
+/// Time after which a lease expires unless it is renewed.
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(1);
-/// Subscriptions a node may hold here. Ten times what a node is sized for.
+/// Maximum number of subscriptions per node: 10 times the connections that a node is sized for.
 const MAX_SUBSCRIPTIONS_PER_NODE: usize = 200_000;
-/// Keys a node may hold here; past it a key is told but not leased. As many as connections.
+/// Maximum number of leased API keys per node, equal to the subscription limit. Further keys are
+/// returned without a lease and cannot be cached.
 const MAX_KEYS_PER_NODE: usize = 200_000;
 
-/// A subscription held under a lease.
+/// A mailbox subscription that is covered by a node's lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LeasedSubscription {
     pub(crate) id: SubscriptionId,
@@ -33,16 +36,16 @@ pub(crate) struct LeasedSubscription {
     pub(crate) shard: ShardId,
 }
 
-/// What became of a request to hold a subscription.
+/// The result of adding a subscription to a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubscribeOutcome {
-    /// It is new, or replaces an older generation.
+    /// The subscription is new or replaces an older generation.
     Added,
-    /// It is held already: the request came twice.
+    /// The subscription already exists, so the request is a duplicate.
     Duplicate,
-    /// A newer generation is held.
+    /// A newer generation of the subscription already exists.
     Stale,
-    /// There is no room.
+    /// The node has no lease or has reached its subscription limit.
     Full,
 }
 
@@ -51,13 +54,15 @@ struct Subscription {
     generation: u32,
     mailbox: MailboxKey,
     shard: ShardId,
-    /// The last delivery's number.
+    /// Number of the last delivery sent.
     sent: u64,
-    /// The same as of the last renewal: what should have arrived by the next one.
+    /// The value of `sent` at the last renewal. That delivery should arrive before the next
+    /// renewal.
     expected: u64,
-    /// The last number the holder told of.
+    /// Number of the last delivery that the lease holder reported as received.
     received: u64,
-    /// Ended at this side; the holder has to be told until it subscribes again.
+    /// Whether the mailbox actor has stopped. Every renewal reports the subscription until the
+    /// holder resubscribes.
     is_broken: bool,
 }
 
@@ -67,25 +72,26 @@ struct Lease {
     id: u64,
     expires_at: Instant,
     subscriptions: BTreeMap<u64, Subscription>,
-    /// Those that were sent more than they told of, or are broken.
+    /// Ids of the sessions that have unconfirmed deliveries or a broken subscription.
     unconfirmed: BTreeSet<u64>,
     keys: BTreeSet<(Slot, u64)>,
 }
 
-/// See the module.
+/// The leases granted to each node, with the subscriptions and API keys that they cover.
 #[derive(Debug, Default)]
 pub(crate) struct GrantedLeases {
     nodes: BTreeMap<NodeId, Lease>,
-    // Flat: nearly every mailbox has one subscription and every key one holder, and a set for each
-    // would take five times as much.
+    // The indexes are flat because most mailboxes have one subscription and most keys have one
+    // holder. Nested sets would take 5 times the memory.
     by_mailbox: BTreeSet<(MailboxKey, SubscriptionId)>,
-    /// Who may honour a key, and whose it is.
+    /// Maps each leased API key and its holder node to the mailbox of the key's owner.
     by_key: BTreeMap<(Slot, u64, NodeId), MailboxKey>,
 }
 
 impl GrantedLeases {
-    /// Prolongs the lease of process `boot` on `node`, or begins one under id `fresh`. Answers its
-    /// id, and the subscriptions that ended with an older process's lease.
+    /// Renews the lease of process `boot_id` on `node`, or creates a lease with id `new_id`.
+    ///
+    /// Returns the lease id and the subscriptions that were removed with the node's previous lease.
     pub(crate) fn grant(
         &mut self,
         node: NodeId,
@@ -113,8 +119,10 @@ impl GrantedLeases {
         (new_id, removed)
     }
 
-    /// Prolongs lease `id`. Answers which subscriptions lack a delivery that was sent before the
-    /// last renewal, and its number; `None` for an unknown lease.
+    /// Renews lease `id`. Returns `None` if the lease is unknown or expired.
+    ///
+    /// Otherwise returns the session id and expected delivery number of each subscription that
+    /// lacks a delivery sent before the previous renewal.
     pub(crate) fn renew(
         &mut self,
         node: NodeId,
@@ -149,7 +157,7 @@ impl GrantedLeases {
         Some(lagging)
     }
 
-    /// Holds a subscription under `id.node`'s lease.
+    /// Adds a subscription to the lease of node `id.node`.
     pub(crate) fn add_subscription(
         &mut self,
         id: SubscriptionId,
@@ -185,7 +193,7 @@ impl GrantedLeases {
         SubscribeOutcome::Added
     }
 
-    /// Ends a subscription; answers whose mailbox it was.
+    /// Removes a subscription and returns it, if it existed.
     pub(crate) fn remove_subscription(&mut self, id: SubscriptionId) -> Option<LeasedSubscription> {
         let lease = self.nodes.get_mut(&NodeId(id.node))?;
         let subscription = lease.subscriptions.remove(&id.number)?;
@@ -194,7 +202,7 @@ impl GrantedLeases {
         Some(to_leased(id, &subscription))
     }
 
-    /// Whether this generation of a subscription is held.
+    /// Returns the subscription's mailbox if this generation of the subscription is active.
     pub(crate) fn subscription_mailbox(
         &self,
         id: SubscriptionId,
@@ -205,7 +213,7 @@ impl GrantedLeases {
         is_active.then_some(subscription.mailbox)
     }
 
-    /// Notes the number of a delivery.
+    /// Records the number of the last delivery sent to a subscription.
     pub(crate) fn record_sent(&mut self, id: SubscriptionId, generation: u32, delivery_no: u64) {
         let Some(lease) = self.nodes.get_mut(&NodeId(id.node)) else { return };
         let Some(subscription) = lease.subscriptions.get_mut(&id.number) else { return };
@@ -215,7 +223,8 @@ impl GrantedLeases {
         }
     }
 
-    /// Notes that a mailbox's actor ended: its holders have to subscribe again. Answers them.
+    /// Marks a mailbox's subscriptions as broken after its actor stops, and returns them. Their
+    /// holders must resubscribe.
     pub(crate) fn on_mailbox_stopped(&mut self, mailbox: &MailboxKey) -> Vec<LeasedSubscription> {
         let mut broken = Vec::new();
         for id in subscription_ids(&self.by_mailbox, mailbox) {
@@ -228,7 +237,8 @@ impl GrantedLeases {
         broken
     }
 
-    /// Forgets what was granted for a shard, whose leadership ended. Answers the subscriptions.
+    /// Removes a shard's subscriptions and leased keys when its leadership ends. Returns the
+    /// removed subscriptions.
     pub(crate) fn remove_shard(
         &mut self,
         shard: ShardId,
@@ -253,12 +263,13 @@ impl GrantedLeases {
         removed
     }
 
-    /// The nodes that hold connections of a device.
+    /// Returns the nodes that have a connection subscribed to the mailbox.
     pub(crate) fn subscribed_nodes(&self, mailbox: &MailboxKey) -> BTreeSet<NodeId> {
         subscription_ids(&self.by_mailbox, mailbox).map(|id| NodeId(id.node)).collect()
     }
 
-    /// Puts a key under the node's lease; answers the lease, or `None` where there is no room.
+    /// Adds an API key to a node's lease. Returns the lease id, or `None` if the node has no lease
+    /// or too many keys.
     pub(crate) fn add_key(
         &mut self,
         node: NodeId,
@@ -275,8 +286,10 @@ impl GrantedLeases {
         Some(lease.id)
     }
 
-    /// The nodes that may honour a key of a device (any of its keys for `None`), or hold its
-    /// connections; each with the lease, and when that lapses unless it is renewed.
+    /// Returns the nodes that may have cached a device's API key or that hold its connections, each
+    /// with its lease id.
+    ///
+    /// A `key_id` of `None` matches all of the device's keys.
     pub(crate) fn holders(
         &self,
         mailbox: &MailboxKey,
@@ -288,7 +301,7 @@ impl GrantedLeases {
         nodes.into_iter().filter_map(lease).collect()
     }
 
-    /// Takes revoked keys of a device from a node's lease.
+    /// Removes a device's revoked API keys from a node's lease.
     pub(crate) fn remove_keys(&mut self, node: NodeId, mailbox: &MailboxKey, key_id: Option<u64>) {
         let owned: Vec<_> = self.leased_keys(mailbox, key_id).collect();
         for (slot, id, _) in owned.into_iter().filter(|(_, _, holder)| *holder == node) {
@@ -299,7 +312,8 @@ impl GrantedLeases {
         }
     }
 
-    /// Who may honour a key of a device, or any of its keys for `None`.
+    /// Returns a device's leased API keys with their holder nodes. A `key_id` of `None` matches all
+    /// of the device's keys.
     fn leased_keys(
         &self,
         mailbox: &MailboxKey,
@@ -311,13 +325,14 @@ impl GrantedLeases {
         self.by_key.range(range).filter(move |(_, owner)| *owner == mailbox).map(|(key, _)| *key)
     }
 
-    /// Whether lease `id` still lives; one that does not is not honoured by its holder either.
+    /// Returns the expiry time of lease `id`, or `None` if it has ended. The holder no longer uses
+    /// a lease that has ended here.
     pub(crate) fn expiry(&self, node: NodeId, id: u64, now: Instant) -> Option<Instant> {
         let lease = self.nodes.get(&node)?;
         (lease.id == id && lease.expires_at > now).then_some(lease.expires_at)
     }
 
-    /// Ends the leases that lapsed; answers their subscriptions.
+    /// Removes expired leases and returns their subscriptions.
     pub(crate) fn remove_expired(&mut self, now: Instant) -> Vec<LeasedSubscription> {
         let expired: Vec<_> = self
             .nodes
@@ -328,7 +343,7 @@ impl GrantedLeases {
         expired.into_iter().flat_map(|node| self.remove_lease(node)).collect()
     }
 
-    /// Ends a node's lease; answers its subscriptions.
+    /// Removes a node's lease and returns its subscriptions.
     fn remove_lease(&mut self, node: NodeId) -> Vec<LeasedSubscription> {
         let Some(lease) = self.nodes.remove(&node) else { return Vec::new() };
         for (slot, key_id) in &lease.keys {
@@ -344,7 +359,7 @@ impl GrantedLeases {
     }
 }
 
-/// The subscriptions of a mailbox.
+/// Returns the ids of a mailbox's subscriptions.
 fn subscription_ids(
     by_mailbox: &BTreeSet<(MailboxKey, SubscriptionId)>,
     mailbox: &MailboxKey,
@@ -365,7 +380,6 @@ fn to_leased(id: SubscriptionId, subscription: &Subscription) -> LeasedSubscript
 
 #[cfg(test)]
 mod tests {
-    //! Tests of the leader's leases.
 
     use super::*;
     use crate::model::{DeviceId, RoutingHasher};
@@ -411,7 +425,7 @@ mod tests {
         let later = now + LEASE_TTL - Duration::from_millis(1);
         assert_eq!(leases.renew(A, 78, &[], later), None);
         assert_eq!(leases.renew(A, 77, &[], later), Some(vec![]));
-        assert_eq!(leases.grant(A, 5, 99, later).0, 77, "the same process keeps its lease");
+        assert_eq!(leases.grant(A, 5, 99, later).0, 77, "the same process should keep its lease");
         assert!(leases.remove_expired(now + LEASE_TTL).is_empty());
         assert_eq!(leases.renew(A, 77, &[], later + LEASE_TTL), None);
     }
@@ -434,7 +448,7 @@ mod tests {
         assert_eq!(
             leases.add_subscription(id(A, 1), 1, phone, S),
             SubscribeOutcome::Full,
-            "without a lease"
+            "a node without a lease should be rejected"
         );
         leases.grant(A, 5, 77, now);
         assert_eq!(leases.add_subscription(id(A, 1), 2, phone, S), SubscribeOutcome::Added);
@@ -455,12 +469,16 @@ mod tests {
         leases.add_subscription(id(A, 1), 1, phone, S);
         leases.record_sent(id(A, 1), 1, 4);
         let mut renew = |received: &[(u64, u64)]| leases.renew(A, 77, received, now).unwrap();
-        assert_eq!(renew(&[(1, 3)]), [], "it may be on its way");
+        assert_eq!(renew(&[(1, 3)]), [], "a delivery that may be in flight should not be reported");
         assert_eq!(renew(&[]), [(1, 4)]);
         assert_eq!(renew(&[(1, 4)]), []);
         assert_eq!(renew(&[]), []);
         leases.record_sent(id(A, 1), 2, 9);
-        assert_eq!(leases.renew(A, 77, &[], now), Some(vec![]), "of another generation");
+        assert_eq!(
+            leases.renew(A, 77, &[], now),
+            Some(vec![]),
+            "a delivery for another generation should be ignored"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -507,12 +525,20 @@ mod tests {
         let other_mailbox = MailboxKey([phone.0[0]; 16]);
         leases.add_key(B, phone.slot(), 11, other_mailbox);
         assert_eq!(leases.holders(&phone, Some(9)), BTreeMap::from([(A, 77)]));
-        assert_eq!(leases.holders(&phone, Some(11)), BTreeMap::new(), "it is another's");
+        assert_eq!(
+            leases.holders(&phone, Some(11)),
+            BTreeMap::new(),
+            "another device's key should not match"
+        );
         assert_eq!(leases.holders(&phone, None), BTreeMap::from([(A, 77), (B, 78)]));
         leases.remove_keys(A, &phone, Some(9));
         assert_eq!(leases.holders(&phone, None), BTreeMap::from([(B, 78)]));
         leases.add_subscription(id(A, 3), 1, phone, S);
-        assert_eq!(leases.holders(&phone, Some(9)), BTreeMap::from([(A, 77)]), "a live connection");
+        assert_eq!(
+            leases.holders(&phone, Some(9)),
+            BTreeMap::from([(A, 77)]),
+            "a node with a subscription should count as a holder"
+        );
         assert!(leases.expiry(A, 77, now).is_some());
         assert!(leases.expiry(A, 76, now).is_none());
         assert!(leases.expiry(A, 77, now + LEASE_TTL).is_none());

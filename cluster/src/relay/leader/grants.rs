@@ -1,4 +1,4 @@
-//! What a leader grants to nodes: subscriptions and API keys, both under the node's lease.
+//! Grants subscriptions and API keys to nodes under their leases, and revokes API keys.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,11 +20,12 @@ use crate::{
     },
 };
 
-/// For so long after its leadership began a leader waits before it says that a revoked key is
-/// honoured nowhere: the former one may have leased it until its own licence ended, a second after
-/// its last quorum, and a lease lives for a second more.
+/// Time that a new leader waits before it confirms a key revocation.
+///
+/// The previous leader may have leased the key up to 1 s after it last reached a quorum, and that
+/// lease lasts another 1 s.
 const PREVIOUS_LEASE_GRACE_PERIOD: Duration = Duration::from_millis(2500);
-/// Between two attempts to tell a node that a key is revoked.
+/// Delay between attempts to notify a node of a key revocation.
 const NOTIFY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl ShardService {
@@ -46,7 +47,8 @@ impl ShardService {
         }
         self.grant_lease(from, boot_id);
         let lease = self.leases.lock().add_key(from, slot, key_id, key.mailbox);
-        // Revoked between the read and the lease: whoever revoked may have missed this holder.
+        // Read the key again. A revocation between the first read and the lease would not have
+        // notified this holder.
         let mut key = KeyRecord::read(&shard, slot, key_id)?;
         if let Some(key) = &mut key {
             key.sender = self.sender_record(&shard, &key.mailbox)?;
@@ -54,7 +56,8 @@ impl ShardService {
         Ok(RelayResponse::Key { lease, term: fence.term, key })
     }
 
-    /// Has `command` end a key of a device, or all for `None`, and answers once no node honours it.
+    /// Proposes a command that revokes a device's API key, or all of its keys if `key_id` is
+    /// `None`. Returns once no node accepts the revoked keys.
     pub(crate) async fn revoke(
         &self,
         mailbox: MailboxKey,
@@ -73,10 +76,11 @@ impl ShardService {
         Ok(RelayResponse::Revoked)
     }
 
-    /// Tells all nodes that may honour keys of a device.
+    /// Notifies every node that may have cached a device's API keys.
     ///
     /// # Errors
-    /// [`LeaderError::Unknown`] where one of them may not know in time.
+    /// Returns [`LeaderError::Unknown`] if a node has not confirmed by the deadline and still holds
+    /// its lease.
     pub(crate) async fn notify_key_holders(
         &self,
         mailbox: MailboxKey,
@@ -93,7 +97,7 @@ impl ShardService {
         }
     }
 
-    /// Tells nodes of API keys that ended, until dropped.
+    /// Notifies lease holders of revoked API keys until the future is dropped.
     pub(crate) async fn run_revocation_notifier(self: Arc<Self>) {
         loop {
             let revoked = self.revoked_keys.next_batch().await;
@@ -113,7 +117,8 @@ impl ShardService {
         }
     }
 
-    /// Tells a node until it confirms or its lease lapses.
+    /// Notifies one node of a key event, retrying until the node confirms, its lease expires or the
+    /// deadline passes.
     async fn notify_key_holder(
         &self,
         (node, lease): (NodeId, u64),
@@ -152,7 +157,7 @@ impl ShardService {
         }
     }
 
-    /// Tells this node's own connections.
+    /// Applies a key event to this node's own sessions and caches.
     pub(crate) fn notify_local_sessions(
         &self,
         mailbox: &MailboxKey,
@@ -166,7 +171,9 @@ impl ShardService {
         RelayResponse::Revoked
     }
 
-    /// A node honours a key no more that ended. Of what changed it may have asked again already: it goes on to hold.
+    /// Removes revoked keys from a node's lease after the node confirms.
+    ///
+    /// Changed keys stay leased, because the node may already have fetched them again.
     fn on_holder_notified(&self, node: NodeId, mailbox: &MailboxKey, event: KeyEvent) {
         if let KeyEvent::Revoked(key_id) = event {
             self.leases.lock().remove_keys(node, mailbox, key_id);
@@ -201,7 +208,8 @@ impl ShardService {
         if self.shard_of(entry.mailbox.slot())? != fence.shard {
             return Ok(SubscribeResult::Rejected);
         }
-        // Held before the key is read: a revocation after the read finds the holder.
+        // Add the subscription before reading the key, so that a revocation after the read notifies
+        // this holder.
         let outcome =
             self.leases.lock().add_subscription(id, entry.generation, entry.mailbox, fence.shard);
         match outcome {
@@ -241,7 +249,7 @@ impl ShardService {
         }
     }
 
-    /// Begins or prolongs a node's lease; ends what an older process of the node held.
+    /// Creates or renews a node's lease, and ends any subscriptions left from its previous lease.
     fn grant_lease(&self, node: NodeId, boot_id: u64) -> u64 {
         let new_id = self.deps.env.random_u64();
         let (lease, revoked) = self.leases.lock().grant(node, boot_id, new_id, Instant::now());
@@ -252,7 +260,8 @@ impl ShardService {
     }
 }
 
-/// Waits until nobody goes by what the leader before this one, which led until `since`, granted.
+/// Waits until all leases granted by the previous leader have expired. `leader_since` is when this
+/// node became leader.
 pub(crate) async fn wait_for_previous_leases(
     leader_since: Instant,
     deadline: Instant,
@@ -262,12 +271,12 @@ pub(crate) async fn wait_for_previous_leases(
     if expiry > deadline { Err(LeaderError::Unknown) } else { Ok(()) }
 }
 
-/// What nodes that honour keys of a device are told.
+/// A notification for the nodes that cache a device's API keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyEvent {
-    /// A key ended, or all for `None`.
+    /// The key with this id was revoked. `None` means all of the device's keys.
     Revoked(Option<u64>),
-    /// What they know of the device is no longer so.
+    /// The device's settings changed, so its cached key records are stale.
     Changed,
 }
 

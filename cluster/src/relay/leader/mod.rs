@@ -1,4 +1,7 @@
-//! TODO: describe this module.
+//! The leader side of the relay: serves requests for the shards that this node leads.
+//!
+//! `service` dispatches each request. The other modules handle acknowledgements, REST reads,
+//! leases, quotas, push notifications and device administration.
 
 mod acks;
 mod device_admin;

@@ -1,4 +1,4 @@
-//! What a leader answers to those who read and acknowledge over REST.
+//! Leader side of mailbox reads and acknowledgements over REST.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,9 +13,9 @@ use crate::{
     relay::wire::{LeaderError, MessagePosition, RelayResponse},
 };
 
-/// Bytes of messages in one answer to a read: half a frame.
+/// Maximum total size of the messages in one read response: half of the transport's frame limit.
 const MAX_RECEIVE_BYTES: usize = 2 * 1024 * 1024;
-/// Messages in one answer to a read; what a front door may ask for.
+/// Maximum number of messages that a frontend can read in one request.
 const MAX_RECEIVE_MESSAGES: usize = 1000;
 
 impl ShardService {
@@ -37,7 +37,8 @@ impl ShardService {
                 Ok(Ok(Some(messages))) => return Ok(RelayResponse::Messages(messages)),
                 Ok(Err(error)) => return Err(error),
                 Err(_) => return Ok(RelayResponse::Messages(Vec::new())),
-                // Too many wait already: this one looks again when its time is up.
+                // The mailbox has too many long polls. Sleep for the requested time, then read
+                // once.
                 Ok(Ok(None)) => tokio::time::sleep_until(wait_deadline).await,
             }
         }
@@ -48,7 +49,8 @@ impl ShardService {
         }
     }
 
-    /// Asks a mailbox for messages; `None` where too many wait already.
+    /// Reads messages through the mailbox actor. Returns `None` if the mailbox already has too many
+    /// long polls.
     async fn fetch(
         &self,
         mailbox: MailboxKey,

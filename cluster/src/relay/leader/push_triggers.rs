@@ -1,5 +1,7 @@
-//! Devices that sleep and want to be woken when something waits for them: told on the node that leads their mailbox,
-//! to whoever can reach them by other ways.
+//! Decides when an offline device with pending messages needs a push notification.
+//!
+//! The leader of the device's shard queues the device. A frontend on that node takes it from the
+//! queue and sends the notification.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -16,18 +18,24 @@ use crate::{
     model::{DeviceId, MailboxKey, MailboxMap, SLOT_COUNT, ShardId, Slot},
 };
 
-/// A device is woken again for what it was woken for before, or where it has not come, so much later.
+/// Minimum time before a device is notified again about the same messages, or while it has not read
+/// its mailbox.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// A device is woken once in so long, and [`RATE_LIMIT_BURST`] times without a pause: it says itself whom we call for it, and may
-/// read its mailbox and write to itself as often as it likes.
+/// Each device gets at most one push notification per this interval, with bursts of up to
+/// [`RATE_LIMIT_BURST`].
+///
+/// The limit prevents abuse: a device chooses its own push endpoint and can trigger notifications
+/// by writing to itself.
 const RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(60);
 const RATE_LIMIT_BURST: u32 = 10;
-/// Devices that wait to be woken; past it they are found by what comes next.
+/// Maximum number of queued push triggers. Further triggers are dropped, and the device's next
+/// message triggers it again.
 const MAX_PENDING_TRIGGERS: usize = 65_536;
-/// So long after a leadership began its mailboxes are looked through: by then those who are awake are connected again.
+/// Delay between becoming leader and scanning the shard for devices to notify. Online devices
+/// resubscribe within this time.
 const SCAN_DELAY: Duration = Duration::from_secs(30);
 
-/// See the module.
+/// Rate-limited queue of the devices that need a push notification.
 #[derive(Default)]
 pub(crate) struct PushTriggers {
     state: Mutex<State>,
@@ -38,9 +46,9 @@ pub(crate) struct PushTriggers {
 struct State {
     history: MailboxMap<TriggerHistory>,
     ready: VecDeque<MailboxKey>,
-    /// Those that are to be woken later, and when.
+    /// Postponed push triggers, ordered by due time.
     deferred: BTreeSet<(Instant, MailboxKey)>,
-    /// Shards whose mailboxes are to be looked through, and when.
+    /// Shards to scan for devices that need a push notification, with the due time of each scan.
     scans: VecDeque<(Instant, ShardId)>,
 }
 
@@ -52,18 +60,20 @@ impl State {
     }
 }
 
-/// What is known of a device that was woken.
+/// A device's push notification history, used for rate limiting.
 #[derive(Clone, Copy)]
 struct TriggerHistory {
     triggered_at: Instant,
-    /// Whether it has read its mailbox since.
+    /// Whether the device has read its mailbox since its last notification.
     has_fetched: bool,
-    /// When it will not have been woken more often than once in [`RATE_LIMIT_INTERVAL`].
+    /// Time at which the device's burst allowance is fully restored. Each notification adds
+    /// [`RATE_LIMIT_INTERVAL`].
     rate_limit_at: Instant,
 }
 
 impl PushTriggers {
-    /// Something waits for a device that is away: something new, or what it may know of.
+    /// Requests a push notification for an offline device. `is_new` is `false` if the device may
+    /// already have been notified of its pending messages.
     fn trigger(&self, mailbox: MailboxKey, is_new: bool) {
         let (now, mut state) = (Instant::now(), self.state.lock());
         let previous = state.history.get(&mailbox).copied();
@@ -76,7 +86,8 @@ impl PushTriggers {
             if !entry.has_fetched {
                 return;
             }
-            // Its connection ended before it had what waits.
+            // The device connected after its last notification but left messages pending. Notify it
+            // again later.
             state.defer(entry.triggered_at + REPEAT_INTERVAL, mailbox);
         } else if state.ready.len() >= MAX_PENDING_TRIGGERS {
             return;
@@ -96,7 +107,7 @@ impl PushTriggers {
         self.notify.notify_one();
     }
 
-    /// A device reads its mailbox.
+    /// Records that a device has read its mailbox.
     pub(crate) fn on_mailbox_read(&self, mailbox: &MailboxKey) {
         let mut state = self.state.lock();
         if !state.history.is_empty()
@@ -106,7 +117,8 @@ impl PushTriggers {
         }
     }
 
-    /// This node leads a shard from now on: what the former leader did not come to is its business.
+    /// Schedules a scan of a newly led shard, to send notifications that the previous leader
+    /// missed.
     pub(crate) fn schedule_scan(&self, shard: ShardId) {
         let mut state = self.state.lock();
         state.scans.retain(|(_, queued)| *queued != shard);
@@ -138,21 +150,22 @@ impl PushTriggers {
 
 enum NextAction {
     Mailbox(MailboxKey),
-    /// One that was put off.
+    /// A postponed push trigger is now due.
     Deferred(MailboxKey),
     Scan(ShardId),
     Wait(Option<Instant>),
 }
 
 impl ShardService {
-    /// A message waits for a device that wants to be woken: a new one, or one that it may know of.
+    /// Requests a push notification if the device has no connection. `is_new` is `true` for a newly
+    /// accepted message.
     pub(crate) fn trigger_push_if_offline(&self, mailbox: MailboxKey, is_new: bool) {
         if self.leases.lock().subscribed_nodes(&mailbox).is_empty() {
             self.push_triggers.trigger(mailbox, is_new);
         }
     }
 
-    /// A connection is gone, perhaps without having taken what was pushed to it.
+    /// Requests a push notification if a device that disconnected still has pending messages.
     pub(crate) fn trigger_push_if_pending(&self, mailbox: &MailboxKey) {
         if self.needs_push(mailbox) {
             self.trigger_push_if_offline(*mailbox, false);
@@ -161,11 +174,11 @@ impl ShardService {
 
     fn needs_push(&self, mailbox: &MailboxKey) -> bool {
         let Ok((shard, _)) = self.require_slot_leader(mailbox.slot()) else { return false };
-        // What cannot be read shows elsewhere.
+        // Ignore read errors here, because storage failures are reported elsewhere.
         shard.read(|rows| queries::needs_push(rows, mailbox)).unwrap_or(false)
     }
 
-    /// The next device to be woken.
+    /// Waits for the next device that needs a push notification and returns its id.
     pub(crate) async fn next_device_to_wake(self: &Arc<Self>) -> DeviceId {
         loop {
             match self.push_triggers.next() {
@@ -183,7 +196,7 @@ impl ShardService {
                 NextAction::Scan(shard) => self.scan_shard(shard).await,
                 NextAction::Wait(None) => self.push_triggers.notify.notified().await,
                 NextAction::Wait(Some(until)) => {
-                    // Whichever comes first.
+                    // Wait for a new trigger or the next due time. A timeout is not an error.
                     let _ =
                         tokio::time::timeout_at(until, self.push_triggers.notify.notified()).await;
                 }
@@ -202,7 +215,7 @@ impl ShardService {
                 .unwrap_or_default()
                 .into_iter()
                 .for_each(|mailbox| self.trigger_push_if_offline(mailbox, false));
-            // A shard has hundreds of slots, and others want its thread.
+            // A shard has hundreds of slots, so yield between slots to let other tasks run.
             tokio::task::yield_now().await;
         }
     }
@@ -218,7 +231,7 @@ mod tests {
         let (triggers, greedy) = (PushTriggers::default(), MailboxKey([1; 16]));
         let (started, mut pushes) = (Instant::now(), 0);
         while started.elapsed() < HOUR {
-            // It writes to itself, and reads that at once.
+            // The device sends itself a message and reads it immediately.
             triggers.trigger(greedy, true);
             loop {
                 match triggers.next() {
@@ -232,9 +245,15 @@ mod tests {
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
-        assert!((60..=60 + RATE_LIMIT_BURST).contains(&pushes), "{pushes} in an hour");
+        assert!(
+            (60..=60 + RATE_LIMIT_BURST).contains(&pushes),
+            "expected about 60 pushes in an hour, got {pushes}"
+        );
         triggers.trigger(MailboxKey([2; 16]), true);
-        assert!(matches!(triggers.next(), NextAction::Mailbox(_)), "others are woken at once");
+        assert!(
+            matches!(triggers.next(), NextAction::Mailbox(_)),
+            "other devices should be notified immediately"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -246,7 +265,7 @@ mod tests {
         triggers.trigger(phone, false);
         assert!(
             matches!(triggers.next(), NextAction::Wait(Some(_))),
-            "it was woken for that a moment ago"
+            "a repeated notification should be deferred"
         );
         tokio::time::sleep(REPEAT_INTERVAL).await;
         assert!(matches!(triggers.next(), NextAction::Deferred(_)));

@@ -1,4 +1,7 @@
-//! Has the shards that are led here go by what operators set: what replicas decide by comes to them through the log.
+//! Copies the operator's quota settings into the shards that this node leads.
+//!
+//! Quotas go through each shard's Raft log, so that all replicas enforce the same limits at the
+//! same log index.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -13,16 +16,18 @@ use crate::{
     model::ShardId,
 };
 
-/// A new leader may find a shard that goes by older ones; it looks this often.
+/// Interval between checks for outdated quotas. A new leader may find that its shard still has old
+/// quotas.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a shard may take; then it is asked again.
+/// Timeout for proposing a quota update. The next check retries a failed update.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Which shards are known to go by which bounds, and in which term of this node that was seen.
+/// The quotas that each shard is known to enforce, with the leader term in which this was verified.
 type SyncedQuotas = BTreeMap<ShardId, (u64, ShardQuotas, QuotaOverrides)>;
 
 impl ShardService {
-    /// See the module. Runs until it is dropped.
+    /// Keeps the quotas of the shards that this node leads equal to the cluster settings, until the
+    /// future is dropped.
     pub(crate) async fn run_quota_sync(self: Arc<Self>) {
         let (mut topology, mut synced) = (self.deps.topology.clone(), SyncedQuotas::new());
         loop {
@@ -33,7 +38,7 @@ impl ShardService {
                 self.sync_shards(&current, &mut synced).await;
             }
             tokio::select! {
-                biased; // a change is in force at once
+                biased; // Apply a settings change immediately.
                 changed = topology.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(SYNC_INTERVAL) => {}
             }
@@ -56,7 +61,8 @@ impl ShardService {
     }
 }
 
-/// Brings a shard to go by these bounds; whether it does.
+/// Updates a shard's quotas if they differ from `desired`. Returns `true` if the shard is now up to
+/// date.
 async fn sync_quotas(shard: &ShardHandle, topology: &Topology, desired: ShardQuotas) -> bool {
     let limits = &topology.settings.shard_config;
     let current = shard.read(|rows| ShardQuotas::read(rows, limits));
@@ -64,7 +70,8 @@ async fn sync_quotas(shard: &ShardHandle, topology: &Topology, desired: ShardQuo
         || try_propose(shard, Command::SetQuotas(Box::new(desired))).await
 }
 
-/// The same for single mailboxes.
+/// Updates a shard's per-mailbox quota overrides if they differ from `desired`. Returns `true` if
+/// the shard is now up to date.
 async fn sync_overrides(shard: &ShardHandle, desired: &QuotaOverrides) -> bool {
     shard.read(|rows| QuotaOverrides::read(rows)).is_ok_and(|current| current == *desired)
         || try_propose(shard, Command::SetQuotaOverrides(Box::new(desired.clone()))).await

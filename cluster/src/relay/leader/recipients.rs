@@ -1,5 +1,7 @@
-//! Who is there to get a message: ids that nobody registered have little room, so that nobody fills the disks with
-//! messages that no one will ever read.
+//! Checks whether a message's recipient is registered.
+//!
+//! Unregistered recipients get a small quota, so that senders cannot fill the disks with messages
+//! that will never be read.
 
 use heliograph_cluster_api::Feature;
 use heliograph_storage as storage;
@@ -12,10 +14,11 @@ use crate::{
     model::{MailboxKey, MailboxMap},
 };
 
-/// Mailboxes that are remembered: some megabytes. Then all are asked for again.
+/// Capacity of the recipient cache (a few MB). A full cache is cleared.
 const MAX_CACHED_RECIPIENTS: usize = 100_000;
 
-/// Mailboxes whose devices are registered: that never ends.
+/// Cache of the mailboxes that have a registered device. Registration is permanent, so entries
+/// never become stale.
 #[derive(Default)]
 pub(crate) struct RecipientCache(Mutex<MailboxMap<()>>);
 
@@ -41,7 +44,8 @@ impl RecipientCache {
 }
 
 impl ShardService {
-    /// How a message is stored, at the leader of its mailbox.
+    /// Returns the command that stores a message. Messages for unregistered recipients use a
+    /// command with a smaller quota.
     pub(crate) fn enqueue_command(&self, enqueue: Enqueue) -> Command {
         let topology = self.deps.topology.borrow().clone();
         let has_shares = topology
@@ -56,7 +60,7 @@ impl ShardService {
         match self.recipients.is_registered(&shard, &enqueue.mailbox) {
             Ok(false) if has_shares => Command::EnqueueUnregistered(enqueue.into()),
             Ok(false) => Command::EnqueueUnregisteredLegacy(enqueue.into()),
-            // What cannot be read shows elsewhere.
+            // Ignore read errors here, because storage failures are reported elsewhere.
             Ok(true) | Err(_) => Command::Enqueue(enqueue),
         }
     }

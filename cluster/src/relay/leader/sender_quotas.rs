@@ -1,6 +1,8 @@
-//! What one sender may have waiting for others, everywhere together, and what all newcomers may. Each shard counts what it holds;
-//! once a second leaders tell each other of those who have much, and refuse more of them before it is proposed. So a limit may be
-//! passed by what comes in a second, and no replica has to know of other shards.
+//! Cluster-wide storage quotas, per sender and for all new devices together.
+//!
+//! Each shard counts its own usage. Once a second, leaders exchange their heaviest senders and
+//! reject over-quota messages before proposing them. The quota is soft: it can be exceeded by one
+//! second of traffic. In return, the state machine never depends on other shards.
 
 use std::{
     collections::HashMap,
@@ -28,23 +30,25 @@ use crate::{
     relay::wire::RelayNotice,
 };
 
-/// How often leaders look and tell.
+/// Interval at which leaders measure sender usage and report it to other nodes.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a node knows of senders.
+/// This node's view of cluster-wide sender usage and the resulting admission limits.
 #[derive(Default)]
 pub(crate) struct SenderQuotas {
     usage: Mutex<ClusterSenderUsage>,
-    /// Those who may have all that somebody is allowed.
+    /// Usage of the senders that have reached the smallest configured quota, keyed by sender hash.
     heavy_senders: RwLock<HashMap<u64, UsageTotals>>,
     admission: Mutex<Option<DiskAdmission>>,
     disk_used_percent: AtomicU8,
-    /// Whether somebody may be refused: mostly nobody is, and no message is looked at.
+    /// Whether any sender is currently limited. Usually `false`, which lets messages skip the
+    /// admission checks.
     is_enforcing: AtomicBool,
 }
 
 impl ShardService {
-    /// See the module. Runs until it is dropped.
+    /// Exchanges sender usage with other nodes and updates the admission limits, until the future
+    /// is dropped.
     pub(crate) async fn run_usage_exchange(self: Arc<Self>, context: Arc<Context>) {
         loop {
             tokio::time::sleep(EXCHANGE_INTERVAL).await;
@@ -62,7 +66,7 @@ impl ShardService {
         let reports = self.deps.shards.all().into_iter().filter_map(|shard| {
             let fence = shard.fence()?;
             let ShardUsage { mut senders, new_device_bytes } = shard.usage();
-            // Those who have least are told of last.
+            // Sort by descending usage, so that truncation drops the lightest senders.
             senders.sort_unstable_by_key(|(_, total)| {
                 std::cmp::Reverse((total.messages, total.bytes))
             });
@@ -84,7 +88,7 @@ impl ShardService {
         self.update_enforcement(topology, disk, now);
     }
 
-    /// Finds out who has no more room.
+    /// Recomputes the heavy senders and the disk admission limits.
     fn update_enforcement(&self, topology: &Topology, disk: (u64, u64), now: Instant) {
         let settings = &topology.settings.runtime;
         let quotas = settings.quotas.values().map(|quota| sender_limit(topology, quota));
@@ -113,12 +117,13 @@ impl ShardService {
         *self.sender_quotas.admission.lock() = admission;
     }
 
-    /// Takes what another leader has counted.
+    /// Records a usage report from another shard leader.
     pub(crate) fn on_usage_report(&self, report: ShardUsageReport) {
         self.sender_quotas.usage.lock().record_remote(report, Instant::now());
     }
 
-    /// Why a message is not stored that there would be room for in its mailbox; `None` for one that is.
+    /// Checks a message against the disk limits and its sender's cluster-wide quota. Returns the
+    /// rejection, or `None` if the message is admitted.
     pub(crate) fn check_admission(&self, enqueue: &Enqueue) -> Option<Outcome> {
         if !enqueue.origin.counts_toward_sender_quota()
             || !self.sender_quotas.is_enforcing.load(Relaxed)
@@ -139,19 +144,19 @@ impl ShardService {
         (!self.has_space(enqueue.origin, bytes)).then_some(Outcome::InsufficientStorage)
     }
 
-    /// Whether the disks have room for so much of such a sender.
+    /// Returns `true` if the disk limits allow `bytes` bytes from this kind of sender.
     pub(crate) fn has_space(&self, origin: MessageOrigin, bytes: u64) -> bool {
         let admission = *self.sender_quotas.admission.lock();
         admission
             .is_none_or(|admission| admission.admits(origin == MessageOrigin::NewDevice, bytes))
     }
 
-    /// See [`heliograph_cluster_api::Relay::disk_used_percent`].
+    /// Returns the disk usage in percent, for [`heliograph_cluster_api::Relay::disk_used_percent`].
     pub(crate) fn disk_used_percent(&self) -> u8 {
         self.sender_quotas.disk_used_percent.load(Relaxed)
     }
 
-    /// Whether as much of a sender waits as may.
+    /// Returns `true` if the sender's pending messages have reached its cluster-wide quota.
     pub(crate) fn is_over_quota(&self, topology: &Topology, sender: &DeviceId) -> bool {
         let total =
             self.sender_quotas.heavy_senders.read().get(&sender_hash(sender.as_str())).copied();
@@ -162,7 +167,8 @@ impl ShardService {
         })
     }
 
-    /// Whether a message was accepted before: then it is answered as it was.
+    /// Returns `true` if the message was already accepted. A retry must get the original response
+    /// even if the sender is now over quota.
     fn is_duplicate(&self, shard: ShardId, enqueue: &Enqueue) -> bool {
         let Some(shard) = self.deps.shards.get(shard) else { return false };
         let (fingerprint, sender) = (enqueue.fingerprint, enqueue.sender_fingerprint);
@@ -172,7 +178,8 @@ impl ShardService {
     }
 }
 
-/// What a device with this quota may have.
+/// Returns the sender limit for a device with this quota. Unset values fall back to the cluster
+/// settings.
 fn sender_limit(topology: &Topology, quota: &Quota) -> SenderLimit {
     let settings = &topology.settings.runtime;
     let messages = quota.stored_messages.unwrap_or(settings.sender_messages);

@@ -1,4 +1,7 @@
-//! What waits of each sender in the whole cluster, as far as it is much: leaders tell each other. Pure.
+//! Sums the storage used by heavy senders across all shards, from the reports that leaders
+//! exchange.
+//!
+//! This module does no I/O.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -10,22 +13,25 @@ use tokio::time::Instant;
 
 use crate::{machine::UsageTotals, model::ShardId};
 
-/// Senders that a leader tells of for one shard, those who have most: 50 KiB.
+/// Maximum number of senders in one shard's usage report (50 KiB). The heaviest senders are
+/// included.
 pub(crate) const MAX_REPORTED_SENDERS: usize = 2_048;
-/// What has not changed is told again this often, since notices may be lost.
+/// Interval at which an unchanged usage report is resent, because notices can be lost.
 const RESEND_INTERVAL: Duration = Duration::from_secs(5);
-/// What nobody tells of any more counts so long: its shard has no leader, and takes nothing.
+/// Time after which a usage report expires unless it is refreshed. A shard that stops reporting has
+/// no leader and accepts no messages.
 const REPORT_TTL: Duration = Duration::from_secs(60);
 
-/// What the leader of a shard tells.
+/// A leader's report of the storage that senders use in its shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShardUsageReport {
     pub(crate) shard: ShardId,
-    /// Its term: a later leader knows better.
+    /// The reporting leader's term. A report from a later term takes precedence.
     pub(crate) term: u64,
-    /// By the hashes of their ids.
+    /// Usage of the heaviest senders, identified by the hash of their device id.
     pub(crate) senders: Vec<(u64, UsageTotals)>,
-    /// Mebibytes that wait of those who had registered within a day when they sent.
+    /// Size in MiB of the pending messages whose senders had been registered for less than 24 hours
+    /// when they sent them.
     pub(crate) new_device_mib: u64,
 }
 
@@ -38,11 +44,11 @@ impl ShardUsageReport {
 struct ReportEntry {
     report: ShardUsageReport,
     updated_at: Instant,
-    /// When it was last told to others, where this node leads the shard.
+    /// Time of the report's last broadcast. `None` for a report received from another node.
     broadcast_at: Option<Instant>,
 }
 
-/// How much one sender may have.
+/// Maximum number and total size of one sender's pending messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SenderLimit {
     pub(crate) messages: u32,
@@ -50,29 +56,29 @@ pub(crate) struct SenderLimit {
 }
 
 impl SenderLimit {
-    /// 0 bounds nothing.
+    /// Creates a sender limit. A value of 0 means unlimited.
     pub(crate) fn new(messages: u32, bytes: u64) -> Self {
         let messages = if messages == 0 { u32::MAX } else { messages };
         Self { messages, bytes: if bytes == 0 { u64::MAX } else { bytes } }
     }
 
-    /// Whether who has this has all that is allowed.
+    /// Returns `true` if `usage` has reached the message limit or the byte limit.
     pub(crate) fn is_reached(self, usage: UsageTotals) -> bool {
         usage.messages >= self.messages || usage.bytes >= self.bytes
     }
 
-    /// The lesser of both.
+    /// Returns the smaller message limit and the smaller byte limit of the two.
     pub(crate) fn min(self, other: Self) -> Self {
         Self { messages: self.messages.min(other.messages), bytes: self.bytes.min(other.bytes) }
     }
 }
 
-/// See the module.
+/// The latest sender usage report of each shard.
 #[derive(Default)]
 pub(crate) struct ClusterSenderUsage(BTreeMap<ShardId, ReportEntry>);
 
 impl ClusterSenderUsage {
-    /// Takes what another leader tells.
+    /// Records a usage report from another shard leader.
     pub(crate) fn record_remote(&mut self, report: ShardUsageReport, now: Instant) {
         if self.0.get(&report.shard).is_none_or(|existing| existing.report.term <= report.term) {
             self.0
@@ -80,7 +86,8 @@ impl ClusterSenderUsage {
         }
     }
 
-    /// Takes what this node has counted of a shard that it leads; answers whether the others have to know.
+    /// Records the usage of a shard that this node leads. Returns `true` if the report must be
+    /// broadcast.
     pub(crate) fn record_local(&mut self, report: &ShardUsageReport, now: Instant) -> bool {
         let previous = self.0.get(&report.shard);
         if previous.is_some_and(|existing| existing.report.term > report.term) {
@@ -93,7 +100,8 @@ impl ClusterSenderUsage {
             Some((broadcast_at, existing)) => {
                 existing != report || !report.is_empty() && now >= broadcast_at + RESEND_INTERVAL
             }
-            // It leads since a moment ago: what the leader before it told may still count.
+            // This node just became leader. Broadcast even an empty report if other nodes may still
+            // have the previous leader's usage.
             None => had_usage || !report.is_empty(),
         };
         let broadcast_at = match previous.and_then(|existing| existing.broadcast_at) {
@@ -109,12 +117,13 @@ impl ClusterSenderUsage {
         should_broadcast
     }
 
-    /// Bytes that wait of newcomers.
+    /// Returns the total size in bytes of the pending messages from new devices.
     pub(crate) fn new_device_bytes(&self) -> u64 {
         self.0.values().map(|entry| entry.report.new_device_mib << 20).sum()
     }
 
-    /// Those who have used up what `least` allows, which is the least that anybody is allowed.
+    /// Returns the senders whose cluster-wide usage has reached `min_limit`, the smallest limit of
+    /// any sender.
     pub(crate) fn heavy_senders(
         &mut self,
         min_limit: SenderLimit,
@@ -160,11 +169,15 @@ mod tests {
         usage.record_remote(report(1, 1, &[(7, 60), (8, 60)]), now);
         assert!(usage.record_local(&report(2, 1, &[(7, 60)]), now));
         assert_eq!(over_limit(&mut usage, now), [7]);
-        // A new leader tells the same of its shard: it does not count twice.
+        // A new leader's report replaces the shard's previous report instead of adding to it.
         usage.record_remote(report(1, 2, &[(7, 60), (8, 60)]), now);
         assert_eq!(over_limit(&mut usage, now), [7]);
         usage.record_remote(report(1, 1, &[(8, 500)]), now);
-        assert_eq!(over_limit(&mut usage, now), [7], "it was overtaken");
+        assert_eq!(
+            over_limit(&mut usage, now),
+            [7],
+            "a report from an older term should be ignored"
+        );
         usage.record_remote(report(1, 2, &[]), now);
         assert!(over_limit(&mut usage, now).is_empty());
         usage.record_remote(report(3, 1, &[(9, 100)]), now);
@@ -181,11 +194,11 @@ mod tests {
         assert!(!usage.record_local(&report(1, 1, &[(7, 60)]), now));
         assert!(
             usage.record_local(&report(1, 1, &[(7, 60)]), now + RESEND_INTERVAL),
-            "a notice may be lost"
+            "an unchanged report should be resent after the interval"
         );
         assert!(usage.record_local(&report(1, 1, &[]), now + RESEND_INTERVAL));
         assert!(!usage.record_local(&report(1, 1, &[]), now + 3 * RESEND_INTERVAL));
-        // Whoever comes to lead says so where the leader before it told of somebody.
+        // A new leader broadcasts an empty report if the previous leader reported any usage.
         usage.record_remote(report(2, 4, &[(7, 60)]), now);
         assert!(usage.record_local(&report(2, 5, &[]), now));
         assert!(!usage.record_local(&report(2, 5, &[]), now));

@@ -1,4 +1,4 @@
-//! What a leader knows of those who write to its mailboxes: who gets through, and what became of what they sent.
+//! Leader side of sender controls: contacts, accept policies, quota checks and message status.
 
 use heliograph_cluster_api::{AcceptPolicy, Feature, MessageStatus};
 use tokio::{sync::oneshot, time::Instant};
@@ -21,13 +21,14 @@ use crate::{
 };
 
 impl ShardService {
-    /// Whether all nodes know that senders are told apart.
+    /// Returns `true` if the `SenderControls` feature is enabled.
     fn has_senders_feature(&self) -> bool {
         let topology = self.deps.topology.borrow();
         topology.as_ref().is_some_and(|topology| topology.has_feature(Feature::SenderControls))
     }
 
-    /// What counts of a device when it sends.
+    /// Returns the device attributes that apply when the device sends, or `None` if
+    /// `SenderControls` is not enabled.
     pub(crate) fn sender_record(
         &self,
         shard: &ShardHandle,
@@ -48,13 +49,15 @@ impl ShardService {
         }))
     }
 
-    /// What a connection is told that is subscribed.
+    /// Returns the result for a successful subscription, which includes whether the device
+    /// auto-approves contacts.
     pub(crate) fn subscribe_result(
         &self,
         shard: &ShardHandle,
         mailbox: &MailboxKey,
     ) -> Result<SubscribeResult, LeaderError> {
-        // Only where all nodes know it is there anything but `Everybody`.
+        // Older nodes never get the newer result variant: the policy is `Everybody` until all nodes
+        // support sender controls.
         let accepts =
             shard.read(|rows| queries::accept_policy(rows, mailbox)).map_err(storage_error)?;
         Ok(match accepts {
@@ -80,7 +83,8 @@ impl ShardService {
             return Ok(RelayResponse::Done(outcome));
         }
         if is_policy_change && let Some(handle) = self.mailboxes.get(&mailbox) {
-            // Its connections subscribe again, and learn whether they are to note whom they write to.
+            // Force the connections to resubscribe, so that they learn whether to record recipients
+            // as contacts.
             self.stop_mailbox(&handle);
         }
         self.notify_key_holders(mailbox, KeyEvent::Changed, deadline).await?;
@@ -137,7 +141,8 @@ impl ShardService {
         let (found, is_accepted) = result.map_err(storage_error)?;
         let pending = found.into_iter().find(|found| found.sender == sender);
         if !is_accepted {
-            // Who is blocked learns no more of what it sent before.
+            // A blocked sender sees its earlier messages as queued, and learns nothing more about
+            // their delivery.
             let is_known = pending.is_some()
                 || shard.removal_reason(fingerprint, sender_fingerprint).is_some();
             return Ok(RelayResponse::MessageStatus(is_known.then_some(MessageStatus::Queued)));
@@ -164,14 +169,14 @@ impl ShardService {
         )))
     }
 
-    /// Whether a message was written to somebody who has not acknowledged it.
+    /// Returns `true` if the message was delivered to a client but not yet acknowledged.
     async fn is_delivered(
         &self,
         mailbox: &MailboxKey,
         position: MessagePosition,
         deadline: Instant,
     ) -> bool {
-        // Without an actor nobody reads.
+        // A mailbox that is not in the registry has no readers.
         let Some(handle) = self.mailboxes.get(mailbox) else { return false };
         let (reply, reply_rx) = oneshot::channel();
         if handle.try_send(MailboxEvent::IsDelivered { position, reply }).is_err() {

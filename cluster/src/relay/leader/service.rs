@@ -1,8 +1,8 @@
-//! The leader's side: answers what nodes (this one too) ask about the mailboxes led here.
+//! Handles requests from all nodes, including this one, for the shards that this node leads.
 //!
-//! It acts only under a licence of the shard ([`crate::ShardHandle::fence`]) and forgets whatever
-//! it granted when a leadership ends: the nodes notice by term, renewal or notice, and present
-//! themselves to the next leader.
+//! The service acts only under a valid leader lease ([`crate::ShardHandle::fence`]). When
+//! leadership ends, it discards all grants for the shard. Nodes detect this from a new term, a
+//! lease renewal or a notice, and resubscribe at the next leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,33 +38,35 @@ use crate::{
     watch,
 };
 
-/// The longest a leader lets a read wait: the asking node asks again, perhaps another leader.
+/// Maximum time that a leader holds a long poll. The requesting node then polls again, possibly at
+/// a new leader.
 pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(10);
-/// Names in one acknowledgement.
+/// Maximum number of messages in one acknowledgement request.
 pub(crate) const MAX_ACK_ITEMS: usize = 1000;
-/// Subscriptions to end are looked for this often: a quarter of a lease.
+/// Interval between checks for expired leases: 25% of the lease duration.
 const LEASE_SWEEP_INTERVAL: Duration = Duration::from_millis(250);
-/// Subscriptions named in one notice that they are gone: 64 KiB.
+/// Maximum number of subscriptions in one `Unsubscribed` notice (64 KiB).
 const MAX_SUBSCRIPTIONS_PER_NOTICE: usize = 4096;
 
-/// Takes the notices that are for this node itself.
+/// Receives the notices and key events that are addressed to this node's sessions.
 pub(crate) trait NoticeSink: Send + Sync + 'static {
-    /// Takes a notice of `from`.
+    /// Handles a notice from node `from`.
     fn on_notice(&self, from: NodeId, on_notice: RelayNotice);
-    /// Honours a key no more: see [`RelayRequest::DropKeys`].
+    /// Stops accepting revoked API keys. See [`RelayRequest::DropKeys`].
     fn on_keys_revoked(&self, mailbox: &MailboxKey, key_id: Option<u64>);
-    /// Asks for a device's keys anew: see [`RelayRequest::RefreshKeys`].
+    /// Discards a device's cached API keys so that they are fetched again. See
+    /// [`RelayRequest::RefreshKeys`].
     fn on_keys_changed(&self, mailbox: &MailboxKey);
 }
 
-/// A shard that this node leads.
+/// The term and start time of this node's leadership of a shard.
 #[derive(Clone, Copy)]
 pub(crate) struct LeaderTerm {
     term: u64,
     pub(crate) since: Instant,
 }
 
-/// What the service works with.
+/// Dependencies of [`ShardService`].
 pub(crate) struct ShardServiceDeps {
     pub(crate) local: NodeId,
     pub(crate) shards: Arc<LocalShards>,
@@ -74,7 +76,7 @@ pub(crate) struct ShardServiceDeps {
     pub(crate) env: Env,
 }
 
-/// See [`ShardService::revoked_keys`].
+/// Queue of revoked API keys whose lease holders have not yet been notified.
 #[derive(Default)]
 pub(crate) struct RevokedKeyQueue {
     pending: Mutex<BTreeSet<(MailboxKey, u64)>>,
@@ -93,7 +95,7 @@ impl RevokedKeyQueue {
     }
 }
 
-/// See the module.
+/// Serves relay requests for the shards that this node leads.
 pub(crate) struct ShardService {
     pub(crate) deps: ShardServiceDeps,
     pub(crate) mailboxes: MailboxRegistry,
@@ -102,7 +104,7 @@ pub(crate) struct ShardService {
     pub(crate) local_sink: OnceLock<Weak<dyn NoticeSink>>,
     pub(crate) entities: EntityLeaderState,
     pub(crate) recipients: RecipientCache,
-    /// API keys that ended, for whom nobody waits: nodes that hold them are yet to be told.
+    /// Revoked API keys whose lease holders are notified in the background.
     pub(crate) revoked_keys: RevokedKeyQueue,
     pub(crate) push_triggers: PushTriggers,
     pub(crate) sender_quotas: SenderQuotas,
@@ -129,12 +131,13 @@ impl ShardService {
         service
     }
 
-    /// Where notices for this node go. Set once, before anything is served.
+    /// Sets the receiver of notices for this node. Must be called once, before any request is
+    /// served.
     pub(crate) fn set_local_sink(&self, sink: Weak<dyn NoticeSink>) {
         let _ = self.local_sink.set(sink);
     }
 
-    /// Ends lapsed leases until dropped.
+    /// Removes expired leases and entity watchers periodically until the future is dropped.
     pub(crate) async fn run_lease_sweeper(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LEASE_SWEEP_INTERVAL).await;
@@ -146,12 +149,12 @@ impl ShardService {
         }
     }
 
-    /// Ends all actors.
+    /// Stops all mailbox actors.
     pub(crate) fn stop(&self) {
         self.mailboxes.stop();
     }
 
-    /// Answers `request` of `from`, which may be this node.
+    /// Handles a request from node `from`, which may be this node.
     #[expect(clippy::too_many_lines, reason = "one match arm for each request type")]
     pub(crate) async fn handle(
         self: &Arc<Self>,
@@ -159,7 +162,8 @@ impl ShardService {
         request: RelayRequest,
         deadline: Instant,
     ) -> RelayResponse {
-        // Boxed: what most requests are, a message to be stored, shall not carry their size.
+        // Box the less common handlers so that they do not enlarge the future of `Enqueue`, the
+        // most common request.
         let result = match request {
             RelayRequest::Enqueue(enqueue) => match self.check_admission(&enqueue) {
                 Some(rejection) => Ok(RelayResponse::Done(rejection)),
@@ -250,7 +254,7 @@ impl ShardService {
         result.unwrap_or_else(RelayResponse::Failed)
     }
 
-    /// Takes a notice that is for a leader.
+    /// Removes the subscription of a session that no longer exists on node `from`.
     pub(crate) fn on_orphaned(&self, from: NodeId, session_id: u64) {
         let leased = self
             .leases
@@ -261,7 +265,8 @@ impl ShardService {
         }
     }
 
-    /// The shard of `slot`, with the licence to act for it.
+    /// Returns the slot's shard and its fence, or an error if this node holds no valid leader lease
+    /// for the shard.
     pub(crate) fn require_slot_leader(
         &self,
         slot: Slot,
@@ -287,8 +292,8 @@ impl ShardService {
         topology.as_ref().map(|topology| topology.shard_of(slot)).ok_or(LeaderError::NotReady)
     }
 
-    /// Since when this node acts under `fence`. The first to ask voids what was granted under an
-    /// earlier one.
+    /// Returns the time at which this node began leading under `fence`. The first call in a term
+    /// revokes the shard's grants from earlier terms.
     pub(crate) fn enter_term(&self, fence: Fence) -> Instant {
         let mut leader_terms = self.leader_terms.lock();
         if let Some(current) = leader_terms.get(&fence.shard)
@@ -368,7 +373,7 @@ impl ShardService {
         RelayResponse::Renewed { lost_shards: lost.map(|(shard, _)| *shard).collect(), lagging }
     }
 
-    /// Puts an event into the actor of a mailbox that this node leads.
+    /// Sends an event to the actor of a mailbox that this node leads.
     pub(crate) fn send_to_mailbox(
         &self,
         mailbox: MailboxKey,
@@ -384,7 +389,7 @@ impl ShardService {
         })
     }
 
-    /// Tells the mailbox's actor that a connection is gone.
+    /// Notifies the mailbox's actor that a subscription has ended.
     pub(crate) fn unsubscribe(&self, leased: &LeasedSubscription) {
         if let Some(handle) = self.mailboxes.get(&leased.mailbox)
             && let Err((TrySendError::Full, _)) =
@@ -395,7 +400,7 @@ impl ShardService {
         self.trigger_push_if_pending(&leased.mailbox);
     }
 
-    /// Ends an actor that failed or cannot keep up; its connections subscribe again.
+    /// Stops a mailbox actor that failed or is overloaded, and makes its connections resubscribe.
     pub(crate) fn stop_mailbox(&self, handle: &Arc<MailboxHandle>) {
         self.mailboxes.remove(handle);
         handle.close();
@@ -417,7 +422,8 @@ impl ShardService {
         }
     }
 
-    /// Tells a node. A notice that is lost shows by a gap, or at the next renewal.
+    /// Sends a notice to a node. The receiver detects a lost notice from a gap in delivery numbers
+    /// or at its next lease renewal.
     pub(crate) fn notify(
         &self,
         to: NodeId,
@@ -433,7 +439,7 @@ impl ShardService {
         }
         let payload: Bytes = wire::encode_outgoing(&notice, content_bytes);
         if let Err(error) = self.deps.peers.notify(to, shard, payload) {
-            tracing::debug!(peer = %to, %error, "a notice was not sent");
+            tracing::debug!(peer = %to, %error, "failed to send relay notice");
         }
     }
 }
@@ -448,12 +454,12 @@ fn not_leader(handle: &ShardHandle) -> LeaderError {
 }
 
 pub(crate) fn storage_error(error: heliograph_storage::Error) -> LeaderError {
-    tracing::error!(%error, "rows of a shard cannot be read");
+    tracing::error!(%error, "failed to read shard rows");
     LeaderError::Storage
 }
 
 impl KeyRecord {
-    /// What the rows tell of a key.
+    /// Reads an API key's record from the shard.
     pub(crate) fn read(
         shard: &ShardHandle,
         slot: Slot,
@@ -468,7 +474,8 @@ impl KeyRecord {
         }))
     }
 
-    /// Whether it ends other keys that this one is used: the first of a device, or one that takes another's place.
+    /// Returns `true` if using this API key revokes other keys. This applies to the first key that
+    /// a device uses and to a key that replaces another.
     pub(crate) fn use_revokes_other_keys(
         shard: &ShardHandle,
         mailbox: &MailboxKey,

@@ -1,9 +1,8 @@
-//! From a mailbox to the leader of its shard: a local call, or one over the network, with the
-//! caller's deadline.
+//! Routes requests to shard leaders, by a local call or over the network.
 //!
-//! Every request may be repeated (see [`super::wire`]), so the router asks on until the deadline:
-//! it follows hints, asks replicas in turn where nobody is known to lead, and leaves a node that
-//! does not answer as soon as another one is known to lead.
+//! All requests are idempotent (see [`super::wire`]), so the router retries until the caller's
+//! deadline. It follows leader hints and tries each replica if the leader is unknown. It abandons a
+//! pending attempt as soon as another node is known to be the leader.
 
 pub(crate) mod outbound;
 mod plan;
@@ -32,36 +31,39 @@ use crate::{
 };
 use plan::{RouteFailure, RoutePlan, RouteStep};
 
-/// Requests of this node under way; a further one is refused. At 1 KiB and 10 ms each this is
-/// 800,000 requests a second and 8 MiB.
+/// Maximum number of in-flight requests per node. Further requests are rejected. At 1 KiB and 10 ms
+/// per request, this allows 800,000 requests per second and takes 8 MiB.
 const MAX_IN_FLIGHT_REQUESTS: usize = 8192;
-/// Long polls of this node under way: they cost nearly nothing, so there may be more.
+/// Maximum number of concurrent long polls per node. Long polls are cheap, so the limit is higher
+/// than for other requests.
 const MAX_LONG_POLLS: usize = 16_384;
-// All of them may be for one node, which has as much to do with this one.
+// All requests may go to a single peer, so they must fit within the transport's per-peer limit with
+// room to spare.
 const _: () = assert!(MAX_IN_FLIGHT_REQUESTS + MAX_LONG_POLLS <= MAX_CALLS_PER_PEER / 4 * 3);
 
-/// Which limit a request counts against.
+/// Selects the concurrency limit that applies to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestClass {
-    /// Answered as soon as may be.
+    /// A client request that completes as soon as possible.
     Normal,
-    /// A long poll.
+    /// A long poll, which may wait for messages.
     LongPoll,
-    /// The node's own: subscriptions and their updates, bounded where they are made.
+    /// A request made by the node itself, such as a subscription. The router does not limit these
+    /// requests, because their callers do.
     Internal,
 }
 
-/// An answer, and what is needed to count a lease from it.
+/// A leader's response, with the data needed to compute a lease's expiry.
 #[derive(Debug)]
 pub(crate) struct RoutedResponse {
     pub(crate) response: RelayResponse,
-    /// Who answered.
+    /// The node that responded.
     pub(crate) node: NodeId,
-    /// When it was asked.
+    /// Time at which the successful attempt was sent.
     pub(crate) sent_at: Instant,
 }
 
-/// See the module.
+/// Sends relay requests to shard leaders, with retries and concurrency limits.
 pub(crate) struct ShardRouter {
     local: NodeId,
     service: Arc<ShardService>,
@@ -75,7 +77,7 @@ pub(crate) struct ShardRouter {
 }
 
 impl ShardRouter {
-    /// What this node does as a leader.
+    /// Returns the service for the shards that this node leads.
     pub(crate) fn service(&self) -> &Arc<ShardService> {
         &self.service
     }
@@ -95,17 +97,17 @@ impl ShardRouter {
         }
     }
 
-    /// What the parts of this node share.
+    /// Returns the node's shared context.
     pub(crate) fn context(&self) -> &Arc<Context> {
         &self.context
     }
 
-    /// What the cluster agreed on, once it is formed.
+    /// Returns the cluster topology, or `Unavailable` if the cluster is not yet formed.
     pub(crate) fn topology(&self) -> Result<Arc<Topology>, RelayError> {
         self.topology.borrow().clone().ok_or(RelayError::Unavailable)
     }
 
-    /// Waits until the topology is as it is to be; none where the node ends before.
+    /// Waits until the topology satisfies `predicate`. Returns `None` if the node shuts down first.
     pub(crate) async fn wait_for_topology(
         &self,
         predicate: impl Fn(&Topology) -> bool,
@@ -116,7 +118,7 @@ impl ShardRouter {
         result.ok()?.clone()
     }
 
-    /// Asks the leader of the mailbox's shard.
+    /// Sends a request to the leader of the mailbox's shard, retrying until the deadline.
     pub(crate) async fn call(
         &self,
         mailbox: &MailboxKey,
@@ -128,7 +130,7 @@ impl ShardRouter {
         self.call_shard(shard, class, request, deadline).await
     }
 
-    /// Asks the leader of a shard, until the deadline.
+    /// Sends a request to a shard's leader, retrying until the deadline.
     pub(crate) async fn call_shard(
         &self,
         shard: ShardId,
@@ -141,7 +143,7 @@ impl ShardRouter {
         tokio::time::timeout_at(deadline, call).await.unwrap_or(Err(RelayError::Unavailable))
     }
 
-    /// Asks one node once, whatever it leads.
+    /// Sends a request to a specific node once, without following leader hints.
     pub(crate) async fn call_node(
         &self,
         node: NodeId,
@@ -157,7 +159,7 @@ impl ShardRouter {
         wire::decode(&response).ok_or(CallError::Rejected(node))
     }
 
-    /// Tells a leader that there is no such connection here.
+    /// Notifies a leader that a session no longer exists on this node.
     pub(crate) fn report_orphaned(&self, leader: NodeId, shard: ShardId, session_id: u64) {
         if leader == self.local {
             self.service.on_orphaned(leader, session_id);
@@ -166,7 +168,8 @@ impl ShardRouter {
         }
     }
 
-    /// Sends a notice; it may be lost. Answers whether it left.
+    /// Sends a best-effort notice. Returns `true` if the transport accepted it, which does not
+    /// guarantee delivery.
     pub(crate) fn notify(&self, to: NodeId, shard: ShardId, notice: &RelayNotice) -> bool {
         let content_bytes = match notice {
             RelayNotice::Ephemeral { payload, .. } => payload.len(),
@@ -176,12 +179,12 @@ impl ShardRouter {
         self.peers.notify(to, shard, payload).is_ok()
     }
 
-    /// A random number.
+    /// Returns a random number.
     pub(crate) fn random(&self) -> u64 {
         self.env.random_u64()
     }
 
-    /// This node.
+    /// Returns this node's id.
     pub(crate) fn local(&self) -> NodeId {
         self.local
     }
@@ -209,7 +212,8 @@ impl ShardRouter {
         let topology = self.topology()?;
         let mut plan = RoutePlan::new(topology.replicas(shard), self.leader(shard));
         let mut payload = None;
-        // An earlier attempt whose end nobody knows.
+        // Set once an attempt has an unknown outcome, because the request may then have been
+        // applied.
         let mut maybe_applied = false;
         loop {
             let node = match plan.next_step(self.leader(shard)) {
@@ -246,7 +250,8 @@ impl ShardRouter {
         }
     }
 
-    /// What a failure means for the plan.
+    /// Converts a leader's error to a routing failure, and updates the leader table from any hint
+    /// in the error.
     fn classify_error(&self, shard: ShardId, node: NodeId, error: LeaderError) -> RouteFailure {
         match error {
             LeaderError::NotLeader { leader: Some((leader, term)) } if leader != node => {
@@ -260,7 +265,8 @@ impl ShardRouter {
             LeaderError::NotReady | LeaderError::Unknown | LeaderError::Overloaded => {
                 RouteFailure::NotReady
             }
-            // That node steps down; the others will elect.
+            // A leader with a storage failure steps down, and the other replicas elect a new
+            // leader.
             LeaderError::Storage => RouteFailure::Unreachable,
         }
     }
@@ -275,8 +281,8 @@ impl ShardRouter {
     ) -> AttemptResult {
         if node == self.local {
             return tokio::select! {
-                biased; // an answer that is there counts, whoever leads by now
-                // Boxed: it is large, and most requests go to other nodes.
+                biased; // Prefer a response that has already arrived.
+                // Box the handler's future because it is large and most requests go to other nodes.
                 response = Box::pin(self.service.handle(node, request.clone(), deadline)) => {
                     AttemptResult::Response(response)
                 }
@@ -291,7 +297,7 @@ impl ShardRouter {
             wire::encode_outgoing(request, content_bytes)
         });
         let result = tokio::select! {
-            biased; // an answer that is there counts, whoever leads by now
+            biased; // Prefer a response that has already arrived.
             result = self.peers.call(node, shard, payload.clone(), deadline) => result,
             () = self.wait_for_new_leader(shard, node) => return AttemptResult::NoResponse,
         };
@@ -304,7 +310,7 @@ impl ShardRouter {
         }
     }
 
-    /// Waits until another node than `asked` is known to lead.
+    /// Waits until a node other than `current` is known to lead the shard.
     async fn wait_for_new_leader(&self, shard: ShardId, current: NodeId) {
         let mut changes = self.leaders.changes();
         let before = self.leaders.leader(shard);
@@ -319,7 +325,8 @@ impl ShardRouter {
         }
     }
 
-    /// Waits for `pause` with jitter, or until another leader than `known` is heard of.
+    /// Sleeps for `backoff` with jitter. Returns early if a leader other than `current` becomes
+    /// known.
     async fn backoff(&self, shard: ShardId, current: Option<NodeId>, backoff: std::time::Duration) {
         let permille = 500 + u32::try_from(self.env.random_u64() % 1000).unwrap_or(0);
         let jittered = backoff * permille / 1000;
@@ -333,7 +340,7 @@ impl ShardRouter {
             }
             std::future::pending().await
         };
-        // Whichever comes first.
+        // Both a timeout and a leader change end the backoff.
         let _ = tokio::time::timeout(jittered, leader_changed).await;
     }
 
@@ -342,7 +349,7 @@ impl ShardRouter {
     }
 }
 
-/// Room for a request under way.
+/// A concurrency permit for one request. Decrements the in-flight gauge when dropped.
 struct Permit<'a> {
     _permit: SemaphorePermit<'a>,
 }

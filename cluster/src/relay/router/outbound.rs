@@ -1,5 +1,6 @@
-//! Messages on their way from a front door to their recipients' shards; those of one connection in
-//! their order ([`crate::relay::sequencer`]).
+//! Sends messages from frontends to their recipients' shards.
+//!
+//! Messages from one connection keep their order. See [`super::sequencer`].
 
 use std::{
     collections::BTreeMap,
@@ -29,26 +30,28 @@ use crate::{
 
 struct State {
     sequencer: SendSequencer,
-    /// Of those who wait for their turn.
+    /// Wakers of the sends that wait for an earlier message, keyed by send id.
     wakers: BTreeMap<u64, Waker>,
 }
 
-/// What a connection sends.
+/// Sends one connection's messages, preserving their order per recipient and priority.
 pub(crate) struct OrderedSender(Mutex<State>);
 
 impl OrderedSender {
-    /// For a new connection; `start` is random.
+    /// Creates the sender for a new connection. `seed` must be random.
     pub(crate) fn new(seed: u64) -> Self {
         Self(Mutex::new(State { sequencer: SendSequencer::new(seed), wakers: BTreeMap::new() }))
     }
 
-    /// Whether the connection has to end: see [`SendSequencer::is_over_limit`].
+    /// Returns `true` if the connection has too many abandoned messages and must be closed. See
+    /// [`SendSequencer::is_over_limit`].
     pub(crate) fn is_over_limit(&self) -> bool {
         self.0.lock().sequencer.is_over_limit()
     }
 
-    /// Stores a message after those that this was called for earlier, for the same recipient and
-    /// priority. It is on its way when this was first polled.
+    /// Stores a message after all earlier messages with the same recipient and priority.
+    ///
+    /// The message's place in the order is fixed when the future is first polled.
     pub(crate) async fn send(
         &self,
         router: &ShardRouter,
@@ -59,7 +62,8 @@ impl OrderedSender {
         let id = self.0.lock().sequencer.push(&enqueue);
         let mut in_flight = InFlightSend::new(self, id, enqueue, content);
         loop {
-            // Out of time it is left behind, if anybody was asked for it.
+            // On timeout, a message that was already sent is kept as abandoned, and a later send
+            // resolves it.
             let step = timeout_at(deadline, poll_fn(|cx| self.poll_step(id, cx))).await;
             match step.map_err(|_| RelayError::Unavailable)? {
                 SendStep::Send(after) => {
@@ -70,7 +74,8 @@ impl OrderedSender {
                 SendStep::Resolve(id, abandoned) => {
                     let mut abandoned = InFlightSend::new(self, id, *abandoned, None);
                     abandoned.is_retry = true;
-                    // Its own sender has gone: only whether there is an outcome counts.
+                    // The abandoned message's caller is gone, so any definite outcome is
+                    // sufficient.
                     let result = Box::pin(abandoned.attempt(router, None, deadline)).await;
                     if let Some(Err(error)) = result
                         && abandoned.request.is_some()
@@ -94,7 +99,7 @@ impl OrderedSender {
         }
     }
 
-    /// Notes what happened to `id`, and wakes those whose turn has come, in their order.
+    /// Applies a sequencer event for send `id`, then wakes the sends that became ready, in order.
     fn update(&self, id: u64, event: impl FnOnce(&mut SendSequencer) -> Vec<u64>) {
         let ready: Vec<_> = {
             let State { sequencer, wakers } = &mut *self.0.lock();
@@ -105,15 +110,16 @@ impl OrderedSender {
     }
 }
 
-/// A message without an outcome. Dropped, it is left behind for the next one's sender.
+/// A message whose outcome is not yet known. If dropped, the message is marked as abandoned, and a
+/// later send resolves it.
 struct InFlightSend<'a> {
     sender: &'a OrderedSender,
     id: u64,
-    /// Whether it was asked for before.
+    /// Whether the message was already sent at least once.
     is_retry: bool,
-    /// An `Enqueue`; `None` once there is an outcome.
+    /// The `Enqueue` request, or `None` once the outcome is known.
     request: Option<RelayRequest>,
-    /// What is to be uploaded first.
+    /// Large content that must be uploaded as a blob before the request is sent.
     content: Option<Box<Bytes>>,
 }
 
@@ -128,7 +134,8 @@ impl<'a> InFlightSend<'a> {
         Self { sender, id, is_retry: false, request, content }
     }
 
-    /// Asks the shard to store it; `None` where it was not its turn, or it has to be uploaded anew.
+    /// Sends the message to its shard once. Returns `None` if the message must be retried because
+    /// it was out of order or its upload was rejected.
     async fn attempt(
         &mut self,
         router: &ShardRouter,
@@ -143,7 +150,8 @@ impl<'a> InFlightSend<'a> {
             None => Ok(()),
         };
         if let Err(error) = uploaded {
-            // The shard has not been asked, or has refused what it was asked.
+            // The message is definitely not stored: it was either never sent or rejected by the
+            // shard.
             self.complete();
             return Some(Err(error));
         }
@@ -170,7 +178,8 @@ impl<'a> InFlightSend<'a> {
                 self.complete();
                 Some(Err(RelayError::Overloaded))
             }
-            // An earlier request for it may still be on its way.
+            // An earlier attempt may still be applied, so report an unknown outcome instead of a
+            // rejection.
             Err(RelayError::Overloaded) => Some(Err(RelayError::Unavailable)),
             Err(error) => Some(Err(error)),
         }
@@ -186,7 +195,7 @@ impl Drop for InFlightSend<'_> {
     fn drop(&mut self) {
         let Some(RelayRequest::Enqueue(enqueue)) = self.request.take() else { return };
         if self.content.is_some() && enqueue.blob.is_none() {
-            // What is not uploaded the shard does not have.
+            // The shard cannot have stored a message whose content was not uploaded.
             self.complete();
         } else {
             self.sender
@@ -195,7 +204,8 @@ impl Drop for InFlightSend<'_> {
     }
 }
 
-/// What a shard is asked for a message that stands alone. Of its origin nodes are told that all know what one is.
+/// Builds the enqueue command for a message, without ordering information. The origin is included
+/// only if all nodes support `SenderControls`.
 pub(crate) fn build_enqueue(
     message: NewMessage,
     origin: MessageOrigin,
@@ -224,7 +234,8 @@ pub(crate) fn build_enqueue(
     }
 }
 
-/// What is kept beside a message for its sender.
+/// Builds the receipt that is stored with a message and sent to its sender on acknowledgement or
+/// expiry.
 fn build_receipt(
     message: &NewMessage,
     (mailbox, fingerprint): (MailboxKey, u128),
@@ -238,7 +249,8 @@ fn build_receipt(
         is_new_device: false,
         auto_approves_contacts: false,
         recipient: message.sender.clone(),
-        message_id: MessageId::new(&format!("receipt-{}", &id[..32])).expect("it is short"),
+        message_id: MessageId::new(&format!("receipt-{}", &id[..32]))
+            .expect("a 40-character receipt id is a valid message id"),
         priority: message.priority,
         ttl: None,
         content: acknowledged.clone(),
@@ -255,7 +267,7 @@ fn build_receipt(
     }))
 }
 
-/// What the shard's answer means to the sender.
+/// Converts a shard's response to the result of a send.
 pub(crate) fn to_send_result(response: RelayResponse) -> Result<Accepted, RelayError> {
     match response {
         RelayResponse::Done(Outcome::Enqueued { seq, accepted_ms, duplicate }) => {

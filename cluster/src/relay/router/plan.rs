@@ -1,58 +1,59 @@
-//! In which order the replicas of a shard are asked: a pure plan.
+//! Decides the order in which a shard's replicas are tried. This module does no I/O.
 
 use std::time::Duration;
 
 use heliograph_transport::NodeId;
 
-/// Hints followed in a row before the others are asked: two nodes that name each other must not
-/// make a request run in circles.
+/// Maximum number of leader hints followed before trying other replicas. Prevents a loop between
+/// two nodes that redirect to each other.
 const MAX_REDIRECTS: u32 = 2;
-/// The first pause after all replicas were asked in vain.
+/// Delay after the first round in which every replica failed.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
-/// The longest pause. Failover takes some 300 ms; a shorter pause would let waiting requests
-/// flood the nodes that elect.
+/// Maximum delay between rounds of retries. Failover takes about 300 ms, and a shorter delay would
+/// flood the replicas during an election.
 const MAX_BACKOFF: Duration = Duration::from_millis(320);
 
-/// What to do next.
+/// The next action in routing a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RouteStep {
-    /// Ask this node.
+    /// Send the request to this node.
     Try(NodeId),
-    /// Wait so long (the caller adds jitter), or until a leader becomes known.
+    /// Wait for this duration, or until a leader becomes known. The caller adds jitter.
     Backoff(Duration),
 }
 
-/// Why a node's answer did not help.
+/// The reason that an attempt to reach a shard's leader failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RouteFailure {
-    /// It does not lead; perhaps it knows who does.
+    /// The node is not the leader. Contains the node's leader hint, if any.
     NotLeader(Option<NodeId>),
-    /// It leads, but may not act yet.
+    /// The node is the leader but cannot serve requests yet.
     NotReady,
-    /// It could not be reached, or was lost.
+    /// The node was unreachable, or the connection to it was lost.
     Unreachable,
 }
 
-/// See the module.
+/// The retry state of one request: which replica to try next and how long to back off.
 #[derive(Debug)]
 pub(crate) struct RoutePlan {
     replicas: Vec<NodeId>,
     hint: Option<NodeId>,
     redirects: u32,
-    /// How many replicas were asked since the last pause.
+    /// Number of replicas tried since the last backoff.
     tried: usize,
-    /// Where in `replicas` to go on.
+    /// Index of the next replica to try, modulo the number of replicas.
     next_index: usize,
     backoffs: u32,
 }
 
 impl RoutePlan {
-    /// A plan over `replicas` (the preferred leader first), beginning with `leader`.
+    /// Creates a plan that tries `leader` first and then `replicas` in order. The preferred leader
+    /// comes first in `replicas`.
     pub(crate) fn new(replicas: Vec<NodeId>, leader: Option<NodeId>) -> Self {
         Self { replicas, hint: leader, redirects: 0, tried: 0, next_index: 0, backoffs: 0 }
     }
 
-    /// What to do next. `leader` is who is known to lead by now.
+    /// Returns the next routing step. `leader` is the currently known leader.
     pub(crate) fn next_step(&mut self, leader: Option<NodeId>) -> RouteStep {
         if let Some(hint) = self.hint.take() {
             return RouteStep::Try(hint);
@@ -71,7 +72,7 @@ impl RoutePlan {
         RouteStep::Backoff(backoff)
     }
 
-    /// Takes note that `node` did not help; `leader` is who is known to lead by now.
+    /// Records a failed attempt on `node`. `leader` is the currently known leader.
     pub(crate) fn on_failure(
         &mut self,
         node: NodeId,
@@ -79,9 +80,8 @@ impl RoutePlan {
         leader: Option<NodeId>,
     ) {
         match failure {
-            // It was left because another one leads now, or that became known meanwhile. To go
-            // through the replicas instead would ask a dead preferred leader first, until the
-            // connection to it is given up.
+            // A different leader is now known, so try it next. Iterating over the replicas could
+            // try a dead preferred leader first and block until its connection times out.
             RouteFailure::Unreachable if leader.is_some_and(|leader| leader != node) => {
                 self.hint = leader
             }
@@ -91,13 +91,14 @@ impl RoutePlan {
                 self.redirects += 1;
                 self.hint = Some(leader);
             }
-            // The others know no better: wait for it.
+            // The other replicas would only redirect to this leader, so back off instead of trying
+            // them.
             RouteFailure::NotReady => self.tried = self.replicas.len(),
             RouteFailure::NotLeader(_) | RouteFailure::Unreachable => {}
         }
     }
 
-    /// Takes note that `leader` became known while pausing.
+    /// Records a leader that became known during a backoff.
     pub(crate) fn on_leader_hint(&mut self, leader: Option<NodeId>) {
         if leader.is_some() {
             self.hint = leader;
@@ -130,7 +131,11 @@ mod tests {
         plan.on_failure(B, RouteFailure::NotLeader(Some(A)), None);
         assert_eq!(plan.next_step(None), RouteStep::Try(A));
         plan.on_failure(A, RouteFailure::NotLeader(Some(B)), None);
-        assert_eq!(plan.next_step(None), RouteStep::Try(B), "as the next replica, not as a hint");
+        assert_eq!(
+            plan.next_step(None),
+            RouteStep::Try(B),
+            "B should be tried as the next replica, not as a hint"
+        );
         plan.on_failure(B, RouteFailure::NotLeader(Some(A)), None);
         assert_eq!(plan.next_step(None), RouteStep::Try(C));
         plan.on_failure(C, RouteFailure::NotLeader(None), None);
@@ -143,7 +148,8 @@ mod tests {
         assert_eq!(plan.next_step(Some(A)), RouteStep::Try(A));
         plan.on_failure(A, RouteFailure::Unreachable, Some(C));
         assert_eq!(plan.next_step(Some(C)), RouteStep::Try(C));
-        // Lost as well, and nobody else is known: the replicas in turn.
+        // The new leader is unreachable too and no other leader is known, so the replicas are tried
+        // in order.
         plan.on_failure(C, RouteFailure::Unreachable, Some(C));
         assert_eq!(plan.next_step(Some(C)), RouteStep::Try(A));
     }
@@ -164,7 +170,7 @@ mod tests {
             assert_eq!(plan.next_step(None), RouteStep::Try(A));
             plan.on_failure(A, RouteFailure::Unreachable, None);
             let RouteStep::Backoff(backoff) = plan.next_step(None) else {
-                panic!("all were asked")
+                panic!("expected a backoff after all replicas were tried")
             };
             backoffs.push(backoff.as_millis());
         }

@@ -1,9 +1,11 @@
-//! In which order the messages of one connection go out: pure.
+//! Orders the messages that one connection sends. This module does no I/O.
 //!
-//! Those to one mailbox in one priority, a *lane*, are accepted in the order in which they came, and all
-//! are under way at once: each names the one before it, and the shard takes it only after that one
-//! ([`crate::machine::Turn`]). What was refused so goes out again behind the one it waits for. A message
-//! that nobody knows the outcome of is brought to its end before anything behind it goes out.
+//! Messages with the same mailbox and priority are accepted in the order in which they were
+//! submitted. They are pipelined: each message references its predecessor, and the shard accepts it
+//! only after that predecessor (see [`crate::machine::SendOrder`]).
+//!
+//! A message that is rejected as out of order is resent after its predecessor. A message with an
+//! unknown outcome is resolved before any later message is sent.
 
 use std::collections::VecDeque;
 
@@ -12,70 +14,72 @@ use crate::{
     model::{MailboxKey, Priority},
 };
 
-/// Bytes of messages whose senders gave up without an outcome, with what each takes. 1 MiB: as much as a
-/// connection is pushed ahead.
+/// Maximum total size of abandoned messages per connection, including overhead. 1 MiB matches the
+/// amount that is pushed ahead to a connection.
 const MAX_ABANDONED_BYTES: usize = 1024 * 1024;
-/// What a message takes beside its content, roughly.
+/// Approximate memory used by a message in addition to its content.
 const MESSAGE_OVERHEAD_BYTES: usize = 512;
 
-/// What keeps its order.
+/// The scope of ordering: messages with the same mailbox and priority keep their order.
 type OrderKey = (MailboxKey, Priority);
 
 #[derive(Debug)]
 enum Stage {
-    /// It goes, or went, out behind `after`.
+    /// The message is sent or ready to send. `after` identifies its predecessor.
     InFlight { after: Option<(u128, u16)> },
-    /// It waits for those before it.
+    /// The message waits for earlier messages before it can be sent.
     Waiting,
-    /// Its sender gave up, and the shard may have it or not; `None` while another one's sender asks.
+    /// The caller gave up, and the shard may or may not have stored the message. Holds `None` while
+    /// another send is resolving the message.
     Abandoned(Option<Box<Enqueue>>),
 }
 
 #[derive(Debug)]
 struct PendingSend {
-    /// Ascending.
+    /// Send id, which increases in submission order.
     id: u64,
     key: OrderKey,
     fingerprint: u128,
-    /// When it last went out; 0 before.
+    /// Logical time of the message's last send, or 0 if it was never sent.
     sent_at: u64,
     stage: Stage,
 }
 
 impl PendingSend {
-    /// How those behind it name it.
+    /// Returns the token by which a later message references this message as its predecessor.
     fn token(&self) -> (u128, u16) {
         (self.fingerprint, sequence_number(self.id))
     }
 }
 
-/// What the sender of a message has to do.
+/// The next action for the task that sends a message.
 #[derive(Debug, PartialEq)]
 pub(crate) enum SendStep {
-    /// Send it behind this one.
+    /// Send the message, referencing this predecessor if there is one.
     Send(Option<(u128, u16)>),
-    /// First find out what became of this one, which its sender left behind.
+    /// First resend this earlier, abandoned message to determine its outcome.
     Resolve(u64, Box<Enqueue>),
-    /// Wait until its turn has come.
+    /// Wait until earlier messages have made progress.
     Wait,
 }
 
-/// See the module. Messages that have no outcome yet, in the order in which they came.
+/// Tracks one connection's messages that have no outcome yet, in submission order.
 #[derive(Debug)]
 pub(crate) struct SendSequencer {
     items: VecDeque<PendingSend>,
-    /// Numbers messages and moments.
+    /// Logical clock that provides send ids and `sent_at` values.
     counter: u64,
     abandoned_bytes: usize,
 }
 
 impl SendSequencer {
-    /// `start` is random: numbers of different connections differ.
+    /// Creates a sequencer. `seed` must be random, so that different connections use different
+    /// sequence numbers.
     pub(crate) fn new(seed: u64) -> Self {
         Self { items: VecDeque::new(), counter: seed >> 1, abandoned_bytes: 0 }
     }
 
-    /// Takes a message in; answers by which id it goes here.
+    /// Adds a message and returns its send id.
     pub(crate) fn push(&mut self, enqueue: &Enqueue) -> u64 {
         let key = (enqueue.mailbox, enqueue.priority);
         let previous = self.items.iter().rev().find(|item| item.key == key);
@@ -98,7 +102,7 @@ impl SendSequencer {
         id
     }
 
-    /// What the sender of `id` has to do.
+    /// Returns the next action for send `id`.
     pub(crate) fn next_step(&mut self, id: u64) -> SendStep {
         let index = self.index_of(id);
         if let Stage::InFlight { after } = self.items[index].stage {
@@ -110,7 +114,7 @@ impl SendSequencer {
         let (first_id, Stage::Abandoned(abandoned)) = (first.id, &mut first.stage) else {
             return SendStep::Wait;
         };
-        // Those alive have to wait for it as well: the first of them asks.
+        // Only the first waiting send resolves an abandoned message. Later sends keep waiting.
         if !previous.all(|item| matches!(item.stage, Stage::Abandoned(_))) {
             return SendStep::Wait;
         }
@@ -119,25 +123,26 @@ impl SendSequencer {
         SendStep::Resolve(first_id, enqueue)
     }
 
-    /// The shard refused a message: it was not its turn. Answers whose turn has come.
+    /// Records that the shard rejected a message as out of order. Returns the ids of the sends that
+    /// are now ready.
     pub(crate) fn on_out_of_order(&mut self, id: u64) -> Vec<u64> {
         let index = self.index_of(id);
         self.items[index].stage = Stage::Waiting;
         self.release_ready(self.items[index].key)
     }
 
-    /// A message has its outcome. Answers whose turn has come.
+    /// Removes a message whose outcome is known. Returns the ids of the sends that are now ready.
     pub(crate) fn on_completed(&mut self, id: u64) -> Vec<u64> {
         let index = self.index_of(id);
-        let item = self.items.remove(index).expect("it was found");
+        let item = self.items.remove(index).expect("index_of returns a valid index");
         if self.items.is_empty() {
-            // An idle connection owns no queue.
+            // Free the queue's allocation, so that idle connections use less memory.
             self.items = VecDeque::new();
         }
         self.release_ready(item.key)
     }
 
-    /// The sender of a message gives up. Answers whose turn has come.
+    /// Records that a message's caller gave up. Returns the ids of the sends that are now ready.
     pub(crate) fn on_abandoned(&mut self, id: u64, enqueue: Box<Enqueue>) -> Vec<u64> {
         let index = self.index_of(id);
         if self.items[index].sent_at == 0 {
@@ -148,20 +153,23 @@ impl SendSequencer {
         self.release_ready(self.items[index].key)
     }
 
-    /// Whether so much was left behind that the connection has to end: its order ends with it.
+    /// Returns `true` if abandoned messages exceed the size limit. The connection must then close,
+    /// which ends its ordering guarantee.
     pub(crate) fn is_over_limit(&self) -> bool {
         self.abandoned_bytes > MAX_ABANDONED_BYTES
     }
 
-    /// Lets go, in their order, those of a lane whose predecessor is settled or went out after them.
-    /// Answers whose turn has come: they are to be told in this order, so that they go out in it.
+    /// Releases the waiting sends for `key` whose predecessor has completed or was sent more
+    /// recently.
+    ///
+    /// Returns their ids. The caller must wake the sends in that order to preserve message order.
     fn release_ready(&mut self, key: OrderKey) -> Vec<u64> {
         let mut previous: Option<(u64, (u128, u16))> = None;
         let mut is_behind_abandoned = false;
         let mut ready = Vec::new();
         for item in self.items.iter_mut().filter(|item| item.key == key) {
             match item.stage {
-                // The first that waits behind them asks for those that are left.
+                // The first waiting send resolves the abandoned messages in front of it.
                 Stage::Abandoned(_) if previous.is_none() => {
                     is_behind_abandoned = true;
                     continue;
@@ -190,13 +198,15 @@ impl SendSequencer {
     }
 
     fn index_of(&self, id: u64) -> usize {
-        self.items.binary_search_by_key(&id, |item| item.id).expect("it has no outcome yet")
+        self.items
+            .binary_search_by_key(&id, |item| item.id)
+            .expect("a send stays in the queue until its outcome is known")
     }
 }
 
-/// The number that a message goes by in the shard, never 0.
+/// Converts a send id to the nonzero sequence number that is sent to the shard.
 pub(crate) fn sequence_number(id: u64) -> u16 {
-    u16::try_from(id % u64::from(u16::MAX)).expect("a remainder is less") + 1
+    u16::try_from(id % u64::from(u16::MAX)).expect("a remainder modulo u16::MAX fits in u16") + 1
 }
 
 #[cfg(test)]
@@ -204,17 +214,17 @@ mod tests {
     use super::*;
     use crate::machine::test_support::message;
 
-    /// Message `id` to mailbox `to`.
+    /// Builds a test message with the given mailbox and id.
     fn message_to(mailbox: u8, id: &str) -> Enqueue {
         message(mailbox, "sender", id, id)
     }
 
-    /// How those behind it name a message.
+    /// Returns the token by which a later message references this message.
     fn token(id: u64, enqueue: &Enqueue) -> Option<(u128, u16)> {
         Some((enqueue.fingerprint, sequence_number(id)))
     }
 
-    /// Takes messages to mailbox 1 in.
+    /// Adds messages for mailbox 1 to the sequencer.
     fn push_all(sequencer: &mut SendSequencer, ids: &[&str]) -> Vec<(u64, Enqueue)> {
         ids.iter().map(|id| (sequencer.push(&message_to(1, id)), message_to(1, id))).collect()
     }
@@ -227,7 +237,7 @@ mod tests {
         assert_eq!(
             sequencer.next_step(other_mailbox),
             SendStep::Send(None),
-            "other recipients wait for nobody"
+            "a message to another recipient should have no predecessor"
         );
         assert_eq!(sequencer.next_step(sent[0].0), SendStep::Send(None));
         assert_eq!(sequencer.next_step(sent[1].0), SendStep::Send(token(sent[0].0, &sent[0].1)));
@@ -241,17 +251,22 @@ mod tests {
     fn out_of_order_messages_are_resent_after_predecessor_completes() {
         let mut sequencer = SendSequencer::new(0);
         let sent = push_all(&mut sequencer, &["a", "b", "c", "d"]);
-        // `a` is still on its way.
+        // Message `a` is still in flight.
         for (id, _) in [&sent[2], &sent[1]] {
             assert!(sequencer.on_out_of_order(*id).is_empty());
             assert_eq!(sequencer.next_step(*id), SendStep::Wait);
         }
         let late = sequencer.push(&message_to(1, "e"));
         assert_eq!(sequencer.next_step(late), SendStep::Send(token(sent[3].0, &sent[3].1)));
-        assert_eq!(sequencer.on_completed(sent[0].0), [sent[1].0, sent[2].0], "in their order");
+        assert_eq!(
+            sequencer.on_completed(sent[0].0),
+            [sent[1].0, sent[2].0],
+            "waiting sends should be released in order"
+        );
         assert_eq!(sequencer.next_step(sent[1].0), SendStep::Send(None));
         assert_eq!(sequencer.next_step(sent[2].0), SendStep::Send(token(sent[1].0, &sent[1].1)));
-        // The refusal of its first attempt comes late: the one before it went out since.
+        // The rejection of `d` arrives after its predecessor was resent, so `d` is ready
+        // immediately.
         assert_eq!(sequencer.on_out_of_order(sent[3].0), [sent[3].0]);
         assert_eq!(sequencer.next_step(sent[3].0), SendStep::Send(token(sent[2].0, &sent[2].1)));
     }
@@ -263,11 +278,11 @@ mod tests {
         sequencer.on_out_of_order(sent[1].0);
         let next = sequencer.push(&message_to(1, "c"));
         assert_eq!(sequencer.next_step(next), SendStep::Wait);
-        // It gives up: nobody was asked for it, so nothing is left behind.
+        // Message `c` was never sent, so abandoning it leaves nothing to resolve.
         assert!(sequencer.on_abandoned(next, Box::new(message_to(1, "c"))).is_empty());
         assert_eq!(sequencer.on_completed(sent[0].0), [sent[1].0]);
         assert!(sequencer.on_completed(sent[1].0).is_empty());
-        assert_eq!(sequencer.items.capacity(), 0, "an idle connection owns no queue");
+        assert_eq!(sequencer.items.capacity(), 0, "an idle sequencer should free its queue");
     }
 
     #[test]
@@ -278,13 +293,21 @@ mod tests {
             sequencer.on_abandoned(id, Box::new(enqueue));
         }
         let next = push_all(&mut sequencer, &["c", "d"]);
-        assert_eq!(sequencer.next_step(next[1].0), SendStep::Wait, "the first one asks");
+        assert_eq!(
+            sequencer.next_step(next[1].0),
+            SendStep::Wait,
+            "only the first waiting send should resolve abandoned messages"
+        );
         assert_eq!(
             sequencer.next_step(next[0].0),
             SendStep::Resolve(sent[0].0, Box::new(sent[0].1.clone()))
         );
-        assert_eq!(sequencer.next_step(next[0].0), SendStep::Wait, "it is asked for already");
-        // It gives up as well, and the next one takes over.
+        assert_eq!(
+            sequencer.next_step(next[0].0),
+            SendStep::Wait,
+            "an abandoned message should not be resolved twice at once"
+        );
+        // The resolving send gives up too, and the next send takes over.
         assert_eq!(sequencer.on_abandoned(sent[0].0, Box::new(sent[0].1.clone())), [next[0].0]);
         assert_eq!(sequencer.on_abandoned(next[0].0, Box::new(next[0].1.clone())), [next[1].0]);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! A connection of this node, as those who serve many see it.
+//! Per-connection state that is shared with the session manager and the shard subscriber.
 
 use std::{
     collections::VecDeque,
@@ -19,59 +19,65 @@ use crate::{
     relay::wire::{MessagePosition, SubscribeEntry},
 };
 
-/// A connection.
+/// The shared state of one client connection.
 pub(crate) struct SessionEntry {
     pub(crate) id: u64,
     pub(crate) mailbox: MailboxKey,
     pub(crate) key_id: u64,
     pub(crate) window: DeliveryWindow,
     pub(crate) connected_ms: u64,
-    /// Whose it is, while messages are followed.
+    /// The connection's device id. Set only if message tracing is enabled.
     pub(crate) device: Option<Box<DeviceId>>,
     pub(crate) sink: Arc<dyn PushSink>,
     pub(crate) subscriber: Arc<ShardSubscriber>,
     pub(crate) state: Mutex<SessionState>,
-    /// What waits for a content that is being fetched; `None` where nothing does.
+    /// Pushes that wait for a blob fetch. `None` if no fetch is in progress.
     pub(crate) push_queue: Mutex<Option<VecDeque<Push>>>,
-    /// It was told to close, or is gone: nothing is pushed to it.
+    /// Whether the connection is closing or closed. Nothing more is pushed to a closed connection.
     pub(crate) is_closed: AtomicBool,
-    /// Its API key ended: nothing is taken from it.
+    /// Whether the connection's API key was revoked. Its sends and acknowledgements are then
+    /// rejected.
     pub(crate) is_revoked: AtomicBool,
-    /// Whether whom its device writes to is to be noted: what its last subscription told.
+    /// Whether the recipients of this device's messages are recorded as contacts. Updated on each
+    /// subscription.
     pub(crate) auto_approves_contacts: AtomicBool,
 }
 
 impl SessionEntry {
-    /// Works on what is known of the connection. Tasks that serve many connections do: where the work
-    /// panics, this connection is told to close, and nobody else notices.
+    /// Runs `f` on the session's state.
+    ///
+    /// If `f` panics, only this connection is closed. The calling task, which may serve many
+    /// connections, keeps running.
     pub(crate) fn with_state<R: Default>(&self, f: impl FnOnce(&mut SessionState) -> R) -> R {
         let mut state = self.state.lock();
         let result = catch_unwind(AssertUnwindSafe(|| f(&mut state)));
         result.unwrap_or_else(|_panic| {
-            tracing::error!("work for a connection panicked; this is a defect");
+            tracing::error!("session handler panicked, closing the connection (this is a bug)");
             ::metrics::counter!(metrics::SESSION_PANICS_TOTAL).increment(1);
             *state = SessionState::default();
             drop(state);
             let close = || self.sink.push(Push::Close(CloseReason::TryAgainLater));
-            // Its queue may be what panics: then the connection ends by its own time-outs.
+            // The sink itself may be the source of the panic. In that case, the connection's own
+            // timeouts close it.
             let _ = catch_unwind(AssertUnwindSafe(close));
             R::default()
         })
     }
 
-    /// Whether it was told to close, or is gone.
+    /// Returns `true` if the connection is closing or closed.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Gives the window back for messages that went out to the client, or are not pushed.
+    /// Frees the flow control window for messages that were written to the client or skipped.
     pub(crate) fn on_written(&self, items: &[MessagePosition]) {
         if self.with_state(|state| state.written(items)) {
             self.subscriber.mark_dirty(self.id);
         }
     }
 
-    /// The connection refused a push. One that is patient is offered it again once it goes on.
+    /// Handles a push that the connection rejected. If the connection supports backpressure, the
+    /// push is redelivered when it resumes. Otherwise returns an error.
     pub(crate) fn on_push_rejected(&self, state: &mut SessionState, push: &Push) -> Result<(), ()> {
         if !self.sink.supports_backpressure() {
             return Err(());
@@ -80,12 +86,13 @@ impl SessionEntry {
         Ok(())
     }
 
-    /// The number of its subscription.
+    /// Returns the generation of the session's current subscription.
     pub(crate) fn generation(&self) -> u32 {
         self.with_state(|state| state.generation())
     }
 
-    /// Begins a request to subscribe; the core fills in the rest.
+    /// Returns a partial subscribe entry. `SessionState::subscribe` fills in the generation and the
+    /// message lists.
     pub(crate) fn subscribe_entry(&self) -> SubscribeEntry {
         SubscribeEntry {
             session_id: self.id,
@@ -106,13 +113,13 @@ mod tests {
     use super::*;
     use crate::model::ShardId;
 
-    /// A connection whose queue panics at messages, and notes that it was told to close.
+    /// A sink that records a close and panics on any other push.
     #[derive(Default)]
     struct PanickingSink(Mutex<Option<CloseReason>>);
 
     impl PushSink for PanickingSink {
         fn push(&self, push: Push) -> Result<(), Push> {
-            let Push::Close(reason) = push else { panic!("a defect of one connection") };
+            let Push::Close(reason) = push else { panic!("simulated bug in one connection") };
             *self.0.lock() = Some(reason);
             Ok(())
         }
@@ -140,6 +147,6 @@ mod tests {
         let pushed = entry.with_state(|_| Some(entry.sink.push(Push::Messages(Vec::new()))));
         assert!(pushed.is_none());
         assert_eq!(*sink.0.lock(), Some(CloseReason::TryAgainLater));
-        assert_eq!(entry.generation(), 0, "others may go on asking");
+        assert_eq!(entry.generation(), 0, "the session state should remain usable after a panic");
     }
 }

@@ -1,4 +1,5 @@
-//! A connection's side of its mailbox, and what it sends.
+//! Implements [`Session`], through which a frontend sends and acknowledges messages for one
+//! connection.
 
 use std::{
     future::poll_fn,
@@ -15,12 +16,12 @@ use tokio::{sync::Mutex, time::Instant};
 use super::{entry::SessionEntry, manager::SessionManager};
 use crate::{model::Priority, relay::router::outbound::OrderedSender};
 
-/// See the module.
+/// The [`Session`] of one connection. Dropping the handle ends the session.
 pub(crate) struct SessionHandle {
     entry: Arc<SessionEntry>,
     manager: Arc<SessionManager>,
     outbound: OrderedSender,
-    /// Keeps messages in order while their recipients are noted.
+    /// Keeps sends in order while their recipients are recorded as contacts.
     contact_lock: OnceLock<Box<Mutex<()>>>,
 }
 
@@ -30,7 +31,8 @@ impl SessionHandle {
         Self { entry, manager, outbound, contact_lock: OnceLock::new() }
     }
 
-    /// Stores a message after its recipient was noted, if that `notes`: see [`crate::relay::devices::contacts`].
+    /// Sends a message. If `auto_approves` is set, first records the recipient as a contact (see
+    /// [`crate::relay::devices::contacts`]).
     async fn send_recording_contact(
         &self,
         message: NewMessage,
@@ -42,7 +44,8 @@ impl SessionHandle {
             self.manager.contacts.record(self.manager.router(), &message, deadline).await?;
         }
         let mut send = pin!(self.outbound.send(self.manager.router(), message, deadline));
-        // Its place is taken when it is first polled.
+        // Poll the send once while holding the lock, because the first poll fixes the message's
+        // place in the order.
         let first_poll = poll_fn(|cx| Poll::Ready(send.as_mut().poll(cx))).await;
         drop(guard);
         match first_poll {
@@ -99,9 +102,10 @@ impl Session for SessionHandle {
             }
             let auto_approves = self.entry.auto_approves_contacts.load(Ordering::Relaxed);
             let trace = self.manager.router().context().trace_send(&message);
-            // Once some were noted, others may wait for that: the next one comes behind them.
+            // Once the contact lock exists, earlier sends may be waiting for it. All later sends
+            // must use the lock to stay in order.
             let result = match auto_approves || self.contact_lock.get().is_some() {
-                // Boxed: what few connections need shall not make all their messages larger.
+                // Box this rarely used future so that it does not enlarge the future of every send.
                 true => {
                     Box::pin(self.send_recording_contact(message, auto_approves, deadline)).await
                 }

@@ -1,4 +1,4 @@
-//! Where the connections of a node that goes away go on, and how they are known again there.
+//! Hands connections over from a draining node to another node, using resume tickets.
 
 use heliograph_cluster_api::{Feature, Principal, RelayError, ResumeHint, ResumeTicket};
 use tokio::time::Instant;
@@ -7,8 +7,10 @@ use super::tickets::{self, Bearer, TICKET_TTL};
 use crate::{metrics, relay::handle::RelayHandle};
 
 impl RelayHandle {
-    /// The next node that serves, and a ticket for it. A node without an address of its own, or
-    /// with this node's (a balancer's), cannot be aimed at: a ticket is for one node.
+    /// Returns the URL of another serving node and a resume ticket for that node.
+    ///
+    /// A ticket is valid on only one node. Returns `None` if the target has no URL or shares this
+    /// node's URL, as it does behind a load balancer.
     pub(crate) fn issue_resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
         let topology = self.router.topology().ok()?;
         let target = self.context.peer_table.next_redirect_target(Instant::now())?;
@@ -34,8 +36,9 @@ impl RelayHandle {
         let outcome = if bearer.is_some() { "taken" } else { "refused" };
         ::metrics::counter!(metrics::TICKETS_TOTAL, "outcome" => outcome).increment(1);
         let Bearer { device, key_id } = bearer.ok_or(RelayError::Unauthenticated)?;
-        // Newcomers have no less than others until they connect anew. Whether contacts are to be noted its subscription
-        // tells; until then they are, where the mailbox goes by them.
+        // A ticket does not carry the registration time, so the device counts as established until
+        // it reconnects. Contacts are auto-approved until the subscription reports the device's
+        // actual policy.
         let auto_approves_contacts = topology.has_feature(Feature::SenderControls);
         Ok(Principal { device, key_id, registered_ms: 0, auto_approves_contacts })
     }

@@ -1,6 +1,7 @@
-//! The leases this node holds at leaders. Pure: time comes in.
+//! The leases that this node holds from shard leaders.
 //!
-//! A lease counts from the moment it was asked for, so it ends here before it ends at the leader.
+//! A lease is counted from when it was requested, so it expires here before it expires on the
+//! leader. This module does no I/O. The caller passes in the current time.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::{model::ShardId, relay::leader::granted_leases::LEASE_TTL};
 
-/// Under what something was granted: the leader, its lease, its term.
+/// The leader, lease id and term under which a subscription or API key was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Grant {
     pub(crate) node: NodeId,
@@ -17,12 +18,12 @@ pub(crate) struct Grant {
     pub(crate) term: u64,
 }
 
-/// A lease to be renewed.
+/// A lease that must be renewed at a leader.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Renewal {
     pub(crate) node: NodeId,
     pub(crate) lease: u64,
-    /// What it is used for, and the terms.
+    /// The shards that the lease covers, each with the term in which it was granted.
     pub(crate) shards: Vec<(ShardId, u64)>,
 }
 
@@ -30,19 +31,21 @@ pub(crate) struct Renewal {
 struct HeldLease {
     lease: u64,
     valid_until: Instant,
-    /// What the lease is used for, and the terms.
+    /// The shards that the lease covers, each with the term in which it was granted.
     shards: BTreeMap<ShardId, u64>,
 }
 
-/// See the module.
+/// The leases that this node holds, one per leader node.
 #[derive(Debug, Default)]
 pub(crate) struct HeldLeases {
     nodes: BTreeMap<NodeId, HeldLease>,
 }
 
 impl HeldLeases {
-    /// Notes a grant for `shard`. Answers the shards whose grants are void by it (another lease at
-    /// the same leader means that the leader forgot the former), or `None` where it is void itself.
+    /// Records a grant for `shard`. Returns the shards whose earlier grants are now invalid, or
+    /// `None` if this grant is itself stale.
+    ///
+    /// A new lease id from the same leader means that the leader has dropped the previous lease.
     pub(crate) fn on_granted(
         &mut self,
         shard: ShardId,
@@ -62,7 +65,7 @@ impl HeldLeases {
         let held = self.nodes.entry(grant.node).or_insert_with(new_lease);
         if held.lease != grant.lease {
             if valid_until < held.valid_until {
-                // An answer that was overtaken by a later lease.
+                // This is a delayed response, and a newer lease has already replaced its lease.
                 return None;
             }
             invalidated.extend(std::mem::replace(held, new_lease()).shards.into_keys());
@@ -77,7 +80,7 @@ impl HeldLeases {
         Some(invalidated)
     }
 
-    /// Whether what was granted still counts.
+    /// Returns `true` if the grant's lease and term are still valid for the shard.
     pub(crate) fn is_valid(&self, shard: ShardId, grant: Grant, now: Instant) -> bool {
         let Some(held) = self.nodes.get(&grant.node) else { return false };
         held.lease == grant.lease
@@ -85,7 +88,7 @@ impl HeldLeases {
             && held.shards.get(&shard) == Some(&grant.term)
     }
 
-    /// What there is to renew.
+    /// Returns the leases that are in use and must be renewed.
     pub(crate) fn renewals(&self) -> Vec<Renewal> {
         let leases = self.nodes.iter().filter(|(_, held)| !held.shards.is_empty());
         leases
@@ -96,7 +99,8 @@ impl HeldLeases {
             .collect()
     }
 
-    /// The leader renewed the lease at our request of `asked`, but leads `gone` no more.
+    /// Extends a lease from the renewal's send time `sent_at`, and removes the shards that the node
+    /// no longer leads.
     pub(crate) fn on_renewed(
         &mut self,
         node: NodeId,
@@ -114,7 +118,8 @@ impl HeldLeases {
         }
     }
 
-    /// The leader does not know the lease. Answers the shards whose grants are void.
+    /// Removes a lease that the leader no longer recognizes. Returns the shards whose grants are
+    /// now invalid.
     pub(crate) fn on_unknown_lease(&mut self, node: NodeId, lease: u64) -> Vec<ShardId> {
         if self.nodes.get(&node).is_some_and(|held| held.lease == lease) {
             return self.on_node_lost(node);
@@ -122,13 +127,15 @@ impl HeldLeases {
         Vec::new()
     }
 
-    /// The leader is gone. Answers the shards whose grants are void.
+    /// Removes the lease from a leader that is unreachable. Returns the shards whose grants are now
+    /// invalid.
     pub(crate) fn on_node_lost(&mut self, node: NodeId) -> Vec<ShardId> {
         let held = self.nodes.remove(&node);
         held.map(|held| held.shards.into_keys().collect()).unwrap_or_default()
     }
 
-    /// Another node leads `shard` in a newer term. Answers whether that voids grants.
+    /// Records that `node` leads `shard` in `term`. Returns `true` if this invalidates an existing
+    /// grant.
     pub(crate) fn on_leader_changed(&mut self, shard: ShardId, node: NodeId, term: u64) -> bool {
         let mut invalidated = false;
         for (leader, held) in &mut self.nodes {

@@ -1,5 +1,7 @@
-//! The connections of this node: found by number and by mailbox; what leaders push to them, and
-//! what keeps their subscriptions alive.
+//! Manages the sessions of this node's client connections.
+//!
+//! The manager indexes sessions by id and by mailbox, passes deliveries from leaders to them, and
+//! renews the leases that cover their subscriptions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,30 +43,30 @@ use crate::{
     },
 };
 
-/// How often leases are renewed: three times in their life.
+/// Interval between lease renewals: about 3 renewals per lease duration.
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(300);
-/// How long a connection that is gone goes on to have its acknowledgements confirmed.
+/// Maximum time spent committing a closed connection's remaining acknowledgements.
 const ACK_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Connections that may wait for room in their queue to be told to close.
+/// Maximum number of close notifications that wait for space in their connection's queue.
 const MAX_PENDING_CLOSES: usize = 65_536;
 
 #[derive(Default)]
 struct SessionIndex {
     by_id: BTreeMap<u64, Arc<SessionEntry>>,
-    /// Flat: nearly every mailbox has one connection.
+    /// Session ids by mailbox. The set is flat because most mailboxes have only one connection.
     by_mailbox: BTreeSet<(MailboxKey, u64)>,
 }
 
-/// What sessions work with.
+/// Dependencies of [`SessionManager`].
 pub(crate) struct SessionManagerDeps {
     pub(crate) router: Arc<ShardRouter>,
     pub(crate) tasks: TaskTracker,
     pub(crate) shutdown: CancellationToken,
-    /// A random number of this process.
+    /// Random id of this process, which changes on every restart.
     pub(crate) boot_id: u64,
 }
 
-/// See the module.
+/// Owns this node's sessions, the leases that cover them, and the API key and contact caches.
 pub(crate) struct SessionManager {
     deps: SessionManagerDeps,
     index: RwLock<SessionIndex>,
@@ -72,7 +74,7 @@ pub(crate) struct SessionManager {
     leases: Mutex<HeldLeases>,
     renewing: Mutex<BTreeSet<NodeId>>,
     pending_closes: Mutex<Vec<(Arc<SessionEntry>, CloseReason)>>,
-    /// Connections that are gone, with acknowledgements that are not confirmed yet.
+    /// Tasks that commit the remaining acknowledgements of closed connections.
     flush_acks: TaskTracker,
     pub(crate) keys: KeyCache,
     pub(crate) contacts: ContactCache,
@@ -83,7 +85,8 @@ pub(crate) struct SessionManager {
 impl SessionManager {
     pub(crate) fn new(deps: SessionManagerDeps) -> Arc<Self> {
         Arc::new_cyclic(|weak_self| Self {
-            // Numbers of an earlier process must not come again.
+            // Derive session ids from the boot id, so that a restarted process does not reuse
+            // earlier ids.
             next_id: AtomicU64::new(deps.boot_id << 32),
             deps,
             index: RwLock::default(),
@@ -114,19 +117,20 @@ impl SessionManager {
             .is_ok_and(|topology| topology.has_feature(Feature::RetainedMessages))
     }
 
-    /// Runs a task until it or the node ends.
+    /// Spawns a task that is canceled when the node shuts down.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let shutdown = self.deps.shutdown.clone();
         self.deps.tasks.spawn(async move {
             tokio::select! {
-                biased; // a stopping node does nothing more
+                biased; // Check for shutdown first, so that a stopping node does no more work.
                 () = shutdown.cancelled() => {}
                 () = task => {}
             }
         });
     }
 
-    /// Subscribes a connection; `None` where the cluster is not formed yet.
+    /// Creates a session and subscribes it to the device's mailbox. Returns `None` if the cluster
+    /// is not yet formed.
     pub(crate) fn connect(
         &self,
         principal: &Principal,
@@ -165,7 +169,7 @@ impl SessionManager {
         Some(Arc::new(SessionHandle::new(entry, manager)))
     }
 
-    /// Tells all connections to close.
+    /// Closes all sessions with the given reason.
     pub(crate) fn close_all(&self, reason: CloseReason) {
         let entries: Vec<_> = self.index.read().by_id.values().cloned().collect();
         for entry in entries {
@@ -173,14 +177,14 @@ impl SessionManager {
         }
     }
 
-    /// Waits until the acknowledgements of connections that are gone are confirmed; answers whether
-    /// that was so within `patience`.
+    /// Waits for the acknowledgements of closed connections to be committed. Returns `false` if
+    /// `timeout` elapses first.
     pub(crate) async fn flush_acks(&self, timeout: Duration) -> bool {
         self.flush_acks.close();
         tokio::time::timeout(timeout, self.flush_acks.wait()).await.is_ok()
     }
 
-    /// Ends a session and tells its connection to close.
+    /// Ends a session and sends a close notification to its connection.
     pub(crate) fn close(&self, entry: &Arc<SessionEntry>, reason: CloseReason) {
         if reason == CloseReason::KeyRevoked {
             entry.is_revoked.store(true, Ordering::Relaxed);
@@ -191,7 +195,7 @@ impl SessionManager {
         self.unregister(entry);
         entry.subscriber.remove(entry.id);
         if entry.sink.push(Push::Close(reason)).is_err() {
-            // Its queue is full: told as soon as there is room.
+            // The connection's queue is full. Retry the close notification later.
             let mut pending_closes = self.pending_closes.lock();
             if pending_closes.len() < MAX_PENDING_CLOSES {
                 pending_closes.push((Arc::clone(entry), reason));
@@ -199,7 +203,8 @@ impl SessionManager {
         }
     }
 
-    /// Hands a live frame to the device's connections; answers whether there are any.
+    /// Pushes an ephemeral frame to a device's local connections. Returns `true` if the device has
+    /// any.
     pub(crate) fn push_ephemeral(&self, mailbox: &MailboxKey, payload: &Bytes) -> bool {
         let entries = self.sessions_for_mailbox(mailbox);
         for entry in &entries {
@@ -210,7 +215,8 @@ impl SessionManager {
         !entries.is_empty()
     }
 
-    /// Notes what a leader granted. Answers whether it counts.
+    /// Records a leader's grant and resubscribes the sessions that it invalidates. Returns `false`
+    /// if the grant is stale.
     pub(crate) fn on_granted(&self, shard: ShardId, grant: Grant, sent_at: Instant) -> bool {
         let invalidated = self.leases.lock().on_granted(shard, grant, sent_at);
         let Some(invalidated) = invalidated else { return false };
@@ -225,18 +231,18 @@ impl SessionManager {
         true
     }
 
-    /// Whether what was granted still counts.
+    /// Returns `true` if the grant's lease and term are still valid for the shard.
     pub(crate) fn is_grant_valid(&self, shard: ShardId, grant: Grant) -> bool {
         self.leases.lock().is_valid(shard, grant, Instant::now())
     }
 
-    /// A peer is gone: what it granted is void.
+    /// Invalidates the grants from a lost peer and resubscribes the affected sessions.
     pub(crate) fn on_peer_lost(&self, node: NodeId) {
         let invalidated = self.leases.lock().on_node_lost(node);
         self.detach(invalidated);
     }
 
-    /// Renews leases, and tells connections to close that could not be told; until dropped.
+    /// Renews leases and retries pending close notifications until the future is dropped.
     pub(crate) async fn run_lease_renewal(sessions: Weak<Self>) {
         let mut ticks = tokio::time::interval(LEASE_RENEW_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -263,7 +269,7 @@ impl SessionManager {
         }
     }
 
-    /// Begins anew wherever another leader is heard of; until dropped.
+    /// Resubscribes a shard's sessions whenever its leader changes, until the future is dropped.
     pub(crate) async fn watch_leaders(sessions: Weak<Self>, leaders: Arc<LeaderTable>) {
         let mut changes = leaders.changes();
         while changes.changed().await.is_ok() {
@@ -330,7 +336,7 @@ impl SessionManager {
         let pending_closes = std::mem::take(&mut *self.pending_closes.lock());
         let mut remaining = Vec::new();
         for (entry, reason) in pending_closes {
-            // Held here and by nobody else: the connection is gone.
+            // If this is the only reference to the session, its connection has already closed.
             let is_disconnected = Arc::strong_count(&entry) == 1;
             if !is_disconnected && entry.sink.push(Push::Close(reason)).is_err() {
                 remaining.push((entry, reason));
@@ -373,7 +379,7 @@ impl SessionManager {
 
     fn deliver(&self, entry: &Arc<SessionEntry>, delivery: Deliver) {
         let Some(manager) = self.weak_self.upgrade() else { return };
-        // Pushed under the lock: pushes keep the order of deliveries.
+        // Push while holding the session lock, so that pushes keep the order of deliveries.
         let result = entry.with_state(|state| {
             let (order, push) = state.on_delivery(delivery);
             if let Some(Push::Messages(messages)) = &push {
@@ -397,14 +403,17 @@ impl SessionManager {
             }
         }
         if pushed.is_err() {
-            // The window was its own wish: it does not keep up, or is gone.
+            // The connection rejected a push within the window that it requested, so it is too slow
+            // or already closed.
             ::metrics::counter!(metrics::SLOW_READERS_TOTAL).increment(1);
             self.close(entry, CloseReason::SlowReader);
         }
     }
 
-    /// The connection is gone. What it acknowledged is still brought to its end, and only then its
-    /// subscription: an older connection of the device must not get it in between.
+    /// Cleans up after a connection closes.
+    ///
+    /// Commits the remaining acknowledgements before ending the subscription. Otherwise an older
+    /// connection of the device could receive the acknowledged messages again.
     pub(crate) fn on_disconnected(&self, entry: &Arc<SessionEntry>) {
         self.unregister(entry);
         let positions = entry.with_state(|state| state.unconfirmed());
@@ -425,7 +434,8 @@ impl SessionManager {
             for positions in positions.chunks(MAX_ACK_ITEMS) {
                 let items = positions.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq));
                 let request = RelayRequest::Acknowledge { mailbox, items: items.collect() };
-                // If it fails the messages are offered again, as after any lost acknowledgement.
+                // If the request fails, the messages are redelivered, as after any lost
+                // acknowledgement.
                 let _ = router.call(&mailbox, RequestClass::Normal, &request, deadline).await;
             }
             for items in retained.chunks(MAX_ACK_ITEMS) {
@@ -462,7 +472,7 @@ impl NoticeSink for SessionManager {
                     self.close(&entry, CloseReason::TryAgainLater);
                 }
             }
-            // The others are not for connections.
+            // The remaining notice types are not addressed to sessions.
             _ => {}
         }
     }

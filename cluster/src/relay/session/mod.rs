@@ -1,4 +1,7 @@
-//! TODO: describe this module.
+//! Sessions of the clients that are connected to this node.
+//!
+//! A session subscribes to its mailbox at the shard's leader, pushes deliveries to its connection
+//! and reports acknowledgements. Sessions survive leader changes by resubscribing.
 
 pub(crate) mod entry;
 mod handle;

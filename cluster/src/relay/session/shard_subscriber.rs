@@ -1,5 +1,7 @@
-//! The sessions of one shard on this node: one task that subscribes them at the leader, tells it
-//! what they wrote and acknowledged, and begins anew when what the leader granted is void.
+//! Keeps this node's sessions on one shard subscribed at the shard's leader.
+//!
+//! One task per shard subscribes the sessions and reports written and acknowledged messages in
+//! batches. The task resubscribes the sessions when the leader's grant becomes invalid.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,51 +30,57 @@ use crate::{
     },
 };
 
-/// What was written or acknowledged waits this long for company (design: 5 to 20 ms).
+/// Time to wait for more writes and acknowledgements before sending an update, so that they are
+/// batched.
 const UPDATE_LINGER: Duration = Duration::from_millis(5);
-/// Sessions in one request to subscribe.
+/// Maximum number of sessions in one subscribe request.
 const MAX_SUBSCRIBE_BATCH: usize = 256;
-/// Remembered messages presented in one request: some 12 bytes each, so 400 KiB.
+/// Maximum number of tracked messages in one subscribe request. At about 12 bytes each, they take
+/// 400 KiB.
 const MAX_MESSAGES_PER_SUBSCRIBE: usize = 32_768;
-/// Sessions in one update.
+/// Maximum number of sessions in one update request.
 const MAX_UPDATE_BATCH: usize = 1024;
-/// Updates of a shard under way. An acknowledgement takes a commit, so a few must overlap.
+/// Maximum number of concurrent update requests per shard. Each acknowledgement waits for a Raft
+/// commit, so several updates must overlap.
 const MAX_UPDATES_IN_FLIGHT: usize = 8;
-/// Ended sessions to be told of; as many as a node has sessions.
+/// Maximum number of closed sessions waiting to be reported to the leader. Sized for all of a
+/// node's sessions.
 const MAX_CLOSED_SESSIONS: usize = 65_536;
-/// How long a request to subscribe asks on before it is made anew from what is known then.
+/// Time for which a subscribe request is retried before it is rebuilt from the current session
+/// state.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an update may take before its sessions subscribe anew.
+/// Timeout for an update request. After a timeout, the update's sessions resubscribe.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between a failed request to subscribe and the next.
+/// Delay before a failed subscribe request is retried.
 const RESUBSCRIBE_BACKOFF: Duration = Duration::from_millis(50);
-/// Between an unconfirmed acknowledgement and its repetition.
+/// Delay before an unconfirmed acknowledgement is resent.
 const ACK_RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Contents that are fetched at a time for connections.
+/// Maximum number of concurrent blob fetches for one shard's sessions.
 const MAX_CONCURRENT_FETCHES: usize = 4;
 
 #[derive(Default)]
 struct State {
     sessions: BTreeMap<u64, Arc<SessionEntry>>,
-    /// To be subscribed.
+    /// Sessions that must be subscribed or resubscribed.
     detached: BTreeSet<u64>,
-    /// Something was written or acknowledged.
+    /// Sessions with writes or acknowledgements to report to the leader.
     dirty: BTreeSet<u64>,
-    /// Gone; the leader is to be told.
+    /// Closed sessions that have not yet been reported to the leader.
     closed: BTreeSet<u64>,
-    /// Got deliveries since the last renewal.
+    /// Sessions that received a delivery since the last lease renewal.
     received: BTreeSet<u64>,
     grant: Option<Grant>,
     updates_in_flight: usize,
 }
 
-/// See the module.
+/// Subscribes this node's sessions on one shard and sends their updates to the shard's leader.
 pub(crate) struct ShardSubscriber {
     pub(crate) shard: ShardId,
     state: Mutex<State>,
     wake: Notify,
-    /// Whoever fetches a content for a connection, from when it is asked for until it is in the connection's queue.
+    /// Limits concurrent blob fetches. A permit is held from the start of a fetch until the message
+    /// is in the connection's queue.
     pub(crate) fetch_permits: Semaphore,
 }
 
@@ -82,7 +90,7 @@ impl ShardSubscriber {
         Self { shard, state: Mutex::default(), wake: Notify::new(), fetch_permits }
     }
 
-    /// Adds a session, to be subscribed.
+    /// Adds a session and schedules its subscription.
     pub(crate) fn add(&self, session: Arc<SessionEntry>) {
         let mut state = self.state.lock();
         state.detached.insert(session.id);
@@ -91,7 +99,7 @@ impl ShardSubscriber {
         self.wake.notify_one();
     }
 
-    /// Removes a session; the leader is told.
+    /// Removes a session and schedules a report of its closure to the leader.
     pub(crate) fn remove(&self, session_id: u64) {
         let mut state = self.state.lock();
         state.sessions.remove(&session_id);
@@ -100,14 +108,15 @@ impl ShardSubscriber {
         state.detached.remove(&session_id);
         state.closed.insert(session_id);
         if state.closed.len() > MAX_CLOSED_SESSIONS {
-            // The leader learns of it when it pushes to one, or when the lease ends.
+            // Dropping a report is safe. The leader detects the closed session on its next delivery
+            // or when the lease ends.
             state.closed.pop_first();
         }
         drop(state);
         self.wake.notify_one();
     }
 
-    /// A session has something to tell the leader.
+    /// Marks a session as having an update for the leader.
     pub(crate) fn mark_dirty(&self, session_id: u64) {
         self.state.lock().dirty.insert(session_id);
         self.wake.notify_one();
@@ -124,12 +133,12 @@ impl ShardSubscriber {
         self.wake.notify_one();
     }
 
-    /// A session got a delivery.
+    /// Records that a session received a delivery, for the next lease renewal.
     pub(crate) fn mark_received(&self, session_id: u64) {
         self.state.lock().received.insert(session_id);
     }
 
-    /// A session's subscription is void.
+    /// Invalidates a session's subscription and schedules a new subscription.
     pub(crate) fn detach(&self, session_id: u64) {
         let mut state = self.state.lock();
         state.detach(session_id);
@@ -137,7 +146,7 @@ impl ShardSubscriber {
         self.wake.notify_one();
     }
 
-    /// All subscriptions that were granted under another grant than `grant` are void.
+    /// Clears the current grant and schedules all sessions for resubscription.
     pub(crate) fn detach_all(&self) {
         let mut state = self.state.lock();
         state.grant = None;
@@ -149,12 +158,13 @@ impl ShardSubscriber {
         self.wake.notify_one();
     }
 
-    /// Under what the sessions are subscribed.
+    /// Returns the grant under which the sessions are subscribed.
     pub(crate) fn grant(&self) -> Option<Grant> {
         self.state.lock().grant
     }
 
-    /// Which sessions got deliveries, and the last one's number; for a renewal.
+    /// Takes the sessions that received deliveries since the last lease renewal, each with its last
+    /// delivery number.
     pub(crate) fn take_received(&self) -> Vec<(u64, u64)> {
         let mut state = self.state.lock();
         let session_ids = std::mem::take(&mut state.received);
@@ -166,7 +176,7 @@ impl ShardSubscriber {
             .collect()
     }
 
-    /// A renewal that carried these was lost: the next one carries them again.
+    /// Restores the entries of a failed lease renewal, so that the next renewal includes them.
     pub(crate) fn restore_received(&self, received: &[(u64, u64)]) {
         let mut state = self.state.lock();
         for (session_id, _) in received {
@@ -176,8 +186,8 @@ impl ShardSubscriber {
         }
     }
 
-    /// The leader sent these sessions more than arrived: those it did not arrive at by now begin
-    /// anew.
+    /// Resubscribes the sessions that the leader reported as lagging, unless their missing
+    /// deliveries have since arrived.
     pub(crate) fn detach_lagging(&self, lagging: &[(u64, u64)]) {
         let mut state = self.state.lock();
         for (session_id, delivery_no) in lagging {
@@ -192,7 +202,7 @@ impl ShardSubscriber {
         self.wake.notify_one();
     }
 
-    /// Works until dropped.
+    /// Sends subscribe and update requests until the future or the session manager is dropped.
     pub(crate) async fn run(self: Arc<Self>, sessions: Weak<SessionManager>) {
         loop {
             let Some(manager) = sessions.upgrade() else { return };
@@ -251,7 +261,7 @@ impl ShardSubscriber {
             sent_at,
         }) = routed
         else {
-            // They stay detached.
+            // The sessions stay detached, so the next iteration retries them.
             tokio::time::sleep(RESUBSCRIBE_BACKOFF).await;
             return;
         };
@@ -283,7 +293,7 @@ impl ShardSubscriber {
             return;
         }
         if !state.sessions.contains_key(&session.id) {
-            // It ended meanwhile.
+            // The session closed while its subscribe request was in flight.
             state.closed.insert(session.id);
             return;
         }
@@ -293,7 +303,7 @@ impl ShardSubscriber {
         }
     }
 
-    /// Notes a grant; what was subscribed under another one is void.
+    /// Stores the current grant. If the grant changed, schedules all sessions for resubscription.
     fn set_grant(&self, grant: Grant) {
         let mut state = self.state.lock();
         if state.grant == Some(grant) {
@@ -374,7 +384,8 @@ impl ShardSubscriber {
         self.wake.notify_one();
     }
 
-    /// Answers whose acknowledgements are to be repeated after a pause.
+    /// Applies the leader's update results. Returns the sessions whose acknowledgements must be
+    /// resent after a backoff.
     fn apply_results(
         &self,
         updates: Vec<(Arc<SessionEntry>, UpdateEntry)>,
@@ -396,7 +407,8 @@ impl ShardSubscriber {
         retry
     }
 
-    /// Nobody knows what arrived: the sessions present it all with a new subscription.
+    /// Resubscribes the sessions of an update whose outcome is unknown. A new subscription sends
+    /// the session's full state to the leader.
     async fn on_update_failed(
         &self,
         grant: Grant,

@@ -1,7 +1,11 @@
-//! What the node of a connection knows of it: what it got, wrote, acknowledged. Pure.
+//! Tracks the messages that one connection has received, written and acknowledged. This module does
+//! no I/O.
 //!
-//! Promises: nothing is pushed twice to a living connection, whatever its leader repeats; nothing
-//! is forgotten until the shard has confirmed the acknowledgement; a lost delivery is noticed.
+//! Guarantees:
+//!
+//! - A message is pushed to a connection only once, even if the leader sends it again.
+//! - An acknowledgement is kept until the shard confirms it.
+//! - A lost delivery is detected.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,18 +18,22 @@ use crate::{
     },
 };
 
-/// Unacknowledged messages remembered. Twice what a leader has under way for a connection
-/// (`DeliveryLimits::max_unacknowledged`): past it the oldest were settled elsewhere.
+/// Maximum number of messages tracked per session: twice the leader's
+/// `DeliveryLimits::max_unacknowledged`.
+///
+/// Beyond this limit, the oldest messages must have been removed by other means, such as another
+/// connection's acknowledgement.
 pub(crate) const MAX_TRACKED_MESSAGES: usize = 4096;
 
-/// What became of a message.
+/// The delivery stage of a tracked message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Pushed, not written; so many bytes.
+    /// Pushed to the connection but not yet written to the socket. Contains the content size in
+    /// bytes.
     InFlight(u32),
-    /// Written.
+    /// Written to the client's socket.
     Delivered,
-    /// Acknowledged by the device, not confirmed by the shard.
+    /// Acknowledged by the device, but not yet confirmed by the shard.
     Acknowledged,
     /// Confirmed by an early Pong, but not yet retained by the shard.
     Retaining,
@@ -35,38 +43,39 @@ enum Stage {
 
 #[derive(Debug)]
 struct TrackedMessage {
-    /// `None` for what the device named by its number alone.
+    /// The message id, or `None` if the device reported the message only by sequence number.
     message_id: Option<MessageId>,
     stage: Stage,
 }
 
-/// What a delivery comes to.
+/// How a delivery's number relates to the deliveries that the session has already received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryOrder {
-    /// It is the next one; perhaps there is something to push.
+    /// The delivery is the next in sequence.
     InOrder,
-    /// It belongs to an older subscription, or came twice: drop it.
+    /// The delivery is a duplicate or belongs to an older subscription, and must be dropped.
     Stale,
-    /// One before it was lost: subscribe again.
+    /// An earlier delivery was lost, so the session must resubscribe.
     Gap,
 }
 
-/// See the module.
+/// The delivery and acknowledgement state of one session.
 #[derive(Debug, Default)]
 pub(crate) struct SessionState {
     generation: u32,
     is_attached: bool,
-    /// The connection had no room for a push: nothing comes until the next subscription, which brings it again.
+    /// Whether the connection rejected a push. Pushes stop until the next subscription, which
+    /// redelivers the rejected messages.
     is_paused: bool,
-    /// The term of the last delivery.
+    /// The leader term of the last delivery.
     term: u64,
-    /// The last delivery's number, in `term`.
+    /// Number of the last delivery received in `term`.
     received: u64,
     items: BTreeMap<MessagePosition, TrackedMessage>,
     by_id: HashMap<MessageId, MessagePosition>,
-    /// The last number seen, by priority level.
+    /// Highest sequence number seen for each priority level.
     last_seqs: [u64; PRIORITY_COUNT],
-    /// To be told to the leader.
+    /// Written messages that have not yet been reported to the leader.
     written: Vec<MessagePosition>,
     acked: Vec<MessagePosition>,
     to_retain: Vec<MessagePosition>,
@@ -75,8 +84,8 @@ pub(crate) struct SessionState {
 }
 
 impl SessionState {
-    /// For a connection whose device got `received` over an earlier one and did not see it
-    /// acknowledged.
+    /// Creates the state for a resumed connection. `received` lists the unacknowledged messages
+    /// that the device got over an earlier connection.
     pub(crate) fn with_received(received: &[MessagePosition]) -> Self {
         let mut state = Self::default();
         for position in received.iter().take(MAX_TRACKED_MESSAGES) {
@@ -87,7 +96,7 @@ impl SessionState {
         state
     }
 
-    /// Begins a new subscription: fills in what the connection already has.
+    /// Starts a new subscription generation and adds the session's tracked messages to `entry`.
     pub(crate) fn subscribe(&mut self, entry: &mut SubscribeEntry) {
         self.generation += 1;
         self.is_attached = false;
@@ -108,13 +117,15 @@ impl SessionState {
         }
     }
 
-    /// The leader has taken the subscription. Answers whether there is something to tell it.
+    /// Records that the leader accepted the subscription. Returns `true` if there is an update to
+    /// send.
     pub(crate) fn on_subscribed(&mut self, generation: u32) -> bool {
         if self.generation != generation {
             return false;
         }
         self.is_attached = true;
-        // The subscription presented them; they are confirmed by an update.
+        // The subscribe request only listed the unconfirmed acknowledgements. Committing them
+        // requires an update.
         self.acked = self.unconfirmed();
         self.retry_retaining()
     }
@@ -132,7 +143,7 @@ impl SessionState {
         retaining.map(|(position, _)| *position).collect()
     }
 
-    /// The subscription is void; whatever still comes of it is dropped.
+    /// Marks the subscription as invalid. No updates are sent until the session resubscribes.
     pub(crate) fn detach(&mut self) {
         self.is_attached = false;
     }
@@ -141,23 +152,24 @@ impl SessionState {
         self.generation
     }
 
-    /// The last delivery's number.
+    /// Returns the number of the last delivery received.
     pub(crate) fn received(&self) -> u64 {
         self.received
     }
 
-    /// What the device acknowledged and the shard did not confirm.
+    /// Returns the messages that the device acknowledged but the shard has not confirmed.
     pub(crate) fn unconfirmed(&self) -> Vec<MessagePosition> {
         let acknowledged = self.items.iter().filter(|(_, item)| item.stage == Stage::Acknowledged);
         acknowledged.map(|(position, _)| *position).collect()
     }
 
-    /// How many messages are remembered.
+    /// Returns the number of tracked messages.
     pub(crate) fn tracked_count(&self) -> usize {
         self.items.len()
     }
 
-    /// Takes a delivery; answers what it comes to and what to push.
+    /// Processes a delivery. Returns whether it arrived in order, and the push for the connection,
+    /// if any.
     pub(crate) fn on_delivery(&mut self, delivery: Deliver) -> (DeliveryOrder, Option<Push>) {
         if delivery.generation != self.generation || delivery.fence.term < self.term {
             return (DeliveryOrder::Stale, None);
@@ -177,7 +189,8 @@ impl SessionState {
         (DeliveryOrder::InOrder, push)
     }
 
-    /// The connection did not take this.
+    /// Pauses the session after the connection rejects a push, and untracks the push so that it can
+    /// be redelivered.
     pub(crate) fn on_push_rejected(&mut self, push: &Push) {
         self.is_paused = true;
         let mut rewind = |priority: Priority, seq: u64| {
@@ -224,7 +237,8 @@ impl SessionState {
                 (!messages.is_empty()).then_some(Push::Messages(messages))
             }
             DeliveryPayload::Skipped { priority, from, to, reason } => {
-                // Told to this connection before, or known to it as messages.
+                // Omit sequence numbers that the connection has already seen, as messages or as an
+                // earlier skipped range.
                 let last_seq = &mut self.last_seqs[usize::from(priority.level())];
                 let from = from.max(*last_seq + 1);
                 if to < from {
@@ -237,7 +251,8 @@ impl SessionState {
         }
     }
 
-    /// The connection has written messages. Answers whether there is something to tell the leader.
+    /// Records that messages were written to the socket. Returns `true` if there is an update to
+    /// send.
     pub(crate) fn written(&mut self, items: &[MessagePosition]) -> bool {
         for position in items {
             if let Some(item) = self.items.get_mut(position)
@@ -250,8 +265,8 @@ impl SessionState {
         self.has_pending_update()
     }
 
-    /// The device has messages. Answers how many of them the connection was offered and did not
-    /// acknowledge before, and whether there is something to tell the leader.
+    /// Records the device's acknowledgements. Returns the number of newly acknowledged messages and
+    /// whether there is an update to send.
     pub(crate) fn acknowledge(&mut self, items: &[AckItem]) -> (u32, bool) {
         let mut count = 0;
         for item in items {
@@ -285,7 +300,7 @@ impl SessionState {
         self.has_pending_update()
     }
 
-    /// What is known as these.
+    /// Returns the message ids of the acknowledged items, omitting those whose id is unknown.
     pub(crate) fn message_ids(&self, items: &[AckItem]) -> Vec<MessageId> {
         let message_ids = items.iter().filter_map(|item| match item {
             AckItem::Id(id) => Some(id.clone()),
@@ -294,12 +309,12 @@ impl SessionState {
         message_ids.collect()
     }
 
-    /// What the leader is to be told; `None` for nothing.
+    /// Takes the pending update for the leader, or returns `None` if there is nothing to report.
     pub(crate) fn take_update(&mut self, session_id: u64) -> Option<UpdateEntry> {
         if !self.has_pending_update() {
             return None;
         }
-        // What is acknowledged was written.
+        // An acknowledgement implies a write, so omit acknowledged messages from the written list.
         let is_delivered = |position: &MessagePosition| {
             let stage = self.items.get(position).map(|item| item.stage);
             matches!(stage, Some(Stage::Delivered | Stage::Retaining))
@@ -315,8 +330,8 @@ impl SessionState {
         })
     }
 
-    /// What became of an update. Answers whether the connection has to subscribe again, and
-    /// whether there is something to tell the leader once more.
+    /// Applies the leader's result for an update. Returns whether the session must resubscribe, and
+    /// whether there is another update to send.
     pub(crate) fn on_update_result(
         &mut self,
         update: UpdateEntry,
@@ -336,7 +351,8 @@ impl SessionState {
             }
         }
         if update.generation != self.generation || !self.is_attached {
-            // A later subscription has presented, or will present, everything.
+            // The update belongs to an old subscription. The newer subscription sends the session's
+            // full state.
             return (false, false);
         }
         match result {
@@ -381,7 +397,6 @@ impl SessionState {
 
 #[cfg(test)]
 mod tests {
-    //! Tests of what a node knows of a connection.
 
     use std::sync::Arc;
 
@@ -428,7 +443,10 @@ mod tests {
         let mut state = SessionState::default();
         let mut entry = entry();
         state.subscribe(&mut entry);
-        assert!(!state.on_subscribed(entry.generation), "a new connection has nothing to tell");
+        assert!(
+            !state.on_subscribed(entry.generation),
+            "a new session should have no pending update"
+        );
         state
     }
 
@@ -442,7 +460,8 @@ mod tests {
         Deliver { session_id: 1, generation: state.generation(), delivery_no, fence, payload }
     }
 
-    /// Delivers messages in term 1; answers which were pushed.
+    /// Delivers messages in term 1. Returns the delivery order and the sequence numbers that were
+    /// pushed.
     fn deliver(
         state: &mut SessionState,
         delivery_no: u64,
@@ -453,7 +472,7 @@ mod tests {
         let pushed = match push {
             Some(Push::Messages(messages)) => messages.iter().map(|message| message.seq).collect(),
             None => Vec::new(),
-            Some(other) => panic!("{other:?} is not messages"),
+            Some(other) => panic!("expected messages, got {other:?}"),
         };
         (order, pushed)
     }
@@ -465,7 +484,7 @@ mod tests {
         assert_eq!(order, DeliveryOrder::InOrder);
         push.map(|push| match push {
             Push::Skipped { from, to, reason: "expired", .. } => (from, to),
-            other => panic!("{other:?} is not a range"),
+            other => panic!("expected a skipped range, got {other:?}"),
         })
     }
 
@@ -484,16 +503,24 @@ mod tests {
         let mut state = subscribed_state();
         let old = delivery(&state, 1, 1, DeliveryPayload::Messages(vec![message(1)]));
         state.subscribe(&mut entry());
-        assert_eq!(state.on_delivery(old).0, DeliveryOrder::Stale, "an older subscription");
+        assert_eq!(
+            state.on_delivery(old).0,
+            DeliveryOrder::Stale,
+            "a delivery for an older subscription should be stale"
+        );
         let newer = delivery(&state, 3, 1, DeliveryPayload::Messages(vec![message(1)]));
         assert_eq!(state.on_delivery(newer).0, DeliveryOrder::InOrder);
         let older = delivery(&state, 2, 2, DeliveryPayload::Messages(vec![message(2)]));
-        assert_eq!(state.on_delivery(older).0, DeliveryOrder::Stale, "an older term");
+        assert_eq!(
+            state.on_delivery(older).0,
+            DeliveryOrder::Stale,
+            "a delivery from an older term should be stale"
+        );
         let newest = delivery(&state, 4, 1, DeliveryPayload::Messages(vec![message(2)]));
         assert_eq!(
             state.on_delivery(newest).0,
             DeliveryOrder::InOrder,
-            "a newer term counts from one"
+            "delivery numbers should restart at 1 in a new term"
         );
     }
 
@@ -508,11 +535,16 @@ mod tests {
         assert_eq!(resubscribe.in_flight, [(NORMAL, 4, 6)]);
         assert_eq!(resubscribe.delivered, [(NORMAL, 2), (NORMAL, 3)]);
         assert_eq!(resubscribe.unconfirmed, [(NORMAL, 1)]);
-        assert_eq!(state.take_update(1), None, "nothing is told before it is taken");
+        assert_eq!(
+            state.take_update(1),
+            None,
+            "no update should be sent before the subscription is accepted"
+        );
         assert!(state.on_subscribed(resubscribe.generation));
         let update = state.take_update(1).unwrap();
         assert_eq!((update.written.len(), update.acked.as_slice()), (0, &[(NORMAL, 1)][..]));
-        // A leader that forgot everything pushes everything.
+        // A leader without delivery state resends every message, but only the new message is
+        // pushed.
         assert_eq!(deliver(&mut state, 1, &[1, 2, 3, 4, 5]), (DeliveryOrder::InOrder, vec![5]));
     }
 
@@ -551,7 +583,11 @@ mod tests {
         state.acknowledge(&[AckItem::Seq(NORMAL, 1)]);
         let update = state.take_update(1).unwrap();
         assert_eq!(state.on_update_result(update, UpdateResult::Unknown), (true, false));
-        assert_eq!(state.unconfirmed(), [(NORMAL, 1)], "it is presented with the next one");
+        assert_eq!(
+            state.unconfirmed(),
+            [(NORMAL, 1)],
+            "the acknowledgement should be kept for the next subscription"
+        );
     }
 
     #[test]
@@ -604,7 +640,7 @@ mod tests {
         assert_eq!(
             state.acknowledge(&[AckItem::Seq(NORMAL, 2)]).0,
             0,
-            "the oldest settled one went"
+            "the oldest delivered message should have been evicted"
         );
         assert_eq!(state.acknowledge(&[AckItem::Seq(NORMAL, 3)]).0, 1);
     }

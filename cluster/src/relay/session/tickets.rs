@@ -1,11 +1,22 @@
-//! Tickets: a node that goes away gives each connection one for the next node, which takes it once
-//! in place of the API key.
+//! Single-use resume tickets.
 //!
-//! A ticket is `hgt1_` and unpadded base64url over target's boot (u64 BE) ‖ its node id (u16 BE) ‖
-//! expiry by the target's uptime in milliseconds (u64 BE) ‖ nonce (16) ‖ key id (u64 BE) ‖ device id
-//! ‖ BLAKE3 of all before (32), keyed from the cluster's secret. Expiry counts by the target's own
-//! monotonic clock, and a restarted target takes none of its earlier tickets: no wall clock is
-//! asked, and what a restart forgets it need not know.
+//! A draining node gives each connection a ticket for another node, which accepts the ticket once
+//! in place of an API key.
+//!
+//! A ticket is `hgt1_` followed by these fields in unpadded base64url. Integers are big-endian.
+//!
+//! | Field | Bytes |
+//! |---|---|
+//! | Target's boot id | 8 |
+//! | Target's node id | 2 |
+//! | Expiry, as the target's uptime in milliseconds | 8 |
+//! | Nonce | 16 |
+//! | API key id | 8 |
+//! | Device id | variable |
+//! | BLAKE3 MAC of the preceding fields, with a key derived from the cluster's secret | 32 |
+//!
+//! Expiry uses the target's monotonic clock, so tickets do not depend on wall clocks. A restarted
+//! target rejects all earlier tickets, so used nonces need not be persisted.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,23 +28,25 @@ use subtle::ConstantTimeEq;
 
 use crate::{membership::peer_table::RedirectTarget, model::DeviceId};
 
-/// What every ticket's text begins with.
+/// Prefix of every resume ticket.
 const PREFIX: &str = "hgt1_";
-/// How long a ticket may be used: reconnecting takes seconds at most, also in a paced herd.
+/// Lifetime of a resume ticket. Reconnecting takes at most a few seconds, even when many clients
+/// reconnect with staggered delays.
 pub(crate) const TICKET_TTL: Duration = Duration::from_secs(30);
-/// How far the issuer's idea of the target's uptime may be ahead of it: never, but for rounding
-/// and a beat that overtook a pause of the target.
+/// Maximum amount by which the issuer may overestimate the target's uptime. Allows for rounding and
+/// for a pause of the target around a heartbeat.
 const UPTIME_TOLERANCE: Duration = Duration::from_secs(5);
-/// Boot, node, expiry, nonce, key id.
+/// Size of a ticket's fixed fields: boot id, node id, expiry, nonce and key id.
 const FIELDS_BYTES: usize = 8 + 2 + 8 + 16 + 8;
 const MAC_BYTES: usize = 32;
-/// Longer text is no ticket: the longest device id has 128 bytes.
+/// Maximum length of an encoded ticket. Large enough for the longest device id, which has 128
+/// bytes.
 const MAX_TICKET_BYTES: usize = 512;
-/// Used tickets remembered until they expire: more than a node has connections. Past it tickets
-/// are refused, and their clients authenticate with their keys.
+/// Maximum number of used tickets tracked until they expire, which is more than a node's
+/// connections. At the limit, tickets are rejected and clients fall back to their API keys.
 const MAX_USED_TICKETS: usize = 131_072;
 
-/// Whom a ticket stands for.
+/// The device and API key that a ticket authenticates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Bearer {
     pub(crate) device: DeviceId,
@@ -44,7 +57,7 @@ fn mac_key(secret_key: &[u8; 32]) -> [u8; 32] {
     blake3::derive_key("heliograph 2026 resume ticket v1", secret_key)
 }
 
-/// Writes a ticket for `bearer` to `home`.
+/// Issues a ticket that authenticates `bearer` on the `target` node.
 pub(crate) fn issue(
     secret_key: &[u8; 32],
     target: &RedirectTarget,
@@ -66,12 +79,12 @@ pub(crate) fn issue(
     ResumeTicket::from_text(&format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)))
 }
 
-/// The target's side: takes each ticket once.
+/// Verifies resume tickets on their target node and accepts each ticket only once.
 #[derive(Debug)]
 pub(crate) struct TicketVerifier {
     node: NodeId,
     boot_id: u64,
-    /// Nonces of used tickets, by expiry.
+    /// Nonces of used tickets, ordered by expiry.
     used: Mutex<BTreeMap<(u64, [u8; 16]), ()>>,
 }
 
@@ -80,8 +93,8 @@ impl TicketVerifier {
         Self { node, boot_id, used: Mutex::default() }
     }
 
-    /// Takes a ticket at `uptime_ms`; `None` for one that is not for this process, expired, used or
-    /// forged.
+    /// Redeems a ticket at the process uptime `uptime_ms`. Returns `None` if the ticket is forged,
+    /// expired, already used or for another process.
     pub(crate) fn redeem(
         &self,
         secret_key: &[u8; 32],
@@ -114,7 +127,8 @@ impl TicketVerifier {
         self.consume_nonce(expires_ms, nonce, uptime_ms).then_some(bearer)
     }
 
-    /// Notes the use of a nonce; answers whether it is the first and in time.
+    /// Marks a nonce as used. Returns `true` if this is its first use and the ticket's expiry is
+    /// valid.
     fn consume_nonce(&self, expires_ms: u64, nonce: [u8; 16], uptime_ms: u64) -> bool {
         let max_ttl_ms =
             u64::try_from((TICKET_TTL + UPTIME_TOLERANCE).as_millis()).unwrap_or(u64::MAX);
@@ -174,7 +188,7 @@ mod tests {
         let (tickets, ticket) = (verifier(), issue(&SECRET, &target_node(), &bearer(), [9; 16]));
         assert_eq!(tickets.redeem(&SECRET, &ticket, 11_000), Some(bearer()));
         assert_eq!(tickets.redeem(&SECRET, &ticket, 11_000), None);
-        // Up to its last moment.
+        // A used ticket is still rejected in the last millisecond before it expires.
         assert_eq!(tickets.redeem(&SECRET, &ticket, 10_000 + ttl_ms()), None);
         let other = issue(&SECRET, &target_node(), &bearer(), [8; 16]);
         assert_eq!(tickets.redeem(&SECRET, &other, 11_000), Some(bearer()));
@@ -187,7 +201,11 @@ mod tests {
         assert_eq!(other_node.redeem(&SECRET, &ticket, 11_000), None);
         let restarted = TicketVerifier::new(NodeId(2), target_node().boot_id + 1);
         assert_eq!(restarted.redeem(&SECRET, &ticket, 11_000), None);
-        assert_eq!(verifier().redeem(&[4; 32], &ticket, 11_000), None, "another cluster");
+        assert_eq!(
+            verifier().redeem(&[4; 32], &ticket, 11_000),
+            None,
+            "a ticket from another cluster should be rejected"
+        );
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! What nodes say to each other about mailboxes: positional MessagePack behind a version byte.
+//! The node-to-node relay protocol, encoded as a version byte followed by positional MessagePack.
 //!
-//! Every request may be repeated: messages are deduplicated by id, acknowledgements and
-//! revocations are facts, a subscription carries its generation. So a caller who does not know
-//! what became of a request sends it again.
+//! Every request is idempotent. Messages are deduplicated by id, repeated acknowledgements and
+//! revocations have no effect, and subscriptions carry a generation. A caller can therefore retry
+//! any request whose outcome is unknown.
 
 mod notice;
 
@@ -26,428 +26,454 @@ use crate::{
     rpc::{peer_client::PeerClient, service_tag},
 };
 
-/// The version of what follows.
+/// Protocol version, written before each encoded message.
 const VERSION: u8 = 1;
-/// Where encoding begins; most requests fit.
+/// Initial buffer size for encoding a request. Most requests fit without reallocation.
 const REQUEST_BUFFER_BYTES: usize = 256;
-/// The same for answers: most say that something is done.
+/// Initial buffer size for encoding a response. Most responses are short confirmations.
 const RESPONSE_BUFFER_BYTES: usize = 64;
 
-/// A message's place in its mailbox.
+/// A message's position in its mailbox: its priority and sequence number.
 pub(crate) type MessagePosition = (Priority, u64);
 
-/// A request to the leader of a shard, or (the last two) between any nodes.
+/// A request to a shard's leader. The exceptions are `DropKeys` and `RefreshKeys`, which a leader
+/// sends to lease holders.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum RelayRequest {
-    /// Store a message. Answer: [`RelayResponse::Done`].
+    /// Stores a message. The response is [`RelayResponse::Done`].
     Enqueue(Enqueue),
-    /// Forget messages that the device has. Answer: [`RelayResponse::Done`].
+    /// Deletes messages that the device has acknowledged. The response is [`RelayResponse::Done`].
     Acknowledge {
-        /// The mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
-        /// Which messages.
+        /// The acknowledged messages, by id or sequence number.
         items: Vec<AckItem>,
     },
-    /// Read pending messages. Answer: [`RelayResponse::Messages`].
+    /// Reads pending messages. The response is [`RelayResponse::Messages`].
     Receive {
-        /// The mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
-        /// At most so many.
+        /// Maximum number of messages to return.
         limit: u32,
-        /// Wait so long for a first one.
+        /// Maximum time in milliseconds to wait for a message if none is pending.
         wait_ms: u32,
-        /// Only what comes after this.
+        /// If set, only messages after this position are returned.
         after: Option<MessagePosition>,
     },
-    /// Create a device or give it another key. Answer: [`RelayResponse::Done`].
+    /// Registers a device or issues it another API key. The response is [`RelayResponse::Done`].
     Register(Register),
-    /// Tell of an API key, and lease it to the asking node. Answer: [`RelayResponse::Key`].
+    /// Looks up an API key and leases it to the requesting node. The response is
+    /// [`RelayResponse::Key`].
     Authenticate {
-        /// The asking process.
+        /// Boot id of the requesting process.
         boot_id: u64,
-        /// From the key's text.
+        /// The slot that is encoded in the API key.
         slot: Slot,
-        /// From the key's text.
+        /// The key id that is encoded in the API key.
         key_id: u64,
     },
-    /// Revoke a key, or all of a device. Answer: [`RelayResponse::Revoked`], once no node honours it.
+    /// Revokes one or all of a device's API keys. The response is [`RelayResponse::Revoked`], sent
+    /// once no node accepts those keys.
     Revoke {
-        /// The device's mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
-        /// Which key; all for `None`.
+        /// Id of the revoked API key, or `None` for all of the device's keys.
         key_id: Option<u64>,
     },
-    /// Which nodes hold connections of a device? Answer: [`RelayResponse::Nodes`].
+    /// Finds the nodes that hold a device's connections. The response is [`RelayResponse::Nodes`].
     Locate {
-        /// The device's mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
     },
-    /// Subscribe connections of the asking node. Answer: [`RelayResponse::Subscribed`].
+    /// Subscribes the requesting node's connections to their mailboxes. The response is
+    /// [`RelayResponse::Subscribed`].
     Subscribe {
-        /// The asking process.
+        /// Boot id of the requesting process.
         boot_id: u64,
-        /// The shard of all entries.
+        /// The shard that owns the mailboxes of all entries.
         shard: ShardId,
-        /// The connections.
+        /// One entry for each connection to subscribe.
         entries: Vec<SubscribeEntry>,
     },
-    /// What happened on the asking node's connections. Answer: [`RelayResponse::Updated`], after the
-    /// acknowledgements are on disk on a majority.
+    /// Reports written and acknowledged messages. The response is [`RelayResponse::Updated`], sent
+    /// after a quorum has persisted the acknowledgements.
     Update {
-        /// The shard of all entries.
+        /// The shard that owns the mailboxes of all entries.
         shard: ShardId,
-        /// The connections.
+        /// One entry for each connection that has an update.
         entries: Vec<UpdateEntry>,
-        /// Connections that are gone.
+        /// Session ids of the connections that have closed.
         closed: Vec<u64>,
     },
-    /// Prolong the asking node's lease: its subscriptions and keys. Answer:
-    /// [`RelayResponse::Renewed`] or [`RelayResponse::UnknownLease`].
+    /// Renews the lease that covers the requesting node's subscriptions and API keys. The response
+    /// is [`RelayResponse::Renewed`] or [`RelayResponse::UnknownLease`].
     Renew {
-        /// Which lease.
+        /// Id of the lease to renew.
         lease: u64,
-        /// The shards that the lease is used for, and the terms they were subscribed in.
+        /// The shards that the lease covers, each with the term in which it was granted.
         shards: Vec<(ShardId, u64)>,
-        /// Connections that got deliveries since the last renewal, and the last delivery's number.
+        /// Session id and last delivery number of each connection that received deliveries since
+        /// the last renewal.
         received: Vec<(u64, u64)>,
     },
-    /// From a leader to a node that may honour a revoked key. Answer: [`RelayResponse::Revoked`].
+    /// Sent by a leader to make a node stop accepting revoked API keys. The response is
+    /// [`RelayResponse::Revoked`].
     DropKeys {
-        /// The device's mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
-        /// Which key; all for `None`.
+        /// Id of the revoked API key, or `None` for all of the device's keys.
         key_id: Option<u64>,
     },
-    /// Read an entity's rows. Answer: [`RelayResponse::View`].
+    /// Reads an entity's rows. The response is [`RelayResponse::View`].
     ReadEntity {
-        /// The entity.
+        /// Address of the entity to read.
         entity: EntityAddress,
-        /// Which rows.
+        /// The ranges of rows to read.
         ranges: Vec<RowRange>,
-        /// Whose turn to change the entity is to be waited for, if any.
+        /// If set, the leader acquires the entity's write lock for this change before reading.
         lock_for: Option<ChangeCause>,
     },
-    /// Change the entities of a shard. Answer: [`RelayResponse::Done`].
+    /// Applies an entity command to a shard. The response is [`RelayResponse::Done`].
     Entities {
-        /// The shard.
+        /// The shard that applies the command.
         shard: ShardId,
-        /// What is to be done.
+        /// The entity command to propose.
         command: Box<EntityCommand>,
     },
-    /// Tell the asking node of changes of entities. Answer: [`RelayResponse::Changed`] or
+    /// Polls for changes to watched entities. The response is [`RelayResponse::Changed`] or
     /// [`RelayResponse::UnknownLease`].
     Watch {
-        /// The shard of all entities.
+        /// The shard that owns the watched entities.
         shard: ShardId,
-        /// What is new since the last request.
+        /// Changes to the set of watched entities since the last request.
         request: WatchRequest,
     },
-    /// Let another key have a device. Answer: [`RelayResponse::Done`].
+    /// Reassigns a device id to another public key. The response is [`RelayResponse::Done`].
     Release(ReleaseDevice),
-    /// Change whom a device takes messages from. Answer: [`RelayResponse::Done`], once all nodes that honour its
-    /// keys know it.
+    /// Changes which senders a device accepts. The response is [`RelayResponse::Done`], sent once
+    /// all nodes that cache the device's API keys are up to date.
     Contacts(UpdateContacts),
-    /// From a leader to a node that may know an older state of a device's keys. Answer: [`RelayResponse::Revoked`].
+    /// Sent by a leader to make a node discard a device's cached key records. The response is
+    /// [`RelayResponse::Revoked`].
     #[serde(rename = "RereadKeys")]
     RefreshKeys {
-        /// The device's mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
     },
-    /// Which nodes hold connections of a device that a sender may reach? Answer: [`RelayResponse::Located`].
+    /// Finds the nodes that hold a device's connections, if the device accepts the sender. The
+    /// response is [`RelayResponse::Located`].
     LocateFor {
-        /// The device's mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
         /// The sender's fingerprint.
         sender: u64,
     },
-    /// What became of a message? Answer: [`RelayResponse::MessageStatus`].
+    /// Queries a message's status and optionally cancels the message. The response is
+    /// [`RelayResponse::MessageStatus`].
     #[serde(rename = "Fate")]
     MessageStatus(Box<MessageStatusRequest>),
-    /// Ban a device, or no longer. Answer: [`RelayResponse::Revoked`], once no node honours its keys.
+    /// Bans or unbans a device. The response is [`RelayResponse::Revoked`], sent once no node
+    /// accepts a banned device's API keys.
     Ban(Box<Ban>),
-    /// Another API key for one that a device has. Answer: [`RelayResponse::Done`].
+    /// Issues an API key that replaces one of a device's keys. The response is
+    /// [`RelayResponse::Done`].
     Rotate(Box<RotateKey>),
-    /// Drop messages of a sender, some at a time. Answer: [`RelayResponse::Purged`].
+    /// Deletes a batch of a sender's pending messages. The response is [`RelayResponse::Purged`].
     #[serde(rename = "DropFrom")]
     PurgeSender {
-        /// The shard.
+        /// The shard to delete messages from.
         shard: ShardId,
-        /// Whose messages.
+        /// The device whose sent messages are deleted.
         sender: DeviceId,
-        /// From which slot on.
+        /// The slot at which the purge starts.
         from: Slot,
     },
-    /// Tell of devices. Answer: [`RelayResponse::Devices`].
+    /// Lists devices or looks up one device. The response is [`RelayResponse::Devices`].
     Devices {
-        /// From which mailbox on.
+        /// The mailbox key at which the listing starts.
         from: MailboxKey,
-        /// Whether that one alone is asked for.
+        /// Whether to return only the device that owns the mailbox `from`.
         is_single: bool,
     },
-    /// From whom does a device take messages? Answer: [`RelayResponse::Contact`].
+    /// Reads a device's accept policy and the state of one contact. The response is
+    /// [`RelayResponse::Contact`].
     Contact {
-        /// The device's mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
-        /// The fingerprint of another device, of which it may say something.
+        /// Fingerprint of the contact to look up.
         contact: u64,
     },
-    /// Set a recovery code, or take a device over by one. Answer: [`RelayResponse::Done`], once no node honours the keys
-    /// that ended.
+    /// Sets or redeems a recovery code. The response is [`RelayResponse::Done`], sent once no node
+    /// accepts the API keys that the recovery revoked.
     Recovery(Box<RecoveryCommand>),
-    /// Give a device a side of a link, or take it away. Answer: [`RelayResponse::Done`].
+    /// Adds or removes one device's side of a link between devices. The response is
+    /// [`RelayResponse::Done`].
     Link(Box<LinkCommand>),
-    /// Which links does a device have? Answer: [`RelayResponse::Links`].
+    /// Lists a device's links to other devices. The response is [`RelayResponse::Links`].
     Links {
-        /// The device's mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
     },
-    /// May something be kept for a mailbox beside it? Answer: [`RelayResponse::QuotaAvailable`], or [`RelayResponse::Done`] with
-    /// why not.
+    /// Checks whether a recipient's quota allows data that is stored outside its mailbox, such as a
+    /// file. The response is [`RelayResponse::QuotaAvailable`], or [`RelayResponse::Done`] with the
+    /// reason for rejection.
     #[serde(rename = "Deposit")]
     CheckQuota(Box<QuotaQuery>),
-    /// What waits of these senders? Answer: [`RelayResponse::SenderUsage`].
+    /// Reads the totals of pending messages from the given senders. The response is
+    /// [`RelayResponse::SenderUsage`].
     #[serde(rename = "Stored")]
     SenderUsage {
-        /// The shard.
+        /// The shard whose usage is read.
         shard: ShardId,
-        /// The hashes of their ids.
+        /// Hashes of the senders' device ids.
         senders: Vec<u64>,
     },
     /// Retains messages for a connection that has closed. The response is [`RelayResponse::Done`].
     /// Requires the feature `RetainedMessages`.
     Retain {
-        /// The mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
         /// The messages that an early Pong confirmed.
         items: Vec<MessagePosition>,
     },
 }
 
-/// See [`RelayRequest::MessageStatus`].
+/// Parameters of a [`RelayRequest::MessageStatus`] request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct MessageStatusRequest {
     /// The recipient's mailbox.
     pub(crate) mailbox: MailboxKey,
-    /// Who sent it.
+    /// The device that sent the message.
     pub(crate) sender: DeviceId,
-    /// The same as a fingerprint.
+    /// Keyed hash of the sender's device id.
     pub(crate) sender_fingerprint: u64,
-    /// Of recipient and message id.
+    /// Keyed hash of the recipient and the message id.
     pub(crate) fingerprint: u128,
-    /// Whether it is to be taken back, if it was not delivered.
+    /// Whether to cancel the message if it has not been delivered.
     pub(crate) cancel: bool,
 }
 
-/// What a node tells the leader of a shard about the entities that it watches.
+/// A node's request to update its entity watches on a shard and poll for changes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct WatchRequest {
-    /// Drawn by the node whenever it begins anew.
+    /// Random lease id. The node chooses a new id each time it registers its watches from scratch.
     pub(crate) lease: u64,
-    /// Whether the leader may not know the lease yet.
+    /// Whether this is the first request under the lease, which allows the leader to create the
+    /// lease.
     pub(crate) is_first: bool,
-    /// The last change that the node has heard of.
+    /// Sequence number of the last change that the node has received.
     pub(crate) acked_seq: u64,
-    /// Entities that it watches from now on …
+    /// Entities to start watching.
     pub(crate) added: Vec<EntityAddress>,
-    /// … and no more.
+    /// Entities to stop watching.
     pub(crate) removed: Vec<EntityAddress>,
-    /// Whether the answer may wait until there is something to tell.
+    /// Whether the leader may delay its response until an entity changes.
     pub(crate) long_poll: bool,
 }
 
-/// A connection that subscribes.
+/// One connection's subscription request, with the state needed to resume delivery.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SubscribeEntry {
-    /// The connection's number on its node.
+    /// The connection's session id, which is unique on its node.
     pub(crate) session_id: u64,
-    /// Counts the subscriptions of the connection.
+    /// The subscription's generation, which increases each time the connection resubscribes.
     pub(crate) generation: u32,
-    /// The mailbox.
+    /// The mailbox to subscribe to.
     pub(crate) mailbox: MailboxKey,
-    /// The API key that the connection came with.
+    /// Id of the API key that authenticated the connection.
     pub(crate) key_id: u64,
-    /// When it connected.
+    /// Time at which the client connected, in milliseconds since the Unix epoch.
     pub(crate) connected_ms: u64,
-    /// Its window.
+    /// The connection's flow control window.
     pub(crate) window: DeliveryWindow,
-    /// Pushed to it and not written, with the bytes of content.
+    /// Messages pushed to the connection but not yet written, each with its content size in bytes.
     pub(crate) in_flight: Vec<(Priority, u64, u32)>,
-    /// Written and not acknowledged.
+    /// Messages written to the client but not yet acknowledged.
     pub(crate) delivered: Vec<MessagePosition>,
-    /// Acknowledged, not confirmed.
+    /// Acknowledged by the device, but not yet confirmed by the shard.
     pub(crate) unconfirmed: Vec<MessagePosition>,
 }
 
-/// What happened on a connection.
+/// The messages that one connection has written and acknowledged since its last update.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct UpdateEntry {
-    /// The connection's number on its node.
+    /// The connection's session id, which is unique on its node.
     pub(crate) session_id: u64,
-    /// Which of its subscriptions.
+    /// The subscription's generation, which increases each time the connection resubscribes.
     pub(crate) generation: u32,
-    /// Written to its socket; what is acknowledged as well need not be named.
+    /// Messages written to the client's socket. Messages that are also acknowledged may be omitted.
     pub(crate) written: Vec<MessagePosition>,
-    /// Acknowledged by its device.
+    /// Messages that the device acknowledged.
     pub(crate) acked: Vec<MessagePosition>,
     /// Confirmed by an early Pong. Empty unless the feature `RetainedMessages` is enabled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) retained: Vec<MessagePosition>,
 }
 
-/// What became of a [`SubscribeEntry`].
+/// The leader's result for one [`SubscribeEntry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SubscribeResult {
-    /// It is subscribed.
+    /// The connection is subscribed.
     Subscribed,
-    /// Its key is not valid (any more).
+    /// The connection's API key is unknown or revoked.
     Revoked,
-    /// There is no room now.
+    /// The leader cannot accept the subscription now, for example because it is at capacity.
     #[serde(rename = "Refused")]
     Rejected,
-    /// It is subscribed, and its device wants to be written to by those alone whom it writes to.
+    /// The connection is subscribed, and its device accepts messages only from devices that it has
+    /// written to.
     #[serde(rename = "SubscribedNoting")]
     SubscribedAutoApproving,
 }
 
-/// What became of an [`UpdateEntry`].
+/// The leader's result for one [`UpdateEntry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum UpdateResult {
-    /// All is noted, the acknowledgements are on disk on a majority.
+    /// The update was recorded, and a quorum has persisted its acknowledgements.
     Confirmed,
-    /// Deliveries are noted; it is unknown whether the acknowledgements are.
+    /// The writes were recorded, but the acknowledgements may not have been committed.
     Unconfirmed,
-    /// There is no such subscription.
+    /// The leader has no such subscription.
     Unknown,
 }
 
-/// Why a leader did not do what it was asked.
+/// The reason that a request to a shard's leader failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeaderError {
-    /// It does not lead the shard: certainly not done.
+    /// The node is not the shard's leader. The request was not applied.
     NotLeader {
-        /// Who does, and in which term, where known.
+        /// The current leader and its term, if known.
         leader: Option<(NodeId, u64)>,
     },
-    /// It leads, but may not act at this moment: certainly not done.
+    /// The leader cannot serve requests at the moment. The request was not applied.
     #[serde(rename = "NotActing")]
     NotReady,
-    /// Too much is queued: certainly not done.
+    /// The leader's queues are full. The request was not applied.
     Overloaded,
-    /// It was handed to Raft; nobody knows.
+    /// The request was proposed to Raft, and its outcome is unknown.
     Unknown,
-    /// The node's disk failed: not done there.
+    /// The node's storage failed, so the node did not apply the request.
     Storage,
 }
 
-/// An answer to a [`RelayRequest`].
+/// The response to a [`RelayRequest`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum RelayResponse {
-    /// It is not done, or unknown.
+    /// The request failed, or its outcome is unknown.
     Failed(LeaderError),
-    /// The state machine's answer.
+    /// The outcome that the shard's state machine returned.
     Done(Outcome),
-    /// Pending messages.
+    /// Pending messages read from a mailbox.
     Messages(Vec<Arc<Message>>),
-    /// What there is to know of an API key.
+    /// The result of an API key lookup.
     Key {
-        /// The lease under which it may be kept; `None` where there is no room for more.
+        /// The lease under which the key may be cached. `None` if the key is unknown or the node
+        /// holds too many keys.
         lease: Option<u64>,
         /// The leader's term.
         term: u64,
-        /// The key; `None` for an unknown one.
+        /// The key's record, or `None` if the key is unknown.
         key: Option<KeyRecord>,
     },
-    /// No node honours the key any more (or this one does not).
+    /// The revocation is complete: cluster-wide for a leader's response, or locally for a lease
+    /// holder's response.
     Revoked,
-    /// Nodes that hold connections of the device.
+    /// The nodes that hold the device's connections.
     Nodes(Vec<NodeId>),
-    /// To [`RelayRequest::Subscribe`].
+    /// The response to [`RelayRequest::Subscribe`].
     Subscribed {
-        /// The lease under which the subscriptions live.
+        /// Id of the lease that covers the subscriptions.
         lease: u64,
         /// The leader's term.
         term: u64,
-        /// One for each entry.
+        /// One result for each entry in the request.
         results: Vec<SubscribeResult>,
     },
-    /// To [`RelayRequest::Update`]: one for each entry.
+    /// The response to [`RelayRequest::Update`], with one result for each entry.
     Updated(Vec<UpdateResult>),
-    /// The lease lives for another second.
+    /// The lease was extended by 1 s.
     Renewed {
-        /// Shards that the answering node does not lead in the named term.
+        /// Shards that the responding node no longer leads in the term given in the request.
         lost_shards: Vec<ShardId>,
-        /// Connections that were sent more than they said they got, and the number of the last
-        /// delivery that should have arrived.
+        /// Sessions that are missing a delivery, each with the number of the last delivery that
+        /// should have arrived.
         lagging: Vec<(u64, u64)>,
     },
-    /// There is no such lease: all subscriptions and keys under it are void.
+    /// The leader does not recognize the lease. All subscriptions, keys and watches under the lease
+    /// are invalid.
     UnknownLease,
-    /// To [`RelayRequest::ReadEntity`].
+    /// The entity rows requested by [`RelayRequest::ReadEntity`].
     View(EntityView),
-    /// To [`RelayRequest::Watch`].
+    /// The changed entities, in response to [`RelayRequest::Watch`].
     Changed(EntityChanges),
-    /// To [`RelayRequest::LocateFor`].
+    /// The response to [`RelayRequest::LocateFor`].
     Located {
-        /// Nodes that hold connections of the device; none where the sender does not get through.
+        /// The nodes that hold the device's connections. Empty if the device does not accept the
+        /// sender.
         nodes: Vec<NodeId>,
-        /// Whether the sender may know of it when there are none.
+        /// Whether the sender is allowed to learn that the device is offline.
         is_presence_visible: bool,
     },
-    /// To [`RelayRequest::MessageStatus`].
+    /// The response to [`RelayRequest::MessageStatus`]. Holds `None` if the message is unknown.
     #[serde(rename = "Fate")]
     MessageStatus(Option<MessageStatus>),
-    /// To [`RelayRequest::PurgeSender`]: how many, and from which slot on there may be more.
+    /// The response to [`RelayRequest::PurgeSender`]: the number of deleted messages and the slot
+    /// to continue from, if any.
     #[serde(rename = "Dropped")]
     Purged(u32, Option<Slot>),
-    /// To [`RelayRequest::Devices`].
+    /// The response to [`RelayRequest::Devices`].
     Devices {
-        /// Some of the shard's devices, or the one.
+        /// A page of the shard's devices, or the single requested device.
         devices: Vec<DeviceInfo>,
-        /// From which mailbox of the shard to go on; `None` at its end.
+        /// The mailbox key at which the next page starts, or `None` after the shard's last page.
         next: Option<MailboxKey>,
     },
-    /// To [`RelayRequest::Contact`]: in general, and what it says of that one.
+    /// The response to [`RelayRequest::Contact`]: the device's accept policy and the contact's
+    /// state.
     Contact(AcceptPolicy, Option<ContactState>),
-    /// To [`RelayRequest::Links`].
+    /// The device's links, in response to [`RelayRequest::Links`].
     Links(Vec<LinkRow>),
-    /// To [`RelayRequest::CheckQuota`]: how long, in milliseconds.
+    /// The response to [`RelayRequest::CheckQuota`]: the longest allowed retention time in
+    /// milliseconds.
     #[serde(rename = "MayKeep")]
     QuotaAvailable(u64),
-    /// To [`RelayRequest::SenderUsage`]: one for each sender.
+    /// The response to [`RelayRequest::SenderUsage`], with one total for each sender.
     #[serde(rename = "Stored")]
     SenderUsage(Vec<UsageTotals>),
 }
 
-/// Entities that changed.
+/// The watched entities that changed since the node's last acknowledgement.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct EntityChanges {
-    /// The number of the last change that is told.
+    /// Sequence number of the last change in this response.
     pub(crate) last_seq: u64,
-    /// The entities.
+    /// Addresses of the changed entities.
     pub(crate) entities: Vec<EntityAddress>,
 }
 
-/// An API key.
+/// The stored record of an API key, as a leader returns it to other nodes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeyRecord {
-    /// Whose it is.
+    /// The device that owns the key.
     pub(crate) device: DeviceId,
-    /// The device's mailbox.
+    /// Key of the device's mailbox.
     pub(crate) mailbox: MailboxKey,
-    /// The keyed BLAKE3 of the secret.
+    /// Keyed BLAKE3 hash of the API key.
     #[serde(with = "serde_bytes")]
     pub(crate) hash: [u8; 32],
-    /// What counts of its device when that sends; `None` from a leader of the release before.
+    /// Device attributes that apply when the device sends. `None` if the leader does not support
+    /// sender controls.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sender: Option<SenderRecord>,
 }
 
-/// See [`KeyRecord`].
+/// The attributes of a device that affect the messages it sends. Part of a [`KeyRecord`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SenderRecord {
-    /// When it registered, milliseconds since the Unix epoch.
+    /// The device's registration time, in milliseconds since the Unix epoch.
     pub(crate) registered_ms: u64,
-    /// See [`heliograph_cluster_api::Principal`].
+    /// Whether the recipients of the device's messages are recorded as its contacts. See
+    /// [`heliograph_cluster_api::Principal`].
     pub(crate) auto_approves_contacts: bool,
 }
 
@@ -457,7 +483,7 @@ impl std::fmt::Debug for KeyRecord {
     }
 }
 
-/// Encodes a request or notice, envelope first.
+/// Encodes a request or notice, prefixed with the relay's service tag.
 pub(crate) fn encode_outgoing(message: &impl Serialize, content_bytes: usize) -> Bytes {
     service_tag::encode_into(
         PeerClient::buffer(REQUEST_BUFFER_BYTES + content_bytes),
@@ -466,7 +492,7 @@ pub(crate) fn encode_outgoing(message: &impl Serialize, content_bytes: usize) ->
     )
 }
 
-/// Encodes an answer.
+/// Encodes a response.
 pub(crate) fn encode_response(response: &RelayResponse) -> Bytes {
     let bytes = match response {
         RelayResponse::Messages(messages) => {
@@ -478,8 +504,8 @@ pub(crate) fn encode_response(response: &RelayResponse) -> Bytes {
     service_tag::encode_into(Vec::with_capacity(bytes), VERSION, response)
 }
 
-/// Reads what [`encode_outgoing`] or [`encode_response`] wrote, without the envelope; `None` for
-/// bytes that this build does not know.
+/// Decodes the output of [`encode_outgoing`] (without its service tag) or [`encode_response`].
+/// Returns `None` if the bytes are malformed or from an unknown version.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (version, body) = bytes.split_first()?;
     if *version != VERSION {
@@ -490,7 +516,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    //! The bytes of the wire: a change here is a change of protocol.
+    //! Encoding tests and sample messages. A change to the encoded bytes is a protocol change.
 
     use heliograph_cluster_api::{
         AcceptPolicy, ContactState,
@@ -540,7 +566,7 @@ pub(crate) mod tests {
         ]
     }
 
-    /// A device's side of a link, and what ends it.
+    /// Returns sample commands that add and remove a device link.
     pub(crate) fn links() -> [LinkCommand; 2] {
         let link = LinkRow {
             id: 1,
@@ -591,7 +617,7 @@ pub(crate) mod tests {
         EntityAddress { slot: Slot(1), id: EntityId::new(EntityKind(2), "e").unwrap() }
     }
 
-    /// A change with one of everything.
+    /// Returns a sample entity change that uses every kind of update.
     pub(crate) fn entity_command() -> EntityCommand {
         let (to, from, body) = (entity(), entity().id, Bytes::from_static(b"body"));
         let indexing = index::IndexUpdate {
@@ -684,7 +710,7 @@ pub(crate) mod tests {
         requests
     }
 
-    /// What came with senders that are told apart.
+    /// Returns samples of the requests that were added with sender controls.
     fn sender_feature_requests() -> Vec<RelayRequest> {
         vec![
             RelayRequest::Enqueue(Enqueue { origin: MessageOrigin::NewDevice, ..enqueue() }),
@@ -759,7 +785,9 @@ pub(crate) mod tests {
             bytes: 4,
             is_push_enabled: false,
         };
-        let [LinkCommand::Add { link, .. }, _] = links() else { unreachable!("it is one") };
+        let [LinkCommand::Add { link, .. }, _] = links() else {
+            unreachable!("the first link command is an Add")
+        };
         vec![
             RelayResponse::Failed(LeaderError::NotLeader { leader: Some((NodeId(1), 2)) }),
             RelayResponse::Failed(LeaderError::NotReady),
@@ -834,7 +862,7 @@ pub(crate) mod tests {
     fn all_wire_messages_round_trip() {
         for request in requests() {
             let bytes = encode_outgoing(&request, 0);
-            assert_eq!(bytes[0], 2, "the envelope");
+            assert_eq!(bytes[0], 2, "the first byte should be the relay's service tag");
             assert_eq!(decode(&bytes[1..]), Some(request));
         }
         for response in responses() {

@@ -1,4 +1,4 @@
-//! What nodes tell each other without waiting for an answer.
+//! One-way relay messages between nodes.
 
 use std::sync::Arc;
 
@@ -12,78 +12,80 @@ use crate::{
     relay::leader::sender_usage::ShardUsageReport,
 };
 
-/// Something told without an answer; it may be lost.
+/// A one-way message between nodes. A notice has no response and may be lost.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum RelayNotice {
-    /// From a mailbox actor to a connection.
+    /// A delivery from a mailbox actor to a connection.
     Deliver(Deliver),
-    /// Subscriptions ended at the leader: subscribe again.
+    /// The leader ended these subscriptions, and their sessions must resubscribe.
     #[serde(rename = "Gone")]
     Unsubscribed {
-        /// (number, generation)
+        /// Session id and generation of each ended subscription.
         subscriptions: Vec<(u64, u32)>,
     },
-    /// The device has too many connections: this one is to be closed.
+    /// The connection must close because its device has too many connections.
     #[serde(rename = "Dropped")]
     Evicted {
-        /// The connection.
+        /// The connection's session id, which is unique on its node.
         session_id: u64,
-        /// Its subscription.
+        /// The subscription's generation, which increases each time the connection resubscribes.
         generation: u32,
     },
-    /// A live frame for the connections of a device.
+    /// An ephemeral frame for a device's connections.
     #[serde(rename = "Live")]
     Ephemeral {
-        /// The device's mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
-        /// The frame.
+        /// The frame's payload.
         payload: Bytes,
     },
-    /// The answer to [`RelayNotice::Ephemeral`] where no connection is left.
+    /// Sent in reply to [`RelayNotice::Ephemeral`] if the device has no connection on the receiving
+    /// node.
     #[serde(rename = "LiveGone")]
     RecipientOffline {
-        /// The device's mailbox.
+        /// Key of the device's mailbox.
         mailbox: MailboxKey,
     },
-    /// To the leader: there is no such connection.
+    /// Informs the leader that a subscribed session no longer exists.
     Orphaned {
-        /// Its number.
+        /// Id of the session that no longer exists.
         session_id: u64,
     },
-    /// From a leader to all nodes: of whom much waits in its shard.
+    /// A leader's broadcast of the heaviest senders in its shard.
     #[serde(rename = "Sums")]
     SenderUsage(ShardUsageReport),
 }
 
-/// See [`RelayNotice::Deliver`].
+/// A numbered delivery from a mailbox actor to one connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Deliver {
-    /// The connection's number on its node.
+    /// The connection's session id, which is unique on its node.
     pub(crate) session_id: u64,
-    /// Which of its subscriptions.
+    /// The subscription's generation, which increases each time the connection resubscribes.
     pub(crate) generation: u32,
-    /// Counts deliveries of the subscription from 1: a gap shows a loss.
+    /// The delivery's number within the subscription, starting at 1. A gap indicates a lost
+    /// delivery.
     pub(crate) delivery_no: u64,
-    /// The leader's licence.
+    /// The shard and term of the leader that sent the delivery.
     pub(crate) fence: Fence,
-    /// What is delivered.
+    /// The delivered messages or skipped range.
     pub(crate) payload: DeliveryPayload,
 }
 
-/// What a delivery holds.
+/// The content of a delivery to a connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum DeliveryPayload {
-    /// Messages in the order of delivery.
+    /// Messages, in delivery order.
     Messages(Vec<Arc<Message>>),
-    /// Numbers that will never come.
+    /// A range of sequence numbers that will never be delivered.
     Skipped {
-        /// The priority.
+        /// The priority that the sequence numbers belong to.
         priority: Priority,
-        /// First number.
+        /// First skipped sequence number.
         from: u64,
-        /// Last number.
+        /// Last skipped sequence number, inclusive.
         to: u64,
-        /// Why.
+        /// The reason that the messages were removed.
         reason: RemovalReason,
     },
 }

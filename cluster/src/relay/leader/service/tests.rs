@@ -1,4 +1,4 @@
-//! Tests of the leader's side over a shard without Raft.
+//! Tests of `ShardService` against a fake shard without Raft.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -22,14 +22,14 @@ use crate::{
 };
 
 mod rest {
-    //! Those who read over REST.
+    //! Tests of reads and acknowledgements over REST.
 
     use heliograph_cluster_api::AckItem;
     use tokio::task::JoinSet;
 
     use super::*;
 
-    /// Twice as many as are answered at once.
+    /// Number of concurrent long polls: twice the per-mailbox limit on waiters.
     const POLLS: usize = 512;
 
     async fn receive(
@@ -56,7 +56,10 @@ mod rest {
             polls.spawn(async move { receive(&service, mailbox, 9, 9_000).await });
         }
         tokio::time::sleep(Duration::from_secs(8)).await;
-        assert!(polls.try_join_next().is_none(), "one that is answered in vain asks again at once");
+        assert!(
+            polls.try_join_next().is_none(),
+            "no poll should return empty early, because its client would retry immediately"
+        );
         fixture.send().await;
         let mut immediate = 0;
         while let Some(received) = polls.join_next().await {
@@ -67,7 +70,8 @@ mod rest {
         assert!(started.elapsed() < Duration::from_millis(9_100), "{:?}", started.elapsed());
     }
 
-    /// Whoever owns a mailbox may have a thousand others send to it under one id.
+    /// A mailbox's owner can have 1,000 senders use the same message id. Acknowledging those
+    /// messages must not cost one read each.
     #[tokio::test(start_paused = true)]
     async fn ack_with_many_aliases_of_one_id_needs_few_reads() {
         let fixture = Fixture::new().await;
@@ -87,7 +91,7 @@ const LOCAL: NodeId = NodeId(1);
 const SHARD: ShardId = ShardId(0);
 const KEY_ID: u64 = 5;
 
-/// A shard on one replica: what is proposed is applied at once.
+/// A fake single-replica shard that applies proposals immediately.
 struct FakeShard {
     state: Mutex<(ShardStateMachine, MemoryRows)>,
     leadership: watch::Sender<Leadership>,
@@ -95,7 +99,7 @@ struct FakeShard {
     is_readable: AtomicBool,
     observer: OnceLock<Weak<ShardService>>,
     applied: AtomicU64,
-    /// How often its rows were looked at.
+    /// Number of times that the shard's rows were read.
     reads: AtomicU64,
 }
 
@@ -211,7 +215,7 @@ impl ShardBackend for FakeShard {
     }
 }
 
-/// What this node's connections are told.
+/// Records the notices sent to this node's sessions.
 #[derive(Default)]
 struct RecordingSink(Mutex<Vec<RelayNotice>>);
 
@@ -226,7 +230,8 @@ impl NoticeSink for RecordingSink {
 }
 
 impl RecordingSink {
-    /// The numbers of delivered messages, and how many subscriptions are gone.
+    /// Drains the notices. Returns the sequence numbers of the delivered messages and the number of
+    /// ended subscriptions.
     fn take(&self) -> (Vec<u64>, usize) {
         let (mut seqs, mut unsubscribed) = (Vec::new(), 0);
         for notice in self.0.lock().drain(..) {
@@ -256,7 +261,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// A leader with one registered device.
+    /// Creates a shard leader with one registered device.
     async fn new() -> Self {
         let topology = Topology {
             version: 1,
@@ -346,7 +351,7 @@ impl Fixture {
         }
     }
 
-    /// The connection writes and acknowledges messages.
+    /// Reports the given messages as written and acknowledged by the connection.
     async fn update(&self, generation: u32, seqs: &[u64]) -> UpdateResult {
         let positions: Vec<_> = seqs.iter().map(|seq| (Priority::Normal, *seq)).collect();
         let entry = UpdateEntry {
@@ -368,7 +373,8 @@ impl Fixture {
         self.service.mailboxes.get(&self.mailbox).is_some_and(|handle| handle.is_passivated())
     }
 
-    /// The numbers of deliveries and of the messages in them.
+    /// Drains the deliveries. Returns each delivery's number with the sequence numbers of its
+    /// messages.
     async fn drain_deliveries(&self) -> Vec<(u64, Vec<u64>)> {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let deliveries =
@@ -384,7 +390,7 @@ impl Fixture {
         deliveries.collect()
     }
 
-    /// What connections are told once the actors have done what there is to do.
+    /// Waits for the mailbox actors to finish their work, then drains the recorded notices.
     async fn drain_notices(&self) -> (Vec<u64>, usize) {
         tokio::time::sleep(Duration::from_millis(200)).await;
         self.notices.take()
@@ -398,7 +404,11 @@ async fn subscription_receives_backlog_and_new_messages() {
     assert_eq!(fixture.subscribe(1, KEY_ID).await, SubscribeResult::Subscribed);
     fixture.send().await;
     assert_eq!(fixture.drain_notices().await, (vec![1, 2], 0));
-    assert_eq!(fixture.subscribe(1, KEY_ID).await, SubscribeResult::Subscribed, "it came twice");
+    assert_eq!(
+        fixture.subscribe(1, KEY_ID).await,
+        SubscribeResult::Subscribed,
+        "a duplicate subscribe should succeed"
+    );
     assert_eq!(fixture.drain_notices().await, (vec![], 0));
 }
 
@@ -437,7 +447,7 @@ async fn leadership_loss_stops_actors_and_revokes_grants() {
     fixture.shard.set_leadership(&fixture.service, 3, Role::Leader);
     assert_eq!(fixture.subscribe(2, KEY_ID).await, SubscribeResult::Subscribed);
     assert_eq!(fixture.drain_notices().await, (vec![1], 0));
-    // Led again at once, without a moment between the terms that anybody saw.
+    // The node is re-elected without observing a follower state between the two terms.
     fixture.shard.set_leadership(&fixture.service, 5, Role::Leader);
     assert_eq!(fixture.drain_notices().await, (vec![], 1));
 }
@@ -468,17 +478,21 @@ async fn overloaded_actor_is_restarted() {
     let fixture = Fixture::new().await;
     fixture.subscribe(1, KEY_ID).await;
     fixture.drain_notices().await;
-    // All at once: the actor gets no turn in between.
+    // Apply all messages without yielding, so that the actor's inbox overflows.
     for _ in 0..9000 {
         let (_, effects) = fixture.shard.apply(Command::Enqueue(fixture.next_message()));
         fixture.service.on_applied(SHARD, 1, effects);
     }
     assert_eq!(fixture.drain_notices().await, (vec![], 1));
     fixture.subscribe(2, KEY_ID).await;
-    assert_eq!(fixture.drain_notices().await, ((1..=100).collect(), 0), "a window's worth");
+    assert_eq!(
+        fixture.drain_notices().await,
+        ((1..=100).collect(), 0),
+        "one full window should be delivered"
+    );
 }
 
-/// Longer than an actor waits for more.
+/// A period longer than the mailbox actor's idle timeout.
 const IDLE_PERIOD: Duration = Duration::from_secs(30);
 
 #[tokio::test(start_paused = true)]
@@ -486,28 +500,34 @@ async fn idle_subscribed_mailbox_passivates_and_misses_no_message() {
     let fixture = Fixture::new().await;
     fixture.subscribe(1, KEY_ID).await;
     assert_eq!(fixture.drain_notices().await, (vec![], 0));
-    assert!(fixture.is_passivated(), "nothing came: at once");
+    assert!(fixture.is_passivated(), "a mailbox without traffic should passivate immediately");
     for seq in 1..=3 {
         fixture.send().await;
-        assert!(!fixture.is_passivated(), "woken by what came");
+        assert!(!fixture.is_passivated(), "a new message should reactivate the mailbox");
         let sent = fixture.drain_deliveries().await;
-        assert_eq!(sent, [(seq, vec![seq])], "deliveries are numbered on");
+        assert_eq!(sent, [(seq, vec![seq])], "delivery numbers should continue after passivation");
         tokio::time::sleep(IDLE_PERIOD).await;
-        assert!(!fixture.is_passivated(), "something is not acknowledged");
+        assert!(
+            !fixture.is_passivated(),
+            "an unacknowledged message should keep the actor running"
+        );
         assert_eq!(fixture.update(1, &[seq]).await, UpdateResult::Confirmed);
         fixture.drain_notices().await;
-        assert!(!fixture.is_passivated(), "more may come soon");
+        assert!(!fixture.is_passivated(), "the actor should run until its idle timeout");
         tokio::time::sleep(IDLE_PERIOD).await;
         assert!(fixture.is_passivated());
     }
-    // A connection of before the rest is known, another is not.
+    // The subscription survives passivation, and a different generation is still rejected.
     assert_eq!(fixture.update(1, &[]).await, UpdateResult::Confirmed);
     assert_eq!(fixture.update(2, &[]).await, UpdateResult::Unknown);
     tokio::time::sleep(IDLE_PERIOD).await;
     assert!(fixture.is_passivated());
     fixture.service.on_orphaned(LOCAL, 1);
     fixture.drain_notices().await;
-    assert!(fixture.service.mailboxes.get(&fixture.mailbox).is_none(), "nobody listens any more");
+    assert!(
+        fixture.service.mailboxes.get(&fixture.mailbox).is_none(),
+        "a mailbox without subscribers should be removed"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -520,12 +540,12 @@ async fn removal_wakes_actor_only_when_window_is_full() {
     let handle = fixture.service.mailboxes.get(&fixture.mailbox).unwrap();
     assert_eq!(fixture.update(1, &[1]).await, UpdateResult::Confirmed);
     assert_eq!(fixture.drain_notices().await, (vec![], 0));
-    assert_eq!(handle.queued_events(), 1, "it is noted with the next event");
+    assert_eq!(handle.queued_events(), 1, "the removal should be deferred until the next event");
     fixture.send().await;
     assert_eq!(fixture.drain_notices().await, (vec![2], 0));
     assert_eq!(handle.queued_events(), 0);
     assert_eq!(fixture.update(1, &[2]).await, UpdateResult::Confirmed);
-    // What finds the window full waits until something leaves.
+    // When the window is full, the next message waits until another message is removed.
     let (first, last) = (3, 3 + u64::from(WINDOW.messages));
     for _ in first..=last {
         fixture.send().await;
@@ -538,7 +558,7 @@ async fn removal_wakes_actor_only_when_window_is_full() {
     let all: Vec<u64> = (first + 1..=last).collect();
     assert_eq!(fixture.update(1, &all).await, UpdateResult::Confirmed);
     tokio::time::sleep(IDLE_PERIOD).await;
-    assert!(fixture.is_passivated(), "what was put off keeps no actor");
+    assert!(fixture.is_passivated(), "deferred removals should not prevent passivation");
 }
 
 #[tokio::test(start_paused = true)]
@@ -563,7 +583,7 @@ async fn burst_to_passivated_mailbox_is_delivered_once() {
     fixture.subscribe(1, KEY_ID).await;
     fixture.drain_notices().await;
     assert!(fixture.is_passivated());
-    // All before the new actor has its first turn.
+    // Apply all messages without yielding, so that they arrive before the new actor runs.
     for _ in 0..50 {
         let (_, effects) = fixture.shard.apply(Command::Enqueue(fixture.next_message()));
         fixture.service.on_applied(SHARD, 1, effects);
@@ -580,13 +600,17 @@ async fn passivated_mailbox_is_closed_on_term_change() {
     assert!(handle.is_passivated());
     fixture.shard.set_leadership(&fixture.service, 3, Role::Leader);
     assert_eq!(fixture.drain_notices().await, (vec![], 1));
-    assert!(!handle.is_passivated(), "what it was is gone");
+    assert!(!handle.is_passivated(), "the passivated state should be discarded");
     assert!(
         handle.try_send(MailboxEvent::Unsubscribe(SubscriptionId { node: 1, number: 1 })).is_err()
     );
     fixture.send().await;
     assert_eq!(fixture.subscribe(2, KEY_ID).await, SubscribeResult::Subscribed);
-    assert_eq!(fixture.drain_notices().await, (vec![1], 0), "from the rows of the new term");
+    assert_eq!(
+        fixture.drain_notices().await,
+        (vec![1], 0),
+        "the message should be read from storage in the new term"
+    );
 }
 
 #[tokio::test(start_paused = true)]
