@@ -1,4 +1,4 @@
-//! Who gets which record. Every way out asks here.
+//! Read access control. Every code path that returns a record to a client checks access here.
 
 use std::collections::BTreeMap;
 
@@ -19,20 +19,22 @@ use crate::{
     state::MosaicState,
 };
 
-/// Keys of which a reader remembers whether they are revoked: a page has fewer.
+/// Maximum number of revocation lookups cached per request. A page of records has fewer signers.
 const MAX_CACHED_REVOCATIONS: usize = 64;
-/// Key schedules that are looked at for the user of a key: an honest one is in those of one user.
+/// Maximum number of key schedules checked to find a subkey's user. A legitimate subkey belongs to
+/// only one user.
 const MAX_SCHEDULE_LOOKUPS: usize = 4;
 
-/// Who asks, for as long as one question takes: the next one meets what was revoked meanwhile.
+/// The identity of a reading client, with caches that last for one request. The next request
+/// therefore sees new revocations.
 pub(crate) struct ReaderContext<'a> {
-    /// The key that they have shown to have.
+    /// The public key that the client has authenticated with.
     pub(crate) key: Option<&'a PublicKey>,
-    /// Who pays for looking.
+    /// The address whose rate limit is charged for the reads.
     pub(crate) client_addr: &'a ClientAddr,
-    /// Whose key that is, once somebody wanted to know.
+    /// The user that the client's key acts for, resolved on first use.
     user: OnceCell<PublicKey>,
-    /// Since when which user has revoked which key.
+    /// Cached revocation times, keyed by user and subkey.
     revocations: Mutex<BTreeMap<(PublicKey, PublicKey), Option<SubkeyRow>>>,
 }
 
@@ -43,7 +45,7 @@ impl<'a> ReaderContext<'a> {
 }
 
 impl MosaicState {
-    /// Whether the reader gets this record.
+    /// Returns `true` if the reader is allowed to read the record.
     pub(crate) async fn can_read(
         &self,
         reader: &ReaderContext<'_>,
@@ -56,12 +58,16 @@ impl MosaicState {
         if record.signer() == record.author() {
             return Ok(true);
         }
-        // A key that is just listed no more was good when this came.
+        // Only a revocation invalidates a stored record. A subkey that is merely no longer listed
+        // was valid when the record arrived.
         let signer = self.load_revocation(reader, record.author(), record.signer()).await?;
         Ok(signer.is_none_or(|signer| signer.is_valid_for(record.timestamp(), *received_ms)))
     }
 
-    /// The user whom the reader's key acts for: where each of both says so of the other. Else it is a user itself.
+    /// Returns the user that the reader's key acts for, or `None` for an anonymous reader.
+    ///
+    /// A subkey acts for a user if the user authorizes the subkey and the subkey attests to the
+    /// user. Any other key is its own user.
     pub(crate) async fn resolve_user(
         &self,
         reader: &ReaderContext<'_>,

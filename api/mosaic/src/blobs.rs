@@ -1,13 +1,15 @@
-//! Blobs: what is too large for a record, which names it by its hash. They come and go in pieces; nobody ever has one in
-//! memory as a whole. Where the server gives records to everybody, who knows the hash gets the blob; elsewhere who brought
-//! it, and who gets a record of theirs that names it.
+//! Storage for blobs: data that is too large for a record and is referenced by its hash.
 //!
-//! A blob is an entity under its hash, and goes with the last of those who brought it:
+//! Blobs are streamed in chunks and never held in memory as a whole. If the server serves public
+//! records, any client that has the hash can download a blob. Otherwise, only the blob's owners
+//! can, and the readers of an owner's record that links to the blob.
+//!
+//! Each blob is an entity keyed by its hash. The blob is deleted when its last owner is removed.
 //!
 //! ```text
-//! (nothing)        Blob
+//! (empty key)      Blob
 //! l                Lease, if the blob was uploaded without a key
-//! o  key (32)      who brought it: Mark; in the index under that key and the hash's digits
+//! o  key (32)      MarkerRow for an owner, indexed by the owner's key and the hex hash
 //! ```
 
 use std::time::Duration;
@@ -38,18 +40,20 @@ use crate::{
     },
 };
 
-/// See the module.
+/// The entity kind that stores one blob and its owners.
 pub(crate) const BLOB: EntityKind = EntityKind(35);
-/// Stands for those who showed no key, or came too late; nobody has this one.
+/// The placeholder owner for unauthenticated uploads and for owners beyond `MAX_OWNERS`. No client
+/// has this key.
 pub(crate) const ANONYMOUS_OWNER: PublicKey = PublicKey([0; 32]);
-/// Those who brought one blob and are told apart.
+/// Maximum number of owners that are tracked individually for one blob.
 const MAX_OWNERS: usize = 16;
-/// What is asked of an index at once: the last records of an owner that name a blob, or some blobs of a user.
+/// Maximum number of index entries read at once, when listing a user's blobs or the latest records
+/// that link to a blob.
 const INDEX_PAGE_SIZE: usize = 100;
 /// The key of the lease on [`ANONYMOUS_OWNER`]'s claim. Without a lease, that claim is permanent.
 const LEASE_KEY: &[u8] = b"l";
 
-/// The handler of the timers of anonymous blobs.
+/// The entity handler that expires anonymous blobs when their timers fire.
 pub(crate) struct BlobHandler;
 
 impl EntityHandler for BlobHandler {
@@ -69,14 +73,15 @@ impl EntityHandler for BlobHandler {
     }
 }
 
-/// A blob that comes in.
+/// A blob upload in progress.
 pub(crate) struct BlobUpload {
     hash: [u8; 32],
     entity: EntityId,
     owner: PublicKey,
     /// The time after which the owner's claim expires. `None` unless the upload is anonymous.
     retention: Option<Duration>,
-    /// None where it is there already: then it only shows that its sender has it.
+    /// The upload to the blob store. `None` if the blob already exists, in which case the data is
+    /// only hashed to prove possession.
     upload: Option<Upload>,
     hasher: blake3::Hasher,
     chunks: u32,
@@ -84,7 +89,7 @@ pub(crate) struct BlobUpload {
 }
 
 fn blob_entity(hash: &[u8; 32]) -> EntityId {
-    EntityId::new(BLOB, &hex::encode(hash)).expect("64 digits are a key")
+    EntityId::new(BLOB, &hex::encode(hash)).expect("64 hex digits are a valid entity key")
 }
 
 fn load_owners(txn: &mut Transaction<'_>) -> Result<Vec<PublicKey>, TxnError> {
@@ -92,12 +97,13 @@ fn load_owners(txn: &mut Transaction<'_>) -> Result<Vec<PublicKey>, TxnError> {
     Ok(markers.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
 }
 
-/// The keys of an owner: among the rows, and in the index.
+/// Returns the row key and the index key of a blob's owner.
 fn owner_keys(txn: &Transaction<'_>, PublicKey(owner): &PublicKey) -> (Vec<u8>, Vec<u8>) {
     ([b"o", &owner[..]].concat(), [owner, txn.entity().key.as_str().as_bytes()].concat())
 }
 
-/// Somebody has brought it. Answers whether it is new; `None` where it went while they showed that they have it.
+/// Adds an owner to a blob. Returns whether the blob is new, or `None` if the existing blob was
+/// deleted during the upload.
 fn add_owner(
     txn: &mut Transaction<'_>,
     owner: PublicKey,
@@ -116,7 +122,8 @@ fn add_owner(
             Lease::new(blob_cost(blob.bytes)).grant(txn, LEASE_KEY, retention)?;
         }
     } else if owners.len() >= MAX_OWNERS && !owners.contains(&owner) {
-        // This owner shares the claim of `ANONYMOUS_OWNER`.
+        // The owner list is full, so this owner shares the claim of `ANONYMOUS_OWNER`, which must
+        // no longer expire.
         Lease::release(txn, LEASE_KEY)?;
     }
     if !owners.contains(&owner) {
@@ -128,7 +135,8 @@ fn add_owner(
     Ok(Some(owners.is_empty()))
 }
 
-/// It is no more that of one owner, or of any.
+/// Removes the owner `only`, or all owners if `only` is `None`. Deletes the blob if no owner
+/// remains.
 fn remove_owners(txn: &mut Transaction<'_>, only: Option<&PublicKey>) -> Result<(), TxnError> {
     for owner in load_owners(txn)?.iter().filter(|owner| only.is_none_or(|only| only == *owner)) {
         let (row_key, index_key) = owner_keys(txn, owner);
@@ -145,7 +153,8 @@ fn remove_owners(txn: &mut Transaction<'_>, only: Option<&PublicKey>) -> Result<
 }
 
 impl MosaicState {
-    /// The blob that has this hash, and who holds it, if the reader gets it.
+    /// Returns the blob with this hash and its entity, if the blob exists and the reader may
+    /// download it.
     pub(crate) async fn find_blob(
         &self,
         reader: &ReaderContext<'_>,
@@ -170,7 +179,10 @@ impl MosaicState {
             || self.roles.contains(&ServerRole::Inbox) && self.inbox_policy == InboxPolicy::Public
     }
 
-    /// Records of others do not count: anybody can write themselves one that names a hash.
+    /// Returns `true` if the reader owns the blob, or can read an owner's record that links to it.
+    ///
+    /// Records by other authors do not count, because any user can write a record that links to a
+    /// hash.
     async fn can_read_private_blob(
         &self,
         reader: &ReaderContext<'_>,
@@ -202,12 +214,13 @@ impl MosaicState {
         Ok(false)
     }
 
-    /// Removes a blob, whoever brought it.
+    /// Removes a blob regardless of its owners.
     pub(crate) async fn remove_blob(&self, hash: &[u8; 32]) -> Result<(), MosaicError> {
         self.remove_owners(&blob_entity(hash), None).await
     }
 
-    /// Removes a blob unless another one brought it too. Answers whether this user had.
+    /// Removes the user's claim on a blob, and the blob itself if no other owner remains. Returns
+    /// `true` if the user was an owner.
     pub(crate) async fn withdraw_blob(
         &self,
         hash: &[u8; 32],
@@ -222,7 +235,8 @@ impl MosaicState {
         Ok(is_owner)
     }
 
-    /// Removes the blobs that nobody but this user brought. Answers whether they had brought any.
+    /// Removes all of the user's claims on blobs, and the blobs that have no other owner. Returns
+    /// `true` if there were any claims.
     pub(crate) async fn remove_user_blobs(&self, user: &PublicKey) -> Result<bool, MosaicError> {
         let mut removed_any = false;
         loop {
@@ -251,7 +265,7 @@ impl MosaicState {
             .await?)
     }
 
-    /// Begins to take a blob of so many bytes, or says why not.
+    /// Starts the upload of a blob of `bytes` bytes, or returns the result code that rejects it.
     pub(crate) async fn start_blob_upload(
         &self,
         client: &Client,
@@ -265,7 +279,7 @@ impl MosaicState {
             return Err(ResultCode::TOO_FAST);
         }
         let to_outcome = |error: MosaicError| {
-            tracing::debug!(%error, "a blob is not taken");
+            tracing::debug!(%error, "failed to start blob upload");
             ResultCode::TEMPORARY_ERROR
         };
         let owner = self
@@ -284,7 +298,7 @@ impl MosaicState {
         if self.blocklist.blocks_user(&owner) {
             return Err(ResultCode::BANNED_KEY);
         }
-        // Whom it is for nobody can tell, so those take it who have users of their own.
+        // A blob does not name its recipients, so the uploader must be a user of this server.
         if self.blocklist.blocks_blob(&hash)
             || !self.serves_any(&[owner]).await.map_err(to_outcome)?
         {
@@ -307,7 +321,8 @@ impl MosaicState {
             // An anonymous duplicate continues instead, and renews the lease once it is verified.
             return Err(ResultCode::DUPLICATE);
         }
-        // Their records would name it in vain.
+        // A private blob has no room for another owner, so links in this uploader's records would
+        // not grant access.
         if current_owners.len() >= MAX_OWNERS && !self.has_public_blobs() {
             return Err(ResultCode::UNAUTHORIZED);
         }
@@ -318,7 +333,7 @@ impl MosaicState {
         Ok(BlobUpload { hash, entity, owner, retention, upload, hasher, chunks, bytes })
     }
 
-    /// Takes its next piece.
+    /// Hashes and writes the next chunk of a blob upload.
     pub(crate) async fn write_blob_chunk(
         &self,
         incoming: &mut BlobUpload,
@@ -335,7 +350,7 @@ impl MosaicState {
         Ok(())
     }
 
-    /// Keeps it, if it is what its hash says.
+    /// Completes a blob upload, and stores the blob if its content matches its hash.
     pub(crate) async fn finish_blob_upload(
         &self,
         incoming: BlobUpload,
@@ -346,14 +361,14 @@ impl MosaicState {
             Some(false) => ResultCode::DUPLICATE,
             None => ResultCode::TEMPORARY_ERROR,
         };
-        // Many uploads may have passed the first check of the quota together.
+        // Check the quota again, because many concurrent uploads may have passed the first check.
         let quota = match (retention, &upload) {
             (Some(_), Some(_)) => self.check_anonymous_quota(blob_cost(bytes)).await,
             _ => Ok(()),
         };
         let outcome = match (&upload, quota) {
             _ if *hasher.finalize().as_bytes() != hash => ResultCode::INVALID,
-            // An upload may take longer than an operator.
+            // An operator may have blocked the blob or its owner during the upload.
             _ if self.blocklist.blocks_blob(&hash) || self.blocklist.blocks_user(&owner) => {
                 ResultCode::UNAUTHORIZED
             }
@@ -420,7 +435,7 @@ mod tests {
             self.record_ledger_delta(&change);
         }
 
-        /// Lets time pass, delivers the timer's message, and returns the remaining owners.
+        /// Advances the clock, fires the expiry timer, and returns the blob's remaining owners.
         fn owners_after(&mut self, ms: u64) -> Vec<PublicKey> {
             self.0.now_ms += ms;
             let message =

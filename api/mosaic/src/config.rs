@@ -1,26 +1,26 @@
-//! What can be set of the Mosaic server.
+//! Configuration of the Mosaic frontend.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use heliograph_mosaic_wire::ServerRole;
 use serde::{Deserialize, Serialize};
 
-/// The Mosaic server of a node.
+/// Configuration of a node's Mosaic server.
 #[derive(Clone, Debug)]
 pub struct MosaicConfig {
-    /// Where clients reach it by QUIC, and by TCP; 1320 is the protocol's own port.
+    /// The address to listen on for QUIC and TCP. Mosaic's standard port is 1320.
     pub listen: SocketAddr,
-    /// What it is to its users.
+    /// The Mosaic roles (outbox, inbox, encryption) that this server performs for its users.
     pub roles: BTreeSet<ServerRole>,
-    /// Who they are.
+    /// The policy that selects which users this server stores data for.
     pub users: UserPolicy,
-    /// Who reads what strangers answer them.
+    /// The policy that selects who can read outside replies to this server's users.
     pub inbox: InboxPolicy,
-    /// How clients reach the cluster from the Internet, the preferred way first.
+    /// The cluster's public Mosaic URLs, in order of preference.
     pub urls: Vec<String>,
-    /// Through whom it gets into the DHT of BitTorrent, `host:port`; it stays out where there is nobody.
+    /// Bootstrap nodes of the BitTorrent DHT, as `host:port`. An empty list disables the DHT.
     pub dht_bootstrap_nodes: Vec<String>,
-    /// How long the cluster may take for a step.
+    /// Timeout for a single read or write in the cluster.
     pub cluster_timeout: Duration,
     /// Limits on stored data.
     pub storage: StorageLimits,
@@ -40,42 +40,46 @@ pub struct StorageLimits {
 impl Default for StorageLimits {
     fn default() -> Self {
         Self {
-            // The reserves end at 70%, well before messages are limited at 80%.
+            // With the two 5% reserves, Mosaic stops at 70% disk usage, well before messages are
+            // limited at 80%.
             disk_percent: 60,
-            // Enough for thousands of pictures, and a small part of the smallest useful disk.
+            // 1 GiB holds thousands of pictures, and is a small part of the smallest useful disk.
             anonymous_bytes: 1 << 30,
-            // Long enough for a recipient to return from a vacation.
+            // 30 days is long enough for a recipient to return from a vacation.
             anonymous_retention: Duration::from_secs(30 * 24 * 60 * 60),
         }
     }
 }
 
-/// Whose server it is.
+/// The policy that selects which users this server stores data for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UserPolicy {
-    /// Whoever wants it to be theirs.
+    /// The server accepts data from any user.
     #[default]
     Everybody,
-    /// Whom operators have added.
+    /// The server serves only users that an operator has added.
     Added,
 }
 
-/// Who reads a record for everybody that is kept only because it notifies a user. That user always does, and its author.
+/// The read policy for public records that are stored only because they notify a user of this
+/// server.
+///
+/// The notified user and the record's author can always read such a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum InboxPolicy {
-    /// Everybody.
+    /// Any client can read the record.
     #[default]
     Public,
-    /// Everybody, once an operator has approved of it.
+    /// Any client can read the record after an operator has approved it.
     Moderated,
-    /// Nobody else.
+    /// Only the author and the notified users can read the record.
     Private,
 }
 
 impl MosaicConfig {
-    /// A server that listens there, and is everything to everybody.
+    /// Creates a configuration that listens on `listen` and offers all roles to all users.
     pub fn new(listen: SocketAddr) -> Self {
         let (roles, users) = (ServerRole::ALL.into(), UserPolicy::Everybody);
         let (urls, dht_bootstrap_nodes, cluster_timeout) =

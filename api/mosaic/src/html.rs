@@ -1,4 +1,4 @@
-//! What somebody published, and the answers to it, for whoever follows a link without a client.
+//! HTML pages that show public records and their replies to visitors without a Mosaic client.
 
 use std::time::UNIX_EPOCH;
 
@@ -13,22 +13,24 @@ use crate::{
     state::MosaicState,
 };
 
-/// Its pages load what is ours and run nothing.
+/// The Content Security Policy of the pages. It allows only same-origin styles and images, and no
+/// scripts.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; img-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 const STYLESHEET: &[u8] = include_bytes!("../files/style.css");
-/// Records of one page, …
+/// Maximum number of records shown on one HTML page.
 const RECORDS_PER_PAGE: usize = 50;
-/// … of so many that are looked at, …
+/// Maximum number of records scanned to fill one HTML page.
 const MAX_SCANNED_RECORDS: usize = 500;
-/// … and what is shown of each: the rest has who has a client.
+/// Maximum number of characters shown per record. Reading the full text requires a Mosaic client.
 const MAX_PREVIEW_CHARS: usize = 2000;
-/// What a page takes while it is made.
+/// Memory reserved while one HTML page is rendered, in bytes.
 const PAGE_MEMORY_BYTES: usize = 1024 * 1024;
-/// Letters of a key that people tell users apart by.
+/// Number of leading characters of a public key that are shown as a user's short name.
 const SHORT_KEY_CHARS: usize = 14;
 
-/// What is said beside records, by language: whose they are, older ones, answers, and that there is nothing.
+/// Page labels by language: the byline, the link to older records, the replies heading, and the
+/// text for an empty list.
 const TRANSLATIONS: [(&str, [&str; 4]); 5] = [
     ("en", ["Published by", "Older", "Answers", "There is nothing to read here."]),
     ("de", ["Veröffentlicht von", "Ältere", "Antworten", "Hier gibt es nichts zu lesen."]),
@@ -37,17 +39,17 @@ const TRANSLATIONS: [(&str, [&str; 4]); 5] = [
     ("uk", ["Опубліковано", "Старіші", "Відповіді", "Тут нічого читати."]),
 ];
 
-/// One page, as it grows.
+/// A builder for one HTML page.
 struct PageBuilder {
     language: &'static str,
     labels: [&'static str; 4],
     body: String,
-    /// Whose records they all are.
+    /// The author of all records on the page, if this is a user's page.
     author: Option<PublicKey>,
 }
 
 impl MosaicState {
-    /// Whatever the key in the address names: a user or a record.
+    /// Serves the HTML page for the user or record that the URL path names.
     pub(crate) async fn serve_page(
         &self,
         ctx: &mut RequestContext,
@@ -57,8 +59,10 @@ impl MosaicState {
         }
         let _reservation = ctx.reserve_memory(PAGE_MEMORY_BYTES)?;
         let language = ctx.preferred_language(&TRANSLATIONS.map(|(code, _)| code));
-        let (_, labels) =
-            TRANSLATIONS.iter().find(|(code, _)| *code == language).expect("it is known");
+        let (_, labels) = TRANSLATIONS
+            .iter()
+            .find(|(code, _)| *code == language)
+            .expect("the preferred language is one of TRANSLATIONS");
         let mut page = PageBuilder { language, labels: *labels, body: String::new(), author: None };
         let key = ctx.path_param("key").unwrap_or_default();
         let author = if let Ok(user) = key.parse() {
@@ -77,7 +81,7 @@ impl MosaicState {
         ))
     }
 
-    /// How it looks.
+    /// Serves the stylesheet of the HTML pages.
     pub(crate) async fn serve_stylesheet(
         &self,
         _: &mut RequestContext,
@@ -110,7 +114,7 @@ impl MosaicState {
         Ok(())
     }
 
-    /// Answers whose it is.
+    /// Renders a record and its replies, and returns the record's author.
     async fn render_record_page(
         &self,
         ctx: &RequestContext,
@@ -128,7 +132,8 @@ impl MosaicState {
             return Err(codes::NOT_FOUND.into());
         }
         let record = stored.record;
-        // Who answers says what the conversation began with: here both are this.
+        // A reply tags both its parent and the root of its thread. Search for this record in both
+        // roles.
         let parent = (record.kind(), &record.id());
         let tags = Tag::reply(parent, parent);
         let replies =
@@ -144,13 +149,13 @@ impl MosaicState {
         Ok(record.author())
     }
 
-    /// The newest texts that everybody may read.
+    /// Returns the newest public text records that match the filter elements.
     async fn load_public_posts(
         &self,
         ctx: &RequestContext,
         elements: &[FilterElement],
     ) -> Result<Vec<RecordView>, Problem> {
-        let filter = Filter::new(elements).expect("a few short conditions");
+        let filter = Filter::new(elements).expect("a few short elements fit in a filter");
         let client_addr = ctx.client_addr().ok_or(codes::UNAVAILABLE)?;
         let reader = ReaderContext::new(None, &client_addr);
         let plan = QueryPlan::build(self, &reader, &filter).await?;
@@ -159,7 +164,7 @@ impl MosaicState {
         for _ in 0..MAX_SCANNED_RECORDS {
             let record = match search.next(&reader).await {
                 Ok(Some(record)) => record,
-                // What was found so far is shown.
+                // If the search reaches its scan limit, show the records found so far.
                 Ok(None) | Err(MosaicError::FilterTooBroad) => break,
                 Err(error) => return Err(error.into()),
             };
@@ -174,13 +179,13 @@ impl MosaicState {
     }
 }
 
-/// What is shown of a record.
+/// The parts of a record that an HTML page shows.
 struct RecordView {
     id: Reference,
     author: PublicKey,
     timestamp: Timestamp,
     text: String,
-    /// Whether the address names it.
+    /// Whether this is the record that the page's URL names.
     is_highlighted: bool,
 }
 
@@ -237,12 +242,12 @@ impl PageBuilder {
     }
 }
 
-/// The beginning of a key.
+/// Returns the first characters of a public key, followed by an ellipsis.
 fn abbreviate_key(author: &PublicKey) -> String {
     format!("{}…", &author.to_string()[..SHORT_KEY_CHARS])
 }
 
-/// A time as everybody reads it.
+/// Formats a timestamp as `YYYY-MM-DD HH:MM UTC`.
 fn format_time(timestamp: Timestamp) -> String {
     let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + timestamp.to_unix()).to_string();
     let minutes = text.rsplit_once(':').map_or(&text[..], |(minutes, _)| minutes);

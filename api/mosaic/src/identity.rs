@@ -1,4 +1,6 @@
-//! The key by which clients know the server: one for the whole cluster, drawn by the first node that needs it.
+//! The key that identifies the server to Mosaic clients.
+//!
+//! All nodes share one key. The first node that needs the key generates it.
 
 use std::sync::{Arc, OnceLock};
 
@@ -21,12 +23,13 @@ use crate::records::rows::SERVER;
 struct SecretKeyRow(#[serde(with = "serde_bytes")] [u8; 32]);
 impl Row for SecretKeyRow {}
 
-/// What is shown to clients: nothing until the cluster has answered.
+/// The server's key and TLS certificate. Both are unavailable until the key is loaded from the
+/// cluster.
 #[derive(Debug, Default)]
 pub(crate) struct ServerIdentity(OnceLock<(SecretKey, Arc<CertifiedKey>)>);
 
 impl ServerIdentity {
-    /// The server's key, which from then on is shown.
+    /// Loads or generates the server key, enables it for TLS, and returns the public key.
     pub(crate) async fn load_or_create(
         &self,
         entities: &Entities,
@@ -36,7 +39,8 @@ impl ServerIdentity {
         if let Some((key, _)) = self.0.get() {
             return Ok(key.public_key());
         }
-        let entity = EntityId::new(SERVER, "mosaic").expect("a word is a key");
+        let entity =
+            EntityId::new(SERVER, "mosaic").expect("a constant ASCII word is a valid entity key");
         let generate = || {
             let mut bytes = [0; 32];
             env.entropy.fill(&mut bytes);
@@ -45,22 +49,22 @@ impl ServerIdentity {
         let SecretKeyRow(secret) = entities.get_or_init(&entity, deadline, generate).await?;
         let secret = SecretKey::new(&secret);
         let (certificate, key) = self_signed_cert(&secret);
-        let key = any_eddsa_type(&key).expect("it is a key of Ed25519");
+        let key = any_eddsa_type(&key).expect("the generated key is a valid Ed25519 key");
         let certified_key = Arc::new(CertifiedKey::new(vec![certificate], key));
         Ok(self.0.get_or_init(|| (secret, certified_key)).0.public_key())
     }
 
-    /// The server's key; `None` until the cluster has answered.
+    /// Returns the server's public key, or `None` if the key is not loaded yet.
     pub(crate) fn public_key(&self) -> Option<PublicKey> {
         self.0.get().map(|(key, _)| key.public_key())
     }
 
-    /// Signs where the server is; `None` until the cluster has answered.
+    /// Signs the server's URL list for the DHT. Returns `None` if the key is not loaded yet.
     pub(crate) fn sign_bootstrap(&self, seq: i64, text: String) -> Option<Bootstrap> {
         self.0.get().map(|(key, _)| Bootstrap::sign(key, BootstrapKind::Server, seq, text))
     }
 
-    /// Signs what a client wants signed; `None` until the cluster has answered.
+    /// Signs a client's nonce with the server key. Returns `None` if the key is not loaded yet.
     pub(crate) fn sign(&self, nonce: &[u8]) -> Option<[u8; 64]> {
         self.0.get().map(|(key, _)| key.sign(nonce))
     }

@@ -1,21 +1,22 @@
-//! A Mosaic server: users publish signed records, and whoever may reads them.
+//! The Mosaic frontend: users publish signed records, and authorized clients read them.
 //!
-//! - `records`: what is kept of users, each an entity of its own: `rows.rs` is what is kept, `rules.rs` what becomes of it,
-//!   `part.rs` how it is read, `store.rs` the way there.
-//! - `connection`, `stream`: a client over QUIC or TCP, and one of its streams of messages.
-//! - `websocket`: the same within WebSocket. `piped`: the same in simulations.
-//! - `submit`, `get`, `query`, `subscribe`: what clients ask for. `verifier`: who checks signatures. `access`: who gets
-//!   which record.
-//! - `blobs`: what is too large for records.
+//! - `net`: connections over QUIC, TCP, WebSocket and in-process pipes.
+//! - `requests`: handlers that submit, get, query, subscribe to and withdraw records.
+//! - `records`: record storage, with one entity per author and one per tag.
+//! - `blobs`: data that is too large for a record.
+//! - `verifier`: signature verification on blocking threads.
+//! - `access`: read access control.
 //! - `storage`: the quota and expiry of anonymous data, Mosaic's share of the disk, and pruning.
-//! - `users`: whose server this is, and what it is to them.
-//! - `withdraw`: how users take back what is theirs.
-//! - `dht`: which servers users have, and where this one is, told to everybody.
-//! - `hidden`: what operators keep from everybody. `approval`: what waits for them.
-//! - `page`: what somebody published, in a browser.
-//! - `identity`: the one key by which clients know the whole cluster.
+//! - `users`: the users that this server serves, and its roles for them.
+//! - `dht`: publication and lookup of server lists and URLs in the BitTorrent DHT.
+//! - `moderation`: the operator's blocklist, the approval queue and the moderation log.
+//! - `html`: web pages that show public records.
+//! - `identity`: the server key, which all nodes share.
+//! - `config`, `metrics`, `routes`, `state`: configuration, metric names, frontend registration and
+//!   shared state.
 //!
-//! `docs/reference/mosaic.md` says what is served, and what was decided where the specification leaves a choice.
+//! `docs/reference/mosaic.md` describes the supported features, and the choices made where the
+//! specification leaves behavior open.
 
 mod access;
 mod blobs;

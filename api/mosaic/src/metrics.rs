@@ -1,28 +1,28 @@
-//! The names of this crate's metrics.
+//! Metrics of the Mosaic frontend.
 
 use heliograph_server::MetricSet;
 
-/// Records that were submitted, by what became of them.
+/// Counter of submitted records, by outcome.
 pub(crate) const SUBMISSIONS: &str = "heliograph_mosaic_submissions_total";
-/// Records that were sent to clients.
+/// Counter of records sent to clients.
 pub(crate) const RECORDS_SENT: &str = "heliograph_mosaic_records_sent_total";
-/// Subscriptions of clients.
+/// Gauge of active client subscriptions.
 pub(crate) const SUBSCRIPTIONS: &str = "heliograph_mosaic_subscriptions";
-/// Records that wait for a moderator.
+/// Gauge of records awaiting moderator approval.
 pub(crate) const UNAPPROVED_RECORDS: &str = "heliograph_mosaic_unapproved_records";
 /// Bytes that count against the quota for anonymous data.
 pub(crate) const ANONYMOUS_BYTES: &str = "heliograph_mosaic_anonymous_bytes";
 
-/// What this crate measures.
+/// Descriptions and labels of all Mosaic metrics.
 pub(crate) const METRICS: MetricSet = MetricSet {
     counters: &[
-        (SUBMISSIONS, "Records that were submitted, by what became of them"),
-        (RECORDS_SENT, "Records that were sent to clients"),
+        (SUBMISSIONS, "Mosaic records submitted, by outcome"),
+        (RECORDS_SENT, "Mosaic records sent to clients"),
     ],
     gauges: &[
-        (SUBSCRIPTIONS, "Subscriptions of clients"),
+        (SUBSCRIPTIONS, "Active Mosaic subscriptions"),
         (ANONYMOUS_BYTES, "Bytes that count against the quota for anonymous data"),
-        (UNAPPROVED_RECORDS, "Records that wait for a moderator, up to 100"),
+        (UNAPPROVED_RECORDS, "Mosaic records awaiting moderator approval, capped at 100"),
     ],
     histograms: &[],
     labels: &[(SUBMISSIONS, "outcome", &["accepted", "known", "refused", "failed"])],

@@ -1,4 +1,4 @@
-//! What the door answers, and where.
+//! Registers the Mosaic frontend's routes, listeners and background tasks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,12 +25,12 @@ use crate::{
     users::USERS,
 };
 
-/// By which clients name the protocol.
+/// The ALPN protocol id of Mosaic.
 const ALPN_PROTOCOL: &str = "mosaic";
-/// Between two looks for the cluster.
+/// Delay between attempts to load the server key from the cluster.
 const KEY_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The door, before it is opened.
+/// The frontend that serves the Mosaic protocol.
 #[derive(Debug)]
 pub struct MosaicFrontend(pub MosaicConfig);
 
@@ -109,7 +109,8 @@ impl Frontend for MosaicFrontend {
     }
 }
 
-/// Who receives what its entities are told: each node has them, also one without the door.
+/// Returns the handlers for Mosaic's entity kinds. Every node needs them, even if the Mosaic
+/// frontend is disabled.
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     vec![
         Arc::new(AuthorHandler),
@@ -123,7 +124,8 @@ pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     ]
 }
 
-/// Without its key nobody can connect: `known` falls once it is there.
+/// Retries until the server key is loaded, then signals `key_ready`. Clients cannot connect before
+/// that.
 async fn load_server_key(state: Arc<MosaicState>, key_ready: CancellationToken) {
     while state.server_key().await.is_err() {
         tokio::time::sleep(KEY_RETRY_INTERVAL).await;
@@ -132,7 +134,7 @@ async fn load_server_key(state: Arc<MosaicState>, key_ready: CancellationToken) 
 }
 
 impl MosaicState {
-    /// By what clients know the server.
+    /// Handles `GET /api/v1/mosaic`, which returns the server's public key and URLs.
     async fn server_info(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let key = self.server_key().await?.to_string();
         Ok(json_response(StatusCode::OK, &json!({ "server_key": key, "urls": self.urls })))

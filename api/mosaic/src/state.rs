@@ -1,4 +1,4 @@
-//! What all connections share.
+//! State shared by all Mosaic connections on a node.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -31,39 +31,40 @@ pub(crate) const WORK_PER_READ: u32 = 64;
 const WORK_RATE: Rate = Rate { per_second: 100 * WORK_PER_READ, burst: 5_000 * WORK_PER_READ };
 /// Bytes read from a shard per work unit.
 const BYTES_PER_WORK: usize = 1024;
-/// Shards that are asked for one key at the cost of a page.
+/// Number of single-key shard lookups that cost as much as reading one page of records.
 pub(crate) const SHARD_LOOKUPS_PER_READ: usize = 8;
 
-/// The Mosaic server of one node.
+/// The shared state of one node's Mosaic server.
 pub(crate) struct MosaicState {
-    /// Some have a million records.
+    /// The entity client, configured for large entities because an author can have a million
+    /// records.
     pub(crate) entities: Entities,
     pub(crate) blobs: Arc<dyn BlobService>,
     pub(crate) relay: Arc<dyn Relay>,
     pub(crate) env: Env,
     pub(crate) identity: Arc<ServerIdentity>,
-    /// What the server is to its users, …
+    /// The Mosaic roles (outbox, inbox, encryption) that this server performs for its users.
     pub(crate) roles: BTreeSet<ServerRole>,
-    /// … and who they are.
+    /// The policy that selects which users this server stores data for.
     pub(crate) user_policy: UserPolicy,
     pub(crate) inbox_policy: InboxPolicy,
     pub(crate) storage: StorageLimits,
     pub(crate) verifier: Verifier,
-    /// What strangers submit.
+    /// Per-address rate limit on submitted records.
     pub(crate) record_limiter: RateLimiter<ClientAddr>,
-    /// What those say of their keys whose server this is not.
+    /// Per-address rate limit on key schedules that would otherwise be rejected.
     pub(crate) schedule_limiter: RateLimiter<ClientAddr>,
-    /// What it takes.
+    /// Per-address rate limit on the size of submitted records and blobs.
     pub(crate) volume_limiter: RateLimiter<ClientAddr>,
-    /// What they ask for.
+    /// Per-address rate limit on the work that reads cause.
     work_limiter: RateLimiter<ClientAddr>,
-    /// The budget for the tasks that connections spawn.
+    /// The CPU budget for the tasks that connections spawn.
     pub(crate) cpu: CpuBudget,
-    /// What they follow.
+    /// Limits on the number of entities that subscriptions watch.
     pub(crate) watch_quota: Arc<WatchQuota>,
-    /// What nobody gets.
+    /// The users, records and blobs that operators have hidden.
     pub(crate) blocklist: Blocklist,
-    /// How clients reach the cluster.
+    /// The cluster's public Mosaic URLs, in order of preference.
     pub(crate) urls: Vec<String>,
     pub(crate) dht: DhtClient,
     cluster_timeout: Duration,
@@ -100,7 +101,7 @@ impl MosaicState {
         }
     }
 
-    /// Takes so many looks at the cluster from the allowance of who asks.
+    /// Charges `reads` cluster reads against the client address's rate limit.
     pub(crate) fn charge_reads(
         &self,
         client_addr: &ClientAddr,
@@ -149,7 +150,7 @@ impl MosaicState {
         )
     }
 
-    /// When the cluster must have done a step that begins now.
+    /// Returns the deadline for a cluster operation that starts now.
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.cluster_timeout
     }
@@ -158,7 +159,7 @@ impl MosaicState {
         timestamp_from_ms(self.env.clock.wall_ms())
     }
 
-    /// The key of the cluster.
+    /// Returns the cluster's Mosaic public key, loading or generating it on first use.
     pub(crate) async fn server_key(&self) -> Result<PublicKey, ChangeError<TxnError>> {
         self.identity.load_or_create(&self.entities, &self.env, self.deadline()).await
     }

@@ -1,4 +1,6 @@
-//! Whose server this is, and what it is to them. No message names a role: who may read a record decides.
+//! Decides which records this server stores, based on its users and roles.
+//!
+//! Mosaic messages do not name a server role, so the role is derived from a record's read access.
 
 use std::collections::BTreeSet;
 
@@ -23,28 +25,31 @@ use crate::{
     state::MosaicState,
 };
 
-/// Whom operators have added.
+/// The entity kind that stores the users that operators have added.
 pub(crate) const USERS: EntityKind = EntityKind(36);
-/// What strangers at one source may say of their keys: ten at once, and then one each ten minutes.
+/// Per-address rate limit on key schedules that would otherwise be rejected: a burst of 10, then
+/// one every 10 minutes.
 const SCHEDULE_RATE: Rate = Rate { per_second: 1, burst: 10 * SCHEDULE_COST };
 const SCHEDULE_COST: u32 = 10 * 60;
-/// Users that are listed at once.
+/// Maximum number of users in one page of the user list.
 const PAGE_SIZE: usize = 1000;
 
-/// Since when a user is one, and until when, in milliseconds since the Unix epoch; under the user's key.
+/// A user's membership period, stored under the user's key. Times are in milliseconds since the
+/// Unix epoch.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct MembershipRow {
     since_ms: u64,
-    /// For good, without.
+    /// The end of the membership, or `None` if it never expires.
     until_ms: Option<u64>,
 }
 impl Row for MembershipRow {}
 
 fn users_entity() -> EntityId {
-    EntityId::new(USERS, "all").expect("a word is a key")
+    EntityId::new(USERS, "all").expect("a constant ASCII word is a valid entity key")
 }
 
-/// Whose server this has to be for a record to be kept: one of them is enough.
+/// Returns the users on whose behalf the record could be stored. The server must serve at least one
+/// of them.
 fn relevant_users(roles: &BTreeSet<ServerRole>, record: &Record) -> Vec<PublicKey> {
     let has_role = |role| roles.contains(&role);
     let (for_author, for_notified) = match record.kind().read_access() {
@@ -59,7 +64,8 @@ fn relevant_users(roles: &BTreeSet<ServerRole>, record: &Record) -> Vec<PublicKe
 }
 
 impl MosaicState {
-    /// For whom the server keeps a record; `None` where it is not for it to keep.
+    /// Returns the audience to store a record for, or `None` if this server does not accept the
+    /// record.
     pub(crate) async fn choose_audience(
         &self,
         client_addr: &ClientAddr,
@@ -71,19 +77,22 @@ impl MosaicState {
                 InboxPolicy::Private if record.is_readable_by(None) => Audience::Participants,
                 _ => return Ok(Some(Audience::ByKind)),
             };
-            // What is in an outbox everybody gets.
+            // The inbox policy does not restrict records that are also in their author's outbox on
+            // this server.
             let is_in_outbox = self.roles.contains(&ServerRole::Outbox)
                 && self.serves_any(&[record.author()]).await?;
             return Ok(Some(if is_in_outbox { Audience::ByKind } else { restricted }));
         }
-        // Else whoever answers a user with a key of their own could not be told from a forger.
+        // Accept small key schedules from outside users. Otherwise, their replies signed with a
+        // subkey could not be distinguished from forgeries.
         let is_schedule = record.kind() == Kind::KEY_SCHEDULE
             && record.bytes().len() <= MAX_INLINE_BYTES
             && record.tags().all(|tag| tag.as_subkey().is_some());
         Ok((is_schedule && self.try_charge_schedule(client_addr)).then_some(Audience::ByKind))
     }
 
-    /// Takes one from the address's allowance of key schedules that would otherwise be rejected.
+    /// Charges one key schedule against the address's rate limit. Returns `false` if the limit is
+    /// exceeded.
     pub(crate) fn try_charge_schedule(&self, client_addr: &ClientAddr) -> bool {
         self.schedule_limiter
             .acquire_many(client_addr, SCHEDULE_COST, SCHEDULE_RATE, Instant::now())
@@ -91,7 +100,7 @@ impl MosaicState {
             .is_ok()
     }
 
-    /// Whether one of them is a user of this server.
+    /// Returns `true` if this server serves at least one of `users`.
     pub(crate) async fn serves_any(&self, users: &[PublicKey]) -> Result<bool, MosaicError> {
         if self.user_policy == UserPolicy::Everybody || users.is_empty() {
             return Ok(!users.is_empty());
@@ -99,7 +108,7 @@ impl MosaicState {
         self.is_any_added(users).await
     }
 
-    /// Returns whether the operator has added one of these users, and that user's term is running.
+    /// Returns `true` if an operator has added one of `users` and that membership has not expired.
     pub(crate) async fn is_any_added(&self, users: &[PublicKey]) -> Result<bool, MosaicError> {
         let any_active = |txn: &mut Transaction<'_>| -> Result<bool, TxnError> {
             let keys: Vec<_> = users.iter().map(|user| RowRange::single(user.0)).collect();
@@ -111,13 +120,13 @@ impl MosaicState {
         Ok(self.entities.read(&users_entity(), self.deadline(), any_active).await?)
     }
 
-    /// `GET users`: whom operators have added, some at a time.
+    /// Handles `GET users`, which returns one page of the users that operators have added.
     pub(crate) async fn list_users(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let after = ctx.query_param("after").map(|after| parse_user(Some(&after))).transpose()?;
-        // Right behind it.
+        // Appending a zero byte starts the scan directly after the cursor key.
         let from = after.map_or_else(Vec::new, |PublicKey(key)| [&key[..], &[0]].concat());
         let page =
             |txn: &mut Transaction<'_>| txn.scan::<MembershipRow>(&from, [0xff; 33], PAGE_SIZE);
@@ -133,11 +142,12 @@ impl MosaicState {
         Ok(json_response(StatusCode::OK, &response))
     }
 
-    /// `PUT users/{key}?until=SECONDS`: the server is theirs from now on, for good or as long as their plan goes.
+    /// Handles `PUT users/{key}?until=SECONDS`, which adds a user permanently or until the given
+    /// Unix time.
     pub(crate) async fn add_user(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let user = parse_user(ctx.path_param("key"))?;
         let invalid = || {
-            let detail = "must be seconds since 1970".into();
+            let detail = "must be a Unix timestamp in seconds".into();
             vec![FieldError { field: "until", code: "invalid", detail }]
         };
         let until =
@@ -156,7 +166,8 @@ impl MosaicState {
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 
-    /// `DELETE users/{key}`: nothing more is taken of them or for them; what is there stays.
+    /// Handles `DELETE users/{key}`, which stops accepting data by or for a user. Stored data is
+    /// kept.
     pub(crate) async fn remove_user(
         &self,
         ctx: &mut RequestContext,
@@ -175,7 +186,7 @@ impl MosaicState {
 
 fn parse_user(text: Option<&str>) -> Result<PublicKey, Problem> {
     let invalid = || {
-        let detail = "must be a user (mopub0…)".into();
+        let detail = "must be a user's public key (mopub0…)".into();
         vec![FieldError { field: "key", code: "invalid", detail }]
     };
     Ok(text.and_then(|text| text.parse().ok()).ok_or_else(invalid)?)
@@ -211,7 +222,7 @@ mod tests {
         assert_eq!(
             relevant_users(all, direct_message),
             [reader],
-            "a letter is the reader's business"
+            "a direct message should be stored only for its recipient"
         );
         assert_eq!(relevant_users(all, private), [author_key]);
         assert_eq!(relevant_users(&[ServerRole::Outbox], public), [author_key]);

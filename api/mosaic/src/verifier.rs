@@ -1,6 +1,8 @@
-//! Signatures are checked off the threads that serve others: one by one, and by one job as many as come meanwhile.
+//! Verifies record signatures on blocking threads, so that verification does not stall async tasks.
 //!
-//! What waits is bounded by streams: each brings a record at a time, with a dozen right behind it at most, whose bytes count as its own.
+//! Each signature is verified separately, and a worker keeps running until the queue is empty. The
+//! number of streams bounds the queue. Each stream submits one record at a time, plus about a dozen
+//! read-ahead records that count against its memory budget.
 
 use std::{
     collections::VecDeque,
@@ -13,7 +15,8 @@ use heliograph_mosaic_wire::{InvalidRecord, Record, VerifyingKeyCache};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Records that wait for each job before another one begins: a millisecond of work.
+/// Number of queued records per worker before another worker starts. Verifying this many takes
+/// about 1 ms.
 const BATCH_SIZE: usize = 16;
 
 type VerifyRequest = (Bytes, oneshot::Sender<Result<Record, InvalidRecord>>);
@@ -24,10 +27,11 @@ struct Queue {
     workers: usize,
 }
 
-/// See the module.
+/// A queue and worker pool for verifying record signatures.
 pub(crate) struct Verifier {
     queue: Arc<Mutex<Queue>>,
-    /// Half of the processors: whatever strangers send, the others carry messages.
+    /// Maximum number of workers: half of the CPUs, so that a flood of records cannot starve
+    /// message delivery.
     max_workers: usize,
 }
 
@@ -37,17 +41,17 @@ impl Verifier {
         Self { queue: Arc::default(), max_workers: cpus.div_ceil(2) }
     }
 
-    /// See [`Record::verify`].
+    /// Parses a record and verifies its signature with [`Record::verify`] on a blocking thread.
     pub(crate) async fn verify(&self, bytes: Bytes) -> Result<Record, InvalidRecord> {
         let (tx, rx) = oneshot::channel();
         if self.enqueue((bytes, tx)) {
             let queue = Arc::clone(&self.queue);
             tokio::task::spawn_blocking(move || run_worker(&queue));
         }
-        rx.await.expect("it reads bytes and nothing else")
+        rx.await.expect("signature verification only reads bytes and does not panic")
     }
 
-    /// Answers whether a job is to begin.
+    /// Queues a verification request. Returns `true` if the caller must start a new worker.
     fn enqueue(&self, request: VerifyRequest) -> bool {
         let mut queue = self.queue.lock();
         queue.pending.push_back(request);
@@ -70,14 +74,15 @@ fn run_worker(queue: &Mutex<Queue>) {
             }
             queue.pending.drain(..count).collect()
         };
-        // A defect is felt by who sent the record alone. All are told together, which wakes their thread once.
+        // A panic affects only the request that caused it. Results are sent together, so the
+        // receiving thread wakes only once.
         let verify = |(bytes, tx): VerifyRequest| {
             let verify = AssertUnwindSafe(|| Record::verify_cached(bytes, &mut last_signer));
             Some((catch_unwind(verify).ok()?, tx))
         };
         let live = batch.into_iter().filter(|(_, tx)| !tx.is_closed());
         for (result, tx) in live.filter_map(verify).collect::<Vec<_>>() {
-            // Whoever is gone needs no answer.
+            // Sending fails only if the caller has stopped waiting for the result.
             let _ = tx.send(result);
         }
     }
@@ -100,6 +105,6 @@ mod tests {
         assert!(
             receivers.into_iter().all(|mut rx| rx.try_recv() == Ok(Err(InvalidRecord::Length)))
         );
-        assert!(enqueue(0).0, "both have ended");
+        assert!(enqueue(0).0, "a new worker should start after both workers have exited");
     }
 }

@@ -1,4 +1,4 @@
-//! Looking into the DHT for clients that cannot.
+//! DHT lookups on behalf of clients that cannot reach the DHT themselves.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -9,21 +9,22 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{net::connection::Client, records::store::MosaicError, state::MosaicState};
 
-/// Looking for something costs its source as much as so many looks at the cluster: dozens of strangers are asked.
+/// The rate limit cost of one DHT lookup, in cluster reads. A lookup contacts dozens of remote
+/// nodes.
 const LOOKUP_COST: usize = 500;
-/// How long what was found is given out, …
+/// Time for which a successful DHT lookup is cached.
 const CACHE_TTL: Duration = Duration::from_secs(30 * 60);
-/// … and that there is nothing.
+/// Time for which a DHT lookup that found nothing is cached.
 const NEGATIVE_CACHE_TTL: Duration = Duration::from_secs(60);
-/// What is remembered.
+/// Maximum number of cached DHT lookups.
 const MAX_CACHE_ENTRIES: usize = 10_000;
-/// Lookups at a time.
+/// Maximum number of concurrent DHT lookups.
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
 
-/// What was found, and until when that counts.
+/// Cached DHT lookup results with their expiry times.
 type CacheEntries = HashMap<(BootstrapKind, PublicKey), (Instant, Option<Bytes>)>;
 
-/// What clients have looked for.
+/// The cache and concurrency limit for clients' DHT lookups.
 pub(super) struct LookupCache {
     entries: Mutex<CacheEntries>,
     permits: Semaphore,
@@ -36,7 +37,7 @@ impl Default for LookupCache {
 }
 
 impl LookupCache {
-    /// Remembers what was found.
+    /// Caches a lookup result, unless the cache is full.
     pub(super) fn insert(&self, about: BootstrapKind, key: PublicKey, value: Option<Bytes>) {
         let now = Instant::now();
         let expires_at = now + if value.is_some() { CACHE_TTL } else { NEGATIVE_CACHE_TTL };
@@ -57,7 +58,8 @@ impl LookupCache {
 }
 
 impl MosaicState {
-    /// Looks for somebody's text; answers why there is none, with no text.
+    /// Looks up a key's bootstrap text in the DHT. Returns the result code and the text, which is
+    /// empty on failure.
     pub(crate) async fn handle_dht_lookup(
         &self,
         client: &Client,
@@ -65,7 +67,7 @@ impl MosaicState {
         key: PublicKey,
     ) -> (ResultCode, Bytes) {
         let result = self.find_bootstrap(client, about, key).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "cannot look into the DHT");
+            tracing::debug!(%error, "DHT lookup failed");
             Err(ResultCode::TEMPORARY_ERROR)
         });
         match result {
@@ -90,7 +92,8 @@ impl MosaicState {
         {
             return Ok(Ok(Some(format_server_urls(&self.urls).into())));
         }
-        // Whoever asks for themselves is about to change it.
+        // Bypass the cache when a client looks up its own key, because the client is probably about
+        // to update that entry.
         if let Some(cached) = self.dht.lookups.get(about, key)
             && client.key.get() != Some(&key)
         {
@@ -101,7 +104,8 @@ impl MosaicState {
             return Ok(Err(ResultCode::TOO_FAST));
         }
         let remote = self.dht.get(about, &key).await?;
-        // What the cluster tells may be there no more, or not yet.
+        // An entry that this cluster publishes may have expired from the DHT, or may not have
+        // reached it yet.
         let local = self.load_publication(about, key).await?;
         let local = local.map(|local| (local.seq, Bytes::from(local.text)));
         let latest = remote.into_iter().chain(local).max_by_key(|(seq, _)| *seq);

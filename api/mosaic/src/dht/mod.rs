@@ -1,8 +1,9 @@
-//! Who somebody's servers are, and where a server is: the DHT of BitTorrent says so (BEP 44).
+//! Publishes and looks up users' server lists and servers' URLs in the BitTorrent DHT (BEP 44).
 //!
-//! - `tell`: the cluster tells its own place there, and for its users which servers they have, each hour by one node.
-//! - `rows`: what is told, and when next.
-//! - `look`: it looks there for clients that cannot.
+//! - `publish`: publishes the cluster's URLs and its users' server lists. One node republishes each
+//!   entry every hour.
+//! - `rows`: stores the published entries and their schedule.
+//! - `lookup`: queries the DHT for clients that cannot reach it themselves.
 
 mod lookup;
 mod publish;
@@ -23,27 +24,27 @@ use tokio::{sync::OnceCell, time::timeout};
 use self::lookup::LookupCache;
 pub(crate) use self::{publish::spawn_publisher, rows::DHT_PUBLICATIONS};
 
-/// How long telling or looking may take.
+/// Timeout for one DHT get or put.
 const DHT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often it tries to get in before somebody hears that it cannot.
+/// Maximum number of attempts to join the DHT before an error is returned.
 const MAX_BOOTSTRAP_ATTEMPTS: usize = 3;
 
-/// The node's way into the DHT.
+/// A node's client for the BitTorrent DHT.
 pub(crate) struct DhtClient {
-    /// Through whom it gets in; it stays out where there is nobody.
+    /// Bootstrap nodes of the BitTorrent DHT, as `host:port`. An empty list disables the DHT.
     bootstrap_nodes: Vec<String>,
     node: OnceCell<AsyncDht>,
     lookups: LookupCache,
-    /// What strangers have it tell.
+    /// Per-address rate limit on requests to publish in the DHT.
     publish_limiter: RateLimiter<ClientAddr>,
 }
 
-/// What became of a text.
+/// The outcome of a DHT put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PutResult {
     Done,
     Failed,
-    /// There is a newer one.
+    /// The DHT already has an entry with a higher sequence number.
     Superseded,
 }
 
@@ -57,7 +58,7 @@ impl DhtClient {
         }
     }
 
-    /// Whether it is to be used at all.
+    /// Returns `true` if any DHT bootstrap nodes are configured.
     fn is_enabled(&self) -> bool {
         !self.bootstrap_nodes.is_empty()
     }
@@ -71,11 +72,12 @@ impl DhtClient {
                     let settings = ServerSettings { filter, ..Default::default() };
                     Node::builder().bootstrap(&bootstrap_nodes).server_settings(settings).build()
                 };
-                // It looks for addresses, and waits for them.
+                // Building the DHT node blocks on DNS resolution.
                 let node =
                     tokio::task::spawn_blocking(connect).await.map_err(io::Error::other)??;
                 let node = node.as_async();
-                // Whoever knew nobody at first never will: the next one looks for the addresses again.
+                // A DHT node that failed to bootstrap never recovers. The next attempt builds a new
+                // node, which resolves the addresses again.
                 if node.bootstrapped().await {
                     return Ok(node);
                 }
@@ -85,7 +87,8 @@ impl DhtClient {
         self.node.get_or_try_init(connect).await
     }
 
-    /// The latest text, with its number; an error where nobody can be asked.
+    /// Returns the sequence number and text of the latest DHT entry for a key. Fails if the DHT is
+    /// unreachable.
     async fn get(&self, about: BootstrapKind, key: &PublicKey) -> io::Result<Option<(i64, Bytes)>> {
         let get = async {
             let salt = Some(about.salt().as_bytes());
@@ -116,7 +119,8 @@ impl DhtClient {
     }
 }
 
-/// Answers nobody: the relay is no place for what others keep in the DHT.
+/// A filter that rejects all incoming DHT requests, so that the relay stores no data for other DHT
+/// nodes.
 #[derive(Clone, Debug)]
 struct DenyAllRequests;
 

@@ -1,4 +1,4 @@
-//! Telling the DHT where the cluster is, and which servers its users have.
+//! Publishes the cluster's URLs and its users' server lists in the DHT.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,21 +16,23 @@ use super::{
 };
 use crate::{net::connection::Client, records::store::MosaicError, state::MosaicState};
 
-/// How often a node looks whether something is to be told, …
+/// Interval between checks for due DHT publications while there is no work.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// … and how long it waits where there is more.
+/// Delay between batches of DHT publications while more may be due.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// What is told at once.
+/// Maximum number of DHT entries published concurrently.
 const PUBLISH_BATCH_SIZE: usize = 8;
-/// What one source may have a node tell. Each user is told each hour for a month, so there are two new ones, and then one in
-/// half an hour, …
+/// Per-address rate limit on DHT publication: a burst of 2 new users, then one every 30 minutes.
+///
+/// The limit is low because each user's entry is republished every hour for a month.
 const PUBLISH_RATE: Rate = Rate { per_second: 1, burst: 2 * NEW_USER_COST };
 const NEW_USER_COST: u32 = 30 * 60;
-/// … while those who are told may change their minds.
+/// The rate limit cost of updating an existing DHT entry, which is much lower than the cost of a
+/// new entry.
 const UPDATE_COST: u32 = 60;
 
 impl MosaicState {
-    /// Has the DHT know which servers a user has, as they have signed it.
+    /// Publishes a user's signed server list in the DHT and schedules it for republication.
     pub(crate) async fn publish_user_servers(
         &self,
         client: &Client,
@@ -78,7 +80,8 @@ impl MosaicState {
             ScheduleResult::Superseded => return Ok(ResultCode::DUPLICATE),
             ScheduleResult::Full => return Ok(ResultCode::TEMPORARY_ERROR),
         }
-        // Another server that is asked next is to know it. If this fails it is told later.
+        // Publish immediately, so that a lookup through another server finds the entry. If the put
+        // fails, the publisher task retries later.
         if self.dht.put(bootstrap).await == PutResult::Superseded {
             self.remove_publication(BootstrapKind::User, user, Some(bootstrap.seq)).await?;
             return Ok(ResultCode::DUPLICATE);
@@ -87,7 +90,7 @@ impl MosaicState {
         Ok(ResultCode::ACCEPTED)
     }
 
-    /// Nothing is told of a user any more; answers whether something was.
+    /// Stops publishing a user's server list. Returns `true` if the list was being published.
     pub(crate) async fn unpublish_user_servers(
         &self,
         user: PublicKey,
@@ -99,7 +102,7 @@ impl MosaicState {
         Ok(was_published)
     }
 
-    /// The text of somebody that the cluster tells.
+    /// Returns the DHT entry that the cluster publishes for a key, if any.
     pub(super) async fn load_publication(
         &self,
         about: BootstrapKind,
@@ -127,14 +130,15 @@ impl MosaicState {
             .await?)
     }
 
-    /// Has the DHT know where the cluster is.
+    /// Schedules the cluster's URLs for publication in the DHT, if they have changed.
     async fn publish_server_urls(&self) -> Result<(), MosaicError> {
         let (key, text) = (self.server_key().await?, format_server_urls(&self.urls));
         let existing = self.load_publication(BootstrapKind::Server, key).await?;
         if existing.as_ref().is_some_and(|existing| existing.text == text) {
             return Ok(());
         }
-        // Also after a backup from long ago was restored the number rises.
+        // The sequence number is based on the clock, so it still increases after an old backup is
+        // restored.
         let now = i64::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
         let seq = existing.map_or(now, |existing| now.max(existing.seq + 1));
         let Some(bootstrap) = self.identity.sign_bootstrap(seq, text) else { return Ok(()) };
@@ -150,7 +154,7 @@ impl MosaicState {
         Ok(())
     }
 
-    /// Tells what is due; answers whether there was something.
+    /// Publishes one batch of due DHT entries. Returns `true` if any entry was due.
     async fn publish_due(&self) -> Result<bool, MosaicError> {
         if !self.entities.read(&publications_entity(), self.deadline(), rows::is_due).await? {
             return Ok(false);
@@ -167,14 +171,14 @@ impl MosaicState {
             .await?;
         let publish = async |(about, key)| {
             if let Err(error) = self.republish(about, PublicKey(key)).await {
-                tracing::debug!(%error, "a bootstrap is not told");
+                tracing::debug!(%error, "failed to republish DHT entry");
             }
         };
         stream::iter(due).for_each_concurrent(PUBLISH_BATCH_SIZE, publish).await;
         Ok(true)
     }
 
-    /// Tells what is known of somebody, if it is still to be told.
+    /// Republishes a key's DHT entry, or removes the entry if it should no longer be published.
     async fn republish(&self, about: BootstrapKind, key: PublicKey) -> Result<(), MosaicError> {
         let Some(bootstrap) = self.load_publication(about, key).await? else { return Ok(()) };
         let is_served = about == BootstrapKind::Server || self.serves_any(&[key]).await?;
@@ -199,7 +203,8 @@ impl MosaicState {
                     )
                     .await?;
             }
-            // The cluster tells its own place anew, with a higher number.
+            // If this is the cluster's own entry, the publisher task recreates it with a higher
+            // sequence number.
             PutResult::Superseded => {
                 self.remove_publication(about, key, Some(bootstrap.seq)).await?
             }
@@ -208,7 +213,7 @@ impl MosaicState {
     }
 }
 
-/// Tells what is to be told, until the server stops.
+/// Spawns the task that publishes due DHT entries until the server stops.
 pub(crate) fn spawn_publisher(context: &FrontendContext, state: &Arc<MosaicState>) {
     if !state.dht.is_enabled() {
         return;
@@ -223,7 +228,7 @@ pub(crate) fn spawn_publisher(context: &FrontendContext, state: &Arc<MosaicState
                 state.publish_due().await
             };
             let had_work = tick.await.unwrap_or_else(|error| {
-                tracing::debug!(%error, "cannot tell what the DHT is to know");
+                tracing::debug!(%error, "failed to read or update DHT publication schedule");
                 false
             });
             sleep(if had_work { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL }).await;

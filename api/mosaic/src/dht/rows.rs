@@ -1,9 +1,9 @@
-//! What is told in the DHT, and when next.
+//! Stored DHT publications and their republication schedule.
 //!
 //! ```text
-//! (nothing)                        how many there are: Count
-//! b  about (1)  key (32)           a text: Told
-//! d  about (1)  time (8)  key (32) it is due then: Due
+//! (empty key)                        CountRow: the number of publications
+//! b  subject (1)  key (32)           PublicationRow: a signed text
+//! d  subject (1)  time (8)  key (32) DueRow: the publication is due at that time
 //! ```
 
 use std::time::Duration;
@@ -12,23 +12,23 @@ use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, T
 use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey};
 use serde::{Deserialize, Serialize};
 
-/// All of it.
+/// The entity kind that stores all DHT publications.
 pub(crate) const DHT_PUBLICATIONS: EntityKind = EntityKind(37);
-/// What stands in the DHT is forgotten after two hours.
+/// Interval between publications of an entry. The DHT drops entries after 2 hours.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// After which it is told again where that failed.
+/// Delay before a failed DHT publication is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5 * 60);
-/// How long a user's is told after they asked for it.
+/// Time for which a user's entry is republished after the user's last request.
 const USER_PUBLICATION_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// What there is room for: no more than one node tells in an hour.
+/// Maximum number of stored publications. One node can republish this many within an hour.
 const MAX_PUBLICATIONS: u64 = 10_000;
 
-/// What texts are about, in the order in which they are told.
+/// The kinds of DHT entries, in the order in which they are published.
 const PUBLISH_ORDER: [BootstrapKind; 2] = [BootstrapKind::Server, BootstrapKind::User];
 
-/// Where it is.
+/// Returns the id of the single entity that stores DHT publications.
 pub(crate) fn publications_entity() -> EntityId {
-    EntityId::new(DHT_PUBLICATIONS, "all").expect("a word is a key")
+    EntityId::new(DHT_PUBLICATIONS, "all").expect("a constant ASCII word is a valid entity key")
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -45,14 +45,15 @@ struct PublicationRow {
     text: String,
     #[serde(with = "serde_bytes")]
     signature: [u8; 64],
-    /// When it is due, …
+    /// The time of the next publication, in milliseconds since the Unix epoch.
     due_ms: u64,
-    /// … and when its owner asked for it last: milliseconds since the Unix epoch.
+    /// The time of the owner's last request to publish, in milliseconds since the Unix epoch.
     requested_ms: u64,
 }
 impl Row for PublicationRow {}
 
-/// The cluster's own comes before those of users.
+/// Returns the key byte for an entry kind. The cluster's own entry sorts before the entries of
+/// users.
 fn subject_tag(about: BootstrapKind) -> u8 {
     u8::from(about == BootstrapKind::User)
 }
@@ -73,7 +74,7 @@ fn add_duration(now_ms: u64, duration: Duration) -> u64 {
     now_ms.saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// What is told of somebody.
+/// Returns the DHT entry that the cluster publishes for a key, if any.
 pub(super) fn load(
     txn: &mut Transaction<'_>,
     kind: BootstrapKind,
@@ -85,20 +86,20 @@ pub(super) fn load(
     Ok(publication.map(bootstrap))
 }
 
-/// What becomes of a text.
+/// The outcome of scheduling a DHT publication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ScheduleResult {
-    /// It is told from now on.
+    /// The entry will be published.
     #[serde(rename = "Told")]
     Scheduled,
-    /// A newer one is.
+    /// An entry with a higher sequence number is already scheduled.
     #[serde(rename = "Older")]
     Superseded,
-    /// There is no room.
+    /// The limit of `MAX_PUBLICATIONS` entries has been reached.
     Full,
 }
 
-/// Has something be told from now on.
+/// Stores a DHT entry and schedules it for periodic publication.
 pub(super) fn schedule(
     txn: &mut Transaction<'_>,
     bootstrap: &Bootstrap,
@@ -119,7 +120,7 @@ pub(super) fn schedule(
             txn.put("", &CountRow(count + 1));
         }
     }
-    // Whoever asks again and again for the same is not told more often.
+    // Repeating a request with the same sequence number does not cause extra publications.
     let is_same = existing.as_ref().is_some_and(|existing| existing.seq == *seq);
     let due_ms = existing.filter(|_| is_same).map_or(now, |existing| existing.due_ms);
     let (text, signature) = (text.clone(), *signature);
@@ -131,7 +132,8 @@ pub(super) fn schedule(
     Ok(ScheduleResult::Scheduled)
 }
 
-/// Returns the index entries that are due, including those from before the date was reset.
+/// Returns the schedule rows that are due. Rows dated implausibly far ahead count as due, because
+/// the clock has been set back.
 fn find_due(
     txn: &mut Transaction<'_>,
     about: BootstrapKind,
@@ -144,7 +146,7 @@ fn find_due(
     Ok(entries)
 }
 
-/// Whether something is to be told now.
+/// Returns `true` if any DHT publication is due.
 pub(super) fn is_due(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     let now = txn.now()?;
     for about in PUBLISH_ORDER {
@@ -155,7 +157,8 @@ pub(super) fn is_due(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     Ok(false)
 }
 
-/// Whose text is to be told now, at most so many: whoever takes them tells them, and nobody else for an hour.
+/// Claims up to `limit` due entries for the caller to publish. The entries are not due again for an
+/// hour, so other nodes skip them.
 pub(super) fn claim_due(
     txn: &mut Transaction<'_>,
     limit: usize,
@@ -199,7 +202,7 @@ fn reschedule(
     );
 }
 
-/// It could not be told: somebody tries again soon.
+/// Reschedules a failed publication to be retried after `RETRY_BACKOFF`.
 pub(super) fn schedule_retry(
     txn: &mut Transaction<'_>,
     about: BootstrapKind,
@@ -215,7 +218,8 @@ pub(super) fn schedule_retry(
     Ok(())
 }
 
-/// Nothing is told of somebody any more; where a number is given, not that text.
+/// Removes a key's publication. If `seq` is given, the publication is removed only if it has that
+/// sequence number.
 pub(super) fn remove(
     txn: &mut Transaction<'_>,
     about: BootstrapKind,
@@ -267,10 +271,14 @@ mod tests {
             due.into_iter().filter_map(load).collect()
         };
         assert_eq!(due(&mut entity), [server.clone(), user.clone()]);
-        assert_eq!(due(&mut entity), [], "one node tells it");
+        assert_eq!(due(&mut entity), [], "claimed entries should not be due again");
         entity.transact(|txn| schedule_retry(txn, user.kind, &user.key)).unwrap();
         entity.now_ms += HOUR / 2;
-        assert_eq!(due(&mut entity), slice::from_ref(&user), "that had failed");
+        assert_eq!(
+            due(&mut entity),
+            slice::from_ref(&user),
+            "the failed publication should be retried"
+        );
         entity.now_ms += HOUR;
         assert_eq!(due(&mut entity), [server.clone(), user]);
         entity.now_ms += 100 * 24 * HOUR;
@@ -281,7 +289,10 @@ mod tests {
             entity.transact(|txn| remove(txn, server.kind, &server.key, seq)).unwrap();
             entity.transact(is_due).unwrap().0
         };
-        assert!(remove(Some(server.seq - 1)), "a newer one is told");
+        assert!(
+            remove(Some(server.seq - 1)),
+            "removing an older sequence number should keep the entry"
+        );
         assert!(!remove(Some(server.seq)));
     }
 

@@ -1,4 +1,5 @@
-//! Answers of strangers that wait for a moderator ([`Inbox::Moderated`](crate::Inbox::Moderated)).
+//! The approval queue for outside replies under
+//! [`InboxPolicy::Moderated`](crate::InboxPolicy::Moderated).
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,17 +19,18 @@ use crate::{
     state::MosaicState,
 };
 
-/// Records that are shown at once, and counted.
+/// Maximum number of unapproved records that are listed or counted.
 const PAGE_SIZE: usize = 100;
-/// Pages that are looked through for them: seconds. Of more that is hidden some has to be removed.
+/// Maximum number of index pages scanned for unapproved records, which takes a few seconds. If
+/// hidden records fill more pages, the operator must remove some.
 const MAX_SCANNED_PAGES: usize = 1000;
-/// What is shown of each: as much as the page would.
+/// Maximum number of characters shown per record, the same as on the HTML pages.
 const MAX_PREVIEW_CHARS: usize = 2000;
-/// Between two counts.
+/// Interval between updates of the unapproved records gauge.
 const METRICS_INTERVAL: Duration = Duration::from_secs(60);
 
 impl MosaicState {
-    /// `GET unapproved`: the newest of those that wait.
+    /// Handles `GET unapproved`, which lists the newest records awaiting approval.
     pub(crate) async fn list_unapproved(
         &self,
         _: &mut RequestContext,
@@ -55,7 +57,7 @@ impl MosaicState {
         Ok(json_response(StatusCode::OK, &json!({ "records": records })))
     }
 
-    /// `POST unapproved/{key}/approve`: everybody gets it.
+    /// Handles `POST unapproved/{key}/approve`, which makes a record public.
     pub(crate) async fn approve(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         self.moderate(
             ModerationTarget::from_request(ctx)?,
@@ -65,7 +67,8 @@ impl MosaicState {
         .await
     }
 
-    /// `POST unapproved/{key}/decline`: it stays with those whom it concerns.
+    /// Handles `POST unapproved/{key}/decline`, which leaves a record visible only to its author
+    /// and the notified users.
     pub(crate) async fn decline(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         self.moderate(
             ModerationTarget::from_request(ctx)?,
@@ -75,7 +78,7 @@ impl MosaicState {
         .await
     }
 
-    /// Keeps the gauge of those that wait.
+    /// Periodically updates the gauge of records awaiting approval.
     pub(crate) async fn run_unapproved_gauge(self: Arc<Self>) {
         loop {
             if let Ok(pending) = self.scan_unapproved().await {
@@ -85,7 +88,8 @@ impl MosaicState {
         }
     }
 
-    /// Without what is hidden: that is how a moderator gets rid of a spammer's.
+    /// Returns the newest records awaiting approval. Hidden records are skipped, so hiding a
+    /// spammer clears the spam from the queue.
     async fn scan_unapproved(&self) -> Result<Vec<(EntityId, RecordPosition)>, MosaicError> {
         let (mut pending, mut range) =
             (Vec::new(), [RowRange::with_prefix(UNAPPROVED_PREFIX, PAGE_SIZE)]);
@@ -114,8 +118,9 @@ impl MosaicState {
         action: ModerationAction,
         audience: Audience,
     ) -> Result<HttpResponse, Problem> {
-        let not_found =
-            || Problem::from(codes::NOT_FOUND).detail("No such record waits for approval.");
+        let not_found = || {
+            Problem::from(codes::NOT_FOUND).detail("No record with this id is awaiting approval.")
+        };
         let ModerationTarget::Record(id) = target else { return Err(not_found()) };
         let (entity, position) = self.resolve_reference(&id).await?.pop().ok_or_else(not_found)?;
         let stored = self.load_record(&entity, &position).await?.ok_or_else(not_found)?;
@@ -123,7 +128,7 @@ impl MosaicState {
             if stored.audience == Audience::ByKind {
                 return Err(not_found());
             }
-            // First, so that nothing is done that the log does not say.
+            // Write the moderation log first, so that no action takes effect without a log entry.
             self.record_moderation(action, &target, "").await?;
             self.set_audience(&stored.record, audience).await?;
         }

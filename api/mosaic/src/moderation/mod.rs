@@ -1,7 +1,7 @@
-//! What operators hide from everybody: users, records and blobs, by law or by rules of the house.
+//! Moderation: operators hide users, records and blobs for legal or policy reasons.
 //!
-//! All of it is one list, which each node follows: a second after it was said nobody gets any of that any more. A node that
-//! has not read it yet gives out nothing.
+//! The cluster has one blocklist, which every node watches. A change takes effect within about a
+//! second. A node serves no content until it has loaded the blocklist.
 
 mod approval;
 mod routes;
@@ -22,12 +22,12 @@ pub(crate) use self::{
 };
 use crate::state::MosaicState;
 
-/// Between two tries to read it.
+/// Delay between attempts to load the blocklist.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
-/// How long a client waits for a node that begins.
+/// Maximum time that a request waits for a starting node to load the blocklist.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What this node knows of the list: nothing at first.
+/// This node's copy of the blocklist. All content counts as blocked until the first load.
 pub(crate) struct Blocklist(watch::Sender<Option<BTreeSet<ModerationTarget>>>);
 
 impl Default for Blocklist {
@@ -37,7 +37,7 @@ impl Default for Blocklist {
 }
 
 impl Blocklist {
-    /// Waits until the list was read; answers whether it was in time.
+    /// Waits until the blocklist is loaded. Returns `false` on timeout.
     pub(crate) async fn wait_until_loaded(&self) -> bool {
         let mut receiver = self.0.subscribe();
         timeout(LOAD_TIMEOUT, receiver.wait_for(Option::is_some))
@@ -45,22 +45,22 @@ impl Blocklist {
             .is_ok_and(|result| result.is_ok())
     }
 
-    /// Whether nobody may have this record.
+    /// Returns `true` if the record or its author is hidden.
     pub(crate) fn blocks_record(&self, record: &Record) -> bool {
         self.blocks_record_id(&record.author(), record.id())
     }
 
-    /// The same by its author and its id.
+    /// Returns `true` if the record with this id, or its author, is hidden.
     pub(crate) fn blocks_record_id(&self, author: &PublicKey, id: Reference) -> bool {
         self.blocks_user(author) || self.contains(&ModerationTarget::Record(id))
     }
 
-    /// Whether nothing is taken of this user.
+    /// Returns `true` if the user is hidden, which also blocks the user's submissions.
     pub(crate) fn blocks_user(&self, user: &PublicKey) -> bool {
         self.contains(&ModerationTarget::User(*user))
     }
 
-    /// Whether nobody may have this blob, or bring it.
+    /// Returns `true` if the blob is hidden, which blocks both downloads and uploads.
     pub(crate) fn blocks_blob(&self, hash: &[u8; 32]) -> bool {
         self.contains(&ModerationTarget::Blob(*hash))
     }
@@ -71,7 +71,7 @@ impl Blocklist {
 }
 
 impl MosaicState {
-    /// Looks what is on the list now.
+    /// Reloads the blocklist from the cluster, retrying until the read succeeds.
     pub(crate) async fn reload_blocklist(&self) {
         loop {
             match self
@@ -87,7 +87,7 @@ impl MosaicState {
                     self.blocklist.0.send_replace(Some(targets));
                     return;
                 }
-                Err(error) => tracing::debug!(%error, "cannot tell which records are hidden"),
+                Err(error) => tracing::debug!(%error, "failed to load Mosaic blocklist"),
             }
             sleep(RETRY_BACKOFF).await;
         }

@@ -1,4 +1,4 @@
-//! What operators ask for on the admin port.
+//! Admin API handlers for the blocklist and the moderation log.
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ use crate::{
     state::MosaicState,
 };
 
-/// After which all nodes have heard what is hidden, and are done with what they were taking.
+/// Time for all nodes to load a blocklist change and finish the submissions already in progress.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
-/// The longest reason.
+/// Maximum length of a moderation reason, in characters.
 const MAX_REASON_CHARS: usize = 200;
-/// Entries of the log in one answer.
+/// Maximum number of moderation log entries in one response.
 const PAGE_SIZE: usize = 200;
 
 #[derive(Deserialize)]
@@ -34,7 +34,8 @@ struct HideRequest {
 }
 
 impl MosaicState {
-    /// `PUT hidden/{key}`: nobody gets it any more; with `remove` it is gone for good.
+    /// Handles `PUT hidden/{key}`, which hides a user, record or blob. With `remove`, the data is
+    /// also deleted permanently.
     pub(crate) async fn hide(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let target = ModerationTarget::from_request(ctx)?;
         let HideRequest { reason, remove } = ctx.json("Send {\"reason\": \"spam\"}.").await?;
@@ -44,16 +45,16 @@ impl MosaicState {
         }
         self.record_moderation(ModerationAction::Hidden, &target, &reason).await?;
         if remove {
-            // Until all nodes know it some still take what comes.
+            // Nodes keep accepting the hidden content until they have loaded the new blocklist.
             sleep(PROPAGATION_DELAY).await;
             self.remove_target(&target).await?;
             self.record_moderation(ModerationAction::Removed, &target, &reason).await?;
         }
-        tracing::info!(is_removed = remove, "an operator has hidden something of Mosaic");
+        tracing::info!(is_removed = remove, "operator hid Mosaic content");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 
-    /// Has the list and the log say what a moderator does.
+    /// Applies a moderation action to the blocklist and appends it to the moderation log.
     pub(crate) async fn record_moderation(
         &self,
         action: ModerationAction,
@@ -78,15 +79,16 @@ impl MosaicState {
         }
     }
 
-    /// `DELETE hidden/{key}`: what is still there can be had again.
+    /// Handles `DELETE hidden/{key}`, which makes hidden content available again unless it was
+    /// deleted.
     pub(crate) async fn unhide(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let target = ModerationTarget::from_request(ctx)?;
         self.record_moderation(ModerationAction::Shown, &target, "").await?;
-        tracing::info!("an operator shows something of Mosaic again");
+        tracing::info!("operator unhid Mosaic content");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 
-    /// `GET hidden`: what is hidden, since when and why.
+    /// Handles `GET hidden`, which lists the blocklist entries with their times and reasons.
     pub(crate) async fn list_hidden(
         &self,
         _: &mut RequestContext,
@@ -105,14 +107,14 @@ impl MosaicState {
         Ok(json_response(StatusCode::OK, &json!({ "hidden": hidden })))
     }
 
-    /// `GET log?before=NUMBER`: what moderators did, the last first.
+    /// Handles `GET log?before=NUMBER`, which lists moderation actions, newest first.
     pub(crate) async fn list_moderation_log(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let before = ctx.query_param("before").map_or(Ok(u64::MAX), |before| before.parse());
         let before = before.map_err(|_| {
-            let detail = "must be the number of an entry".into();
+            let detail = "must be the number of a moderation log entry".into();
             vec![FieldError { field: "before", code: "invalid", detail }]
         })?;
         let page = |txn: &mut Transaction<'_>| rows::load_log(txn, before, PAGE_SIZE);

@@ -1,37 +1,38 @@
-//! The list of what is hidden, with the reason, and the log of what moderators did. Both change together.
+//! Storage for the blocklist and the moderation log, which are updated in one transaction.
 //!
 //! ```text
-//! h  name, as it is printed        Why
-//! l  number (8), turned over       Logged: the last one first
+//! h  target, as text               BlocklistRow
+//! l  number (8), bits inverted     LogEntryRow, newest first
 //! ```
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-/// The list.
+/// The entity kind that stores the blocklist and the moderation log.
 pub(crate) const MODERATION: EntityKind = EntityKind(34);
-/// What it has room for; all of it is read at once.
+/// Maximum number of blocklist entries. Nodes load the whole list in one read.
 const MAX_BLOCKLIST_ENTRIES: usize = 5_000;
-/// Entries of the log; the oldest go. Years of a busy moderator.
+/// Maximum number of moderation log entries, enough for years of busy moderation. The oldest
+/// entries are deleted first.
 const MAX_LOG_ENTRIES: u64 = 1_000_000;
 
-/// Where it is.
+/// Returns the id of the single moderation entity.
 pub(crate) fn moderation_entity() -> EntityId {
-    EntityId::new(MODERATION, "all").expect("a word is a key")
+    EntityId::new(MODERATION, "all").expect("a constant ASCII word is a valid entity key")
 }
 
-/// Why something is hidden.
+/// A blocklist entry, which records why and when its target was hidden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BlocklistRow {
     pub(super) reason: String,
-    /// Since when, in milliseconds since the Unix epoch.
+    /// The time at which the target was hidden, in milliseconds since the Unix epoch.
     pub(super) since_ms: u64,
-    /// Whether it was removed as well.
+    /// Whether the target's data was also deleted.
     pub(super) is_removed: bool,
 }
 impl Row for BlocklistRow {}
 
-/// What a moderator does.
+/// An action taken by a moderator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ModerationAction {
@@ -42,12 +43,12 @@ pub(crate) enum ModerationAction {
     Declined,
 }
 
-/// An entry of the log.
+/// An entry of the moderation log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LogEntryRow {
-    /// Counts them, from 1.
+    /// The sequence number of the log entry, starting at 1.
     pub(super) number: u64,
-    /// In seconds since the Unix epoch.
+    /// The time of the action, in seconds since the Unix epoch.
     pub(super) time: u64,
     pub(super) action: ModerationAction,
     pub(super) key: String,
@@ -55,7 +56,7 @@ pub(super) struct LogEntryRow {
 }
 impl Row for LogEntryRow {}
 
-/// Notes what a moderator does; answers whether there was room.
+/// Updates the blocklist and logs the moderation action. Returns `false` if the blocklist is full.
 pub(super) fn apply_action(
     txn: &mut Transaction<'_>,
     action: ModerationAction,
@@ -70,7 +71,7 @@ pub(super) fn apply_action(
                 return Ok(false);
             }
             let since_ms = existing.as_ref().map_or(now, |existing| existing.since_ms);
-            // What is gone is not there again.
+            // Deletion is permanent, so hiding the target again must not clear the flag.
             let is_removed = action == ModerationAction::Removed
                 || existing.is_some_and(|existing| existing.is_removed);
             txn.put(key, &BlocklistRow { reason: reason.to_owned(), since_ms, is_removed });
@@ -87,7 +88,7 @@ pub(super) fn apply_action(
     Ok(true)
 }
 
-/// All that is hidden.
+/// Returns all blocklist entries.
 pub(super) fn load_blocklist(
     txn: &mut Transaction<'_>,
 ) -> Result<Vec<(String, BlocklistRow)>, TxnError> {
@@ -95,7 +96,7 @@ pub(super) fn load_blocklist(
     Ok(entries.map(|(key, row)| (String::from_utf8_lossy(&key[1..]).into_owned(), row)).collect())
 }
 
-/// The last so many entries before the one of this number, the last first.
+/// Returns up to `limit` moderation log entries numbered below `before`, newest first.
 pub(super) fn load_log(
     txn: &mut Transaction<'_>,
     before: u64,
@@ -134,7 +135,11 @@ mod tests {
             let (entries, _) = entity.transact(|txn| load_log(txn, before, 2)).unwrap();
             entries.into_iter().map(|entry| entry.reason).collect()
         };
-        assert_eq!(reasons(u64::MAX), ["", "a court's order"], "the log forgets nothing");
+        assert_eq!(
+            reasons(u64::MAX),
+            ["", "a court's order"],
+            "the log should keep entries after the target is unhidden"
+        );
         assert_eq!(reasons(2), ["spam"]);
     }
 }

@@ -1,11 +1,11 @@
-//! What can be hidden.
+//! The targets of moderation actions: users, records and blobs.
 
 use std::fmt;
 
 use heliograph_mosaic_wire::{PublicKey, Reference};
 use heliograph_server::{FieldError, Problem, RequestContext};
 
-/// A user, a record by its id, or a blob by its hash.
+/// The target of a moderation action: a user, a record id or a blob hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ModerationTarget {
     User(PublicKey),
@@ -14,10 +14,11 @@ pub(crate) enum ModerationTarget {
 }
 
 impl ModerationTarget {
-    /// What the path of a request names.
+    /// Parses the moderation target from the `key` parameter of the request path.
     pub(crate) fn from_request(ctx: &RequestContext) -> Result<Self, Problem> {
         let invalid = || {
-            let detail = "must be a user (mopub0…), a record's id (moref0…) or a blob's hash";
+            let detail =
+                "must be a user's public key (mopub0…), a record id (moref0…) or a blob hash";
             vec![FieldError { field: "key", code: "invalid", detail: detail.into() }]
         };
         Ok(ctx.path_param("key").and_then(Self::parse).ok_or_else(invalid)?)

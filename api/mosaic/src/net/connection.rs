@@ -1,4 +1,6 @@
-//! A client over QUIC, where it opens streams and each is answered for itself, or over TCP, where it has one.
+//! Client connections over QUIC and TCP.
+//!
+//! A QUIC client opens any number of independent streams. A TCP client has a single stream.
 
 use std::{
     pin::pin,
@@ -21,33 +23,34 @@ use crate::{
     state::MosaicState,
 };
 
-/// Subscriptions of one connection.
+/// Maximum number of subscriptions per connection.
 const MAX_SUBSCRIPTIONS: usize = 64;
-/// After which a connection without a stream ends.
+/// Time after which a QUIC connection without open streams is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a piece of a message may take: a line of 12 kbit/s needs 11 s.
+/// Timeout for reading or writing one 16 KiB chunk of a message. A 12 kbit/s link needs 11 s.
 pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long its streams have for their last words, and those to arrive.
+/// Time allowed for a closing connection to deliver its final messages.
 const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// Who is connected.
+/// The state of one connected client.
 pub(crate) struct Client {
-    /// The key that it has shown to have, if it has shown one.
+    /// The public key that the client has authenticated with, if any.
     pub(crate) key: OnceLock<PublicKey>,
-    /// How it may still show one.
+    /// The challenge that a WebSocket client can sign to authenticate.
     pub(crate) challenge: Option<AuthChallenge>,
     pub(crate) addr: ClientAddr,
     pub(crate) budget: MemoryBudget,
-    /// Places for subscriptions.
+    /// Permits that limit the connection to `MAX_SUBSCRIPTIONS` subscriptions.
     pub(crate) subscription_permits: Arc<Semaphore>,
-    /// Falls when it has to go to another node.
+    /// A token that is cancelled when the connection is closing and the client must reconnect.
     pub(crate) draining: CancellationToken,
-    /// Whether it is gone once it says nothing more: a stream of QUIC can still be listened to.
+    /// Whether end of input means that the client has disconnected. A QUIC client can keep reading
+    /// a half-closed stream.
     pub(crate) is_single_stream: bool,
 }
 
 impl Client {
-    /// One that has shown no key, and has one stream.
+    /// Creates an unauthenticated client with a single stream.
     pub(crate) fn new(addr: ClientAddr, budget: MemoryBudget) -> Self {
         Self {
             key: OnceLock::new(),
@@ -60,19 +63,20 @@ impl Client {
         }
     }
 
-    /// Who comes with a certificate, or without one.
+    /// Creates a client that is authenticated by the connection's TLS certificate, if there is one.
     fn from_connection(conn: &ConnectionContext, is_single_stream: bool) -> Self {
         let key =
             conn.certificate().and_then(cert_public_key).map(OnceLock::from).unwrap_or_default();
         Self { key, is_single_stream, ..Self::new(conn.client_addr(), conn.budget().clone()) }
     }
 
-    /// As who it asks.
+    /// Returns the access control context for one read request by this client.
     pub(crate) fn reader(&self) -> ReaderContext<'_> {
         ReaderContext::new(self.key.get(), &self.addr)
     }
 
-    /// Takes a signature of what it was to sign. Answers whether it is right.
+    /// Verifies the client's signature of the challenge. Returns `true` if the signature
+    /// authenticates the client.
     pub(crate) fn authenticate(&self, signature: &[u8; 64]) -> bool {
         let verified = self
             .challenge
@@ -82,7 +86,7 @@ impl Client {
     }
 }
 
-/// Serves a client over TCP to its end.
+/// Serves a TCP connection until it closes.
 pub(crate) async fn serve_tcp(
     stream: Box<dyn Io>,
     conn: ConnectionContext,
@@ -92,14 +96,14 @@ pub(crate) async fn serve_tcp(
     let draining = client.draining.clone();
     let mut task = pin!(stream::serve(stream, client, state, IO_TIMEOUT));
     tokio::select! {
-        biased; // who is done needs no farewell
+        biased; // A finished stream needs no shutdown notice.
         () = &mut task => return,
         () = conn.drain_requested() => draining.cancel(),
     }
     let _ = timeout(CLOSE_GRACE_PERIOD, task).await;
 }
 
-/// Serves a connection to its end.
+/// Serves a QUIC connection until it closes.
 pub(crate) async fn serve_quic(
     quic: QuicConnection,
     conn: ConnectionContext,
@@ -110,7 +114,7 @@ pub(crate) async fn serve_quic(
     let mut drain_requested = pin!(conn.drain_requested());
     loop {
         tokio::select! {
-            biased; // whoever has to go begins nothing new
+            biased; // Do not accept new streams while draining.
             () = &mut drain_requested => break,
             Some(_) = streams.join_next() => {}
             stream = quic.accept_bi() => {
@@ -124,7 +128,7 @@ pub(crate) async fn serve_quic(
     client.draining.cancel();
     let graceful_close = async {
         while streams.join_next().await.is_some() {}
-        // It closes the connection once it has read them.
+        // The client closes the connection after it has read the final messages.
         while quic.accept_bi().await.is_some() {}
     };
     let _ = timeout(CLOSE_GRACE_PERIOD, graceful_close).await;

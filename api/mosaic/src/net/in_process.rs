@@ -1,4 +1,4 @@
-//! The server without ports, for simulations: they have no sockets.
+//! An in-process Mosaic server for simulations, which have no sockets.
 
 use std::{fmt, net::IpAddr, sync::Arc};
 
@@ -14,21 +14,22 @@ use crate::{
     state::MosaicState,
 };
 
-/// What a client may hold: some of the largest records.
+/// Memory budget per client, in bytes. The budget holds several records of the maximum size.
 const CLIENT_MEMORY_BYTES: usize = 16 << 20;
 
-/// The Mosaic server of one node, which its clients reach by pipes.
+/// A Mosaic server that clients reach through in-memory pipes.
 pub struct InProcessServer(Arc<MosaicState>);
 
 impl InProcessServer {
-    /// Waits until the cluster answers. What operators hide later it does not learn.
+    /// Creates the server and waits until it has loaded the blocklist. Later changes to the
+    /// blocklist are not applied.
     pub async fn open(config: &MosaicConfig, cluster: Cluster) -> Self {
         let state = MosaicState::new(config, Arc::default(), cluster, CpuBudget::default());
         state.reload_blocklist().await;
         Self(Arc::new(state))
     }
 
-    /// Serves a client without a key, as over TCP, until it ends its stream.
+    /// Serves an unauthenticated single-stream client until the client closes the stream.
     pub fn serve(
         &self,
         stream: Box<dyn Io>,
@@ -41,6 +42,6 @@ impl InProcessServer {
 
 impl fmt::Debug for InProcessServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Piped")
+        f.write_str("InProcessServer")
     }
 }

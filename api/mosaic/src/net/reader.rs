@@ -1,4 +1,4 @@
-//! What comes in on a stream, with a look at what has come behind a submission.
+//! A stream reader that reads ahead to batch pipelined submissions.
 
 use std::{
     future::poll_fn,
@@ -13,17 +13,18 @@ use heliograph_mosaic_wire::{HEADER_BYTES, MessageHeader, MosaicMessage};
 use heliograph_server::{Io, MemoryReservation};
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
 
-/// How far it looks: a dozen records of a kilobyte.
+/// Size of the read-ahead buffer, which holds about a dozen 1 KB records.
 const READ_AHEAD_BYTES: usize = 16 * 1024;
 
-/// See the module.
+/// The read half of a client stream, with a read-ahead buffer for batching submissions.
 pub(crate) struct StreamReader {
     stream: ReadHalf<Box<dyn Io>>,
-    /// What was looked at and is yet to be read.
+    /// Bytes that were read ahead and are not consumed yet.
     buffered: Bytes,
-    /// For that, and for the submissions that were last taken from it.
+    /// Memory reserved for the read-ahead buffer and for the submissions last taken from it.
     reservation: MemoryReservation,
-    /// What came behind that. QUIC tells only once that a stream was reset.
+    /// An error that occurred after the buffered bytes. The error is saved because QUIC reports a
+    /// stream reset only once.
     pending_error: Option<io::Error>,
 }
 
@@ -32,7 +33,8 @@ impl StreamReader {
         Self { stream, buffered: Bytes::new(), reservation, pending_error: None }
     }
 
-    /// The records of at most so many submissions that are next, have come whole, and are `wanted`. It waits for none.
+    /// Takes up to `limit` consecutive submissions that have fully arrived and satisfy `predicate`,
+    /// and returns their records. Never waits for more data.
     pub(crate) async fn take_ready_submissions(
         &mut self,
         limit: usize,
@@ -49,7 +51,8 @@ impl StreamReader {
         iter::from_fn(|| self.take_submission(predicate)).take(limit).collect()
     }
 
-    /// While memory is short it does not: then they come one by one.
+    /// Buffers the bytes that are already available. Does nothing if memory is short, so
+    /// submissions are then processed one at a time.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         if self.pending_error.is_some() || self.reservation.try_resize(READ_AHEAD_BYTES).is_err() {
             return;

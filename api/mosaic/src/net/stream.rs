@@ -1,4 +1,4 @@
-//! A stream of messages: requests come in, answers go back on the same stream.
+//! Reads Mosaic requests from a stream and writes the responses to the same stream.
 
 use std::{collections::HashMap, io, pin::pin, slice, sync::Arc, time::Duration};
 
@@ -29,48 +29,51 @@ use crate::{
     state::MosaicState,
 };
 
-/// What names a blob.
+/// Length of a blob's hash, in bytes.
 const HASH_BYTES: usize = 32;
-/// How long somebody who is connected and listens to nothing may be silent.
+/// Time after which a silent single-stream client without subscriptions is disconnected.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// What is read or written at once.
+/// Maximum number of bytes per read or write.
 const READ_BYTES: usize = 16 * 1024;
 
-/// What came next.
+/// The result of reading the next message from a stream.
 enum Incoming {
     Message(MosaicMessage),
-    /// A blob, of which its hash and so many bytes are still to be read.
+    /// A blob submission of this many bytes. The hash and the content have not been read yet.
     Blob(usize),
-    /// A type that nobody here knows.
+    /// A message of an unknown type.
     UnknownType,
-    /// A query that cannot be read.
+    /// A query that cannot be parsed.
     InvalidQuery(QueryId),
-    /// No message at all.
+    /// Bytes that are not a valid Mosaic message.
     Malformed,
 }
 
-/// The way back. Subscriptions share it with whatever is answered meanwhile, so nobody may drop what says something: a half
-/// message would spoil all that follows.
+/// The write half of a stream, shared by subscriptions and request handlers.
+///
+/// Writes are not cancel-safe: dropping a write future can leave a partial message, which corrupts
+/// the stream.
 pub(crate) struct StreamWriter {
     stream: AsyncMutex<WriteHalf<Box<dyn Io>>>,
-    /// Falls once nothing can be said any more.
+    /// A token that is cancelled when a write fails and the stream becomes unusable.
     broken: CancellationToken,
-    /// How long a chunk may take.
+    /// Timeout for reading or writing one chunk.
     io_timeout: Duration,
 }
 
 impl StreamWriter {
-    /// Writes a message, as fast as the client reads.
+    /// Writes a message, waiting if the client reads slowly.
     pub(crate) async fn send(&self, message: &MosaicMessage) -> io::Result<()> {
         self.send_unless_cancelled(&CancellationToken::new(), message).await
     }
 
-    /// The same of several, in one go.
+    /// Writes several messages with a single flush.
     async fn send_all(&self, messages: &[MosaicMessage]) -> io::Result<()> {
         self.write(&CancellationToken::new(), messages).await
     }
 
-    /// The same for a subscription that may end meanwhile: behind the word about that nothing more of it comes.
+    /// Writes a message unless `cancel` has been cancelled. This ensures that no message of a
+    /// subscription follows its `QueryClosed`.
     pub(crate) async fn send_unless_cancelled(
         &self,
         cancel: &CancellationToken,
@@ -102,7 +105,7 @@ impl StreamWriter {
         write_all.await.inspect_err(|_| self.broken.cancel())
     }
 
-    /// Writes a blob as it is read. Nothing else is said meanwhile.
+    /// Streams a blob to the client. Other writes to the stream wait until the blob is complete.
     async fn send_blob(
         &self,
         state: &MosaicState,
@@ -127,11 +130,11 @@ impl StreamWriter {
             }
             timeout(self.io_timeout, stream.flush()).await?
         };
-        // Half of one is worse than an end: the client asks again.
+        // Close the stream after a partial blob, so that the client retries the download.
         write_all.await.inspect_err(|_| self.broken.cancel())
     }
 
-    /// Says how a query went that is over.
+    /// Sends `QueryClosed` with the result code of a finished query.
     async fn close_query(
         &self,
         query_id: QueryId,
@@ -143,14 +146,15 @@ impl StreamWriter {
             Err(MosaicError::FilterTooBroad) => ResultCode::TOO_OPEN,
             Err(MosaicError::RateLimited) => ResultCode::TOO_FAST,
             Err(error) => {
-                tracing::debug!(%error, "records cannot be read");
+                tracing::debug!(%error, "failed to read records for query");
                 ResultCode::TEMPORARY_ERROR
             }
         };
         self.send(&MosaicMessage::QueryClosed(query_id, outcome)).await
     }
 
-    /// Writes a record that the client may read; `held` counts it while it is on its way.
+    /// Writes a record that has passed the access check. `reservation` accounts for its memory
+    /// during the write.
     pub(crate) async fn send_record(
         &self,
         query_id: QueryId,
@@ -161,7 +165,7 @@ impl StreamWriter {
             .await
     }
 
-    /// The same for a subscription: see [`StreamWriter::send_unless_cancelled`].
+    /// Writes a record for a subscription, unless `cancel` has been cancelled.
     pub(crate) async fn send_record_unless_cancelled(
         &self,
         query_id: QueryId,
@@ -178,7 +182,8 @@ impl StreamWriter {
     }
 }
 
-/// Serves a stream until the client ends it, or has to go. `patience` is how long a piece of a message may take.
+/// Serves a stream until the client closes it or the node drains. `io_timeout` applies to each
+/// chunk of a message.
 pub(crate) async fn serve(
     stream: Box<dyn Io>,
     client: Arc<Client>,
@@ -193,11 +198,11 @@ pub(crate) async fn serve(
         reader: StreamReader::new(read_half, client.budget.reservation()),
         writer: Arc::clone(&writer),
         client,
-        desk: state,
+        state,
         subscriptions: Arc::default(),
         subscription_tasks: JoinSet::new(),
     };
-    // Whoever is gone takes no last words.
+    // Ignore I/O errors, because they cannot be reported on a broken stream.
     let _ = session.run().await;
     session.cancel_subscriptions().await;
     let _ = writer.stream.lock().await.shutdown().await;
@@ -205,12 +210,12 @@ pub(crate) async fn serve(
 
 struct StreamSession {
     client: Arc<Client>,
-    desk: Arc<MosaicState>,
+    state: Arc<MosaicState>,
     reader: StreamReader,
     writer: Arc<StreamWriter>,
-    /// What comes in and is not done with.
+    /// Memory reserved for the request that is being processed.
     reservation: MemoryReservation,
-    /// What ends each of them.
+    /// The cancellation token of each active subscription.
     subscriptions: Arc<Mutex<HashMap<QueryId, CancellationToken>>>,
     subscription_tasks: JoinSet<()>,
 }
@@ -220,7 +225,7 @@ impl StreamSession {
         let (draining, broken) = (self.client.draining.clone(), self.writer.broken.clone());
         loop {
             let incoming = tokio::select! {
-                biased; // whoever has to go asks for nothing more
+                biased; // Do not read new requests while draining.
                 () = draining.cancelled() => {
                     return self.writer.send(&MosaicMessage::Closing(ResultCode::SHUTTING_DOWN)).await;
                 }
@@ -262,11 +267,11 @@ impl StreamSession {
         }
     }
 
-    /// The client says nothing more, and may still listen.
+    /// Keeps serving subscriptions after the client has closed its sending side of the stream.
     async fn serve_half_closed(&mut self, draining: &CancellationToken) -> io::Result<()> {
         let all_finished = async { while self.subscription_tasks.join_next().await.is_some() {} };
         tokio::select! {
-            biased; // as above
+            biased; // Draining takes priority, so that the client receives the shutdown notice.
             () = draining.cancelled() => {}
             () = self.writer.broken.cancelled() => return Ok(()),
             () = all_finished => return Ok(()),
@@ -274,7 +279,7 @@ impl StreamSession {
         self.writer.send(&MosaicMessage::Closing(ResultCode::SHUTTING_DOWN)).await
     }
 
-    /// Ends all subscriptions, each behind what it is saying.
+    /// Cancels all subscriptions and waits for them to finish their current writes.
     async fn cancel_subscriptions(&mut self) {
         for cancel in self.subscriptions.lock().values() {
             cancel.cancel();
@@ -286,10 +291,11 @@ impl StreamSession {
         let mut header = [0; HEADER_BYTES];
         let mut read_header = pin!(self.reader.read_exact(&mut header));
         loop {
-            // Whoever listens says nothing for as long as they like, and QUIC counts who has a stream.
+            // Subscribers may stay silent indefinitely. QUIC streams do not time out here, because
+            // QUIC limits the number of open streams.
             let can_time_out = self.client.is_single_stream && self.subscription_tasks.is_empty();
             tokio::select! {
-                biased; // what has come counts
+                biased; // Prefer data that has already arrived over the idle timeout.
                 result = &mut read_header => {
                     result?;
                     break;
@@ -308,7 +314,7 @@ impl StreamSession {
         }
         let body = self.read_body(length).await?;
         if length >= READ_BYTES {
-            // Parsing a large message takes long. One poll must not parse many of them.
+            // Parsing a large message is slow, so yield to avoid parsing many of them in one poll.
             tokio::task::yield_now().await;
         }
         Ok(match (MosaicMessage::parse(header, body), header.query()) {
@@ -318,11 +324,12 @@ impl StreamSession {
         })
     }
 
-    /// Takes a blob piece by piece. Also one that is refused is read to its end: what follows it is another message.
+    /// Receives a blob in chunks. A rejected blob is also read completely, so that the next message
+    /// can be parsed.
     async fn receive_blob(&mut self, bytes: usize) -> io::Result<()> {
         let mut hash = [0; HASH_BYTES];
         timeout(self.writer.io_timeout, self.reader.read_exact(&mut hash)).await??;
-        let state = Arc::clone(&self.desk);
+        let state = Arc::clone(&self.state);
         let mut upload = state.start_blob_upload(&self.client, hash, bytes).await;
         let mut remaining = bytes;
         while remaining > 0 {
@@ -331,7 +338,7 @@ impl StreamSession {
             if let Ok(incoming) = &mut upload
                 && let Err(error) = state.write_blob_chunk(incoming, chunk).await
             {
-                tracing::debug!(%error, "a piece of a blob is not taken");
+                tracing::debug!(%error, "failed to write blob chunk");
                 upload = Err(ResultCode::TEMPORARY_ERROR);
             }
         }
@@ -344,7 +351,8 @@ impl StreamSession {
         self.writer.send(&MosaicMessage::BlobSubmissionResult(outcome, hash)).await
     }
 
-    /// Takes memory for what has come, and not for what was announced.
+    /// Reads a message body. Memory is reserved as the bytes arrive, rather than for the announced
+    /// length.
     async fn read_body(&mut self, length: usize) -> io::Result<Bytes> {
         let mut body = Vec::new();
         while body.len() < length {
@@ -356,11 +364,11 @@ impl StreamSession {
         Ok(body.into())
     }
 
-    /// Whether the stream goes on.
+    /// Handles one message from the client. Returns `false` if the stream must be closed.
     async fn handle_message(&mut self, message: MosaicMessage) -> io::Result<bool> {
-        let (client, state, writer) = (&self.client, &self.desk, &self.writer);
+        let (client, state, writer) = (&self.client, &self.state, &self.writer);
         match message {
-            // A node that begins does not know yet what is hidden.
+            // A starting node must not serve content before it has loaded the blocklist.
             MosaicMessage::Get(query_id, _)
             | MosaicMessage::Query(query_id, ..)
             | MosaicMessage::Subscribe(query_id, ..)
@@ -379,7 +387,7 @@ impl StreamSession {
                     ))
                     .await?;
             }
-            // Records of all applications are served.
+            // The server supports all applications, so it echoes the client's list.
             MosaicMessage::Hello(_, applications) => {
                 writer
                     .send(&MosaicMessage::HelloAck(ResultCode::SUCCESS, VERSION, applications))
@@ -445,7 +453,7 @@ impl StreamSession {
                 records.insert(0, record);
                 writer.send_all(&state.handle_submissions(client, records).await).await?;
             }
-            // What servers say.
+            // Only servers send the remaining message types, so close the stream.
             _ => return Ok(false),
         }
         Ok(true)
@@ -461,14 +469,15 @@ impl StreamSession {
         };
         let cancel = CancellationToken::new();
         self.subscriptions.lock().insert(query_id, cancel.clone());
-        let (client, state) = (Arc::clone(&self.client), Arc::clone(&self.desk));
+        let (client, state) = (Arc::clone(&self.client), Arc::clone(&self.state));
         let (writer, subscriptions) = (Arc::clone(&self.writer), Arc::clone(&self.subscriptions));
         let task = async move {
             let _permit = permit;
             let subscriber =
                 Subscriber { client: &client, writer: &writer, query_id, cancel: &cancel };
             let result = state.handle_subscribe(&subscriber, limit, &filter).await;
-            // Whoever has enough was answered when they said so; all others may ask for it anew.
+            // A cancelled subscription needs no further response. Otherwise, free the query id so
+            // that the client can subscribe again.
             if !cancel.is_cancelled()
                 && let Some(result) = result.transpose()
             {
@@ -476,7 +485,7 @@ impl StreamSession {
                 let _ = writer.close_query(query_id, result).await;
             }
         };
-        self.subscription_tasks.spawn(self.desk.cpu.limit(self.client.addr, Box::pin(task)));
+        self.subscription_tasks.spawn(self.state.cpu.limit(self.client.addr, Box::pin(task)));
         Ok(())
     }
 }

@@ -1,7 +1,8 @@
-//! The same messages within WebSocket, one in each: for clients in networks that let nothing else through.
+//! Mosaic over WebSocket, for clients on networks that block other protocols.
 //!
-//! What stands in QUIC's certificates is said in the headers of the upgrade: each side may ask the other one to sign a
-//! nonce. The client's signature comes as its first message, Hello Auth.
+//! Each WebSocket message carries one Mosaic message. Upgrade headers replace the TLS certificates
+//! used with QUIC: each side may request that the other sign a nonce. The client sends its
+//! signature in its first message, Hello Auth.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,12 +17,14 @@ use crate::{
     state::MosaicState,
 };
 
-/// Where it is spoken: addresses of servers have no other path.
+/// The WebSocket endpoint. Mosaic server URLs cannot have any other path.
 pub(crate) const PATH: &str = "/";
-/// How long a piece of a message may take. The message before it has to be gone, which may be a megabyte at 12 kbit/s; who
-/// takes nothing at all WebSocket ends earlier.
+/// Timeout for reading or writing one chunk of a message.
+///
+/// A write waits for the previous message, which may be 1 MB on a 12 kbit/s link. The WebSocket
+/// layer disconnects a fully stalled client sooner.
 const IO_TIMEOUT: Duration = Duration::from_secs(20 * 60);
-/// What clients call it.
+/// The WebSocket subprotocol name of Mosaic.
 pub(crate) const SUBPROTOCOL: &str = "mosaic2025";
 
 const VERSIONS_HEADER: &str = "x-mosaic-versions";
@@ -31,18 +34,18 @@ const SERVER_SIGNATURE_HEADER: &str = "x-mosaic-server-authentication";
 const CLIENT_KEY_HEADER: &str = "x-mosaic-authenticate-as";
 const CLIENT_NONCE_HEADER: &str = "x-mosaic-client-authenticate-nonce";
 
-/// WebSocket as Mosaic needs it: a record is its largest message.
+/// Returns the WebSocket configuration for Mosaic, whose largest message is a record.
 pub(crate) fn config() -> WebSocketConfig {
     WebSocketConfig::default()
 }
 
-/// A key that a client says to have, and what it has to sign.
+/// The public key that a client claims, and the nonce that the client must sign to prove it.
 pub(crate) struct AuthChallenge {
     pub(crate) key: PublicKey,
     pub(crate) nonce: String,
 }
 
-/// Lets a client in.
+/// Validates a WebSocket upgrade request and returns the handler for the connection.
 pub(crate) fn accept(
     state: &Arc<MosaicState>,
     upgrade: UpgradeRequest<'_>,
@@ -55,12 +58,15 @@ pub(crate) fn accept(
     if !header(SEC_WEBSOCKET_PROTOCOL.as_str())
         .is_some_and(|names| list_contains(names, SUBPROTOCOL))
     {
-        return Err(reject("Name the sub-protocol `mosaic2025`; phones go to /ws."));
+        return Err(reject(
+            "Mosaic clients must request the WebSocket subprotocol `mosaic2025`. MOSA clients \
+             must connect to /ws.",
+        ));
     }
     if header(VERSIONS_HEADER)
         .is_some_and(|versions| !list_contains(versions, &VERSION.to_string()))
     {
-        return Err(reject("This server speaks version 0 of Mosaic."));
+        return Err(reject("This server supports only Mosaic version 0."));
     }
     response_headers.insert(VERSION_HEADER, u16::from(VERSION).into());
     if let Some(nonce) = header(SERVER_NONCE_HEADER) {
@@ -69,15 +75,18 @@ pub(crate) fn accept(
             .insert(SERVER_SIGNATURE_HEADER, to_header_value(&STANDARD.encode(signature)));
     }
     let challenge = header(CLIENT_KEY_HEADER).map(|key| {
-        let key: PublicKey =
-            key.parse().map_err(|_| reject("X-Mosaic-Authenticate-As is no key."))?;
-        // It signs what anybody asks it to sign.
+        let key: PublicKey = key.parse().map_err(|_| {
+            reject("The X-Mosaic-Authenticate-As header is not a valid public key.")
+        })?;
+        // The server signs any nonce on request, so any client could otherwise authenticate with
+        // the server's key.
         if state.identity.public_key() == Some(key) {
-            return Err(reject("That key is this server's own."));
+            return Err(reject("Clients cannot authenticate with the server's own key."));
         }
         let mut nonce = [0; 32];
         state.env.entropy.fill(&mut nonce);
-        // Whom it is for, so that a client can tell: another server might pass it on as its own.
+        // The nonce includes the server's key, so that a client can detect a challenge forwarded by
+        // another server.
         let server = state.identity.public_key().ok_or(codes::UNAVAILABLE)?;
         let nonce = format!("{server} {}", STANDARD.encode(nonce));
         Ok::<_, Problem>(AuthChallenge { key, nonce })
@@ -95,10 +104,11 @@ pub(crate) fn accept(
 }
 
 fn to_header_value(text: &str) -> HeaderValue {
-    HeaderValue::from_str(text).expect("keys and Base64 are header values")
+    HeaderValue::from_str(text)
+        .expect("public keys and Base64 contain only valid header characters")
 }
 
-/// How long the next message is; `None` while it is not whole.
+/// Returns the length of the first message in `bytes`, or `None` if that message is incomplete.
 fn complete_message_len(bytes: &[u8]) -> Option<usize> {
     let length = HEADER_BYTES + MessageHeader::parse(*bytes.first_chunk()?).body_len().ok()?;
     (bytes.len() >= length).then_some(length)

@@ -1,16 +1,18 @@
-//! What users' key schedules say of other keys.
+//! Applies key schedules, the records in which users authorize and revoke subkeys.
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mosaic_wire::{Record, Timestamp, subkeys};
 
 use super::rows::{PositionRow, RecordPosition, SubkeyRow, revocation_key, subkey_key};
 
-/// Keys that one schedule may vouch for or revoke.
+/// Maximum number of subkeys that one key schedule can authorize or revoke.
 pub(super) const MAX_SUBKEYS: usize = 200;
-/// Those of them that act for their user beyond signing: each costs a signature to check.
+/// Maximum number of attested subkeys, which can act for their user beyond signing. Each one costs
+/// a signature verification.
 pub(crate) const MAX_ATTESTED_SUBKEYS: usize = 16;
 
-/// From now on the keys of this schedule sign for the user, and no others. Whoever brings an old one changes nothing.
+/// Replaces the user's subkeys with those in `schedule`. Does nothing if a newer schedule is
+/// already in effect.
 pub(super) fn apply(
     txn: &mut Transaction<'_>,
     schedule: &Record,
@@ -22,7 +24,8 @@ pub(super) fn apply(
     txn.put(b"s", &PositionRow(position));
     clear_subkeys(txn)?;
     let mut keys: Vec<_> = subkeys(schedule).into_iter().collect();
-    // Of too many those count that are revoked: the others just sign nothing.
+    // If there are too many subkeys, keep the revoked ones first. An omitted subkey merely cannot
+    // sign.
     keys.sort_by_key(|(_, until)| *until);
     for (key, until) in keys.into_iter().take(MAX_SUBKEYS) {
         txn.put(subkey_key(&key), &SubkeyRow(until.0));
@@ -34,7 +37,7 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// The schedule at this place is no more.
+/// Clears the user's subkeys if the removed schedule at `position` was the one in effect.
 pub(super) fn on_removed(
     txn: &mut Transaction<'_>,
     position: &RecordPosition,
@@ -44,7 +47,8 @@ pub(super) fn on_removed(
     if is_current { clear_subkeys(txn) } else { Ok(()) }
 }
 
-/// From now on no other key signs for the user. What was revoked stays so: else forgeries would come back.
+/// Removes all of the user's subkey authorizations. Revocations are kept, because forged records
+/// would otherwise become visible again.
 fn clear_subkeys(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     for (key, _) in txn.scan::<SubkeyRow>(b"s\0", b"t", MAX_SUBKEYS)? {
         txn.delete(key);

@@ -1,4 +1,4 @@
-//! What is kept of each user.
+//! Record storage, with one entity per author and one per tag.
 
 pub(crate) mod key_schedule;
 pub(crate) mod rows;
@@ -13,7 +13,8 @@ use heliograph_cluster_api::entities::{
 use self::rows::{AUTHOR, EphemeralExpiry, TAG};
 use crate::storage::lease::Expiry;
 
-/// Who receives what users' records are told: that something is over which was never to be kept.
+/// The handler for author entities, which expires ephemeral and anonymous records when their timers
+/// fire.
 pub(crate) struct AuthorHandler;
 
 impl EntityHandler for AuthorHandler {
@@ -30,8 +31,8 @@ impl EntityHandler for AuthorHandler {
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
-        // Both timers send a byte string. An ephemeral record's is its id, which is shorter than
-        // the key of a lease.
+        // Both kinds of timer carry a byte string. An ephemeral record's timer carries the record
+        // id, which is shorter than a lease key.
         let expiry: Expiry = message.decode()?;
         match expiry.0[..].try_into() {
             Ok(id) => rules::expire_ephemeral(txn, &EphemeralExpiry(id))?,
@@ -41,7 +42,7 @@ impl EntityHandler for AuthorHandler {
     }
 }
 
-/// Who receives which records have a tag.
+/// The handler for tag entities, which maintains the list of records that have a tag.
 pub(crate) struct TagHandler;
 
 impl EntityHandler for TagHandler {
@@ -58,7 +59,7 @@ impl EntityHandler for TagHandler {
         txn: &mut Transaction<'_>,
         message: &EntityMessage,
     ) -> Result<(), HandlerError> {
-        // What it tells itself comes from nobody else.
+        // The only messages from a tag entity are its own expiry timers.
         match message.from.kind {
             TAG => rules::expire_ephemeral(txn, &message.decode()?)?,
             _ => rules::apply_tag_update(txn, message.decode()?)?,

@@ -1,36 +1,43 @@
-//! What is kept, and under which keys.
+//! Row types and key layout of stored records.
 //!
-//! A user's records are an entity under the user's key:
-//!
-//! ```text
-//! (nothing)                                        how many came: Count
-//! r  PLACE                                         a record: Kept
-//! k  kind (8)  PLACE                               the same by its kind: Mark
-//! a  nonce (8)  kind (8)  PLACE                    the same by its address: Signer
-//! n  number (8)                                    in the order in which they came: Arrival
-//! e  id (48)                                       what is told to listeners alone, for minutes: Kept
-//! l  PLACE                                         the expiry of an anonymous record: Lease
-//! s                                                the user's latest key schedule: InForce
-//! s  key (32)                                      what it says of that key: Subkey
-//! x  key (32)                                      that key was revoked, also by an earlier one: Subkey
-//! w                                                the user took back all until then: InForce
-//! w  id (48), or nonce (8)  kind (8)               … or one record, or what was at an address: InForce
-//! ```
-//!
-//! PLACE is a record's id with its timestamp turned over, so that the newest comes first. What has a tag is listed in an
-//! entity of the tag's own, in the same way but for `a` and `s`: so whom a record notifies finds it, and who looks for
-//! answers to another one. All else is found in the index that each shard has of its users:
+//! Each user's records are stored in one entity, keyed by the user's public key:
 //!
 //! ```text
-//! r  PLACE                                         every record
-//! k  kind (8)  PLACE                               those for everybody, by their kind
-//! g  key (32)  PLACE                               … and by who signed them, if that is not the author
-//! b  hash (32)  key (32)  PLACE                    those that name a blob, by author and by signer
-//! m  key (32)  PLACE                               key schedules in which that key says whose it is
-//! u  PLACE                                         those that wait for a moderator
+//! (empty key)                    CountersRow
+//! r  POSITION                    RecordRow: a record
+//! k  kind (8)  POSITION          MarkerRow: records by kind
+//! a  nonce (8)  kind (8)  POSITION
+//!                                SignerRow: records by address
+//! n  number (8)                  ArrivalRow: records in arrival order
+//! e  id (48)                     RecordRow: an ephemeral record, kept for minutes
+//! l  POSITION                    Lease: the expiry of an anonymous record
+//! s                              PositionRow: the user's latest key schedule
+//! s  key (32)                    SubkeyRow: a subkey in that schedule
+//! x  key (32)                    SubkeyRow: a subkey revoked by any schedule
+//! w                              PositionRow: tombstone for all records up to a time
+//! w  id (48)                     PositionRow: tombstone for one record
+//! w  nonce (8)  kind (8)         PositionRow: tombstone for an address
 //! ```
 //!
-//! Its news are the records for everybody: kind (8), who signed (32) if that is not the author, PLACE.
+//! `POSITION` is a record id with its timestamp bits inverted, so that the newest record sorts
+//! first.
+//!
+//! Each tag also has an entity that lists the records with that tag. The layout is the same,
+//! without `a` and `s`. Clients use tag entities to find notifications and replies.
+//!
+//! All other queries use each shard's index of its authors:
+//!
+//! ```text
+//! r  POSITION                        all records
+//! k  kind (8)  POSITION              public records by kind
+//! g  key (32)  POSITION              public records by signer, if not the author
+//! b  hash (32)  key (32)  POSITION   records that link to a blob, by author and by signer
+//! m  key (32)  POSITION              key schedules that contain this subkey's attestation
+//! u  POSITION                        records awaiting approval
+//! ```
+//!
+//! The index's change feed lists public records. Each entry consists of the kind (8), the signer
+//! (32) if it is not the author, and `POSITION`.
 
 use std::time::Duration;
 
@@ -42,31 +49,33 @@ use heliograph_cluster_api::{
 use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, Tag, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// A user's records.
+/// The entity kind that stores one user's records.
 pub(crate) const AUTHOR: EntityKind = EntityKind(30);
-/// The cluster's own key.
+/// The entity kind that stores the server key.
 pub(crate) const SERVER: EntityKind = EntityKind(32);
-/// What has a tag.
+/// The entity kind that lists the records with one tag.
 pub(crate) const TAG: EntityKind = EntityKind(33);
 
-/// The entity of a user's records.
+/// Returns the id of the entity that stores a user's records.
 pub(crate) fn author_entity(key: &PublicKey) -> EntityId {
-    EntityId::new(AUTHOR, &key.to_string()).expect("58 letters are a key")
+    EntityId::new(AUTHOR, &key.to_string())
+        .expect("a 58-character public key is a valid entity key")
 }
 
-/// The entity of what has this tag.
+/// Returns the id of the entity that lists the records with this tag.
 pub(crate) fn tag_entity(tag: Tag<'_>) -> EntityId {
     let hash = blake3::hash(tag.bytes());
-    EntityId::new(TAG, &hash.to_hex()[..32]).expect("32 digits are a key")
+    EntityId::new(TAG, &hash.to_hex()[..32]).expect("32 hex digits are a valid entity key")
 }
 
-/// Where a record is among its author's.
+/// The sort key of a record: its id with the timestamp bits inverted, so that the newest record
+/// sorts first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct RecordPosition(#[serde(with = "serde_bytes")] pub(crate) [u8; 48]);
 
 impl RecordPosition {
     pub(crate) const BYTES: usize = 48;
-    /// Before all others.
+    /// The position that sorts before all records.
     pub(crate) const NEWEST: Self = Self([0; Self::BYTES]);
 
     pub(crate) fn from_id(id: &Reference) -> Self {
@@ -77,26 +86,26 @@ impl RecordPosition {
         Reference(invert_timestamp(self.0))
     }
 
-    /// Before all records that were made then or earlier.
+    /// Returns the position that sorts before all records created at or before `time`.
     pub(crate) fn first_until(time: Timestamp) -> Self {
         let mut id = [0; Self::BYTES];
         id[..8].copy_from_slice(&time.0.to_be_bytes());
         Self(invert_timestamp(id))
     }
 
-    /// Behind all records that were made then or later.
+    /// Returns the position that sorts after all records created at or after `time`.
     pub(crate) fn last_since(time: Timestamp) -> Self {
         let mut position = Self::first_until(time);
         position.0[8..].fill(0xff);
         position
     }
 
-    /// Its key in a list.
+    /// Returns the row key that consists of `prefix` and this position.
     pub(crate) fn to_key(&self, prefix: &[u8]) -> Vec<u8> {
         [prefix, &self.0].concat()
     }
 
-    /// What stands at the end of a key.
+    /// Extracts the position from the end of a row key.
     pub(crate) fn from_key(key: &[u8]) -> Option<Self> {
         key.last_chunk().copied().map(Self)
     }
@@ -107,7 +116,7 @@ fn invert_timestamp(mut bytes: [u8; 48]) -> [u8; 48] {
     bytes
 }
 
-/// The key of a record.
+/// Returns the row key of the record at `position`.
 pub(crate) fn record_key(position: &RecordPosition) -> Vec<u8> {
     [b"r", &position.0[..]].concat()
 }
@@ -117,81 +126,83 @@ pub(crate) fn lease_key(position: &RecordPosition) -> Vec<u8> {
     position.to_key(b"l")
 }
 
-/// Before all records of this kind.
+/// Returns the key prefix for records of this kind.
 pub(crate) fn kind_prefix(kind: Kind) -> Vec<u8> {
     [b"k", &kind.0.to_be_bytes()[..]].concat()
 }
 
-/// Before all records that this key signed for another one.
+/// Returns the index key prefix for records that this subkey signed for another author.
 pub(crate) fn signer_prefix(key: &PublicKey) -> Vec<u8> {
     [b"g", &key.0[..]].concat()
 }
 
-/// Before all records that name a blob and are by this key, or signed by it.
+/// Returns the index key prefix for records that link to a blob and have `key` as their author or
+/// signer.
 pub(crate) fn blob_link_prefix(hash: &[u8; 32], key: &PublicKey) -> Vec<u8> {
     [b"b", &hash[..], &key.0].concat()
 }
 
-/// Before all records that wait for a moderator.
+/// The index key prefix for records awaiting approval.
 pub(crate) const UNAPPROVED_PREFIX: &[u8] = b"u";
 
-/// Before all records at this address.
+/// Returns the key prefix for records at this address.
 pub(crate) fn address_prefix(address: &Reference) -> Vec<u8> {
     [b"a", &address.0[..16]].concat()
 }
 
-/// The key of what came as the one of this number.
+/// Returns the row key of the arrival with sequence number `seq`.
 pub(crate) fn arrival_key(seq: u64) -> Vec<u8> {
     [b"n", &seq.to_be_bytes()[..]].concat()
 }
 
-/// The key of what is told to listeners alone.
+/// Returns the row key of an ephemeral record.
 pub(crate) fn ephemeral_key(id: &Reference) -> Vec<u8> {
     [b"e", &id.0[..]].concat()
 }
 
-/// The key of what says that another key signs for the user.
+/// Returns the key of the row that authorizes a subkey to sign for the user.
 pub(crate) fn subkey_key(key: &PublicKey) -> Vec<u8> {
     [b"s", &key.0[..]].concat()
 }
 
-/// The key of what says since when another key is revoked.
+/// Returns the key of the row that stores a subkey's revocation time.
 pub(crate) fn revocation_key(key: &PublicKey) -> Vec<u8> {
     [b"x", &key.0[..]].concat()
 }
 
-/// Before all key schedules in which this key says whose it is.
+/// Returns the index key prefix for key schedules that contain this subkey's attestation.
 pub(crate) fn attestation_prefix(key: &PublicKey) -> Vec<u8> {
     [b"m", &key.0[..]].concat()
 }
 
-/// The key of what says that a user took this back.
+/// Returns the row key of a tombstone, which marks records as withdrawn by their author.
 pub(crate) fn tombstone_key(name: &[u8]) -> Vec<u8> {
     [b"w", name].concat()
 }
 
-/// What the entity has.
+/// The record counters of an author or tag entity.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct CountersRow {
-    /// The number of what comes next.
+    /// The sequence number for the next record that arrives.
     pub(crate) next_seq: u64,
-    /// Records that are there.
+    /// The number of stored records, excluding ephemeral records.
     pub(crate) stored: u64,
 }
 impl Row for CountersRow {}
 
-/// A record.
+/// A stored record with its metadata.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct RecordRow {
-    /// When it came, shard time, milliseconds since the Unix epoch.
+    /// The time at which the record was received, in milliseconds since the Unix epoch.
     pub(crate) received_ms: u64,
-    /// As which one.
+    /// The record's arrival sequence number in this entity.
     pub(crate) seq: u64,
-    /// All of it.
+    /// The record's bytes, or a reference to them.
     pub(crate) content: RecordContent,
     pub(crate) audience: Audience,
     pub(crate) signer: SignerRow,
-    /// What stands before its place in the index, beside what its kind, audience and signer say.
+    /// The prefixes of the record's index keys, other than those derived from its kind, audience
+    /// and signer.
     pub(crate) index_prefixes: Vec<Bytes>,
 }
 impl Row for RecordRow {}
@@ -205,7 +216,7 @@ impl RecordRow {
         }
     }
 
-    /// What stands for a record in a list: the rest is with its author.
+    /// Creates a row that refers to a record stored in its author's entity.
     pub(crate) fn reference(seq: u64, author: AuthorKey) -> Self {
         let (content, audience) = (RecordContent::AtAuthor(author), Audience::ByKind);
         Self {
@@ -219,7 +230,7 @@ impl RecordRow {
     }
 }
 
-/// Who signed a record, where that is not its author.
+/// The key that signed a record, or `None` if the author signed it.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct SignerRow(#[serde(with = "serde_bytes")] pub(crate) Option<[u8; 32]>);
 impl Row for SignerRow {}
@@ -234,38 +245,38 @@ impl SignerRow {
     }
 }
 
-/// Who gets a record.
+/// The set of clients that may read a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Audience {
-    /// Whom its kind is for.
+    /// The record's kind determines who can read it.
     #[serde(rename = "OfKind")]
     ByKind,
-    /// Its author and those whom it notifies, though its kind is for everybody.
+    /// Only the author and the notified users can read the record, although its kind is public.
     #[serde(rename = "Concerned")]
     Participants,
-    /// The same, until a moderator approves of it.
+    /// Only the author and the notified users can read the record until a moderator approves it.
     Unapproved,
 }
 
-/// Where a record's bytes are.
+/// The storage location of a record's bytes.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum RecordContent {
-    /// Here.
+    /// The bytes are stored in the row itself.
     #[serde(rename = "Here")]
     Inline(Bytes),
-    /// It is large.
+    /// The record is too large for a row and is stored as a blob.
     Blob(Blob),
-    /// With its author.
+    /// The record is stored in its author's entity.
     #[serde(rename = "Of")]
     AtAuthor(AuthorKey),
 }
 
-/// There is such a record.
+/// A row without content, used where only the existence of its key matters.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct MarkerRow(pub(crate) bool);
 impl Row for MarkerRow {}
 
-/// A record that came, and whether it is only passing.
+/// An entry in an entity's list of records in arrival order.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct ArrivalRow {
     pub(crate) position: RecordPosition,
@@ -274,46 +285,50 @@ pub(crate) struct ArrivalRow {
 }
 impl Row for ArrivalRow {}
 
-/// Whose record it is.
+/// The public key of a record's author.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct AuthorKey(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
 impl Row for AuthorKey {}
 
-/// What the entity of a tag is told of a record that has it.
+/// A message that updates a tag entity's list of records.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum TagUpdate {
-    /// It is with its author.
+    /// A record with this tag was stored in its author's entity.
     #[serde(rename = "There")]
     Added { position: RecordPosition, kind: u64, author: AuthorKey, is_ephemeral: bool },
-    /// It is no more.
+    /// A record with this tag was removed.
     #[serde(rename = "Gone")]
     Removed { position: RecordPosition, kind: u64 },
 }
 impl Row for TagUpdate {}
 
-/// Which key schedule is in force, or the last record that was taken back.
+/// A row that stores a record position: either the current key schedule or the newest withdrawn
+/// record.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PositionRow(pub(crate) RecordPosition);
 impl Row for PositionRow {}
 
-/// The time before which another key counts as the user's: see [`heliograph_mosaic_wire::subkeys`].
+/// The Mosaic timestamp until which a subkey is valid. See [`heliograph_mosaic_wire::subkeys`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct SubkeyRow(pub(crate) u64);
 impl Row for SubkeyRow {}
 
 impl SubkeyRow {
-    /// Whether a record that it signed counts, which was made and came then. A thief can date one back, but not have it come earlier.
+    /// Returns `true` if the subkey was valid both when a record was created and when it was
+    /// received.
+    ///
+    /// An attacker with a stolen key can backdate a record, but cannot change its time of receipt.
     pub(crate) fn is_valid_for(self, created_at: Timestamp, received_ms: u64) -> bool {
         created_at.max(timestamp_from_ms(received_ms)).0 < self.0
     }
 }
 
-/// Milliseconds since the Unix epoch, as Mosaic counts.
+/// Converts milliseconds since the Unix epoch to a Mosaic timestamp.
 pub(crate) fn timestamp_from_ms(ms: u64) -> Timestamp {
     Timestamp::from_unix(Duration::from_millis(ms))
 }
 
-/// What a user's records tell themselves: the time of this one is over.
+/// The timer message that expires the ephemeral record with this id.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct EphemeralExpiry(#[serde(with = "serde_bytes")] pub(crate) [u8; 48]);
 impl Row for EphemeralExpiry {}

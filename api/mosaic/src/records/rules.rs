@@ -1,4 +1,4 @@
-//! What becomes of records, by what their kinds have servers do.
+//! Transaction logic that stores, replaces and removes records according to their kind.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,14 +24,17 @@ use super::{
 };
 use crate::storage::lease::{Expiry, Lease, record_cost};
 
-/// How long listeners have for what is told to them alone: a leader may die meanwhile. Nothing older is taken, so that
-/// nobody tells it once more.
+/// Time for which an ephemeral record stays available to subscribers, long enough to survive a
+/// leader failure.
+///
+/// Older ephemeral records are rejected to prevent replays.
 pub(crate) const EPHEMERAL_TTL: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of tags on a record. The server indexes every tag, and rejects a record with more.
 /// Each tag costs another shard as much as a message. With 64 tags, a key schedule that replaces
 /// another one still fits in one change.
 pub(crate) const MAX_TAGS: usize = 64;
-/// Records that are found by one tag. Of more the last that came: nobody fills an inbox so that nothing gets in any more.
+/// Maximum number of records listed per tag. The oldest arrivals are evicted, so an attacker cannot
+/// block an inbox by filling it.
 const MAX_RECORDS_PER_TAG: u64 = 100_000;
 /// Maximum number of submissions that are processed together. Fourteen records of 16 KiB use about
 /// half of the bytes that a change may have.
@@ -44,33 +47,33 @@ const PARTS_PER_RECORD: usize = 16;
 /// A tag takes one message. A link to a blob also takes index keys for the author and the signer.
 const PARTS_PER_TAG: usize = 3;
 
-/// What became of a record.
+/// The outcome of storing a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StoreResult {
-    /// It is kept.
+    /// The record was stored.
     New,
-    /// It was there.
+    /// The record was already stored.
     #[serde(rename = "Known")]
     Duplicate,
-    /// It was there, but not for all whom its kind is for.
+    /// The record was already stored, with a smaller audience than its kind allows.
     #[serde(rename = "Withheld")]
     DuplicateRestricted,
-    /// A newer one is there in its place.
+    /// A newer record is stored at the same address.
     Superseded,
-    /// Its author does not vouch for the key that signed it.
+    /// The author has not authorized the key that signed the record.
     #[serde(rename = "Unsigned")]
     UnauthorizedSigner,
-    /// Its author took it back.
+    /// The author has withdrawn the record.
     Withdrawn,
 }
 
-/// The keys of the rows by which a record is judged.
+/// The keys of the rows that decide whether a record can be stored.
 struct CheckKeys {
-    /// Of itself.
+    /// The key of the record's own row.
     row_key: Vec<u8>,
-    /// Of what says that it was taken back: with all others, or alone.
+    /// The keys of the tombstones for all of the author's records and for this record alone.
     tombstone_keys: [Vec<u8>; 2],
-    /// Of what vouches for its signer, where that is not its author.
+    /// The key of the signer's authorization row, if the signer is not the author.
     signer_key: Option<Vec<u8>>,
 }
 
@@ -93,7 +96,7 @@ impl CheckKeys {
     }
 }
 
-/// Has all fetched at once that judging and keeping these records read for sure.
+/// Prefetches in one round trip the rows that are always needed to check and store these records.
 pub(crate) fn prefetch<'a>(
     txn: &mut Transaction<'_>,
     records: impl IntoIterator<Item = &'a Record>,
@@ -115,7 +118,8 @@ pub(crate) fn prefetch<'a>(
     txn.prefetch(ranges)
 }
 
-/// Why a record is not kept; `None` where it is to be. See [`prefetch`].
+/// Returns the reason not to store a record, or `None` if the record should be stored. Call
+/// [`prefetch`] first.
 fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResult>, TxnError> {
     let (kind, position) = (record.kind(), RecordPosition::from_id(&record.id()));
     let CheckKeys { row_key, tombstone_keys, signer_key } = CheckKeys::for_record(record);
@@ -124,7 +128,8 @@ fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResul
         let is_authorized = txn
             .get::<SubkeyRow>(signer_key)?
             .is_some_and(|key| key.is_valid_for(record.timestamp(), now));
-        // Who could vouch for themselves would be rid by nobody.
+        // A subkey must not sign a key schedule. Otherwise it could authorize itself and never be
+        // revoked.
         if !is_authorized || kind == Kind::KEY_SCHEDULE {
             return Ok(Some(StoreResult::UnauthorizedSigner));
         }
@@ -206,7 +211,8 @@ pub(crate) fn prune(txn: &mut Transaction<'_>, record: &Record) -> Result<(), Tx
     remove(txn, &position, &record.address())
 }
 
-/// Whether a newer one is at its address. What a revoked key signed is in nobody's way.
+/// Returns `true` if a newer record is stored at the record's address. A record signed by a revoked
+/// key does not count.
 fn is_superseded(
     txn: &mut Transaction<'_>,
     record: &Record,
@@ -216,7 +222,7 @@ fn is_superseded(
         .scan_ranges::<SignerRow>(&[RowRange::with_prefix(&address_prefix(&record.address()), 1)])?
         .pop();
     let current = current.and_then(|(key, signer)| Some((RecordPosition::from_key(&key)?, signer)));
-    // Of two that are as old every server keeps the same one.
+    // Positions break timestamp ties by id, so every server keeps the same record.
     let Some((newest, signer)) = current.filter(|(newest, _)| *newest < position) else {
         return Ok(false);
     };
@@ -226,16 +232,17 @@ fn is_superseded(
     Ok(row.is_some_and(|row| signer.is_valid_for(newest.id().timestamp(), row.received_ms)))
 }
 
-/// How a record is to be kept.
+/// Options for storing a record.
 pub(crate) struct StoreOptions {
     pub(crate) audience: Audience,
-    /// Of a key schedule: see [`heliograph_mosaic_wire::attested`].
+    /// The attested subkeys, if the record is a key schedule. See
+    /// [`heliograph_mosaic_wire::attested_subkeys`].
     pub(crate) attested: Vec<PublicKey>,
     /// The time after which the record expires. `None` unless the record is anonymous.
     pub(crate) retention: Option<Duration>,
 }
 
-/// Keeps a record that was verified; `blob` has its bytes where they are too many for a row.
+/// Stores a verified record. `blob` holds the record's bytes if they are too large for a row.
 pub(crate) fn store(
     txn: &mut Transaction<'_>,
     record: &Record,
@@ -290,7 +297,8 @@ pub(crate) fn store(
     Ok(StoreResult::New)
 }
 
-/// Tells the lists of its tags that a record has come, and those who follow all shards.
+/// Announces a new record to its tag entities and, if the record is public, to the shard's change
+/// feed.
 fn publish_arrival(txn: &mut Transaction<'_>, record: &Record, audience: Audience) {
     let (position, kind, SignerRow(signer)) =
         (RecordPosition::from_id(&record.id()), record.kind(), SignerRow::from_record(record));
@@ -308,7 +316,7 @@ fn is_public(kind: Kind, audience: Audience) -> bool {
     kind.read_access() == Some(ReadAccess::Public) && audience == Audience::ByKind
 }
 
-/// See [`RecordRow::index_prefixes`].
+/// Computes [`RecordRow::index_prefixes`] from a record's blob links and attested subkeys.
 fn index_prefixes(record: &Record, attested: &[PublicKey]) -> Vec<Bytes> {
     let keys = || SignerRow::from_record(record).key().into_iter().chain([record.author()]);
     let blobs = record.tags().filter_map(Tag::as_url).filter_map(blob_hash_from_url);
@@ -316,13 +324,13 @@ fn index_prefixes(record: &Record, attested: &[PublicKey]) -> Vec<Bytes> {
     blobs.chain(attested.iter().map(attestation_prefix)).map(Bytes::from).collect()
 }
 
-/// The hash that the last part of an address begins with.
+/// Parses the hex blob hash at the start of a URL's last segment.
 fn blob_hash_from_url(url: &[u8]) -> Option<[u8; 32]> {
     let name = url.rsplit(|byte| matches!(byte, b'/' | b':')).next()?;
     hex::FromHex::from_hex(name.get(..64)?).ok()
 }
 
-/// All keys of a record in the index.
+/// Returns all index keys of a record.
 fn index_keys(
     position: &RecordPosition,
     kind: Kind,
@@ -337,7 +345,8 @@ fn index_keys(
     prefixes.into_iter().map(|prefix| position.to_key(&prefix)).chain([key(position)])
 }
 
-/// Says who gets a record that was withheld. Where that is everybody it comes anew, for those who listen.
+/// Changes the audience of a restricted record. A record that becomes public is announced again, so
+/// that subscribers receive it.
 pub(crate) fn set_audience(
     txn: &mut Transaction<'_>,
     record: &Record,
@@ -405,7 +414,7 @@ fn notify_tags(txn: &mut Transaction<'_>, record: &Record, update: &TagUpdate) {
     }
 }
 
-/// A tag is told of a record.
+/// Adds a record to a tag entity's lists, or removes it from them.
 pub(crate) fn apply_tag_update(
     txn: &mut Transaction<'_>,
     update: TagUpdate,
@@ -416,8 +425,8 @@ pub(crate) fn apply_tag_update(
         }
         TagUpdate::Removed { position, kind } => return remove_from_lists(txn, &position, kind),
     };
-    let CountersRow { next_seq, stored: row_key } = txn.get("")?.unwrap_or_default();
-    if row_key >= MAX_RECORDS_PER_TAG && !is_ephemeral {
+    let CountersRow { next_seq, stored } = txn.get("")?.unwrap_or_default();
+    if stored >= MAX_RECORDS_PER_TAG && !is_ephemeral {
         let mut oldest = txn.scan::<ArrivalRow>(arrival_key(0), arrival_key(next_seq), 1)?;
         if let Some((_, ArrivalRow { position, kind, .. })) = oldest.pop() {
             remove_from_lists(txn, &position, kind)?;
@@ -434,7 +443,8 @@ pub(crate) fn apply_tag_update(
     Ok(())
 }
 
-/// Takes what is at a place off all lists of the entity but that of addresses.
+/// Deletes the record row at `position` and its entries in the kind and arrival lists. The address
+/// list is left unchanged.
 fn remove_from_lists(
     txn: &mut Transaction<'_>,
     position: &RecordPosition,
@@ -444,21 +454,22 @@ fn remove_from_lists(
         txn.delete(key(position));
         txn.delete(position.to_key(&kind_prefix(Kind(kind))));
         txn.delete(arrival_key(row.seq));
-        let CountersRow { next_seq, stored: row_key } = txn.get("")?.unwrap_or_default();
-        txn.put("", &CountersRow { next_seq, stored: row_key.saturating_sub(1) });
+        let CountersRow { next_seq, stored } = txn.get("")?.unwrap_or_default();
+        txn.put("", &CountersRow { next_seq, stored: stored.saturating_sub(1) });
     }
     Ok(())
 }
 
-/// Has listeners hear of a record that nobody else gets.
+/// Stores an ephemeral record, which only subscribers receive, and sets its expiry timer.
 fn store_ephemeral(txn: &mut Transaction<'_>, position: RecordPosition, row: &RecordRow) {
     let id = position.id();
     txn.put(ephemeral_key(&id), row);
-    // One may be dated ahead by as much as it may be old.
+    // The timestamp may be up to `EPHEMERAL_TTL` in the future, so keep the record twice as long to
+    // detect replays.
     txn.set_timer(id.0, 2 * EPHEMERAL_TTL, &EphemeralExpiry(id.0));
 }
 
-/// The time of what was passing is over.
+/// Deletes an expired ephemeral record.
 pub(crate) fn expire_ephemeral(
     txn: &mut Transaction<'_>,
     EphemeralExpiry(id): &EphemeralExpiry,
@@ -471,22 +482,24 @@ pub(crate) fn expire_ephemeral(
     Ok(())
 }
 
-/// Notes what comes, and answers its number.
+/// Appends a record to the arrival list and returns its sequence number.
 fn record_arrival(txn: &mut Transaction<'_>, arrival_row: ArrivalRow) -> Result<u64, TxnError> {
-    let CountersRow { next_seq, stored: row_key } = txn.get("")?.unwrap_or_default();
+    let CountersRow { next_seq, stored } = txn.get("")?.unwrap_or_default();
     txn.put(arrival_key(next_seq), &arrival_row);
     txn.put(
         "",
         &CountersRow {
             next_seq: next_seq + 1,
-            stored: row_key + u64::from(!arrival_row.is_ephemeral),
+            stored: stored + u64::from(!arrival_row.is_ephemeral),
         },
     );
     Ok(next_seq)
 }
 
-/// Takes those of some of a user's records away that are as old as `newest` or older, from this key of an address on;
-/// answers where to go on.
+/// Erases one page of a user's records that are no newer than `newest`, starting at the address key
+/// `from`.
+///
+/// Returns the key at which to continue, or `None` after the last page.
 pub(crate) fn erase_page(
     txn: &mut Transaction<'_>,
     user: &PublicKey,
@@ -501,7 +514,8 @@ pub(crate) fn erase_page(
     // Removing the current key schedule also deletes one row for each subkey.
     let mut parts = MAX_SUBKEYS;
     for (key, _) in &entries {
-        // Behind the letter stands what the address has but for its author, and then the place.
+        // After its prefix byte, the key holds the address without the author (16 bytes), then the
+        // position.
         if let (Some(address_start), Some(position)) =
             (key.get(1..17), RecordPosition::from_key(key))
             && position >= newest
@@ -511,16 +525,24 @@ pub(crate) fn erase_page(
                 return Ok(Some(key[1..].to_vec()));
             }
             let address = [address_start, &user.0].concat().try_into();
-            remove(txn, &position, &Reference(address.expect("16 bytes and 32")))?;
+            remove(
+                txn,
+                &position,
+                &Reference(
+                    address.expect("16 address bytes and a 32-byte key form a 48-byte reference"),
+                ),
+            )?;
         }
     }
     let last = entries.get(MAX_ERASED_RECORDS - 1);
     Ok(last.map(|(key, _)| [&key[1..], &[0]].concat()))
 }
 
-/// Under which name: of what is replaceable those before it are not wanted again either.
+/// Returns the name of a record's tombstone. Replaceable records use their address, so that older
+/// versions are also rejected.
 fn tombstone_name<'a>(id: &'a Reference, address: &'a Reference) -> &'a [u8] {
-    let kind = address.as_address().expect("records have one").kind;
+    let kind =
+        address.as_address().expect("a record's address is always an address reference").kind;
     if kind.duplicate_handling() == DuplicateHandling::Replaceable {
         &address.0[..16]
     } else {
@@ -528,7 +550,7 @@ fn tombstone_name<'a>(id: &'a Reference, address: &'a Reference) -> &'a [u8] {
     }
 }
 
-/// Takes a record away for its author.
+/// Removes a record at its author's request, and writes a tombstone to prevent resubmission.
 pub(crate) fn withdraw(
     txn: &mut Transaction<'_>,
     position: &RecordPosition,
@@ -538,12 +560,12 @@ pub(crate) fn withdraw(
     remove(txn, position, address)
 }
 
-/// Whether a user ever published something here.
+/// Returns `true` if the user has ever published a record on this server.
 pub(crate) fn has_published(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     Ok(txn.get::<CountersRow>("")?.is_some())
 }
 
-/// Has nothing come again that is as old as `newest` or older.
+/// Writes a tombstone that rejects all of the user's records that are no newer than `newest`.
 pub(crate) fn withdraw_all(
     txn: &mut Transaction<'_>,
     newest: RecordPosition,
@@ -565,17 +587,18 @@ fn write_tombstone(
     Ok(())
 }
 
-/// Takes a record away, from those who list it as well.
+/// Removes a record, its index keys and its entries in tag entities.
 pub(crate) fn remove(
     txn: &mut Transaction<'_>,
     position: &RecordPosition,
     address: &Reference,
 ) -> Result<(), TxnError> {
     let Some(row) = txn.get::<RecordRow>(key(position))? else {
-        // Listeners may still hear of it.
+        // The record may be ephemeral and still available to subscribers.
         return expire_ephemeral(txn, &EphemeralExpiry(position.id().0));
     };
-    let kind = address.as_address().expect("records have one").kind.0;
+    let kind =
+        address.as_address().expect("a record's address is always an address reference").kind.0;
     remove_from_lists(txn, position, kind)?;
     txn.delete(position.to_key(&address_prefix(address)));
     if kind == Kind::KEY_SCHEDULE.0 {
@@ -589,7 +612,8 @@ pub(crate) fn remove(
         lease.tag_entities.iter().for_each(|tag| txn.send_to_entity(tag, &removal));
         return Ok(());
     }
-    // The tags of what is in a blob nobody knows here: its lists name something that is not there.
+    // The tags of a record stored as a blob are not available here, so its tag entities keep
+    // dangling entries.
     if let RecordContent::Inline(bytes) = row.content
         && let Ok(record) = Record::parse(bytes)
     {
@@ -598,7 +622,7 @@ pub(crate) fn remove(
     Ok(())
 }
 
-/// The places of what is at an address, the newest first.
+/// Returns the positions of up to `limit` records at an address, newest first.
 pub(crate) fn positions_at_address(
     txn: &mut Transaction<'_>,
     address: &Reference,
@@ -736,7 +760,11 @@ mod tests {
         let first = user.record(REPLACEABLE, 1, "x");
         user.submit(&first);
         let second = user.record_signed_by(REPLACEABLE, 2, "x", &other);
-        assert_eq!(user.submit(&second), StoreResult::UnauthorizedSigner, "anybody can say so");
+        assert_eq!(
+            user.submit(&second),
+            StoreResult::UnauthorizedSigner,
+            "an unlisted subkey should be rejected"
+        );
         let schedule = |user: &TestUser, time, tags: &[u8]| {
             let draft = RecordDraft { tags, ..user.draft(Kind::KEY_SCHEDULE, time, "") };
             draft.sign(&user.key).unwrap()
@@ -747,7 +775,10 @@ mod tests {
             user.entity.transact(|txn| store(txn, &second, &DEFAULT_OPTIONS, None)).unwrap();
         assert_eq!(results, StoreResult::New);
         let removed = (key(&RecordPosition::from_id(&first.id())).into(), false);
-        assert!(change.index.keys.contains(&removed), "its id names nothing any more");
+        assert!(
+            change.index.keys.contains(&removed),
+            "the replaced record should be removed from the index"
+        );
         assert_eq!(user.stored_timestamps(Some(vec![REPLACEABLE])), [2]);
         let empty_schedule = schedule(&user, 3, &[]);
         user.submit(&empty_schedule);
@@ -788,12 +819,20 @@ mod tests {
         user.entity
             .transact(|txn| expire_ephemeral(txn, &EphemeralExpiry(ephemeral_id.0)))
             .unwrap();
-        assert_eq!(user.arrivals_since(0), (vec![5, 3], 3), "its time is over");
+        assert_eq!(
+            user.arrivals_since(0),
+            (vec![5, 3], 3),
+            "the expired ephemeral record should be omitted"
+        );
         assert_eq!(user.arrivals_since(3), (vec![], 3));
         for time in 10..30 {
             user.submit(&user.record(UNIQUE, time, "x"));
         }
-        assert_eq!(user.arrivals_since(3), ((10..26).collect(), 19), "some at a time");
+        assert_eq!(
+            user.arrivals_since(3),
+            ((10..26).collect(), 19),
+            "arrivals should be returned one page at a time"
+        );
         assert_eq!(user.arrivals_since(19), ((26..30).collect(), 23));
     }
 
@@ -855,7 +894,7 @@ mod tests {
             self.entity.transact(|txn| store(txn, record, options, None)).unwrap().1
         }
 
-        /// Lets time pass, then delivers the message of the timer that an earlier change has set.
+        /// Advances the clock, then fires the timer that an earlier change has set.
         fn fire_timer(&mut self, earlier: &ChangeSet, after_ms: u64) -> ChangeSet {
             self.entity.now_ms += after_ms;
             let (_, body) = earlier.timers[0].schedule.clone().unwrap();
@@ -884,7 +923,11 @@ mod tests {
         assert_eq!(ledger_delta(&stored), record_cost(&record).cast_signed());
         assert_eq!(stored.timers[0].schedule.as_ref().unwrap().0, DAY_MS);
         user.entity.now_ms += 1;
-        assert_eq!(ledger_delta(&user.store(&record, &ANONYMOUS)), 0, "a renewal is not counted");
+        assert_eq!(
+            ledger_delta(&user.store(&record, &ANONYMOUS)),
+            0,
+            "a renewal should not count against the quota"
+        );
         let early = user.fire_timer(&stored, DAY_MS - 1);
         assert_eq!(user.stored_timestamps(None), [1]);
         let expired = user.fire_timer(&early, 1);

@@ -1,5 +1,7 @@
-//! Reading what a filter may ask for, of a user, of a tag, or of a shard's index: the newest first, or as it came. What is
-//! found here still has to be held against the filter.
+//! Reads candidate records for a filter from an author, a tag or a shard's index.
+//!
+//! Records are read either newest first or in arrival order. The caller must still match each
+//! candidate against the filter.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,21 +20,21 @@ use super::rows::{
     ephemeral_key, kind_prefix, record_key, signer_prefix,
 };
 
-/// Exact times that one page looks at.
+/// Maximum number of exact timestamps that one page read covers.
 const MAX_TIMESTAMPS_PER_PAGE: usize = 32;
-/// Ranges of rows that count as one look.
+/// Number of row ranges that are charged as one read.
 const RANGES_PER_READ: usize = 8;
-/// Arrivals that are read together, each with its record; …
+/// Number of arrivals, with their records, that are read at once.
 const ARRIVAL_PAGE_SIZE: usize = 16;
-/// … and news of an index, most of which nobody asked for.
+/// Number of index change feed entries that are read at once. Most entries do not match the filter.
 pub(crate) const FEED_PAGE_SIZE: usize = 256;
 
-/// Records in their order.
+/// An ordered list of record rows with their positions.
 pub(crate) type RecordRows = Vec<(RecordPosition, RecordRow)>;
 
-/// What a filter says of where its records are in a list.
+/// The key ranges to scan for a filter.
 pub(crate) struct ScanPlan {
-    /// From which place to which, with both; ascending.
+    /// Inclusive ranges of record positions, in ascending order.
     spans: Vec<(RecordPosition, RecordPosition)>,
     has_exact_timestamps: bool,
     kinds: Option<BTreeSet<Kind>>,
@@ -62,24 +64,25 @@ impl ScanPlan {
         Self { spans, has_exact_timestamps: timestamps.is_some(), kinds, signers }
     }
 
-    /// Whether an index has it in fewer places than everywhere.
+    /// Returns `true` if the filter can be served without scanning a whole index.
     pub(crate) fn is_selective(&self) -> bool {
         self.has_exact_timestamps || self.kinds.is_some() || self.signers.is_some()
     }
 
-    /// The keys of which one has signed, where that is asked for.
+    /// Returns the signers that the filter allows, or `None` if it allows any signer.
     pub(crate) fn signers(&self) -> Option<&BTreeSet<PublicKey>> {
         self.signers.as_ref()
     }
 
-    /// As how many looks a page counts.
+    /// Returns the number of reads to charge for one page.
     pub(crate) fn read_cost(&self) -> usize {
         let prefix_count =
             self.kinds.iter().flatten().count() + self.signers.iter().flatten().count();
         1 + (prefix_count + self.spans.len().min(MAX_TIMESTAMPS_PER_PAGE)) / RANGES_PER_READ
     }
 
-    /// Its first records behind a place, at most so many, and the place behind which to go on; `None` at the end.
+    /// Reads up to `limit` records after the position `after`. Also returns the cursor for the next
+    /// page, or `None` at the end.
     pub(crate) fn read_page(
         &self,
         txn: &mut Transaction<'_>,
@@ -90,7 +93,8 @@ impl ScanPlan {
         let (spans, deferred) = remaining.split_at(remaining.len().min(MAX_TIMESTAMPS_PER_PAGE));
         let is_index = txn.entity().kind == INDEX_KIND;
         let prefixes = self.key_prefixes(is_index);
-        // Whole records are large, and of one moment there is mostly one.
+        // Record rows are large and a timestamp rarely has more than one, so read only a few per
+        // timestamp.
         let limit = if self.has_exact_timestamps { limit.min(4) } else { limit };
         let ranges = |prefix: &[u8]| -> Vec<_> {
             spans.iter().map(|span| Self::key_range(prefix, span, after, limit)).collect()
@@ -120,7 +124,10 @@ impl ScanPlan {
         Ok((records, last.or(deferred.first().and(spans.last()).map(|(_, last)| *last))))
     }
 
-    /// What came as the one of number `from` and later, and the number to go on with. `None` where that is too long ago.
+    /// Returns the records that arrived with sequence number `from_seq` or later, and the next
+    /// sequence number.
+    ///
+    /// Returns `None` if the change feed no longer reaches back to `from_seq`.
     pub(crate) fn read_arrivals(
         &self,
         txn: &mut Transaction<'_>,
@@ -155,7 +162,8 @@ impl ScanPlan {
         )))
     }
 
-    /// The lists that have it all, where there are shorter ones than that of all records.
+    /// Returns the prefixes of the kind or signer lists that cover the filter, or `None` to scan
+    /// the list of all records.
     fn key_prefixes(&self, is_index: bool) -> Option<Vec<Vec<u8>>> {
         match (&self.signers, &self.kinds) {
             _ if self.has_exact_timestamps => None,
@@ -184,7 +192,7 @@ impl ScanPlan {
             && self.spans.iter().any(|(first, last)| (first..=last).contains(&&position))
     }
 
-    /// The place of what an index announced, if that may be wanted.
+    /// Returns the record position in a change feed entry, if the entry may match the filter.
     fn match_feed_entry(&self, payload: &[u8]) -> Option<RecordPosition> {
         let (kind, rest) = payload.split_first_chunk()?;
         let (signer, position) = rest.split_last_chunk()?;
@@ -197,7 +205,7 @@ impl ScanPlan {
     }
 }
 
-/// The number of what comes next.
+/// Returns the sequence number that the entity's next arrival will have.
 pub(crate) fn next_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     match txn.entity().kind {
         INDEX_KIND => index::next_seq(txn),
@@ -205,7 +213,8 @@ pub(crate) fn next_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     }
 }
 
-/// The first so many of several lists, and the place of the last where there may be more.
+/// Merges entries from several lists and returns the first `limit`. Also returns the last position
+/// if more entries may follow.
 fn merge_first<T>(
     entries: Vec<(Bytes, T)>,
     limit: usize,
@@ -218,7 +227,7 @@ fn merge_first<T>(
     (page, last)
 }
 
-/// The records under these keys. One may have gone since its key was read.
+/// Loads the record rows with these keys, skipping records that were deleted in the meantime.
 fn load_rows(
     txn: &mut Transaction<'_>,
     keys: impl Iterator<Item = (RecordPosition, Vec<u8>)> + Clone,

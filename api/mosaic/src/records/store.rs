@@ -1,4 +1,4 @@
-//! The way to the records of the whole cluster.
+//! Reads and writes records across the shards of the cluster.
 
 use std::{io, time::Duration};
 
@@ -26,25 +26,27 @@ use super::{
 };
 use crate::state::MosaicState;
 
-/// Records above are blobs: those are refused long before a disk is full, and no page of rows is large.
+/// Maximum size of a record that is stored in a row. Larger records are stored as blobs.
+///
+/// This keeps pages of rows small, and blobs are rejected long before the disk is full.
 pub(crate) const MAX_INLINE_BYTES: usize = 16 * 1024;
-/// How often a blob is finished whose replicas changed meanwhile.
+/// Maximum number of attempts to commit a blob while the shard's replicas are changing.
 const MAX_FINISH_ATTEMPTS: usize = 3;
-/// Records at one address that are given out.
+/// Maximum number of records returned for one address.
 const MAX_VERSIONS: usize = 100;
 
-/// Why something was not done: all of it may go better later.
+/// An error from a Mosaic operation. A later retry may succeed for every variant.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MosaicError {
-    #[error("the client is gone")]
+    #[error("client disconnected")]
     Disconnected(#[from] io::Error),
     #[error(transparent)]
     OutOfMemory(#[from] MemoryExhausted),
-    /// Too much was looked at in vain.
-    #[error("it asks for too much at once")]
+    /// The filter requires scanning too many records.
+    #[error("filter matches or scans too many records")]
     FilterTooBroad,
-    /// Its source has asked for too much.
-    #[error("it asks too often")]
+    /// The client's address has exceeded its rate limit.
+    #[error("rate limit exceeded")]
     RateLimited,
     #[error(transparent)]
     Blob(#[from] BlobError),
@@ -70,18 +72,19 @@ impl From<EntityError> for MosaicError {
     }
 }
 
-/// A record, and what its author's rows say of it.
+/// A parsed record with the metadata stored in its author's entity.
 pub(crate) struct StoredRecord {
     pub(crate) record: Record,
-    /// When it came, in milliseconds since the Unix epoch.
+    /// The time at which the record was received, in milliseconds since the Unix epoch.
     pub(crate) received_ms: u64,
     pub(crate) audience: Audience,
 }
 
-/// Keys of an index, and the entities that they name.
+/// Index keys, each with the entity that it refers to.
 pub(crate) type IndexEntries = Vec<(Bytes, EntityId)>;
 
-/// How a record is to be kept that is for this audience.
+/// Builds the options for storing a record. For a key schedule, this verifies the subkeys'
+/// attestations.
 pub(crate) async fn store_options(
     record: &Record,
     audience: Audience,
@@ -92,16 +95,20 @@ pub(crate) async fn store_options(
         let schedule = record.clone();
         let task =
             tokio::task::spawn_blocking(move || attested_subkeys(&schedule, MAX_ATTESTED_SUBKEYS));
-        options.attested = task.await.expect("it reads bytes and nothing else");
+        options.attested =
+            task.await.expect("signature verification only reads bytes and does not panic");
     }
     options
 }
 
 impl MosaicState {
-    /// Keeps records of one author that were verified, in as few changes as possible:
-    /// at most [`MosaicState::max_batch_size`], a blob or a key schedule alone.
-    /// Once this answers they are on disk on a majority, and every node finds them. What is not
-    /// kept costs no entry of a log, however often it comes.
+    /// Stores verified records of one author in as few transactions as possible.
+    ///
+    /// Pass at most [`MosaicState::max_batch_size`] records. Pass a key schedule or a record above
+    /// the inline size limit alone.
+    ///
+    /// On success, the records are on disk on a majority of replicas and readable from every node.
+    /// Rejected and duplicate records do not add Raft log entries.
     pub(crate) async fn store_records(
         &self,
         records: &[(Record, StoreOptions)],
@@ -121,7 +128,8 @@ impl MosaicState {
             _ => vec![Box::pin(self.store_as_blob(&entity, first, options)).await?],
         };
         for ((record, StoreOptions { audience, .. }), results) in records.iter().zip(&results) {
-            // It came as a stranger's, and the server is its author's by now.
+            // The record was first stored as an outside reply, but its author has since become a
+            // user of this server.
             if *results == StoreResult::DuplicateRestricted && *audience == Audience::ByKind {
                 Box::pin(self.set_audience(record, *audience)).await?;
             }
@@ -129,12 +137,13 @@ impl MosaicState {
         Ok(results)
     }
 
-    /// How many records one change keeps: each has its news.
+    /// Returns the maximum number of records per transaction. Batching requires support for
+    /// multiple change feed entries per transaction.
     pub(crate) fn max_batch_size(&self) -> usize {
         if self.entities.has_feature(Feature::MultipleFeedEntries) { MAX_BATCH_RECORDS } else { 1 }
     }
 
-    /// Says who gets a record that was withheld.
+    /// Changes the audience of a restricted record.
     pub(crate) async fn set_audience(
         &self,
         record: &Record,
@@ -163,7 +172,7 @@ impl MosaicState {
         };
         let results = self.entities.ensure(entity, self.deadline(), store).await?;
         let first_attempt_result = |(results, was_new)| match results {
-            // An answer was lost on the way.
+            // An earlier attempt stored the record, but its response was lost.
             StoreResult::Duplicate | StoreResult::DuplicateRestricted if was_new => {
                 StoreResult::New
             }
@@ -172,7 +181,8 @@ impl MosaicState {
         Ok(results.into_iter().zip(were_new).map(first_attempt_result).collect())
     }
 
-    /// What each shard's index of a kind has in these ranges, as the shards answer.
+    /// Scans key ranges in every shard's index for an entity kind. The results are yielded as the
+    /// shards respond.
     fn query_indexes(
         &self,
         kind: EntityKind,
@@ -192,7 +202,7 @@ impl MosaicState {
         Ok(self.entities.indexes(kind)?.into_iter().map(query).collect())
     }
 
-    /// The same of all together, ascending.
+    /// Scans key ranges in every shard's index and returns all entries in ascending order.
     pub(crate) async fn scan_indexes(
         &self,
         kind: EntityKind,
@@ -231,7 +241,8 @@ impl MosaicState {
         Ok(result)
     }
 
-    /// Has an entity hold what was uploaded, if `change` wants it.
+    /// Finishes a blob upload and runs `change` in a transaction, which may attach the blob to the
+    /// entity.
     pub(crate) async fn commit_upload<T: Serialize + DeserializeOwned>(
         &self,
         entity: &EntityId,
@@ -244,7 +255,7 @@ impl MosaicState {
             let uploaded = self.blobs.finish_upload(entity, upload, bytes, self.deadline()).await?;
             let change = |txn: &mut Transaction<'_>| change(txn, &uploaded);
             match self.entities.transact(entity, idempotency_key, self.deadline(), change).await {
-                // Other replicas vote by now.
+                // The shard's voters changed during the upload, so finish the upload again.
                 Err(ChangeError::Failed(EntityError::NotUploaded)) => {}
                 result => return Ok(result?),
             }
@@ -252,7 +263,7 @@ impl MosaicState {
         Err(EntityError::NotUploaded.into())
     }
 
-    /// Which records a reference names, and whose they are.
+    /// Returns the author entity and position of each record that an id or address refers to.
     pub(crate) async fn resolve_reference(
         &self,
         reference: &Reference,
@@ -268,7 +279,8 @@ impl MosaicState {
         let position = RecordPosition::from_id(reference);
         let ranges = [RowRange::single(key(&position))];
         let (mut responses, mut fallback) = (self.query_indexes(AUTHOR, &ranges)?, Ok(Vec::new()));
-        // A shard that is away holds up nothing that another one has.
+        // An unavailable shard must not delay or fail the lookup of a record that another shard
+        // has.
         while let Some(response) = responses.next().await {
             match response.map(|mut found| found.pop()) {
                 Ok(Some((_, entity))) => return Ok(vec![(entity, position)]),
@@ -279,7 +291,8 @@ impl MosaicState {
         fallback
     }
 
-    /// Takes the records away that a reference names, of one holder where one is named; answers whether there were any.
+    /// Removes the records that a reference names, limited to `only_entity` if given. Returns
+    /// `true` if any record was removed.
     pub(crate) async fn remove_referenced(
         &self,
         reference: &Reference,
@@ -290,7 +303,7 @@ impl MosaicState {
         let mut removed_any = false;
         loop {
             let found = match only_entity {
-                // Also one that is passing, which no index has.
+                // Bypass the index, because ephemeral records are not indexed.
                 Some(only_entity) if is_id => {
                     vec![(only_entity.clone(), RecordPosition::from_id(reference))]
                 }
@@ -308,14 +321,14 @@ impl MosaicState {
                 self.entities.transact(&entity, idempotency_key, self.deadline(), remove).await?;
                 (removed_any, has_more) = (true, !is_id);
             }
-            // An address may have more than are found at once.
+            // An address may have more records than one lookup returns.
             if !has_more {
                 return Ok(removed_any);
             }
         }
     }
 
-    /// Takes all of a user's records away that are as old as `newest` or older.
+    /// Erases all of a user's records that are no newer than `newest`.
     pub(crate) async fn erase_user_records(
         &self,
         user: &PublicKey,
@@ -333,7 +346,8 @@ impl MosaicState {
         Ok(())
     }
 
-    /// The record at this place, also one that is passing; `None` where it is there no more.
+    /// Loads the stored or ephemeral record at `position`. Returns `None` if the record no longer
+    /// exists.
     pub(crate) async fn load_record(
         &self,
         entity: &EntityId,
@@ -349,7 +363,8 @@ impl MosaicState {
         }
     }
 
-    /// The record at this place that is kept so; `None` where it went meanwhile.
+    /// Loads and parses the record that a row holds or refers to. Returns `None` if the record no
+    /// longer exists.
     pub(crate) async fn load_content(
         &self,
         entity: &EntityId,

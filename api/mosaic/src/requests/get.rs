@@ -1,4 +1,4 @@
-//! Giving out records that were asked for by name.
+//! Handles `Get` requests, which fetch records by id or address.
 
 use std::collections::BTreeSet;
 
@@ -11,12 +11,12 @@ use crate::{
     state::MosaicState,
 };
 
-/// How often an address is looked at whose record is replaced meanwhile.
+/// Maximum number of attempts to read an address whose record is being replaced concurrently.
 const MAX_ATTEMPTS: usize = 3;
 
 impl MosaicState {
-    /// Gives out what these name, in their order, and at an address the newest first. What the client may not read is not
-    /// there for it.
+    /// Sends the referenced records in request order, and newest first within an address. Records
+    /// that the client may not read are treated as missing.
     pub(crate) async fn handle_get(
         &self,
         client: &Client,
@@ -27,7 +27,7 @@ impl MosaicState {
         let (mut outcome, mut reservation) = (ResultCode::NOT_FOUND, client.budget.reservation());
         let mut seen = BTreeSet::new();
         for reference in references.iter().filter(|reference| seen.insert(**reference)) {
-            // Whether there is something at such an address is nobody's business.
+            // Do not reveal to unauthenticated clients whether a non-public address has a record.
             let is_public = reference
                 .as_address()
                 .is_none_or(|address| address.kind.read_access() == Some(ReadAccess::Public));
@@ -44,7 +44,7 @@ impl MosaicState {
         Ok(outcome)
     }
 
-    /// Whether there was something for the client.
+    /// Sends the readable records for one reference. Returns `true` if any record was sent.
     async fn send_referenced(
         &self,
         client: &Client,
@@ -68,7 +68,7 @@ impl MosaicState {
                     sent_any = true;
                 }
             }
-            // Else another one took its place between the two looks.
+            // Retry only if the record at an address was replaced between the lookup and the read.
             if exists || found.is_empty() || reference.as_address().is_none() {
                 return Ok(sent_any);
             }

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Handlers for Mosaic requests: submit, get, query, subscribe and withdraw.
 
 mod get;
 pub(crate) mod query;

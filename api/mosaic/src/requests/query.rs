@@ -1,4 +1,4 @@
-//! Looking for records, the newest first: with certain users, under certain tags, or in the indexes of all shards.
+//! Handles `Query` requests by merging records from authors, tags or shard indexes, newest first.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -24,19 +24,20 @@ use crate::{
     state::MosaicState,
 };
 
-/// Records that a query reads ahead, from all places together.
+/// Number of records that a query reads ahead, across all of its sources.
 const READ_AHEAD_RECORDS: usize = 64;
-/// Users and tags that one filter may ask for: it has no room for more keys.
+/// Maximum number of authors or tags in one filter. The wire format has no room for more keys.
 const MAX_SOURCES: usize = 64;
-/// Records that are looked at in a row without one that is asked for.
+/// Maximum number of consecutive non-matching records that a query scans before it fails.
 const MAX_CONSECUTIVE_MISSES: usize = 10_000;
-/// Bytes of a filter that are prepared per work unit. They hold up to four tags to sort.
+/// Number of filter bytes that cost one work unit to prepare. This many bytes hold up to four tags
+/// to sort.
 const FILTER_BYTES_PER_WORK: usize = 16;
 /// Tag lookups per work unit. Records with fewer tags are covered by the cost of reading them.
 const LOOKUPS_PER_WORK: usize = 16;
 
-/// Where everything is that a filter asks for: with its authors, or else with one of its tags. `None` where it may be
-/// anywhere.
+/// Returns the entities of the filter's authors, or else of its tags. Returns `None` if the filter
+/// names neither.
 fn explicit_sources(filter: &Filter) -> Option<BTreeSet<EntityId>> {
     let elements = filter.elements();
     let authors = elements.iter().find_map(|element| match element {
@@ -54,17 +55,20 @@ fn explicit_sources(filter: &Filter) -> Option<BTreeSet<EntityId>> {
     authors.or_else(tag_sources)
 }
 
-/// What is asked for, and where that is.
+/// A prepared filter and the entities to read for it.
 pub(crate) struct QueryPlan<'a> {
     pub(crate) matcher: FilterMatcher<'a>,
     pub(crate) scan: ScanPlan,
     pub(crate) sources: BTreeSet<EntityId>,
-    /// Whether the filter names them.
+    /// Whether the sources are authors or tags that the filter names.
     has_explicit_sources: bool,
 }
 
 impl<'a> QueryPlan<'a> {
-    /// [`MosaicError::FilterTooBroad`] where the filter names nothing narrow, or too many places.
+    /// Builds the query plan for a filter.
+    ///
+    /// Fails with [`MosaicError::FilterTooBroad`] if the filter is not selective or names too many
+    /// sources.
     pub(crate) async fn build(
         state: &MosaicState,
         reader: &ReaderContext<'_>,
@@ -78,19 +82,23 @@ impl<'a> QueryPlan<'a> {
             }
             None if scan.is_selective() => {
                 let mut sources = BTreeSet::from_iter(state.entities.indexes(AUTHOR)?);
-                // Nobody looks through what is for others: what is for the reader alone is theirs, or in their inbox.
+                // Shard indexes are searched only for public records. The reader's non-public
+                // records are in the reader's own entity or inbox.
                 let user = state.resolve_user(reader).await?;
                 sources
                     .extend(scan.signers().into_iter().flatten().chain(&user).map(author_entity));
                 let inbox = user.as_ref().map(Tag::notify).unwrap_or_default();
-                sources.extend(Tags::parse(&inbox).expect("it was just written").map(tag_entity));
+                sources.extend(
+                    Tags::parse(&inbox).expect("Tag::notify produces a valid tag").map(tag_entity),
+                );
                 Ok(Self { matcher, scan, sources, has_explicit_sources: false })
             }
             _ => Err(MosaicError::FilterTooBroad),
         }
     }
 
-    /// Whether it is here that a record is told of, which may be at several of the places.
+    /// Returns `true` if `entity` is the one source that should yield this record. This prevents
+    /// duplicates when several sources list a record.
     fn is_canonical_source(
         &self,
         entity: &EntityId,
@@ -115,28 +123,29 @@ impl<'a> QueryPlan<'a> {
     }
 }
 
-/// What is at one place, as far as it was read.
+/// The read position and buffered records of one query source.
 struct SourceCursor {
     entity: EntityId,
-    /// Behind which place to go on.
+    /// The position after which the next page starts.
     after: Option<RecordPosition>,
     buffered: VecDeque<(RecordPosition, RecordRow)>,
     is_exhausted: bool,
-    /// What came as the one of this number or later is not looked for.
+    /// Records with this arrival sequence number or a higher one are skipped.
     end_seq: u64,
 }
 
-/// The records that a filter asks for, merged.
+/// A cursor that merges the matching records of all query sources, newest first.
 pub(crate) struct MergeCursor<'a> {
-    desk: &'a MosaicState,
+    state: &'a MosaicState,
     plan: &'a QueryPlan<'a>,
     cursors: Vec<SourceCursor>,
-    /// What was read ahead.
+    /// Memory reserved for the records that were read ahead.
     reservation: MemoryReservation,
 }
 
 impl<'a> MergeCursor<'a> {
-    /// Looks at all places, each time for what came before the one of the number that `end` says.
+    /// Creates a cursor over the plan's sources. Each source yields only records whose sequence
+    /// number is below its `end_seq`.
     pub(crate) fn new(
         state: &'a MosaicState,
         plan: &'a QueryPlan<'a>,
@@ -150,22 +159,22 @@ impl<'a> MergeCursor<'a> {
             is_exhausted: false,
             end_seq: end_seq(entity),
         });
-        Self { desk: state, plan, cursors: cursors.collect(), reservation }
+        Self { state, plan, cursors: cursors.collect(), reservation }
     }
 
-    /// The next one that the reader asks for and may have.
+    /// Returns the next record that matches the filter and that the reader may read.
     pub(crate) async fn next(
         &mut self,
         reader: &ReaderContext<'_>,
     ) -> Result<Option<Record>, MosaicError> {
         for _ in 0..MAX_CONSECUTIVE_MISSES {
-            // Judging one takes as long as a filter likes.
+            // A complex filter makes matching slow, so yield between records.
             tokio::task::yield_now().await;
             let Some((entity, position, row)) = self.pop_newest(reader).await? else {
                 return Ok(None);
             };
             let found = (&entity, position, row);
-            let found = self.desk.load_if_matches(reader, self.plan, found).await?;
+            let found = self.state.load_if_matches(reader, self.plan, found).await?;
             if found.is_some() {
                 return Ok(found);
             }
@@ -173,13 +182,13 @@ impl<'a> MergeCursor<'a> {
         Err(MosaicError::FilterTooBroad)
     }
 
-    /// Takes the newest of what was read ahead.
+    /// Refills empty source buffers, then removes and returns the newest buffered record.
     async fn pop_newest(
         &mut self,
         reader: &ReaderContext<'_>,
     ) -> Result<Option<(EntityId, RecordPosition, RecordRow)>, MosaicError> {
         let page_size = (READ_AHEAD_RECORDS / self.cursors.len().max(1)).max(1);
-        let (state, scan) = (self.desk, &self.plan.scan);
+        let (state, scan) = (self.state, &self.plan.scan);
         let mut fills = Vec::new();
         for source in &mut self.cursors {
             if source.needs_fill() {
@@ -206,7 +215,7 @@ impl SourceCursor {
         !self.is_exhausted && self.buffered.is_empty()
     }
 
-    /// Reads on, until there is something or nothing more.
+    /// Reads pages until a record is buffered or the source is exhausted.
     async fn fill(
         &mut self,
         state: &MosaicState,
@@ -234,7 +243,8 @@ impl SourceCursor {
 }
 
 impl MosaicState {
-    /// The record, where it is asked for here and the reader may have it.
+    /// Loads a record and returns it if it matches the filter, `entity` is its canonical source,
+    /// and the reader may read it.
     pub(crate) async fn load_if_matches(
         &self,
         reader: &ReaderContext<'_>,
@@ -261,7 +271,7 @@ impl MosaicState {
         Ok(is_match.then_some(stored.record))
     }
 
-    /// Gives out what there is, at most so many for a limit above 0.
+    /// Sends up to `limit` stored records that match the filter. A limit of 0 means unlimited.
     pub(crate) async fn handle_query(
         &self,
         client: &Client,

@@ -1,4 +1,4 @@
-//! Taking records in.
+//! Validates and stores submitted records.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,15 +21,21 @@ use crate::{
     state::MosaicState,
 };
 
-/// What one source may submit: a busy gateway's users write less. Each tag counts as a record, since it is told of it.
+/// Per-address rate limit on submitted records, above what the users of a busy gateway write.
+///
+/// Each tag counts as one more record, because it causes a write to the tag's entity.
 const RECORD_RATE: Rate = Rate { per_second: 4, burst: 500 };
-/// What one source's records and blobs may take, in KiB: they stay for good.
+/// Per-address rate limit on the size of records and blobs, in KiB. The limit is low because the
+/// data is stored permanently.
 const VOLUME_RATE: Rate = Rate { per_second: 16, burst: 32 * 1024 };
-/// How far ahead of ours an author's clock may be. Whoever dates records later would stand before all others for ever.
+/// Maximum time by which a record's timestamp may be in the future. Without a limit, a future-dated
+/// record would always sort first.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60 * 60);
 
-/// Whether a submission may be taken together with others. Those may not that others depend on, that are about others, or
-/// that are a change of their own.
+/// Returns `true` if a submission can be batched with others.
+///
+/// Key schedules, withdrawals, DHT bootstrap records and large records are processed alone. They
+/// affect other records or need their own transaction.
 pub(crate) fn is_batchable(bytes: &Bytes) -> bool {
     const UNBATCHED_KINDS: [Kind; 3] = [Kind::KEY_SCHEDULE, Kind::WITHDRAWAL, Kind::BOOTSTRAP];
     bytes.len() <= MAX_INLINE_BYTES
@@ -38,8 +44,11 @@ pub(crate) fn is_batchable(bytes: &Bytes) -> bool {
 }
 
 impl MosaicState {
-    /// Takes one record, or up to [`MosaicState::max_batch_size`] of which each [`is_batchable`], and answers each. Those of one
-    /// author are kept in one change, in their order; those of different ones side by side.
+    /// Processes submissions and returns one response for each.
+    ///
+    /// Pass one record, or up to [`MosaicState::max_batch_size`] records that satisfy
+    /// [`is_batchable`]. Each author's records are stored in order as a batch. Different authors
+    /// are processed concurrently.
     pub(crate) async fn handle_submissions(
         &self,
         client: &Client,
@@ -47,7 +56,7 @@ impl MosaicState {
     ) -> Vec<MosaicMessage> {
         let admitted = submissions.iter().map(|bytes| self.admit(client, bytes.clone()));
         let mut outcomes = vec![ResultCode::TEMPORARY_ERROR; submissions.len()];
-        // With where each stands among the submissions.
+        // Group the records by author, keeping each record's index in `submissions`.
         let mut by_author = BTreeMap::<_, (Vec<usize>, Vec<_>)>::new();
         for (index, admitted) in join_all(admitted).await.into_iter().enumerate() {
             match admitted {
@@ -75,7 +84,8 @@ impl MosaicState {
             .collect()
     }
 
-    /// Takes something of that size from the allowance of where it comes from; answers whether there was as much.
+    /// Charges `bytes` against the address's volume limit. Returns `false` if the limit is
+    /// exceeded.
     pub(crate) fn try_charge_volume(&self, client_addr: &ClientAddr, bytes: usize) -> bool {
         let cost = u32::try_from(1 + bytes / 1024).unwrap_or(u32::MAX);
         let status = self.volume_limiter.acquire_many(
@@ -87,7 +97,8 @@ impl MosaicState {
         status.check().is_ok()
     }
 
-    /// Checks a submission, and answers how it is to be kept; or else, its outcome.
+    /// Validates a submission and returns the record with its storage options. Returns the final
+    /// result code as `Err` if there is nothing to store.
     async fn admit(
         &self,
         client: &Client,
@@ -170,11 +181,12 @@ fn to_outcome(result: StoreResult) -> ResultCode {
 }
 
 pub(crate) fn error_to_outcome(error: MosaicError) -> ResultCode {
-    tracing::debug!(%error, "submission failed");
+    tracing::debug!(%error, "failed to process Mosaic submission");
     ResultCode::TEMPORARY_ERROR
 }
 
-/// The answer to a submission, with what its id begins with; it is counted.
+/// Counts a submission's outcome in the metrics and returns the response, which carries a prefix of
+/// the record id.
 fn submission_response(outcome: ResultCode, bytes: &[u8]) -> MosaicMessage {
     let label = match outcome {
         ResultCode::ACCEPTED => "accepted",

@@ -1,4 +1,5 @@
-//! Telling clients of records as they come: first what is there, then each that follows, once.
+//! Handles `Subscribe` requests: sends the stored matching records, then each new record exactly
+//! once.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,18 +18,19 @@ use crate::{
     state::{MosaicState, SHARD_LOOKUPS_PER_READ, WORK_PER_READ},
 };
 
-/// After something that the cluster did not answer.
+/// Delay before a subscription retries a failed read.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
-/// How long it may take until changes are told.
+/// Timeout for setting up a subscription's entity watches.
 const WATCH_SETUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two looks at indexes, which may change all the time: each has its turn after all others.
+/// Delay per source between reads of a shard index. Indexes may change constantly, so the delay
+/// limits a subscription's total read rate.
 const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// What is followed: a user, a tag, or a shard's index.
+/// A subscription's watch on one author, tag or shard index.
 struct WatchCursor {
     entity: EntityId,
     watch: EntityWatch,
-    /// The number of what comes next.
+    /// The sequence number of the next arrival to read.
     next_seq: u64,
 }
 
@@ -36,7 +38,9 @@ impl WatchCursor {
     async fn changed(&mut self, source_count: usize) {
         if self.entity.kind == INDEX_KIND {
             sleep(
-                INDEX_POLL_INTERVAL * u32::try_from(source_count).expect("shards and keys are few"),
+                INDEX_POLL_INTERVAL
+                    * u32::try_from(source_count)
+                        .expect("the number of shards and filter keys fits in u32"),
             )
             .await;
         }
@@ -44,18 +48,21 @@ impl WatchCursor {
     }
 }
 
-/// Who follows.
+/// The client and stream that a subscription sends records to.
 #[derive(Clone, Copy)]
 pub(crate) struct Subscriber<'a> {
     pub(crate) client: &'a Client,
     pub(crate) writer: &'a StreamWriter,
     pub(crate) query_id: QueryId,
-    /// Falls when they have enough.
+    /// A token that is cancelled when the subscription ends.
     pub(crate) cancel: &'a CancellationToken,
 }
 
 impl MosaicState {
-    /// Tells a client of records until it has enough, which answers nothing, or is gone. Else answers why it cannot.
+    /// Sends matching records until the subscription ends.
+    ///
+    /// Returns `None` if the subscription was cancelled, or the result code with which the server
+    /// closes it.
     pub(crate) async fn handle_subscribe(
         &self,
         subscriber: &Subscriber<'_>,
@@ -76,7 +83,7 @@ impl MosaicState {
             return Ok(Some(ResultCode::TEMPORARY_ERROR));
         };
         let watches = watches?;
-        // What comes from now on is told below.
+        // The backfill stops at these sequence numbers. `stream_updates` sends all later records.
         let end_seqs: BTreeMap<_, _> =
             watches.iter().map(|cursor| (&cursor.entity, cursor.next_seq)).collect();
         let mut backfill =
@@ -93,7 +100,7 @@ impl MosaicState {
         }
         drop((backfill, end_seqs, reader));
         writer.send_unless_cancelled(cancel, &MosaicMessage::LocallyComplete(query_id)).await?;
-        // Where one cannot go on the others stop, each behind what it is saying.
+        // If one source fails, the child token stops the other sources after their current writes.
         let subscriber = Subscriber { cancel: &cancel.child_token(), ..*subscriber };
         let results = join_all(
             watches.into_iter().map(|cursor| self.stream_updates(&subscriber, &plan, cursor)),
@@ -105,13 +112,14 @@ impl MosaicState {
 
     async fn start_watch(&self, entity: EntityId) -> Result<WatchCursor, MosaicError> {
         let mut watch = self.entities.watch(&entity)?;
-        // From here on nothing is missed.
+        // The first notification confirms that the watch is active, so no later change is missed.
         watch.changed().await;
         let next_seq = self.entities.read(&entity, self.deadline(), scan_plan::next_seq).await?;
         Ok(WatchCursor { entity, watch, next_seq })
     }
 
-    /// Tells of each record that comes. Whoever leads the shard, the next one has the next number.
+    /// Sends each new matching record from one source. Sequence numbers continue across leader
+    /// changes, so no record is missed.
     async fn stream_updates(
         &self,
         subscriber: &Subscriber<'_>,
@@ -125,11 +133,12 @@ impl MosaicState {
                 Err(error @ (MosaicError::Disconnected(_) | MosaicError::FilterTooBroad)) => {
                     return Err(error);
                 }
-                // Also where there is no memory for a moment: nothing is left out.
+                // Retry all other errors, including a temporary lack of memory, so that no record
+                // is skipped.
                 Err(_) => sleep(RETRY_BACKOFF).await,
                 Ok(true) => {}
                 Ok(false) => tokio::select! {
-                    biased; // whoever has enough waits for nothing
+                    biased; // Check for cancellation before waiting for more records.
                     () = subscriber.cancel.cancelled() => {}
                     () = cursor.changed(plan.sources.len()) => {}
                 },
@@ -138,7 +147,8 @@ impl MosaicState {
         Ok(())
     }
 
-    /// Tells of what came since. Answers whether there may be more.
+    /// Sends the matching records that arrived since the last call. Returns `true` if more may be
+    /// available.
     async fn send_new_records(
         &self,
         subscriber: &Subscriber<'_>,
@@ -154,7 +164,8 @@ impl MosaicState {
         // Checking for new records is a small read. A subscriber over its limit falls behind and
         // catches up later, so it misses nothing.
         self.charge_work(reader.client_addr, WORK_PER_READ as usize / SHARD_LOOKUPS_PER_READ)?;
-        // Who cannot keep up with all that the filter asks for is told so: nothing is left out in silence.
+        // A subscriber that falls behind the change feed receives an error instead of silently
+        // missing records.
         let arrivals = self.entities.read(&cursor.entity, self.deadline(), arrivals).await?;
         let (arrivals, next_seq) = arrivals.ok_or(MosaicError::FilterTooBroad)?;
         self.charge_bytes(

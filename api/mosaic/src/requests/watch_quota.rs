@@ -1,17 +1,20 @@
-//! How much of the cluster's attention clients have: each user or tag that somebody follows is watched, and a node can
-//! watch so many for all of its doors.
+//! Limits the number of entities that subscriptions watch.
+//!
+//! Each subscribed author or tag needs one watch, and all frontends of a node share a limited
+//! number of watches.
 
 use std::{collections::HashMap, sync::Arc};
 
 use heliograph_server::ClientAddr;
 use parking_lot::Mutex;
 
-/// What one source may follow: dozens of people with some hundred friends each.
+/// Maximum number of watches per client address, enough for dozens of users who each follow about
+/// 100 authors.
 const MAX_WATCHES_PER_CLIENT: u32 = 2_000;
-/// What all may: less than half of what a node can watch.
+/// Maximum number of watches for all Mosaic clients, which is less than half of a node's capacity.
 const MAX_WATCHES: usize = 40_000;
 
-/// What is followed at this node.
+/// The total and per-address counts of entity watches on this node.
 #[derive(Default)]
 pub(crate) struct WatchQuota(Mutex<WatchCounts>);
 
@@ -21,7 +24,7 @@ struct WatchCounts {
     by_client: HashMap<ClientAddr, usize>,
 }
 
-/// What one subscription follows, until it is dropped.
+/// The watch quota held by one subscription, released on drop.
 pub(crate) struct WatchPermit {
     quota: Arc<WatchQuota>,
     client_addr: ClientAddr,
@@ -29,7 +32,8 @@ pub(crate) struct WatchPermit {
 }
 
 impl WatchQuota {
-    /// Follows so many more; `None` where that is too many.
+    /// Reserves `count` watches for a client address. Returns `None` if that would exceed the
+    /// quota.
     pub(crate) fn try_acquire(
         self: &Arc<Self>,
         client_addr: ClientAddr,
@@ -37,7 +41,8 @@ impl WatchQuota {
     ) -> Option<WatchPermit> {
         let mut counts = self.0.lock();
         let client_count = counts.by_client.get(&client_addr).copied().unwrap_or_default() + count;
-        // The less is left the less one may have of it: nobody takes the last.
+        // The per-address limit shrinks as the quota fills, so that one client cannot take all
+        // remaining watches.
         let free = MAX_WATCHES.saturating_sub(counts.total);
         if client_count
             > (client_addr.scale_limit(MAX_WATCHES_PER_CLIENT) as usize)
@@ -55,7 +60,10 @@ impl Drop for WatchPermit {
     fn drop(&mut self) {
         let mut counts = self.quota.0.lock();
         counts.total -= self.count;
-        let client_count = counts.by_client.get_mut(&self.client_addr).expect("it has this one");
+        let client_count = counts
+            .by_client
+            .get_mut(&self.client_addr)
+            .expect("a permit's address is always in the map");
         *client_count -= self.count;
         if *client_count == 0 {
             counts.by_client.remove(&self.client_addr);
@@ -82,7 +90,7 @@ mod tests {
         assert!((10..19).contains(&others.len()), "{}", others.len());
         assert!(
             quota.try_acquire(client_addr(201), 64).is_some(),
-            "there is something for the next one"
+            "some quota should remain for another client"
         );
         drop(permits);
         assert!(quota.try_acquire(client_addr(1), 100).is_some());

@@ -1,5 +1,7 @@
-//! Users take back what they published. Mosaic has no message for it, so they say it in a record, which every transport
-//! carries and nobody keeps: see [`Kind::WITHDRAWAL`](heliograph_mosaic_wire::Kind::WITHDRAWAL).
+//! Handles withdrawals, with which users delete their published records and blobs.
+//!
+//! Mosaic has no delete message, so the request is a record, which every transport can carry. The
+//! record is never stored. See [`Kind::WITHDRAWAL`](heliograph_mosaic_wire::Kind::WITHDRAWAL).
 
 use heliograph_cluster_api::entities::Transaction;
 use heliograph_mosaic_wire::{Record, Reference, ResultCode};
@@ -14,11 +16,12 @@ use crate::{
     state::MosaicState,
 };
 
-/// Records, addresses and blobs that are named at once.
+/// Maximum number of record ids, addresses and blobs in one withdrawal.
 const MAX_REFERENCES: usize = 100;
 
 impl MosaicState {
-    /// Removes the records and blobs that this one names, or all that its author made until then. It was verified.
+    /// Removes the records and blobs that a verified withdrawal lists. An empty list removes all of
+    /// the author's data up to the withdrawal's timestamp.
     pub(crate) async fn handle_withdrawal(
         &self,
         client: &Client,
@@ -28,7 +31,8 @@ impl MosaicState {
         let Some((server, references)) = request.payload().split_first_chunk() else {
             return Ok(ResultCode::INVALID);
         };
-        // Else another server that was told so could tell this one.
+        // The withdrawal must name this server. Otherwise another server could replay a withdrawal
+        // that it received.
         if request.signer() != user || *server != self.server_key().await?.0 {
             return Ok(ResultCode::UNAUTHORIZED);
         }
@@ -59,7 +63,7 @@ impl MosaicState {
         }
         for reference in references {
             self.charge_reads(&client.addr, 1)?;
-            // What is somebody else's is not theirs to take back.
+            // Users can withdraw only their own records and their own claims on blobs.
             let reference = Reference(*reference);
             let removed = match reference.as_blob_hash().filter(|hash| *hash != user.0) {
                 Some(hash) => self.withdraw_blob(&hash, &user).await?,

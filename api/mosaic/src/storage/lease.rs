@@ -26,7 +26,8 @@ const OVERHEAD_BYTES: u64 = 512;
 pub(crate) struct Lease {
     /// The shard time at which the item expires, in milliseconds since the Unix epoch.
     expires_ms: u64,
-    /// The date at which the item expires. It comes first only after a confirmed clock jump.
+    /// The calendar date at which the item expires. The date passes before `expires_ms` only after
+    /// a confirmed clock jump.
     expiry_date_ms: u64,
     /// The bytes that count against the quota.
     cost: u64,
@@ -62,7 +63,7 @@ impl EntityHandler for LedgerHandler {
 
 /// Returns the cluster's only ledger.
 pub(crate) fn ledger_entity() -> EntityId {
-    EntityId::new(LEDGER, "anonymous").expect("a word is a key")
+    EntityId::new(LEDGER, "anonymous").expect("a constant ASCII word is a valid entity key")
 }
 
 /// Reads the ledger's total, in bytes.

@@ -47,7 +47,7 @@ pub(crate) enum DataClass {
     AddedUser,
 }
 
-/// Declares the routes for operators, and starts to report usage.
+/// Registers the storage admin routes and starts the tasks that report usage.
 pub(crate) fn start(
     context: &FrontendContext,
     builder: &mut ServerBuilder<'_>,
@@ -65,7 +65,7 @@ pub(crate) fn start(
             if let Ok(bytes) = state.anonymous_bytes().await {
                 gauge!(ANONYMOUS_BYTES).set(bytes as f64);
             }
-            // The ledger may change many times per second.
+            // Throttle the gauge updates, because the ledger may change many times per second.
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     });
@@ -112,7 +112,7 @@ impl MosaicState {
         bytes: usize,
     ) -> Result<(), ResultCode> {
         let check = QuotaCheck {
-            sender: DeviceId::new(sender).expect("letters and digits are an id"),
+            sender: DeviceId::new(sender).expect("an alphanumeric string is a valid device id"),
             // Mosaic has its own limits for unknown keys.
             is_new_device: false,
             recipient: None,

@@ -50,7 +50,7 @@ enum KindFilter {
     Exact(Kind),
 }
 
-/// A range of keys to scan.
+/// A range of keys to scan for stored items.
 enum Scan {
     /// The records of one author.
     Author(EntityId),
@@ -217,7 +217,8 @@ impl MosaicState {
         from: Vec<u8>,
     ) -> Result<Vec<(Bytes, EntityId)>, MosaicError> {
         let (entity, kind, prefix) = match scan {
-            // The list by kind names every record without holding its content.
+            // Scan the list of records by kind, which covers every record without loading its
+            // content.
             Scan::Author(entity) => (entity, None, b"k".to_vec()),
             Scan::Records(index) => (index, Some(AUTHOR), b"r".to_vec()),
             Scan::Blobs(index) => (index, Some(BLOB), owner.map_or(vec![], |key| key.0.into())),

@@ -1,4 +1,4 @@
-//! What is asked for by its author: what is there, and what comes.
+//! Tests for queries and subscriptions that filter by author.
 
 use heliograph_mosaic_client::MessageStream;
 use heliograph_mosaic_wire::{
@@ -25,7 +25,7 @@ async fn next_timestamps(stream: &mut MessageStream, count: usize) -> Vec<u64> {
 async fn query_merges_authors_newest_first() {
     let (node, users) = (TestNode::start().await, [user_key(1), user_key(2), user_key(3)]);
     let connection = node.connect(None).await;
-    // More than are read at once.
+    // Publish more records than a query reads ahead.
     for time in 1..=90 {
         let author = &users[usize::try_from(time % 3).unwrap()];
         publish(&connection, &draft(author, time, b"x"), author).await;
@@ -64,7 +64,7 @@ async fn subscription_delivers_stored_then_new_records_once() {
         MosaicMessage::LocallyComplete(QUERY_ID)
     );
     let now = now().0;
-    // Old ones are news as well, and so is what nobody else will ever get.
+    // Subscribers also receive new records with old timestamps, and ephemeral records.
     for (time, signer) in [(9, &author), (1, &other), (8, &author)] {
         let ephemeral = RecordDraft { kind: Kind(0b1101), ..draft(signer, now, b"x") };
         publish(&connection, &ephemeral, signer).await;
@@ -72,14 +72,18 @@ async fn subscription_delivers_stored_then_new_records_once() {
         assert_eq!(next_timestamps(&mut stream, 2).await, [now, time]);
     }
     let old = RecordDraft { kind: Kind(0b1101), ..draft(&author, 9, b"x") }.sign(&author).unwrap();
-    assert_eq!(submit(&connection, &old).await, ResultCode::INVALID, "nobody tells it once more");
+    assert_eq!(
+        submit(&connection, &old).await,
+        ResultCode::INVALID,
+        "an old ephemeral record should be rejected"
+    );
     stream.send(&MosaicMessage::Unsubscribe(QUERY_ID)).await.unwrap();
     let closed = MosaicMessage::QueryClosed(QUERY_ID, ResultCode::SUCCESS);
     assert_eq!(with_timeout(stream.recv()).await.unwrap(), closed);
     let (stored, _) =
         query(&connection, 0, &[FilterElement::Authors(vec![other.public_key()])]).await;
-    assert_eq!(stored.len(), 1, "what was passing has passed");
-    // Whoever listens is told when the node goes away.
+    assert_eq!(stored.len(), 1, "queries should not return ephemeral records");
+    // A client with an open stream is notified when the node shuts down.
     stream.send(&MosaicMessage::Unsubscribe(QUERY_ID)).await.unwrap();
     let closed = MosaicMessage::QueryClosed(QUERY_ID, ResultCode::NOT_FOUND);
     assert_eq!(with_timeout(stream.recv()).await.unwrap(), closed);

@@ -1,4 +1,4 @@
-//! What is too large for a record.
+//! Tests for uploading, downloading and removing blobs.
 
 use bytes::Bytes;
 use heliograph_mosaic::MosaicConfig;
@@ -15,7 +15,7 @@ async fn round_trip(connection: &MosaicConnection, message: &MosaicMessage) -> M
 async fn blob_is_verified_and_served_by_hash() {
     let node = TestNode::start().await;
     let connection = node.connect(None).await;
-    // Of one piece and of several.
+    // Test a single-chunk blob and a multi-chunk blob.
     for blob in [b"blob".to_vec(), vec![7; 2_500_000]] {
         let (hash, blob) = (*blake3::hash(&blob).as_bytes(), Bytes::from(blob));
         let not_found = MosaicMessage::BlobResult(ResultCode::NOT_FOUND, hash, Bytes::new());
@@ -28,7 +28,7 @@ async fn blob_is_verified_and_served_by_hash() {
             let result = MosaicMessage::BlobSubmissionResult(outcome, hash);
             assert_eq!(round_trip(&connection, &submission).await, result);
         }
-        // Behind it other things are said.
+        // A message that follows a rejected blob on the same stream must still be processed.
         let mut stream = connection.request(&submission).await.unwrap();
         stream.send(&MosaicMessage::BlobGet(hash)).await.unwrap();
         let duplicate = MosaicMessage::BlobSubmissionResult(ResultCode::DUPLICATE, hash);
@@ -40,7 +40,7 @@ async fn blob_is_verified_and_served_by_hash() {
 
 pub(crate) const PICTURE: &[u8] = b"a picture";
 
-/// How it goes when somebody says that these bytes are the picture.
+/// Uploads `bytes` under the hash of `PICTURE` and returns the result code.
 pub(crate) async fn upload_picture(
     node: &TestNode,
     client: Option<u8>,
@@ -74,7 +74,7 @@ async fn encryption_server_serves_blob_only_to_owner_and_recipients() {
     assert_eq!(upload_picture(&node, Some(3), b"knows the hash").await, ResultCode::INVALID);
     assert!(!can_download_picture(&node, Some(2)).await);
     let url = format!("blob:{}", blake3::hash(PICTURE));
-    // The third one writes to themselves.
+    // User 3 sends a link to their own key, which must not grant access to the blob.
     for (from, to) in [(user_key(1), user_key(2)), (user_key(3), user_key(3))] {
         let image = [77, 0, 0x25, 0, 0, 0, 0, 0];
         let tags = &[&Tag::notify(&to.public_key())[..], &image, url.as_bytes()].concat();
@@ -104,7 +104,8 @@ async fn blob_is_removed_by_last_owner_or_operator() {
     node.admin_request(&format!("PUT {path}"), r#"{"reason": "the law", "remove": true}"#).await;
     assert_eq!(upload_picture(&node, None, PICTURE).await, ResultCode::UNAUTHORIZED);
     node.admin_request(&format!("DELETE {path}"), "").await;
-    // It was gone, not just hidden.
+    // The upload is accepted as new, which proves that the blob was deleted rather than only
+    // hidden.
     with_timeout(async {
         while upload_picture(&node, None, PICTURE).await != ResultCode::ACCEPTED {}
     })

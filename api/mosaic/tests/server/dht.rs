@@ -1,4 +1,4 @@
-//! What a cluster tells in the DHT, and what it finds there. The DHT is a few nodes of ours.
+//! Tests for DHT publication and lookup, using a small local DHT.
 
 use std::time::Duration;
 
@@ -55,7 +55,8 @@ async fn other_cluster_resolves_user_servers_and_server_urls() {
     let request = request(&payload).sign(&author).unwrap();
     assert_eq!(submit(&connection, &request).await, ResultCode::ACCEPTED);
 
-    // Another cluster, which knows nobody but the DHT. What is not there yet is asked for at a new one each time.
+    // Look up the entries from another cluster that shares only the DHT. Each attempt uses a new
+    // cluster, because negative results are cached.
     for _ in 0..30 {
         let dht_bootstrap_nodes = testnet.bootstrap.clone();
         let other_node =
@@ -74,7 +75,7 @@ async fn other_cluster_resolves_user_servers_and_server_urls() {
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    panic!("nobody was told");
+    panic!("the entries did not appear in the DHT");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Who reads what strangers answer.
+//! Tests for inbox policies, which control who can read replies from outside users.
 
 use heliograph_mosaic::{InboxPolicy, MosaicConfig, UserPolicy};
 use heliograph_mosaic_wire::{
@@ -10,7 +10,8 @@ use crate::{
     with_timeout,
 };
 
-/// A server of the first user, and what they and then a stranger, twice, wrote to them.
+/// Starts a server for user 1 and publishes three records that notify that user. User 1 writes the
+/// first, and an outside user writes the other two.
 async fn start_with_replies(inbox: InboxPolicy) -> (TestNode, Vec<Record>) {
     let node =
         TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Added, inbox, ..config })
@@ -27,7 +28,7 @@ async fn start_with_replies(inbox: InboxPolicy) -> (TestNode, Vec<Record>) {
     (node, records)
 }
 
-/// What somebody gets of them, the same by each way.
+/// Returns the records that `reader` can read, and asserts that gets, queries and HTML pages agree.
 async fn visible_records(node: &TestNode, reader: Option<u8>, records: &[Record]) -> Vec<Record> {
     let connection = node.connect(reader.map(user_key).as_ref()).await;
     let (found, _) = get(&connection, &records.iter().map(Record::id).collect::<Vec<_>>()).await;
@@ -63,7 +64,7 @@ async fn private_inbox_is_visible_only_to_participants() {
     assert_eq!(
         visible_records(&node, None, &records).await,
         records[..2],
-        "it is in an outbox now"
+        "the record should be public once its author is a user"
     );
 }
 
@@ -108,7 +109,11 @@ async fn approval_notifies_subscribers_and_queue_omits_hidden_records() {
 async fn approved_record_becomes_public() {
     let (node, records) = start_with_replies(InboxPolicy::Moderated).await;
     assert_eq!(visible_records(&node, None, &records).await, records[..1]);
-    assert_eq!(visible_records(&node, Some(1), &records).await, records, "they wait for nobody");
+    assert_eq!(
+        visible_records(&node, Some(1), &records).await,
+        records,
+        "the notified user should see unapproved records"
+    );
     assert_eq!(node.admin_request("GET unapproved", "").await.matches(r#""text":"hi""#).count(), 2);
     for (index, action) in [(1, "approve"), (2, "decline"), (1, "approve")] {
         node.admin_request(&format!("POST unapproved/{}/{action}", records[index].id()), "").await;

@@ -1,4 +1,4 @@
-//! Filters that name neither authors nor tags.
+//! Tests for filters that name neither authors nor tags, and therefore use the shard indexes.
 
 use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag, Timestamp,
@@ -20,7 +20,7 @@ async fn index_query_returns_only_matching_readable_records() {
     for number in 0..160 {
         let (author, tags) = (&users[number % 5], &Tag::notify(&users[number % 3].public_key()));
         let signer = if number % 15 == 6 { &subkey } else { author };
-        // Many are of one moment, and none comes in its order.
+        // The timestamps are out of order, and many records share the same timestamp.
         let time = (number as u64 * 37 % 160).min(130);
         let draft = RecordDraft { kind: kinds[number % 4], tags, ..draft(author, time, b"x") };
         records.push(publish(&anonymous, &draft, signer).await);

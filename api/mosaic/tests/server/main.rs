@@ -1,4 +1,4 @@
-//! The server from outside, over QUIC, on a cluster in memory that loses every third answer.
+//! Black-box tests of the Mosaic server, on an in-memory cluster that drops every third response.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -51,10 +51,10 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub(crate) const QUERY_ID: [u8; 2] = [7, 0];
-/// For those whom it notifies.
+/// A record kind that only the notified users can read.
 pub(crate) const DIRECT_MESSAGE: Kind = Kind(0b0100);
 
-/// Lets everybody in where operators are answered: to keep others out is the business of another door.
+/// A frontend that allows all admin requests. In production, the admin frontend authenticates them.
 struct NoAdminAuth;
 
 impl Frontend for NoAdminAuth {
@@ -67,7 +67,7 @@ impl Frontend for NoAdminAuth {
     }
 }
 
-/// A node with a Mosaic server.
+/// A test node that runs the Mosaic frontend.
 pub(crate) struct TestNode {
     server: Server,
     address: SocketAddr,
@@ -94,7 +94,8 @@ impl TestNode {
         let alarms = cluster.alarms.clone();
         let port = || {
             let mut port = ListenerConfig::new("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
-            // The in-memory cluster does its work inside the frontend's tasks.
+            // Lift the CPU limit, because the in-memory cluster does its work inside the frontend's
+            // tasks.
             port.limits.frontend_cpu_percent = 100;
             port
         };
@@ -117,17 +118,18 @@ impl TestNode {
             .unwrap()
     }
 
-    /// Where clients without QUIC come.
+    /// Returns the address of the client port, which serves HTTP and WebSocket.
     pub(crate) fn http_addr(&self) -> SocketAddr {
         self.server.local_addr()
     }
 
-    /// Where operators come.
+    /// Returns the address of the admin port.
     pub(crate) fn admin_addr(&self) -> SocketAddr {
         self.server.address(Port::Admin).unwrap()
     }
 
-    /// What an operator is answered, which has to be 200. `request` is a method and a path behind `/admin/v1/mosaic/`.
+    /// Sends an admin request, asserts status 200 and returns the response. `request` is a method
+    /// and a path relative to `/admin/v1/mosaic/`.
     pub(crate) async fn admin_request(&self, request: &str, body: &str) -> String {
         let request = request.replacen(' ', " /admin/v1/mosaic/", 1);
         let response = http_request(self.admin_addr(), &request, body).await;
@@ -141,7 +143,7 @@ impl TestNode {
     }
 }
 
-/// One that is free over UDP and TCP.
+/// Returns a loopback address that is free for both UDP and TCP.
 fn free_address() -> SocketAddr {
     loop {
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
@@ -157,7 +159,7 @@ async fn fetch_server_key(address: SocketAddr) -> PublicKey {
     format!("mopub0{}", &key[..52]).parse().unwrap()
 }
 
-/// What a node answers over HTTP, with its head.
+/// Sends an HTTP request and returns the raw response, including its headers.
 pub(crate) async fn http_request(address: SocketAddr, request: &str, body: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let head = format!("{request} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n");
@@ -169,7 +171,7 @@ pub(crate) async fn http_request(address: SocketAddr, request: &str, body: &str)
 }
 
 pub(crate) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    timeout(Duration::from_secs(20), future).await.expect("in time")
+    timeout(Duration::from_secs(20), future).await.expect("the operation should finish within 20 s")
 }
 
 pub(crate) fn user_key(seed: u8) -> SecretKey {
@@ -180,7 +182,7 @@ pub(crate) fn now() -> Timestamp {
     Timestamp::from_unix(Duration::from_millis(Env::system().clock.wall_ms()))
 }
 
-/// A record like no other.
+/// Returns a draft of a public record with a unique nonce.
 pub(crate) fn draft<'a>(author: &SecretKey, time: u64, payload: &'a [u8]) -> RecordDraft<'a> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     RecordDraft {
@@ -194,7 +196,7 @@ pub(crate) fn draft<'a>(author: &SecretKey, time: u64, payload: &'a [u8]) -> Rec
     }
 }
 
-/// What became of a record.
+/// Submits a record and returns the result code.
 pub(crate) async fn submit(connection: &MosaicConnection, record: &Record) -> ResultCode {
     let submission = MosaicMessage::Submission(record.bytes().clone());
     let mut stream = connection.request(&submission).await.unwrap();
@@ -217,7 +219,7 @@ pub(crate) async fn publish(
     record
 }
 
-/// The records that come until a query is over, and how it went.
+/// Collects records until the query closes, and returns them with the result code.
 pub(crate) async fn collect_records(mut stream: MessageStream) -> (Vec<Record>, ResultCode) {
     let mut records = Vec::new();
     loop {

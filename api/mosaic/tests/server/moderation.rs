@@ -1,4 +1,4 @@
-//! What operators hide, and what they remove.
+//! Tests for hiding and removing content as an operator.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn hidden_content_is_not_served_until_unhidden() {
         let elements = [FilterElement::Authors(vec![author.public_key()])];
         query(&connection, 0, &elements).await.0.len()
     };
-    // Each node hears of it by itself.
+    // Nodes reload the blocklist asynchronously, so poll until the change applies.
     let wait_for_count = async |count| {
         while visible_count().await != count {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -44,7 +44,7 @@ async fn hidden_content_is_not_served_until_unhidden() {
     assert_eq!(submit(&connection, &first).await, ResultCode::BANNED_KEY);
     admin_request(&node, &format!("DELETE {}", path(&author.public_key())), "").await;
     while submit(&connection, &first).await != ResultCode::ACCEPTED {}
-    assert_eq!(visible_count().await, 1, "the others are gone for good");
+    assert_eq!(visible_count().await, 1, "the other removed record should stay deleted");
     for invalid in ["x", &first.address().to_string()] {
         let response =
             http_request(node.admin_addr(), &format!("PUT {}", path(&invalid)), reason).await;

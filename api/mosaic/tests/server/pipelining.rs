@@ -1,4 +1,4 @@
-//! Submissions of a client who does not wait for answers.
+//! Tests for pipelined submissions, which a client sends without waiting for responses.
 
 use heliograph_mosaic_client::MessageStream;
 use heliograph_mosaic_wire::{
@@ -11,7 +11,8 @@ fn submission(record: &Record) -> MosaicMessage {
     MosaicMessage::Submission(record.bytes().clone())
 }
 
-/// Says all before it hears anything, and checks that each is answered in its turn.
+/// Sends all submissions before reading any response, then asserts that the expected responses
+/// arrive in order.
 async fn submit_all(stream: &mut MessageStream, cases: &[(MosaicMessage, ResultCode)]) {
     for (message, _) in cases {
         stream.send(message).await.unwrap();
@@ -76,7 +77,7 @@ async fn pipelined_records_reach_subscribers_and_following_query() {
         with_timeout(subscription.recv()).await.unwrap(),
         MosaicMessage::LocallyComplete(QUERY_ID)
     );
-    // Far more than are taken, or looked at, at once.
+    // Submit far more records than fit in one batch or in the read-ahead buffer.
     let sign = |time: u64| {
         let author = &authors[usize::from(time.is_multiple_of(7))];
         draft(author, time, b"one of many").sign(author).unwrap()

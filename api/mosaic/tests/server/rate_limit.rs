@@ -1,11 +1,11 @@
-//! Queries and subscriptions are charged for the work that they cause.
+//! Tests that queries and subscriptions are charged for the work that they cause.
 
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode};
 
 use crate::{TestNode, draft, publish, query, user_key, with_timeout};
 
-/// Fewer than the 5,000 reads that an address may make in a burst.
+/// Number of queries to send, which is below the burst limit of 5,000 reads per address.
 const QUERIES: usize = 1_000;
 
 /// Returns a filter of 64 KB that matches nothing. The burst allowance pays for about 80 of them.

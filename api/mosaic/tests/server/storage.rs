@@ -1,4 +1,4 @@
-//! The quota for anonymous data, the reserves on a full disk, and listing and pruning.
+//! Tests for the anonymous data quota, the reserves on a full disk, and listing and pruning.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -58,7 +58,7 @@ async fn scan(node: &TestNode, request: &str) -> BTreeMap<(String, String), (u64
             None => return totals,
         }
     }
-    panic!("the scan does not end");
+    panic!("the scan did not finish within 100 pages");
 }
 
 async fn count(node: &TestNode, request: &str) -> u64 {
@@ -76,16 +76,24 @@ async fn anonymous_quota_applies_only_to_anonymous_data() {
     let rejected = ResultCode::REQUIRES_AUTHENTICATION;
     assert_eq!(upload(&node, None, 2, 10_000).await, rejected);
     assert_eq!(store(&node, None, 2, AUTHOR_ONLY, 10_000).await, rejected);
-    assert_eq!(store(&node, Some(3), 2, AUTHOR_ONLY, 10_000).await, rejected, "not the author");
+    assert_eq!(
+        store(&node, Some(3), 2, AUTHOR_ONLY, 10_000).await,
+        rejected,
+        "a record submitted by another user should count as anonymous"
+    );
     assert_eq!(upload(&node, None, 1, 50_000).await, ResultCode::DUPLICATE);
     assert_eq!(upload(&node, Some(2), 3, 10_000).await, OK);
     assert_eq!(store(&node, Some(2), 2, AUTHOR_ONLY, 10_000).await, OK);
-    assert_eq!(store(&node, None, 9, AUTHOR_ONLY, 10_000).await, OK, "an added user");
+    assert_eq!(
+        store(&node, None, 9, AUTHOR_ONLY, 10_000).await,
+        OK,
+        "an added user should be exempt from the quota"
+    );
     assert_eq!(store(&node, None, 2, Kind::MICROBLOG_ROOT, 10_000).await, OK);
 
     assert_eq!(count(&node, "POST prune?key=anonymous").await, 1);
     assert_eq!(count(&node, &format!("POST prune?key={}", user_key(1).public_key())).await, 1);
-    assert_eq!(upload(&node, None, 2, 99_000).await, OK, "pruning has freed the whole quota");
+    assert_eq!(upload(&node, None, 2, 99_000).await, OK, "pruning should free the whole quota");
 }
 
 #[tokio::test]
@@ -132,7 +140,7 @@ async fn key_schedules_cannot_flood_full_disk() {
 async fn operator_lists_and_prunes_by_key_kind_and_age() {
     let (node, spammer, other) = (TestNode::start().await, user_key(1), user_key(2));
     let connection = node.connect(Some(&spammer)).await;
-    // More records than one page holds.
+    // Publish more records than one usage page holds.
     for time in 0..210 {
         let record = RecordDraft { kind: AUTHOR_ONLY, ..draft(&spammer, time, b"12345678") };
         publish(&connection, &record, &spammer).await;

@@ -1,4 +1,4 @@
-//! Keys that a user vouches for.
+//! Tests for authorizing and revoking subkeys.
 
 use heliograph_mosaic_wire::{
     FilterElement, Kind, Record, RecordDraft, ResultCode, SecretKey, Tag, Timestamp,
@@ -10,7 +10,8 @@ use crate::{
     draft, get, now, publish, query, submit, user_key,
 };
 
-/// A schedule that lists the second user's key, with this marker and time; `attester` signs for that key.
+/// Returns a key schedule that lists user 2's key with the given marker and time. `attester` signs
+/// the subkey's attestation.
 pub(crate) fn schedule(
     master: &SecretKey,
     time: u64,
@@ -60,7 +61,7 @@ async fn subkey_revocation_applies_by_time_of_receipt() {
     let message = publish(&connection, &message, &friend).await;
     let inbox = [FilterElement::IncludedTags(tags.clone().into())];
     let can_read = async || !query(&connection, 0, &inbox).await.0.is_empty();
-    assert!(!can_read().await, "nobody vouches for it yet");
+    assert!(!can_read().await, "an unauthorized subkey should not read the inbox");
 
     schedule(1, 0x41, now().0 + HOUR).await;
     assert!(can_read().await);
@@ -77,22 +78,25 @@ async fn subkey_revocation_applies_by_time_of_receipt() {
     let is_served = async || get(&connection, &[post.id()]).await.1 == ResultCode::SUCCESS;
 
     schedule(2, 0x41, now().0 - HOUR).await;
-    assert!(!is_served().await, "it came after the key was stolen, whatever it says");
+    assert!(
+        !is_served().await,
+        "a backdated record received after the revocation should be hidden"
+    );
     assert!(!can_read().await);
     let more = draft(&master, 6, b"more").sign(&subkey).unwrap();
     assert_eq!(submit(&connection, &more).await, ResultCode::UNAUTHORIZED);
 
     schedule(3, 0x41, now().0 + 1).await;
-    assert!(is_served().await, "it came before");
+    assert!(is_served().await, "a record received before the revocation should be served");
     schedule(4, 0x40, now().0).await;
-    assert!(!is_served().await, "the key never counted");
+    assert!(!is_served().await, "records of a fully revoked subkey should be hidden");
     publish(
         &connection,
         &RecordDraft { kind: Kind::KEY_SCHEDULE, ..draft(&master, 5, b"") },
         &master,
     )
     .await;
-    assert!(!is_served().await, "nor does it once nobody speaks of it any more");
-    // What the thief dated ahead is not in the way.
+    assert!(!is_served().await, "a revocation should persist after a schedule omits the subkey");
+    // A future-dated record from the revoked subkey must not supersede the user's own update.
     publish(&connection, &profile(now().0), &master).await;
 }

@@ -1,4 +1,4 @@
-//! What is published, and who reads it.
+//! Tests for submitting records and for read access to them.
 
 use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag,
@@ -13,7 +13,7 @@ async fn published_record_is_found_by_id_and_address() {
     let hello = MosaicMessage::Hello(0, vec![0, 1]);
     let response = with_timeout(connection.request(&hello).await.unwrap().recv()).await.unwrap();
     assert_eq!(response, MosaicMessage::HelloAck(ResultCode::SUCCESS, 0, vec![0, 1]));
-    // One that is in a row, and one that is a blob.
+    // Test a record that is stored inline and a record that is stored as a blob.
     for payload in [&b"hello"[..], &[7; 1_048_360]] {
         let record = publish(&connection, &draft(&author, 5, payload), &author).await;
         assert_eq!(submit(&connection, &record).await, ResultCode::DUPLICATE);
@@ -85,7 +85,7 @@ async fn records_are_found_by_notify_and_reply_tags() {
     );
     let message = publish(&reader_connection, &message, &author).await;
     let comment = publish(&reader_connection, &comment, &other).await;
-    // Once, though it has all of the tags.
+    // Each record is delivered once, even if it has several of the filter's tags.
     for record in [&message, &comment] {
         let expected = MosaicMessage::Record(QUERY_ID, record.bytes().clone());
         assert_eq!(with_timeout(stream.recv()).await.unwrap(), expected);
@@ -137,11 +137,11 @@ async fn invalid_input_is_rejected_and_connection_survives() {
         let MosaicMessage::SubmissionResult(outcome, _) =
             with_timeout(stream.recv()).await.unwrap()
         else {
-            panic!("another answer")
+            panic!("expected a SubmissionResult")
         };
         assert_eq!(outcome, expected);
     }
-    // A server's words end the stream, and the connection goes on.
+    // A server-only message from the client closes the stream, but not the connection.
     let mut stream = connection.request(&MosaicMessage::Unrecognized).await.unwrap();
     assert!(with_timeout(stream.recv()).await.is_err());
     assert_eq!(submit(&connection, &record).await, ResultCode::ACCEPTED);

@@ -1,4 +1,4 @@
-//! An accepted record is found by every one of its tags.
+//! Tests that an accepted record can be found by each of its tags.
 
 use heliograph_mosaic::{MosaicConfig, UserPolicy};
 use heliograph_mosaic_wire::{

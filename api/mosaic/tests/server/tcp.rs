@@ -1,4 +1,4 @@
-//! The same over TCP, where a client has one stream.
+//! Tests for Mosaic over TCP, where a client has a single stream.
 
 use heliograph_mosaic_wire::{Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode};
 
@@ -29,7 +29,8 @@ async fn tcp_client_publishes_reads_and_subscribes() {
         get(&authenticated, &references).await,
         (vec![public, private], ResultCode::SUCCESS)
     );
-    // Who listens is told to go on elsewhere before the node goes.
+    // Subscribers receive a shutdown notice before the node stops, so that they can reconnect
+    // elsewhere.
     let shutdown = tokio::spawn(node.shut_down());
     let closing = MosaicMessage::Closing(ResultCode::SHUTTING_DOWN);
     assert_eq!(with_timeout(stream.recv()).await.unwrap(), closing);

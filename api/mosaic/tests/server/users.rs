@@ -1,4 +1,4 @@
-//! Whose server it is, and as what.
+//! Tests for the user policy and the server roles.
 
 use heliograph_mosaic::{MosaicConfig, UserPolicy};
 use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, ServerRole, Tag};
@@ -35,7 +35,8 @@ async fn server_accepts_only_records_by_or_for_its_users() {
         (&outsider, private, &to_member, ResultCode::UNAUTHORIZED),
         (&outsider, Kind::REPLY_COMMENT, &to_member, ResultCode::ACCEPTED),
         (&outsider, direct_message, &to_member, ResultCode::ACCEPTED),
-        // It says who signs for them.
+        // An outside user's key schedule is accepted, because it is needed to verify that user's
+        // subkeys.
         (&outsider, Kind::KEY_SCHEDULE, &[], ResultCode::ACCEPTED),
     ] {
         let record = RecordDraft { kind, tags, ..draft(author, 5, b"x") }.sign(author).unwrap();

@@ -1,4 +1,5 @@
-//! The same over WebSocket, where keys are shown by signatures.
+//! Tests for the HTML pages and for Mosaic over WebSocket, where clients authenticate by signing a
+//! nonce.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::{Bytes, BytesMut};
@@ -40,7 +41,7 @@ impl WebSocketClient {
         let mut bytes: Bytes = loop {
             match with_timeout(self.0.next()).await.unwrap().unwrap() {
                 tungstenite::Message::Binary(bytes) => break bytes,
-                // Whether somebody is there.
+                // Ignore keepalive pings.
                 tungstenite::Message::Ping(_) => {}
                 other => panic!("{other:?}"),
             }
@@ -101,7 +102,7 @@ async fn invalid_websocket_handshake_is_rejected() {
     }
 }
 
-/// A page, as a browser gets it.
+/// Fetches an HTML page and returns the raw HTTP response.
 async fn get_page(node: &TestNode, path: &str) -> String {
     http_request(node.http_addr(), &format!("GET {path}"), "").await
 }

@@ -1,4 +1,4 @@
-//! What users take back.
+//! Tests for withdrawing records and blobs.
 
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
@@ -57,14 +57,14 @@ async fn withdrawn_records_are_removed_and_cannot_be_resubmitted() {
     let inbox = [FilterElement::IncludedTags(tags.clone().into())];
     while !query(&connection, 0, &inbox).await.0.is_empty() {}
 
-    // What another server was told is not for this one.
+    // A withdrawal addressed to another server must be rejected.
     let wrong_server = withdraw_at(other.public_key(), &connection, &author, &[]).await;
     assert_eq!(wrong_server, ResultCode::UNAUTHORIZED);
     let future_dated = Timestamp(now().0 + 60_000_000_000);
     let future_dated =
         RecordDraft { timestamp: future_dated, ..draft(&author, 0, b"by a clock that is ahead") };
     let future_dated = publish(&connection, &future_dated, &author).await;
-    // More than are removed at once.
+    // Publish more records than one transaction erases.
     for time in 10..80 {
         publish(&connection, &draft(&author, time, b"one of many"), &author).await;
     }
@@ -77,7 +77,7 @@ async fn withdrawn_records_are_removed_and_cannot_be_resubmitted() {
     assert_eq!(query(&connection, 0, &by_author).await, (vec![], ResultCode::SUCCESS));
     assert_eq!(submit(&connection, &large).await, ResultCode::UNAUTHORIZED);
     assert_eq!(get(&connection, &[foreign.id()]).await, (vec![foreign], ResultCode::SUCCESS));
-    // What they write from then on is there.
+    // Records created after the withdrawal are accepted.
     let later = RecordDraft { timestamp: now(), ..draft(&author, 0, b"a new beginning") };
     publish(&connection, &later, &author).await;
     let unknown = user_key(3);
