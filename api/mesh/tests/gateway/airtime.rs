@@ -1,4 +1,4 @@
-//! The runbook for gateways that use too much of the air.
+//! Tests the runbook for gateways that use too much radio airtime.
 
 use std::time::Duration;
 
@@ -31,9 +31,9 @@ async fn airtime_is_reported_and_lower_quota_applies_immediately() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(TEST_TIMEOUT, poll).await.expect("the list tells of its time in the air");
+    timeout(TEST_TIMEOUT, poll).await.expect("the gateway list should report the airtime used");
 
-    // It holds at once, for those who have the plan already.
+    // A lower quota applies immediately, even to accounts that already have the plan.
     let stricter = node_with_quota(1);
     alice.user.addr = stricter.client_addr;
     let (status, problem) = alice.send_text(to, "hello again").await;

@@ -1,4 +1,4 @@
-//! Tokens and MQTT logins that must be rejected.
+//! Tests for bearer tokens and MQTT logins that must be rejected.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -119,7 +119,7 @@ async fn account_deletion_revokes_tokens_on_every_node() {
 async fn account_deletion_revokes_earlier_external_tokens() {
     let node = node_with_issuer();
     let issued_at = |seconds: u64| user_with(&node, "iat", Some(json!(seconds)));
-    // The issuer's clock is 20 s ahead.
+    // Simulate a token issuer whose clock is 20 s ahead.
     let (older, current) = (issued_at(now() - 100), issued_at(now() + 20));
     assert_eq!(current.request("DELETE", "account", Value::Null).await.0, 200);
     for revoked in [older, current, user_with(&node, "iat", None)] {
@@ -141,7 +141,8 @@ async fn request_completing_after_account_deletion_is_rejected() {
     );
     let mut stream = TcpStream::connect(node.client_addr).await.unwrap();
     stream.write_all(head.as_bytes()).await.unwrap();
-    // The server sends this when it has checked the token and starts to read the body.
+    // The server sends `100 Continue` after it has checked the token, when it starts to read the
+    // body.
     let mut interim = [0; 25];
     timeout(TEST_TIMEOUT, stream.read_exact(&mut interim)).await.unwrap().unwrap();
     assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
@@ -159,7 +160,8 @@ async fn long_poll_fails_on_account_deletion() {
     let user = TestUser::sign_in(node.client_addr, 1).await;
     let poll = user.request("GET", "messages/changes?wait=25", Value::Null);
     let delete = async {
-        // The poll must fail in either order. The delay makes the interesting order likely.
+        // The long poll must fail whichever request arrives first. The delay makes it likely that
+        // the poll is already waiting when the account is deleted.
         tokio::time::sleep(Duration::from_millis(200)).await;
         user.request("DELETE", "account", Value::Null).await
     };

@@ -1,5 +1,6 @@
-//! Plans are paid for at a server that does what BTCPay does, and worse: it loses answers, tells things twice, late and in
-//! another order, and lies.
+//! Tests for buying plans through a fake BTCPay server.
+//!
+//! The fake server can drop responses. It also sends duplicate, late, reordered and false webhooks.
 
 use std::{
     net::SocketAddr,
@@ -23,14 +24,14 @@ use crate::support::{
 
 const SECRET: &str = "a secret of the webhook";
 
-/// The server's store.
+/// The invoices and injected faults of the fake BTCPay server.
 #[derive(Default)]
 struct FakeStore {
     invoices: Vec<Value>,
-    /// Answers that get lost after the invoice was made.
+    /// Number of responses to drop after the invoice has been created.
     responses_to_drop: usize,
     is_down: bool,
-    /// The order of which it tells nonsense.
+    /// The id of an order for which the fake server returns invalid JSON.
     garbled_order: Option<String>,
 }
 
@@ -48,7 +49,7 @@ impl FakeBtcPay {
         Self { address, store }
     }
 
-    /// An invoice has become this.
+    /// Overwrites fields of the invoice at `index` with the fields of `changes`.
     fn update_invoice(&self, index: usize, changes: &Value) {
         let mut store = self.store.lock().unwrap();
         for (name, value) in changes.as_object().unwrap() {
@@ -60,7 +61,8 @@ impl FakeBtcPay {
         self.store.lock().unwrap().invoices.len()
     }
 
-    /// Tells the gateway of an invoice, signed by whoever has this secret. Bodies differ from one delivery to the next.
+    /// Sends the node a webhook about an invoice, signed with `secret`, and returns the HTTP
+    /// status. Each delivery has a different body.
     async fn send_webhook(
         &self,
         node: &MeshTestNode,
@@ -82,7 +84,7 @@ impl FakeBtcPay {
     }
 }
 
-/// An error ends the connection without an answer.
+/// Handles a request to the fake BTCPay API. An error closes the connection without a response.
 fn handle_request(
     store: &Mutex<FakeStore>,
     request: &Request<Bytes>,
@@ -142,7 +144,7 @@ async fn setup() -> (FakeBtcPay, MeshTestNode, TestUser) {
     (server, node, user)
 }
 
-/// The account's plan, and how many months it lasts.
+/// Returns the name of the account's plan and the number of months that remain.
 async fn current_plan(user: &TestUser) -> (String, u64) {
     let (_, subscription) = user.request("GET", "billing/subscription", Value::Null).await;
     let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
@@ -166,18 +168,19 @@ async fn settled_invoice_grants_plan_exactly_once() {
     let (status, order) = buy(&user, 3).await;
     assert_eq!((status, &order["amount"]), (201, &json!("14.97")), "{order}");
     assert_eq!(order["checkout"], "https://pay.example.org/i/invoice-0");
-    // A hint is no proof, and nobody else may give one.
+    // A webhook alone does not prove payment, and a webhook with a wrong signature is rejected.
     assert_eq!(server.send_webhook(&node, 0, "InvoiceSettled", SECRET).await, 200);
     assert_eq!(current_plan(&user).await.0, "free");
     server.update_invoice(0, &json!({ "status": "Settled" }));
     assert_eq!(server.send_webhook(&node, 0, "InvoiceSettled", "guessed").await, 401);
     assert_eq!(current_plan(&user).await.0, "free");
-    // Twice, and in another order.
+    // Duplicate and reordered webhooks must grant the plan only once.
     for kind in ["InvoiceSettled", "InvoiceProcessing", "InvoiceSettled", "InvoiceCreated"] {
         assert_eq!(server.send_webhook(&node, 0, kind, SECRET).await, 200);
         assert_eq!(current_plan(&user).await, ("wanderer".into(), 3));
     }
-    // What is not ours is answered, or the server would hold back all others for an hour.
+    // A webhook for an unknown order must succeed. Otherwise BTCPay would delay all other webhooks
+    // for an hour.
     server.update_invoice(0, &json!({ "metadata": { "orderId": "of another shop" } }));
     assert_eq!(server.send_webhook(&node, 0, "InvoiceSettled", SECRET).await, 200);
 }
@@ -191,7 +194,7 @@ async fn reading_order_detects_payment_without_webhook() {
     server.update_invoice(0, &json!({ "status": "Settled", "additionalStatus": "PaidOver" }));
     assert_eq!(user.request("GET", &path, Value::Null).await.1["state"], "paid");
     assert_eq!(current_plan(&user).await, ("wanderer".into(), 1));
-    // Somebody wants the rest back.
+    // The operator must see the overpayment, because the customer may want a refund.
     let orders = node.admin_get("orders").await;
     assert_eq!(orders["orders"][0]["is_overpaid"], true, "{orders}");
     let other_user = TestUser::sign_in(user.addr, 2).await;
@@ -206,7 +209,7 @@ async fn reconciler_grants_plan_despite_another_failing_order() {
         ids.push(buy(&user, 1).await.1["order_id"].as_str().unwrap().to_owned());
         server.update_invoice(index, &json!({ "status": "Settled" }));
     }
-    // The one that is asked for first.
+    // Garble the order that the reconciler queries first.
     server.store.lock().unwrap().garbled_order = ids.into_iter().min();
     assert_eq!(current_plan(&user).await.0, "free");
     tokio::time::pause();
@@ -217,7 +220,9 @@ async fn reconciler_grants_plan_despite_another_failing_order() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(TEST_TIMEOUT / 2, granted).await.expect("the first round finds it");
+    timeout(TEST_TIMEOUT / 2, granted)
+        .await
+        .expect("the first reconciliation should grant the plan");
 }
 
 #[tokio::test]
@@ -238,7 +243,7 @@ async fn mismatched_payment_grants_no_plan() {
         assert_eq!(user.request("GET", &path, Value::Null).await.1["state"], "odd", "{mismatch}");
     }
     assert_eq!(current_plan(&user).await.0, "free");
-    // Until the operator marks it as paid.
+    // A partial payment grants the plan once the operator marks the invoice as paid.
     server.update_invoice(2, &json!({ "status": "Settled", "additionalStatus": "Marked" }));
     assert_eq!(server.send_webhook(&node, 2, "InvoiceSettled", SECRET).await, 200);
     assert_eq!(current_plan(&user).await, ("wanderer".into(), 1));
@@ -253,7 +258,7 @@ async fn order_follows_invoice_through_expiry_late_payment_and_reversal() {
         (json!({ "status": "Expired" }), "over"),
         (json!({ "additionalStatus": "PaidLate" }), "odd"),
         (json!({ "status": "Settled", "additionalStatus": "Marked" }), "paid"),
-        // What was paid, and was no money.
+        // A settled payment later turns out to be invalid.
         (json!({ "status": "Invalid" }), "over"),
     ] {
         server.update_invoice(0, &update);
@@ -287,7 +292,7 @@ async fn queue_metrics_update_while_billing_server_is_down() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(TEST_TIMEOUT, seen).await.expect("somebody looks");
+    timeout(TEST_TIMEOUT, seen).await.expect("the waiting messages gauge should be updated");
 }
 
 #[tokio::test]
@@ -302,7 +307,7 @@ async fn retry_after_lost_response_creates_no_second_invoice() {
     let (status, order) = place_order().await;
     assert_eq!((status, server.invoice_count()), (201, 1), "{order}");
     assert_eq!(place_order().await.1, order);
-    // The server is away: nobody loses what they have, and it is told again.
+    // While BTCPay is down, webhooks fail so that they are redelivered, and users keep their plans.
     server.update_invoice(0, &json!({ "status": "Settled" }));
     server.store.lock().unwrap().is_down = true;
     assert_eq!(server.send_webhook(&node, 0, "InvoiceSettled", SECRET).await, 503);

@@ -1,4 +1,4 @@
-//! A radio without Internet of its own, and the bridge at its cable.
+//! Tests for a radio that has no Internet access and connects through `heliograph-bridge`.
 
 use std::{fs, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
     support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster},
 };
 
-/// A bridge at the cable of simulated radios.
+/// A simulated radio with a bridge attached to it.
 struct BridgedRadio {
     radio: RadioSimHandle,
     bridge: JoinHandle<Result<(), heliograph_bridge::BridgeError>>,
@@ -48,9 +48,13 @@ impl BridgedRadio {
 
     async fn shutdown(self) {
         self.shutdown.cancel();
-        timeout(TEST_TIMEOUT, self.bridge).await.expect("it ends").unwrap().unwrap();
+        timeout(TEST_TIMEOUT, self.bridge)
+            .await
+            .expect("the bridge should shut down")
+            .unwrap()
+            .unwrap();
         let backlog = self.dir.path().join("backlog");
-        assert_eq!(fs::metadata(backlog).unwrap().len(), 0, "the relay has all");
+        assert_eq!(fs::metadata(backlog).unwrap().len(), 0, "the bridge's backlog should be empty");
     }
 }
 
@@ -63,7 +67,8 @@ async fn bridged_radio_exchanges_messages_with_web_user() {
     bridged.shutdown().await;
 }
 
-/// Radios that take nothing from the Internet, and the one at the cable that speaks to them in its own name.
+/// A radio that ignores packets from MQTT is still reachable, because the bridged radio sends the
+/// text under its own node number.
 #[tokio::test]
 async fn radio_ignoring_mqtt_is_reached_by_plaintext() {
     let node = MeshTestNode::start(&fake_cluster());
@@ -76,7 +81,9 @@ async fn radio_ignoring_mqtt_is_reached_by_plaintext() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(TEST_TIMEOUT, find).await.expect("its gateway takes texts");
+    timeout(TEST_TIMEOUT, find)
+        .await
+        .expect("the radio's gateway should accept plaintext messages");
     let request = json!({ "target_node_id": target, "text": "hello", "message_id": "one" });
     let (status, sent) = alice.user.request("POST", "messages", request).await;
     assert_eq!((status, &sent["state"]), (202, &json!("QUEUED")), "{sent}");
@@ -99,9 +106,9 @@ async fn radio_ignoring_mqtt_is_reached_by_plaintext() {
     };
     assert_eq!(timeout(TEST_TIMEOUT, reply_text).await.unwrap(), "hello yourself");
 
-    // Also here, and by whoever reads it.
+    // The STOP command also works for plaintext messages, where it is sent to the gateway radio.
     bridged.radio.send_text(1, gateway, "STOP").await;
-    // The radio at the cable shows what it was written, too.
+    // Skip the events for texts that the gateway radio itself received.
     let text = loop {
         match next_text(&mut bridged.radio, &mut None).await {
             (from, text) if from == gateway => break text,

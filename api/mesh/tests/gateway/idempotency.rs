@@ -1,4 +1,4 @@
-//! Programs send what they are not sure about once more, and delete what they have read.
+//! Tests for API clients: plan checks, idempotent retries and message deletion.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_mesh::{MeshConfig, Plan};
@@ -12,7 +12,7 @@ fn plan(name: &str, messages: u32, api: bool) -> Plan {
     Plan { name: name.into(), messages: Some(messages), api, ..Plan::default() }
 }
 
-/// A message to a radio that nobody has heard.
+/// Returns a request to send a message to an unknown radio.
 fn message(packet: u32) -> Value {
     let payload = STANDARD.encode([7; 40]);
     json!({ "target_node_id": RADIO, "sealed": [{ "packet_id": packet, "payload": payload }] })
@@ -35,7 +35,7 @@ async fn bulk_and_webhooks_require_api_plan() {
         assert_eq!((status, &problem["code"]), (403, &json!("api_needed")), "{path}");
     }
     let (_, subscription) = alice.request("GET", "billing/subscription", Value::Null).await;
-    assert_eq!(subscription["messages_left"], 9, "it has cost nothing");
+    assert_eq!(subscription["messages_left"], 9, "rejected requests should not use quota");
     let grant = json!({ "account": number, "plan": "sanctuary" });
     assert_eq!(node.admin_post("grants", grant).await.0, 200);
     for (path, request, status) in requests {
@@ -60,7 +60,11 @@ async fn retried_request_is_applied_once() {
     assert_eq!(send(1, "a").await, rejection(402, "plan_needed"));
     let grant = json!({ "account": number, "plan": "sanctuary" });
     assert_eq!(node.admin_post("grants", grant).await.0, 200);
-    assert_eq!(send(1, "a").await, rejection(402, "plan_needed"), "the first answer");
+    assert_eq!(
+        send(1, "a").await,
+        rejection(402, "plan_needed"),
+        "a retry should return the original response"
+    );
     for _ in 0..2 {
         assert_eq!(send(2, "b").await, rejection(404, "node_unknown"));
     }

@@ -1,4 +1,4 @@
-//! Customers' programs: webhooks that tell them what happens, and tokens that others issue.
+//! Tests for customer integrations: webhooks and tokens from external issuers.
 
 use std::{
     sync::{Arc, Mutex},
@@ -25,7 +25,7 @@ use crate::support::{
     MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, free_addr, spawn_http_server,
 };
 
-/// A gateway that calls this machine.
+/// Returns a configuration that allows outbound requests to loopback addresses.
 fn loopback_config() -> MeshConfig {
     MeshConfig { networks: Subnet::LOOPBACK.to_vec(), ..MeshConfig::new(free_addr()) }
 }
@@ -37,7 +37,7 @@ async fn webhook_receives_signed_status_without_content() {
     let address = spawn_http_server(move |request| {
         let mut received = sink.lock().unwrap();
         received.push(request);
-        // What it did not take comes again.
+        // Fail the first delivery to check that the webhook is retried.
         let status = if received.len() == 1 { StatusCode::BAD_GATEWAY } else { StatusCode::OK };
         Ok(Response::builder().status(status).body(Full::default()).unwrap())
     })
@@ -67,7 +67,9 @@ async fn webhook_receives_signed_status_without_content() {
             }
         }
     };
-    let received = timeout(TEST_TIMEOUT, delivered).await.expect("it is told to the end");
+    let received = timeout(TEST_TIMEOUT, delivered)
+        .await
+        .expect("the webhook should receive message.delivered");
     let secret = webhook["secret"].as_str().unwrap().strip_prefix("whsec_").unwrap();
     let key = hmac::Key::new(hmac::HMAC_SHA256, &STANDARD.decode(secret).unwrap());
     for request in &received {
@@ -79,7 +81,7 @@ async fn webhook_receives_signed_status_without_content() {
         assert!(!body.contains("sealed") && !body.contains("payload"), "{body}");
     }
 
-    // Nobody has us call what only we reach.
+    // Webhook URLs must not point to internal addresses (SSRF protection).
     let strict_node = MeshTestNode::start(&fake_cluster());
     let bob = TestUser::sign_in(strict_node.client_addr, 2).await;
     for url in ["http://127.0.0.1/", "https://169.254.169.254/latest", "ftp://a.example", "x"] {
@@ -96,10 +98,10 @@ async fn idle_frontend_does_not_busy_loop() {
         std::thread::park_timeout(Duration::from_secs(10));
         timeout_tx.send(())
     });
-    // Time passes only while nobody has anything to do.
+    // Tokio's paused clock advances only while all tasks are idle.
     tokio::select! {
         () = tokio::time::sleep(Duration::from_secs(3600)) => {}
-        _ = timeout_rx => panic!("somebody never rests"),
+        _ = timeout_rx => panic!("a frontend task is busy-looping"),
     }
 }
 
@@ -107,7 +109,7 @@ async fn idle_frontend_does_not_busy_loop() {
 async fn external_tokens_are_verified_against_configured_jwks() {
     let key = SigningKey::from_bytes(&[3; 32]);
     let public = URL_SAFE_NO_PAD.encode(key.verifying_key().as_bytes());
-    // With keys and tokens of RS256 and ES256.
+    // The fixture contains RS256 and ES256 keys and tokens.
     let mut fixture: Value = serde_json::from_str(include_str!("issuer.json")).unwrap();
     let keys = fixture["keys"].as_array_mut().unwrap();
     keys.push(json!({ "kty": "OKP", "crv": "Ed25519", "kid": "1", "alg": "EdDSA", "use": "sig", "x": public }));
@@ -124,7 +126,7 @@ async fn external_tokens_are_verified_against_configured_jwks() {
         &fake_cluster(),
         MeshConfig { issuers: vec![issuer], plans, ..loopback_config() },
     );
-    // Of Ed25519 in PKCS#8 (RFC 8410).
+    // The PKCS#8 prefix of an Ed25519 private key (RFC 8410).
     let mut pkcs8 = vec![0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
     pkcs8.extend(key.to_bytes());
     let get_account = async |iss: &str, aud: &str, sub: &str, exp: u64, kid: &str| {
@@ -156,7 +158,7 @@ async fn external_tokens_are_verified_against_configured_jwks() {
             "{iss} {aud} {exp} {kid}"
         );
     }
-    // Operators know her by her name there.
+    // Operators identify the account by its subject at the external issuer.
     let grant = json!({ "account": "alice", "plan": "sanctuary" });
     assert_eq!(node.admin_post("grants", grant).await.0, 200);
     for token in fixture["tokens"].as_array().unwrap() {
@@ -164,7 +166,7 @@ async fn external_tokens_are_verified_against_configured_jwks() {
             TestUser { addr: node.client_addr, token: token.as_str().unwrap().to_owned() };
         let (_, subscription) = user.request("GET", "billing/subscription", Value::Null).await;
         assert_eq!(subscription["plan"]["name"], "sanctuary", "{subscription}");
-        // Signed, and for somebody else.
+        // Change the token's subject but keep its signature, which must then be rejected.
         let (head, rest) = user.token.split_once('.').unwrap();
         let claims =
             json!({ "iss": trusted_issuer, "aud": "heliograph", "sub": "bob", "exp": far_future });

@@ -1,4 +1,6 @@
-//! A bridge of somebody else's, which speaks the documents alone: texts as JSON, no envelopes, and not what became of them.
+//! Tests for a third-party bridge that supports only the JSON topics.
+//!
+//! Such a bridge exchanges plaintext messages, without Meshtastic envelopes or delivery reports.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_mesh::MeshConfig;
@@ -34,7 +36,7 @@ impl JsonBridge {
         Self(socket, Vec::new())
     }
 
-    /// Somebody has written this to its radio. It is over once the relay has it.
+    /// Publishes a text that the bridge's radio received, and waits for the relay's PUBACK.
     async fn publish_text(&mut self, id: &str, text: &str) {
         let inbound = json!({
             "message_id": id, "source_node_id": RADIO, "gateway_node_id": GATEWAY, "text": text,
@@ -54,21 +56,25 @@ impl JsonBridge {
                     self.1.drain(..packet.encode_len().unwrap());
                     return packet;
                 }
-                assert!(self.0.read_buf(&mut self.1).await.unwrap() > 0, "the relay is gone");
+                assert!(
+                    self.0.read_buf(&mut self.1).await.unwrap() > 0,
+                    "the relay closed the connection"
+                );
             }
         };
-        timeout(TEST_TIMEOUT, read).await.expect("the relay says something")
+        timeout(TEST_TIMEOUT, read).await.expect("the relay should send an MQTT packet")
     }
 }
 
-/// Subscribes a browser at a push service; answers what that is asked for.
+/// Subscribes the user to a fake Web Push service and returns the requests that the service
+/// receives.
 async fn subscribe_to_push(user: &TestUser) -> mpsc::Receiver<Request<Bytes>> {
     let (push_tx, pushes) = mpsc::channel(8);
     let service = spawn_http_server(move |request| {
         push_tx.try_send(request).unwrap();
         Ok(Response::default())
     });
-    // Those of RFC 8291, appendix A.
+    // These keys are from RFC 8291, appendix A.
     let keys = json!({
         "p256dh": "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4",
         "auth": "BTBZMqHH6r4Tts7J_aSIgg",
@@ -78,7 +84,8 @@ async fn subscribe_to_push(user: &TestUser) -> mpsc::Receiver<Request<Bytes>> {
     pushes
 }
 
-/// The radio answers: that, and nothing else, is in the inbox, with how it was heard, and the browser is woken.
+/// Publishes a reply from the radio. Asserts that the inbox contains only that reply, with its
+/// signal data, and that a push notification is sent.
 async fn assert_reply_reaches_inbox(bridge: &mut JsonBridge, user: &TestUser) {
     let mut pushes = subscribe_to_push(user).await;
     assert_eq!(user.request("GET", "inbox", Value::Null).await.1["messages"], json!([]));
@@ -96,7 +103,10 @@ async fn assert_reply_reaches_inbox(bridge: &mut JsonBridge, user: &TestUser) {
     let next_page = format!("inbox?after={}", inbox["after"]);
     assert_eq!(user.request("GET", &next_page, Value::Null).await.1["messages"], json!([]));
 
-    let push = timeout(TEST_TIMEOUT, pushes.recv()).await.expect("the browser is woken").unwrap();
+    let push = timeout(TEST_TIMEOUT, pushes.recv())
+        .await
+        .expect("a push notification should be sent")
+        .unwrap();
     assert_eq!(push.uri().path(), "/browser");
     assert_eq!(push.headers()["content-encoding"], "aes128gcm");
     let (_, key_response) = user.request("GET", "push", Value::Null).await;
@@ -117,13 +127,13 @@ async fn json_only_bridge_exchanges_plaintext_messages() {
         |id, text| json!({ "target_node_id": RADIO, "text": text, "message_id": id });
     let hello = |id| text_request(id, "hello");
     let (status, _) = alice.user.request("POST", "messages", hello("early")).await;
-    assert_eq!(status, 404, "nobody has heard of it");
+    assert_eq!(status, 404, "the radio should still be unknown");
     bridge.publish_text("one", "anybody there?").await;
-    // It has not said that everybody may know of it.
+    // The radio has not opted in to the public node list.
     let (_, all) = alice.user.request("GET", "nodes", Value::Null).await;
     assert_eq!(all["nodes"], json!([]));
 
-    // The operator has said what nobody sends in clear.
+    // Plaintext that contains one of the operator's blocked words is rejected.
     let (_, problem) =
         alice.user.request("POST", "messages", text_request("c", "To the Casino!")).await;
     assert_eq!(problem["code"], "text_refused");

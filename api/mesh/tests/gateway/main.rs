@@ -1,4 +1,4 @@
-//! The door over HTTP and MQTT, on a cluster in memory.
+//! Tests of the Meshtastic frontend over HTTP and MQTT, on an in-memory cluster.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

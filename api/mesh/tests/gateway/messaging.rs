@@ -1,4 +1,4 @@
-//! A web user and a simulated radio talk, each over another node, and the relay reads nothing.
+//! Tests for end-to-end encrypted messages between a web user and a simulated radio.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_mesh_sim::{RadioSimEvent, RadioSimHandle, Seed};
@@ -8,14 +8,15 @@ use tokio::time::timeout;
 
 use crate::support::{MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster};
 
-/// The next text; `relay` is set where the relay's own node says who it is before.
+/// Returns the next text that the radio receives, with its sender. Sets `service_node` if the
+/// relay's service node announces itself first.
 pub(crate) async fn next_text(
     radio: &mut RadioSimHandle,
     service_node: &mut Option<NodeNum>,
 ) -> (NodeNum, String) {
     let read = async {
         loop {
-            match radio.next_event().await.expect("it is on") {
+            match radio.next_event().await.expect("the simulated radio should be running") {
                 RadioSimEvent::Text { from, text, .. } => return (from, text),
                 RadioSimEvent::PeerDiscovered { from, name, .. } if name.starts_with("STOP") => {
                     *service_node = Some(from)
@@ -24,7 +25,7 @@ pub(crate) async fn next_text(
             }
         }
     };
-    timeout(TEST_TIMEOUT, read).await.expect("the radio shows a text")
+    timeout(TEST_TIMEOUT, read).await.expect("the radio should receive a text")
 }
 
 #[tokio::test]
@@ -38,7 +39,8 @@ async fn web_user_and_radio_exchange_encrypted_messages() {
     assert_round_trip(&mut radio, &gateway_node, &web_node).await;
 }
 
-/// A web user at one node and a radio that gets to another.
+/// Asserts that a web user on `web_node` and a radio connected to `gateway_node` can exchange
+/// messages.
 pub(crate) async fn assert_round_trip(
     radio: &mut RadioSimHandle,
     gateway_node: &MeshTestNode,
@@ -52,7 +54,7 @@ pub(crate) async fn assert_round_trip(
     assert_eq!(next_text(radio, &mut None).await, (alice.number, "hello".to_owned()));
     radio.send_text(0, alice.number, "hello yourself").await;
 
-    // All of it shows by itself, at any node.
+    // The state changes and the reply must appear in the change feed of any node.
     let other_session =
         TestUser { addr: gateway_node.client_addr, token: alice.user.token.clone() };
     let (mut after, mut states, mut text) = (0, Vec::new(), None);
@@ -96,14 +98,14 @@ pub(crate) async fn assert_round_trip(
         .iter()
         .map(|message| &message["direction"])
         .collect();
-    assert_eq!(directions, ["in", "out"], "the newest first");
+    assert_eq!(directions, ["in", "out"], "the newest message should be first");
     let (id, event) = other_session.next_event(after - 1).await;
     assert_eq!((id, event["seq"].as_u64()), (after, Some(after)));
-    // Radios that a gateway reaches over the Internet get nothing in clear.
+    // Plaintext is rejected for radios whose gateway connects directly over MQTT.
     let text = json!({ "target_node_id": number, "text": "hi" });
     let (status, problem) = alice.user.request("POST", "messages", text).await;
     assert_eq!((status, &problem["code"]), (422, &json!("must_be_sealed")));
-    // Repeated, it is the same message.
+    // Repeating the request returns the existing message.
     let (status, resent) = alice.user.request("POST", "messages", request).await;
     assert_eq!((status, &resent["state"]), (202, &json!("DELIVERED")));
 }
@@ -158,8 +160,9 @@ async fn stop_blocks_web_messages_until_start() {
     while !matches!(next_text(&mut radio, &mut service_node).await, (from, _) if from == alice.number)
     {
     }
-    // It was met first.
-    let service_node = service_node.expect("the relay says how to end it");
+    // The service node announces itself before the radio receives the first text.
+    let service_node =
+        service_node.expect("the service node should have announced the STOP command");
     for (command, reply, expected) in [
         ("Stop!", "Done: nobody writes", (403, json!("blocked"))),
         ("START", "Done: people on the web", (202, Value::Null)),

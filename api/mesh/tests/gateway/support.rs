@@ -1,4 +1,4 @@
-//! A cluster in memory, nodes of it, and web users. Shared by this crate's tests.
+//! Shared test helpers: an in-memory cluster, its nodes, and web users.
 #![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
 use std::{
@@ -30,16 +30,16 @@ use serde_json::{Value, json};
 use tokio::{net::TcpStream, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-/// How long anything may take: a radio's packets take seconds in the air.
+/// Timeout for each test step. The value is high because simulated packets take seconds of airtime.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A mesh gateway that takes radios of this machine.
+/// Returns a Meshtastic frontend that trusts radios on loopback addresses.
 fn mesh_frontend(config: MeshConfig) -> Box<dyn Frontend> {
     let config = MeshConfig { trusted_networks: Subnet::LOOPBACK.to_vec(), ..config };
     Box::new(MeshFrontend::new(config).unwrap())
 }
 
-/// Lets everybody in where operators are answered: to keep others out is the business of another door.
+/// A frontend that allows all admin requests. In production, the admin frontend authenticates them.
 struct NoAdminAuth;
 
 impl Frontend for NoAdminAuth {
@@ -52,7 +52,7 @@ impl Frontend for NoAdminAuth {
     }
 }
 
-/// An address that nobody listens at, below those that the system gives to connections.
+/// Returns an unused loopback address whose port is below the ephemeral port range.
 pub fn free_addr() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(20_000);
     let mut ports = std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed));
@@ -67,7 +67,7 @@ pub fn fake_cluster() -> Cluster {
     fakes::cluster_with(Arc::default(), handlers)
 }
 
-/// A node: where browsers reach it, and radios.
+/// A test node that serves web users, operators and radios.
 pub struct MeshTestNode {
     _server: Server,
     pub client_addr: SocketAddr,
@@ -96,21 +96,21 @@ impl MeshTestNode {
         Self { client_addr, admin_addr, _server: server, mqtt_url: format!("mqtt://{mqtt_addr}") }
     }
 
-    /// Lets a radio in from anywhere; answers its password.
+    /// Registers a radio as a gateway that may connect from any network, and returns its password.
     pub async fn add_gateway(&self, radio: NodeNum) -> String {
         let (status, login) = self.admin_post("gateways", json!({ "node_id": radio })).await;
         assert_eq!(status, 200, "{login}");
         login["password"].as_str().unwrap().to_owned()
     }
 
-    /// Asks for something that operators do.
+    /// Sends a POST request to the admin API and returns the status and JSON body.
     pub async fn admin_post(&self, path: &str, body: Value) -> (u16, Value) {
         let request = Request::post(format!("/admin/v1/mesh/{path}")).header("host", "localhost");
         let request = request.header("content-type", "application/json");
         send_json(self.admin_addr, request.body(Full::from(body.to_string())).unwrap()).await
     }
 
-    /// Asks for what operators see.
+    /// Sends a GET request to the admin API, asserts status 200 and returns the JSON body.
     pub async fn admin_get(&self, path: &str) -> Value {
         let request = Request::get(format!("/admin/v1/mesh/{path}")).header("host", "localhost");
         let (status, response) =
@@ -120,7 +120,7 @@ impl MeshTestNode {
     }
 }
 
-/// A web user.
+/// A web user with a bearer token.
 pub struct TestUser {
     pub addr: SocketAddr,
     pub token: String,
@@ -143,7 +143,11 @@ impl TestUser {
         });
         let (status, response) = user.request("POST", "auth/token", proof.clone()).await;
         assert_eq!(status, 200, "{response}");
-        assert_eq!(user.request("POST", "auth/token", proof).await.0, 401, "it works once");
+        assert_eq!(
+            user.request("POST", "auth/token", proof).await.0,
+            401,
+            "a sign-in challenge should work only once"
+        );
         user.token = response["token"].as_str().unwrap().to_owned();
         user
     }
@@ -152,7 +156,7 @@ impl TestUser {
         self.request_with_key(method, path, body, "").await
     }
 
-    /// The same with a name, by which it is known again.
+    /// Sends an API request with an idempotency key. An empty key omits the header.
     pub async fn request_with_key(
         &self,
         method: &str,
@@ -175,7 +179,7 @@ impl TestUser {
         send_json(self.addr, request.body(Full::from(body)).unwrap()).await
     }
 
-    /// Waits until a message is in this state.
+    /// Waits until the message `id` reaches `state`.
     pub async fn wait_for_state(&self, id: &str, state: &str) {
         let poll = async {
             while self.request("GET", &format!("messages/{id}"), Value::Null).await.1["state"]
@@ -184,10 +188,10 @@ impl TestUser {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(TEST_TIMEOUT, poll).await.expect("it becomes so");
+        timeout(TEST_TIMEOUT, poll).await.expect("the message should reach the expected state");
     }
 
-    /// The first event of its stream of messages after this one: its id, and what it says.
+    /// Returns the id and data of the first server-sent event whose id is greater than `after`.
     pub async fn next_event(&self, after: u64) -> (u64, Value) {
         let request = Request::get("/api/v1/mesh/messages/stream")
             .header(header::HOST, "localhost")
@@ -200,7 +204,7 @@ impl TestUser {
         (field("id: ").parse().unwrap(), serde_json::from_str(field("data: ")).unwrap())
     }
 
-    /// Waits until a radio is listed.
+    /// Waits until the API lists the radio with its public key, and returns the radio's entry.
     pub async fn wait_for_radio(&self, node: NodeNum) -> Value {
         let poll = async {
             loop {
@@ -212,11 +216,11 @@ impl TestUser {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(TEST_TIMEOUT, poll).await.expect("a gateway hears the radio")
+        timeout(TEST_TIMEOUT, poll).await.expect("a gateway should discover the radio")
     }
 }
 
-/// A web user with a node, who seals as the page does.
+/// A web user who has a mesh node number and encrypts messages like the web app.
 pub struct TestSender {
     pub user: TestUser,
     pub key: SecretKey,
@@ -234,7 +238,8 @@ impl TestSender {
         Self { user, key, number }
     }
 
-    /// What is to be sent, so that it can be sent again.
+    /// Encrypts a text and returns the body of a send request, which the caller can send
+    /// repeatedly.
     pub async fn encrypt(&self, to: NodeNum, text: &str) -> Value {
         let radio = self.user.wait_for_radio(to).await;
         let radio_key = STANDARD.decode(radio["public_key"].as_str().unwrap()).unwrap();
@@ -255,7 +260,7 @@ impl TestSender {
     }
 }
 
-/// Serves HTTP on this machine. An error ends the connection without an answer.
+/// Starts an HTTP server on loopback. A handler error closes the connection without a response.
 pub async fn spawn_http_server<F>(handler: F) -> SocketAddr
 where
     F: Fn(Request<Bytes>) -> Result<Response<Full<Bytes>>, String> + Clone + Send + 'static,
@@ -287,7 +292,7 @@ async fn send_raw(to: SocketAddr, request: Request<Full<Bytes>>) -> Response<Inc
     timeout(TEST_TIMEOUT, sender.send_request(request)).await.unwrap().unwrap()
 }
 
-/// Sends a request; answers status and JSON.
+/// Sends an HTTP request and returns the status and JSON body.
 pub async fn send_json(to: SocketAddr, request: Request<Full<Bytes>>) -> (u16, Value) {
     let response = send_raw(to, request).await;
     let status = response.status().as_u16();

@@ -1,4 +1,4 @@
-//! Radios behind phones and proxies: MQTT within WebSocket.
+//! Tests for MQTT over WebSocket, which radios behind phones and proxies use.
 
 use std::net::SocketAddr;
 
@@ -13,7 +13,8 @@ use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest as _};
 
 use crate::support::{MeshTestNode, TEST_TIMEOUT, TestUser, fake_cluster};
 
-/// What a phone does for its radio: it passes on what that says, in pieces as they come.
+/// Starts a proxy that forwards a radio's MQTT bytes over WebSocket, like a phone. Returns the
+/// proxy's URL.
 async fn spawn_phone_proxy(to: SocketAddr) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -50,7 +51,10 @@ async fn forward(mut radio: TcpStream, to: SocketAddr) {
 }
 
 async fn next_event(radio: &mut RadioSimHandle) -> RadioSimEvent {
-    timeout(TEST_TIMEOUT, radio.next_event()).await.expect("something happens").expect("it is on")
+    timeout(TEST_TIMEOUT, radio.next_event())
+        .await
+        .expect("the radio should report an event")
+        .expect("the simulated radio should be running")
 }
 
 #[tokio::test]
@@ -61,7 +65,8 @@ async fn websocket_gateway_requires_password_on_trusted_network() {
     let mut radio =
         heliograph_mesh_sim::start(RadioSimConfig::default(), &seed, vec![address.clone()])
             .unwrap();
-    // Also from a trusted network: a proxy there brings everybody.
+    // WebSocket logins need a password even on a trusted network, because a proxy there may forward
+    // any client.
     assert_eq!(
         next_event(&mut radio).await,
         RadioSimEvent::Rejected(ConnectRejection::BadCredentials)
