@@ -1,6 +1,6 @@
 //! Admission control for stored data.
 //!
-//! Two mechanisms keep strangers from filling the disk:
+//! Two mechanisms keep untrusted clients from filling the disk:
 //!
 //! - Anonymous data has a cluster-wide quota and expires (`lease`). It consists of blobs uploaded
 //!   without a key, and author-only records that their author did not submit.
