@@ -1,10 +1,14 @@
-//! Copies of groups, for backups: each a snapshot that the group's leader writes, and then its bytes, piece by
-//! piece.
+//! Takes a consistent set of group snapshots for a backup, and serves the snapshots in chunks.
 //!
-//! All of a backup are of one cut: none tells of a message between entities of two shards that the other one
-//! knows nothing of. So all leaders first hold such messages back, then freeze what they lead, and then say
-//! whether they held back all the while; where one did not, since it was replaced or its disk was busy, all
-//! begin anew. What was frozen is written afterwards, while messages go on.
+//! The snapshots must form a consistent cut: no shard may contain an entity message that the
+//! sending shard has no record of. The cut takes three steps:
+//!
+//! 1. Every shard leader pauses its outbox of messages to other shards.
+//! 2. Every leader freezes its group's state.
+//! 3. Every shard leader resumes its outbox and reports whether it stayed paused throughout.
+//!
+//! If a leader changed or a busy disk outlasted the pause, the cut is retried. The frozen state is
+//! written to disk afterwards, while messages flow again.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -35,23 +39,24 @@ use crate::{
     watch,
 };
 
-/// Bytes of a piece: half a frame. It goes by the bulk connection, which delays nobody.
+/// Size of a snapshot chunk: half a transport frame. Chunks use the bulk connection, so they do not
+/// delay other traffic.
 const CHUNK_BYTES: usize = 2 * 1024 * 1024;
-/// How often a cut is tried.
+/// Maximum number of attempts to take a consistent cut across all shards.
 const MAX_CUT_ATTEMPTS: usize = 5;
-/// How long a leader is looked for: a few elections.
+/// Maximum time to wait for a group to have a leader. Allows for a few elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Copies that a node writes at a time.
+/// Maximum number of backup snapshots that a node writes at the same time.
 const MAX_CONCURRENT_WRITES: usize = 2;
-/// How long a leader waits in one go until nobody writes a group's files.
+/// Maximum time that one `WaitUntilIdle` request waits for writes to a group's files to finish.
 const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Copies that leaders of this node write or have written, by group: the position, and what came of it.
+/// The backup snapshots that this node has started, with each group's applied position and result.
 #[derive(Debug)]
 pub(crate) struct BackupSnapshots {
     started: Mutex<BTreeMap<GroupId, (String, WriteResult)>>,
-    /// Of writing to this node's disk. Not those of snapshots for peers: a group whose rows stand still must not
-    /// wait for a slow line.
+    /// Limits concurrent writes of backup snapshots. Snapshots for peers use a separate semaphore,
+    /// so that a frozen group never waits for a slow network link.
     write_permits: Semaphore,
 }
 
@@ -69,7 +74,7 @@ fn snapshot_info(snapshot: &BackupSnapshot) -> Option<SnapshotInfo> {
     Some(SnapshotInfo { group, id: snapshot.id, applied, bytes: snapshot.bytes })
 }
 
-/// Has the leaders of all groups begin copies of one cut.
+/// Makes the leaders of all groups start snapshots that form a consistent cut.
 pub(super) async fn start_backup(
     context: &Arc<Context>,
     deadline: Instant,
@@ -96,7 +101,7 @@ pub(super) async fn start_backup(
             }
             Err(error) => Err(error.clone()),
         };
-        // Also where something went wrong: nobody shall wait longer than he must.
+        // Resume the outboxes even after an error, so that messages wait no longer than necessary.
         let resumed = call_leaders(
             context,
             &shards,
@@ -115,12 +120,13 @@ pub(super) async fn start_backup(
             });
             return cuts.collect();
         }
-        tracing::info!("leaders changed while a backup was cut: all begin anew");
+        tracing::info!("backup cut was interrupted by a leader change or timeout, retrying");
     }
     Err(AdminError::NoConsistentCut)
 }
 
-/// Waits until nobody writes the groups' files: a snapshot may take minutes, and nothing is held back for it.
+/// Waits until no leader is writing its group's files. A running snapshot can take minutes, and
+/// outboxes must not be paused for that long.
 async fn wait_until_idle(
     context: &Arc<Context>,
     groups: &[GroupId],
@@ -137,7 +143,7 @@ async fn wait_until_idle(
     Err(AdminError::NoConsistentCut)
 }
 
-/// Asks the leaders of all these groups at once.
+/// Sends a request to the leader of each group concurrently and collects the responses.
 async fn call_leaders(
     context: &Arc<Context>,
     groups: &[GroupId],
@@ -155,7 +161,7 @@ async fn call_leaders(
     join_all(calls).await.into_iter().collect()
 }
 
-/// The group, if this node leads it, and the term: a quorum said so after it was asked.
+/// Confirms with a quorum that this node leads the group. Returns the group and the term.
 async fn confirm_leadership(
     context: &Context,
     group: u32,
@@ -163,7 +169,7 @@ async fn confirm_leadership(
 ) -> Option<(Arc<RaftGroup>, u64)> {
     let group = context.group(GroupId(group))?;
     let term = group.leased_term()?;
-    // What a quorum agrees is committed now is applied here when this answers.
+    // Once the read index resolves, this replica has applied every entry committed before the call.
     let read_index = group.raft.ensure_linearizable(ReadPolicy::ReadIndex);
     timeout_at(deadline, read_index).await.ok()?.ok()?;
     (group.leased_term() == Some(term)).then_some((group, term))
@@ -173,7 +179,8 @@ fn shard_fence(group: &RaftGroup, term: u64) -> Option<Fence> {
     Some(Fence { shard: shard_of(group.id)?, term })
 }
 
-/// Waits a while until nobody writes the files of a group that this node leads; answers whether it is so.
+/// Waits up to `IDLE_WAIT_TIMEOUT` for writes to the files of a group that this node leads to
+/// finish. The response reports whether they did.
 pub(super) async fn wait_until_idle_local(context: &Context, group: u32) -> AdminResponse {
     let leader = context.group(GroupId(group)).filter(|group| group.leased_term().is_some());
     let Some(group) = leader else { return AdminResponse::NotLeader };
@@ -181,7 +188,7 @@ pub(super) async fn wait_until_idle_local(context: &Context, group: u32) -> Admi
     AdminResponse::Idle(idle.is_ok())
 }
 
-/// Holds back what entities of a shard that this node leads tell those of others.
+/// Pauses the entity messages that a shard led by this node sends to other shards.
 pub(super) async fn pause_outbox_local(
     context: &Context,
     group: u32,
@@ -194,14 +201,15 @@ pub(super) async fn pause_outbox_local(
         Some(fence) => context.backup_barrier.acquire(fence, Instant::now()),
         None => return AdminResponse::NotLeader,
     }
-    // Nobody else led meanwhile.
+    // Confirm that no other node became leader while the outbox was being paused.
     match confirm_leadership(context, group.id.0, deadline).await {
         Some((_, current_term)) if current_term == term => AdminResponse::OutboxPaused,
         _ => AdminResponse::NotLeader,
     }
 }
 
-/// Lets it go on.
+/// Resumes the outbox of a shard that this node leads. The response reports whether the outbox was
+/// still paused.
 pub(super) async fn resume_outbox_local(
     context: &Context,
     group: u32,
@@ -215,7 +223,7 @@ pub(super) async fn resume_outbox_local(
     AdminResponse::OutboxResumed(was_paused)
 }
 
-/// Freezes a group that this node leads, and has it written.
+/// Freezes the state of a group that this node leads and starts writing it as a snapshot.
 pub(super) async fn freeze_local(
     context: &Arc<Context>,
     group: u32,
@@ -234,7 +242,8 @@ pub(super) async fn freeze_local(
     Some(AdminResponse::Frozen(PendingSnapshot { group: id.0, node, applied }))
 }
 
-/// Writes a copy: it says when the rows stand still, and later what came of it.
+/// Writes a backup snapshot. Sends the applied position on `frozen_tx` once the state is frozen,
+/// and the result on `result_tx` at the end.
 async fn write_snapshot(
     context: Arc<Context>,
     group: Arc<RaftGroup>,
@@ -243,7 +252,7 @@ async fn write_snapshot(
 ) {
     let write_permits = &context.backup_snapshots.write_permits;
     let on_frozen = |applied| async move {
-        // Who asked may have gone; then it is a snapshot like any other.
+        // If the requester is gone, the snapshot is still written and serves as a regular snapshot.
         let _ = frozen_tx.send(applied);
         write_permits.acquire().await
     };
@@ -252,7 +261,7 @@ async fn write_snapshot(
             let last_applied = meta.last_log_id.as_ref().map(position);
             let (term, index) =
                 last_applied.map_or((0, 0), |last_applied| (last_applied.term, last_applied.index));
-            // From here on somebody reads it: it stays when the next one is written.
+            // Reading one byte pins the snapshot, so that the next snapshot does not delete it.
             let (snapshots, pinned) = (Arc::clone(&context.stores.snapshots), info.clone());
             let _ = spawn_blocking(move || snapshots.read_chunk(&pinned, 0, 1)).await;
             AdminResponse::SnapshotWritten(BackupSnapshot {
@@ -270,7 +279,7 @@ async fn write_snapshot(
     result_tx.send_replace(Some(response));
 }
 
-/// Waits until a copy that was begun is written.
+/// Waits until a started backup snapshot has been written, on whichever node writes it.
 pub(super) async fn wait_for_snapshot(
     context: &Arc<Context>,
     cut: PendingSnapshot,
@@ -294,7 +303,7 @@ pub(super) async fn wait_for_snapshot(
     }
 }
 
-/// The same on the node that writes it.
+/// Waits until this node has finished writing a backup snapshot.
 pub(super) async fn wait_for_snapshot_local(
     context: &Context,
     cut: &PendingSnapshot,
@@ -307,7 +316,8 @@ pub(super) async fn wait_for_snapshot_local(
     timeout_at(deadline, result_rx.wait_for(Option::is_some)).await.ok()?.ok()?.clone()
 }
 
-/// Reads a piece of a copy, wherever it is kept; empty at its end.
+/// Reads a chunk of a backup snapshot from the node that stores it. The chunk is empty at the end
+/// of the snapshot.
 pub(super) async fn read_snapshot_chunk(
     context: &Arc<Context>,
     snapshot: BackupSnapshot,
@@ -322,7 +332,7 @@ pub(super) async fn read_snapshot_chunk(
     }
 }
 
-/// Reads a piece of a copy on this node.
+/// Reads a chunk of a backup snapshot that is stored on this node.
 pub(super) async fn read_snapshot_chunk_local(
     context: &Context,
     snapshot: &BackupSnapshot,
@@ -336,7 +346,7 @@ pub(super) async fn read_snapshot_chunk_local(
     })
 }
 
-/// Reads a piece of a blob, from whoever has it; empty where nobody holds the blob any more.
+/// Reads a blob chunk from any replica. The chunk is empty if the blob is no longer referenced.
 pub(super) async fn read_blob_chunk(
     context: &Context,
     BlobChunkRef { group, blob, chunk }: BlobChunkRef,
@@ -347,7 +357,8 @@ pub(super) async fn read_blob_chunk(
     match blobs::read_chunk(context, (GroupId(group), BlobId(id), chunk), deadline, Some).await {
         Ok(chunk) => Ok(chunk),
         Err(BlobReadError::NotFound) => Ok(Bytes::new()),
-        // A restore would take the missing blob for that of an acknowledged message.
+        // Fail the backup, because a restore would treat the missing blob's message as
+        // acknowledged.
         Err(BlobReadError::Lost) => Err(AdminError::BlobLost(group)),
         // The loss was accepted after this backup's snapshot was taken. The next backup succeeds.
         Err(BlobReadError::WrittenOff) => Err(AdminError::Conflict),

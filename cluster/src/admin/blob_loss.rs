@@ -18,11 +18,11 @@ use crate::{
     node::context::Context,
 };
 
-/// Blobs that one request writes off per shard. Each is first confirmed with every replica, which
-/// takes a few milliseconds, and the request must finish within its deadline.
+/// Maximum number of blobs that one request writes off per shard. Confirming each loss with every
+/// replica takes a few milliseconds, and the request must finish within its deadline.
 const MAX_BATCH_SIZE: usize = 64;
 
-/// Has the leader of every shard write off a batch of lost blobs. Returns their number.
+/// Makes the leader of every shard write off a batch of lost blobs. Returns the number of blobs.
 pub(super) async fn accept(context: &Arc<Context>, deadline: Instant) -> Result<u64, AdminError> {
     let topology = context.topology().ok_or(AdminError::NotBootstrapped)?;
     if !topology.has_feature(Feature::LostBlobs) {

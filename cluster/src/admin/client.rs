@@ -1,4 +1,4 @@
-//! Asks other nodes for operators.
+//! Sends admin RPCs to a node or to the leader of a group.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ use crate::{
     node::context::Context,
 };
 
-/// Asks `node`, which may be this one; none when there is no answer in time, or none that this build knows.
+/// Sends a request to `node`, which may be this node. Returns `None` if the request fails, times
+/// out or the response cannot be decoded.
 pub(super) async fn call_node(
     context: &Arc<Context>,
     node: NodeId,
@@ -32,8 +33,8 @@ pub(super) async fn call_node(
     wire::decode(&response)
 }
 
-/// Asks whoever leads `group` until one answers for it; none where nobody does in time. Only for what may be
-/// asked twice.
+/// Sends a request to the leader of `group`, retrying until a leader responds. Returns `None` if
+/// the deadline passes. The request must be idempotent.
 pub(super) async fn call_leader(
     context: &Arc<Context>,
     group: GroupId,

@@ -1,4 +1,4 @@
-//! What waits for a person, and what operators decide about it.
+//! Lists dead letters and other issues that need an operator, and retries or discards dead letters.
 
 use std::sync::Arc;
 
@@ -23,12 +23,13 @@ use crate::{
     node::context::Context,
 };
 
-/// Messages that a node tells of: more are counted. Some 300 KB.
+/// Maximum number of dead letters in one node's report (about 300 KB). The rest are only counted.
 const MAX_REPORTED_MESSAGES: usize = 1_000;
-/// Messages decided about in one command: a few milliseconds of each replica.
+/// Maximum number of dead letters resolved by one command. Applying a full batch takes each replica
+/// a few milliseconds.
 const MAX_RESOLVE_BATCH_SIZE: usize = 256;
 
-/// Asks every node what waits there.
+/// Collects the issues that need an operator from all nodes.
 pub(super) async fn pending_issues(
     context: &Arc<Context>,
     deadline: Instant,
@@ -64,7 +65,7 @@ fn merge_reports(
         }
     }
     merged.dead_letters.sort_by_key(|message| message.id);
-    // A shard that moved meanwhile may have been told of twice.
+    // A shard whose leader changed during the requests may have been reported by two nodes.
     merged.dead_letters.dedup_by_key(|message| message.id);
     merged.low_disk_nodes.sort_unstable();
     merged.unreachable_shards =
@@ -72,7 +73,8 @@ fn merge_reports(
     merged
 }
 
-/// What waits in the shards that this node leads, and with itself.
+/// Reports the dead letters of the shards that this node leads, and whether its disk is low on
+/// space.
 pub(super) fn pending_issues_local(context: &Context) -> AdminResponse {
     let is_low_on_space = context.disk_health.is_low_on_space();
     let mut report = NodePendingIssues { is_low_on_space, ..NodePendingIssues::default() };
@@ -84,14 +86,14 @@ pub(super) fn pending_issues_local(context: &Context) -> AdminResponse {
                 report.shards.push(shard.id().0);
             }
             Err(error) => {
-                tracing::error!(shard = shard.id().0, %error, "messages set aside cannot be read");
+                tracing::error!(shard = shard.id().0, %error, "failed to read dead letters");
             }
         }
     }
     AdminResponse::PendingIssues(report)
 }
 
-/// The first messages of a shard that were set aside, and how many there are.
+/// Returns a shard's first `limit` dead letters and the total number of its dead letters.
 fn read_dead_letters(
     shard: &ShardHandle,
     limit: usize,
@@ -107,7 +109,8 @@ fn read_dead_letters(
     })
 }
 
-/// Brings an operator's decision to the leaders of the shards that it is about.
+/// Applies `action` to one dead letter, or to all of them if `message` is `None`. Returns the
+/// number of dead letters resolved.
 pub(super) async fn resolve(
     context: &Arc<Context>,
     message: Option<DeadLetterId>,
@@ -131,7 +134,7 @@ pub(super) async fn resolve(
     }
 }
 
-/// Does it in a shard that this node leads.
+/// Applies `action` to one or all dead letters of a shard that this node leads.
 pub(super) async fn resolve_local(
     context: &Context,
     shard: u16,
@@ -158,7 +161,7 @@ pub(super) async fn resolve_local(
         if let Outcome::Entities(EntityOutcome::Resolved { count: resolved }) = outcome {
             count += u64::from(resolved);
         }
-        // Upwards: what fails again meanwhile is not repeated twice.
+        // Only move forward, so that a message that fails again is not retried twice.
         next = last.saturating_add(1);
         if number.is_some() {
             break;

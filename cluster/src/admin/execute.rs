@@ -1,4 +1,4 @@
-//! Brings an operator's change to the meta leader.
+//! Validates an operator's command and proposes it to the metadata group.
 
 use std::sync::Arc;
 
@@ -21,12 +21,12 @@ use crate::{
     node::context::Context,
 };
 
-/// The longest address: a DNS name, a colon, a port.
+/// Maximum length of a node address: a DNS name, a colon and a port.
 const MAX_ADDRESS_BYTES: usize = 253 + 6;
-/// The longest zone: a word of the operator's.
+/// Maximum length of a zone name, which is a short label chosen by the operator.
 const MAX_ZONE_BYTES: usize = 64;
 
-/// Brings `command` to the meta leader and answers what came of it.
+/// Validates `command`, proposes it to the metadata group and returns the outcome.
 pub(super) async fn execute_command(
     context: &Arc<Context>,
     command: AdminCommand,
@@ -53,7 +53,8 @@ pub(super) async fn execute_command(
         topology.member(NodeId(node)).is_some_and(|member| member.state == MemberState::Leaving)
     };
     match command {
-        // It leads nothing already, and an upgrade is not to call its removal off.
+        // A leaving node already leads no groups. Draining it during an upgrade must not cancel its
+        // removal.
         AdminCommand::Drain { node, .. } if is_leaving(node) => return Ok(AdminOutcome::Done),
         AdminCommand::Drain { node, until: DrainUntil::Restart } => {
             inputs.boot_id = fetch_boot_id(context, &topology, NodeId(node), deadline).await?;
@@ -79,7 +80,7 @@ pub(super) async fn execute_command(
     }
 }
 
-/// The process of `node` that runs now, by its random number.
+/// Returns the boot id of `node`, a random number that identifies its current process.
 async fn fetch_boot_id(
     context: &Arc<Context>,
     topology: &Topology,
@@ -128,7 +129,8 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
         O::WouldLoseMajority(group) => AdminError::WouldLoseQuorum(group.0),
         O::StillHostsReplica(group) => AdminError::StillHasReplica(group.0),
         O::BadState => AdminError::NotJoined,
-        // What else a setting could be was looked at before.
+        // Settings were validated before the proposal, so only the limit on quota overrides can
+        // fail here.
         O::BadSetting => AdminError::TooManyQuotas,
         _ => AdminError::Conflict,
     }

@@ -1,4 +1,4 @@
-//! Explains why a cluster is not healthy. A cluster is healthy exactly if there is no reason.
+//! Lists the reasons why a cluster is not healthy. The cluster is healthy if the list is empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use super::voter_health::Reports;
 /// Up to this many groups are listed by name. A longer list would hide the cause.
 const MAX_NAMED_GROUPS: usize = 3;
 
-/// Returns the reasons, the most serious first.
+/// Returns the reasons why the cluster is not healthy, the most serious first.
 pub(super) fn health_reasons(
     reports: &Reports<'_>,
     nodes: &[NodeStatus],

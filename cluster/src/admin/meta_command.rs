@@ -1,4 +1,4 @@
-//! What the registry is told for its operators.
+//! Translates operators' commands into commands for the metadata group.
 
 use heliograph_cluster_api::{
     Entropy, JoinToken,
@@ -8,16 +8,16 @@ use heliograph_transport::NodeId;
 
 use crate::metadata::{MetadataCommand, member::MemberState, topology::Topology};
 
-/// What nodes had to be asked for a command.
+/// Values that must be fetched from other nodes before a metadata command can be built.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CommandInputs {
-    /// For a drain until a restart: the process of the node that runs now.
+    /// The node's current boot id. Used for a drain that lasts until the node restarts.
     pub(super) boot_id: u64,
-    /// For the end of an upgrade: what all members know.
+    /// The features that all members support. Used to finish an upgrade.
     pub(super) features: u64,
 }
 
-/// What the meta group is told for it, and what the operator is told when that is done.
+/// Returns the metadata command for an admin command, and the outcome to report if it succeeds.
 pub(super) fn to_meta_command(
     command: AdminCommand,
     topology: &Topology,
@@ -62,7 +62,8 @@ pub(super) fn to_meta_command(
     }
 }
 
-/// Whether nothing is left of a node but its entry in the registry.
+/// Returns `true` if the node is leaving or only invited and has no replicas, so that its member
+/// entry can be removed.
 fn can_deregister(topology: &Topology, node: NodeId) -> bool {
     let Some(member) = topology.member(node) else { return false };
     let mut groups = std::iter::once(&topology.metadata).chain(&topology.shards);

@@ -1,16 +1,16 @@
-//! How a node answers its operators, who see it through `ClusterAdmin`.
+//! The node's implementation of `ClusterAdmin`, which serves operators' requests.
 //!
-//! - `command`: what the registry is told for a change; `change`: brings it to the meta leader.
+//! - `service`: the entry point, and the handler for admin RPCs from peers.
+//! - `client`, `wire`: admin RPCs between nodes.
+//! - `execute`, `meta_command`: turn an operator's command into a metadata command and propose it.
+//! - `node_report`, `status`: each node's report, and the cluster status built from the reports.
+//! - `voter_health`, `health_reasons`: find unhealthy voters and explain a degraded cluster.
+//! - `backup`: takes consistent snapshots of all groups.
 //! - `blob_loss`: accepts the loss of blobs.
 //! - `clock`: confirms or resets the date after a jump of the wall clock.
-//! - `copy`: copies of groups, for backups.
-//! - `rebalance`: has the meta leader even the load out.
-//! - `stuck`: what waits for a person, and what becomes of it.
-//! - `report`: what one node tells of itself; `compose`: the cluster out of all reports, pure.
-//! - `voters`: which voters are healthy; `reasons`: why the cluster is not healthy.
-//! - `upgrade`: whether one can be finished, pure.
-//! - `wire`: what nodes ask each other for it.
-//! - `service`: the node's `ClusterAdmin`.
+//! - `dead_letters`: lists, retries and discards dead letters.
+//! - `rebalance`: starts a rebalance.
+//! - `upgrade`: decides whether an upgrade can be finished.
 
 mod backup;
 mod blob_loss;
@@ -34,5 +34,5 @@ pub(crate) use backup::BackupSnapshots;
 pub(crate) use service::{AdminService, handle_rpc};
 pub(crate) use voter_health::{VoterChange, check_voter_changes};
 
-/// The pause before a group's leader is looked for again: an election takes a few of them.
+/// Delay before a request to a group's leader is retried. An election lasts a few such delays.
 const LEADER_RETRY_BACKOFF: Duration = Duration::from_millis(100);

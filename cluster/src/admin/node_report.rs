@@ -1,4 +1,4 @@
-//! What this node tells of itself.
+//! Builds this node's report for the cluster status.
 
 use std::time::Duration;
 
@@ -15,11 +15,12 @@ use crate::{
 /// A peer is reported as silent after six missed heartbeats.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a node without space says of itself. Its clients are served through it: load balancers
-/// (`/readyz`) are told nothing of it, operators are.
-const LOW_DISK_REASON: &str = "short of disk space: it takes no new messages and leads nothing";
+/// The reason shown in the cluster status for a node that is low on disk space. The node still
+/// serves clients, so `/readyz` does not report this condition to load balancers.
+const LOW_DISK_REASON: &str =
+    "low on disk space: the node accepts no new messages and leads no groups";
 
-/// Looks at this node.
+/// Collects the state of this node and its replicas into a report.
 pub(crate) async fn build_node_report(context: &Context) -> NodeReport {
     let host = &context.config.host;
     let version = host.version().to_owned();

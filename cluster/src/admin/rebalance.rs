@@ -1,4 +1,4 @@
-//! Evens the load out when an operator asks for it.
+//! Starts a rebalance at an operator's request.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{metadata::group_ids::METADATA_GROUP, node::context::Context};
 
-/// Has the node that leads meta even the load out now.
+/// Makes the leader of the metadata group start a rebalance now.
 pub(super) async fn rebalance(context: &Arc<Context>, deadline: Instant) -> Result<(), AdminError> {
     context.topology().ok_or(AdminError::NotBootstrapped)?;
     match call_leader(context, METADATA_GROUP, Lane::Urgent, &AdminRequest::Rebalance, deadline)
@@ -23,7 +23,7 @@ pub(super) async fn rebalance(context: &Arc<Context>, deadline: Instant) -> Resu
     }
 }
 
-/// Tells this node's controller, if it decides.
+/// Starts a rebalance if this node leads the metadata group.
 pub(super) fn rebalance_local(context: &Context) -> AdminResponse {
     match context.group(METADATA_GROUP).and_then(|meta| meta.leased_term()) {
         Some(_) => {

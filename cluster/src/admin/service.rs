@@ -1,4 +1,4 @@
-//! The node's [`ClusterAdmin`]: asks all nodes and composes what they tell.
+//! Implements [`ClusterAdmin`] and handles admin RPCs from peers.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -27,16 +27,17 @@ use crate::{
     relay::RelayService,
 };
 
-/// How long a node may take to tell how it does. A busy one answers in milliseconds; one that
-/// takes longer is shown as not answering.
+/// Maximum time to wait for a node's report. Even a busy node responds within milliseconds, so a
+/// slower node is shown as not responding.
 pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long status waits for a group's next leader. Each drain and each node that comes back has leaderships handed
-/// over, in milliseconds: that is no outage.
+/// Maximum time that a status request waits for a leaderless group to get a new leader. Drains and
+/// restarts transfer leadership within milliseconds, which should not be reported as an outage.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time that a peer has to compose the status: one handover and one round of reports.
+/// Maximum time for a peer to build the cluster status: one leadership transfer and one round of
+/// reports.
 const PEER_STATUS_TIMEOUT: Duration = LEADER_TRANSFER_TIMEOUT.saturating_add(REPORT_TIMEOUT);
 
-/// The node's [`ClusterAdmin`].
+/// The node's implementation of [`ClusterAdmin`].
 pub(crate) struct AdminService {
     context: Arc<Context>,
     relay: Arc<RelayService>,
@@ -87,7 +88,7 @@ impl AdminService {
     }
 }
 
-/// Whether it has no leader, and voters enough to have one in a moment.
+/// Returns `true` if the group has no leader but enough live voters to elect one soon.
 fn is_between_leaders(group: &GroupStatus) -> bool {
     group.leader.is_none() && group.live.len() > group.voters.len() / 2
 }
@@ -184,7 +185,7 @@ impl ClusterAdmin for AdminService {
     }
 }
 
-/// Asks all members at once how they do.
+/// Fetches the reports of all members concurrently.
 pub(super) async fn observe_members(
     context: &Arc<Context>,
     topology: &Topology,
@@ -199,7 +200,7 @@ pub(super) async fn observe_members(
     join_all(calls).await.into_iter().collect()
 }
 
-/// What `node` tells of itself; none when it does not answer in time.
+/// Fetches the report of `node`. Returns `None` if the node does not respond in time.
 pub(super) async fn fetch_report(
     context: &Arc<Context>,
     node: NodeId,
@@ -211,7 +212,7 @@ pub(super) async fn fetch_report(
     }
 }
 
-/// Answers a peer; none for what this build does not know.
+/// Handles an admin RPC from a peer. Returns `None` if the request cannot be decoded or fails.
 pub(crate) async fn handle_rpc(
     context: Arc<Context>,
     relay: Arc<RelayService>,
@@ -225,11 +226,12 @@ pub(crate) async fn handle_rpc(
         }
         request => handle_request(&context, request, deadline).await?,
     };
-    // Peers read answers without an envelope.
+    // Responses have no service tag, so strip the first byte.
     Some(wire::encode(&response).slice(1..))
 }
 
-/// What this node answers, to a peer or to itself; none where it is not known what came of it.
+/// Handles an admin request from a peer or from this node. Returns `None` if the outcome is
+/// unknown.
 pub(super) async fn handle_request(
     context: &Arc<Context>,
     request: AdminRequest,
@@ -237,7 +239,7 @@ pub(super) async fn handle_request(
 ) -> Option<AdminResponse> {
     Some(match request {
         AdminRequest::Report => AdminResponse::Report(build_node_report(context).await),
-        // Only peers send this request, and `answer` handles it.
+        // Only peers send `Status`, and `handle_rpc` handles it.
         AdminRequest::Status => return None,
         AdminRequest::Rebalance => rebalance::rebalance_local(context),
         AdminRequest::WaitUntilIdle { group } => {

@@ -1,4 +1,4 @@
-//! The cluster's status out of the registry and what its nodes told. Pure.
+//! Builds the cluster status from the cluster metadata and the nodes' reports. Performs no I/O.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -26,22 +26,22 @@ use crate::{
     raft::{incarnation_of, node_of},
 };
 
-/// A node that was silent for longer is called gone: longer than a restart takes.
+/// Time without heartbeats after which a node is shown as gone. A restart takes less time.
 const GONE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The metadata group needs no more voters than this to be healthy. The controller gives it five
 /// only while five nodes are available.
 const MIN_META_VOTERS: u8 = 3;
 
-/// What is known of one node.
+/// One node's report and heartbeat state, as seen by the node that builds the status.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeObservation {
-    /// What it told just now.
+    /// The node's report, or `None` if the node did not respond.
     pub(crate) report: Option<NodeReport>,
-    /// For how long it has been silent; none when it was never heard.
+    /// Time since the node's last heartbeat, or `None` if no heartbeat was ever received.
     pub(crate) silence: Option<Duration>,
 }
 
-/// All that is known.
+/// The inputs from which the cluster status is built.
 #[derive(Debug)]
 pub(crate) struct StatusInputs<'a> {
     pub(crate) cluster_id: [u8; 16],
@@ -52,7 +52,7 @@ pub(crate) struct StatusInputs<'a> {
     pub(crate) observations: BTreeMap<NodeId, NodeObservation>,
 }
 
-/// Composes the status.
+/// Builds the cluster status.
 pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
     let responses = inputs.observations.iter();
     let responses: Reports<'_> = responses
@@ -63,7 +63,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
         placements.map(|(id, placement)| group_status(inputs, &responses, id, placement)).collect();
     let members = inputs.topology.members.iter();
     let mut nodes: Vec<_> = members.map(|member| node_status(inputs, member, &groups)).collect();
-    // The registry has them as they came.
+    // The cluster metadata lists members in the order in which they joined.
     nodes.sort_by_key(|node| node.id);
     let moves: Vec<_> = groups.iter().filter_map(pending_move).collect();
     let reports =
@@ -86,7 +86,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
     }
 }
 
-/// What the leader of meta told.
+/// Returns the rebalance progress reported by the leader of the metadata group.
 fn move_progress(inputs: &StatusInputs<'_>, groups: &[GroupStatus]) -> Option<RebalanceProgress> {
     let leader = groups.first()?.leader?;
     inputs.observations.get(&NodeId(leader))?.report.as_ref()?.progress
@@ -219,7 +219,7 @@ fn node_status(inputs: &StatusInputs<'_>, member: &Member, groups: &[GroupStatus
     let disk = observation.report.as_ref().and_then(|report| report.disk);
     let reason = match &observation.report {
         Some(report) => report.not_ready_reason.clone(),
-        None => Some("it does not answer".to_owned()),
+        None => Some("the node does not respond".to_owned()),
     };
     NodeStatus {
         id: member.id.0,
@@ -290,7 +290,8 @@ mod tests {
         }
     }
 
-    /// Node 1 leads meta, node 2 the shard.
+    /// Returns a node's observation in a cluster where node 1 leads the metadata group and node 2
+    /// leads the shard.
     fn observation(node: u16) -> NodeObservation {
         let groups = vec![group_report(0, 1, node, 3), group_report(1, 2, node, 4)];
         let report = NodeReport { version: "1.2".into(), groups, ..NodeReport::default() };
@@ -334,7 +335,7 @@ mod tests {
         assert_eq!((status.topology_version, status.reported_by), (7, 3));
         assert_eq!(status.health, ClusterHealth::Healthy);
         assert_eq!(status.moves, []);
-        assert_eq!(status.progress, None, "its leader did not tell");
+        assert_eq!(status.progress, None, "the metadata leader reported no progress");
         let leads: Vec<_> =
             status.nodes.iter().map(|node| (node.leader_count, node.replica_count)).collect();
         assert_eq!(leads, [(1, 2), (1, 2), (0, 2)]);
@@ -384,7 +385,10 @@ mod tests {
             let node = &status.nodes[2];
             assert_eq!(node.liveness, liveness);
             assert_eq!(node.silent_ms, silence.map(|time| time.as_millis() as u64));
-            assert_eq!((node.ready, node.reason.as_deref()), (false, Some("it does not answer")));
+            assert_eq!(
+                (node.ready, node.reason.as_deref()),
+                (false, Some("the node does not respond"))
+            );
             assert_eq!(status.groups[1].live, [1, 2]);
         }
     }

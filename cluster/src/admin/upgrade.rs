@@ -1,4 +1,4 @@
-//! Whether an upgrade can be finished, by what the members told. Pure.
+//! Decides from the members' reports whether an upgrade can be finished. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use heliograph_transport::NodeId;
 use super::{status::NodeObservation, wire::NodeReport};
 use crate::metadata::{features, topology::Topology};
 
-/// The upgrade that waits for its operator, if one does.
+/// Returns the status of an upgrade that the operator has yet to finish, if there is one.
 pub(super) fn pending_upgrade(
     topology: &Topology,
     observations: &BTreeMap<NodeId, NodeObservation>,
@@ -18,7 +18,8 @@ pub(super) fn pending_upgrade(
         .then_some(upgrade)
 }
 
-/// The features that are on once it is finished, or who is in the way.
+/// Returns the features to activate when the upgrade is finished. Fails if a member runs an older
+/// release or did not respond.
 pub(super) fn features_to_activate(
     topology: &Topology,
     observations: &BTreeMap<NodeId, NodeObservation>,
@@ -32,7 +33,7 @@ pub(super) fn features_to_activate(
     }
 }
 
-/// The features that any member knows, and who is behind.
+/// Returns the features that any member supports, and the members that are older or unreachable.
 fn compare_versions(
     topology: &Topology,
     observations: &BTreeMap<NodeId, NodeObservation>,
@@ -56,7 +57,7 @@ fn compare_versions(
     (supported, upgrade)
 }
 
-/// Major, minor and patch, so that 0.10 comes after 0.9.
+/// Parses the reported version into major, minor and patch numbers, so that 0.10 sorts after 0.9.
 fn parse_version(report: &NodeReport) -> Vec<u64> {
     report.version.split(['.', '-', '+']).take(3).map_while(|part| part.parse().ok()).collect()
 }

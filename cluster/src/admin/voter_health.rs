@@ -94,7 +94,8 @@ impl VoterChange<'_> {
             if self.placement.is_voter(node) && !self.placement.reseeding.contains(&node) {
                 return unhealthy.get(&node).copied();
             }
-            // A new replica gets its vote only after it has caught up, so only its node matters.
+            // A new replica becomes a voter only after catching up, so only the health of its node
+            // matters.
             reports
                 .get(&node)
                 .map_or(Some(HealthProblem::Unreachable), |report| node_health(report).problem())
@@ -175,7 +176,7 @@ mod tests {
         assert!(is_postponed(&[1], &[lacks_blobs(1)]));
         assert!(
             !is_postponed(&[1, 2, 4], &[lacks_blobs(1), lacks_blobs(4)]),
-            "a learner lacks blobs"
+            "missing blobs on a learner must not postpone the change"
         );
     }
 

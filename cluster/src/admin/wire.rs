@@ -1,6 +1,7 @@
-//! What nodes ask each other for their operators. Behind the envelope [`service_tag::ADMIN`] and a
-//! version byte: MessagePack with named fields, so that neighbouring releases understand each
-//! other's additions.
+//! Admin RPC messages between nodes.
+//!
+//! A message is the service tag [`service_tag::ADMIN`], a version byte, and MessagePack with named
+//! fields. Named fields let a release ignore the fields that the next release adds.
 
 use bytes::Bytes;
 use heliograph_cluster_api::admin::{
@@ -13,180 +14,182 @@ use serde_bytes::ByteBuf;
 
 use crate::rpc::service_tag;
 
-/// The version of these messages.
+/// Version of the admin RPC format.
 const VERSION: u8 = 1;
 
-/// A question to a peer.
+/// An admin request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AdminRequest {
-    /// How do you do?
+    /// Requests the node's status report.
     Report,
-    /// Even the load out now. To the leader of meta.
+    /// Starts a rebalance. Sent to the leader of the metadata group.
     Rebalance,
-    /// Does nobody write this group's files? To its leader, as the next three.
+    /// Waits briefly for writes to a group's files to finish. Sent to the group's leader.
     #[serde(rename = "Rest")]
     WaitUntilIdle {
-        /// Which.
+        /// The id of the Raft group.
         group: u32,
     },
-    /// Hold back what entities of this shard tell those of others.
+    /// Pauses a shard's entity messages to other shards for a backup. Sent to the shard's leader.
     #[serde(rename = "Hold")]
     PauseOutbox {
-        /// The shard's group.
+        /// The id of the shard's Raft group.
         group: u32,
     },
-    /// Begin a copy of this group.
+    /// Freezes a group's state and starts a backup snapshot. Sent to the group's leader.
     Freeze {
-        /// Which.
+        /// The id of the Raft group.
         group: u32,
     },
-    /// Let messages go on.
+    /// Resumes a shard's entity messages to other shards. Sent to the shard's leader.
     #[serde(rename = "Release")]
     ResumeOutbox {
-        /// The shard's group.
+        /// The id of the shard's Raft group.
         group: u32,
     },
-    /// Tell when a copy that you began is written.
+    /// Waits until the node has written a backup snapshot that it started.
     #[serde(rename = "Copy")]
     WaitForSnapshot {
-        /// Which.
+        /// The snapshot to wait for.
         cut: PendingSnapshot,
     },
-    /// Read a piece of a copy that you keep.
+    /// Reads a chunk of a backup snapshot that the node stores.
     #[serde(rename = "Piece")]
     ReadChunk {
-        /// Which.
+        /// The snapshot to read.
         #[serde(rename = "copy")]
         snapshot: BackupSnapshot,
-        /// From where.
+        /// The byte offset of the chunk in the snapshot.
         offset: u64,
     },
-    /// Asks the leader of a shard to write off a batch of lost blobs.
+    /// Writes off a batch of lost blobs. Sent to the shard's leader.
     AcceptBlobLoss {
-        /// The shard.
+        /// The id of the shard.
         shard: u16,
     },
     /// Confirms or resets a shard's date. Sent to the shard's leader.
     AdjustClock {
-        /// The shard.
+        /// The id of the shard.
         shard: u16,
-        /// The operator's decision.
+        /// Whether to confirm or reset the date.
         action: ClockAction,
     },
-    /// What waits for a person with you?
+    /// Lists the node's issues that need an operator, such as dead letters.
     #[serde(rename = "Stuck")]
     ListPendingIssues,
-    /// Decide about messages that were set aside. To the leader of their shard.
+    /// Retries or discards dead letters. Sent to the shard's leader.
     Resolve {
-        /// Which shard.
+        /// The id of the shard.
         shard: u16,
-        /// Which message; all for `None`.
+        /// The number of the dead letter, or `None` for all dead letters of the shard.
         number: Option<u64>,
-        /// What becomes of it.
+        /// The action to apply to the selected dead letters.
         #[serde(rename = "how")]
         action: DeadLetterAction,
     },
-    /// Compose the cluster's status. Release 0.2 rejects this request.
+    /// Requests the status of the whole cluster. Release 0.2 rejects this request.
     Status,
 }
 
-/// The answer to an [`AdminRequest`].
+/// The response to an [`AdminRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AdminResponse {
-    /// To [`AdminRequest::Report`].
+    /// The response to [`AdminRequest::Report`].
     Report(NodeReport),
-    /// To [`AdminRequest::Rebalance`]: it has begun.
+    /// The rebalance requested by [`AdminRequest::Rebalance`] has started.
     #[serde(rename = "Begun")]
     Started,
-    /// Nothing was done, another node leads.
+    /// The request had no effect because this node does not lead the group.
     NotLeader,
-    /// To [`AdminRequest::WaitUntilIdle`]: whether it is so.
+    /// The response to [`AdminRequest::WaitUntilIdle`]: `true` if no write to the group's files is
+    /// running.
     #[serde(rename = "Rests")]
     Idle(bool),
-    /// To [`AdminRequest::PauseOutbox`]: from now on, for some seconds at most.
+    /// The shard's outbox is paused until it is resumed or `BARRIER_TTL` passes.
     #[serde(rename = "Held")]
     OutboxPaused,
-    /// To [`AdminRequest::Freeze`]: the rows stand still, and are written.
+    /// The group's state is frozen, and its snapshot is being written.
     Frozen(PendingSnapshot),
-    /// To [`AdminRequest::ResumeOutbox`]: whether they were held back until now, by one leader.
+    /// The response to [`AdminRequest::ResumeOutbox`]: `true` if the outbox stayed paused under one
+    /// leader until now.
     #[serde(rename = "Released")]
     OutboxResumed(bool),
-    /// To [`AdminRequest::WaitForSnapshot`]: it is written.
+    /// The backup snapshot has been written.
     #[serde(rename = "Copied")]
     SnapshotWritten(BackupSnapshot),
-    /// To [`AdminRequest::WaitForSnapshot`]: it could not be written.
+    /// The backup snapshot could not be written. Contains the error message.
     #[serde(rename = "CopyFailed")]
     SnapshotFailed(String),
-    /// To [`AdminRequest::ReadChunk`].
+    /// The snapshot bytes requested by [`AdminRequest::ReadChunk`].
     #[serde(rename = "Piece")]
     Chunk(ByteBuf),
-    /// To [`AdminRequest::WaitForSnapshot`] and [`AdminRequest::ReadChunk`]: it is not kept (any more).
+    /// The requested backup snapshot does not exist on this node, or has been deleted.
     #[serde(rename = "Gone")]
     SnapshotNotFound,
     /// The number of blobs that [`AdminRequest::AcceptBlobLoss`] wrote off; `None` if a replica
     /// that may have a copy did not respond.
     BlobLossAccepted(Option<u64>),
-    /// To [`AdminRequest::AdjustClock`]: whether the shard's date changed.
+    /// The response to [`AdminRequest::AdjustClock`]: `true` if the shard's date changed.
     ClockAdjusted(bool),
-    /// To [`AdminRequest::AdjustClock`]: no majority of the nodes agrees on the time.
+    /// [`AdminRequest::AdjustClock`] failed because no majority of the nodes agrees on the time.
     ClocksDisagree,
-    /// To [`AdminRequest::ListPendingIssues`].
+    /// The response to [`AdminRequest::ListPendingIssues`].
     #[serde(rename = "Stuck")]
     PendingIssues(NodePendingIssues),
-    /// To [`AdminRequest::Resolve`]: so many messages it was about.
+    /// The number of dead letters that [`AdminRequest::Resolve`] retried or discarded.
     Resolved(u64),
     /// The response to [`AdminRequest::Status`].
     Status(Box<ClusterStatus>),
 }
 
-/// What waits for a person on one node.
+/// One node's issues that need an operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodePendingIssues {
-    /// The shards that it leads: it tells of all their messages.
+    /// The shards that the node leads, and whose dead letters this report covers.
     pub(crate) shards: Vec<u16>,
-    /// Messages that were set aside.
+    /// The dead letters of the shards that the node leads.
     #[serde(rename = "messages")]
     pub(crate) dead_letters: Vec<DeadLetter>,
-    /// How many more there are.
+    /// The number of dead letters left out because the report is full.
     #[serde(rename = "more")]
     pub(crate) omitted: u64,
-    /// Whether it is short of disk space.
+    /// Whether the node is low on disk space.
     #[serde(rename = "is_short")]
     pub(crate) is_low_on_space: bool,
 }
 
-/// What a node tells of itself.
+/// A node's report of its own state, from which the cluster status is built.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeReport {
-    /// The release it runs.
+    /// The release that the node runs.
     pub(crate) version: String,
-    /// The random number of its process.
+    /// A random number that identifies the node's current process.
     #[serde(default)]
     #[serde(rename = "boot")]
     pub(crate) boot_id: u64,
-    /// Why it does not serve.
+    /// The reason why the node is not ready, or `None` if it is ready.
     #[serde(rename = "not_ready")]
     pub(crate) not_ready_reason: Option<String>,
     pub(crate) disk: Option<DiskUsage>,
-    /// The features it knows.
+    /// The features that the node supports, as a bit set.
     #[serde(default)]
     pub(crate) features: u64,
-    /// What it serves with.
+    /// The expiry times of the node's TLS certificates.
     #[serde(default)]
     pub(crate) certificates: Vec<CertificateExpiry>,
-    /// Its replicas.
+    /// One report for each replica on the node.
     pub(crate) groups: Vec<GroupReport>,
-    /// How far the cluster is with moving replicas, where this node decides that.
+    /// The progress of replica moves, if the node leads the metadata group.
     #[serde(default)]
     pub(crate) progress: Option<RebalanceProgress>,
-    /// Groups whose replica here is damaged and has not begun anew.
+    /// The groups whose replica on this node is corrupt and has not been re-seeded yet.
     #[serde(default)]
     #[serde(rename = "damaged")]
     pub(crate) corrupt_groups: Vec<u32>,
     /// The node's active alarms.
     #[serde(default)]
     pub(crate) alarms: Vec<Alarm>,
-    /// Whether a write or sync has failed.
+    /// Whether a disk write or sync has failed on the node.
     #[serde(default)]
     pub(crate) disk_failed: bool,
     /// Whether the sync that was requested for this report did not return in time.
@@ -197,25 +200,26 @@ pub(crate) struct NodeReport {
     pub(crate) silent_peers: Vec<NodeId>,
 }
 
-/// What a node tells of one of its replicas.
+/// A node's report on one of its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupReport {
     pub(crate) group: u32,
     pub(crate) term: u64,
-    /// Whom it follows.
+    /// The group's leader, as known to this replica.
     pub(crate) leader: Option<NodeId>,
-    /// Whether it may act as leader now.
+    /// Whether the replica is the leader and holds a valid lease.
     #[serde(rename = "acts")]
     pub(crate) is_active_leader: bool,
-    /// The committed index it knows of.
+    /// The highest log index that the replica knows to be committed.
     #[serde(rename = "committed")]
     pub(crate) commit_index: Option<u64>,
-    /// The last index of its log.
+    /// The last index in the replica's log.
     #[serde(rename = "last")]
     pub(crate) last_log_index: Option<u64>,
-    /// As a leader: the replicas that do not vote, by Raft id, and up to where their logs agree.
+    /// The Raft id and matched log index of each learner. Reported only by a leader.
     pub(crate) learners: Vec<(u64, Option<u64>)>,
-    /// As a leader: the same of those that vote, itself among them.
+    /// The Raft id and matched log index of each voter, including the leader. Reported only by a
+    /// leader.
     #[serde(default)]
     pub(crate) voters: Vec<(u64, Option<u64>)>,
     /// Whether the replica still lacks entries that it missed during a restart or a disk stall.
@@ -223,16 +227,17 @@ pub(crate) struct GroupReport {
     pub(crate) is_catching_up: bool,
 }
 
-/// Encodes with the envelope.
+/// Encodes a message, prefixed with the service tag and the version byte.
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
     let mut buffer = service_tag::buffer(service_tag::ADMIN, 64);
     buffer.push(VERSION);
     let mut serializer = rmp_serde::Serializer::new(&mut buffer).with_struct_map();
-    message.serialize(&mut serializer).expect("plain data encodes into memory");
+    message.serialize(&mut serializer).expect("serializing plain data to memory cannot fail");
     buffer.into()
 }
 
-/// Reads what follows the envelope; `None` for bytes this build does not know.
+/// Decodes a message whose service tag has been removed. Returns `None` for an unknown version or a
+/// malformed message.
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     let (version, message) = body.split_first()?;
     (*version == VERSION).then(|| rmp_serde::from_slice(message).ok())?

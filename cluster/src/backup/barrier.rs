@@ -1,5 +1,7 @@
-//! Shards whose messages to other shards wait while a backup is cut. A hold ends by itself, and with its leader:
-//! whoever asked for it learns whether it lasted.
+//! Pauses a shard's messages to other shards while a backup takes its consistent cut.
+//!
+//! A pause ends early if it expires or the shard's leader changes. Releasing the barrier reports
+//! whether the pause lasted.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,27 +10,28 @@ use tokio::time::Instant;
 
 use crate::Fence;
 
-/// How long a hold lasts at most: freezing all groups takes some ten milliseconds, and longer where a disk is
-/// busy. Messages to mailboxes never wait.
+/// Maximum duration of a backup pause. Freezing all groups takes tens of milliseconds, or longer on
+/// a busy disk. Messages to mailboxes are never paused.
 pub(crate) const BARRIER_TTL: Duration = Duration::from_secs(10);
 
-/// By licence, until when.
+/// The shards whose outbox is paused for a backup, each with the leader's term and the expiry time.
 #[derive(Debug, Default)]
 pub(crate) struct BackupBarrier(Mutex<BTreeMap<crate::model::ShardId, (u64, Instant)>>);
 
 impl BackupBarrier {
-    /// Begins a hold.
+    /// Pauses the shard's outbox for up to `BARRIER_TTL`.
     pub(crate) fn acquire(&self, fence: Fence, now: Instant) {
         self.0.lock().insert(fence.shard, (fence.term, now + BARRIER_TTL));
     }
 
-    /// Ends a hold; answers whether it was one until now, under one licence.
+    /// Resumes the shard's outbox. Returns `true` if the pause had not expired and the term is
+    /// unchanged.
     pub(crate) fn release(&self, fence: Fence, now: Instant) -> bool {
         let entry = self.0.lock().remove(&fence.shard);
         entry.is_some_and(|(term, expires_at)| term == fence.term && now < expires_at)
     }
 
-    /// Whether messages of the shard wait.
+    /// Returns `true` if the shard's outbox is paused.
     pub(crate) fn is_held(&self, fence: Fence, now: Instant) -> bool {
         let entries = self.0.lock();
         entries
@@ -50,7 +53,7 @@ mod tests {
         barrier.acquire(fence, now);
         assert!(barrier.is_held(fence, now) && !barrier.is_held(next_term, now));
         assert!(barrier.release(fence, now) && !barrier.is_held(fence, now));
-        assert!(!barrier.release(fence, now), "it has ended");
+        assert!(!barrier.release(fence, now), "the barrier should already be released");
         barrier.acquire(fence, now);
         assert!(!barrier.release(next_term, now));
         barrier.acquire(fence, now);

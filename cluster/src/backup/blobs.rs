@@ -1,4 +1,4 @@
-//! The blobs of a backup.
+//! Finds the blobs that a backup needs, and restores them.
 
 use heliograph_storage::{
     BlobId, BlobStore, Checksum, Error, GroupId, RowsWrite, checksum_of, compute_root_checksum,
@@ -10,30 +10,34 @@ use crate::machine::{
     blobs::{blob_id, decode_entry, list_blobs, next_id, remove_missing},
 };
 
-/// Rows of one look.
+/// Number of blob rows read per scan.
 const PAGE_SIZE: usize = 128;
 
-/// A blob that a copy of a shard names.
+/// A blob that a shard's snapshot references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReferencedBlob {
-    /// Its name in the group.
+    /// The blob's id within its group.
     pub id: BlobId,
-    /// How many pieces it has.
+    /// The number of chunks in the blob.
     pub chunk_count: u32,
-    /// What they are: see `heliograph_storage::compute_root_checksum`.
+    /// The root checksum over all chunks, from `heliograph_storage::compute_root_checksum`.
     pub root: Checksum,
 }
 
 impl ReferencedBlob {
-    /// What a row of a shard says, if it is about a blob.
+    /// Decodes a shard's row. Returns `None` if the row does not describe a blob, or the blob was
+    /// written off.
     pub fn from_row(key: &[u8], value: &[u8]) -> Option<Self> {
         let (id, row) = decode_entry(key, value).filter(|(_, row)| !row.is_written_off())?;
         Some(Self { id, chunk_count: row.chunk_count(), root: row.root })
     }
 }
 
-/// Brings the blobs along that the rows of a shard name, of which the backup has `expected`. Messages whose
-/// blobs went while it was made had been acknowledged, or had expired: they go as well.
+/// Copies the blobs that a shard's rows reference from the backup, which must contain `expected`
+/// blobs.
+///
+/// A blob is absent if its message was acknowledged or expired while the backup was taken. Such
+/// messages are removed.
 pub(super) fn restore_blobs(
     group: GroupId,
     rows: &mut impl RowsWrite,
@@ -46,7 +50,8 @@ pub(super) fn restore_blobs(
         let page = list_blobs(rows, next, PAGE_SIZE).map_err(map_storage_error(group))?;
         let Some((last, _)) = page.last() else { break };
         next = next_id(*last);
-        // A written-off blob keeps its row and its message, so that the recipient is still told.
+        // A written-off blob keeps its row and its message, so that the recipient still learns of
+        // the loss.
         for (blob, row) in page.into_iter().filter(|(_, row)| !row.is_written_off()) {
             let is_in_backup = source.is_some_and(|source| {
                 source.root_checksum(group, blob, row.chunk_count()).is_some()
@@ -57,8 +62,9 @@ pub(super) fn restore_blobs(
                         BlobOwner::Message(mailbox, priority, seq) => {
                             orphaned.push((mailbox, (priority, seq)))
                         }
-                        // The entity had let it go before the backup was done; what it says now is up to it. A copy
-                        // for a linked device comes without its content.
+                        // The blob was released before the backup finished. An entity handles the
+                        // missing blob itself, and a linked device gets its copy of the message
+                        // without content.
                         BlobOwner::EntityRow(..) | BlobOwner::Outbox(..) => {
                             remove_missing(rows, blob)
                         }
@@ -69,13 +75,13 @@ pub(super) fn restore_blobs(
             let copied =
                 source.map(|source| copy_blob(group, blob, row.chunk_count(), source, target));
             if copied.transpose().map_err(map_storage_error(group))?.flatten() != Some(row.root) {
-                return Err(corrupt_error(group, "a blob is not what was written (BLAKE3)"));
+                return Err(corrupt_error(group, "a blob does not match its BLAKE3 checksum"));
             }
             restored += 1;
         }
     }
     if restored != expected {
-        return Err(corrupt_error(group, "blobs are missing"));
+        return Err(corrupt_error(group, "some blobs are missing"));
     }
     let commands = orphaned.into_iter();
     let commands: Vec<_> = commands
@@ -91,7 +97,7 @@ pub(super) fn restore_blobs(
     Ok(())
 }
 
-/// Copies the pieces of a blob; answers their root, or none where one cannot be read.
+/// Copies a blob's chunks and returns their root checksum, or `None` if a chunk cannot be read.
 fn copy_blob(
     group: GroupId,
     blob: BlobId,

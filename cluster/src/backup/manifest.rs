@@ -1,64 +1,69 @@
-//! What a backup holds: plain data, the same in JSON as here. Fields are added, never renamed.
+//! The manifest that describes a backup. It is stored as JSON, so fields may be added but never
+//! renamed.
 
 use heliograph_cluster_api::admin::BackupSnapshot;
 use serde::{Deserialize, Serialize};
 
 use super::BackupStats;
 
-/// The version of the manifest and of the directory it describes.
+/// Format version of the manifest and of the backup directory.
 pub const BACKUP_FORMAT: u32 = 1;
 
-/// A whole backup.
+/// The description of a complete backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// [`BACKUP_FORMAT`] of the release that wrote it.
+    /// The [`BACKUP_FORMAT`] of the release that wrote the backup.
     pub format: u32,
-    /// 32 hexadecimal digits: which backup it is.
+    /// The backup's unique id, as 32 hexadecimal digits.
     pub backup_id: String,
-    /// The release that wrote it.
+    /// The release that wrote the backup.
     pub release: String,
-    /// The cluster it was taken from.
+    /// The id of the cluster that the backup was taken from.
     pub cluster_id: String,
-    /// When the first group was asked for, milliseconds since the Unix epoch by the clock of the
-    /// machine that took it: what was accepted before is in it.
+    /// Start time of the backup, in Unix milliseconds on the machine that took it. The backup
+    /// covers all messages accepted before this time.
     #[serde(rename = "begun_ms")]
     pub started_ms: u64,
-    /// When the last group was there: what was acknowledged after it is in it still.
+    /// Time when the last group was received, in Unix milliseconds. Messages acknowledged after
+    /// this time are still in the backup.
     #[serde(rename = "ended_ms")]
     pub finished_ms: u64,
-    /// How many shards the mailboxes are spread over.
+    /// The number of shards in the cluster.
     pub shards: u16,
-    /// What all shards hold together.
+    /// The counts of devices, API keys and messages, summed over all shards.
     pub total: BackupStats,
-    /// In words, for whoever finds it: what it holds, and until when.
+    /// A human-readable notice of which sensitive data the backup contains, and for how long.
     pub notice: String,
-    /// Meta first, then the shards.
+    /// The metadata group, followed by the shards.
     pub groups: Vec<ManifestGroup>,
 }
 
-/// One group of a backup.
+/// The manifest entry for one Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestGroup {
-    /// `"meta"` or `"shard 3"`.
+    /// The group's display name, such as `shard 3`.
     pub name: String,
-    /// Whose copy it is, and of which position.
+    /// The node that wrote the snapshot, and the snapshot's log position.
     #[serde(rename = "copy")]
     pub snapshot: BackupSnapshot,
-    /// BLAKE3 of the copy's blocks as they were received, hexadecimal.
+    /// BLAKE3 hash of the snapshot's bytes as they were received, in hexadecimal.
     pub blake3: String,
-    /// What it holds.
+    /// The counts of devices, API keys and messages in the snapshot.
     #[serde(rename = "tally")]
     pub stats: BackupStats,
-    /// How many blobs lie beside it. Others that its rows name were let go while it was made.
+    /// The number of blobs stored next to the snapshot. Any other blobs that its rows reference
+    /// were released while the backup was taken.
     #[serde(default)]
     pub blobs: u64,
 }
 
 impl Manifest {
-    /// What is said in [`Manifest::notice`].
-    pub const NOTICE: &str = "Every message that was accepted and not acknowledged when this was taken, sealed as the \
-        devices sealed it; who sent it to whom, and when; the devices' public keys; hashes of their \
-        API keys, and the cluster's secret key. It is sealed with the keys in the key directory \
-        that was named when it was taken, and holds all this until they are destroyed: ending key \
-        epochs in the cluster, acknowledging, expiring and revoking change nothing here.";
+    /// The text of [`Manifest::notice`].
+    pub const NOTICE: &str = "This backup contains every message that was accepted and not yet acknowledged when it \
+         was taken, still encrypted by the devices, with its sender, recipient and time. It \
+         also contains the devices' public keys, hashes of their API keys, and the cluster's \
+         secret key. The backup is encrypted with the keys in the key directory that was given \
+         when it was taken, and remains readable until those keys are destroyed. Rotating \
+         storage keys, acknowledging, expiring and revoking in the cluster do not affect this \
+         backup.";
 }

@@ -1,16 +1,18 @@
-//! Copies of a running cluster, and new clusters out of them.
+//! The backup format, and restoring a new cluster from a backup.
 //!
-//! - [`manifest`](Manifest): what a backup holds, plain data.
-//! - [`stats`](BackupStats): counts what a group's rows say.
-//! - `contents`: the blobs that the rows of a group name, which lie beside its copy.
-//! - `restore`: makes one node's stores out of a backup.
+//! - `manifest`: the [`Manifest`] that describes a backup.
+//! - `stats`: the [`BackupStats`] counted from a shard's rows.
+//! - `blobs`: the blobs that a shard's rows reference, stored next to its snapshot.
+//! - `barrier`: pauses messages between shards while the snapshots are started.
+//! - `restore`: fills one node's stores from a backup.
 //!
-//! A backup is one snapshot of each group, each written by the group's leader, and all of one cut
-//! (`admin::copy`): what entities of different shards told each other is in it once.
+//! A backup has one snapshot per group, written by the group's leader. The snapshots form a
+//! consistent cut (see `admin::backup`), so each message between entities of different shards
+//! appears exactly once.
 //!
-//! A new cluster is made as every one of its nodes alone makes its stores out of the same backup and
-//! the same list of first members: the same registry, the same positions in every log. Nodes whose
-//! backup or list differs have other terms, so that Raft finds their logs to differ.
+//! Each node of a new cluster restores independently, from the same backup and the same list of
+//! initial members. All nodes thus get the same metadata and log positions. A node with a different
+//! backup or member list gets different terms, so Raft detects that its log differs.
 
 pub(crate) mod barrier;
 mod blobs;

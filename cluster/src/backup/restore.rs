@@ -1,4 +1,4 @@
-//! Makes one node's stores out of a backup.
+//! Fills one node's stores from a backup.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -22,73 +22,81 @@ use crate::{
     raft::{AppliedState, GroupLog, forced_membership, log_id, position, raft_id},
 };
 
-/// How far above the backup's terms those of the new cluster may begin: 24 bits of a hash of what
-/// it is made of. Nodes that are made of something else are told by their terms, except for one
-/// in sixteen million.
+/// Number of bits in the offset that a restore adds to the backup's Raft terms.
+///
+/// The offset is a hash of the backup id and the cluster configuration. Nodes restored from
+/// different inputs therefore get different terms, except with a probability of 1 in 16 million.
 const TERM_OFFSET_BITS: u32 = 24;
 
-/// Why nothing was restored, or not all of it.
+/// The reason why a restore failed or is incomplete.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The manifest is of another release's making.
+    /// The backup has a format version that this release cannot read.
     #[error(
-        "the backup has format {0}, this release reads format {BACKUP_FORMAT}: use the release that wrote it, or a newer one"
+        "the backup has format {0}, but this release reads format {BACKUP_FORMAT}: use the \
+         release that wrote the backup, or a newer one"
     )]
     UnsupportedFormat(u32),
-    /// The cluster did what this process does not know.
+    /// The backed-up cluster had features enabled that this release does not support.
     #[error(
-        "the backup is of a cluster with features {0:#x}, which this release does not know: use the release that wrote it, or a newer one"
+        "the backup uses features {0:#x}, which this release does not support: use the release \
+         that wrote the backup, or a newer one"
     )]
     UnsupportedFeatures(u64),
-    /// The new cluster has the old one's id.
+    /// The new cluster has the same id as the backed-up cluster.
     #[error(
-        "the new cluster has the id of the one that the backup was taken from: nodes and clients must not take one for the other; give it an id and certificates of its own (`heliograph init-tls`)"
+        "the new cluster has the same id as the backed-up cluster, so nodes and clients could \
+         confuse the two: create a new id and certificates with `heliograph init-tls`"
     )]
     SameCluster,
-    /// The configuration does not fit.
+    /// The new cluster's configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// There is something already.
-    #[error("the data directory is not empty: restore into an empty one")]
+    /// The node's stores already contain data.
+    #[error("the data directory is not empty: restore into an empty directory")]
     NotEmpty,
-    /// A group of the manifest is not there, or it is another.
-    #[error("the backup is damaged: {group}: {reason}")]
+    /// A group's data is missing from the backup or does not match the manifest.
+    #[error("the backup is corrupt: {group}: {reason}")]
     Corrupt {
-        /// `meta` or `shard 3`.
+        /// The group's display name, such as `shard 3`.
         group: String,
-        /// What is wrong.
+        /// A description of the corruption.
         reason: &'static str,
     },
     /// The backup cannot be read, or the node's stores cannot be written.
     #[error("{group}")]
     Storage {
-        /// `meta` or `shard 3`.
+        /// The group's display name, such as `shard 3`.
         group: String,
-        /// Why.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
 }
 
-/// What came of it.
+/// The result of restoring one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RestoreSummary {
-    /// The node.
+    /// The id of the restored node.
     pub node: NodeId,
-    /// How many groups it holds now.
+    /// The number of groups restored on the node.
     pub groups: usize,
-    /// The messages in the shards it holds.
+    /// The number of messages in the shards restored on the node.
     #[serde(rename = "messages_here")]
     pub local_messages: u64,
 }
 
-/// Makes the stores of `config.node`, which must be empty, out of a backup: of the registry and of
-/// all shards that the new cluster places on it. `blobs` are those that lie beside the groups, if any do.
-/// `progress` hears of each group that is done.
-/// Blocks; where it fails or is interrupted the stores are of no use and must be emptied.
+/// Restores the metadata group and the shards placed on `config.node` into the node's empty stores.
+///
+/// `blobs` holds the backup's blobs, if it has any. `on_progress` is called with the name of each
+/// restored group. This function blocks the thread. If it fails or is interrupted, the stores are
+/// unusable and must be emptied.
 ///
 /// # Errors
-/// See [`RestoreError`].
+/// Returns the errors of [`validate_restore`], [`RestoreError::NotEmpty`] if the stores contain
+/// data, and [`RestoreError::UnsupportedFeatures`] if the backup needs a newer release. Returns
+/// [`RestoreError::Corrupt`] if the backup does not match its manifest, and
+/// [`RestoreError::Storage`] if a read or write fails.
 pub async fn restore(
     manifest: &Manifest,
     backup: &dyn SnapshotStore,
@@ -106,7 +114,10 @@ pub async fn restore(
     for entry in &manifest.groups {
         let group = GroupId(entry.snapshot.group);
         let Some(placement) = plan.topology.placement_of(group) else {
-            return Err(corrupt_error(group, "the manifest names a group too many"));
+            return Err(corrupt_error(
+                group,
+                "the manifest lists a group that the cluster does not have",
+            ));
         };
         if !placement.involves(config.node) {
             continue;
@@ -119,10 +130,12 @@ pub async fn restore(
     Ok(summary)
 }
 
-/// Whether the backup and the new cluster's configuration fit, as far as the manifest tells.
+/// Checks that the manifest is compatible with this release and the new cluster's configuration.
+/// Writes nothing.
 ///
 /// # Errors
-/// Those of [`restore`], before anything is written.
+/// Returns [`RestoreError::UnsupportedFormat`] for an unknown format, [`RestoreError::SameCluster`]
+/// if the cluster id is unchanged, and [`RestoreError::Config`] if the configuration is invalid.
 pub fn validate_restore(manifest: &Manifest, config: &Config) -> Result<(), RestoreError> {
     if manifest.format != BACKUP_FORMAT {
         return Err(RestoreError::UnsupportedFormat(manifest.format));
@@ -133,10 +146,10 @@ pub fn validate_restore(manifest: &Manifest, config: &Config) -> Result<(), Rest
     Ok(config.validate()?)
 }
 
-/// What all nodes of the new cluster agree on.
+/// The topology and term offset of the new cluster. Every node computes the same values.
 struct RestorePlan {
     topology: Topology,
-    /// Added to the terms of the backup.
+    /// The offset added to the Raft terms in the backup.
     term_offset: u64,
 }
 
@@ -151,7 +164,7 @@ impl RestorePlan {
         if !group_ids.eq(0..=u32::from(manifest.shards)) {
             return Err(corrupt_error(
                 METADATA_GROUP,
-                "the manifest does not name every shard once",
+                "the manifest does not list every shard exactly once",
             ));
         }
         let info = find_snapshot(&manifest.groups[0], backup)?;
@@ -162,12 +175,17 @@ impl RestorePlan {
         let machine =
             MetadataStateMachine::load(&rows.read()).map_err(map_storage_error(METADATA_GROUP))?;
         let old = machine.topology().cloned();
-        let old = old.ok_or_else(|| corrupt_error(METADATA_GROUP, "it holds no registry"))?;
+        let old = old.ok_or_else(|| {
+            corrupt_error(METADATA_GROUP, "the snapshot contains no cluster metadata")
+        })?;
         if old.features & !SUPPORTED_FEATURES != 0 {
             return Err(RestoreError::UnsupportedFeatures(old.features & !SUPPORTED_FEATURES));
         }
         if old.shards.len() != shards {
-            return Err(corrupt_error(METADATA_GROUP, "its registry has another number of shards"));
+            return Err(corrupt_error(
+                METADATA_GROUP,
+                "the cluster metadata and the manifest disagree on the number of shards",
+            ));
         }
         let node_zones = config.members.iter().map(|member| (member.id, member.zone.clone()));
         let mut node_zones: Vec<(NodeId, String)> = node_zones.collect();
@@ -185,7 +203,8 @@ impl RestorePlan {
                 .update(format!("{}\n{}\n{}\n", member.id, member.address, member.zone).as_bytes());
         }
         let hash = hasher.finalize();
-        let bits = u64::from_be_bytes(*hash.as_bytes().first_chunk().expect("32 bytes"));
+        let bits =
+            u64::from_be_bytes(*hash.as_bytes().first_chunk().expect("a BLAKE3 hash has 32 bytes"));
         let placements =
             placement::initial_placement(&node_zones, manifest.shards, config.replicas);
         let to_member =
@@ -198,13 +217,13 @@ impl RestorePlan {
             metadata: Placement::initial(&nodes),
             shards: placements.iter().map(|nodes| Placement::initial(nodes)).collect(),
             settings,
-            // A new cluster has no release to go back to.
+            // A new cluster cannot be downgraded to an earlier release, so enable all features.
             features: SUPPORTED_FEATURES,
         };
         Ok(Self { topology, term_offset: 1 + (bits >> (64 - TERM_OFFSET_BITS)) })
     }
 
-    /// Brings one group to the node's stores.
+    /// Restores one group into the node's stores.
     async fn restore_group(
         &self,
         entry: &ManifestGroup,
@@ -217,7 +236,9 @@ impl RestorePlan {
         verify_digest(entry, backup, &info)?;
         let old =
             AppliedState::decode(&info.applied).map_err(|error| storage_error(group, error))?;
-        let Some(old) = old.log_id else { return Err(corrupt_error(group, "it has no position")) };
+        let Some(old) = old.log_id else {
+            return Err(corrupt_error(group, "the snapshot has no log position"));
+        };
         let mut start = position(&old);
         start.term += self.term_offset;
         let start = log_id(start);
@@ -243,7 +264,7 @@ impl RestorePlan {
             }
         }
         rows.set_applied(applied.encode());
-        let frozen = rows.freeze().expect("nobody else has these rows");
+        let frozen = rows.freeze().expect("no other checkpoint of this state is running");
         drop(rows);
         storages.snapshots.write(&state, frozen).map_err(map_storage_error(group))?;
         let leader = placement.target.first().map_or(0, |first| raft_id(first.node, 0));
@@ -252,16 +273,18 @@ impl RestorePlan {
     }
 }
 
-/// The backup's copy of a group, if it is the one that the manifest names.
+/// Returns the backup's snapshot of a group, after checking its size and position against the
+/// manifest.
 fn find_snapshot(
     entry: &ManifestGroup,
     backup: &dyn SnapshotStore,
 ) -> Result<SnapshotInfo, RestoreError> {
     let group = GroupId(entry.snapshot.group);
-    let info =
-        backup.current(group).ok_or_else(|| corrupt_error(group, "its file is not there"))?;
+    let info = backup
+        .current(group)
+        .ok_or_else(|| corrupt_error(group, "the snapshot file is missing"))?;
     if info.bytes != entry.snapshot.bytes || hex::encode(&info.applied) != entry.snapshot.applied {
-        return Err(corrupt_error(group, "its file is not the one that the manifest names"));
+        return Err(corrupt_error(group, "the snapshot file does not match the manifest"));
     }
     Ok(info)
 }
@@ -277,14 +300,16 @@ fn verify_digest(
         let chunk = backup.read_chunk(info, offset, MAX_SNAPSHOT_CHUNK_BYTES);
         let chunk = chunk.map_err(map_storage_error(info.group))?;
         if chunk.is_empty() {
-            return Err(corrupt_error(info.group, "its file ends early"));
+            return Err(corrupt_error(info.group, "the snapshot file is truncated"));
         }
         hasher.update(&chunk);
         offset += chunk.len() as u64;
     }
     match hasher.finalize().to_hex().as_str() == entry.blake3 {
         true => Ok(()),
-        false => Err(corrupt_error(info.group, "its file is not what was written (BLAKE3)")),
+        false => {
+            Err(corrupt_error(info.group, "the snapshot file does not match its BLAKE3 checksum"))
+        }
     }
 }
 
@@ -322,7 +347,7 @@ mod tests {
         NodeId(id)
     }
 
-    /// A backup of a cluster of one node and two shards, whose shards hold a row.
+    /// Returns a backup of a single-node cluster with two shards of one row each.
     fn sample_backup() -> (Manifest, MemorySnapshots) {
         let store = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
         let rows = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
@@ -405,7 +430,7 @@ mod tests {
         (storages, log)
     }
 
-    /// Restores, on a disk that syncs at once.
+    /// Runs a restore into in-memory stores whose log syncs immediately.
     async fn run_restore(
         manifest: &Manifest,
         store: &MemorySnapshots,
@@ -415,7 +440,7 @@ mod tests {
         let mut restoring = Box::pin(restore(manifest, store, None, config, &storages, |_| {}));
         let summary = loop {
             tokio::select! {
-                biased; // the end first
+                biased; // Check for completion before syncing again.
                 summary = &mut restoring => break summary?,
                 () = tokio::task::yield_now() => {
                     log.sync();

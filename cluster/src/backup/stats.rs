@@ -1,26 +1,26 @@
-//! Counts what the rows of a shard say, without reading what they hold.
+//! Counts the devices, API keys and messages in a shard's rows without decoding their values.
 
 use serde::{Deserialize, Serialize};
 
 use crate::machine::{RowKind, row_kind};
 
-/// What a shard, or all of them, hold.
+/// The counts of devices, API keys and messages in one shard or in all shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupStats {
-    /// Registered devices.
+    /// The number of registered devices.
     pub devices: u64,
-    /// API keys that are valid.
+    /// The number of valid API keys.
     pub api_keys: u64,
-    /// Messages accepted and not acknowledged.
+    /// The number of messages that are accepted and not yet acknowledged.
     pub messages: u64,
-    /// Bytes of their rows.
+    /// The total size of the message rows, in bytes.
     pub message_bytes: u64,
-    /// When the last of them expires, milliseconds since the Unix epoch; 0 where there is none.
+    /// The latest expiry time of any message, in Unix milliseconds, or 0 if there are no messages.
     pub last_expiry_ms: u64,
 }
 
 impl BackupStats {
-    /// Counts one row of a shard.
+    /// Adds one row of a shard to the counts.
     pub fn add_row(&mut self, key: &[u8], value: &[u8]) {
         match row_kind(key) {
             Some(RowKind::Device) => self.devices += 1,
@@ -34,7 +34,7 @@ impl BackupStats {
         }
     }
 
-    /// Adds another shard's.
+    /// Adds the counts of another shard to these counts.
     pub fn merge(&mut self, other: &Self) {
         self.devices += other.devices;
         self.api_keys += other.api_keys;

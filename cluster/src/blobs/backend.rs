@@ -1,4 +1,4 @@
-//! [`BlobService`] over the cluster.
+//! The cluster's implementation of [`BlobService`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,14 +34,15 @@ use crate::{
     raft::spawn_blocking,
 };
 
-/// How long an upload may take: a day.
+/// Maximum duration of an upload: one day.
 const UPLOAD_TTL: Duration = Blob::UPLOAD_LEASE;
 
-/// See the module.
+/// A [`BlobService`] that stores each blob on the replicas of its owner's shard.
 pub(crate) struct ClusterBlobs(pub(crate) Arc<Context>);
 
 impl ClusterBlobs {
-    /// The shard of an entity, once every node of the cluster knows blobs.
+    /// Returns the shard of the owning entity. Fails until the blob feature is enabled in the
+    /// cluster.
     fn shard(&self, owner: &EntityId) -> Result<ShardId, BlobError> {
         let topology = self.0.topology().filter(|topology| topology.has_feature(Feature::Blobs));
         let topology = topology.ok_or(BlobError::Unavailable)?;
@@ -73,7 +74,8 @@ impl ClusterBlobs {
         }
     }
 
-    /// Has all replicas complete an upload, until a majority has the same.
+    /// Makes every replica fetch the upload's missing chunks, and waits until a majority reports
+    /// the same root checksum.
     async fn complete_upload(
         &self,
         shard: ShardId,
@@ -190,7 +192,7 @@ impl BlobService for ClusterBlobs {
         Box::pin(async move {
             let Some((index, part)) = blob.locate(&range) else { return Ok(Bytes::new()) };
             match read(&self.0, self.shard(owner)?, blob, index, deadline).await {
-                // A piece may be shorter than its writer said.
+                // A chunk may be shorter than the size that the uploader declared.
                 Ok(chunk) => {
                     Ok(chunk.slice(part.start.min(chunk.len())..part.end.min(chunk.len())))
                 }

@@ -1,4 +1,4 @@
-//! Copies contents of messages from one shard to another, for linked devices.
+//! Copies the content of a message from one shard to another, for linked devices.
 
 use heliograph_cluster_api::RelayError;
 use tokio::time::{Instant, timeout_at};
@@ -12,11 +12,12 @@ use crate::{
     node::context::Context,
 };
 
-/// Writes the content of a message, which `from` holds, for a row of `to` to hold. `None` where nobody has it any
-/// more.
+/// Copies a message's blob from shard `from` to shard `to`. Returns `None` if the source blob was
+/// released or lost.
 ///
 /// # Errors
-/// Those of [`write`].
+/// Returns `Overloaded` if too many transfers are running, `Unavailable` if the replicas do not
+/// respond in time, and `NoSpace` if the target replicas have no space for blobs.
 pub(crate) async fn copy(
     context: &Context,
     (from, to): (ShardId, ShardId),
@@ -27,7 +28,7 @@ pub(crate) async fn copy(
     let _permit = permit.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
     match read(context, from, blob, 0, deadline).await {
         Ok(content) => write(context, to, &content, deadline).await.map(Some),
-        // The linked device is told that the content is missing.
+        // The linked device receives the message with its content marked as missing.
         Err(BlobReadError::NotFound | BlobReadError::Lost | BlobReadError::WrittenOff) => Ok(None),
         Err(BlobReadError::Unavailable) => Err(RelayError::Unavailable),
     }

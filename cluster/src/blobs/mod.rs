@@ -1,14 +1,17 @@
-//! The bytes of blobs: written to the replicas of their holder's shard, read from whichever has them, and
-//! kept whole by each. `docs/adr/0014-blobs.md` says how and why; which blobs there are the rows say
-//! ([`crate::machine::blobs`]).
+//! Replication, reading and repair of blob data.
 //!
-//! - [`write`]: seals and sends pieces, until a majority has them on disk.
-//! - [`read`]: asks one replica after another.
-//! - [`copy`]: does one and the other, for linked devices.
-//! - [`server`]: answers both on the node of a replica.
-//! - [`backend`]: what doors see of them.
-//! - [`repair`]: fetches what a replica lacks, and removes what nobody holds.
-//! - [`voter_change`]: lets nobody vote who lacks blobs.
+//! A blob is written to the replicas of its owner's shard and read from any replica that has it.
+//! The shard's rows record which blobs exist ([`crate::machine::blobs`]). `docs/adr/0014-blobs.md`
+//! explains the design.
+//!
+//! - `write`: encrypts chunks and sends them until a majority has them on disk.
+//! - `read`: tries one replica after another.
+//! - `copy`: copies a blob to another shard, for linked devices.
+//! - `server`, `wire`: the blob RPCs between nodes.
+//! - `backend`: the `BlobService` that frontends use.
+//! - `repair`: fetches missing blobs and deletes unreferenced ones.
+//! - `shard_time`: estimates shard time for upload leases.
+//! - `voter_change`: keeps a replica that lacks blobs from becoming a voter.
 
 mod backend;
 mod copy;
@@ -38,10 +41,11 @@ use heliograph_transport::NodeId;
 
 use crate::{metadata::group_placement::Replica, node::context::Context};
 
-/// Between two rounds of questions to the same replicas.
+/// Delay between two rounds of requests to the same replicas.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The nodes that have, or may have, a replica of `group` with a vote; this one first.
+/// Returns the nodes that have, or may have, a voting replica of `group`. The local node comes
+/// first.
 fn replica_nodes(context: &Context, group: GroupId) -> Vec<NodeId> {
     let Some(topology) = context.topology() else { return Vec::new() };
     let Some(placement) = topology.placement_of(group) else { return Vec::new() };

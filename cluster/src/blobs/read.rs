@@ -1,4 +1,4 @@
-//! Reads blobs, from whichever replica has them.
+//! Reads blobs from any replica that has them.
 
 use std::time::Duration;
 
@@ -17,27 +17,28 @@ use crate::{
     raft::spawn_blocking,
 };
 
-/// How long one replica may take for a piece before the next is asked: at 1 MB/s it is there.
+/// Time allowed for one replica to return a chunk before the next replica is tried. This is enough
+/// at 1 MB/s.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a blob cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BlobReadError {
-    /// Every replica says that it does not have it: nobody holds it any more.
-    #[error("no replica has it")]
+    /// Every replica reports that the blob is no longer referenced.
+    #[error("no replica has the blob")]
     NotFound,
-    /// The shard still holds the blob, and every replica has confirmed that it has no copy.
-    #[error("every copy is lost")]
+    /// The shard still references the blob, but every replica has confirmed that it has no copy.
+    #[error("every copy of the blob is lost")]
     Lost,
     /// The blob is lost, and an operator has accepted the loss.
     #[error("the blob was written off")]
     WrittenOff,
-    /// Nobody who has it answered in time.
-    #[error("no replica that has it answers")]
+    /// No replica that has the blob responded in time.
+    #[error("no replica that has the blob responded")]
     Unavailable,
 }
 
-/// Reads a whole piece of a blob.
+/// Reads and decrypts one chunk of a blob.
 pub(crate) async fn read(
     context: &Context,
     shard: ShardId,
@@ -51,7 +52,8 @@ pub(crate) async fn read(
     read_chunk(context, chunk_id, deadline, decrypt).await
 }
 
-/// Reads a piece, and what `open` makes of it.
+/// Reads a chunk from any replica and returns the result of `decrypt`. Retries until the deadline
+/// while replicas are unavailable.
 pub(crate) async fn read_chunk(
     context: &Context,
     (group, blob, index): (GroupId, BlobId, u32),
@@ -77,10 +79,10 @@ pub(crate) async fn read_chunk(
     }
 }
 
-/// Requests a piece from one replica after another, allowing each replica `timeout`.
+/// Requests a chunk from one replica after another, allowing each replica `timeout`.
 ///
-/// A loss is reported only after two rounds. In a single round, a replica could repair its copy
-/// just after it responded, from a replica that then loses its own copy before it is asked.
+/// A loss is reported only after two rounds. In one round, a replica could repair its copy just
+/// after responding. The source of that repair could then lose its own copy before it is queried.
 pub(super) async fn find_chunk(
     context: &Context,
     (group, blob, index): (GroupId, BlobId, u32),
@@ -104,7 +106,7 @@ pub(super) async fn find_chunk(
                     if let Some(chunk) = spawn_blocking(move || decrypt(ciphertext)).await {
                         return Ok(chunk);
                     }
-                    tracing::error!(%node, "a piece of a blob does not open: this is a defect");
+                    tracing::error!(%node, "failed to decrypt blob chunk, this is a bug");
                     // A copy that cannot be decrypted is as useless as a deleted one.
                     responses.push(Some(BlobResponse::FileMissing));
                 }
@@ -119,10 +121,10 @@ pub(super) async fn find_chunk(
     Err(BlobReadError::Lost)
 }
 
-/// Decides why no replica returned a piece. `None` stands for a replica that did not respond.
+/// Determines why no replica returned a chunk. `None` stands for a replica that did not respond.
 ///
-/// Both `NotFound` and `Lost` need the agreement of every replica. Replicas disagree while a release
-/// is being applied, and a replica that does not respond may have the last copy.
+/// Both `NotFound` and `Lost` need the agreement of every replica. Replicas disagree while the
+/// blob's release is being applied, and a replica that does not respond may have the last copy.
 fn classify(responses: &[Option<BlobResponse>]) -> BlobReadError {
     let all = |expected| {
         !responses.is_empty()

@@ -1,16 +1,17 @@
-//! Keeps the blobs of this node's replicas whole: fetches what is missing from the others, removes what
-//! nobody holds.
+//! Blob repair and garbage collection for this node's replicas.
 //!
-//! Names of blobs ascend by the time until which they may be taken. So once everything was whole, names
-//! before that time need not be looked at again: none will be added among them.
+//! Missing blobs are fetched from other replicas, and unreferenced blobs are deleted.
 //!
-//! Files can also disappear while the node runs. An audit therefore walks over all rows again and
-//! again, at a bounded rate, and checks that their files exist. One deleted file is rarely alone,
-//! so the first one raises an alarm and starts a check of the whole replica.
+//! Blob ids are ordered by commit deadline. No blob can be added after its deadline, so ids before
+//! the time of the last successful scan need no further scan.
+//!
+//! Files can also disappear while the node runs. A rate-limited audit therefore cycles through all
+//! rows and checks that their files exist. Deletions rarely affect only one file, so the first
+//! absent file raises an alarm and starts a scan of the whole replica.
 //!
 //! A blob is *missing* while another replica may have it, and *lost* once every replica has
 //! confirmed that it has no copy. Each state has its own alarm. A lost blob does not keep a replica
-//! from becoming a voter, because no amount of waiting would bring it back.
+//! from becoming a voter, because waiting cannot bring it back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,65 +43,72 @@ use crate::{
     raft::{RaftGroup, spawn_blocking},
 };
 
-/// How often a replica's new blobs are looked at.
+/// Interval between checks of a replica's new blobs.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often all files are compared with the rows: a file that nobody holds is a rest of an upload that was
-/// given up, or of a crash.
+/// Interval between garbage collections, which delete unreferenced blob files left by abandoned
+/// uploads or crashes.
 const GC_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// Rows of one look into the state.
+/// Number of blob rows read per scan.
 const PAGE_SIZE: usize = 128;
-/// Pieces that are read or written at a time: a mebibyte each, with a file.
+/// Maximum number of chunks read from or written to disk at a time. Each needs 1 MiB and a file
+/// descriptor.
 const MAX_CONCURRENT_DISK_OPS: usize = 16;
-/// Pieces of clients that are on their way to replicas at a time, and as many on their way back. Each takes
-/// some 3 MiB of memory while it is sealed and sent.
+/// Maximum number of concurrent chunk uploads for clients, and separately of downloads. Each takes
+/// about 3 MiB of memory while it is encrypted and sent.
 const MAX_CONCURRENT_TRANSFERS: usize = 24;
-/// Contents that are copied from shard to shard at a time. A shard that does not answer has one of each shard wait.
+/// Maximum number of concurrent blob copies between shards. An unresponsive shard can block one
+/// copy from each other shard.
 const MAX_CONCURRENT_COPIES: usize = 32;
-/// Blobs that are fetched from others at a time. Apart from those above: two nodes that fetch from each
-/// other must not wait for each other.
+/// Maximum number of blobs fetched from other replicas at a time. Fetches have their own semaphore,
+/// so that two nodes that fetch from each other cannot deadlock.
 const MAX_CONCURRENT_FETCHES: usize = 4;
-/// How long another replica may take for a piece.
+/// Maximum time for another replica to return a chunk.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeouts allowed in the search for one piece: one for each replica of the largest group.
+/// Number of timeouts allowed while fetching one chunk: one for each replica of the largest group.
 const MAX_FETCH_ATTEMPTS: u32 = 5;
-/// Blobs found damaged that are remembered; past it everything is looked at again.
+/// Maximum number of suspect blobs tracked per replica. At this limit, all blobs are scanned again.
 const MAX_SUSPECTS: usize = 1024;
-/// Files whose existence a node audits per second, over all its replicas. Each costs one `stat`
-/// call, so this takes well under 1% of a CPU and covers a million files in 17 minutes.
+/// Number of blob files whose existence a node checks per second, over all its replicas. Each costs
+/// one `stat` call, so this takes well under 1% of a CPU and covers a million files in 17 minutes.
 const AUDIT_FILES_PER_TICK: usize = 1024;
-/// The least share of that budget for one replica, so that each progresses on a node with many.
+/// Minimum number of files audited per replica and tick, so that every audit progresses on a node
+/// with many replicas.
 const MIN_AUDIT_FILES: usize = 8;
-/// The cost, in files, of checking a lost blob again. It takes two requests to every replica.
+/// The audit budget, in files, charged for checking a lost blob again. The check takes two requests
+/// to every replica.
 const AUDIT_LOST_COST: usize = 16;
-/// The pause between two audits of a replica, which keeps an idle node idle.
+/// Delay between two audits of a replica's blob files, which keeps an idle node idle.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(3);
 /// The delay before a replica that lacks new blobs raises an alarm. A write needs only a majority,
 /// so the other replicas often lack a blob for a moment.
 const ALARM_DELAY: Duration = Duration::from_secs(2);
-/// The least time between two log lines about reads of lost blobs. Clients can repeat reads.
+/// Minimum time between two log lines about reads of lost blobs, since clients can repeat such
+/// reads.
 const LOST_READ_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 const MISSING_ALARM_DETAIL: &str = "The replica lacks blobs (large messages or files) and is fetching \
     them from other replicas. If this persists, start the nodes that are down.";
 
-/// What is known of one replica's blobs.
+/// The progress of blob repair for one replica.
 #[derive(Debug, Default)]
 struct RepairState {
-    /// All before this name are whole.
+    /// The id at which the next scan starts. All earlier blobs are complete, except for `suspects`.
     scan_from: Option<BlobId>,
-    /// How often a snapshot had replaced the rows when that was so.
+    /// The replica's count of installed snapshots when this state was created. A new snapshot
+    /// invalidates the state.
     snapshot_installs: u64,
     last_gc: Option<Instant>,
-    /// Blobs before that name that were found damaged: until they are whole, or nobody holds them.
+    /// Blobs before `scan_from` that were found missing or corrupt. Each stays here until it is
+    /// repaired or released.
     suspects: BTreeSet<BlobId>,
     missing: usize,
-    /// All were whole when the log was applied up to here, and nothing was found missing since.
+    /// The applied index at which all blobs were complete, if none has been found missing since.
     complete_at: Option<u64>,
     /// When to raise the alarm for missing blobs; `None` while none is missing.
     alarm_at: Option<Instant>,
-    /// Blobs of which no replica has a copy. At most as many as the shard has rows of blobs.
+    /// Blobs of which no replica has a copy. Bounded by the number of blob rows in the shard.
     lost: BTreeSet<BlobId>,
-    /// The name at which the audit continues; `None` between two audits.
+    /// The blob id at which the audit continues, or `None` between two audits.
     audit_cursor: Option<BlobId>,
     /// When the last audit ended.
     last_audit: Option<Instant>,
@@ -117,7 +125,7 @@ impl RepairState {
         repair_state
     }
 
-    /// Raises or clears the replica's alarms to match what is known.
+    /// Raises or clears the replica's alarms for missing and lost blobs.
     fn update_alarms(&self) {
         match self.alarm_at.is_some_and(|at| at <= Instant::now()) {
             true => self.alarms.raise(AlarmKind::BlobsMissing, self.group, MISSING_ALARM_DETAIL),
@@ -166,8 +174,8 @@ impl RepairState {
         Some(page)
     }
 
-    /// Takes in what was found damaged. Answers from which name on all blobs are to be looked at, beside the
-    /// suspects before it.
+    /// Adds `suspects` to the repair state and returns the blob id at which the scan starts.
+    /// Suspects before that id are checked individually.
     fn start_scan(&mut self, suspects: BTreeSet<BlobId>) -> BlobId {
         self.suspects.extend(suspects);
         if self.suspects.len() >= MAX_SUSPECTS {
@@ -178,7 +186,7 @@ impl RepairState {
         scan_from
     }
 
-    /// Notes how many are missing.
+    /// Records the number of missing blobs and updates the gauge.
     fn set_missing(&mut self, missing: usize) {
         let delta = missing as f64 - self.missing as f64;
         self.missing = missing;
@@ -194,18 +202,18 @@ impl Drop for RepairState {
     }
 }
 
-/// Which of a node's replicas: group and incarnation.
+/// The group and incarnation that identify a local replica.
 type ReplicaKey = (GroupId, u32);
 
-/// See the module. Part of [`Context`].
+/// The node's blob repair state, and the semaphores that limit blob I/O.
 pub(crate) struct BlobRepairer {
-    /// See [`MAX_CONCURRENT_DISK_OPS`].
+    /// Limits chunk reads and writes to [`MAX_CONCURRENT_DISK_OPS`].
     pub(super) disk_permits: Semaphore,
     fetch_permits: Semaphore,
-    /// See [`MAX_CONCURRENT_TRANSFERS`].
+    /// Limits chunk uploads to [`MAX_CONCURRENT_TRANSFERS`].
     pub(super) upload_permits: Semaphore,
     pub(super) download_permits: Semaphore,
-    /// See [`MAX_CONCURRENT_COPIES`].
+    /// Limits blob copies between shards to [`MAX_CONCURRENT_COPIES`].
     pub(super) copy_permits: Semaphore,
     pub(super) reported_times: ReportedTimes,
     repair_state: Mutex<BTreeMap<ReplicaKey, Arc<tokio::sync::Mutex<RepairState>>>>,
@@ -237,11 +245,11 @@ fn replica_key(group: &RaftGroup) -> ReplicaKey {
     (group.id, group.incarnation())
 }
 
-/// Looks after all replicas of this node until it stops.
+/// Periodically repairs the blobs of all local replicas, until the node stops.
 pub(crate) async fn run_repair_loop(context: Arc<Context>) {
     loop {
         tokio::select! {
-            biased; // a stopping node keeps nothing
+            biased; // A stopping node must not start more repairs.
             () = context.stopping.cancelled() => return,
             () = tokio::time::sleep(TICK_INTERVAL) => {}
         }
@@ -251,7 +259,8 @@ pub(crate) async fn run_repair_loop(context: Arc<Context>) {
         for group in groups {
             if group.id != METADATA_GROUP && !context.disk_health.has_failed() {
                 let context = Arc::clone(&context);
-                // Ends by itself; one at a time for each replica.
+                // The task needs no cancellation, and exits at once if the replica is already being
+                // repaired.
                 tokio::spawn(
                     async move { context.blob_repairer.tick(&context, &group, budget).await },
                 );
@@ -267,7 +276,7 @@ impl BlobRepairer {
         self.suspects.lock().retain(|key, _| keys.contains(key));
     }
 
-    /// A replica lacks a blob that was whole.
+    /// Schedules a repair for a blob that the replica should have but cannot read.
     pub(crate) fn mark_suspect(&self, group: &RaftGroup, blob: BlobId) {
         self.suspects.lock().entry(replica_key(group)).or_default().insert(blob);
     }
@@ -304,8 +313,8 @@ impl BlobRepairer {
     async fn tick(&self, context: &Context, group: &Arc<RaftGroup>, budget: usize) {
         let repair_state = self.repair_state(context, group);
         let Ok(mut repair_state) = repair_state.try_lock() else { return };
-        // The rows are read before the repair and their files checked after it. If the repair
-        // succeeds, a file that is absent then was deleted, and is not merely still on its way.
+        // The rows are read before the repair, and their files are checked after it. If the repair
+        // succeeds, an absent file must have been deleted, because no transfer is pending.
         let page = repair_state.next_audit_page(group, budget).unwrap_or_default();
         let was_complete = self.repair_replica(context, group, &mut repair_state).await.is_some();
         let (lost, page): (Vec<_>, Vec<_>) =
@@ -326,7 +335,8 @@ impl BlobRepairer {
         }
     }
 
-    /// Returns up to `limit` lost blobs of a replica, each confirmed with every replica just now.
+    /// Returns up to `limit` lost blobs of a replica, after confirming each loss with every
+    /// replica.
     pub(crate) async fn confirm_lost(
         &self,
         context: &Context,
@@ -355,8 +365,11 @@ impl BlobRepairer {
         Some(confirmed)
     }
 
-    /// Up to which index of the log a replica's blobs are whole; `None` where some are missing. Whoever is at it is
-    /// waited for: a busy replica would never be found whole otherwise.
+    /// Repairs a replica and returns the log index up to which it has all blobs, or `None` if some
+    /// are missing.
+    ///
+    /// Waits for a running repair instead of skipping it. Otherwise a busy replica would never be
+    /// reported as complete.
     pub(super) async fn complete_at(
         &self,
         context: &Context,
@@ -373,7 +386,7 @@ impl BlobRepairer {
         repair_state: &mut RepairState,
     ) -> Option<u64> {
         self.remove_released(context, group).await?;
-        // Until then its rows tell of blobs that are long gone.
+        // The rows of a lagging replica may reference blobs that were deleted long ago.
         if !group.is_up_to_date() {
             return None;
         }
@@ -389,7 +402,8 @@ impl BlobRepairer {
             return Some(index);
         }
         repair_state.complete_at = None;
-        // From here on this may be given up at any time: what is not done yet stays noted.
+        // The rest of this function is cancel-safe, because unfinished work stays recorded in
+        // `repair_state`.
         let from = repair_state.start_scan(suspects.unwrap_or_default());
         if repair_state.last_gc.is_none_or(|last_gc| last_gc.elapsed() >= GC_INTERVAL) {
             collect_garbage(context, group, now_ms).await?;
@@ -428,7 +442,7 @@ impl BlobRepairer {
     }
 }
 
-/// Removes what a replica has of a blob that was written in vain.
+/// Deletes the local chunks of an aborted upload, unless a row references the blob.
 pub(super) async fn abort_upload(
     context: &Context,
     group: &RaftGroup,
@@ -451,8 +465,8 @@ async fn remove_blobs(context: &Context, group: &RaftGroup, blobs: Vec<ReleasedB
     .await;
 }
 
-/// Completes all blobs from this name on; answers how many are missing. How far they are whole is noted, since whoever
-/// asked for it may give up.
+/// Repairs all blobs from the id `from` onward and returns the number that are still missing.
+/// Records its progress after each blob, because the caller may cancel it.
 async fn repair_from(
     context: &Context,
     group: &Arc<RaftGroup>,
@@ -476,7 +490,8 @@ async fn repair_from(
     }
 }
 
-/// Reads a replica's rows; `None` where that fails: the replica is found damaged elsewhere.
+/// Runs `reader` on a replica's rows. Logs an error and returns `None` if the read fails. Corrupt
+/// replicas are detected elsewhere.
 fn read_rows<T>(
     group: &RaftGroup,
     reader: impl FnOnce(&dyn heliograph_storage::RowsRead) -> Result<T, heliograph_storage::Error>,
@@ -484,18 +499,20 @@ fn read_rows<T>(
     let (mut reader, mut result) = (Some(reader), None);
     group.state.read(&mut |rows| result = reader.take().map(|reader| reader(rows)));
     result?
-        .inspect_err(|error| tracing::error!(group = group.id.0, %error, "blobs are unknown"))
+        .inspect_err(
+            |error| tracing::error!(group = group.id.0, %error, "failed to read blob rows"),
+        )
         .ok()
 }
 
-/// Removes the pieces whose time is over and that nobody holds.
+/// Deletes the chunks of unreferenced blobs whose commit deadline has passed.
 async fn collect_garbage(context: &Context, group: &Arc<RaftGroup>, now_ms: u64) -> Option<()> {
     let _blob_guard = group.state.blob_lock().await?;
     let (store, replica) = (Arc::clone(&context.stores.blobs), Arc::clone(group));
     let result = spawn_blocking(move || {
         let mut garbage = Vec::new();
         let result = store.for_each_chunk(replica.id, &mut |blob, index| {
-            // Whatever is applied later comes too late to hold it.
+            // After the commit deadline, no later log entry can add a reference to the blob.
             if commit_deadline_ms(blob) < now_ms
                 && read_rows(&replica, |rows| is_referenced(rows, blob)) == Some(false)
             {
@@ -508,7 +525,7 @@ async fn collect_garbage(context: &Context, group: &Arc<RaftGroup>, now_ms: u64)
         result
     });
     let result = result.await;
-    result.inspect_err(|error| tracing::error!(%error, "pieces of blobs cannot be listed")).ok()
+    result.inspect_err(|error| tracing::error!(%error, "failed to list blob chunks")).ok()
 }
 
 /// Returns the blobs of which at least one file does not exist.
@@ -530,7 +547,7 @@ async fn find_absent(
     .await
 }
 
-/// Returns whether this replica has all pieces of a blob, judging by their headers.
+/// Returns `true` if this replica has all chunks of a blob. Reads only the chunk headers.
 async fn has_all_chunks(
     context: &Context,
     group: GroupId,
@@ -552,7 +569,7 @@ async fn ensure_blob(
     if is_lost || has_all_chunks(context, group.id, (blob, row)).await {
         return Some(true);
     }
-    // A large repair takes hours, so the alarm cannot wait for its end.
+    // Update the alarms before the repair, because a large repair takes hours.
     repair_state.alarm_at.get_or_insert_with(|| Instant::now() + ALARM_DELAY);
     repair_state.update_alarms();
     let outcome = repair_blob(context, group, (blob, row)).await?;
@@ -567,13 +584,13 @@ async fn ensure_blob(
 enum RepairOutcome {
     /// The replica has the blob, or no longer needs it.
     Done,
-    /// A replica that may have a missing piece did not provide it.
+    /// A replica that may have a missing chunk did not provide it.
     Unavailable,
-    /// No replica has one of the pieces. The other pieces were repaired.
+    /// At least one chunk is absent from every replica. The other chunks were repaired.
     Lost,
 }
 
-/// Fetches each missing piece of a blob from any replica that has it.
+/// Fetches each missing chunk of a blob from any replica that has it.
 async fn repair_blob(
     context: &Context,
     group: &Arc<RaftGroup>,
@@ -581,8 +598,8 @@ async fn repair_blob(
 ) -> Option<RepairOutcome> {
     let mut outcome = fetch_missing_chunks(context, group, (blob, row)).await?;
     if outcome == RepairOutcome::Done && !has_all_chunks(context, group.id, (blob, row)).await {
-        // A piece is left over from another attempt at the upload. Only the root shows this, so
-        // the whole blob must come from one replica.
+        // A chunk is left over from another attempt at the upload. The root checksum does not show
+        // which chunk, so the whole blob must come from one replica.
         outcome = RepairOutcome::Unavailable;
         for node in replica_nodes(context, group.id) {
             if node != context.local_id() && fetch_blob(context, group, (blob, row), node).await? {
@@ -625,7 +642,7 @@ async fn fetch_missing_chunks(
     Some(outcome)
 }
 
-/// Fetches a whole blob from another node; whether that has it.
+/// Fetches all chunks of a blob from `node`. Returns whether the local copy is now complete.
 async fn fetch_blob(
     context: &Context,
     group: &Arc<RaftGroup>,
@@ -642,7 +659,7 @@ async fn fetch_blob(
     Some(has_all_chunks(context, group.id, (blob, row)).await)
 }
 
-/// Fetches what a replica lacks of a blob that nobody holds yet, from whoever has it.
+/// Fetches the missing chunks of an uncommitted upload from the other replicas.
 pub(super) async fn complete_upload(
     context: &Context,
     group: &Arc<RaftGroup>,
@@ -689,8 +706,8 @@ async fn store_chunk(
     spawn_blocking(move || store.put(id, blob, index, &chunk)).await.ok().map(drop)
 }
 
-/// Reads a piece of this replica, and schedules a repair if the replica should have it and does
-/// not. Returns `None` if the piece may exist but cannot be read at the moment.
+/// Reads a chunk from the local replica, and schedules a repair if the chunk should exist but is
+/// unreadable. Returns `None` if the chunk may exist but cannot be read now.
 pub(super) async fn read_local_chunk(
     context: &Context,
     group: &RaftGroup,
@@ -713,18 +730,18 @@ pub(super) async fn read_local_chunk(
     }
 }
 
-/// What a scrub of one piece came to.
+/// The result of scrubbing one chunk.
 pub(crate) struct ChunkScrubResult {
-    /// How much was read.
+    /// The number of bytes read.
     pub(crate) bytes: u64,
-    /// Whether it was damaged, or gone.
+    /// Whether the chunk was corrupt or missing.
     pub(crate) is_corrupt: bool,
-    /// Where to go on.
+    /// The blob id and chunk index at which the scrub continues.
     pub(crate) next: (BlobId, u32),
 }
 
-/// Reads the piece at `at`, or the first one behind it that this replica is to have; `None` at the end. What
-/// is damaged is fetched again.
+/// Verifies the first referenced chunk at or after `cursor`, and schedules a repair if it is
+/// corrupt. Returns `None` after the last chunk.
 pub(crate) async fn scrub(
     context: &Context,
     group: &Arc<RaftGroup>,
@@ -752,9 +769,9 @@ mod tests {
         let blob = |until_ms| blob_id(until_ms, 7);
         let mut repair_state = RepairState::default();
         repair_state.scan_from = Some(blob_id(100, 0));
-        // From the name on everything is looked at in any case.
+        // Blob 200 lies after `scan_from`, so the scan covers it and it need not stay a suspect.
         assert_eq!(repair_state.start_scan([blob(3), blob(200)].into()), blob_id(100, 0));
-        // That look was given up.
+        // Start another scan without finishing the first, as if the first had been canceled.
         repair_state.start_scan([blob(5)].into());
         assert_eq!(repair_state.suspects, [blob(3), blob(5)].into());
         let overflow = (0..MAX_SUSPECTS as u64).map(blob).collect();
@@ -762,7 +779,7 @@ mod tests {
         assert_eq!(
             repair_state.start_scan(BTreeSet::new()),
             blob_id(0, 0),
-            "until all was looked at"
+            "the full scan must stay pending until it completes"
         );
     }
 }

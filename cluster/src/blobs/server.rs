@@ -1,4 +1,4 @@
-//! The pieces of this node's replicas, for all nodes.
+//! Serves blob RPCs for this node's replicas.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::{
     raft::spawn_blocking,
 };
 
-/// Answers a peer (without the envelope); `None` refuses.
+/// Handles a blob RPC whose service tag has been removed. Returns `None` to reject the request.
 pub(crate) async fn handle_rpc(context: Arc<Context>, request: Bytes) -> Option<Bytes> {
     let response = handle_request(&context, wire::decode(&request)?).await?;
     // Release 0.2 cannot decode `FileMissing` and would take `NotFound` for a released blob. A rejected
@@ -25,7 +25,8 @@ pub(crate) async fn handle_rpc(context: Arc<Context>, request: Bytes) -> Option<
     Some(wire::encode_response(&response))
 }
 
-/// Answers a node, which may be this one; `None` where there is no such replica, or its disk fails.
+/// Handles a blob request from a peer or from this node. Returns `None` if the replica is not
+/// running here or its disk fails.
 pub(super) async fn handle_request(
     context: &Context,
     request: BlobRequest,
@@ -82,7 +83,8 @@ async fn put_chunk(
     let _blob_guard = replica.state.blob_lock().await?;
     let store = Arc::clone(&context.stores.blobs);
     let result = spawn_blocking(move || store.put(group, blob, index, &chunk)).await;
-    // Whoever looks at the stores hears of a failure.
+    // The blob store reports write failures through its health status, so the error is not logged
+    // here.
     result.ok()?;
     Some(BlobResponse::Stored { replica: *replica.raft.node_id() })
 }

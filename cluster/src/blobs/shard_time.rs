@@ -1,6 +1,6 @@
 //! Estimates a shard's time on the node that writes a blob.
 //!
-//! A blob's name contains the shard time at which its upload lease ends. After a clock jump, shard
+//! A blob's id contains the shard time at which its upload lease expires. After a clock jump, shard
 //! time differs from the wall clock. An estimate that is too early makes the replicas reject the
 //! upload. An estimate that is too late only delays the cleanup of an abandoned upload.
 
@@ -33,7 +33,7 @@ pub(crate) fn shard_time_ms(context: &Context, shard: ShardId) -> u64 {
         |replica: &ShardHandle| replica.calendar().to_shard_time_ms(wall_ms).max(replica.time_ms());
     let local_ms = match context.shards.get(shard) {
         Some(replica) => estimate(&replica),
-        // Clock jumps affect all shards alike, so the other shards are the best guide.
+        // Clock jumps affect all shards alike, so the other local shards give the best estimate.
         None => context.shards.all().iter().map(estimate).max().unwrap_or(wall_ms),
     };
     local_ms.max(context.blob_repairer.reported_times.now_ms(shard).unwrap_or(0))

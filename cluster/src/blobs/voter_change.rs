@@ -1,7 +1,7 @@
-//! Who may vote: a blob that was taken with a majority of the voters must be on a majority of the next.
+//! Ensures that every committed blob is still on a majority after the voters change.
 //!
-//! A leader asks those that are to vote whether they have all blobs, and takes no new ones between the last
-//! such question and the change of voters: what comes later is judged by the new ones.
+//! The leader checks that the future voters have all blobs. It accepts no new blobs between the
+//! last check and the membership change. Later blobs need a majority of the new voters.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -19,30 +19,31 @@ use crate::{
     raft::{BlobPauseGuard, RaftGroup, node_of},
 };
 
-/// How long no blobs are taken at most while voters say whether they have them all.
+/// Maximum time for one check that the future voters have all blobs. New blobs are paused during
+/// the final check.
 const COMPLETENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Makes sure that `voters` can follow on those in force; `None` where they lack blobs. No blobs are taken
-/// until the answer is dropped.
+/// Checks that `voters` have the blobs needed to replace the current voters. Returns `None` if they
+/// do not. The leader accepts no new blobs until the returned guard is dropped.
 pub(crate) async fn prepare_voter_change(
     context: &Context,
     group: &Arc<RaftGroup>,
     voters: &BTreeSet<u64>,
 ) -> Option<BlobPauseGuard> {
     let deadline = Instant::now() + COMPLETENESS_TIMEOUT;
-    // Before anybody has to wait: a replica may have much to fetch, or has not applied its log yet.
+    // Check once before pausing new blobs, because a replica may have much to fetch or apply.
     if !wait_until_complete(context, group, voters, 0, deadline).await {
         return None;
     }
     let (deadline, pause_guard) = (Instant::now() + COMPLETENESS_TIMEOUT, group.pause_blobs());
-    // Behind all that was proposed before.
+    // This no-op command is applied after every earlier proposal, so `index` covers them all.
     let shard = context.shards.get(shard_of(group.id)?)?;
     shard.propose(Command::Expire { limit: 0 }, deadline).await.ok()?;
     let index = group.state.applied().index();
     wait_until_complete(context, group, voters, index, deadline).await.then_some(pause_guard)
 }
 
-/// Asks until [`have_all_blobs`] says so, or it is `until`.
+/// Polls [`have_all_blobs`] until it returns `true` or the deadline passes.
 async fn wait_until_complete(
     context: &Context,
     group: &RaftGroup,
@@ -59,7 +60,8 @@ async fn wait_until_complete(
     false
 }
 
-/// Whether all that are to get a vote have all blobs up to `index`, and a majority of all.
+/// Returns `true` if every new voter, and a majority of `voters`, has all blobs up to log index
+/// `index`.
 async fn have_all_blobs(
     context: &Context,
     group: &RaftGroup,

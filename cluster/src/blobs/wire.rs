@@ -1,5 +1,7 @@
-//! What nodes ask each other about pieces: positional MessagePack behind a version byte, by the bulk
-//! connection. Everything may be repeated.
+//! Blob RPC messages between nodes.
+//!
+//! A message is a version byte followed by positional MessagePack, sent over the bulk connection.
+//! All requests are idempotent.
 
 use bytes::Bytes;
 use heliograph_storage::{BlobId, GroupId};
@@ -10,63 +12,64 @@ use tokio::time::Instant;
 use super::server;
 use crate::{node::context::Context, rpc::service_tag};
 
-/// The version of what follows.
+/// Version of the blob RPC format.
 const VERSION: u8 = 1;
-/// Of a message beside its piece.
+/// Buffer space reserved for a message in addition to its chunk, in bytes.
 const HEADER_BYTES: usize = 64;
 
-/// To the node of a replica.
+/// A blob request to a node that has a replica of the group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum BlobRequest {
-    /// Keep this piece. Answer: `Stored`, `NoSpace` or `LeaseExpired`.
+    /// Stores a chunk. The response is `Stored`, `NoSpace` or `LeaseExpired`.
     Put { group: GroupId, blob: BlobId, index: u32, chunk: Bytes },
-    /// Give a piece. Answer: `Chunk`, `NotFound`, `FileMissing` or `WrittenOff`.
+    /// Reads a chunk. The response is `Chunk`, `NotFound`, `FileMissing` or `WrittenOff`.
     Get { group: GroupId, blob: BlobId, index: u32 },
-    /// What has this replica of a blob of so many pieces? Where it is to complete it, it gets what it lacks
-    /// from the others first. Answer: `Root`.
+    /// Requests a blob's root checksum. With `fetch_missing`, the replica first fetches missing
+    /// chunks from other replicas. The response is `Root`.
     #[serde(rename = "Root")]
     GetRoot { group: GroupId, blob: BlobId, chunk_count: u32, fetch_missing: bool },
-    /// Has this replica applied its log up to `index`, and every blob that it holds by then? Answer: `Complete`.
+    /// Checks that the replica has applied its log up to `index` and has every referenced blob. The
+    /// response is `Complete`.
     #[serde(rename = "IsWhole")]
     IsComplete { group: GroupId, replica: u64, index: u64 },
-    /// Remove the pieces of a blob that nobody holds and nobody will. Answer: `NotFound`.
+    /// Deletes the chunks of an aborted upload. The response is `NotFound`.
     #[serde(rename = "Abandon")]
     Abort { group: GroupId, blob: BlobId, chunk_count: u32 },
 }
 
-/// An answer to a [`BlobRequest`].
+/// The response to a [`BlobRequest`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum BlobResponse {
-    /// It is on disk, at the replica with this Raft id.
+    /// The chunk is on the disk of the replica with the Raft id `replica`.
     #[serde(rename = "Kept")]
     Stored { replica: u64 },
-    /// There is too little space for blobs.
+    /// The node has too little disk space for blobs.
     #[serde(rename = "Short")]
     NoSpace,
-    /// The time until which the blob may be taken is over: it is later already.
+    /// The blob's upload lease has expired. `now_ms` is the current shard time.
     #[serde(rename = "Over")]
     LeaseExpired { now_ms: u64 },
-    /// The piece.
+    /// The requested chunk, still encrypted.
     #[serde(rename = "Piece")]
     Chunk(Bytes),
-    /// This replica does not have it.
+    /// The replica does not have the chunk, and no row references the blob.
     #[serde(rename = "Missing")]
     NotFound,
-    /// The root of all its pieces, if this replica, by its Raft id, has them.
+    /// The replica's Raft id and the blob's root checksum. `root` is `None` if a chunk is missing.
     #[serde(rename = "Has")]
     Root { replica: u64, root: Option<Bytes> },
-    /// Whether it is so.
+    /// Whether the replica has every blob up to the requested log index.
     #[serde(rename = "Whole")]
     Complete(bool),
-    /// The shard still holds the blob, but this replica's file of the piece does not exist. Sent
-    /// to peers only with `Feature::LostBlobs`.
+    /// The shard still references the blob, but this replica's chunk file does not exist. Sent to
+    /// peers only with `Feature::LostBlobs`.
     #[serde(rename = "Absent")]
     FileMissing,
     /// The replica has no copy, and an operator has accepted the loss of the blob.
     WrittenOff,
 }
 
-/// The request with its envelope.
+/// Encodes a request, prefixed with the service tag and the version byte.
 pub(super) fn encode_request(request: &BlobRequest) -> Bytes {
     let bytes = match request {
         BlobRequest::Put { chunk, .. } => chunk.len(),
@@ -79,19 +82,20 @@ pub(super) fn encode_request(request: &BlobRequest) -> Bytes {
     )
 }
 
-/// The answer; peers read it without an envelope.
+/// Encodes a response. Responses have a version byte but no service tag.
 pub(super) fn encode_response(response: &BlobResponse) -> Bytes {
     let bytes = if let BlobResponse::Chunk(chunk) = response { chunk.len() } else { 0 };
     service_tag::encode_into(Vec::with_capacity(HEADER_BYTES + bytes), VERSION, response)
 }
 
-/// Reads what follows the envelope; `None` for bytes this build does not know.
+/// Decodes a message whose service tag has been removed. Returns `None` for an unknown version or a
+/// malformed message.
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (version, body) = bytes.split_first()?;
     (*version == VERSION).then(|| rmp_serde::from_slice(body).ok())?
 }
 
-/// A request on its way to several nodes.
+/// A blob request that is encoded once and can be sent to several nodes.
 pub(super) struct BlobCall {
     request: BlobRequest,
     encoded: Bytes,
@@ -102,8 +106,9 @@ impl BlobCall {
         Self { encoded: encode_request(&request), request }
     }
 
-    /// Asks `node`, which may be this one. It is queued when this returns. `None` where nobody knows, or
-    /// there is no such replica.
+    /// Sends the request to `node`, which may be this node. A remote request is queued before this
+    /// function returns. The future yields `None` if the request fails or the node has no such
+    /// replica.
     pub(super) fn send<'a>(
         &self,
         context: &'a Context,

@@ -1,4 +1,4 @@
-//! Writes blobs: on disk on a majority when it answers.
+//! Writes blobs. A write succeeds once a majority of the replicas has the blob on disk.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,28 +24,31 @@ use crate::{
     raft::{raft_id, spawn_blocking},
 };
 
-/// How long a blob may be taken once its first piece is on its way. Far longer than any request takes, and
-/// what nobody takes is gone after it.
+/// Time allowed between starting to write a blob and committing a reference to it. This is far
+/// longer than any request takes. Uncommitted blobs are deleted afterwards.
 const UPLOAD_TTL: Duration = Duration::from_secs(10 * 60);
-/// How long replicas that are to vote soon are waited for when those that vote have a piece: they may vote
-/// already, and this node not know.
+/// Extra time to wait during a voter change when only the old or only the new voters have a
+/// majority for a chunk. The change may already be in effect without this node knowing.
 const NEW_VOTER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// Why not enough replicas have a blob.
+/// The reason why a chunk was not stored on a majority of the replicas.
 pub(super) enum ChunkWriteError {
-    /// This node's clock was behind that of the shard: noted, names drawn from now on are good.
+    /// The upload lease had expired in shard time. The node has recorded the shard's time, so a new
+    /// blob id will be valid.
     ClockBehind,
-    /// They have no space for blobs.
+    /// The replicas have no disk space for blobs.
     NoSpace,
-    /// They do not answer.
+    /// Too few replicas responded.
     NoQuorum,
 }
 
-/// Writes `content` to the replicas of `shard`, for a row of it to hold.
+/// Writes `content` as a blob to the replicas of `shard`. The caller must then commit a row that
+/// references the blob.
 ///
 /// # Errors
-/// [`RelayError::NoSpace`] where there is room for smaller things alone, [`RelayError::Unavailable`] where no
-/// majority answers before `deadline`. Nothing is held then, and what was written goes by itself.
+/// Returns [`RelayError::NoSpace`] if the replicas have no space for blobs, and
+/// [`RelayError::Overloaded`] if too many uploads are running. Returns [`RelayError::Unavailable`]
+/// if no majority responds before `deadline`. Chunks of a failed write are garbage collected.
 pub(crate) async fn write(
     context: &Context,
     shard: ShardId,
@@ -67,7 +70,7 @@ pub(crate) async fn write(
     }
 }
 
-/// A name that may be held for so long, and a key.
+/// Generates a blob id whose upload lease lasts for `lease`, and a random encryption key.
 pub(super) fn generate_id_and_key(
     context: &Context,
     shard: ShardId,
@@ -100,7 +103,7 @@ async fn try_write(
         checksums.push(checksum);
         let request = BlobRequest::Put { group: group_of(shard), blob: id, index, chunk };
         let acked = replicate_chunk(context, shard, request, deadline).await?;
-        // Who has one piece and not the next is of no help.
+        // Count only the replicas that have stored every chunk so far.
         stored_on =
             Some(stored_on.map_or(acked.clone(), |stored_on: BTreeSet<u64>| &stored_on & &acked));
     }
@@ -114,7 +117,8 @@ async fn try_write(
     })
 }
 
-/// Sends a piece to all replicas; answers who has it once those are enough.
+/// Sends a chunk to all replicas. Once a majority has stored it, returns the Raft ids of those
+/// replicas.
 pub(super) async fn replicate_chunk(
     context: &Context,
     shard: ShardId,
@@ -156,13 +160,13 @@ pub(super) async fn replicate_chunk(
     }
 }
 
-/// Of whom a majority has a piece.
+/// Whether a chunk is on a majority of the current voters and of the target voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QuorumCoverage {
     None,
-    /// Of those that vote by the registry.
+    /// Only one of the two voter sets, current or target, has a majority with the chunk.
     Partial,
-    /// And of those that are to vote.
+    /// Both the current and the target voters have a majority with the chunk.
     Full,
 }
 
@@ -209,7 +213,7 @@ mod tests {
         assert_eq!(
             quorum_coverage(&placement, &stored_on(&[(1, 0), (4, 0)])),
             QuorumCoverage::None,
-            "its former self"
+            "an earlier incarnation of node 4 must not count"
         );
     }
 }

@@ -78,7 +78,8 @@ async fn compare_with_peers(context: &Context, group: &RaftGroup) {
     }
 }
 
-/// Decides by the newest index at which a majority of the `voters` agrees on a digest.
+/// Compares the local digests with the peers' digests. The newest index at which a majority of the
+/// voters agrees decides the verdict.
 fn compare_digests(
     local: &[(u64, u128)],
     is_voter: bool,

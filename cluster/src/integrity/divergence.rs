@@ -93,8 +93,8 @@ pub(crate) async fn should_accept_rpc(
 
 /// Returns whether a stopped replica has applied entries that its shard's leader lacks.
 ///
-/// A replica that was replaced while its node was down never hears from the leader, so this check
-/// precedes dropping its data. Returns `None` if no leader with a lease responds.
+/// A replica that was replaced while its node was down gets no RPCs from the leader, so this check
+/// runs before its data is dropped. Returns `None` if no leader with a lease responds.
 pub(crate) async fn has_diverged(context: &Context, group: GroupId) -> Option<bool> {
     let log = GroupLog::open_existing(Arc::clone(&context.stores.log), group).ok();
     let Some((shard, log)) = shard_of(group).zip(log.filter(GroupLog::saves_history)) else {
@@ -137,7 +137,7 @@ async fn fetch_history(
     }
 }
 
-/// Returns the verdict for a peer that is known to be on the other side of a fork.
+/// Returns the verdict for a peer whose history is known to conflict with the local history.
 fn conflict_verdict(peer: &PeerHistory) -> Verdict {
     if peer.leased_term.is_some() { Verdict::Diverged } else { Verdict::Disputed }
 }

@@ -1,4 +1,4 @@
-//! What a stopped node's replicas hold, read from its rows.
+//! Inspects the replicas of a stopped node by reading their rows.
 
 use std::sync::Arc;
 
@@ -14,43 +14,43 @@ use crate::{
     raft::AppliedState,
 };
 
-/// One replica as of its last checkpoint; a clean shutdown ends with one.
+/// A summary of one replica at its last checkpoint. A clean shutdown always writes a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaDigest {
-    /// Its group: 0 for meta, else the shard and one.
+    /// The group id: 0 for the metadata group, otherwise the shard id plus 1.
     pub group: u32,
-    /// The index of the last log entry in it.
+    /// The index of the last log entry that the checkpoint includes.
     pub applied_index: u64,
-    /// What its rows say of devices and mailboxes: equal for replicas of a group that have applied
-    /// the same commands.
+    /// A digest of the device and mailbox rows. Replicas of a group that have applied the same
+    /// commands have the same digest.
     pub digest: [u8; 32],
-    /// How many blobs its rows hold.
+    /// The number of blobs that the replica's rows reference.
     pub blobs: usize,
-    /// How many of them are not whole on this disk.
+    /// The number of referenced blobs that are missing or corrupt on this disk.
     pub missing_blobs: usize,
 }
 
-/// What people call a group: "meta", or its shard.
+/// Returns a group's display name, such as `shard 3`.
 pub fn group_name(group: GroupId) -> String {
     match group.0.checked_sub(1) {
         None => "meta".to_owned(),
-        Some(_) if STORAGE_ID_GROUPS.contains(&group) => "the disk's mark".to_owned(),
+        Some(_) if STORAGE_ID_GROUPS.contains(&group) => "the storage id".to_owned(),
         Some(_) if QUARANTINE_GROUPS.contains(&group.0) => "a quarantined copy".to_owned(),
         Some(_) if is_reserved(group) => "the progress counters".to_owned(),
         Some(shard) => format!("shard {shard}"),
     }
 }
 
-/// The index up to which the log is applied, by an applied position as rows and snapshots note it;
-/// none where it is not one.
+/// Decodes the applied log index from the applied state stored in a checkpoint or snapshot. Returns
+/// `None` if the bytes are malformed.
 pub fn applied_index(applied: &[u8]) -> Option<u64> {
     Some(AppliedState::decode(applied).ok()?.index())
 }
 
-/// Digests of every shard's replica in `store`, whose blobs are in `pieces`. Reads everything.
+/// Computes a digest for every shard replica in `store`. Reads all rows and all blobs.
 ///
 /// # Errors
-/// When rows cannot be read.
+/// Returns a storage error if the rows cannot be read.
 pub fn replica_digests(
     store: &Arc<dyn StateStore>,
     blob_store: &dyn BlobStore,
@@ -74,7 +74,8 @@ pub fn replica_digests(
     Ok(digests)
 }
 
-/// Whether all pieces of a blob are there, and sound inside.
+/// Returns `true` if all chunks of a blob exist and match their checksums, or the blob was written
+/// off.
 fn is_blob_complete(
     blob_store: &dyn BlobStore,
     group: GroupId,

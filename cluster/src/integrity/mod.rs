@@ -60,6 +60,6 @@ pub(crate) async fn handle_rpc(
             salvage::salvage_local(&context, &relay, action, deadline).await,
         ),
     };
-    // Responses have no envelope.
+    // Responses have no service tag, so strip the first byte.
     Some(wire::encode(&response).slice(1..))
 }

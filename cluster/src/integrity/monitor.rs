@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::{progress_counter, quarantine};
 use crate::{metadata::features::Feature, node::context::Context};
 
-/// Time between two passes when no event wakes the task.
+/// Time between two passes of the integrity monitor when no event wakes it.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two passes. This limits retries and writes to 50 per second, and delays a
 /// new connection's Raft traffic by less than one replication backoff.
@@ -22,7 +22,7 @@ const COPYING_DETAIL: &str =
 const DISPUTED_DETAIL: &str = "The replica differs from another replica, and no majority decides which \
     one is right. Start the nodes that are down.";
 
-/// Runs until the node stops.
+/// Maintains the progress counters and the integrity alarms until the node stops.
 pub(crate) async fn run_monitor(context: Arc<Context>) {
     let mut topology = context.topology.subscribe();
     let mut writer = progress_counter::CounterWriter::default();
@@ -36,12 +36,12 @@ pub(crate) async fn run_monitor(context: Arc<Context>) {
             update_alarms(&context);
             if let Err(error) = writer.save(&context).await {
                 // The log reports its own failure, and the node then stops voting.
-                tracing::debug!(%error, "cannot save the progress counters");
+                tracing::debug!(%error, "failed to save the progress counters");
             }
             progress_counter::report_to_peers(&context);
             sleep(MIN_TICK_INTERVAL).await;
             tokio::select! {
-                biased; // All branches do the same; a fixed order keeps simulations deterministic.
+                biased; // A fixed polling order keeps simulations deterministic.
                 () = context.integrity.changed.notified() => {}
                 _ = topology.changed() => {}
                 () = sleep(TICK_INTERVAL) => {}
@@ -63,7 +63,7 @@ pub(crate) fn on_peer_connected(context: &Context, peer: NodeId) {
 /// Raises and clears the alarms of this module to match the node's state.
 pub(super) fn update_alarms(context: &Context) {
     let (integrity, alarms, node) = (&context.integrity, &context.alarms, context.local_id().0);
-    // This lock also orders concurrent updates.
+    // This lock also serializes concurrent updates of the alarms.
     let mut disputed = integrity.disputed.lock();
     match integrity.gate.rolled_back.read().is_empty() {
         true => alarms.clear(AlarmKind::DiskRollback, None),

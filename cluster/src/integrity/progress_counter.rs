@@ -69,7 +69,7 @@ pub(super) fn report_to_peers(context: &Arc<Context>) {
 async fn report_to_peer(context: Arc<Context>, peer: NodeId, counter: u64) {
     let integrity = &context.integrity;
     let storage_id =
-        u32::from_be_bytes(*context.storage_id.first_chunk().expect("a mark has 16 bytes"));
+        u32::from_be_bytes(*context.storage_id.first_chunk().expect("a storage id has 16 bytes"));
     let (request, deadline) =
         (IntegrityRequest::Counter { storage_id, counter }, Instant::now() + CHECK_TIMEOUT);
     let response = wire::call(context.network.as_ref(), peer, &request, deadline).await;
@@ -86,11 +86,11 @@ async fn report_to_peer(context: Arc<Context>, peer: NodeId, counter: u64) {
     integrity.changed.notify_one();
 }
 
-/// Closes the gate for the replicas on this disk.
+/// Marks the replicas on this disk as rolled back, which blocks their Raft RPCs.
 ///
-/// A replica is exempt if it has already voted or appended since the start, together with peers
-/// that could not know of the rollback. It may hold the only majority of newly accepted messages.
-/// Any conflict then shows on the replica that returns with the older history.
+/// A replica is exempt if it has already voted or appended since startup, with peers that could not
+/// know of the rollback. It may be part of the only majority that has newly accepted messages. Any
+/// conflict is then detected on the replica that returns with the older history.
 fn mark_rolled_back(context: &Context, highest: u64) {
     ::metrics::counter!(metrics::DISK_ROLLBACKS_TOTAL).increment(1);
     let (integrity, log) = (&context.integrity, context.stores.log.as_ref());
@@ -106,7 +106,8 @@ fn mark_rolled_back(context: &Context, highest: u64) {
     counters.floor = counters.floor.max(highest);
 }
 
-/// Has rolled-back replicas re-seeded, and forgets those whose data is gone.
+/// Requests a re-seed of each rolled-back replica, and clears the mark of replicas whose data has
+/// been dropped.
 pub(super) fn reseed_rolled_back(context: &Context) {
     let rolled_back = context.integrity.gate.rolled_back.read().clone();
     for (id, incarnation) in rolled_back {
@@ -159,7 +160,8 @@ impl CounterWriter {
         if !integrity.is_enabled() {
             return Ok(());
         }
-        // The floor is read before the marks, so a saved floor always comes with its marks.
+        // Read the floor before the set of rolled-back replicas, so that a new floor is never saved
+        // without them.
         let counter = self.next_counter(context);
         let own = LocalRecord { counter, rolled_back: integrity.gate.rolled_back.read().clone() };
         if own != integrity.counters.lock().local {
@@ -196,8 +198,9 @@ impl CounterWriter {
         let is_due = self.advanced_at.is_none_or(|at| at.elapsed() >= ADVANCE_INTERVAL);
         if is_due && applied != self.applied {
             *self = Self { applied, advanced_at: Some(Instant::now()) };
-            // Following the wall clock lets a disk that has moved on with a majority overtake the
-            // values that it lost. Otherwise its next restart would take it out of that majority.
+            // Follow the wall clock, so that a rolled-back node that kept working in a majority
+            // overtakes the counter values that it lost. Otherwise its next restart would remove it
+            // from that majority.
             return current.saturating_add(1).max(context.env.clock.wall_ms());
         }
         current.saturating_add(u64::from(is_start))

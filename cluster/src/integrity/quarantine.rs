@@ -1,4 +1,4 @@
-//! Copies of diverged replicas.
+//! Quarantined copies of diverged replicas.
 //!
 //! A copy is a reserved group in the node's log and blob store, so it is durable, encrypted and
 //! scrubbed like other data. Each log entry holds a page of rows. The group's vote holds the
@@ -35,10 +35,10 @@ const SCAN_ROWS: usize = 16;
 /// Delay before a failed copy is retried. Most failures need an operator.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Keys and values, in ascending order.
+/// One page of a quarantined copy: keys and values in ascending key order.
 pub(super) type Page = Vec<(Bytes, Bytes)>;
 
-/// The description of a complete copy.
+/// The header of a complete quarantined copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CopyHeader {
     /// The group of the diverged replica.
@@ -62,7 +62,9 @@ pub(super) fn list(log: &dyn LogStore) -> Vec<(GroupId, CopyHeader)> {
 /// Reads one page of a copy.
 pub(super) async fn read_page(log: &dyn LogStore, copy: GroupId, page: u64) -> io::Result<Page> {
     let entries = log.read(copy, page..page + 1, 1).await.map_err(io::Error::other)?;
-    let entry = entries.first().ok_or_else(|| io::Error::other("a page is missing"))?;
+    let entry = entries
+        .first()
+        .ok_or_else(|| io::Error::other("a page of the quarantined copy is missing"))?;
     rmp_serde::from_slice(&entry.payload).map_err(io::Error::other)
 }
 
@@ -80,7 +82,7 @@ pub(crate) async fn save_copy(
         while let Err(error) =
             copy_replica(context, Arc::clone(&observer), group, incarnation).await
         {
-            tracing::error!(group = group.0, %error, "cannot copy a diverged replica, retrying");
+            tracing::error!(group = group.0, %error, "failed to copy diverged replica, retrying");
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
         context.integrity.disputed.lock().remove(&group);
@@ -107,7 +109,8 @@ async fn copy_replica(
         return Err(io::Error::other("the disk is low on space"));
     }
     let free = QUARANTINE_GROUPS.map(GroupId).find(|id| copies.iter().all(|(used, _)| used != id));
-    let target = free.ok_or_else(|| io::Error::other("too many copies; discard the old ones"))?;
+    let target =
+        free.ok_or_else(|| io::Error::other("too many quarantined copies: discard the old ones"))?;
     // Remove the remains of an unfinished copy.
     context.drop_group(target).await.map_err(io::Error::other)?;
 
@@ -150,7 +153,8 @@ async fn replay_log(
         None => GroupKind::Meta(watch::Sender::new(None)),
         Some(shard) => {
             let topology = context.topology();
-            let topology = topology.ok_or_else(|| io::Error::other("no cluster metadata yet"))?;
+            let topology = topology
+                .ok_or_else(|| io::Error::other("the cluster metadata is not available yet"))?;
             GroupKind::Shard { shard, limits: topology.settings.shard_config, observer }
         }
     };

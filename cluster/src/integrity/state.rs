@@ -19,15 +19,16 @@ use crate::{
     raft::{ReplicaGate, RollbackGate, write_durably},
 };
 
-/// The record under [`LOCAL_COUNTER_GROUP`].
+/// This node's progress counter record, stored under [`LOCAL_COUNTER_GROUP`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LocalRecord {
     pub(super) counter: u64,
-    /// See [`RollbackGate::rolled_back`].
+    /// The persisted copy of [`RollbackGate::rolled_back`].
     pub(super) rolled_back: BTreeMap<GroupId, u32>,
 }
 
-/// The record under [`PEER_COUNTERS_GROUP`]: each peer's disk and the highest counter seen from it.
+/// Each peer's storage id and the highest progress counter seen from it. Stored under
+/// [`PEER_COUNTERS_GROUP`].
 pub(super) type PeerRecord = BTreeMap<NodeId, (u32, u64)>;
 
 /// This node's progress counter and those of its peers.
@@ -35,9 +36,10 @@ pub(super) type PeerRecord = BTreeMap<NodeId, (u32, u64)>;
 pub(super) struct ProgressCounters {
     /// The counter that the disk held when the process started.
     pub(super) at_start: u64,
-    /// The record that is durable now.
+    /// This node's counter record, as last saved to disk.
     pub(super) local: LocalRecord,
-    /// The highest value by which a peer has proved a rollback. The counter continues above it.
+    /// The highest counter value with which a peer has proved a rollback. The local counter
+    /// continues above this value.
     pub(super) floor: u64,
     pub(super) peers: PeerRecord,
     /// Whether `peers` has changed since it was last saved.
@@ -129,6 +131,6 @@ pub(super) async fn write_record(
     group: GroupId,
     record: &(impl Serialize + Sync),
 ) -> Result<(), Error> {
-    let bytes = rmp_serde::to_vec(record).expect("plain data encodes into memory");
+    let bytes = rmp_serde::to_vec(record).expect("serializing plain data to memory cannot fail");
     write_durably(log, |log, done| log.save_vote(group, bytes.into(), done)).await
 }

@@ -14,25 +14,25 @@ use crate::{
     rpc::{node_wire, service_tag},
 };
 
-/// The version of these messages.
+/// Version of the integrity RPC format.
 const VERSION: u8 = 1;
 /// Timeout of a check. The peer responds from memory, or after reading one log entry.
 pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A request to a peer.
+/// An integrity request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum IntegrityRequest {
     /// Reports the sender's progress counter.
     Counter {
-        /// The first bytes of the sender's disk mark. A new disk starts a new counter.
+        /// The first 4 bytes of the sender's storage id. A new disk starts a new counter.
         storage_id: u32,
         counter: u64,
     },
-    /// Asks for a replica's history. `index` is the last index that the sender has applied.
+    /// Requests a replica's history. `index` is the last index that the sender has applied.
     History { group: GroupId, index: u64 },
-    /// Asks for the digests of a replica's latest checkpoints.
+    /// Requests the digests of a replica's latest checkpoints.
     Digests { group: GroupId },
-    /// Asks the peer to replay or discard its quarantined copies.
+    /// Makes the peer replay or discard its quarantined copies.
     Salvage(SalvageAction),
 }
 
@@ -47,7 +47,7 @@ pub(super) enum IntegrityResponse {
     Salvage(Result<SalvageReport, String>),
 }
 
-/// A peer's replica, as far as it matters for comparing histories.
+/// The state of a peer's replica that is needed to compare histories.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PeerHistory {
     /// The entries that the replica has applied.
@@ -60,7 +60,7 @@ pub(super) struct PeerHistory {
     pub(super) term_at_index: Option<u64>,
 }
 
-/// Encodes a message with its envelope.
+/// Encodes a message, prefixed with the service tag and the version byte.
 pub(super) fn encode(message: &impl Serialize) -> Bytes {
     service_tag::encode_into(service_tag::buffer(service_tag::INTEGRITY, 64), VERSION, message)
 }

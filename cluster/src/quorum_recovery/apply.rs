@@ -1,4 +1,4 @@
-//! Writes a plan into the survivors' logs.
+//! Writes a recovery plan to the survivors' logs.
 
 use std::sync::Arc;
 
@@ -12,11 +12,11 @@ use crate::{
     raft::{EntryData, GroupLog, Payload, forced_membership, raft_id},
 };
 
-/// Writes `plan`. Groups first, the registry last: where this is interrupted it can be repeated,
-/// with a plan made anew.
+/// Writes `plan` to the survivors' logs. The metadata group is written last, so an interrupted
+/// recovery can be repeated with a new plan.
 ///
 /// # Errors
-/// When a log cannot be written.
+/// Returns [`RecoveryError::Storage`] if a log cannot be written.
 pub async fn apply(plan: &RecoveryPlan, survivors: &[Survivor]) -> Result<(), RecoveryError> {
     for Survivor { node, storages } in survivors {
         let cleared = integrity::clear_counters(storages.log.as_ref()).await;
@@ -48,10 +48,11 @@ fn membership_payload(group: &GroupPlan) -> Payload {
     EntryPayload::Membership(forced_membership(&group.voters, &group.learners))
 }
 
-/// What the group's entities said last to those of others may be lost with the others' logs.
+/// Returns an entry that starts a new entity epoch. The shard's latest messages to other shards may
+/// have been lost with the logs of the lost nodes.
 fn new_epoch_payload() -> Payload {
     let commands = vec![Command::Entities(Box::new(EntityCommand::StartEpoch))];
-    // Shard time stays what it was.
+    // A batch time of 0 leaves the shard time unchanged.
     EntryPayload::Normal(EntryData(CommandBatch { time_ms: 0, commands }.encode()))
 }
 
@@ -62,10 +63,10 @@ async fn force_append(
 ) -> Result<(), RecoveryError> {
     let node = group.source_node;
     let survivor = survivors.iter().find(|survivor| survivor.node == node);
-    let survivor = survivor.expect("plans keep what survivors hold");
+    let survivor = survivor.expect("the source node is a survivor");
     let replica =
         group.surviving_voters().into_iter().find(|(replica_node, _)| *replica_node == node);
-    let (_, incarnation) = replica.expect("the kept log is a voter's");
+    let (_, incarnation) = replica.expect("the source node is a voter");
     let log = GroupLog::new(Arc::clone(&survivor.storages.log), group.group, incarnation);
     log.force_append(raft_id(node, incarnation), group.forced_term, payloads)
         .await

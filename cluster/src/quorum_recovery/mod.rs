@@ -1,14 +1,16 @@
-//! Lost quorum: forms new quorums out of what is left. Offline, on stopped nodes, by an operator
-//! who knows that the other nodes never come back.
+//! Offline recovery from the permanent loss of a quorum.
 //!
-//! - `survey`: what the survivors hold.
-//! - `plan`: which groups have lost their quorum and what becomes of them, pure.
-//! - `apply`: writes it into the survivors' logs.
+//! The operator runs the recovery on the stopped surviving nodes, and only if the other nodes will
+//! never return.
 //!
-//! Of each lost group the survivor with the longest log gets one more entry: a membership of the
-//! survivors alone, in a term above all that was ever heard of. As Raft has it, that survivor is
-//! then the only one that can lead, and the others take over its log. The registry gets one more
-//! command, which strikes out the lost nodes: they are refused from then on.
+//! - `survey`: reads the survivors' logs and metadata.
+//! - `plan`: decides which groups have lost their quorum and how to recover them.
+//! - `apply`: writes the plan to the survivors' logs.
+//!
+//! In each group without a quorum, the survivor with the most up-to-date log gets a new membership
+//! entry that lists only survivors. The entry's term is above every known term. Under Raft's rules
+//! only that survivor can become leader, and the others adopt its log. The metadata group also gets
+//! a command that removes the lost nodes, whose connections are rejected from then on.
 
 mod apply;
 mod plan;
@@ -20,41 +22,47 @@ pub use apply::apply;
 pub use plan::{GroupPlan, RecoveryPlan, plan};
 pub use survey::{ReplicaReport, Survey, Survivor, survey};
 
-/// Why nothing was recovered. Nothing was changed, except where [`RecoveryError::Storage`] came
-/// from [`apply`]: then it can be repeated.
+/// The reason why a quorum recovery failed.
+///
+/// Nothing was changed, unless [`apply`] returned [`RecoveryError::Storage`]. In that case the
+/// recovery is safe to repeat.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoveryError {
     /// A survivor's storage cannot be read or written.
     #[error("node {node}: {reason}")]
     Storage {
-        /// Whose.
+        /// The node whose storage failed.
         node: NodeId,
-        /// Why.
+        /// A description of the failure.
         reason: std::sync::Arc<str>,
     },
-    /// No group needs it.
+    /// No group has lost its quorum, so no recovery is needed.
     #[error(
-        "every group has its quorum among these nodes: start them, and take the lost ones out with `heliograph cluster remove`"
+        "every group still has a quorum among these nodes: start them, and remove the lost \
+         nodes with `heliograph cluster remove`"
     )]
     QuorumNotLost,
-    /// A group is gone altogether.
+    /// No survivor has a voting replica of a group.
     #[error(
-        "no survivor holds {group}: what it held is lost, and without it the cluster cannot go on; restore a backup"
+        "no survivor has a replica of {group}, and the cluster cannot run without its data: \
+         restore a backup"
     )]
     NoSurvivor {
-        /// `meta` or `shard 3`.
+        /// The group's display name, such as `shard 3`.
         group: String,
     },
-    /// The registry cannot be written to safely.
+    /// The surviving voters of the metadata group could overwrite the forced entry.
     #[error(
-        "some shard has lost its quorum, but so many nodes of the registry survive that they could outvote a forced change: start with fewer of them, those that hold the lost shards among them"
+        "a shard has lost its quorum, but so many metadata voters survive that they could \
+         outvote a forced change: retry with fewer nodes, including those that have replicas of \
+         the affected shards"
     )]
     TooManyMetadataSurvivors,
-    /// The survivors' registry does not know one of them.
-    #[error("the registry does not know node {0}: leave its data directory out")]
+    /// One of the survivors is not a member according to the cluster metadata.
+    #[error("node {0} is not a member of the cluster: leave out its data directory")]
     UnknownNode(NodeId),
-    /// There is no registry.
-    #[error("these nodes never were in a formed cluster")]
+    /// No survivor has any cluster metadata.
+    #[error("these nodes were never part of a bootstrapped cluster")]
     NotFormed,
 }

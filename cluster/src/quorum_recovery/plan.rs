@@ -1,4 +1,4 @@
-//! Which groups have lost their quorum and what becomes of them. Pure.
+//! Decides which groups have lost their quorum and how to recover them. Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -13,21 +13,22 @@ use crate::{
     raft::{incarnation_of, node_of},
 };
 
-/// How far above every term that survivors have heard of the forced term is: lost nodes that were
-/// alone may have counted on in vain elections, and one term never has two leaders.
+/// Distance between the highest term known to the survivors and the forced term. Isolated lost
+/// nodes may have raised their terms in failed elections, and a term must never have two leaders.
 const FORCED_TERM_OFFSET: u64 = 1_000;
 
-/// What becomes of one group.
+/// The recovery plan for one group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct GroupPlan {
-    /// `meta` or `shard 3`.
+    /// The group's display name, such as `shard 3`.
     pub name: String,
-    /// The group.
+    /// The id of the Raft group.
     #[serde(skip)]
     pub group: GroupId,
-    /// Whether it has lost its quorum: then its voters are the survivors from now on.
+    /// Whether the group has lost its quorum. If so, the survivors become its only voters.
     pub lost_quorum: bool,
-    /// The survivor with the longest log: what it holds is what is kept.
+    /// The surviving voter with the most up-to-date log. The recovered group continues from that
+    /// log.
     #[serde(rename = "kept_from")]
     pub source_node: NodeId,
     /// The voters that survive.
@@ -36,44 +37,46 @@ pub struct GroupPlan {
     pub lost: Vec<NodeId>,
     /// The term of the forced entry.
     pub forced_term: u64,
-    /// What each survivor holds, the longest log first.
+    /// The state of each surviving replica, with the most up-to-date log first.
     #[serde(rename = "holdings")]
     pub replica_reports: Vec<ReplicaReport>,
-    /// The survivors' Raft ids.
+    /// The Raft ids of the surviving voters.
     #[serde(skip)]
     pub(super) voters: BTreeSet<u64>,
-    /// Surviving replicas without a vote, by Raft id.
+    /// The Raft ids of the surviving learners.
     #[serde(skip)]
     pub(super) learners: BTreeSet<u64>,
 }
 
-/// What becomes of the cluster.
+/// The recovery plan for the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RecoveryPlan {
-    /// The nodes that go on.
+    /// The nodes that remain in the cluster.
     pub survivors: Vec<NodeId>,
-    /// The nodes that are struck out for ever.
+    /// The nodes that are permanently removed from the cluster.
     pub removed: Vec<NodeId>,
-    /// Meta first, then the shards.
+    /// The plan for the metadata group, followed by the plans for the shards.
     pub groups: Vec<GroupPlan>,
 }
 
 impl RecoveryPlan {
-    /// The groups that have lost their quorum.
+    /// Returns the plans of the groups that have lost their quorum.
     pub fn lost_groups(&self) -> impl Iterator<Item = &GroupPlan> {
         self.groups.iter().filter(|group| group.lost_quorum)
     }
 
-    /// What becomes of the registry.
+    /// Returns the plan for the metadata group.
     pub(super) fn meta(&self) -> &GroupPlan {
         &self.groups[0]
     }
 }
 
-/// Plans the recovery of a cluster of which `survivors` are left.
+/// Plans the recovery of a cluster in which only `survivors` remain.
 ///
 /// # Errors
-/// When it is not needed, or not possible.
+/// Returns [`RecoveryError::QuorumNotLost`] if no recovery is needed. Returns
+/// [`RecoveryError::UnknownNode`], [`RecoveryError::NoSurvivor`] or
+/// [`RecoveryError::TooManyMetadataSurvivors`] if these survivors cannot be recovered.
 pub fn plan(survey: &Survey, survivors: &[NodeId]) -> Result<RecoveryPlan, RecoveryError> {
     let topology = &survey.topology;
     if let Some(unknown) = survivors.iter().find(|node| topology.member(**node).is_none()) {
@@ -102,7 +105,8 @@ fn group_plan(
 ) -> Result<GroupPlan, RecoveryError> {
     let no_survivor = || RecoveryError::NoSurvivor { group: group_name(group) };
     let replica_reports = replica_reports.ok_or_else(no_survivor)?;
-    // Who has no vote by its own word was never part of a quorum: what it holds may be old.
+    // A replica that is not a voter in its own membership was never part of a quorum, so its log
+    // may be stale.
     let is_voter = |report: &&ReplicaReport| {
         report.voters.iter().flatten().any(|voter| node_of(*voter) == report.node)
     };
@@ -132,13 +136,13 @@ fn group_plan(
     })
 }
 
-/// Whether `present` are a majority of each set of voters.
+/// Returns `true` if `present` contains a majority of each voter set.
 fn is_quorum(voters: &[BTreeSet<u64>], present: &BTreeSet<u64>) -> bool {
     voters.iter().all(|set| set.intersection(present).count() > set.len() / 2)
 }
 
-/// Whether the survivors of a group could elect a leader without the one whose log is written to:
-/// what is written there could then be outvoted.
+/// Returns `true` if the survivors could elect a leader without the source node. That leader could
+/// overwrite the forced entries.
 fn can_elect_without_source(group: &GroupPlan) -> bool {
     let mut others = group.voters.clone();
     others.retain(|replica| node_of(*replica) != group.source_node);
@@ -147,7 +151,7 @@ fn can_elect_without_source(group: &GroupPlan) -> bool {
 }
 
 impl GroupPlan {
-    /// The surviving voters: node and incarnation.
+    /// Returns the node and incarnation of each surviving voter.
     pub(super) fn surviving_voters(&self) -> Vec<(NodeId, u32)> {
         self.voters.iter().map(|voter| (node_of(*voter), incarnation_of(*voter))).collect()
     }
@@ -185,7 +189,8 @@ mod tests {
         }
     }
 
-    /// Five nodes; meta on all, one shard on 1, 2, 3.
+    /// Returns a survey of five nodes, with the metadata group on all of them and one shard on
+    /// nodes 1 to 3.
     fn survey(meta: Vec<ReplicaReport>, shard: Vec<ReplicaReport>) -> Survey {
         let ids: Vec<_> = (1..=5).map(node).collect();
         let member = |id: &NodeId| Member::initial(*id, format!("n{id}:1"), String::new());
@@ -220,7 +225,7 @@ mod tests {
         assert_eq!(meta.survivors, [node(1), node(2)]);
         assert_eq!(meta.lost, [node(3), node(4), node(5)]);
         let shard = &plan.groups[1];
-        assert!(!shard.lost_quorum, "two of its three voters are left");
+        assert!(!shard.lost_quorum, "two of the shard's three voters survive");
         assert_eq!(plan.lost_groups().count(), 1);
     }
 

@@ -1,4 +1,4 @@
-//! What stopped nodes hold.
+//! Reads the logs and cluster metadata of the stopped surviving nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,47 +21,51 @@ use crate::{
     watch,
 };
 
-/// A stopped node that is to go on.
+/// A stopped node that remains in the cluster after the recovery.
 #[derive(Clone, Debug)]
 pub struct Survivor {
-    /// Which.
+    /// The node's id.
     pub node: NodeId,
-    /// Its stores, opened by nobody else.
+    /// The node's stores. They must not be open anywhere else.
     pub storages: Stores,
 }
 
-/// What one survivor holds of one group.
+/// The state of one survivor's replica of one group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ReplicaReport {
-    /// Whose.
+    /// The node that has the replica.
     pub node: NodeId,
-    /// The term of the last entry of its log.
+    /// The term of the last entry in the replica's log.
     pub last_term: u64,
-    /// The index of the last entry of its log.
+    /// The index of the last entry in the replica's log.
     pub last_index: u64,
-    /// Up to where its checkpoint has applied the log: surely committed.
+    /// The applied index of the replica's checkpoint or snapshot. Entries up to this index are
+    /// committed.
     pub applied_index: u64,
-    /// The highest term it has heard of.
+    /// The highest term that the replica has seen.
     pub term: u64,
-    /// The voters of the group as it knows them, by Raft id; two sets while they were changing.
+    /// The Raft ids of the voters in the replica's latest membership. Has two sets during joint
+    /// consensus.
     pub voters: Vec<BTreeSet<u64>>,
-    /// The group's replicas without a vote as it knows them, by Raft id.
+    /// The Raft ids of the learners in the replica's latest membership.
     pub learners: BTreeSet<u64>,
 }
 
-/// What all survivors hold.
+/// The state of all surviving replicas.
 #[derive(Clone, Debug)]
 pub struct Survey {
-    /// By group.
+    /// The surviving replicas of each group, with the most up-to-date log first.
     pub groups: BTreeMap<GroupId, Vec<ReplicaReport>>,
-    /// The registry, as the survivor with the longest log of it has it.
+    /// The cluster topology, according to the most up-to-date surviving metadata log.
     pub topology: Topology,
 }
 
-/// Looks at all survivors; writes nothing but what their next start would.
+/// Reads the state of all survivors. Makes no changes other than those that their next start would
+/// make.
 ///
 /// # Errors
-/// When a store cannot be read, or there is no registry.
+/// Returns [`RecoveryError::Storage`] if a store cannot be read, and [`RecoveryError::NotFormed`]
+/// if no survivor has cluster metadata.
 pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
     let mut groups: BTreeMap<GroupId, Vec<ReplicaReport>> = BTreeMap::new();
     for survivor in survivors {
@@ -73,7 +77,7 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
         }
     }
     for reports in groups.values_mut() {
-        // The best first: what Raft itself would elect.
+        // Sort the most up-to-date log first, by the same rule as a Raft election.
         reports.sort_by_key(|report| {
             std::cmp::Reverse((report.last_term, report.last_index, report.node))
         });
@@ -81,7 +85,7 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
     let best = groups.get(&METADATA_GROUP).and_then(|reports| reports.first());
     let best = best.ok_or(RecoveryError::NotFormed)?.node;
     let source = survivors.iter().find(|survivor| survivor.node == best);
-    let topology = load_topology(source.expect("holdings are of survivors")).await?;
+    let topology = load_topology(source.expect("every report comes from a survivor")).await?;
     Ok(Survey { groups, topology })
 }
 
@@ -94,7 +98,8 @@ async fn inspect_replica(
     let log = GroupLog::open_existing(Arc::clone(&storages.log), group);
     let mut log = log.map_err(|error| to_error(&error))?;
     let (rows, snapshot) = read_applied(storages, group).map_err(|error| to_error(&error))?;
-    // A snapshot may have arrived that the log does not reach: what is added comes behind it.
+    // A received snapshot may be ahead of the log. Align the log so that forced entries follow the
+    // snapshot.
     log.align_with_snapshot(snapshot.log_id, rows.log_id)
         .await
         .map_err(|error| to_error(&error))?;
@@ -124,7 +129,7 @@ pub(super) fn storage_error(node: NodeId, group: GroupId, error: &dyn Display) -
     RecoveryError::Storage { node, reason }
 }
 
-/// The registry as `survivor` has it, all of its log applied.
+/// Returns the cluster topology after applying the whole metadata log of `survivor`.
 async fn load_topology(survivor: &Survivor) -> Result<Topology, RecoveryError> {
     let storages = &survivor.storages;
     let to_error = |error: &dyn Display| storage_error(survivor.node, METADATA_GROUP, error);
@@ -151,7 +156,7 @@ async fn load_topology(survivor: &Survivor) -> Result<Topology, RecoveryError> {
     Ok(Topology::clone(&topology))
 }
 
-/// How far rows and snapshot reach.
+/// Returns the applied state of a group's checkpoint and of its snapshot.
 fn read_applied(
     storages: &Stores,
     group: GroupId,

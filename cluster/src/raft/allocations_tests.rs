@@ -1,4 +1,5 @@
-//! What [`crate::tests::allocations`] counts of Raft: a batch on its way to a follower and its log.
+//! Helpers with which [`crate::tests::allocations`] counts the allocations of replicating and
+//! logging a batch.
 
 use bytes::Bytes;
 use heliograph_storage::GroupId;
@@ -15,7 +16,7 @@ fn log_id(index: u64) -> LogId {
     LogId { leader_id: CommittedLeaderId::new(3), index }
 }
 
-/// The call that takes a batch to a follower.
+/// Encodes an `AppendEntries` request that carries one batch.
 pub(crate) fn encode_append(group: GroupId, batch: Bytes) -> Bytes {
     let size_hint = batch.len() + 64;
     let request = AppendRequest {
@@ -27,19 +28,19 @@ pub(crate) fn encode_append(group: GroupId, batch: Bytes) -> Bytes {
     encode_request(RpcKind::Append, RpcTarget { group, incarnation: 1 }, &request, size_hint)
 }
 
-/// The batches that a follower reads from such a call.
+/// Decodes an `AppendEntries` request and returns its batches.
 pub(crate) fn decode_append(request: Bytes) -> Vec<Bytes> {
     let (_, body) = service_tag::split(request).unwrap();
     let (_, _, body) = decode_header(body).unwrap();
     let request: AppendRequest = decode(&body).unwrap();
     let batch = |entry: Entry| match entry.payload {
         EntryPayload::Normal(EntryData(bytes)) => bytes,
-        other => panic!("not a batch: {other:?}"),
+        other => panic!("expected a command batch, got {other:?}"),
     };
     request.entries.into_iter().map(batch).collect()
 }
 
-/// A batch becomes what the log holds, and is read from it.
+/// Encodes a batch as a log payload and decodes it again.
 pub(crate) fn round_trip_log_payload(batch: &Bytes) {
     let payload = encode_payload(EntryPayload::Normal(EntryData(batch.clone()))).unwrap();
     assert!(matches!(decode_payload(payload), Ok(EntryPayload::Normal(EntryData(_)))));

@@ -1,4 +1,5 @@
-//! When entries came to this replica's disk, while messages are followed ([`crate::node::traces`]).
+//! Measures how long log entries take to reach the disk, for message tracing
+//! ([`crate::node::traces`]).
 
 use std::collections::VecDeque;
 
@@ -12,18 +13,19 @@ use crate::{
     node::traces::{ActiveSpan, Tracer},
 };
 
-/// Entries remembered until they are applied. More wait only where a follower is far behind.
+/// Maximum number of unapplied entries to track. Only a follower that is far behind has more.
 const MAX_TRACKED_ENTRIES: usize = 1024;
 
 struct TrackedEntry {
     index: u64,
     appended_at: Instant,
     durable_at: Option<Instant>,
-    /// The messages in it that are followed, once it was applied before it was durable: a majority had it.
+    /// The spans of the entry's traced messages. They wait here if the entry is applied before it
+    /// is durable locally.
     messages: Vec<ActiveSpan>,
 }
 
-/// See the module.
+/// Records a disk span for each traced message in a shard's log entries.
 pub(crate) struct AppendTracer {
     tracer: Tracer,
     shard: ShardId,
@@ -35,10 +37,10 @@ impl AppendTracer {
         Self { tracer, shard, entries: Mutex::default() }
     }
 
-    /// An entry is on its way to the disk.
+    /// Records that the write of the entry at `index` has started.
     pub(super) fn on_appended(&self, index: u64) {
         let mut entries = self.entries.lock();
-        // Those of a leader that was not followed in the end.
+        // Drop the entries of a previous leader that this append overwrites.
         while entries.back().is_some_and(|entry| entry.index >= index) {
             entries.pop_back();
         }
@@ -54,7 +56,7 @@ impl AppendTracer {
         });
     }
 
-    /// All entries up to `index` are on the disk.
+    /// Records that all entries up to `index` are durable.
     pub(super) fn on_durable(&self, index: u64) {
         let now = Instant::now();
         let mut entries = self.entries.lock();
@@ -65,7 +67,7 @@ impl AppendTracer {
         }
     }
 
-    /// An entry was applied: these messages were in it.
+    /// Records that the entry at `index` was applied, and starts spans for its traced messages.
     pub(super) fn on_applied(&self, index: u64, commands: &[Command]) {
         let mut entries = self.entries.lock();
         while entries.front().is_some_and(|entry| entry.index < index && entry.durable_at.is_some())
@@ -84,7 +86,7 @@ impl AppendTracer {
         self.emit_spans(entry);
     }
 
-    /// Tells of a step's messages, once all is known.
+    /// Emits the spans of an entry's messages once the entry is both applied and durable.
     fn emit_spans(&self, entry: &mut TrackedEntry) {
         let Some(durable_at) = entry.durable_at else { return };
         for trace in entry.messages.drain(..) {

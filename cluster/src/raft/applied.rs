@@ -1,4 +1,4 @@
-//! How far a group's log is applied.
+//! The last applied log id and membership of a group.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::types::{LogId, SnapshotMeta, StoredMembership};
 
-/// How far the log is applied, as it is saved with the rows.
+/// The last applied log id and membership, as stored in checkpoints and snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct AppliedState {
     pub(crate) log_id: Option<LogId>,
@@ -17,14 +17,14 @@ pub(crate) struct AppliedState {
 
 impl AppliedState {
     pub(crate) fn encode(&self) -> Bytes {
-        rmp_serde::to_vec(self).expect("plain data encodes into memory").into()
+        rmp_serde::to_vec(self).expect("serializing plain data to memory cannot fail").into()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, io::Error> {
         rmp_serde::from_slice(bytes).map_err(io::Error::other)
     }
 
-    /// What a restored group has applied: its membership was agreed on at the very position.
+    /// Creates the applied state of a restored group, with `membership` committed at `log_id`.
     pub(crate) fn with_membership(log_id: LogId, membership: Membership<u64, EmptyNode>) -> Self {
         let membership = StoredMembership::new(Some(log_id), membership);
         Self { log_id: Some(log_id), membership }

@@ -1,12 +1,14 @@
-//! Where blocking work runs.
+//! Runs blocking work in a way that keeps simulations deterministic.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// Runs `work` off the async threads. On a single-threaded runtime (a simulation, whose disks are
-/// memory) it runs in place, so that one seed decides everything.
+/// Runs `work` on Tokio's blocking thread pool.
+///
+/// On a single-threaded runtime, `work` runs inline. Simulations use that runtime with in-memory
+/// disks, and must be reproducible from their seed.
 ///
 /// # Panics
-/// When `work` panics: a broken invariant stays one.
+/// Resumes the panic if `work` panics.
 pub(crate) async fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {

@@ -1,7 +1,8 @@
-//! Requests that carry nothing but how far is committed ride with the next entries.
+//! Piggybacks commit index updates on the next `AppendEntries` request that has entries.
 //!
-//! openraft sends one after each entry, to each follower. Nothing waits for it: what is held back is a
-//! follower's knowledge of what is committed, and a follower that comes to lead commits anew.
+//! After each entry, openraft sends every follower a request that only carries the new commit
+//! index. Delaying that request is safe. No client waits for it, and a follower that becomes leader
+//! commits the entries again.
 
 use std::time::Duration;
 
@@ -9,30 +10,33 @@ use futures_util::{Stream, StreamExt as _, stream};
 
 use super::rpc::AppendRequest;
 
-/// How long the news of a commit may wait for entries to ride with. An eighth of the time between
-/// heartbeats, which carry it as well: a follower is never much behind.
+/// Maximum time that a commit index update waits for entries to piggyback on. This is about 1/8 of
+/// the heartbeat interval, so followers never lag by much.
 const LINGER: Duration = Duration::from_millis(60);
 
-/// What a stream of requests has sent.
+/// Whether a replication stream has sent its first request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StreamState {
     Initial,
     Streaming,
 }
 
-/// Leaves out of `input` what the next request, if it comes within [`LINGER`], says as well. An answer
-/// to a later request answers the earlier ones: openraft matches answers to requests by log position.
+/// Drops each request without entries if another request follows within [`LINGER`].
+///
+/// openraft matches responses to requests by log position, so the later response also covers the
+/// dropped request.
 pub(super) fn piggyback_commits(
     input: impl Stream<Item = AppendRequest> + Send + Unpin + 'static,
 ) -> impl Stream<Item = AppendRequest> + Send + Unpin + 'static {
     let start = (input.fuse(), StreamState::Initial);
     let merged = stream::unfold(start, |(mut input, state)| async move {
         let mut request = input.next().await?;
-        // The first request of a stream may be a probe, for whose answer openraft waits.
+        // Never delay a stream's first request. It may be a probe whose response openraft waits
+        // for.
         while state == StreamState::Streaming && request.entries.is_empty() {
             match tokio::time::timeout(LINGER, input.next()).await {
                 Ok(Some(next)) => request = next,
-                // The stream's end comes again with the next look.
+                // If the input has ended, the fused stream returns `None` again on the next poll.
                 Ok(None) | Err(_) => break,
             }
         }
@@ -55,7 +59,7 @@ mod tests {
         LogId { leader_id: CommittedLeaderId::new(1), index }
     }
 
-    /// With an entry at each of `entries`; everything up to `commit` is committed.
+    /// Returns a request with one entry for each index in `entries` and the commit index `commit`.
     fn request(entries: std::ops::Range<u64>, commit: u64) -> AppendRequest {
         let payload = || EntryPayload::Normal(EntryData(Bytes::from_static(&[1])));
         AppendRequest {
@@ -70,7 +74,7 @@ mod tests {
         (request.entries.len(), request.leader_commit.map_or(0, |log_id| log_id.index))
     }
 
-    /// What goes in, and what comes out.
+    /// Returns a sender and the stream that `piggyback_commits` produces from it.
     fn pipe() -> (mpsc::UnboundedSender<AppendRequest>, impl Stream<Item = AppendRequest> + Unpin) {
         let (input, mut output) = mpsc::unbounded_channel();
         let output = stream::poll_fn(move |cx| output.poll_recv(cx));
@@ -84,7 +88,10 @@ mod tests {
         input.send(request(1..2, 0)).unwrap();
         assert_eq!(summarize(&output.next().await.unwrap()), (1, 0));
         input.send(request(2..2, 1)).unwrap();
-        assert!(output.next().now_or_never().is_none(), "held back");
+        assert!(
+            output.next().now_or_never().is_none(),
+            "the commit-only request should be delayed"
+        );
         input.send(request(2..4, 1)).unwrap();
         assert_eq!(summarize(&output.next().await.unwrap()), (2, 1));
         assert_eq!(Instant::now(), start);

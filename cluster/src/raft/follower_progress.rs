@@ -1,31 +1,32 @@
-//! What a leader knows of a follower's log, and what it asks before it sends much. Pure.
+//! Tracks a follower's matched log id so that large appends are not sent in vain.
 //!
-//! A leader looks for the place where a follower's log ends by sending entries from the middle of
-//! what it does not know, again and again: to a follower that has them, or that has nothing to follow
-//! them on. Both are found out by a question without entries.
+//! openraft finds the match point by binary search, sending entries with each attempt. The follower
+//! may already have those entries, or lack the entry before them. A probe, which is an empty
+//! `AppendEntries` request, detects both cases.
 
 use super::{
     rpc::{AppendRequest, AppendResponse},
     types::LogId,
 };
 
-/// What is less than this is sent unasked: a question takes as long as the bytes.
+/// Minimum size of an append that is preceded by a probe. A smaller append takes no longer than the
+/// probe.
 const PROBE_THRESHOLD_BYTES: usize = 16 * 1024;
 
-/// Up to where a follower's log is known to be the leader's.
+/// The last log id at which a follower's log is known to match the leader's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct FollowerProgress {
-    /// `None` while nothing is known, `Some(None)` for an empty log.
+    /// The matched log id: `None` if unknown, and `Some(None)` if the follower's log is empty.
     matched: Option<Option<LogId>>,
 }
 
 impl FollowerProgress {
-    /// Whether to ask before entries of so many bytes are sent: they do not follow on what is known.
+    /// Returns `true` if the request is large and does not directly follow the known match point.
     pub(super) fn should_probe(self, request: &AppendRequest, bytes: usize) -> bool {
         bytes >= PROBE_THRESHOLD_BYTES && self.matched != Some(request.prev_log_id)
     }
 
-    /// Takes the answer to a request that led from `prev` to `last`.
+    /// Updates the match point from the response to a request whose last log id was `last`.
     pub(super) fn on_response(&mut self, last: Option<LogId>, response: &AppendResponse) {
         self.matched = match response {
             AppendResponse::Success => Some(last),
@@ -35,13 +36,13 @@ impl FollowerProgress {
     }
 }
 
-/// The last entry that a request is about.
+/// Returns the log id of the request's last entry, or its `prev_log_id` if it has no entries.
 pub(super) fn last_log_id(request: &AppendRequest) -> Option<LogId> {
     request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
 
-/// Whether the follower's log holds `at`. Nothing is committed by it: what follows on `at` there may be
-/// another leader's.
+/// Returns an empty request that checks whether the follower's log contains `log_id`. It carries no
+/// commit index, because the follower's later entries may come from another leader.
 pub(super) fn probe_request(request: &AppendRequest, log_id: LogId) -> AppendRequest {
     AppendRequest {
         vote: request.vote,

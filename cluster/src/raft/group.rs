@@ -1,4 +1,4 @@
-//! One Raft group on this node: openraft, its log, its state.
+//! The local replica of one Raft group: its openraft instance, log and applied state.
 
 use std::{
     io,
@@ -30,7 +30,8 @@ use crate::{
     watch,
 };
 
-/// How long a leader's licence lasts after a quorum last answered it (design decision 4).
+/// Duration of the leader lease after the last acknowledgment by a quorum. A partitioned leader
+/// stops acting as leader when the lease expires.
 const LEADER_LEASE_TTL: Duration = Duration::from_secs(1);
 
 /// The catch-up index of a replica that has not received a commit index yet.
@@ -38,13 +39,13 @@ const NO_INDEX: u64 = u64::MAX;
 
 pub(crate) type GroupRaft = Raft<TypeConfig, GroupStateMachine>;
 
-/// The snapshot a peer is sending.
+/// A snapshot that is being received from a peer.
 struct IncomingSnapshot {
     applied: Bytes,
     receiver: Box<dyn SnapshotReceiver>,
 }
 
-/// One Raft group on this node. Cloning is by `Arc`.
+/// The local replica of one Raft group. Shared through an `Arc`.
 pub(crate) struct RaftGroup {
     pub(crate) id: GroupId,
     pub(crate) raft: GroupRaft,
@@ -58,20 +59,21 @@ pub(crate) struct RaftGroup {
     snapshots: Arc<dyn SnapshotStore>,
     incoming_snapshot: Mutex<Option<IncomingSnapshot>>,
     leadership: watch::Sender<Leadership>,
-    /// The term in which this node began to hand its leadership over; 0 for none.
+    /// The term in which this node started to transfer its leadership, or 0 if it never did.
     transfer_term: AtomicU64,
-    /// This node's disk failed: the replica is of no more use.
+    /// Whether the replica is permanently out of service because the node's disk failed.
     is_retired: AtomicBool,
-    /// While this is set, the replica behaves as if it were retired.
+    /// Whether the disk is stalled. A replica with a stalled disk neither leads nor serves RPCs.
     disk_stalled: Arc<AtomicBool>,
     /// The first commit index received from a leader since the start or the last disk stall.
     catch_up_index: AtomicU64,
     is_stopped: AtomicBool,
-    /// As the leader: whether blobs have to wait, since the voters are about to change.
+    /// Whether the leader is refusing to propose blob references because the voters are about to
+    /// change.
     blobs_paused: RwLock<bool>,
 }
 
-/// No blobs are taken by this leader until it is dropped.
+/// Keeps the leader from proposing blob references until the guard is dropped.
 pub(crate) struct BlobPauseGuard(Arc<RaftGroup>);
 
 impl Drop for BlobPauseGuard {
@@ -81,7 +83,7 @@ impl Drop for BlobPauseGuard {
 }
 
 impl RaftGroup {
-    /// Starts the group.
+    /// Starts openraft for the local replica of a group.
     pub(crate) async fn start(
         id: GroupId,
         raft_id: u64,
@@ -116,60 +118,62 @@ impl RaftGroup {
         }))
     }
 
-    /// Which of the node's replicas of this group it is.
+    /// Returns the replica's incarnation, which increases each time the replica is re-seeded.
     pub(crate) fn incarnation(&self) -> u32 {
         incarnation_of(*self.raft.node_id())
     }
 
-    /// Stops Raft and everything that writes for this replica, for good.
+    /// Permanently stops Raft and all writes for this replica.
     pub(crate) async fn stop(&self) {
         self.is_stopped.store(true, Ordering::Release);
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(group = self.id.0, %error, "raft did not stop cleanly");
+            tracing::warn!(group = self.id.0, %error, "Raft did not stop cleanly");
         }
         self.log.close_history();
         *self.incoming_snapshot.lock() = None;
         self.state.retire().await;
     }
 
-    /// Has the log purged up to `index`, as far as the snapshot file goes.
+    /// Requests a purge of the log up to `index`, or up to the current snapshot if that is earlier.
     pub(crate) async fn purge_log(&self, index: u64) {
         if let Err(error) = self.raft.trigger().purge_log(index).await {
-            tracing::warn!(group = self.id.0, %error, "raft is gone");
+            tracing::warn!(group = self.id.0, %error, "failed to purge log, Raft has stopped");
         }
     }
 
-    /// Has a snapshot written, by openraft in a task of its own; the log is purged up to it, except for
-    /// its last entries.
+    /// Makes openraft write a snapshot in the background. The log is then purged up to the
+    /// snapshot, except for its most recent entries.
     pub(crate) async fn trigger_snapshot(&self) {
         if let Err(error) = self.raft.trigger().snapshot().await {
-            tracing::warn!(group = self.id.0, %error, "raft is gone");
+            tracing::warn!(group = self.id.0, %error, "failed to trigger snapshot, Raft has stopped");
         }
     }
 
-    /// Lets blobs wait: what is proposed from here on holds none. One at a time.
+    /// Pauses proposals that reference blobs until the guard is dropped. Only one guard may exist
+    /// at a time.
     pub(crate) fn pause_blobs(self: &Arc<Self>) -> BlobPauseGuard {
         *self.blobs_paused.write() = true;
         BlobPauseGuard(Arc::clone(self))
     }
 
-    /// The right to propose something that holds a blob; `None` where that has to wait.
+    /// Returns a permit to propose a command that references a blob, or `None` while blobs are
+    /// paused.
     pub(crate) fn blob_permit(&self) -> Option<RwLockReadGuard<'_, bool>> {
         Some(self.blobs_paused.read()).filter(|is_paused| !**is_paused)
     }
 
-    /// Whether it was told to stop.
+    /// Returns `true` if `stop` has been called.
     pub(crate) fn is_stopped(&self) -> bool {
         self.is_stopped.load(Ordering::Acquire)
     }
 
-    /// The Raft id under which `node` votes in the membership in force.
+    /// Returns the Raft id of the voter on `node` in the effective membership.
     pub(crate) fn voter_id(&self, node: NodeId) -> Option<u64> {
         self.raft.voter_ids().find(|id| node_of(*id) == node)
     }
 
-    /// Whether this replica votes by a membership that is committed, and no change of voters is on its
-    /// way: while one is, the old voters decide as well.
+    /// Returns `true` if this replica is a voter in the committed membership. Returns `false`
+    /// during joint consensus, when the old voters still count.
     pub(crate) fn is_committed_voter(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let committed = metrics.borrow_watched().committed_membership_config.clone();
@@ -177,8 +181,8 @@ impl RaftGroup {
         matches!(&voters[..], [voters] if voters.contains(self.raft.node_id()))
     }
 
-    /// Whether what is applied here is all that was committed when the leader last spoke: older
-    /// states of the group's past are over.
+    /// Returns `true` if this replica is the leader, or has applied the latest commit index that it
+    /// received from the leader.
     pub(crate) fn is_up_to_date(&self) -> bool {
         if self.current_leadership().role == Role::Leader {
             return true;
@@ -203,23 +207,24 @@ impl RaftGroup {
         self.catch_up_index.store(NO_INDEX, Ordering::Relaxed);
     }
 
-    /// Who leads now.
+    /// Returns the group's current term and leader, and this replica's role.
     pub(crate) fn current_leadership(&self) -> Leadership {
         *self.leadership.borrow()
     }
 
-    /// Whether somebody leads whose first entry is applied here: a majority has it.
+    /// Returns `true` if the group has a leader and this replica has applied an entry of the
+    /// leader's term. This proves that a majority follows the leader.
     pub(crate) fn has_active_leader(&self) -> bool {
         let leadership = self.current_leadership();
         leadership.leader.is_some() && *self.state.applied_term().borrow() == leadership.term
     }
 
-    /// Who leads; wakes on changes.
+    /// Returns a receiver that is notified when the group's leadership changes.
     pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.subscribe()
     }
 
-    /// Follows Raft's metrics and says each change of leadership to `changed`, until Raft stops.
+    /// Watches Raft's metrics and calls `on_change` for each leadership change, until Raft stops.
     pub(crate) async fn watch_leadership(&self, on_change: impl Fn(&Leadership)) {
         let mut metrics = self.raft.server_metrics();
         let mut applied_term = self.state.applied_term();
@@ -232,12 +237,12 @@ impl RaftGroup {
                 on_change(&current);
             }
             tokio::select! {
-                biased; // an ended Raft ends the watch
+                biased; // Check the metrics first, so that the loop exits when Raft stops.
                 result = metrics.changed() => if result.is_err() { break },
                 result = applied_term.changed() => if result.is_err() { break },
             }
         }
-        // A stopped Raft leads nothing.
+        // Raft has stopped, so report this replica as a follower without a leader.
         let term = self.current_leadership().term;
         let stopped = Leadership { term, leader: None, role: Role::Follower };
         self.leadership.send_replace(stopped);
@@ -257,7 +262,7 @@ impl RaftGroup {
         Leadership { term, leader: metrics.current_leader.map(node_of), role }
     }
 
-    /// Whether this replica may act as leader now, and in which term.
+    /// Returns the current term if this replica is the leader and holds a valid lease.
     pub(crate) fn leased_term(&self) -> Option<u64> {
         let leadership = self.current_leadership();
         let is_transferring = self.transfer_term.load(Ordering::Relaxed) == leadership.term;
@@ -272,24 +277,25 @@ impl RaftGroup {
         (is_lease_valid || self.is_sole_voter()).then_some(leadership.term)
     }
 
-    /// Whether this replica acts, or will act, as leader.
+    /// Returns `true` if this replica has been elected leader and its disk works. The replica may
+    /// not hold a lease yet.
     pub(crate) fn is_leader(&self) -> bool {
         self.current_leadership().role != Role::Follower && !self.is_retired()
     }
 
-    /// Whether this replica is a quorum by itself: nobody else can lead, and there are no answers
-    /// of peers by which openraft would note that a quorum stands.
+    /// Returns `true` if this replica is the only voter. A sole voter needs no lease: no other
+    /// replica can lead, and no peer responses exist to renew a lease.
     fn is_sole_voter(&self) -> bool {
         self.raft.voter_ids().eq([*self.raft.node_id()])
     }
 
-    /// Ends the licence to act in `term`: leadership is being handed over, and the lease that backs
-    /// the licence with it.
+    /// Gives up the leader lease for `term`, because leadership is being transferred.
     pub(crate) fn release_lease(&self, term: u64) {
         self.transfer_term.store(term, Ordering::Relaxed);
     }
 
-    /// Ends this replica's part in its group for good, ahead of its Raft: the disk failed.
+    /// Permanently takes the replica out of service after a disk failure, without waiting for Raft
+    /// to stop.
     pub(crate) fn retire(&self) {
         self.is_retired.store(true, Ordering::Relaxed);
     }
@@ -305,12 +311,12 @@ impl RaftGroup {
         (self.log.term(), self.log.state().last) != self.at_start
     }
 
-    /// Whether a leader has told this replica what is committed since it started.
+    /// Returns `true` if this replica has received a commit index from a leader since it started.
     pub(crate) fn has_leader_commit(&self) -> bool {
         self.raft.data_metrics().borrow_watched().cluster_committed.is_some()
     }
 
-    /// Puts one entry into the log and answers what applying it gave.
+    /// Proposes one log entry and returns the result of applying it.
     pub(crate) async fn propose(&self, data: Bytes) -> Result<EntryResponse, ProposeError> {
         use openraft::errors::{ClientWriteError, RaftError};
         if self.disk_stalled.load(Ordering::SeqCst) {
@@ -318,7 +324,8 @@ impl RaftGroup {
         }
         match self.raft.client_write(EntryData(data)).await {
             Ok(response) => Ok(response.data),
-            // openraft answers this one only before the entry is appended.
+            // openraft returns `ForwardToLeader` only before the entry is appended, so a retry is
+            // safe.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
                 Err(ProposeError::NotLeader { leader: forward.leader_id.map(node_of) })
             }
@@ -326,7 +333,7 @@ impl RaftGroup {
         }
     }
 
-    /// Answers a peer's call; `None` refuses it.
+    /// Handles a Raft RPC from a peer. Returns `None` to reject the RPC.
     pub(crate) async fn handle_rpc(&self, kind: RpcKind, body: Bytes) -> Option<Bytes> {
         if self.is_retired() {
             return None;
@@ -356,14 +363,15 @@ impl RaftGroup {
         }
     }
 
-    /// A repeated announcement of the same snapshot resumes where its pieces ended.
+    /// Starts receiving a snapshot. If the same snapshot is already partly received, the transfer
+    /// resumes after its last chunk.
     fn on_snapshot_begin(&self, begin: SnapshotBegin) -> Option<Bytes> {
         let mut incoming = self.incoming_snapshot.lock();
         if incoming.as_ref().is_none_or(|current| current.applied != begin.applied) {
             *incoming = None;
             let receiver = self.snapshots.receive(self.id, begin.applied.clone(), begin.bytes);
             let receiver = receiver.inspect_err(|error| {
-                tracing::error!(group = self.id.0, %error, "cannot receive a snapshot");
+                tracing::error!(group = self.id.0, %error, "failed to start receiving snapshot");
             });
             *incoming = Some(IncomingSnapshot { applied: begin.applied, receiver: receiver.ok()? });
         }
@@ -382,7 +390,7 @@ impl RaftGroup {
                 offset if offset == request.offset => {
                     incoming.receiver.append(request.offset, request.chunk)
                 }
-                _ => Ok(()), // a repeated piece: the answer says from where to go on
+                _ => Ok(()), // Ignore a repeated chunk. The response carries the offset to resume at.
             };
             (incoming, appended)
         })
@@ -400,7 +408,7 @@ impl RaftGroup {
         }
         let guard = self.state.write_lock().await?;
         let info = spawn_blocking(move || incoming.receiver.finish()).await.inspect_err(|error| {
-            tracing::warn!(group = self.id.0, %error, "a received snapshot is unusable");
+            tracing::warn!(group = self.id.0, %error, "failed to verify or store received snapshot");
         });
         let info = info.ok()?;
         drop(guard);
@@ -410,22 +418,23 @@ impl RaftGroup {
         Some(rpc::encode(&response))
     }
 
-    /// Ends the current leader's lease on this follower, so that it grants votes at once (design
-    /// decision 3: openraft refuses votes while the lease runs).
+    /// Expires the current leader's lease on this follower, so that it can grant votes immediately.
+    /// openraft rejects vote requests while the lease is valid.
     pub(crate) async fn expire_leader_lease(&self) {
         let vote = self.raft.server_metrics().borrow_watched().vote;
-        // A target that is no node: openraft then only disables the lease.
+        // A leadership transfer to a nonexistent node makes openraft disable the lease and do
+        // nothing else.
         let no_target = u64::MAX;
         let request = TransferLeaderRequest::new(vote, no_target, None);
         if let Err(error) = self.raft.handle_transfer_leader(request).await {
-            tracing::warn!(group = self.id.0, %error, "raft is gone");
+            tracing::warn!(group = self.id.0, %error, "failed to expire leader lease, Raft has stopped");
         }
     }
 
-    /// Runs for leader now.
+    /// Starts an election immediately.
     pub(crate) async fn trigger_election(&self) {
         if let Err(error) = self.raft.trigger().elect(true).await {
-            tracing::warn!(group = self.id.0, %error, "raft is gone");
+            tracing::warn!(group = self.id.0, %error, "failed to trigger election, Raft has stopped");
         }
     }
 }

@@ -18,8 +18,8 @@ struct TermSpan {
     term: u64,
     first: u64,
     last: u64,
-    /// Index and hash of the first entry with commands. This tells apart two leaders that were
-    /// elected for the same term.
+    /// Index and hash of the term's first entry with commands. This distinguishes two leaders that
+    /// were elected for the same term.
     sample: Option<(u64, u32)>,
 }
 

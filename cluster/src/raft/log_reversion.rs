@@ -1,6 +1,8 @@
-//! What followers have confirmed to their leader. Raft rests on it that they never lack it again; one that
-//! does has lost a part of its log that nobody missed: its disk lied about a sync, or was put back to
-//! an earlier time. openraft would look for the end of that log for as long as the leader leads.
+//! Detects a follower that has lost log entries after acknowledging them.
+//!
+//! Raft assumes that acknowledged entries are never lost. They can be lost if a disk falsely
+//! reports a sync or is rolled back. openraft would then search for the end of the follower's log
+//! for the rest of the term.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +15,12 @@ use super::{
     types::{LogId, Vote},
 };
 
-/// Up to where each follower of a group, by Raft id, has confirmed the log of which leader.
+/// The last log id that each follower has acknowledged, with the leader's vote. Keyed by Raft id.
 #[derive(Debug, Default)]
 pub(crate) struct FollowerAcks(Mutex<BTreeMap<u64, (Vote, LogId)>>);
 
 impl FollowerAcks {
-    /// Takes the answer of `follower`.
+    /// Records the log id that `follower` acknowledged in an append response.
     pub(super) fn on_response(
         &self,
         follower: u64,
@@ -38,7 +40,8 @@ impl FollowerAcks {
         }
     }
 
-    /// Whether `follower` has confirmed to this leader what `request` follows on.
+    /// Returns `true` if `follower` has acknowledged the request's `prev_log_id` to the same
+    /// leader.
     pub(super) fn has_acked(&self, follower: u64, request: &AppendRequest) -> bool {
         let entry = self.0.lock().get(&follower).copied();
         entry.is_some_and(|(vote, last)| {
@@ -47,7 +50,7 @@ impl FollowerAcks {
     }
 }
 
-/// Replicas, by group and Raft id, that lack what they had confirmed: they are to begin anew.
+/// The replicas that have lost acknowledged entries and must be re-seeded, by group and Raft id.
 #[derive(Debug, Default)]
 pub(crate) struct RevertedReplicas(Mutex<BTreeSet<(GroupId, u64)>>);
 
@@ -56,7 +59,8 @@ impl RevertedReplicas {
         self.0.lock().insert((group, replica));
     }
 
-    /// Those found since the last call. Who still is one is found again.
+    /// Returns and clears the replicas detected since the last call. A replica that still lacks
+    /// entries is detected again.
     pub(crate) fn take(&self) -> BTreeSet<(GroupId, u64)> {
         std::mem::take(&mut *self.0.lock())
     }

@@ -1,11 +1,15 @@
-//! openraft's log over [`LogStore`].
+//! Implements openraft's log storage on top of [`LogStore`].
 //!
-//! A payload on disk is: nothing for a blank entry; the command batch itself (its first byte is the
-//! batch version, below 0x80); or [`MEMBERSHIP_TAG`] and the membership as MessagePack.
+//! An entry's payload on disk is one of:
 //!
-//! A vote on disk is its MessagePack, and for a replica that is not as formed the pair of it and the
-//! replica's incarnation: that tells whose log this is. Raft saves a vote before it takes any entry.
-//! With `Feature::RollbackDetection`, the record is a triple: vote, incarnation and [`AppliedHistory`].
+//! - Empty, for a blank entry.
+//! - A command batch. Its first byte is the batch version, which is below 0x80.
+//! - [`MEMBERSHIP_TAG`], followed by the membership as MessagePack.
+//!
+//! The vote record is MessagePack. It holds the vote alone for incarnation 0, and otherwise the
+//! pair of vote and incarnation. Raft saves a vote before it appends any entry, so the record
+//! always identifies the log's incarnation. With `Feature::RollbackDetection`, the record is a
+//! triple: vote, incarnation and [`AppliedHistory`].
 
 use std::{
     fmt::Debug,
@@ -37,11 +41,11 @@ use super::{
 };
 use crate::{metadata::group_ids::shard_of, node::traces::Tracer};
 
-/// Leads a membership payload; command batches begin with a version below it.
+/// First byte of a membership payload. Command batches start with a lower version byte.
 const MEMBERSHIP_TAG: u8 = 0x80;
 
-/// How many bytes of entries one read brings at most. 1 MiB: a quarter of a frame, so that an
-/// append request with its headers always fits one.
+/// Maximum size of the entries returned by one log read. 1 MiB is a quarter of a transport frame,
+/// so an append request with its headers always fits in one frame.
 const MAX_READ_BYTES: usize = 1024 * 1024;
 
 /// Minimum time between two saves of a history that only grew within its last term. Nothing waits
@@ -68,7 +72,7 @@ pub(crate) struct GroupLog {
     record: Arc<Mutex<VoteRecord>>,
     /// Whether the history is written to disk. Release 0.2.0 cannot read it.
     saves_history: Arc<AtomicBool>,
-    /// While messages are followed.
+    /// Records disk spans for traced messages. `None` unless message tracing is enabled.
     append_tracer: Option<Arc<AppendTracer>>,
 }
 
@@ -163,7 +167,7 @@ impl GroupLog {
         }
     }
 
-    /// The same, with followed messages told of.
+    /// Enables message tracing for this log if `tracer` is set and the group is a shard.
     pub(crate) fn with_tracer(self, tracer: Option<&Tracer>) -> Self {
         let append_tracer = tracer.zip(shard_of(self.group));
         let append_tracer =
@@ -171,12 +175,12 @@ impl GroupLog {
         Self { append_tracer, ..self }
     }
 
-    /// Where followed messages are told of, if they are.
+    /// Returns the append tracer if message tracing is enabled.
     pub(super) fn append_tracer(&self) -> Option<&AppendTracer> {
         self.append_tracer.as_deref()
     }
 
-    /// What `store` holds of `group`, as the replica that wrote it.
+    /// Opens the log of `group` with the incarnation that is recorded in `store`.
     pub(crate) fn open_existing(
         store: Arc<dyn LogStore>,
         group: GroupId,
@@ -185,8 +189,8 @@ impl GroupLog {
         Ok(Self::new(store, group, incarnation))
     }
 
-    /// The incarnation of the replica that wrote what `store` holds of `group`; `None` for a
-    /// pristine one.
+    /// Returns the incarnation of the replica that wrote the log of `group`, or `None` if the log
+    /// was never written.
     pub(crate) fn stored_incarnation(
         store: &dyn LogStore,
         group: GroupId,
@@ -198,49 +202,50 @@ impl GroupLog {
         }
     }
 
-    /// Bytes of payload appended since this handle's group was opened.
+    /// Returns the number of payload bytes appended since the log was opened.
     pub(crate) fn appended_bytes(&self) -> u64 {
         self.appended_bytes.load(Ordering::Relaxed)
     }
 
-    /// About how many bytes the entries after `index` take.
+    /// Returns the approximate size of the entries after `index`, in bytes.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
         self.store.bytes_after(self.group, index)
     }
 
-    /// The index of the last entry that is not among the last `bytes` bytes; 0 where all are.
+    /// Returns the index of the last entry before the final `bytes` bytes of the log, or 0 if the
+    /// log is shorter.
     pub(crate) fn index_before(&self, bytes: u64) -> u64 {
         self.store.index_before_tail(self.group, bytes)
     }
 
-    /// Whether nothing was ever written for the group here.
+    /// Returns `true` if the group's log has neither a vote nor any entries.
     pub(crate) fn is_uninitialized(&self) -> bool {
         let group = self.store.group(self.group);
         group.vote.is_none() && group.last.is_none()
     }
 
-    /// The last index the log holds or has purged.
+    /// Returns the index of the last entry, even if that entry has been purged.
     pub(crate) fn last_index(&self) -> Option<u64> {
         self.store.group(self.group).last.map(|position| position.index)
     }
 
-    /// What the log holds of the group.
+    /// Returns the group's stored vote, last purged position and last position.
     pub(crate) fn state(&self) -> GroupLogState {
         self.store.group(self.group)
     }
 
-    /// How many records of the group are durable.
+    /// Returns the number of the group's log records that are durable.
     pub(crate) fn durable_records(&self) -> u64 {
         self.store.durable_record_count(self.group)
     }
 
-    /// Whether the log still takes writes.
+    /// Returns `true` if the log store still accepts writes.
     pub(crate) fn is_healthy(&self) -> bool {
         matches!(self.store.health(), StoreHealth::Healthy)
     }
 
-    /// Appends entries of a term that no Raft ever had, as if `raft_id` had led it: see
-    /// [`crate::quorum_recovery`]. The caller is the only one who has the log open.
+    /// Appends entries in a new term without an election, as if `raft_id` were the leader. Used by
+    /// [`crate::quorum_recovery`]. The caller must have exclusive access to the log.
     pub(crate) async fn force_append(
         &self,
         raft_id: u64,
@@ -248,7 +253,7 @@ impl GroupLog {
         payloads: Vec<Payload>,
     ) -> Result<(), io::Error> {
         let mut vote = Vote::new(term, raft_id);
-        // Led, not only stood for: entries of a term are its leader's.
+        // Mark the vote as committed, because only an elected leader can have entries in a term.
         vote.committed = true;
         self.clone().save_vote(&vote).await?;
         let next = self.last_index().map_or(0, |last| last + 1);
@@ -264,8 +269,8 @@ impl GroupLog {
         appended.await.map_err(io_error)
     }
 
-    /// Makes an empty log begin behind `position`, as if `raft_id` had led its term and all entries up
-    /// to there were purged: see [`crate::backup`].
+    /// Initializes an empty log to start after `position`, as if `raft_id` had led that term and
+    /// all earlier entries were purged. Used to restore a [`crate::backup`].
     pub(crate) async fn initialize_at(
         &self,
         raft_id: u64,
@@ -277,7 +282,7 @@ impl GroupLog {
         self.purge_up_to(position).await.map_err(io_error)
     }
 
-    /// The last index that is purged.
+    /// Returns the index of the last purged entry.
     pub(crate) fn purged_index(&self) -> Option<u64> {
         self.store.group(self.group).purged.map(|position| position.index)
     }
@@ -289,17 +294,19 @@ impl GroupLog {
         write_durably(self.store.as_ref(), write).await
     }
 
-    /// Waits until all that was appended so far is durable here. An entry may be applied before,
-    /// once a majority of others has it.
+    /// Waits until all appended entries are durable on this node. An entry can be applied earlier,
+    /// once a majority of other replicas has it.
     pub(crate) async fn flush(&self) -> Result<(), Error> {
-        // Answers of a group come in the order of its calls.
+        // A group's writes complete in order, so an empty append acts as a barrier.
         self.write_durably(|store, done| store.append(self.group, Vec::new(), done)).await
     }
 
-    /// Lets the log begin behind `snapshot`, durably, unless it holds that position: rows that are applied
-    /// up to `applied` are about to be replaced by those of the snapshot. What else the log has behind
-    /// `applied` is in the snapshot, or was never committed. A log that ends before `applied` lost its end, and
-    /// stays as it is.
+    /// Durably resets the log to start after `snapshot`, unless the log already contains that
+    /// position.
+    ///
+    /// Called before the snapshot replaces the state applied up to `applied`. Entries after
+    /// `applied` are either in the snapshot or were never committed. A log that ends before
+    /// `applied` has lost entries and is left unchanged.
     pub(crate) async fn align_with_snapshot(
         &self,
         snapshot: Option<LogId>,
@@ -321,25 +328,25 @@ impl GroupLog {
         self.purge_up_to(&snapshot).await.map_err(io_error)
     }
 
-    /// Forgets entries up to `upto`, durably.
+    /// Purges the entries up to and including `up_to`, and waits until the purge is durable.
     pub(crate) async fn purge_up_to(&self, up_to: &LogId) -> Result<(), Error> {
         let up_to = position(up_to);
         self.write_durably(|store, done| store.purge(self.group, up_to, done)).await
     }
 }
 
-/// Writes to the log and waits until that is durable.
+/// Runs a write on the log store and waits until the write is durable.
 pub(crate) async fn write_durably(
     store: &dyn LogStore,
     write: impl FnOnce(&dyn LogStore, WriteCallback),
 ) -> Result<(), Error> {
     let (result_tx, result_rx) = oneshot::channel();
-    // The waiting side is gone only when the node is shutting down.
+    // The receiver is dropped only when the node is shutting down.
     write(store, Box::new(move |result| drop(result_tx.send(result))));
     result_rx.await.unwrap_or(Err(Error::Closed))
 }
 
-/// openraft speaks `io::Error`.
+/// Converts a storage error to the `io::Error` that openraft expects.
 pub(crate) fn io_error(error: Error) -> io::Error {
     io::Error::other(error)
 }
@@ -358,7 +365,7 @@ fn encode_record(vote: &Vote, incarnation: u32, history: Option<&AppliedHistory>
         (0, None) => rmp_serde::to_vec(vote),
         (_, None) => rmp_serde::to_vec(&(vote, incarnation)),
     };
-    bytes.expect("plain data encodes into memory").into()
+    bytes.expect("serializing plain data to memory cannot fail").into()
 }
 
 fn decode_record(bytes: &[u8]) -> Result<(Vote, u32, Option<AppliedHistory>), io::Error> {
@@ -403,13 +410,13 @@ fn decode_entry(entry: LogEntry) -> Result<Entry, io::Error> {
     Ok(Entry::new(log_id(entry.position), decode_payload(entry.payload)?))
 }
 
-/// Reads the input as an entry's payload; one that decodes encodes to a payload that says the same.
+/// Fuzz target: decodes the input as a log payload and checks that a valid payload round-trips.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(input: &[u8]) {
     let Ok(payload) = decode_payload(Bytes::copy_from_slice(input)) else { return };
-    let encoded = encode_payload(payload).expect("what was read is written");
-    let decoded = decode_payload(encoded.clone()).expect("and read");
-    assert_eq!(encode_payload(decoded).expect("again"), encoded);
+    let encoded = encode_payload(payload).expect("a decoded payload can be encoded");
+    let decoded = decode_payload(encoded.clone()).expect("an encoded payload can be decoded");
+    assert_eq!(encode_payload(decoded).expect("the payload encodes again"), encoded);
     if let Ok(applied) = super::applied::AppliedState::decode(input) {
         let _ = applied.snapshot_meta();
     }
@@ -430,13 +437,14 @@ impl RaftLogReader<TypeConfig> for GroupLog {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        // This call has to answer the whole range; openraft bounds the range where it can be long.
+        // This method must return the whole range. openraft limits ranges that could be long.
         let mut entries = Vec::new();
         let mut next = from;
         while next < to {
             let batch = match self.store.read(self.group, next..to, MAX_READ_BYTES).await {
                 Err(Error::Purged { purged }) => {
-                    // openraft asks for what there is of a range.
+                    // Skip purged entries, because openraft expects only the entries that still
+                    // exist.
                     next = purged + 1;
                     continue;
                 }
@@ -538,7 +546,11 @@ mod tests {
     fn vote_record_round_trips_incarnation_and_history() {
         let vote = Vote::new(3, 1 << 32);
         let plain = encode_record(&vote, 0, None);
-        assert_eq!(plain.as_ref(), rmp_serde::to_vec(&vote).unwrap(), "as version 1 wrote");
+        assert_eq!(
+            plain.as_ref(),
+            rmp_serde::to_vec(&vote).unwrap(),
+            "incarnation 0 should use the version 1 encoding"
+        );
         assert_eq!(decode_record(&plain).unwrap(), (vote, 0, None));
         assert_eq!(decode_record(&encode_record(&vote, 7, None)).unwrap(), (vote, 7, None));
         let history = AppliedHistory::from_entries(&[(3, "a")]);

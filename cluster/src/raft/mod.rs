@@ -1,4 +1,4 @@
-//! openraft over our log, rows and network.
+//! Connects openraft to Heliograph's log store, state store and transport.
 
 #[cfg(test)]
 pub(crate) mod allocations_tests;

@@ -1,4 +1,4 @@
-//! openraft's network over [`Network`].
+//! Implements openraft's network traits on top of [`Network`].
 
 use std::{
     future::Future,
@@ -37,28 +37,31 @@ use super::{
 };
 use crate::metadata::group_ids::METADATA_GROUP;
 
-/// Bytes of a snapshot in one call. 512 KiB: an eighth of a frame; at 10 MB/s a chunk takes 50 ms,
-/// far below any deadline.
+/// Size of a snapshot chunk. 512 KiB is 1/8 of a transport frame and takes 50 ms at 10 MB/s, far
+/// below any deadline.
 const CHUNK_BYTES: usize = 512 * 1024;
-/// How long one chunk may take. Generous: the bulk connection delays nobody.
+/// Timeout for sending one snapshot chunk. It can be generous because the bulk connection does not
+/// delay other traffic.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a peer takes in of one group at least, in bytes a second. What is not answered in its time is
-/// sent again, whole: with a heartbeat's time for a mebibyte a follower that is told much by all
-/// groups at once, or whose disk is slow, was told it twice. 512 KiB: 16 groups are 8 MiB.
+/// Minimum throughput per group that a follower is assumed to sustain, used to extend append
+/// timeouts.
+///
+/// An append that times out is resent in full. With a fixed timeout, a busy or slow follower would
+/// receive large appends twice. With 16 groups, 512 KiB/s each adds up to 8 MiB/s.
 const MIN_PEER_BYTES_PER_SECOND: u64 = 512 * 1024;
 
-/// Makes one group's clients to its peers.
+/// Creates the Raft RPC clients of one group.
 #[derive(Clone)]
 pub(crate) struct GroupNetworkFactory {
     pub(crate) network: Arc<dyn Network>,
     pub(crate) group: GroupId,
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
-    /// How many snapshots the node may send at a time.
+    /// Limits the number of snapshots that the node sends at a time.
     pub(crate) snapshot_permits: Arc<Semaphore>,
     pub(crate) follower_acks: Arc<FollowerAcks>,
     pub(crate) reverted: Arc<RevertedReplicas>,
-    /// While this is set, the group neither sends nor serves RPCs.
+    /// Whether the local disk is stalled. While it is, the group neither sends nor serves RPCs.
     pub(crate) disk_stalled: Arc<AtomicBool>,
     pub(crate) gate: ReplicaGate,
 }
@@ -77,10 +80,10 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetworkFactory {
     }
 }
 
-/// One group's client to one peer.
+/// A client that sends one group's Raft RPCs to one peer.
 pub(crate) struct GroupClient {
     factory: GroupNetworkFactory,
-    /// Its Raft id.
+    /// The Raft id of the peer's replica.
     replica: u64,
     target: NodeId,
     incarnation: u32,
@@ -91,14 +94,15 @@ type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, Snaps
 
 fn rpc_error(error: &CallError) -> RPCError<TypeConfig> {
     match error {
-        // The peer may have acted; Raft repeats and the peer recognises what it has.
+        // The peer may have processed the request. Raft retries at once, and the peer ignores
+        // duplicates.
         CallError::DeadlineExceeded(_) => NetworkError::new(error).into(),
-        // Everything else calls for a pause.
+        // Report all other errors as `Unreachable`, which makes openraft back off.
         _ => Unreachable::new(error).into(),
     }
 }
 
-/// How long a peer may take for the bytes alone.
+/// Returns the extra time that a peer is allowed for receiving `bytes` bytes.
 fn transfer_timeout(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1000 / MIN_PEER_BYTES_PER_SECOND)
 }
@@ -111,7 +115,10 @@ fn payload_bytes(payload: &Payload) -> usize {
 }
 
 fn decode_error() -> RPCError<TypeConfig> {
-    Unreachable::from_string("the peer's answer is of a version this build does not know").into()
+    Unreachable::from_string(
+        "cannot decode the peer's response: it may come from an incompatible release",
+    )
+    .into()
 }
 
 fn streaming_error(error: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
@@ -157,8 +164,11 @@ impl GroupClient {
         self.call(self.shared_lane(), RpcKind::Append, request, bytes, timeout).await
     }
 
-    /// The answer to a request, where questions without its entries give it: the peer has them all,
-    /// or lacks what they follow on.
+    /// Tries to get the response to `request` without sending its entries. Returns `None` if the
+    /// entries must be sent.
+    ///
+    /// Empty probes are enough if the peer already has all the entries, or lacks the entry before
+    /// them.
     async fn probe(
         &self,
         request: &AppendRequest,
@@ -175,8 +185,8 @@ impl GroupClient {
         Ok((!response.is_success()).then_some(response))
     }
 
-    /// Whether the peer lacks what it had confirmed. An answer may be older than what was confirmed: it is
-    /// asked once more.
+    /// Returns `true` if the peer has lost entries that it acknowledged. The conflict response may
+    /// predate the acknowledgment, so a new probe confirms the loss.
     async fn is_reverted(
         &self,
         request: &AppendRequest,
@@ -199,8 +209,10 @@ impl GroupClient {
         vote: Vote,
         info: &SnapshotInfo,
     ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
-        // Whoever waits for long finds its snapshot replaced, and comes again with a newer one.
-        let _permit = self.factory.snapshot_permits.acquire().await.expect("nobody closes it");
+        // During a long wait the snapshot may be replaced. The transfer then fails, and openraft
+        // retries with the newer snapshot.
+        let _permit =
+            self.factory.snapshot_permits.acquire().await.expect("the semaphore is never closed");
         let begin = SnapshotBegin { vote, applied: info.applied.clone(), bytes: info.bytes };
         let response = self.call_bulk(RpcKind::SnapshotBegin, &begin, 0);
         let SnapshotOffset(mut offset) = response.await?;
@@ -215,9 +227,10 @@ impl GroupClient {
             let SnapshotOffset(next) =
                 self.call_bulk(RpcKind::SnapshotChunk, &request, size_hint).await?;
             if next <= offset {
-                return Err(
-                    Unreachable::<TypeConfig>::from_string("the peer refused a chunk").into()
-                );
+                return Err(Unreachable::<TypeConfig>::from_string(
+                    "the peer rejected a snapshot chunk",
+                )
+                .into());
             }
             offset = next;
         }
@@ -260,7 +273,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         self.factory.follower_acks.on_response(self.replica, &rpc, &response);
         if matches!(response, AppendResponse::Conflict) && self.is_reverted(&rpc, &option).await? {
             self.factory.reverted.insert(self.factory.group, self.replica);
-            let reason = "the peer lacks what it had confirmed: it is to begin anew";
+            let reason = "the peer has lost acknowledged entries and will be re-seeded";
             return Err(Unreachable::from_string(reason).into());
         }
         Ok(response)
@@ -275,7 +288,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
         match self.factory.group {
-            // Its followers act on what it commits.
+            // Followers of the metadata group act on each commit, so do not delay its commit index.
             METADATA_GROUP => stream_append_sequential(self, input, option),
             _ => stream_append_sequential(self, piggyback_commits(input), option),
         }
@@ -305,7 +318,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         _option: RPCOption,
     ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
         tokio::select! {
-            biased; // a closed replication must not send one more chunk
+            biased; // Check for cancellation first, so that no more chunks are sent.
             closed = cancel => Err(closed.into()),
             sent = self.send_snapshot(vote, &snapshot.snapshot) => sent,
         }
@@ -322,7 +335,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
 
 #[cfg(test)]
 mod tests {
-    //! What a follower is sent, by a leader that looks for the end of its log.
+    //! Tests of the requests that a leader sends while it searches for the end of a follower's log.
 
     use std::sync::Arc;
 
@@ -338,16 +351,16 @@ mod tests {
     };
 
     const TARGET: u64 = 2 << 32;
-    /// Of an entry.
+    /// Payload size of each test entry.
     const ENTRY_BYTES: usize = 4096;
 
-    /// A follower's log: so many entries of the leader's, and what it was sent.
+    /// A fake follower that tracks its last log index and records the requests it receives.
     #[derive(Default)]
     struct FakeFollower {
         last: Mutex<u64>,
-        /// Entries of each call.
+        /// The number of entries in each received request.
         sent: Mutex<Vec<usize>>,
-        /// The time that the last call had.
+        /// The timeout of the last received request.
         last_timeout: Mutex<Duration>,
     }
 
@@ -429,7 +442,7 @@ mod tests {
         LogId { leader_id: CommittedLeaderId::new(1), index }
     }
 
-    /// The entries behind `prev`, so many.
+    /// Returns a request with `entries` entries that follow the index `prev`.
     fn request(prev: u64, entries: u64) -> AppendRequest {
         let data = EntryData(vec![7; ENTRY_BYTES].into());
         let entry = |index| Entry::new(log_id(index), EntryPayload::Normal(data.clone()));
@@ -458,7 +471,7 @@ mod tests {
         }
         let sent = follower.sent.lock();
         assert_eq!((sent.iter().sum::<usize>(), *follower.last.lock()), (192, 192));
-        // Once it is known where the log ends nothing is asked.
+        // Once the match point is known, the leader sends no more probes.
         assert_eq!(sent[sent.len() - 2..], [64, 64]);
     }
 
@@ -482,14 +495,14 @@ mod tests {
         assert_eq!(
             append(&mut client, 9, 1).await,
             AppendResponse::Conflict,
-            "it never had the ninth"
+            "the follower never had entry 9"
         );
         assert!(client.factory.reverted.take().is_empty());
         *follower.last.lock() = 5;
         let option = RPCOption::new(Duration::from_secs(1));
         client.append_entries(request(8, 1), option.clone()).await.unwrap_err();
         assert!(client.factory.reverted.take().contains(&(GroupId(1), TARGET)));
-        // Another leader has been told nothing yet.
+        // The follower has acknowledged nothing to the new leader, so this is an ordinary conflict.
         let from_new_leader = AppendRequest { vote: Vote::new(2, 1), ..request(8, 1) };
         assert_eq!(
             client.append_entries(from_new_leader, option).await.unwrap(),

@@ -1,25 +1,25 @@
-//! Whether log, rows and snapshot of a group fit together. Pure.
+//! Checks that a replica's log, checkpoint and snapshot are consistent with each other.
 
 use heliograph_storage::GroupLogState;
 
-/// What a group's files are worth together.
+/// The result of checking a replica's log, checkpoint and snapshot against each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaIntegrity {
-    /// They fit.
+    /// The log, checkpoint and snapshot are consistent.
     Consistent,
-    /// Rows and log are whole, but there is no snapshot where the log was purged: peers that lag
-    /// need one, and so does this node if it loses its rows.
+    /// The log and checkpoint are intact, but no snapshot covers the purged entries. Lagging peers
+    /// need a snapshot, and so does this node if it loses its state store.
     SnapshotMissing,
-    /// Something is gone that was there: this replica must not vote.
+    /// The replica has lost data and must not vote.
     Corrupt(&'static str),
 }
 
-/// Judges a group by what its log holds, the index its rows were applied to when they were opened (0 for
-/// none), and the one its snapshot holds (0 for none).
+/// Checks a replica's log against the applied indexes of its checkpoint and snapshot. An index of 0
+/// means that there is none.
 ///
-/// A snapshot may hold more than the log: it had arrived from a peer and the node stopped before it was
-/// installed. That is done by now, and Raft lets the log begin behind it. A log that lost its end is no
-/// such case: it says so itself.
+/// A snapshot may be ahead of the log if the node stopped between receiving and installing it. That
+/// is not corruption: the snapshot is installed at startup, and the log continues after it. A log
+/// that has lost its tail is different, and the log store reports that itself.
 pub(crate) fn check_integrity(
     log: &GroupLogState,
     applied: u64,
@@ -29,11 +29,11 @@ pub(crate) fn check_integrity(
     let last = log.last.map_or(0, |last| last.index);
     if purged > applied.max(snapshot) {
         return ReplicaIntegrity::Corrupt(
-            "entries were purged that neither rows nor snapshot hold",
+            "the log was purged beyond both the checkpoint and the snapshot",
         );
     }
     if last < applied {
-        return ReplicaIntegrity::Corrupt("the log ends before what the rows hold");
+        return ReplicaIntegrity::Corrupt("the log ends before the last applied entry");
     }
     match purged > snapshot {
         true => ReplicaIntegrity::SnapshotMissing,

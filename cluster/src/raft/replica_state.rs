@@ -1,4 +1,4 @@
-//! One group's applied state: its machine, its rows, and how far the log is applied.
+//! A replica's applied state: its state machine, its rows and its last applied log id.
 
 use std::{
     collections::VecDeque,
@@ -37,28 +37,28 @@ use crate::{
     watch,
 };
 
-/// What a group's entries mean, and who hears of it.
+/// The type of a group's state machine, and the receiver of its output.
 pub(crate) enum GroupKind {
-    /// The meta group; the topology goes to the watch.
+    /// The metadata group, which publishes the topology on a watch channel.
     Meta(watch::Sender<Option<Arc<Topology>>>),
-    /// A shard; its effects go to the observer.
+    /// A shard, which sends the effects of its entries to an observer.
     Shard {
-        /// Which shard.
+        /// The id of the shard.
         shard: ShardId,
-        /// Limits its machine keeps.
+        /// The limits that the shard's state machine enforces.
         limits: ShardConfig,
-        /// Who hears of its effects.
+        /// The observer that receives the effects of applied entries.
         observer: Arc<dyn ShardObserver>,
     },
 }
 
-/// Who proposed an entry.
+/// The origin of a log entry, which decides whether applying it produces effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Proposer {
-    /// This replica, which leads: its actors hear of the effects.
+    /// This replica proposed the entry as the current leader. Its actors receive the effects.
     Local,
-    /// Another one, or this one in an earlier term. A leader acts only once what came before its term
-    /// is applied, so nobody listens here.
+    /// Another replica proposed the entry, or this replica did in an earlier term. No effects are
+    /// needed, because a leader acts only after applying all entries of earlier terms.
     Remote,
 }
 
@@ -72,7 +72,8 @@ struct Inner {
     applied: AppliedState,
 }
 
-/// One group's applied state. Entries are applied one at a time, and reads are done between two.
+/// A replica's applied state. Entries are applied one at a time, and reads never see a partly
+/// applied entry.
 pub(crate) struct ReplicaState {
     group: GroupId,
     kind: GroupKind,
@@ -86,15 +87,17 @@ pub(crate) struct ReplicaState {
     calendar: Mutex<Arc<machine::Calendar>>,
     integrity: ReplicaIntegrity,
     write_stall: Arc<WriteStall>,
-    /// This group's part of it, as last told.
+    /// The number of unflushed bytes that this group last reported to `write_stall`.
     unflushed_bytes: AtomicUsize,
-    /// Held by whatever writes the group's files; false once the replica is retired.
+    /// Lock held while the group's checkpoint or snapshot is written. The value is `false` once the
+    /// replica is retired.
     write_lock: tokio::sync::Mutex<bool>,
-    /// The same of pieces of blobs, of which many are written at a time.
+    /// Shared lock held while blob chunks are written or deleted. The value is `false` once the
+    /// replica is retired.
     blob_lock: RwLock<bool>,
-    /// Blobs that nobody holds any more: their pieces are to be removed.
+    /// Blobs that are no longer referenced and whose chunks are waiting to be deleted.
     released_blobs: Mutex<Vec<ReleasedBlob>>,
-    /// How often a snapshot replaced the rows.
+    /// The number of snapshots installed since the replica was opened.
     snapshot_installs: AtomicU64,
     /// The applied index and the digest of the latest checkpoints, oldest first.
     digests: Mutex<VecDeque<(u64, u128)>>,
@@ -102,11 +105,12 @@ pub(crate) struct ReplicaState {
 
 impl std::fmt::Debug for ReplicaState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("GroupCore").field(&self.group).finish()
+        f.debug_tuple("ReplicaState").field(&self.group).finish()
     }
 }
 
-/// Blobs whose pieces wait to be removed; those past it are found by the sweep.
+/// Maximum number of released blobs queued for deletion. The periodic garbage collection deletes
+/// any others.
 const MAX_RELEASED_BLOBS: usize = 65_536;
 /// Maximum number of checkpoint digests to keep. At most two checkpoints are written per second,
 /// and digests are compared every 30 s by default.
@@ -131,7 +135,7 @@ fn load_machine(
 }
 
 impl Machine {
-    /// Tells a shard who votes.
+    /// Passes the current voters to a shard's state machine.
     fn set_voters(&mut self, applied: &AppliedState) {
         if let Self::Shard(machine) = self {
             machine.set_voters(applied.membership.membership().get_joint_config().clone());
@@ -140,8 +144,10 @@ impl Machine {
 }
 
 impl ReplicaState {
-    /// Opens the group's state. Where rows are older than the snapshot file (they were lost and rebuilt,
-    /// or it had arrived when the node stopped) the snapshot is installed first.
+    /// Opens a group's applied state.
+    ///
+    /// If the snapshot is newer than the checkpoint, it is installed first. This happens if the
+    /// state store was lost, or the node stopped just after receiving the snapshot.
     pub(crate) async fn open(
         kind: GroupKind,
         store: GroupState,
@@ -159,8 +165,8 @@ impl ReplicaState {
         let snapshot_applied = snapshot_applied.unwrap_or_default();
         let integrity = check_integrity(&log.state(), applied.index(), snapshot_applied.index());
         if let Some(info) = snapshot.filter(|_| snapshot_applied.log_id > applied.log_id) {
-            // First, as when it is installed while the node runs: whenever this is interrupted, rows are never
-            // past the end of the log.
+            // Align the log before installing the snapshot, so that a crash never leaves the state
+            // ahead of the log.
             log.align_with_snapshot(snapshot_applied.log_id, applied.log_id).await?;
             let (store, snapshots) = (store.clone(), Arc::clone(&snapshots));
             let installed = spawn_blocking(move || snapshots.install(&store, &info)).await;
@@ -198,12 +204,13 @@ impl ReplicaState {
         Ok(this)
     }
 
-    /// Whether log, rows and snapshot fitted together when they were opened. Asked before Raft starts.
+    /// Returns the result of the consistency check made when the replica was opened. Callers check
+    /// it before starting Raft.
     pub(crate) fn integrity(&self) -> ReplicaIntegrity {
         self.integrity
     }
 
-    /// Reads the rows as they are. Nothing is applied meanwhile.
+    /// Runs `reader` on the current rows. No entry is applied while `reader` runs.
     pub(crate) fn read(&self, reader: &mut dyn FnMut(&dyn RowsRead)) {
         let inner = self.inner.lock();
         let rows = self.store.read();
@@ -213,7 +220,8 @@ impl ReplicaState {
         }
     }
 
-    /// See [`crate::ShardHandle::removal_reason`].
+    /// Returns why a recently removed message was removed. Backs
+    /// [`crate::ShardHandle::removal_reason`].
     pub(crate) fn recent_removal(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
         match &self.inner.lock().machine {
             Machine::Shard(machine) => machine.removal_reason(fingerprint, sender),
@@ -221,7 +229,7 @@ impl ReplicaState {
         }
     }
 
-    /// See [`crate::ShardHandle::usage`].
+    /// Returns the storage used by the shard's heaviest senders and by new devices.
     pub(crate) fn usage(&self) -> ShardUsage {
         match &self.inner.lock().machine {
             Machine::Shard(machine) => ShardUsage {
@@ -232,7 +240,7 @@ impl ReplicaState {
         }
     }
 
-    /// See [`crate::ShardHandle::usage_by_sender`].
+    /// Returns the storage that each of `senders` uses in this shard.
     pub(crate) fn sender_usage(&self, senders: &[u64]) -> Result<Vec<UsageTotals>, Error> {
         let inner = self.inner.lock();
         match &inner.machine {
@@ -241,23 +249,24 @@ impl ReplicaState {
         }
     }
 
-    /// The group's rows as they are written: without what the machine keeps in memory until it is
-    /// flushed.
+    /// Returns the group's row store. It lacks the changes that the state machine caches until its
+    /// next flush.
     pub(crate) fn store(&self) -> &GroupState {
         &self.store
     }
 
-    /// How far the log is applied.
+    /// Returns the last applied log id and membership.
     pub(crate) fn applied(&self) -> AppliedState {
         self.inner.lock().applied.clone()
     }
 
-    /// The term of the last applied entry; wakes when it changes.
+    /// Returns a receiver for the term of the last applied entry.
     pub(crate) fn applied_term(&self) -> watch::Receiver<u64> {
         self.applied_term.subscribe()
     }
 
-    /// When the next message is due; never for meta.
+    /// Returns the shard time at which the next message expires. Always `None` for the metadata
+    /// group.
     pub(crate) fn next_expiry(&self) -> Result<Option<u64>, Error> {
         match &self.inner.lock().machine {
             Machine::Shard(machine) => machine.next_expiry(&self.store.read()),
@@ -265,7 +274,7 @@ impl ReplicaState {
         }
     }
 
-    /// Shard time, milliseconds since the Unix epoch; zero for meta.
+    /// Returns the shard time in Unix milliseconds, or 0 for the metadata group.
     pub(crate) fn time_ms(&self) -> u64 {
         self.time_ms.load(Ordering::Relaxed)
     }
@@ -280,7 +289,7 @@ impl ReplicaState {
         *self.calendar.lock() = Arc::clone(machine.calendar());
     }
 
-    /// The snapshot file, if one was written.
+    /// Returns the current snapshot, if one has been written.
     pub(crate) fn current_snapshot(
         &self,
     ) -> Result<Option<(SnapshotMeta, SnapshotInfo)>, io::Error> {
@@ -288,19 +297,19 @@ impl ReplicaState {
         Ok(Some((AppliedState::decode(&info.applied)?.snapshot_meta(), info)))
     }
 
-    /// What the snapshot file takes: the size of the state as of then.
+    /// Returns the size of the current snapshot in bytes, or 0 if there is none.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
         self.snapshots.current(self.group).map_or(0, |info| info.bytes)
     }
 
-    /// Waits where much more is applied than written.
+    /// Sleeps if checkpoints have fallen far behind the applied entries.
     pub(crate) async fn throttle(&self) {
         if let Some(delay) = self.write_stall.delay() {
             tokio::time::sleep(delay).await;
         }
     }
 
-    /// Tells how much of this group is unwritten.
+    /// Reports this group's unflushed bytes to the node's `WriteStall`.
     fn update_write_stall(&self, inner: &Inner) {
         let message_bytes = match &inner.machine {
             Machine::Shard(machine) => machine.unflushed_bytes(),
@@ -310,7 +319,7 @@ impl ReplicaState {
         self.write_stall.update(self.unflushed_bytes.swap(total, Ordering::Relaxed), total);
     }
 
-    /// Applies one entry and answers its proposer.
+    /// Applies one log entry and returns the response for its proposer.
     pub(crate) fn apply(
         &self,
         entry: Entry,
@@ -336,7 +345,7 @@ impl ReplicaState {
         };
         inner.applied.log_id = Some(entry.log_id);
         self.update_write_stall(&inner);
-        // Whoever hears of the effects may read.
+        // Release the lock first, because the observer may read the rows.
         drop(inner);
         let commands = match &entry.payload {
             EntryPayload::Normal(data) => Some(data.0.as_ref()),
@@ -395,22 +404,23 @@ impl ReplicaState {
         }
     }
 
-    /// The blobs that nobody holds any more since this was last called.
+    /// Returns the blobs that have become unreferenced since the last call.
     pub(crate) fn take_released(&self) -> Vec<ReleasedBlob> {
         std::mem::take(&mut *self.released_blobs.lock())
     }
 
-    /// How often a snapshot replaced the rows.
+    /// Returns the number of snapshots installed since the replica was opened.
     pub(crate) fn snapshot_installs(&self) -> u64 {
         self.snapshot_installs.load(Ordering::Acquire)
     }
 
-    /// The right to write and remove the group's pieces of blobs; `None` once the replica is retired.
+    /// Acquires the shared lock for writing and deleting the group's blob chunks. Returns `None`
+    /// once the replica is retired.
     pub(crate) async fn blob_lock(&self) -> Option<RwLockReadGuard<'_, bool>> {
         Some(self.blob_lock.read().await).filter(|is_active| **is_active)
     }
 
-    /// Tells the outside what a reload or a meta change made of this group.
+    /// Publishes the current topology for the metadata group, or the current time for a shard.
     fn publish(&self, inner: &Inner) {
         match (&inner.machine, &self.kind) {
             (Machine::Meta(machine), GroupKind::Meta(topology)) => {
@@ -420,13 +430,13 @@ impl ReplicaState {
                 self.publish_time(machine);
             }
             (Machine::Meta(_), GroupKind::Shard { .. }) => {
-                unreachable!("load_machine pairs them")
+                unreachable!("load_machine creates the state machine that matches the group kind")
             }
         }
     }
 
-    /// Freezes what changed since the last checkpoint; `None` while an earlier freeze is being
-    /// written.
+    /// Freezes the changes since the last checkpoint. Returns `None` while previously frozen
+    /// changes are still being written.
     pub(crate) fn freeze(&self) -> Result<Option<PendingCheckpoint>, Error> {
         let mut inner = self.inner.lock();
         let mut rows = self.store.write();
@@ -434,29 +444,31 @@ impl ReplicaState {
             machine.flush(&mut rows)?;
         }
         rows.set_applied(inner.applied.encode());
-        // What the log must hold at the next start, by its own count.
+        // Save the number of durable log records, so that the next start can detect a truncated
+        // log.
         self.store.set_log_records(self.log.durable_records());
         Ok(rows.freeze())
     }
 
-    /// The right to write the group's files; `None` once the replica is retired.
+    /// Acquires the lock for writing the group's files. Returns `None` once the replica is retired.
     pub(crate) async fn write_lock(&self) -> Option<tokio::sync::MutexGuard<'_, bool>> {
         Some(self.write_lock.lock().await).filter(|is_active| **is_active)
     }
 
-    /// Waits for what is being written and lets nothing be written any more: the replica's data is
-    /// about to be dropped.
+    /// Waits for running writes and blocks all further writes, so that the replica's data can be
+    /// dropped.
     pub(crate) async fn retire(&self) {
         *self.write_lock.lock().await = false;
         *self.blob_lock.write().await = false;
     }
 
-    /// Writes what changed since the last checkpoint to disk.
+    /// Writes the changes since the last checkpoint to disk.
     pub(crate) async fn checkpoint(&self) -> Result<(), Error> {
         self.checkpoint_and_signal(()).await
     }
 
-    /// Returns a number that changes at the same entries on all replicas, if digests are compared.
+    /// Returns the number of the current digest period, which changes at the same entry on all
+    /// replicas. Returns `None` if digests are not compared.
     pub(super) fn digest_period(&self) -> Option<u64> {
         let offset_ms = u64::from(self.group.0) * DIGEST_STAGGER_MS;
         let period = self.time_ms().saturating_add(offset_ms) / DIGEST_PERIOD_MS;
@@ -493,14 +505,16 @@ impl ReplicaState {
 
     /// Writes a checkpoint, and drops `signal` as soon as further entries may be applied.
     async fn checkpoint_and_signal(&self, signal: impl Send) -> Result<(), Error> {
-        // While a snapshot is written nothing can be frozen.
+        // Skip the checkpoint while a snapshot is being written, because the state cannot be frozen
+        // then.
         let guard = self.write_lock.try_lock().ok().filter(|is_active| **is_active);
         if guard.is_none() {
             return Ok(());
         }
         let Some(frozen) = self.freeze()? else { return Ok(()) };
         drop(signal);
-        // Or a power cut would leave rows of entries that the log has lost.
+        // Flush the log first. Otherwise a power failure could leave a checkpoint that is ahead of
+        // the log.
         self.log.flush().await?;
         let store = self.store.clone();
         let committed =
@@ -509,24 +523,26 @@ impl ReplicaState {
         committed.map(|checkpoint| self.record_digest(checkpoint))
     }
 
-    /// Writes a snapshot file of the state as it is now.
+    /// Writes a snapshot of the current state.
     pub(crate) async fn write_snapshot(&self) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
         self.write_snapshot_with(|_| std::future::ready(())).await
     }
 
-    /// The same, but `turn` is told of the position once the rows stand still, and only when it has answered
-    /// they are written. What it answers is kept until then.
+    /// Writes a snapshot, calling `on_frozen` with the applied state once the rows are frozen.
+    ///
+    /// Writing starts when the future from `on_frozen` completes. The future's output, such as a
+    /// permit, is held until the snapshot is written.
     pub(crate) async fn write_snapshot_with<T, F: Future<Output = T>>(
         &self,
         on_frozen: impl FnOnce(Bytes) -> F,
     ) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
-        /// How long to wait before asking again whether a checkpoint under way has ended, or a
-        /// snapshot that arrived is installed; both take tens of milliseconds.
+        /// Interval for polling until a running checkpoint ends or a received snapshot is
+        /// installed. Both take tens of milliseconds.
         const POLL_INTERVAL: Duration = Duration::from_millis(20);
         let (_guard, frozen) = loop {
             let guard = self.write_lock().await.ok_or_else(retired_error)?;
-            // What has arrived must stay: it holds more than the rows, and the log is purged up to it
-            // before they are replaced.
+            // Never overwrite a received snapshot that is newer than the applied state. The log is
+            // purged up to that snapshot before it is installed.
             let current = self.current_snapshot()?.and_then(|(meta, _)| meta.last_log_id);
             if current <= self.applied().log_id
                 && let Some(frozen) = self.freeze().map_err(io::Error::other)?
@@ -545,13 +561,13 @@ impl ReplicaState {
         Ok((AppliedState::decode(&info.applied)?.snapshot_meta(), info))
     }
 
-    /// Replaces the state by a received snapshot.
+    /// Replaces the applied state with a received snapshot.
     pub(crate) async fn install_snapshot(&self, info: SnapshotInfo) -> Result<(), io::Error> {
         let applied = AppliedState::decode(&info.applied)?;
         let _guard = self.write_lock().await.ok_or_else(retired_error)?;
         if let Some(log_id) = &applied.log_id {
-            // The snapshot file is durable. So is, from here on, that the log begins behind it: a
-            // power cut must not leave rows past the end of the log.
+            // The snapshot file is already durable. Purge the log durably before installing the
+            // snapshot, so that a power failure cannot leave the state ahead of the log.
             self.log.purge_up_to(log_id).await.map_err(io::Error::other)?;
             self.log.record_applied(log_id, None);
         }
@@ -576,9 +592,11 @@ impl Drop for ReplicaState {
 }
 
 fn retired_error() -> io::Error {
-    io::Error::other("this replica is retired: its data is being dropped")
+    io::Error::other("the replica is retired and its data is being dropped")
 }
 
 fn unknown_entry_error() -> io::Error {
-    io::Error::other("a committed entry is of a version this build does not know: upgrade the node")
+    io::Error::other(
+        "a committed entry has a format that this release cannot read: upgrade the node",
+    )
 }

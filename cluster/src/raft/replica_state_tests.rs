@@ -1,4 +1,4 @@
-//! What is read between two entries, and snapshots that arrive while others are written.
+//! Tests of `ReplicaState`: reads between entries, snapshot races, throttling and digests.
 
 use std::{
     sync::{Arc, OnceLock, Weak},
@@ -38,12 +38,12 @@ struct Replica {
     write_stall: Arc<WriteStall>,
 }
 
-/// A replica of meta that has applied blank entries up to `index`.
+/// Returns a metadata replica that has applied blank entries up to `index`.
 async fn replica(index: u64) -> Replica {
     replica_with_kind(GroupKind::Meta(watch::Sender::new(None)), index).await
 }
 
-/// A replica that has applied blank entries up to `index`.
+/// Returns a replica of the given kind that has applied blank entries up to `index`.
 async fn replica_with_kind(kind: GroupKind, index: u64) -> Replica {
     let synced = Arc::new(tokio::sync::Notify::new());
     let wake = Arc::clone(&synced);
@@ -77,7 +77,7 @@ async fn replica_with_kind(kind: GroupKind, index: u64) -> Replica {
     Replica { state: Arc::new(state), log, snapshots, write_stall }
 }
 
-/// What a snapshot of `of` is on `at`, once it has arrived there.
+/// Writes a snapshot of `source` and stores it on `target` without installing it.
 async fn transfer_snapshot(source: &Replica, target: &Replica) -> SnapshotInfo {
     let (_, info) = source.state.write_snapshot().await.unwrap();
     let bytes = usize::try_from(info.bytes).unwrap();
@@ -92,7 +92,7 @@ fn snapshot_index(replica: &Replica) -> u64 {
     meta.last_log_id.unwrap().index
 }
 
-/// Or the log would be purged up to what no snapshot holds.
+/// If an older snapshot replaced the received one, the log would be purged beyond every snapshot.
 #[tokio::test(start_paused = true)]
 async fn received_snapshot_is_not_replaced_by_older_one() {
     let (ahead, behind) = (replica(17).await, replica(14).await);
@@ -106,7 +106,7 @@ async fn received_snapshot_is_not_replaced_by_older_one() {
     assert_eq!((meta.last_log_id.unwrap().index, snapshot_index(&behind)), (17, 17));
 }
 
-/// The replica as the next start of its node finds it; Raft has not begun there.
+/// Reopens the replica as a node restart would, without starting Raft.
 async fn reopen(replica: Replica) -> Replica {
     let Replica { state, log, snapshots, write_stall } = replica;
     let kind = GroupKind::Meta(watch::Sender::new(None));
@@ -123,8 +123,8 @@ async fn reopen(replica: Replica) -> Replica {
     Replica { state: Arc::new(state.unwrap()), log, snapshots, write_stall }
 }
 
-/// A node on a slow disk takes a while from the one to the other, and may be asked to stop meanwhile; so
-/// may one that has installed the snapshot at its start, before Raft begins.
+/// A node with a slow disk may stop between receiving a snapshot and installing it. It may also
+/// stop after installing the snapshot at startup, before Raft starts.
 #[tokio::test(start_paused = true)]
 async fn restart_before_snapshot_installation_is_not_corruption() {
     let (ahead, mut behind) = (replica(17).await, replica(0).await);
@@ -136,7 +136,8 @@ async fn restart_before_snapshot_installation_is_not_corruption() {
     }
 }
 
-/// They may reach further than the snapshot: Raft would take the log for one that is corrupt.
+/// Uncommitted entries may extend past the snapshot. If they were kept, Raft would consider the log
+/// corrupt.
 #[tokio::test(start_paused = true)]
 async fn received_snapshot_replaces_uncommitted_entries_on_reopen() {
     let (ahead, behind) = (replica(17).await, replica(0).await);
@@ -148,7 +149,8 @@ async fn received_snapshot_replaces_uncommitted_entries_on_reopen() {
     assert_eq!((last, last.map(|last| last.index)), (behind.state.applied().log_id, Some(17)));
 }
 
-/// A recovery looks at logs that no start has judged.
+/// Quorum recovery aligns logs before any integrity check has run, so aligning must not hide
+/// corruption.
 #[tokio::test(start_paused = true)]
 async fn truncated_log_stays_corrupt_after_receiving_snapshot() {
     let (ahead, corrupt) = (replica(17).await, replica(7).await);
@@ -161,7 +163,7 @@ async fn truncated_log_stays_corrupt_after_receiving_snapshot() {
     assert!(matches!(reopen(corrupt).await.state.integrity(), ReplicaIntegrity::Corrupt(_)));
 }
 
-/// Applies a message to mailbox 1.
+/// Applies an entry that enqueues a message in mailbox 1.
 fn apply_message(state: &ReplicaState, index: u64) {
     let commands = vec![Command::Enqueue(message(1, "sender", &index.to_string(), "content"))];
     let data = CommandBatch { time_ms: 1, commands }.encode();
@@ -170,7 +172,7 @@ fn apply_message(state: &ReplicaState, index: u64) {
     state.apply(entry, Proposer::Local).unwrap();
 }
 
-/// Reads the mailbox of each message it hears of.
+/// An observer that records the size of the mailbox after each enqueued message.
 #[derive(Default)]
 struct CountingObserver {
     state: OnceLock<Weak<ReplicaState>>,
@@ -179,8 +181,11 @@ struct CountingObserver {
 
 impl ShardObserver for CountingObserver {
     fn on_applied(&self, _: ShardId, _: u64, effects: Vec<Effect>) {
-        let state =
-            self.state.get().and_then(Weak::upgrade).expect("it is set before entries come");
+        let state = self
+            .state
+            .get()
+            .and_then(Weak::upgrade)
+            .expect("the state is set before any entry is applied");
         for effect in effects {
             let Effect::Enqueued { mailbox, .. } = effect else { continue };
             state.read(&mut |rows| {
@@ -204,7 +209,7 @@ async fn observer_reads_applied_message_before_checkpoint() {
         apply_message(&state, index);
     }
     assert_eq!(*counter.counts.lock(), [1, 2, 3]);
-    // The state alone shows mailboxes as of the last checkpoint.
+    // Without the state machine's cache, the store shows mailboxes as of the last checkpoint.
     let checkpointed = || queries::mailbox_counts(&state.store().read(), &mailbox(1)).unwrap();
     assert_eq!(checkpointed(), MailboxCounts::default());
     state.checkpoint().await.unwrap();
@@ -221,7 +226,7 @@ async fn apply_is_throttled_while_checkpoints_lag() {
         state.throttle().await;
         start.elapsed()
     };
-    // Other groups of the node have as much as costs nobody anything.
+    // Simulate other groups whose unflushed bytes are exactly at the soft limit.
     write_stall.update(0, SOFT_LIMIT_BYTES);
     assert_eq!(measure_delay().await, Duration::ZERO);
     (1..=100).for_each(|index| apply_message(&state, index));
@@ -231,7 +236,10 @@ async fn apply_is_throttled_while_checkpoints_lag() {
     apply_message(&state, 101);
     assert!(write_stall.delay().is_some());
     drop(state);
-    assert!(write_stall.delay().is_none(), "it is gone with its replica");
+    assert!(
+        write_stall.delay().is_none(),
+        "dropping the replica should remove its unflushed bytes"
+    );
 }
 
 struct NoopObserver;

@@ -1,4 +1,5 @@
-//! Holds back Raft traffic until it is known that this node's disk was not rolled back.
+//! Blocks Raft traffic with a peer until the peer has confirmed that this node's disk was not
+//! rolled back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,8 +1,12 @@
-//! Raft's calls between nodes.
+//! Wire format of Raft RPCs between nodes.
 //!
-//! A request is: envelope byte, head, then the request as positional MessagePack. The head names the
-//! replica that is asked: kind byte, group (u32 BE) for one of incarnation 0, which is how version
-//! 1 spoke; or [`HEADER_V2_TAG`], kind, group, incarnation (u32 BE). The answer is MessagePack alone.
+//! A request is the service tag, a header, and the body as positional MessagePack. The header
+//! identifies the target replica in one of two forms:
+//!
+//! - Version 1, for incarnation 0: the kind byte and the group (big-endian `u32`).
+//! - Version 2: [`HEADER_V2_TAG`], the kind byte, the group and the incarnation (big-endian `u32`).
+//!
+//! A response is plain MessagePack.
 
 use bytes::{Buf, BufMut, Bytes};
 use heliograph_storage::GroupId;
@@ -11,22 +15,22 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::types::{TypeConfig, Vote};
 use crate::rpc::service_tag;
 
-/// Begins a head that carries an incarnation; no kind has this code.
+/// First byte of a header that includes an incarnation. No `RpcKind` uses this code.
 const HEADER_V2_TAG: u8 = 0x82;
-/// Bytes of a request besides what it carries: head, vote and two log ids. With too few the last field has the whole
-/// buffer doubled and copied.
+/// Buffer space reserved for a request's header, vote and two log ids. If it is too small, the last
+/// field causes the whole buffer to be reallocated and copied.
 const FRAMING_BYTES: usize = 96;
 
-/// The replica that is asked.
+/// The replica that a Raft RPC is addressed to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RpcTarget {
     pub(crate) group: GroupId,
-    /// A node refuses what is not for the replica it runs: a replica that began anew and its dead
-    /// former self must not count twice.
+    /// The replica's incarnation. A node rejects RPCs for other incarnations, so that a re-seeded
+    /// replica is never counted as two voters.
     pub(crate) incarnation: u32,
 }
 
-/// What a peer asks of a group.
+/// The type of a Raft RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RpcKind {
     Append,
@@ -66,17 +70,17 @@ impl RpcKind {
     }
 }
 
-/// Announces a snapshot.
+/// The request that starts or resumes a snapshot transfer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotBegin {
     pub(crate) vote: Vote,
-    /// The applied position and membership it holds, as its file has them.
+    /// The snapshot's encoded `AppliedState`, as stored in its file.
     pub(crate) applied: Bytes,
-    /// Its length.
+    /// The size of the snapshot in bytes.
     pub(crate) bytes: u64,
 }
 
-/// A piece of the announced snapshot.
+/// One chunk of a snapshot transfer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
     pub(crate) applied: Bytes,
@@ -84,11 +88,11 @@ pub(crate) struct SnapshotChunk {
     pub(crate) chunk: Bytes,
 }
 
-/// From where the receiver wants the next piece.
+/// The byte offset at which the receiver expects the next snapshot chunk.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotOffset(pub(crate) u64);
 
-/// All pieces were sent: install.
+/// The request that ends a snapshot transfer and installs the snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotEnd {
     pub(crate) vote: Vote,
@@ -103,7 +107,8 @@ pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<TypeConf
 pub(crate) type TransferResponse = openraft::raft::TransferLeaderResponse<TypeConfig>;
 pub(crate) type SnapshotResponse = openraft::raft::SnapshotResponse<TypeConfig>;
 
-/// Encodes a request; `size_hint`, the bytes of its entries or its chunk, spares the growing of large ones.
+/// Encodes a request. `size_hint` is the size of its entries or chunk, and avoids reallocating the
+/// buffer.
 pub(crate) fn encode_request(
     kind: RpcKind,
     target: RpcTarget,
@@ -119,11 +124,13 @@ pub(crate) fn encode_request(
     if target.incarnation > 0 {
         buffer.put_u32(target.incarnation);
     }
-    rmp_serde::encode::write(&mut buffer, request).expect("plain data encodes into memory");
+    rmp_serde::encode::write(&mut buffer, request)
+        .expect("serializing plain data to memory cannot fail");
     buffer.into()
 }
 
-/// Splits a request whose envelope is already off; `None` for bytes this build does not know.
+/// Decodes the header of a request whose service tag has been removed, and returns it with the
+/// body. Returns `None` for a truncated or unknown header.
 pub(crate) fn decode_header(mut body: Bytes) -> Option<(RpcKind, RpcTarget, Bytes)> {
     let has_incarnation = body.first() == Some(&HEADER_V2_TAG);
     if has_incarnation {
@@ -137,28 +144,29 @@ pub(crate) fn decode_header(mut body: Bytes) -> Option<(RpcKind, RpcTarget, Byte
 
 /// Returns the sender's vote, which is the first field of vote, append and snapshot requests.
 pub(crate) fn peek_vote(request: &[u8]) -> Option<Vote> {
-    // The first byte is the header of the array of fields.
+    // Skip the first byte, which is the MessagePack array header.
     decode::<Vote>(request.get(1..)?)
 }
 
-/// Encodes an answer.
+/// Encodes a response as MessagePack.
 pub(crate) fn encode(response: &impl Serialize) -> Bytes {
-    rmp_serde::to_vec(response).expect("plain data encodes into memory").into()
+    rmp_serde::to_vec(response).expect("serializing plain data to memory cannot fail").into()
 }
 
-/// Reads a request or an answer; `None` for bytes this build does not know.
+/// Decodes a request body or a response. Returns `None` if the bytes are malformed.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     rmp_serde::from_slice(bytes).ok()
 }
 
-/// Reads `body` as a call without its envelope, and as an answer.
+/// Fuzz target: decodes `body` as a request without its service tag and as each response type, and
+/// checks that valid messages round-trip.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(body: Bytes) {
     fn check_round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
         let Some(message) = decode::<T>(bytes) else { return };
         let encoded = encode(&message);
-        let decoded = decode::<T>(&encoded).expect("what was encoded decodes");
-        assert_eq!(encode(&decoded), encoded, "and says the same");
+        let decoded = decode::<T>(&encoded).expect("an encoded message can be decoded");
+        assert_eq!(encode(&decoded), encoded, "the message should round-trip unchanged");
     }
     check_round_trip::<AppendResponse>(&body);
     check_round_trip::<VoteResponse>(&body);
@@ -192,7 +200,11 @@ mod tests {
 
     #[test]
     fn header_encodes_group_and_incarnation() {
-        assert_eq!(round_trip_header(0), [1, 3, 0, 0, 1, 2, 7], "as version 1 spoke");
+        assert_eq!(
+            round_trip_header(0),
+            [1, 3, 0, 0, 1, 2, 7],
+            "incarnation 0 should use the version 1 header"
+        );
         assert_eq!(round_trip_header(5), [1, 0x82, 3, 0, 0, 1, 2, 0, 0, 0, 5, 7]);
     }
 

@@ -1,5 +1,5 @@
-//! The runtime openraft runs on: tokio, with randomness that a simulation can seed, and watched
-//! values that wake in order.
+//! The async runtime for openraft: Tokio with seedable randomness, coalesced timers, and watch
+//! channels that wake receivers in a fixed order.
 
 use std::{cell::Cell, convert::Infallible, future::Future, sync::LazyLock, time::Duration};
 
@@ -10,16 +10,17 @@ use rand::RngCore;
 use super::runtime_watch::OrderedWatch;
 
 thread_local! {
-    /// The state of this thread's seeded generator; none outside simulations.
+    /// The state of this thread's seeded random number generator. `None` outside simulations.
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Makes all randomness that Raft draws on this thread follow from `seed`.
+/// Seeds the random number generator that Raft uses on this thread, for deterministic simulations.
 pub(crate) fn seed_thread_rng(seed: u64) {
     SEED.set(Some(seed));
 }
 
-/// Randomness for election timeouts: the thread's generator, or the seeded one of a simulation.
+/// The random number generator for election timeouts. Uses the seeded generator in simulations, and
+/// the thread's default generator otherwise.
 #[derive(Debug)]
 pub(crate) struct RaftRng;
 
@@ -54,28 +55,31 @@ impl rand_core::TryRng for RaftRng {
     }
 }
 
-/// Where sleeps end together. openraft looks at each group's clock ten times a second, at another
-/// moment in each, and a node with 16 groups would wake 160 times a second for nothing. 250 ms: half a
-/// [heartbeat interval](MIN_HEARTBEAT_INTERVAL), so that the heartbeats of all groups share two moments, their
-/// packets and system calls.
+/// Granularity to which openraft's timer deadlines are rounded up.
+///
+/// openraft ticks each group 10 times per second, at different moments, so an idle node with 16
+/// groups would wake 160 times per second. 250 ms is half of [`MIN_HEARTBEAT_INTERVAL`], so the
+/// heartbeats of all groups fall on two shared ticks and share packets and system calls.
 const TIMER_GRANULARITY: Duration = Duration::from_millis(250);
 
-/// Heartbeats cannot be closer to each other.
+/// The shortest heartbeat interval that the coalesced timers support.
 pub(crate) const MIN_HEARTBEAT_INTERVAL: Duration = TIMER_GRANULARITY.saturating_mul(2);
 
-/// Heartbeats are due so long before the point of the grid at which they are sent: one that is due
-/// right then could wait for the next.
+/// Time by which a heartbeat becomes due before the timer tick that sends it. A heartbeat due
+/// exactly on the tick could miss it and wait for the next.
 pub(crate) const HEARTBEAT_LEAD_TIME: Duration = Duration::from_millis(60);
 
-/// What is shorter is no sleep. openraft gives news of the log a microsecond to gather, of which
-/// tokio's timers would make one to two milliseconds.
+/// Sleeps shorter than this complete immediately. openraft sleeps for 1 µs to batch log
+/// notifications, which Tokio's timers would extend to 1 to 2 ms.
 const MIN_SLEEP: Duration = Duration::from_micros(100);
 
-/// Where the grid begins.
+/// The instant from which coalesced timer ticks are counted.
 static TIMER_ORIGIN: LazyLock<TokioInstant> = LazyLock::new(TokioInstant::now);
 
-/// The first point of the grid at or after `deadline`; long ago where that is a [`MIN_SLEEP`] away; the
-/// deadline itself in simulations, whose clocks begin anew.
+/// Rounds `deadline` up to the next timer tick.
+///
+/// Returns an instant in the past if `deadline` is less than [`MIN_SLEEP`] away. Returns `deadline`
+/// unchanged in simulations, because each simulation has its own clock.
 fn coalesce_deadline(deadline: TokioInstant) -> TokioInstant {
     if SEED.get().is_some() || deadline < *TIMER_ORIGIN {
         return deadline;
@@ -90,7 +94,8 @@ fn coalesce_deadline(deadline: TokioInstant) -> TokioInstant {
     *TIMER_ORIGIN + TIMER_GRANULARITY * u32::try_from(ticks).unwrap_or(u32::MAX)
 }
 
-/// tokio, but for [`RaftRng`], [`OrderedWatch`], and sleeps that end together.
+/// The Tokio runtime for openraft, modified to use [`RaftRng`], [`OrderedWatch`] and coalesced
+/// timers.
 #[derive(Debug)]
 pub(crate) struct RaftRuntime(TokioRuntime);
 
@@ -191,7 +196,7 @@ mod tests {
 
     #[tokio::test]
     async fn very_short_sleep_completes_immediately() {
-        // The grid must start in the past, also when no other test has used it yet.
+        // The timer origin must be in the past, even if no other test has initialized it yet.
         LazyLock::force(&TIMER_ORIGIN);
         RaftRuntime::sleep(Duration::from_millis(2)).await;
         let sleep = RaftRuntime::sleep_until(TokioInstant::now() + Duration::from_micros(1));

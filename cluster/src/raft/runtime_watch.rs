@@ -1,4 +1,4 @@
-//! [`crate::watch`] as openraft wants it.
+//! Implements openraft's watch channel traits for [`crate::watch`].
 
 use openraft::OptionalSend;
 use openraft_rt::{
@@ -8,7 +8,7 @@ use openraft_rt::{
 
 use crate::watch::{Receiver, Ref, Sender};
 
-/// The kind of watched values openraft uses.
+/// The watch channel for openraft. It wakes receivers in a fixed order.
 #[derive(Debug)]
 pub(crate) struct OrderedWatch;
 

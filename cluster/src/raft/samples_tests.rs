@@ -1,4 +1,5 @@
-//! What is kept of each release's bytes of Raft: see [`crate::tests::fixtures`].
+//! Samples of Raft's stored and wire formats, for the compatibility tests in
+//! [`crate::tests::fixtures`].
 
 use bytes::Bytes;
 use heliograph_storage::GroupId;
@@ -14,7 +15,7 @@ use super::{
 use crate::tests::fixtures::compat::Format;
 use heliograph_transport::NodeId;
 
-/// One sample: its bytes, and what today's code makes of bytes: the sample's again.
+/// An encoded sample, and a function that decodes and re-encodes bytes with the current code.
 struct Sample {
     encoded: Bytes,
     reencode: fn(&[u8]) -> Option<Bytes>,
@@ -84,7 +85,7 @@ fn requests(vote: Vote, applied: &Bytes) -> Vec<Sample> {
     ]
 }
 
-/// The formats of this module.
+/// Returns the Raft formats and their samples.
 pub(crate) fn formats() -> Vec<Format> {
     let mut vote = Vote::new(3, replica(1));
     vote.committed = true;

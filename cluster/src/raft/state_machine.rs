@@ -1,4 +1,4 @@
-//! openraft's state machine over [`ReplicaState`].
+//! Implements openraft's state machine traits on top of [`ReplicaState`].
 
 use std::{io, sync::Arc};
 
@@ -14,7 +14,7 @@ use super::{
     types::{CommittedLeaderId, LogId, SnapshotMeta, StoredMembership, TypeConfig},
 };
 
-/// openraft's view of a group's state.
+/// The adapter through which openraft applies entries to a group's state.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupStateMachine(pub(crate) Arc<ReplicaState>);
 

@@ -1,4 +1,4 @@
-//! openraft's own storage suite, over the stores on disk and over their twins in memory.
+//! Runs openraft's storage test suite against the on-disk stores and their in-memory fakes.
 
 use std::{io, sync::Arc};
 
@@ -23,8 +23,8 @@ use openraft::{
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-/// All snapshot stores a suite has made: it hands a snapshot of one machine to another, which in
-/// a cluster is the network's work.
+/// All snapshot stores created by a suite run. The suite passes snapshots between state machines,
+/// so the test copies the bytes in place of the network.
 type SnapshotStores = Arc<Mutex<Vec<Arc<dyn SnapshotStore>>>>;
 
 struct TestStateMachine {
@@ -61,7 +61,7 @@ impl RaftStateMachine<TypeConfig> for TestStateMachine {
         let all_stores = self.all_stores.lock().clone();
         let content =
             all_stores.iter().find_map(|store| store.read_chunk(&snapshot, 0, bytes).ok());
-        let content = content.expect("one of the stores wrote it");
+        let content = content.expect("one of the stores wrote the snapshot");
         let received =
             self.snapshot_store.receive(snapshot.group, snapshot.applied, snapshot.bytes);
         let mut receiver = received.unwrap();

@@ -1,4 +1,4 @@
-//! The types that tie openraft to the relay.
+//! The type configuration for openraft, and helpers for Raft ids.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -25,7 +25,7 @@ impl fmt::Display for EntryData {
     }
 }
 
-/// What applying one entry answers on the node that proposed it.
+/// The result of applying a log entry, returned on the node that proposed it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) enum EntryResponse {
     /// The entry carried no commands.
@@ -33,12 +33,13 @@ pub(crate) enum EntryResponse {
     None,
     /// One outcome for each command of a shard's batch.
     Shard(Vec<Outcome>),
-    /// The outcome of a meta command.
+    /// The outcome of a metadata command.
     Meta(MetadataOutcome),
 }
 
 openraft::declare_raft_types!(
-    /// One leader a term, opaque entry bytes, no node data (the registry has the addresses).
+    /// The openraft types: one leader per term, opaque entry bytes, and no per-node data. Node
+    /// addresses are stored in the metadata group.
     pub(crate) TypeConfig:
         D = EntryData,
         R = EntryResponse,
@@ -60,13 +61,14 @@ pub(crate) type StoredMembership =
     openraft::StoredMembership<CommittedLeaderId, u64, openraft::EmptyNode>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, openraft::EmptyNode>;
 
-/// A replica's Raft id: the node, and how often it began with an empty disk, so that a node that
-/// lost its disk never speaks under an id that has voted (design decision 11).
+/// Returns a replica's Raft id, made of its node id and incarnation. The incarnation ensures that a
+/// replica that lost its data never reuses an id that has voted.
 pub(crate) fn raft_id(node: NodeId, incarnation: u32) -> u64 {
     u64::from(node.0) << 32 | u64::from(incarnation)
 }
 
-/// A membership that no Raft agreed on: see [`crate::quorum_recovery`].
+/// Builds a membership that is imposed without consensus, for [`crate::quorum_recovery`] and
+/// restores.
 pub(crate) fn forced_membership(
     voters: &BTreeSet<u64>,
     learners: &BTreeSet<u64>,
@@ -74,12 +76,12 @@ pub(crate) fn forced_membership(
     openraft::Membership::new_with_defaults(vec![voters.clone()], learners.clone())
 }
 
-/// The incarnation of a Raft id.
+/// Returns the incarnation part of a Raft id.
 pub(crate) fn incarnation_of(raft_id: u64) -> u32 {
     u32::try_from(raft_id & 0xFFFF_FFFF).expect("masked to 32 bits")
 }
 
-/// The node of a Raft id.
+/// Returns the node id part of a Raft id.
 pub(crate) fn node_of(raft_id: u64) -> NodeId {
     NodeId(u16::try_from(raft_id >> 32 & 0xFFFF).expect("masked to 16 bits"))
 }

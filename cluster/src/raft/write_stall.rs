@@ -1,34 +1,37 @@
-//! What a node has applied and not yet written to its rows on disk, all groups together.
+//! Throttles the applying of log entries when checkpoints fall behind.
 //!
-//! Who sends to many mailboxes that nobody reads can be faster than checkpoints write, since each such
-//! message touches pages of its own. So above a bound each entry waits before it is applied, and with
-//! it its senders' answers. What is in the log is as durable as ever.
+//! Messages to many unread mailboxes each touch different pages, so they can arrive faster than
+//! checkpoints write them. When a node's unflushed bytes exceed a limit, each entry is delayed
+//! before it is applied. This also delays the responses to senders. The durability of the log is
+//! not affected.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
 
-/// Nobody waits below this. Changes take some three times as much memory while they are written.
+/// Number of unflushed bytes above which entries are delayed. Changes take about three times their
+/// size in memory while they are written.
 pub(super) const SOFT_LIMIT_BYTES: usize = 128 * 1024 * 1024;
-/// From here on each entry waits for [`MAX_DELAY`].
+/// Number of unflushed bytes at which the delay per entry reaches [`MAX_DELAY`].
 const HARD_LIMIT_BYTES: usize = 256 * 1024 * 1024;
-/// A shard that applies one entry in this time takes a MiB or two a second, which is less than
-/// checkpoints write; and senders, who wait for seconds, still get their answers.
+/// Maximum delay before an entry is applied. It limits a shard to 1 to 2 MiB/s, which is slower
+/// than checkpoints write. Senders time out after several seconds, so they still get responses.
 const MAX_DELAY: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// The number of bytes that all groups on a node have applied but not yet checkpointed.
 #[derive(Debug, Default)]
 pub(crate) struct WriteStall(AtomicUsize);
 
 impl WriteStall {
-    /// A group's part of it changed.
+    /// Updates the total after one group's unflushed bytes changed from `old_bytes` to `new_bytes`.
     pub(super) fn update(&self, old_bytes: usize, new_bytes: usize) {
-        // Wraps where it shrinks, and comes out right.
+        // If the count shrinks, the subtraction and the addition both wrap, which gives the correct
+        // total.
         self.0.fetch_add(new_bytes.wrapping_sub(old_bytes), Ordering::Relaxed);
     }
 
-    /// How long the next entry waits; nearly always not at all.
+    /// Returns the delay before the next entry is applied, or `None` below the soft limit.
     pub(super) fn delay(&self) -> Option<Duration> {
         delay_for(self.0.load(Ordering::Relaxed))
     }
