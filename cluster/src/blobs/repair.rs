@@ -104,13 +104,13 @@ struct RepairState {
     missing: usize,
     /// The applied index at which all blobs were complete, if none has been found missing since.
     complete_at: Option<u64>,
-    /// When to raise the alarm for missing blobs; `None` while none is missing.
+    /// The time at which to raise the alarm for missing blobs, or `None` if none is missing.
     alarm_at: Option<Instant>,
     /// Blobs of which no replica has a copy. Bounded by the number of blob rows in the shard.
     lost: BTreeSet<BlobId>,
     /// The blob id at which the audit continues, or `None` between two audits.
     audit_cursor: Option<BlobId>,
-    /// When the last audit ended.
+    /// The time at which the last audit of blob files ended.
     last_audit: Option<Instant>,
     /// The node's alarms, and the group for which this replica raises them.
     alarms: Alarms,
@@ -220,7 +220,7 @@ pub(crate) struct BlobRepairer {
     suspects: Mutex<BTreeMap<ReplicaKey, BTreeSet<BlobId>>>,
     /// Groups whose blobs this process has checked, and tried to repair, at least once.
     checked: Mutex<BTreeSet<GroupId>>,
-    /// When a read of a lost blob was last logged, and how many reads were not logged since.
+    /// The time of the last log line about a lost blob, and the number of reads not logged since.
     lost_reads: Mutex<(Option<Instant>, u64)>,
 }
 

@@ -62,7 +62,7 @@ struct VoteRecord {
     is_closed: bool,
 }
 
-/// One group's part of the node's log.
+/// A handle to one group's entries and vote in the node's shared log store.
 #[derive(Clone)]
 pub(crate) struct GroupLog {
     store: Arc<dyn LogStore>,

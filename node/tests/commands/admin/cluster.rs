@@ -89,7 +89,10 @@ fn status_reports_cluster_health_and_requires_admin_token() {
         if is_reported { Ok(()) } else { Err(status) }
     });
     let human_output = utf8(&run_cluster(dir.path(), &["status"]).stdout);
-    assert!(human_output.contains("node 1 does not serve: it does not answer"), "{human_output}");
+    assert!(
+        human_output.contains("node 1 does not serve: the node does not respond"),
+        "{human_output}"
+    );
     dev.interrupt();
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
 }
@@ -301,7 +304,7 @@ fn sole_survivor_serves_after_quorum_recovery() {
     // Repeating it finds nothing lost any more.
     let again = recover(&["--yes-lose-data"]);
     assert_eq!(again.status.code(), Some(6), "{}", utf8(&again.stdout));
-    assert!(utf8(&again.stderr).contains("every group has its quorum"));
+    assert!(utf8(&again.stderr).contains("every group still has a quorum"));
 
     let survivor = support::TestProcess::serve(&nodes[2].config);
     let c = HttpClient::new(&nodes[2].url);
