@@ -1,5 +1,7 @@
-//! How fast devices send and get: the terms say how many bytes a second, and all connections of a device at this node
-//! have them together.
+//! Per-device bandwidth limits.
+//!
+//! The client policy sets a rate in bytes per second. All connections of a device to this node
+//! share that rate.
 
 use std::{
     sync::{
@@ -15,13 +17,13 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 
-/// How often it is looked whether there are rates at all.
+/// Interval between checks of whether any bandwidth limit is configured.
 const POLICY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What went of each device.
+/// Bandwidth usage of each device on this node.
 pub(crate) struct DeviceBandwidth {
     pub(crate) limiter: BandwidthLimiter<DeviceId>,
-    /// Whether there is a rate at all: most clusters have none, and then nothing is counted.
+    /// Whether any bandwidth limit is configured. Most clusters have none and skip the accounting.
     is_enabled: AtomicBool,
 }
 
@@ -30,13 +32,13 @@ impl DeviceBandwidth {
         Arc::new(Self { limiter: BandwidthLimiter::new(), is_enabled: AtomicBool::new(false) })
     }
 
-    /// See [`DeviceBandwidth::is_enabled`].
+    /// Returns `true` if any bandwidth limit is configured.
     pub(crate) fn is_enabled(&self) -> bool {
         self.is_enabled.load(Relaxed)
     }
 }
 
-/// The pace of one device.
+/// Bandwidth throttle for one device's HTTP requests.
 pub(crate) struct DeviceThrottle {
     bandwidth: Arc<DeviceBandwidth>,
     relay: Arc<dyn Relay>,
@@ -55,14 +57,14 @@ impl Throttle for DeviceThrottle {
     }
 }
 
-/// Bytes a second that a device has; 0 for no bound.
+/// Returns a device's bandwidth limit in bytes per second, or 0 if it is unlimited.
 pub(crate) fn device_rate(relay: &dyn Relay, device: &DeviceId, policy: &ClientPolicy) -> u64 {
     let rate_override = if policy.has_quota_overrides { relay.quota(device).rate } else { None };
     rate_override.unwrap_or(policy.device_rate)
 }
 
 impl Gateway {
-    /// Has a call's body and its answer keep to the device's rate.
+    /// Applies the device's bandwidth limit to the request body and the response body.
     pub(crate) fn apply_throttle(&self, ctx: &mut RequestContext, device: &DeviceId) {
         if self.bandwidth.is_enabled() {
             let (bandwidth, relay) = (Arc::clone(&self.bandwidth), Arc::clone(&self.relay));
@@ -70,7 +72,8 @@ impl Gateway {
         }
     }
 
-    /// Looks whether there are rates, for ever.
+    /// Polls the client policy and enables accounting while a bandwidth limit is set. Never
+    /// returns.
     pub(crate) async fn watch_bandwidth_policy(self: Arc<Self>) {
         loop {
             let policy = self.relay.client_policy();

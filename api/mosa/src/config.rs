@@ -1,4 +1,4 @@
-//! What an operator can set of the MOSA gateway.
+//! Configuration of the MOSA frontend.
 
 use std::time::Duration;
 
@@ -7,26 +7,27 @@ use heliograph_websocket as websocket;
 
 use crate::ice_servers::TurnSecret;
 
-/// The MOSA gateway.
+/// Configuration of the MOSA frontend.
 #[derive(Debug, Clone)]
 pub struct MosaConfig {
-    /// What clients may sign that ask for no challenge: texts with `{device_id}`, `{public_key}` and `{timestamp}`.
+    /// Templates for the text that a client may sign when it registers without a challenge. The
+    /// placeholders are `{device_id}`, `{public_key}` and `{timestamp}`.
     pub signature_texts: Vec<String>,
-    /// How long the cluster may take over a request.
+    /// Maximum time to wait for the cluster to complete a request.
     pub request_timeout: Duration,
-    /// Where clients reach the cluster, `https://…`: one address for all nodes.
+    /// Public `https://` URL of the cluster, shared by all nodes.
     pub public_url: Option<String>,
-    /// Hosts that are known to be this node, as its certificate says. Where there is no public URL a challenge names
-    /// the one that the client asked for.
+    /// Host names in this node's TLS certificate. Without a public URL, a challenge includes the
+    /// host that the client requested if that host is in this list.
     pub hosts: Vec<String>,
-    /// Where clients reach this very node by WebSocket. Status names it where there is no public URL, and
-    /// without either what the client asked for.
+    /// WebSocket URL of this node. The status endpoint reports it if no public URL is set. If
+    /// neither is set, the URL is derived from the request.
     pub websocket_url: Option<String>,
-    /// What TURN servers and nodes share.
+    /// Secret shared with the TURN servers, used to derive credentials for devices.
     pub turn_secret: Option<TurnSecret>,
-    /// How devices that sleep are woken.
+    /// Configuration of push notifications, which wake offline devices.
     pub push: PushConfig,
-    /// Devices' connections.
+    /// Configuration of the devices' WebSocket connections.
     pub socket: SocketConfig,
 }
 
@@ -34,7 +35,7 @@ impl Default for MosaConfig {
     fn default() -> Self {
         Self {
             signature_texts: Vec::new(),
-            // Two elections (2–4 s) fit, and a client's patience is seldom longer.
+            // The timeout covers two leader elections (2 to 4 s). Clients rarely wait longer.
             request_timeout: Duration::from_secs(10),
             public_url: None,
             hosts: Vec::new(),
@@ -46,31 +47,34 @@ impl Default for MosaConfig {
     }
 }
 
-/// How devices that sleep are woken.
+/// Configuration of push notifications, which wake offline devices.
 #[derive(Debug, Clone, Default)]
 pub struct PushConfig {
-    /// Where push services reach who runs this: `mailto:` or `https:`. Some (Apple's) call nobody without.
+    /// The operator's `mailto:` or `https:` contact URL, sent to push services. Some services, such
+    /// as Apple's, reject requests without it.
     pub contact: Option<String>,
-    /// Networks in which push services may be beside the Internet.
+    /// Private networks in which push endpoints are allowed, in addition to the public Internet.
     pub networks: Vec<Subnet>,
 }
 
-/// A device's connection by WebSocket.
+/// Configuration of the devices' WebSocket connections.
 #[derive(Debug, Clone)]
 pub struct SocketConfig {
-    /// How all WebSockets are kept.
+    /// Protocol-level WebSocket settings, common to all frontends.
     pub websocket: websocket::WebSocketConfig,
-    /// How long a client may take to send `auth`.
+    /// Maximum time to wait for a client's `auth` frame.
     pub auth_timeout: Duration,
-    /// The time after authentication in which the application may not be listening yet. A Pong is
-    /// final only for messages that were accepted later. Earlier messages are retained.
+    /// Grace period after authentication during which the app may not be listening yet. A Pong only
+    /// acknowledges messages accepted after this period. Earlier messages are retained.
     pub pong_grace: Duration,
-    /// Messages and live frames of one connection under way at once; more wait in its socket.
+    /// Maximum number of messages and ephemeral frames that one connection may have in flight. At
+    /// the limit, the node stops reading from the socket.
     pub max_in_flight: usize,
-    /// Messages the cluster may push ahead of the socket. On busy nodes it hears some 10 ms later that
-    /// they were written: with 256 one mailbox could be written to faster than it was read, and filled.
+    /// Maximum number of messages that the cluster may push before they are written to the socket.
+    /// On a busy node, writes are reported about 10 ms late. With a window of 256, a mailbox could
+    /// fill faster than it was read.
     pub window_messages: u32,
-    /// Bytes of content the cluster may push ahead of the socket.
+    /// Maximum bytes of content that the cluster may push before they are written to the socket.
     pub window_bytes: u32,
 }
 
@@ -79,7 +83,7 @@ impl Default for SocketConfig {
         Self {
             websocket: websocket::WebSocketConfig::default(),
             auth_timeout: Duration::from_secs(10),
-            // An app subscribes within milliseconds, or within seconds during a cold start.
+            // An app starts listening within milliseconds, or within seconds during a cold start.
             pong_grace: Duration::from_secs(10),
             max_in_flight: 256,
             window_messages: 1024,
@@ -88,23 +92,23 @@ impl Default for SocketConfig {
     }
 }
 
-/// Why a setting cannot be used.
+/// Error returned for an invalid MOSA configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MosaConfigError {
-    /// A public URL that is none.
-    #[error("public-url must be an address such as https://relay.example.org")]
+    /// The public URL is not a valid `http` or `https` URL.
+    #[error("public-url must be a URL such as https://relay.example.org")]
     PublicUrl,
-    /// A WebSocket URL that is none.
-    #[error("websocket-url must be an address such as wss://relay.example.org/ws")]
+    /// The WebSocket URL is not a valid `ws` or `wss` URL.
+    #[error("websocket-url must be a URL such as wss://relay.example.org/ws")]
     WebSocketUrl,
 }
 
 impl MosaConfig {
-    /// Judges the addresses.
+    /// Validates the configured URLs.
     ///
     /// # Errors
-    /// With the first that is none.
+    /// Returns a [`MosaConfigError`] for the first invalid URL.
     pub fn validate(&self) -> Result<(), MosaConfigError> {
         let is_valid_url = |url: &Option<String>, schemes: [&str; 2]| {
             let has_scheme = |url: &String| {

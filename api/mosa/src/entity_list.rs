@@ -1,4 +1,4 @@
-//! Lists that are one entity, an entry a row.
+//! Helpers for lists that are stored in a single entity, with one row per entry.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -7,7 +7,7 @@ use heliograph_cluster_api::{
     model::DeviceId,
 };
 
-/// The first entries between two names, which are text, by name.
+/// Returns up to `limit` entries with keys between `from` and `to`, in key order.
 pub(crate) fn scan_list<T: Row>(
     txn: &mut Transaction<'_>,
     [from, to]: [&str; 2],
@@ -17,8 +17,10 @@ pub(crate) fn scan_list<T: Row>(
     Ok(found.map(|(name, entry)| (String::from_utf8_lossy(&name).into_owned(), entry)).collect())
 }
 
-/// What goes when a full list that strangers fill takes one more: the oldest of those about the device that most are about, so that nobody
-/// pushes out others. `about` tells an entry's device, and since when it is there.
+/// Chooses the entry to evict from a full list that untrusted clients can fill.
+///
+/// Picks the oldest entry of the device with the most entries, so a flood for one device cannot
+/// evict the others. `device_and_time` returns an entry's device and creation time.
 pub(crate) fn eviction_candidate<T>(
     entries: &[(String, T)],
     device_and_time: impl Fn(&T) -> (&DeviceId, u64),

@@ -1,5 +1,7 @@
-//! What fuzzers feed: any bytes as a client would send them; it panics where a promise is broken. `fuzz/` runs it
-//! under libFuzzer, the test below on a kept corpus.
+//! Fuzz targets for request parsing.
+//!
+//! A target accepts arbitrary bytes and panics if an invariant is violated. `fuzz/` runs the
+//! targets under libFuzzer, and a unit test runs them on a stored corpus.
 
 use heliograph_cluster_api::ClientPolicy;
 
@@ -8,8 +10,8 @@ use crate::{
     wire::{fields::JsonObject, message},
 };
 
-/// Judges the input as every request that has a body; what is good obeys the limits, and fields
-/// written again read the same.
+/// Parses the input as each type of request body. Checks that accepted requests are within the
+/// limits and that the fields survive a serialization round trip.
 pub fn request(input: &[u8]) {
     let Ok(object) = JsonObject::parse(input) else { return };
     let policy = ClientPolicy::default();
@@ -31,7 +33,7 @@ pub fn request(input: &[u8]) {
         encoded.extend_from_slice(value.get().as_bytes());
     }
     encoded.push(b'}');
-    let reparsed = JsonObject::parse(&encoded).expect("what was read is written");
+    let reparsed = JsonObject::parse(&encoded).expect("re-encoded fields are valid JSON");
     let pairs = |object: &JsonObject<'_>| -> Vec<(String, String)> {
         object.fields().map(|(name, value)| (name.to_owned(), value.get().to_owned())).collect()
     };

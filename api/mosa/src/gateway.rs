@@ -1,4 +1,4 @@
-//! The rules that all calls share.
+//! State and request checks shared by all MOSA handlers.
 
 use std::sync::Arc;
 
@@ -28,11 +28,11 @@ use crate::{
     wire::{headers, message::MessageRequest},
 };
 
-/// Registrations from one source: a village behind one address comes in at once, and whoever wants all names
-/// takes years.
+/// Rate limit for registration requests per IP address. The burst lets a village behind one address
+/// register at once. At the sustained rate, claiming every name would take years.
 const REGISTRATION_REQUEST_RATE: Rate = Rate { per_second: 1, burst: 200 };
 
-/// The MOSA gateway of one node.
+/// State shared by all MOSA handlers on one node.
 pub(crate) struct Gateway {
     pub(crate) config: MosaConfig,
     pub(crate) relay: Arc<dyn Relay>,
@@ -42,14 +42,14 @@ pub(crate) struct Gateway {
     pub(crate) env: Env,
     request_limiter: RateLimiter<DeviceId>,
     registration_request_limiter: RateLimiter<ClientAddr>,
-    /// Recovery codes that were tried, by device and where that came from.
+    /// Rate limiter for recovery code and link code attempts, per device and client address.
     pub(crate) code_attempt_limiter: RateLimiter<(DeviceId, ClientAddr)>,
-    /// Phones that have begun to wait for an operator.
+    /// Rate limiter for requests to take over a device id, per client address.
     pub(crate) takeover_limiter: RateLimiter<ClientAddr>,
     pub(crate) upload_matcher: UploadMatcher,
     pub(crate) bandwidth: Arc<DeviceBandwidth>,
     pub(crate) push: PushNotifier,
-    /// The last one that somebody was told: most are told the same.
+    /// The most recently computed public URLs, cached because most clients get the same ones.
     public_urls: Mutex<Arc<PublicUrls>>,
 }
 
@@ -83,7 +83,8 @@ impl Gateway {
         }
     }
 
-    /// Follows the lists that each node has to know.
+    /// Starts watching the replicated lists that every node tracks: senders of unaddressed files,
+    /// and takeover requests.
     pub(crate) fn watch_entity_lists(self: &Arc<Self>, context: &FrontendContext) {
         let gateway = Arc::clone(self);
         let refresh_senders = move || {
@@ -99,18 +100,18 @@ impl Gateway {
         context.watch_entity(takeover_requests::list_entity(), update_gauge);
     }
 
-    /// When the cluster must have answered a request that begins now.
+    /// Returns the deadline for a cluster request that starts now.
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.config.request_timeout
     }
 
-    /// The server's time, milliseconds since the Unix epoch.
+    /// Returns the server's wall-clock time in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> u64 {
         self.env.clock.wall_ms()
     }
 
-    /// The header rules of every call but status: timestamp, and the body's type and length where
-    /// there is one, at most `bytes_max`. Answers the timestamp's text.
+    /// Validates the `Accept`, `Content-Type` and timestamp headers, and checks that the body is at
+    /// most `max_bytes` long. Returns the timestamp as the client sent it.
     pub(crate) fn check_headers<'a>(
         &self,
         ctx: &'a RequestContext,
@@ -129,7 +130,8 @@ impl Gateway {
         )
     }
 
-    /// The header rules and the API key; takes one request from the device's allowance.
+    /// Validates the headers and the API key, and counts the request against the device's rate
+    /// limit.
     pub(crate) async fn authorize(&self, ctx: &mut RequestContext) -> Result<Principal, Problem> {
         self.check_headers(ctx, ctx.max_body_bytes())?;
         self.authenticate(ctx).await
@@ -158,7 +160,7 @@ impl Gateway {
         Ok((principal, body))
     }
 
-    /// Like [`Self::authorize_body`], for a file upload, which has its own size limit.
+    /// Authorizes a file upload, and returns the caller and a body of at most `max_bytes`.
     pub(crate) async fn authorize_upload(
         &self,
         ctx: &mut RequestContext,
@@ -167,17 +169,18 @@ impl Gateway {
         self.check_headers(ctx, max_bytes)?;
         self.authenticate(ctx).await?;
         if !self.relay.client_policy().files_enabled {
-            let detail = "This gateway takes no files: send messages.";
+            let detail = "File transfers are disabled on this gateway. Send messages instead.";
             return Err(Problem::from(codes::SWITCHED_OFF).detail(detail));
         }
         match self.entities.has_feature(Feature::MessageMetadata) {
             true => self.read_body(ctx, max_bytes).await,
-            false => Err(Problem::from(codes::UNAVAILABLE)
-                .detail("The gateway takes files once all its nodes are upgraded.")),
+            false => Err(Problem::from(codes::UNAVAILABLE).detail(
+                "File transfers are unavailable until all nodes of the cluster are upgraded.",
+            )),
         }
     }
 
-    /// The API key alone; takes one request from the device's allowance.
+    /// Validates only the API key, and counts the request against the device's rate limit.
     pub(crate) async fn authenticate(
         &self,
         ctx: &mut RequestContext,
@@ -190,7 +193,7 @@ impl Gateway {
         Ok(principal)
     }
 
-    /// Where a client reaches us that found us there.
+    /// Returns the public URLs to advertise to a client that connected through `origin`.
     pub(crate) fn public_urls(&self, origin: &Origin) -> Arc<PublicUrls> {
         let urls = PublicUrls::new(&self.config, origin);
         let mut cached = self.public_urls.lock();
@@ -200,7 +203,7 @@ impl Gateway {
         Arc::clone(&cached)
     }
 
-    /// What the cluster is to store for a client.
+    /// Converts a client's send request into the message that the cluster stores.
     pub(crate) fn build_message(
         &self,
         sender: &Principal,
@@ -213,7 +216,7 @@ impl Gateway {
             (&message_id, &request.recipient),
         );
         let mut metadata = MessageMetadata::default();
-        // Nodes of the release before would take it for a part of the content.
+        // Nodes without this feature would treat the metadata as part of the content.
         if !request.extra_fields.is_empty() && self.entities.has_feature(Feature::MessageMetadata) {
             metadata.extra_fields = request.extra_fields.into();
         }
@@ -233,12 +236,12 @@ impl Gateway {
         }
     }
 
-    /// Takes one request from the device's allowance.
+    /// Counts one request against the device's rate limit.
     pub(crate) fn consume_rate_limit(&self, device: &DeviceId) -> RateLimitStatus {
         self.request_limiter.acquire(device, self.relay.client_policy().into(), Instant::now())
     }
 
-    /// Takes one registration from the allowance of where it comes from.
+    /// Counts one registration request against the rate limit of the client's IP address.
     pub(crate) fn check_registration_rate(&self, ctx: &RequestContext) -> Result<(), Problem> {
         let is_limited = self.relay.client_policy().registrations_per_hour > 0;
         let Some(client_addr) = ctx.client_addr().filter(|_| is_limited) else { return Ok(()) };

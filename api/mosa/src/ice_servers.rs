@@ -1,5 +1,6 @@
-//! Servers by which calls get through home routers: STUN (RFC 8489) and TURN (RFC 8656), as `RTCPeerConnection` takes
-//! them.
+//! STUN (RFC 8489) and TURN (RFC 8656) servers that let voice and video calls traverse NAT.
+//!
+//! The servers are listed in the format that `RTCPeerConnection` accepts.
 
 use std::{fmt, time::Duration};
 
@@ -8,36 +9,37 @@ use serde_json::{Value, json};
 
 use crate::wire::base64;
 
-/// How long a device's name and password for TURN are good.
+/// Lifetime of the TURN credentials issued to a device.
 const TURN_CREDENTIAL_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The servers that an operator has.
+/// The STUN and TURN servers that the operator has configured.
 #[derive(Debug, Default)]
 pub(crate) struct IceServers<'a> {
-    /// `stun:host:port`.
+    /// STUN server URLs, in the form `stun:host:port`.
     pub(crate) stun_urls: Vec<String>,
-    /// `turn:host:port`, `turns:host:port`.
+    /// TURN server URLs, in the form `turn:host:port` or `turns:host:port`.
     pub(crate) turn_urls: Vec<String>,
-    /// What TURN servers and nodes share.
+    /// Secret shared with the TURN servers, used to derive credentials for devices.
     pub(crate) turn_secret: Option<&'a TurnSecret>,
 }
 
-/// A secret that TURN servers and nodes share. Never logged.
+/// Secret shared between the nodes and the TURN servers. It is never logged.
 #[derive(Clone)]
 pub struct TurnSecret(hmac::Key);
 
 impl TurnSecret {
-    /// The text that the servers have.
+    /// Creates the secret from the text configured on the TURN servers, ignoring surrounding
+    /// whitespace.
     pub fn from_text(text: &str) -> Self {
         Self(hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, text.trim().as_bytes()))
     }
 
-    /// The password of a name that begins with the end of its time, in Unix seconds (draft-uberti-behave-turn-rest-00,
-    /// which coturn calls `use-auth-secret`).
+    /// Derives the TURN password for a username that starts with its expiry time in Unix seconds.
+    /// The scheme is draft-uberti-behave-turn-rest-00, which coturn calls `use-auth-secret`.
     fn password(&self, username: &str) -> String {
         let mut password = Vec::new();
         base64::encode_into(hmac::sign(&self.0, username.as_bytes()).as_ref(), &mut password);
-        String::from_utf8(password).expect("Base64 is text")
+        String::from_utf8(password).expect("Base64 is ASCII")
     }
 }
 
@@ -48,13 +50,15 @@ impl fmt::Debug for TurnSecret {
 }
 
 impl IceServers<'_> {
-    /// Whether devices are told of TURN servers.
+    /// Returns `true` if both TURN servers and a TURN secret are configured.
     pub(crate) fn has_turn(&self) -> bool {
         self.turn_secret.is_some() && !self.turn_urls.is_empty()
     }
 
-    /// What status tells of them. TURN servers carry what they are given, so they are for devices alone: `device` is a
-    /// name that tells this one from others, and nobody who it is.
+    /// Returns the server list for the status response.
+    ///
+    /// TURN servers relay any traffic, so they are listed only for authenticated devices.
+    /// `pseudonym` distinguishes the device without revealing its id.
     pub(crate) fn to_json(&self, pseudonym: Option<&str>, now_ms: u64) -> Vec<Value> {
         let mut servers = Vec::new();
         if !self.stun_urls.is_empty() {
@@ -78,7 +82,8 @@ mod tests {
 
     #[test]
     fn turn_credentials_match_coturn_test_vector() {
-        // printf 1800086400:ab | openssl dgst -sha1 -hmac north -binary | base64
+        // The expected credential was generated with: `printf 1800086400:ab | openssl dgst -sha1
+        // -hmac north -binary | base64`
         let secret = TurnSecret::from_text("north\n");
         let servers = IceServers {
             stun_urls: vec!["stun:t:1".into()],

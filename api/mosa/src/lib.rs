@@ -1,13 +1,16 @@
-//! The door for MOSA: a gateway for phones, over REST and WebSocket.
+//! MOSA frontend: a gateway for phones, over REST and WebSocket.
 //!
-//! - `door`: what it answers; `gateway`: the rules that all calls share.
-//! - `auth`, `messages`, `status`: the calls. `socket`: a device's connection.
-//! - `files`: photos, videos, documents. `push`: how devices that sleep are woken.
-//! - `calls`: servers that calls need. `challenge`, `sealed_challenge`: how a device proves its key; `invitations`: who may register where an operator decides it;
-//!   `waiting`: who wants an id that is taken.
-//! - `fields`, `wire`: JSON in and out; `annex`: what stands beside a message's content.
+//! - `routes`, `gateway`: the route table, and the state and checks that all handlers share.
+//! - `auth`: registration, API keys, challenges, invitations and account recovery.
+//! - `messages`, `files`: REST endpoints for messages and for file transfers.
+//! - `socket`: WebSocket connections and Server-Sent Events.
+//! - `devices`: contacts, linked devices, push notifications and device administration.
+//! - `status`, `ice_servers`: the status endpoint and the STUN and TURN servers that it lists.
+//! - `bandwidth`: per-device bandwidth limits.
+//! - `wire`: parsing and serialization of headers and JSON.
 //!
-//! The contract is published; what this gateway adds to it is in `docs/reference/mosa-http.md`.
+//! MOSA is a published protocol. Heliograph's extensions to it are described in
+//! `docs/reference/mosa-http.md`.
 
 mod auth;
 mod bandwidth;
@@ -32,7 +35,7 @@ pub use config::{MosaConfig, MosaConfigError, PushConfig, SocketConfig};
 pub use ice_servers::TurnSecret;
 pub use routes::MosaFrontend;
 
-/// The sub-protocol of WebSocket, and the default where a client names none.
+/// WebSocket subprotocol for JSON frames. This is the default if the client requests none.
 pub const JSON_SUBPROTOCOL: &str = "mosa.v1.json";
-/// The same frames as MessagePack.
+/// WebSocket subprotocol for frames encoded as MessagePack instead of JSON.
 pub const MSGPACK_SUBPROTOCOL: &str = "mosa.v1.msgpack";

@@ -1,36 +1,36 @@
-//! What this door measures.
+//! Metrics of the MOSA frontend.
 
 use std::sync::LazyLock;
 
 use heliograph_server::MetricSet;
 use metrics::{Counter, counter};
 
-/// Devices connected by WebSocket.
+/// Gauge of the devices connected by WebSocket or Server-Sent Events.
 pub(crate) const CONNECTED_DEVICES: &str = "heliograph_mosa_devices";
-/// Phones that wait for an operator.
+/// Gauge of the requests to take over a device id that await an operator's approval.
 pub(crate) const TAKEOVER_REQUESTS: &str = "heliograph_mosa_waiting_phones";
-/// Messages written to WebSocket connections.
+/// Counter of the messages written to WebSocket connections.
 const DELIVERED: &str = "heliograph_mosa_messages_delivered_total";
-/// Pushes handed back because a connection's queue was full.
+/// Counter of the deliveries rejected because a connection's send queue was full.
 pub(crate) const PUSHES_REJECTED: &str = "heliograph_mosa_pushes_refused_total";
 
 pub(crate) const METRICS: MetricSet = MetricSet {
     counters: &[
         (DELIVERED, "Messages written to WebSocket connections"),
-        (PUSHES_REJECTED, "Pushes handed back because a connection's queue was full"),
+        (PUSHES_REJECTED, "Deliveries rejected because a connection's send queue was full"),
     ],
     gauges: &[
         (CONNECTED_DEVICES, "Devices connected by WebSocket"),
-        (TAKEOVER_REQUESTS, "Phones that wait until an operator releases their id"),
+        (TAKEOVER_REQUESTS, "Requests to take over a device id that await an operator's approval"),
     ],
     histograms: &[],
     labels: &[],
 };
 
-// Resolved once, at the recorder installed by then.
+// The counter is bound to the metrics recorder that is installed at its first use.
 static MESSAGES_DELIVERED: LazyLock<Counter> = LazyLock::new(|| counter!(DELIVERED));
 
-/// A socket has taken so many messages.
+/// Records that `count` messages were written to a socket.
 pub(crate) fn record_delivered(count: usize) {
     MESSAGES_DELIVERED.increment(count as u64);
 }

@@ -1,15 +1,15 @@
-//! Where clients reach this gateway, as we tell them.
+//! Public URLs that the gateway advertises to clients.
 
 use heliograph_server::{Origin, Scheme};
 
 use crate::config::MosaConfig;
 
-/// As configured, else where the client found this node.
+/// The gateway's public URLs, taken from the configuration or else from the client's request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PublicUrls {
-    /// `https://host`, without a slash at its end.
+    /// Base HTTP URL, such as `https://host`, without a trailing slash.
     http: String,
-    /// `wss://host/ws`.
+    /// WebSocket URL, such as `wss://host/ws`.
     pub(crate) websocket: String,
 }
 
@@ -17,7 +17,8 @@ impl PublicUrls {
     pub(crate) fn new(config: &MosaConfig, origin: &Origin) -> Self {
         let http = match (&config.public_url, &config.websocket_url) {
             (Some(url), _) => url.trim_end_matches('/').to_owned(),
-            // Both begin as was checked.
+            // `MosaConfig::validate` has checked the URL schemes, so slicing off the prefix is
+            // safe.
             (None, Some(url)) => {
                 let http = format!("http{}", url["ws".len()..].trim_end_matches("/ws"));
                 return Self { http, websocket: url.clone() };
@@ -34,7 +35,7 @@ impl PublicUrls {
         Self { http, websocket }
     }
 
-    /// Where a file is.
+    /// Returns the download URL of a file.
     pub(crate) fn file_url(&self, id: &str) -> String {
         format!("{}/api/v1/files/{id}", self.http)
     }

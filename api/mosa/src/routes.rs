@@ -1,4 +1,4 @@
-//! What the door answers, and where.
+//! HTTP and WebSocket routes of the MOSA frontend.
 
 use std::sync::Arc;
 
@@ -16,15 +16,15 @@ use crate::{
     metrics, socket,
 };
 
-/// The door, before it is opened.
+/// The MOSA frontend, which registers its routes and entity handlers with the server.
 #[derive(Debug)]
 pub struct MosaFrontend(MosaConfig);
 
 impl MosaFrontend {
-    /// A gateway with these settings.
+    /// Creates the frontend with the given configuration.
     ///
     /// # Errors
-    /// When one cannot be used.
+    /// Returns a [`MosaConfigError`] if a configured URL is invalid.
     pub fn new(config: MosaConfig) -> Result<Self, MosaConfigError> {
         config.validate()?;
         Ok(Self(config))
@@ -66,7 +66,8 @@ impl Frontend for MosaFrontend {
         context.spawn(Arc::clone(&gateway).run_push_notifier());
         context.spawn(Arc::clone(&gateway).watch_bandwidth_policy());
         let mut clients = builder.routes(Port::Client);
-        // The second is what an invited person types in.
+        // Every route is also served under the invitation URL, which invited users enter as the
+        // gateway address.
         for base in ["", "/invited/{invite}"] {
             let api_path = |path: &str| format!("{base}/api/v1{path}");
             clients
@@ -151,7 +152,7 @@ impl Frontend for MosaFrontend {
     }
 }
 
-/// For those with several phones, or a new one.
+/// Adds the routes for linking devices and for setting a recovery code.
 fn add_link_and_recovery_routes(
     routes: &mut Routes<'_>,
     api_path: impl Fn(&str) -> String,

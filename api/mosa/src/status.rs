@@ -1,4 +1,4 @@
-//! `GET /api/v1/gateway/status`.
+//! Handler for `GET /api/v1/gateway/status`.
 
 use std::time::Duration;
 
@@ -19,9 +19,10 @@ use crate::{
     wire::{headers, message::MAX_ACK_ITEMS},
 };
 
-/// The version of the published contract.
+/// Version of the published MOSA API.
 const API_VERSION: &str = "1.0";
-/// How long status waits to know who asks: it must answer while the cluster does not.
+/// Timeout for authenticating the caller. It is short because the status endpoint must respond even
+/// while the cluster is unavailable.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Gateway {
@@ -68,7 +69,7 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// What clients may do, as numbers.
+    /// Returns the `limits` object of the status response.
     fn limits_json(&self, policy: &ClientPolicy, max_body_bytes: usize) -> Value {
         json!({
             "body_bytes_max": max_body_bytes,
@@ -98,7 +99,8 @@ impl Gateway {
         })
     }
 
-    /// A name for the device that asks, if one does: for those who are not to know who it is.
+    /// Returns a pseudonym that hides the caller's device id from TURN servers, or `None` if the
+    /// caller is not authenticated.
     async fn turn_pseudonym(&self, ctx: &RequestContext) -> Option<String> {
         let deadline = Instant::now() + AUTH_TIMEOUT;
         let principal = self.relay.authenticate(&ctx.bearer_token().ok()?, deadline).await.ok()?;

@@ -1,8 +1,11 @@
-//! `GET /api/v1/auth/challenge`: what a device signs, or opens, to prove that it has a key. The text names this gateway, so that
-//! no other one can use the signature here, and works once.
+//! Challenges that a device signs or decrypts to prove that it owns a key.
 //!
-//! A challenge is hexadecimal: when it was made and what was drawn, a proof that it is ours, and the host for which it
-//! was made, if any. So a node takes what another one made under its own name.
+//! `GET /api/v1/auth/challenge` issues a single-use challenge. The text to sign includes this
+//! gateway's name, so another gateway cannot replay a signature here.
+//!
+//! A challenge is a hex string of the issue time, a random nonce, a MAC and, optionally, the
+//! requested host. Because the host is included, any node can verify a challenge that another node
+//! issued under its own host name.
 
 use std::time::Duration;
 
@@ -26,21 +29,21 @@ use crate::{
     wire::fields,
 };
 
-/// How long a device may take to sign.
+/// Time after which a challenge expires.
 const CHALLENGE_TTL: Duration = Duration::from_secs(5 * 60);
-/// Between two looks for the cluster.
+/// Interval between checks of whether this node has joined a cluster.
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Digits of a challenge before its host.
+/// Offset of the host within a challenge, in hex digits.
 const HOST_OFFSET: usize = 64;
-/// A challenge that was answered; its key is the challenge.
+/// Entity kind that records a used challenge. The entity key is the challenge.
 const USED_CHALLENGE_KIND: EntityKind = EntityKind(6);
 
-/// The row of an answered challenge, and the message that its time is over.
+/// Marker row for a used challenge. Also serves as the timer message that deletes the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct UsedMarker;
 impl Row for UsedMarker {}
 
-/// Answered challenges, which are remembered as long as they could be shown again.
+/// Entity handler that deletes the record of a used challenge once it can no longer be replayed.
 pub(crate) struct UsedChallengeHandler;
 
 impl EntityHandler for UsedChallengeHandler {
@@ -59,20 +62,20 @@ impl EntityHandler for UsedChallengeHandler {
     }
 }
 
-/// Takes a challenge; answers whether it is the first time.
+/// Marks a challenge as used. Returns `true` if it had not been used before.
 fn mark_used(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     let is_first_use = txn.get::<UsedMarker>("")?.is_none();
     if is_first_use {
         txn.put("", &UsedMarker);
-        // Clocks of nodes differ.
+        // Keep the marker for twice the challenge lifetime to allow for clock skew between nodes.
         txn.set_timer("over", 2 * CHALLENGE_TTL, &UsedMarker);
     }
     Ok(is_first_use)
 }
 
-/// The key that a query names.
+/// Parses the `public_key` query parameter.
 fn parse_query_key(text: &str) -> Result<PublicKey, Problem> {
-    // Who does not encode the plus signs of Base64 sends blanks.
+    // If the client did not percent-encode the Base64, its plus signs are decoded as spaces.
     let key = PublicKey::parse(text).or_else(|| PublicKey::parse(&text.replace(' ', "+")));
     let invalid = || {
         vec![fields::field_error("public_key", "invalid", public_key::INVALID_KEY_DETAIL)].into()
@@ -93,7 +96,7 @@ impl Gateway {
             query_param("device_id").ok_or_else(|| vec![fields::missing_field("device_id")])?.1;
         let device = fields::parse_device_id("device_id", &device).map_err(|error| vec![error])?;
         let key = query_param("public_key").map(|(_, text)| parse_query_key(&text)).transpose()?;
-        // A node that just started has no cluster yet.
+        // A node that has just started may not have joined the cluster yet.
         let deadline = self.deadline();
         while self.gateway_name().is_err() && Instant::now() < deadline {
             tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
@@ -116,7 +119,8 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// What is to be signed for a challenge of ours; `None` for another one, or one whose time is over.
+    /// Returns the text to sign for a challenge, or `None` if the challenge has expired or was not
+    /// issued by this cluster.
     pub(crate) fn validate_challenge(
         &self,
         device: &DeviceId,
@@ -134,13 +138,14 @@ impl Gateway {
         self.text_to_sign(device, challenge).map(Some)
     }
 
-    /// Takes a challenge that was answered: it is none any more.
+    /// Marks a challenge as used so that it cannot be replayed.
     ///
     /// # Errors
-    /// 401 where it was taken before.
+    /// Returns a 401 problem if the challenge was already used.
     pub(crate) async fn consume_challenge(&self, challenge: &str) -> Result<(), Problem> {
         let challenge = challenge.get(..HOST_OFFSET).unwrap_or(challenge);
-        let entity = EntityId::new(USED_CHALLENGE_KIND, challenge).expect("digits are a key");
+        let entity = EntityId::new(USED_CHALLENGE_KIND, challenge)
+            .expect("hex digits are a valid entity key");
         match self
             .entities
             .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), mark_used)
@@ -151,7 +156,8 @@ impl Gateway {
         }
     }
 
-    /// The host that the client asked for, if it is ours: another gateway would ask for its own.
+    /// Returns the requested host if it is one of this node's names and no public URL is set. The
+    /// check stops a malicious gateway from obtaining a challenge for its own host.
     fn verified_host(&self, ctx: &RequestContext) -> Option<String> {
         let authority: Authority = ctx.origin().host.parse().ok()?;
         let hostname = authority.host().trim_matches(['[', ']']);
@@ -160,7 +166,7 @@ impl Gateway {
         (is_configured && self.config.public_url.is_none()).then(|| authority.host().to_owned())
     }
 
-    /// What was drawn, and a proof that we drew it for this device and host.
+    /// Builds a challenge from the nonce, the host and a MAC that binds both to the device.
     fn build_challenge(
         &self,
         device: &DeviceId,
@@ -186,12 +192,13 @@ impl Gateway {
     }
 
     fn gateway_name(&self) -> Result<String, Problem> {
-        // Without a cluster nothing can be promised in its name.
+        // This fails until the node has joined a cluster, so no challenge is issued before then.
         let name = self.entities.derive_idempotency_key("gateway", "name")?.0;
         let public_uri = self.config.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
         Ok(match public_uri.as_ref().and_then(Uri::host) {
             Some(host) => host.to_owned(),
-            // Told apart from other gateways, by clients that were told it.
+            // Without a public URL, use a name that is unique to this cluster. Clients that know
+            // the name can distinguish this gateway from others.
             None => format!("heliograph-{}", hex::encode(&name[..8])),
         })
     }

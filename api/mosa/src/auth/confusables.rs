@@ -1,5 +1,8 @@
-//! Ids that look alike: whoever comes first under `alice` is no longer passed for by `Fixture`, `a1ice` or letters of
-//! other scripts. Each look is an entity that knows whose it is.
+//! Rejects new device ids that look like an existing id.
+//!
+//! Once `alice` is registered, look-alikes such as `Alice`, `a1ice` or spellings in other scripts
+//! are rejected. Each id is reduced to normalized forms called skeletons. An entity per skeleton
+//! records the device that owns it.
 
 use std::iter::once;
 
@@ -16,9 +19,11 @@ use unicode_security::skeleton;
 
 use crate::{gateway::Gateway, wire::fields::field_error};
 
-/// A look; its key is how an id looks.
+/// Entity kind that records the owner of a skeleton (the normalized form of a device id). The
+/// entity key is the skeleton.
 pub(crate) const SKELETON_KIND: EntityKind = EntityKind(15);
-/// For so long a look stays with a device that has not registered: many times what a registration may take.
+/// Time for which a skeleton stays reserved for a device that has not registered yet. This is many
+/// times longer than a registration can take.
 const RESERVATION_MS: u64 = 60_000;
 /// Small capitals and the letters that readers take them for. UTS 39 treats most of them as
 /// distinct from ASCII, and uses them as the prototypes of many Cyrillic, Greek and Cherokee
@@ -28,18 +33,21 @@ const SMALL_CAPITALS: (&str, &str) = ("ᴀʙᴄᴅᴇꜰɢʜɪᴊᴋĸʟᴍɴᴏ
 /// circled, negative squared and regional indicator. B to Z follow in order.
 const ENCLOSED_ALPHABETS: [char; 3] = ['\u{1f150}', '\u{1f170}', '\u{1f1e6}'];
 
-/// The device that has a look.
+/// Row that stores the device that owns a skeleton.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Owner(DeviceId);
 impl Row for Owner {}
 
-/// When it got it, in milliseconds since the Unix epoch; the row `since`.
+/// Time at which a skeleton was reserved, in milliseconds since the Unix epoch. Stored under the
+/// row key `since`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ReservedAt(u64);
 impl Row for ReservedAt {}
 
-/// Gives a look to a device, unless another one has it that is not `gone`, or that may be registering right now. Answers
-/// whether it is the device's.
+/// Reserves a skeleton for `device` and returns `true` on success.
+///
+/// Fails if another device owns the skeleton, unless that device is in `stale_owners` and its
+/// reservation has expired.
 fn reserve(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -65,34 +73,36 @@ fn reserve(
     }
 }
 
-/// What a new id is told that passes for another.
+/// Returns the error for a new device id that looks like an existing one.
 pub(crate) fn confusable_id_error() -> Problem {
-    let detail = "looks like the id of another device: choose another one";
+    let detail = "is too similar to the id of another device: choose a different id";
     vec![field_error("device_id", "invalid", detail)].into()
 }
 
-/// A new device, and those that had its looks and are gone.
+/// Result of the look-alike check for a new device id. Lists former owners of its skeletons that
+/// are not registered.
 #[derive(Debug, Default)]
 pub(crate) struct ConfusableCheck {
     stale_owners: Vec<DeviceId>,
-    /// Whether it is refused unless it gets all; one that has its id already takes those that it can.
+    /// Whether the device must reserve all of its skeletons to register. An imported device already
+    /// has its id, so it reserves only the free ones.
     require_all: bool,
 }
 
-/// The id with Latin letters for all that look like some (Unicode technical standard 39).
+/// Returns the id with look-alike characters replaced by Latin letters, according to UTS 39.
 fn to_latin(device: &DeviceId) -> String {
     let latin = |character: char| {
         let mut bytes = [0; 4];
         let mut prototype = skeleton(character.encode_utf8(&mut bytes));
         match (character.is_ascii(), prototype.next(), prototype.next()) {
-            // The standard has one letter for both.
+            // UTS 39 maps both uppercase I and lowercase l to "l".
             (false, Some('l'), None) if character.is_uppercase() => 'I',
             (false, Some(ascii), None) if ascii.is_ascii() => ascii,
             _ => character,
         }
     };
     let latin: String = device.as_str().chars().map(latin).collect();
-    // These have their dot anyway.
+    // A combining dot above is invisible on i and j, which already have a dot.
     latin.replace("i\u{307}", "i").replace("j\u{307}", "j")
 }
 
@@ -103,7 +113,8 @@ fn to_latin(device: &DeviceId) -> String {
 fn fold_to_ascii(device: &DeviceId) -> String {
     let mut folded = String::new();
     for character in device.as_str().nfkd() {
-        // Ids are compared without case, so the other case of a letter counts as well.
+        // Ids are compared case-insensitively, so also try the letter's uppercase and lowercase
+        // forms.
         let ascii = || {
             let cases = character.to_uppercase().chain(character.to_lowercase());
             once(character).chain(cases).find_map(ascii_look_alike)
@@ -141,14 +152,14 @@ fn plain_letter(character: char) -> Option<char> {
 
 /// Returns the spellings under which an id is compared with other ids.
 ///
-/// Release 0.2 stored only the looks of [`to_latin`]. They are still used, so that the ids that it
-/// registered stay protected.
+/// Release 0.2 stored only the skeletons from [`to_latin`]. They are still checked, so ids
+/// registered by that release stay protected.
 fn spellings(device: &DeviceId) -> [String; 2] {
     [to_latin(device), fold_to_ascii(device)]
 }
 
-/// How an id looks to somebody who reads it in a hurry: in small letters, digits as the letters that they are taken for.
-/// Numbers, and what programs draw in hexadecimal, stay as different as they are.
+/// Lowercases an id and replaces `0` with `o`, and `1` and `|` with `l`. Distinct decimal or
+/// hexadecimal numbers remain distinct.
 fn normalize(latin: &str) -> String {
     let lowercase = latin.to_lowercase();
     let letter = |character| match character {
@@ -159,12 +170,15 @@ fn normalize(latin: &str) -> String {
     lowercase.chars().map(letter).collect()
 }
 
-/// Where the looks of an id are kept. With a capital I it has two: that is read as i and as l, which nobody takes for
-/// each other. What is longer than a key can be is no name that somebody knows by heart.
+/// Returns the entities for all skeletons of an id.
+///
+/// A capital I yields two skeletons, because it can be read as either `i` or `l`. Skeletons too
+/// long for an entity key are skipped, since people do not memorize such ids.
 fn skeleton_entities(device: &DeviceId) -> Vec<EntityId> {
     let readings = |latin: String| [normalize(&latin), normalize(&latin.replace('I', "l"))];
     let mut skeletons: Vec<_> = spellings(device).into_iter().flat_map(readings).collect();
-    // All take them in one order: else two could get one each.
+    // Reserve skeletons in sorted order. Otherwise, two concurrent registrations could each get one
+    // and both fail.
     skeletons.sort();
     skeletons.dedup();
     skeletons
@@ -174,8 +188,10 @@ fn skeleton_entities(device: &DeviceId) -> Vec<EntityId> {
 }
 
 impl Gateway {
-    /// Refuses a new id that passes for that of another device. Answers what [`Self::reserve_skeletons`] is to be told once the
-    /// device is let in: others are to leave nothing.
+    /// Rejects a new id that looks like another device's id.
+    ///
+    /// The check is read-only, so a rejected registration leaves no state. Pass the result to
+    /// [`Self::reserve_skeletons`] once the device is admitted.
     pub(crate) async fn check_confusable(
         &self,
         device: &DeviceId,
@@ -186,7 +202,8 @@ impl Gateway {
         {
             return Ok(None);
         }
-        // Who came before looks were kept.
+        // Devices that registered before skeletons were stored have none, so look up their ids
+        // directly.
         for spelling in spellings(device) {
             if let Some(plain) = DeviceId::new(&spelling).ok().filter(|plain| plain != device)
                 && self.relay.device(&plain, deadline).await?.is_some()
@@ -208,8 +225,10 @@ impl Gateway {
         Ok(Some(ConfusableCheck { stale_owners, require_all: true }))
     }
 
-    /// From now on nobody passes for this device. Answers whether it may register: of those who come at the same time
-    /// one may.
+    /// Reserves the device's skeletons so that look-alike ids are rejected from now on.
+    ///
+    /// Returns `true` if the device may register. Among concurrent registrations of look-alike ids,
+    /// only one succeeds.
     pub(crate) async fn reserve_skeletons(
         &self,
         device: &DeviceId,
@@ -326,7 +345,10 @@ mod tests {
             is_owner
         };
         assert!(try_reserve(&alice, None, 0) && try_reserve(&alice, None, 0));
-        assert!(!try_reserve(&other, Some(&alice), RESERVATION_MS - 1), "she may be registering");
+        assert!(
+            !try_reserve(&other, Some(&alice), RESERVATION_MS - 1),
+            "the reservation should hold while alice may still be registering"
+        );
         assert!(!try_reserve(&other, None, RESERVATION_MS));
         assert!(!try_reserve(&other, Some(&id("Alice")), RESERVATION_MS));
         assert!(try_reserve(&other, Some(&alice), RESERVATION_MS));

@@ -1,8 +1,10 @@
-//! A challenge for devices whose key signs nothing, as those of X25519: it is sealed for that key, and whoever opens it
-//! has the key. HPKE (RFC 9180) in Base mode with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and AES-256-GCM.
+//! Encrypted challenges for keys that cannot sign, such as X25519 keys.
 //!
-//! What is sealed is the text that others sign, and a line that nobody else can know. Any node knows it again: it is
-//! drawn from a secret of the cluster.
+//! The device proves that it owns the key by decrypting the challenge. Encryption uses HPKE
+//! (RFC 9180) in Base mode with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and AES-256-GCM.
+//!
+//! The plaintext is the normal text to sign, followed by a secret line. That line is derived from a
+//! cluster secret, so any node can verify it.
 
 use ::base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::model::DeviceId;
@@ -15,14 +17,14 @@ use rand10::{SeedableRng as _, rngs::StdRng};
 
 use crate::{codes, gateway::Gateway};
 
-/// What both sides must agree on beside the key.
+/// HPKE `info` parameter. The client must use the same value.
 const HPKE_INFO: &[u8] = b"heliograph challenge 1";
-/// In which line of the text the challenge stands.
+/// Zero-based index of the plaintext line that contains the challenge.
 const CHALLENGE_LINE: usize = 2;
 
 impl Gateway {
-    /// The challenge, sealed for a key: the encapsulated key and the ciphertext, in Base64. None where the key cannot be
-    /// one of X25519.
+    /// Encrypts a challenge to `key` and returns the encapsulated key and the ciphertext in Base64.
+    /// Returns `None` if `key` is not a usable X25519 key.
     pub(crate) fn encrypt_challenge(
         &self,
         device: &DeviceId,
@@ -43,16 +45,17 @@ impl Gateway {
             b"",
             &mut StdRng::from_seed(seed),
         );
-        // It fails for keys with which everybody agrees on the same secret.
+        // Encryption fails for low-order keys, which would produce a predictable shared secret.
         Ok(encrypted.ok().map(|(encapsulated, ciphertext)| {
             STANDARD.encode([&encapsulated.to_bytes()[..], &ciphertext].concat())
         }))
     }
 
-    /// Takes what a device opened as the proof that it has this key.
+    /// Verifies a decrypted challenge as proof that the device owns `key`.
     ///
     /// # Errors
-    /// 401 where it is something else, its time is over, or it was shown before.
+    /// Returns a 401 problem if the text is wrong, or if the challenge has expired or was already
+    /// used.
     pub(crate) async fn verify_decrypted_challenge(
         &self,
         device: &DeviceId,
@@ -62,7 +65,7 @@ impl Gateway {
         let challenge = decrypted.lines().nth(CHALLENGE_LINE).unwrap_or_default();
         self.validate_challenge(device, challenge)?.ok_or(codes::SIGNATURE_INVALID)?;
         let expected = self.challenge_plaintext(device, key, challenge)?;
-        // Hashes are compared in the same time wherever they differ.
+        // Comparing BLAKE3 hashes takes constant time, which prevents timing attacks.
         if blake3::hash(decrypted.trim_end().as_bytes()) != blake3::hash(expected.as_bytes()) {
             return Err(codes::SIGNATURE_INVALID.into());
         }

@@ -1,4 +1,6 @@
-//! TODO: describe this module.
+//! Device registration and authentication.
+//!
+//! Covers API keys, proof of key ownership, invitations, recovery codes and registration limits.
 
 pub(crate) mod challenge;
 pub(crate) mod confusables;

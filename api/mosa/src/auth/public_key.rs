@@ -1,5 +1,7 @@
-//! Public keys, as platforms give them to clients: Ed25519, X25519, P-256, P-384 or RSA; 32 raw bytes, DER
-//! (SubjectPublicKeyInfo, RFC 5280 section 4.1) or PEM; in Base64 or hex.
+//! Parsing of client public keys, and signature verification.
+//!
+//! Supported algorithms are Ed25519, X25519, P-256, P-384 and RSA. A key may be 32 raw bytes, DER
+//! (SubjectPublicKeyInfo, RFC 5280 section 4.1) or PEM, encoded in Base64 or hex.
 
 use ed25519_dalek::{Signature, VerifyingKey};
 use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
@@ -7,29 +9,31 @@ use x509_parser::{prelude::FromDer, public_key::PublicKey as Parsed, x509::Subje
 
 use crate::wire::base64;
 
-/// The object identifiers of RFC 8410 and RFC 5480.
+/// Object identifiers of the supported curves, from RFC 8410 and RFC 5480.
 const ED25519: &str = "1.3.101.112";
 const X25519: &str = "1.3.101.110";
 const P256: &str = "1.2.840.10045.3.1.7";
 const P384: &str = "1.3.132.0.34";
 
-/// What is said of everything else.
+/// Error detail for a public key that cannot be parsed.
 pub(crate) const INVALID_KEY_DETAIL: &str =
     "must be a public key (Ed25519, X25519, P-256, P-384 or RSA) in Base64, hex or PEM";
 
-/// A public key that somebody can have.
+/// A device's public key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PublicKey {
-    /// 32 bytes: of Ed25519, or of X25519, which signs nothing and opens what is sealed for it.
+    /// A 32-byte Ed25519 or X25519 key. An X25519 key cannot sign, so its owner decrypts a
+    /// challenge instead.
     Raw([u8; 32]),
-    /// A point of P-256 or P-384, uncompressed.
+    /// An uncompressed point on the P-256 or P-384 curve.
     Ecdsa { is_p384: bool, point: Vec<u8> },
-    /// RSA, as PKCS #1 has it.
+    /// An RSA key in PKCS #1 encoding.
     Rsa(Vec<u8>),
 }
 
 impl PublicKey {
-    /// Reads a key as a client wrote it; none where it cannot be one.
+    /// Parses a public key in any supported encoding. Returns `None` if the text is not a valid
+    /// key.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let body = match text.split_once("-----BEGIN PUBLIC KEY-----") {
             Some((_, rest)) => rest.split("-----END").next()?,
@@ -65,14 +69,15 @@ impl PublicKey {
         }
     }
 
-    /// Any 32 bytes but keys of small order, under which anybody's signature verifies. Bytes that are
-    /// no point of the curve harm nobody: no signature will ever verify under them.
+    /// Accepts any 32 bytes except small-order keys, for which signatures can be forged. Bytes that
+    /// are not a curve point are harmless, because no signature verifies against them.
     fn from_raw(bytes: [u8; 32]) -> Option<Self> {
         let is_weak = VerifyingKey::from_bytes(&bytes).is_ok_and(|point| point.is_weak());
         (!is_weak).then_some(Self::Raw(bytes))
     }
 
-    /// What the relay knows it by: the 32 bytes themselves, or a hash.
+    /// Returns the 32-byte identifier that the relay stores: the raw key, or a hash of a longer
+    /// key.
     pub(crate) fn id(&self) -> [u8; 32] {
         let hash = |bytes| blake3::derive_key("heliograph 2026 public key v1", bytes);
         match self {
@@ -82,8 +87,10 @@ impl PublicKey {
         }
     }
 
-    /// Whether its owner signed `text`: Ed25519, ECDSA (DER or fixed) with the curve's hash, RSA (PKCS #1 v1.5 or PSS)
-    /// with SHA-256.
+    /// Returns `true` if `signature` is a valid signature of `text` for this key.
+    ///
+    /// Accepts Ed25519, ECDSA (DER or fixed-size, with the curve's hash) and RSA (PKCS #1 v1.5 or
+    /// PSS, with SHA-256).
     pub(crate) fn verify(&self, text: &str, signature: &[u8]) -> bool {
         let verifies = |key: &[u8], algorithms: [&'static dyn VerificationAlgorithm; 2]| {
             algorithms.into_iter().any(|algorithm| {
@@ -112,8 +119,8 @@ impl PublicKey {
     }
 }
 
-/// Bytes in hex where all of it is hex, else in Base64: no key or signature has 32 characters or more that happen
-/// to be digits of hex.
+/// Decodes the text as hex if possible, and otherwise as Base64. In practice, a Base64 key or
+/// signature is too long to consist only of hex digits.
 pub(crate) fn decode_hex_or_base64(text: &str) -> Option<Vec<u8>> {
     let text = text.replace(['\r', '\n'], "");
     hex::decode(&text).ok().or_else(|| base64::decode(&text).ok())
@@ -153,7 +160,7 @@ mod tests {
             assert!(key.verify("text", &signature), "{algorithm:?}");
             assert!(!key.verify("other", &signature) && !key.verify("text", b""));
             let raw = PublicKey::parse(&STANDARD.encode(pair.der_bytes())).unwrap();
-            assert_eq!(raw, key, "the bytes alone");
+            assert_eq!(raw, key, "the raw key bytes should parse to the same key");
         }
     }
 
@@ -172,7 +179,7 @@ mod tests {
         assert_eq!(PublicKey::parse(&format!("{} {}", &key[..8], &key[8..])), None);
     }
 
-    /// Made by OpenSSL: no library here makes such keys.
+    /// The test vectors were generated with OpenSSL, because no dependency can generate RSA keys.
     #[test]
     fn rsa_key_verifies_pkcs1_and_pss_signatures() {
         const KEY: &str = "\

@@ -1,5 +1,6 @@
-//! Recovery codes: `PUT /api/v1/auth/recovery` sets one, `register` takes one. With it a new phone has a device's id, and
-//! what waits for it, without the operator.
+//! Recovery codes, which let a new phone take over a device id and its mailbox without an operator.
+//!
+//! `PUT /api/v1/auth/recovery` sets the code, and `POST /api/v1/auth/register` accepts it.
 
 use heliograph_cluster_api::{
     ApiKey, RecoveryCode, RecoveryProof, Registration, RelayError, model::DeviceId,
@@ -15,22 +16,24 @@ use crate::{
     wire::fields::{FieldErrors, JsonObject, field_error, missing_field},
 };
 
-/// Codes of one device that one address may try. Nobody guesses 128 bits; this keeps what is tried in vain cheap, and
-/// who tries from elsewhere keeps nobody from their own id.
+/// Rate limit for code attempts, per device and client address.
+///
+/// A 128-bit code cannot be guessed, so the limit only bounds the cost of failed attempts. It is
+/// per address so that an attacker cannot lock out the real owner.
 const CODE_ATTEMPT_RATE: Rate = Rate { per_second: 1, burst: 10 };
 
-/// A code that somebody typed in, if there is one.
+/// Parses an optional recovery code from the JSON field `name`.
 pub(crate) fn parse_recovery_code(
     object: &JsonObject<'_>,
     name: &'static str,
 ) -> Result<Option<RecoveryCode>, FieldError> {
     let Some(text) = object.string(name)? else { return Ok(None) };
-    let detail = "must be at least 32 hexadecimal digits that were drawn at random";
+    let detail = "must be at least 32 random hexadecimal digits";
     RecoveryCode::from_text(&text).map(Some).ok_or_else(|| field_error(name, "invalid", detail))
 }
 
 impl Gateway {
-    /// `PUT auth/recovery`: another code counts from now on.
+    /// Handles `PUT auth/recovery`: sets or replaces the device's recovery code.
     pub(crate) async fn set_recovery_code(
         &self,
         ctx: &mut RequestContext,
@@ -45,7 +48,7 @@ impl Gateway {
             (errors.check(new_code), errors.check(parse_recovery_code(&object, "recovery_code")));
         errors.finish()?;
         let (Some(new_code), Some(current_code)) = (new_code, current_code) else {
-            unreachable!("a missing value has noted an error")
+            unreachable!("`errors.finish()` fails if any field is missing or invalid")
         };
         let proof = match current_code {
             Some(current_code) => {
@@ -55,7 +58,7 @@ impl Gateway {
             None => RecoveryProof::PublicKey(self.verify_key_ownership(&device, &object).await?),
         };
         match self.relay.set_recovery_code(&device, &new_code, &proof, self.deadline()).await {
-            // By a key that is not the device's.
+            // The challenge was signed with a key other than the device's registered key.
             Err(RelayError::DeviceTaken) => Err(codes::SIGNATURE_INVALID.into()),
             result => {
                 result?;
@@ -65,7 +68,8 @@ impl Gateway {
         }
     }
 
-    /// Registers a phone that shows the code of the device whose id it wants.
+    /// Registers a new phone under an existing device id, using that device's recovery code as
+    /// proof.
     pub(crate) async fn recover_device(
         &self,
         ctx: &RequestContext,

@@ -1,5 +1,6 @@
-//! How many new devices came from an address lately. The cluster counts, so that neither a restart nor another node
-//! makes it forget.
+//! Rate limit on new devices per IP address.
+//!
+//! The counters are replicated, so the limit applies across nodes and survives restarts.
 
 use std::time::Duration;
 
@@ -17,26 +18,28 @@ use tokio::time::Instant;
 
 use crate::{codes, gateway::Gateway};
 
-/// What is counted of an address: an entity each, under a name that says nothing of it.
+/// Entity kind for the registration counter of one IP address. The key is a keyed hash, so it does
+/// not reveal the address.
 const REGISTRATION_LIMIT_KIND: EntityKind = EntityKind(16);
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
-/// Until when, in milliseconds since the Unix epoch, those who came take what an address is allowed.
+/// Time at which an address regains its full registration burst, in milliseconds since the Unix
+/// epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ResetTime(u64);
 impl Row for ResetTime {}
 
-/// How many may come.
+/// Number of registrations allowed per IP address: a sustained hourly rate and a burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RegistrationRate {
     per_hour: u32,
     burst: u32,
 }
 
-/// Why one more does not.
+/// Error returned when a registration cannot be counted against the rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LimitError {
-    /// So many seconds too early for what is allowed.
+    /// The rate limit is exceeded. Contains the seconds until a retry is allowed, and the limit.
     Exceeded(u32, RegistrationRate),
     Txn(TxnError),
 }
@@ -67,7 +70,8 @@ impl From<LimitError> for Problem {
     }
 }
 
-/// Until when it is used once one more has come, and for how long that is.
+/// Returns the reset time after one more registration, and the milliseconds until then. Fails if
+/// that registration would exceed the limit.
 fn next_reset_time(
     txn: &mut Transaction<'_>,
     rate: RegistrationRate,
@@ -90,12 +94,12 @@ fn next_reset_time(
 fn consume(txn: &mut Transaction<'_>, rate: RegistrationRate) -> Result<(), LimitError> {
     let (next_ms, remaining_ms) = next_reset_time(txn, rate)?;
     txn.put("", &ResetTime(next_ms));
-    // Then all of it is allowed again, and nothing is left to be kept.
+    // At the reset time the full burst is available again, so the row can be deleted.
     txn.set_timer("", Duration::from_millis(remaining_ms), &ResetTime(next_ms));
     Ok(())
 }
 
-/// See the module.
+/// Entity handler that deletes an address's registration counter once the limit has reset.
 pub(crate) struct RegistrationLimiter;
 
 impl EntityHandler for RegistrationLimiter {
@@ -115,7 +119,8 @@ impl EntityHandler for RegistrationLimiter {
 }
 
 impl Gateway {
-    /// Counts a device that nobody registered before, and refuses it where too many came from its address.
+    /// Counts a new device against its IP address's registration limit, and fails if the limit is
+    /// exceeded. Devices that are already registered are not counted.
     pub(crate) async fn check_registration_limit(
         &self,
         ctx: &RequestContext,
@@ -149,7 +154,7 @@ impl Gateway {
         rate: RegistrationRate,
         deadline: Instant,
     ) -> Result<(), Problem> {
-        // Whoever is refused costs the log nothing.
+        // Check with a read first, so that rejected requests do not write to the Raft log.
         let check_op = |txn: &mut Transaction<'_>| next_reset_time(txn, rate).map(drop);
         self.entities.read(entity, deadline, check_op).await?;
         let consume_op = |txn: &mut Transaction<'_>| consume(txn, rate);
@@ -161,7 +166,8 @@ impl Gateway {
 
     fn registration_limit_entity(&self, client_addr: &ClientAddr) -> Result<EntityId, Problem> {
         let name = self.entities.derive_idempotency_key(&client_addr.limit_key(), "arrivals")?;
-        Ok(EntityId::new(REGISTRATION_LIMIT_KIND, &hex::encode(name.0)).expect("it is short"))
+        Ok(EntityId::new(REGISTRATION_LIMIT_KIND, &hex::encode(name.0))
+            .expect("a hex digest fits in an entity key"))
     }
 }
 
@@ -182,7 +188,11 @@ mod tests {
         for _ in 0..10 {
             assert_eq!(register(&mut state), Ok(()));
         }
-        assert_eq!(register(&mut state), Err(LimitError::Exceeded(180, rate)), "twenty an hour");
+        assert_eq!(
+            register(&mut state),
+            Err(LimitError::Exceeded(180, rate)),
+            "a limit of 20 per hour should require a 180 s wait"
+        );
         state.now_ms += 179_000;
         assert_eq!(register(&mut state), Err(LimitError::Exceeded(1, rate)));
         state.now_ms += 1_000;
@@ -190,6 +200,6 @@ mod tests {
         assert!(register(&mut state).is_err());
         let expiry = EntityMessage::new(entity, encode(&ResetTime(0)));
         state.transact(|state| RegistrationLimiter.on_message(state, &expiry)).unwrap();
-        assert_eq!(register(&mut state), Ok(()), "nothing is left of it");
+        assert_eq!(register(&mut state), Ok(()), "expiry should reset the limit");
     }
 }

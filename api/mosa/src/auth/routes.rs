@@ -1,4 +1,4 @@
-//! `POST /api/v1/auth/register`, `/rotate` and `/revoke`.
+//! Handlers for `POST /api/v1/auth/register`, `/rotate` and `/revoke`.
 
 use std::borrow::Cow;
 
@@ -28,11 +28,11 @@ use crate::{
     wire::fields::{FieldErrors, JsonObject, field_error, missing_field},
 };
 
-/// Bytes of a registration: strangers send them. An id, a key and a signature take 500, and an id of
-/// 10 kB still gets its own answer.
+/// Maximum size of a registration body, kept small because the request is unauthenticated. A
+/// typical body is 500 bytes. The limit is high enough that a 10 kB id gets a specific field error.
 const MAX_REGISTRATION_BYTES: usize = 16 * 1024;
-/// For how long an id whose API keys nobody used is surely not anybody's: the week of `Relay::register`, less an hour
-/// by which clocks may differ.
+/// Time for which an id with only unused API keys is guaranteed to stay reserved. `Relay::register`
+/// reserves it for one week, and one hour is subtracted for clock skew.
 const UNUSED_ID_RESERVATION_MS: u64 = (7 * 24 - 1) * 60 * 60 * 1000;
 
 impl Gateway {
@@ -46,7 +46,8 @@ impl Gateway {
         let recovery_code = recovery_codes::parse_recovery_code(&object, "recovery_code")
             .map_err(|error| vec![error])?;
         let deadline = self.deadline();
-        // Whoever has a recovery code was let in before.
+        // A device with a recovery code has registered before, so it is allowed even if
+        // registration is closed.
         if policy.registration == RegistrationPolicy::Closed && recovery_code.is_none() {
             let info = self.relay.device(&request.device, deadline).await?;
             if !info.is_some_and(|info| is_id_reserved(&info, self.now_ms())) {
@@ -89,7 +90,8 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// What shows that the device itself asks: a signature over what we asked to be signed, or an API key that it has.
+    /// Returns how the request proves ownership of the device: by signature, by API key, both or
+    /// neither.
     async fn registration_proof(
         &self,
         ctx: &RequestContext,
@@ -97,7 +99,7 @@ impl Gateway {
         timestamp: &str,
         deadline: Instant,
     ) -> Result<RegistrationProof, Problem> {
-        // First: where this fails no challenge is used up.
+        // Check the API key first, so that a failed lookup does not consume the challenge.
         let has_api_key = self.has_valid_api_key(ctx, &request.device, deadline).await?;
         Ok(match (self.verify_signature(request, timestamp).await?, has_api_key) {
             (true, true) => RegistrationProof::Both,
@@ -121,7 +123,8 @@ impl Gateway {
         }
     }
 
-    /// The public key by which a device has answered a challenge.
+    /// Verifies the challenge response in a request body, and returns the id of the public key that
+    /// it proves.
     pub(crate) async fn verify_key_ownership(
         &self,
         device: &DeviceId,
@@ -166,7 +169,8 @@ impl Gateway {
         }
         let Some(signature) = signature else { return Ok(false) };
         if let Some(challenge) = challenge {
-            // Whoever asked for one knows what to sign.
+            // A client that requested a challenge knows what to sign, so an invalid signature is an
+            // error.
             let text =
                 self.validate_challenge(device, challenge)?.ok_or(codes::SIGNATURE_INVALID)?;
             if !public_key.verify(&text, signature) {
@@ -175,8 +179,8 @@ impl Gateway {
             self.consume_challenge(challenge).await?;
             return Ok(true);
         }
-        // Some clients sign a text that is not published: where the operator does not know it either it counts as
-        // none.
+        // Some clients sign an undocumented text. If no configured template matches, the request is
+        // treated as unsigned.
         Ok(self.config.signature_texts.iter().any(|text| {
             let text = text
                 .replace("{device_id}", device.as_str())
@@ -226,7 +230,8 @@ impl Gateway {
             let op = |txn: &mut Transaction<'_>| undo_redemption(txn, &device, &key);
             let (idempotency_key, deadline) =
                 (self.entities.new_idempotency_key(), self.deadline());
-            // Where that fails the place stays taken; what the device has to know is the same.
+            // If the undo fails, the invitation slot stays used. The client gets the same error
+            // either way.
             let _ = self.entities.transact(invitation, idempotency_key, deadline, op).await;
         }
         registered
@@ -255,7 +260,8 @@ impl Gateway {
         };
         self.relay.revoke_keys(&principal, scope, self.deadline()).await?;
         if scope == RevokeScope::AllKeys {
-            // Whoever had one of them may have left an address of their own. The keys have ended whether this works or not.
+            // A thief with a stolen API key may have set their own push endpoint. Removing it is
+            // best effort, since the keys are already revoked.
             let _ = self.disable_push(&principal.device).await;
         }
         let revoked = match scope {
@@ -269,23 +275,24 @@ impl Gateway {
 struct RegisterRequest {
     device: DeviceId,
     public_key: PublicKey,
-    /// As it was sent.
+    /// The public key exactly as the client sent it.
     public_key_text: String,
     signature: Option<Vec<u8>>,
-    /// What the signature answers, if the client asked for something.
+    /// The challenge that was signed, if the client requested one.
     challenge: Option<String>,
-    /// What it opened of a sealed challenge, if its key signs nothing.
+    /// The plaintext of an encrypted challenge, sent by clients whose key cannot sign.
     decrypted_challenge: Option<String>,
 }
 
-/// Whether the cluster gives an id to its own key alone. One that was imported or released has no API key yet, and
-/// does not lapse.
+/// Returns `true` if the id is still bound to its public key. An imported or released id has no API
+/// key yet, and its reservation never expires.
 fn is_id_reserved(info: &DeviceInfo, now_ms: u64) -> bool {
     let can_expire = info.is_unused && info.api_keys > 0;
     !can_expire || now_ms.saturating_sub(info.registered_ms) < UNUSED_ID_RESERVATION_MS
 }
 
-/// Refuses an id that shows as another one, or as nothing, and what clients take for a step in a path.
+/// Rejects device ids that are reserved, contain invisible characters, are not in NFC, or are the
+/// path segments `.` and `..`.
 fn validate_device_id(device: DeviceId) -> Result<DeviceId, FieldError> {
     let id = device.as_str();
     let is_invisible = |character: char| {
@@ -301,12 +308,12 @@ fn validate_device_id(device: DeviceId) -> Result<DeviceId, FieldError> {
         return Err(field_error(
             "device_id",
             "invalid",
-            "stands for all devices here: choose another one",
+            "is a reserved word: choose a different id",
         ));
     }
     if matches!(id, "." | "..") || id.trim() != id || id.chars().any(is_invisible) || !is_nfc(id) {
-        let detail = "must show what it is: no characters that nobody sees, no blanks at its ends, \
-                      and accents as one character with their letters (NFC)";
+        let detail = "must be in Unicode NFC form, without invisible characters or leading or trailing \
+             whitespace";
         return Err(field_error("device_id", "invalid", detail));
     }
     Ok(device)
@@ -330,7 +337,7 @@ fn parse_key_proof(
     let (Some(device), Some((public_key, public_key_text)), Some(signature)) =
         (device, public_key, signature)
     else {
-        unreachable!("a missing value has noted an error")
+        unreachable!("`errors.finish()` fails if any field is missing or invalid")
     };
     let text = |text: Option<Option<Cow<'_, str>>>| text.flatten().map(Into::into);
     let (challenge, decrypted_challenge) = (text(challenge), text(decrypted_challenge));
@@ -344,7 +351,7 @@ fn parse_key_proof(
     })
 }
 
-/// Judges a registration and a revocation.
+/// Fuzz target that parses the object as a registration request and as a revocation request.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(object: &JsonObject<'_>) {
     let _ = parse_registration(object);
@@ -395,7 +402,10 @@ mod tests {
             bytes: 0,
         };
         assert!(!is_id_reserved(&device_info(true, 1), WEEK_MS));
-        assert!(is_id_reserved(&device_info(true, 1), WEEK_MS / 2), "its answer was lost");
+        assert!(
+            is_id_reserved(&device_info(true, 1), WEEK_MS / 2),
+            "the id should stay reserved so that the client can retry after a lost response"
+        );
         assert!(
             is_id_reserved(&device_info(true, 0), WEEK_MS)
                 && is_id_reserved(&device_info(false, 1), WEEK_MS)

@@ -1,4 +1,4 @@
-//! What operators see of registered devices, and how they get rid of one.
+//! Admin endpoints that list, inspect and ban devices.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::{
     wire::fields::{self, field_error},
 };
 
-/// How long what a banned device has stored for others may take to be dropped.
+/// Timeout for a ban, including the deletion of the messages and files that the device has sent.
 const BAN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Devices whose files are counted at a time.
+/// Maximum number of concurrent file usage lookups when listing devices.
 const USAGE_LOOKUP_CONCURRENCY: usize = 16;
 
 #[derive(Deserialize)]
@@ -30,7 +30,8 @@ struct BanRequest {
 }
 
 impl Gateway {
-    /// Lists them, by pseudonyms unless `names` is asked for; `after` is the last answer's `next`.
+    /// Lists devices by pseudonym. The `names` query parameter adds their ids, and `after` takes
+    /// the `next` cursor of the previous page.
     pub(crate) async fn list_devices(
         &self,
         ctx: &mut RequestContext,
@@ -41,8 +42,13 @@ impl Gateway {
             match name.as_ref() {
                 "names" => include_ids = value != "false",
                 "after" => {
-                    let invalid =
-                        || vec![field_error("after", "invalid", "must be `next` of an answer")];
+                    let invalid = || {
+                        vec![field_error(
+                            "after",
+                            "invalid",
+                            "must be the `next` cursor from a previous response",
+                        )]
+                    };
                     hex::decode_to_slice(value.as_bytes(), &mut cursor.0).map_err(|_| invalid())?;
                 }
                 _ => {}
@@ -54,7 +60,7 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &json!({ "devices": devices, "next": next })))
     }
 
-    /// Tells of one.
+    /// Returns the details and storage usage of one device.
     pub(crate) async fn get_device(
         &self,
         ctx: &mut RequestContext,
@@ -67,26 +73,26 @@ impl Gateway {
 
     async fn require_device(&self, device: &DeviceId) -> Result<DeviceInfo, Problem> {
         let not_found = || {
-            let detail = "No device of this id is registered. `heliograph devices list --names` shows ids beside \
-                          pseudonyms.";
+            let detail = "No device with this id is registered. Run `heliograph devices list --names` to \
+                 see device ids next to their pseudonyms.";
             Problem::from(codes::NOT_FOUND).detail(detail)
         };
         self.relay.device(device, self.deadline()).await?.ok_or_else(not_found)
     }
 
-    /// Bans one, or no longer.
+    /// Bans or unbans a device.
     pub(crate) async fn ban_device(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let usage_hint =
-            "Send {\"device\": \"…\", \"banned\": true}: its id, and whether it is to be.";
+        let usage_hint = "Send {\"device\": \"…\", \"banned\": true} to ban a device, or set `banned` to \
+             false to unban it.";
         let BanRequest { device, banned } = ctx.json(usage_hint).await?;
         self.require_device(&device).await?;
         let deadline = Instant::now() + BAN_TIMEOUT;
         let dropped = self.relay.set_banned(&device, banned, deadline).await?;
         let files = self.ban_files(&device, banned, deadline).await?;
-        tracing::info!(banned, dropped, files, "an operator decided about a device");
+        tracing::info!(banned, dropped, files, "device ban status updated");
         let response = json!({ "outcome": "done", "dropped": dropped, "dropped_files": files });
         Ok(json_response(StatusCode::OK, &response))
     }

@@ -1,4 +1,4 @@
-//! `/api/v1/contacts/…`: from whom a device takes messages and calls.
+//! Handlers for `/api/v1/contacts/…`, which control the senders that may message or call a device.
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
@@ -13,15 +13,16 @@ use crate::{
     wire::fields::{self, JsonObject, field_error},
 };
 
-/// Stands for all of whom nothing is said.
+/// Path segment that selects the default accept policy instead of a single contact.
 pub(crate) const POLICY_PATH_SEGMENT: &str = "policy";
-/// Those whom a device names together with its policy: more than most people write to.
+/// Maximum number of ids in the `written_to` list. Most users have fewer contacts.
 const MAX_WRITTEN_TO: usize = 1_000;
-/// Of them are under way at a time.
+/// Maximum number of contacts that are approved concurrently.
 const APPROVAL_CONCURRENCY: usize = 16;
 
 impl Gateway {
-    /// `PUT contacts/policy` with `accept`, or `PUT contacts/{device}` with `state`: also of a device called `policy`.
+    /// Handles `PUT contacts/policy` (with `accept`) and `PUT contacts/{device}` (with `state`). A
+    /// body with `state` always refers to a device, even one named `policy`.
     pub(crate) async fn set_contact(
         &self,
         ctx: &mut RequestContext,
@@ -32,7 +33,8 @@ impl Gateway {
         let (change, response) = if contact.as_str() == POLICY_PATH_SEGMENT && !object.has("state")
         {
             let accept_policy = parse_accept_policy(&object)?;
-            // Before it counts: nobody is refused meanwhile.
+            // Approve existing contacts before changing the policy, so that none is rejected in
+            // between.
             self.approve_contacts(&owner, parse_written_to(&object)?).await?;
             (
                 ContactChange::SetPolicy(accept_policy),
@@ -48,7 +50,7 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &response))
     }
 
-    /// `GET contacts/{device}`: what is said of it, and from whom the device takes messages in general.
+    /// Handles `GET contacts/{device}`: returns the contact's state and the caller's accept policy.
     pub(crate) async fn get_contact(
         &self,
         ctx: &mut RequestContext,
@@ -61,7 +63,8 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &response))
     }
 
-    /// `DELETE contacts/{device}`: nothing is said of it any more, of `policy` neither for all nor for a device.
+    /// Handles `DELETE contacts/{device}`: clears the contact's state. For `policy`, it resets the
+    /// accept policy and also clears any contact with that name.
     pub(crate) async fn delete_contact(
         &self,
         ctx: &mut RequestContext,
@@ -81,7 +84,8 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &response))
     }
 
-    /// Has it done unless the API key has ended since it was shown: a request can be held open for long.
+    /// Applies a contact change unless the caller's API key has been revoked. The key is checked
+    /// again because a client can hold a request open for a long time.
     pub(crate) async fn update_contacts(
         &self,
         owner: &Principal,
@@ -91,7 +95,7 @@ impl Gateway {
         Ok(self.relay.update_contacts(device, change, Some(*key_id), self.deadline()).await?)
     }
 
-    /// Approves those of whom a device says nothing yet.
+    /// Approves each of the given contacts that is not yet approved or blocked.
     async fn approve_contacts(
         &self,
         owner: &Principal,
@@ -110,7 +114,8 @@ impl Gateway {
         Ok(())
     }
 
-    /// Notes whom a device sends a file to, if it wants that noted. Of messages the cluster does that.
+    /// Approves a file's recipient as a contact if the sender has auto-approval enabled. For
+    /// messages, the cluster does this itself.
     pub(crate) async fn auto_approve_recipient(
         &self,
         sender: &Principal,
@@ -139,13 +144,17 @@ fn parse_accept_policy(object: &JsonObject<'_>) -> Result<AcceptPolicy, Problem>
     parse_choice(object, "accept", choices, "must be everybody, known or listed")
 }
 
-/// Whom the device wrote to before: the gateway keeps no list of that for a device that takes messages from everybody.
+/// Parses `written_to`, the devices that the caller has messaged before. The gateway does not track
+/// these while a device accepts all senders.
 fn parse_written_to(object: &JsonObject<'_>) -> Result<Vec<DeviceId>, Problem> {
     let (name, expected) = ("written_to", "must be a list of device ids");
     let ids = object.optional::<Vec<String>>(name, expected).map_err(|error| vec![error])?;
     let ids = ids.unwrap_or_default();
     if ids.len() > MAX_WRITTEN_TO {
-        let detail = format!("must name at most {MAX_WRITTEN_TO}: send the others with `state`");
+        let detail = format!(
+            "must contain at most {MAX_WRITTEN_TO} ids: approve the others individually with \
+             `state`"
+        );
         return Err(vec![field_error(name, "too_many", detail)].into());
     }
     let devices = ids.iter().map(|id| fields::parse_device_id(name, id));
@@ -157,7 +166,7 @@ fn parse_contact_state(object: &JsonObject<'_>) -> Result<ContactState, Problem>
     parse_choice(object, "state", choices, "must be approved or blocked")
 }
 
-/// A field that is one of these words.
+/// Parses a required string field that must match one of `choices`.
 fn parse_choice<T, const N: usize>(
     object: &JsonObject<'_>,
     name: &'static str,

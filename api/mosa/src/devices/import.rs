@@ -1,5 +1,7 @@
-//! `POST /admin/v1/devices/import`: ids and keys of an older gateway, so that nobody else takes them before their
-//! phones come.
+//! Handler for `POST /admin/v1/devices/import`.
+//!
+//! Imports device ids and public keys from a previous gateway, which reserves the ids until their
+//! owners register.
 
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{RelayError, model::DeviceId};
@@ -17,9 +19,9 @@ use crate::{
     wire::fields::{self, field_error},
 };
 
-/// Devices of one request: what a request of operators has room for.
+/// Maximum number of devices per import request, chosen to fit the admin API's body size limit.
 const MAX_IMPORT_DEVICES: usize = 200;
-/// Of which so many are kept at a time.
+/// Maximum number of devices that are imported concurrently.
 const IMPORT_CONCURRENCY: usize = 16;
 
 #[derive(Deserialize)]
@@ -28,7 +30,7 @@ struct ImportRequest {
     devices: Vec<ImportEntry>,
 }
 
-/// A device of the older gateway.
+/// A device to import from a previous gateway.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ImportEntry {
@@ -36,18 +38,18 @@ struct ImportEntry {
     public_key: String,
 }
 
-/// What became of one.
+/// Result of importing one device.
 enum ImportOutcome {
-    /// It has its id.
+    /// The id is now reserved for the device.
     Imported,
-    /// It had it before.
+    /// The id was already reserved for this key.
     AlreadyImported,
-    /// It does not get it: a code, and why.
+    /// The device was not imported. Contains an error code and a description.
     Rejected(&'static str, String),
 }
 
 impl Gateway {
-    /// Keeps ids for who has their keys. Doing it again changes nothing.
+    /// Reserves device ids for their public keys. The call is idempotent.
     pub(crate) async fn import_devices(
         &self,
         ctx: &mut RequestContext,
@@ -55,7 +57,7 @@ impl Gateway {
         let usage_hint = "Send {\"devices\": [{\"device\": \"…\", \"public_key\": \"…\"}]}.";
         let ImportRequest { devices } = ctx.json(usage_hint).await?;
         if devices.len() > MAX_IMPORT_DEVICES {
-            let detail = format!("must be at most {MAX_IMPORT_DEVICES} at once");
+            let detail = format!("must contain at most {MAX_IMPORT_DEVICES} devices per request");
             return Err(vec![field_error("devices", "too_many", detail)].into());
         }
         let import_one = |(index, entry): (usize, ImportEntry)| async move {
@@ -75,12 +77,7 @@ impl Gateway {
                 }
             }
         }
-        tracing::info!(
-            imported,
-            existing,
-            refused = rejected.len(),
-            "an operator imported device ids"
-        );
+        tracing::info!(imported, existing, refused = rejected.len(), "device ids imported");
         let response = json!({
             "outcome": "done", "imported": imported, "known": existing, "refused": rejected,
         });
@@ -102,13 +99,15 @@ impl Gateway {
         match self.relay.reserve_device(&device, public_key.id(), deadline).await {
             Ok(false) => Ok(ImportOutcome::AlreadyImported),
             Ok(true) => {
-                // It may look like another one of the older gateway: both had their ids.
+                // Look-alike ids are not rejected on import, because they already existed on the
+                // previous gateway.
                 self.reserve_skeletons(&device, ConfusableCheck::default(), deadline).await?;
                 Ok(ImportOutcome::Imported)
             }
-            Err(RelayError::DeviceTaken) => {
-                Ok(ImportOutcome::Rejected("device_taken", "another key has this id".to_owned()))
-            }
+            Err(RelayError::DeviceTaken) => Ok(ImportOutcome::Rejected(
+                "device_taken",
+                "the id is registered to a different key".to_owned(),
+            )),
             Err(RelayError::Banned) => {
                 Ok(ImportOutcome::Rejected("device_banned", "the device is banned".to_owned()))
             }

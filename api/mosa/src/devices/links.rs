@@ -1,5 +1,7 @@
-//! `/api/v1/devices/link`: several devices of one person. One shows a code, the other one sends it; from then on each gets
-//! a copy of every message that the other one gets.
+//! Handlers for `/api/v1/devices/link`, which link the devices of one user.
+//!
+//! One device creates a link code and the other redeems it. After that, each device receives a copy
+//! of every message sent to the other.
 
 use std::time::Duration;
 
@@ -24,35 +26,36 @@ use crate::{
     wire::fields::{self, JsonObject, field_error},
 };
 
-/// A code that a device shows; its key is the code's hash.
+/// Entity kind of a link offer. The key is the hash of the link code.
 const LINK_OFFER_KIND: EntityKind = EntityKind(12);
-/// How long it may be shown: somebody has both devices at hand.
+/// Lifetime of a link code. It can be short because the user has both devices at hand.
 const OFFER_TTL: Duration = Duration::from_secs(10 * 60);
-/// Bytes of a code: what nobody guesses in ten minutes, and still types in.
+/// Length of a link code in bytes: too long to guess in 10 minutes, but short enough to type.
 const CODE_BYTES: usize = 8;
-/// Characters that the devices may tell each other: a few keys, sealed. All is in the devices' rows.
+/// Maximum length of the data that linked devices exchange, in characters. It fits a few encrypted
+/// keys, and is kept small because it is stored in the device rows.
 const MAX_PEER_DATA_CHARS: usize = 512;
 
-/// The row of a code.
+/// Row that stores a device's offer to link with another device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct LinkOffer {
     device: DeviceId,
     #[serde(with = "serde_bytes")]
     public_key: [u8; 32],
-    /// The link's number.
+    /// Random id that identifies the link on both devices.
     link_id: u64,
     peer_data: String,
-    /// Who took it: they may ask again.
+    /// The device that redeemed the code. Only that device may redeem it again.
     redeemed_by: Option<DeviceId>,
 }
 impl Row for LinkOffer {}
 
-/// The message that a code's time is over.
+/// Timer message that fires when a link code expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct OfferExpired;
 impl Row for OfferExpired {}
 
-/// Codes that devices show.
+/// Entity handler that deletes link offers when they expire.
 pub(crate) struct LinkOfferHandler;
 
 impl EntityHandler for LinkOfferHandler {
@@ -71,15 +74,16 @@ impl EntityHandler for LinkOfferHandler {
     }
 }
 
-/// However it is typed in: in capitals, with dashes, blanks or none.
+/// Returns the entity for a link code, ignoring case, dashes and spaces in the code.
 fn offer_entity(code: &str) -> EntityId {
     let digits: String = code.chars().filter(char::is_ascii_alphanumeric).collect();
     let digits = digits.to_ascii_lowercase();
     let hash = blake3::derive_key("heliograph 2026 link code v1", digits.as_bytes());
-    EntityId::new(LINK_OFFER_KIND, &hex::encode(&hash[..16])).expect("digits are a key")
+    EntityId::new(LINK_OFFER_KIND, &hex::encode(&hash[..16]))
+        .expect("hex digits are a valid entity key")
 }
 
-/// Takes a code for a device; the same one may take it again.
+/// Redeems a link code for `device`. The same device may redeem it again, so retries are safe.
 fn redeem(txn: &mut Transaction<'_>, device: &DeviceId) -> Result<LinkOffer, Problem> {
     let available = txn.get::<LinkOffer>("")?.filter(|offer| {
         offer.device != *device
@@ -92,7 +96,7 @@ fn redeem(txn: &mut Transaction<'_>, device: &DeviceId) -> Result<LinkOffer, Pro
     Ok(offer)
 }
 
-/// A device that has proven its key, and what it tells the other one.
+/// A device that has proven ownership of its key, with the data to pass to the device being linked.
 struct LinkParty {
     device: DeviceId,
     public_key: [u8; 32],
@@ -100,8 +104,10 @@ struct LinkParty {
 }
 
 impl Gateway {
-    /// `POST devices/link`: shows a code, or takes the one that another device shows. An API key that somebody has for a
-    /// moment is not enough: copies would go on to come.
+    /// Handles `POST devices/link`: creates a link code, or redeems another device's code.
+    ///
+    /// The caller must prove that it owns the device key. Otherwise, a briefly stolen API key would
+    /// give permanent access to copies of messages.
     pub(crate) async fn link_device(
         &self,
         ctx: &mut RequestContext,
@@ -173,7 +179,7 @@ impl Gateway {
         };
         let own_link = party(&device, &other.device, &other.peer_data);
         match self.relay.link(&device, public_key, own_link, deadline).await {
-            // Signed by another key than the device's.
+            // The challenge was signed with a key other than the device's registered key.
             Err(RelayError::DeviceTaken) => return Err(codes::SIGNATURE_INVALID.into()),
             result => result?,
         }
@@ -181,10 +187,12 @@ impl Gateway {
         if let Err(error) =
             self.relay.link(&other.device, other.public_key, peer_link, deadline).await
         {
-            // One side alone has nothing copied; where this fails it stays, and does no harm.
+            // The rollback is best effort. A one-sided link is harmless, because no messages are
+            // copied over it.
             let _ = self.relay.unlink(&device, id, self.deadline()).await;
             return Err(match error {
-                // It is another phone's by now.
+                // The offering device was banned, or its id was reassigned, after it created the
+                // code.
                 RelayError::DeviceTaken | RelayError::Banned => codes::LINK_INVALID.into(),
                 error => error.into(),
             });
@@ -194,7 +202,7 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// `GET devices/link`: the devices that are linked with this one.
+    /// Handles `GET devices/link`: lists the devices linked to the caller.
     pub(crate) async fn list_links(
         &self,
         ctx: &mut RequestContext,
@@ -207,7 +215,7 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &json!({ "links": links.collect::<Vec<_>>() })))
     }
 
-    /// The links that both sides have.
+    /// Returns the device's links that are also recorded by the device at the other end.
     pub(crate) async fn mutual_links(&self, device: &DeviceId) -> Result<Vec<DeviceLink>, Problem> {
         let mut mutual = Vec::new();
         for link in self.relay.links(device, self.deadline()).await? {
@@ -219,7 +227,8 @@ impl Gateway {
         Ok(mutual)
     }
 
-    /// `DELETE devices/link/{device}`: no copies go between them any more.
+    /// Handles `DELETE devices/link/{device}`: unlinks two devices, which stops copying their
+    /// messages.
     pub(crate) async fn unlink_device(
         &self,
         ctx: &mut RequestContext,
@@ -262,7 +271,7 @@ mod tests {
         };
         entity.transact(store_op).unwrap();
         let mut redeem_as = |name| entity.transact(|txn| redeem(txn, &device(name))).is_ok();
-        assert!(!redeem_as("phone"), "nobody is linked with themselves");
+        assert!(!redeem_as("phone"), "a device should not be able to link to itself");
         assert!(redeem_as("tablet") && redeem_as("tablet") && !redeem_as("mallory"));
     }
 }

@@ -1,4 +1,7 @@
-//! TODO: describe this module.
+//! Endpoints for device settings and administration.
+//!
+//! Devices manage their contacts, links and push subscriptions. Operators list, ban and import
+//! devices.
 
 mod admin;
 pub(crate) mod contacts;

@@ -1,4 +1,6 @@
-//! `/api/v1/push`: devices that sleep leave an address at which a push service wakes them when something waits.
+//! Handlers for `/api/v1/push`, and delivery of push notifications.
+//!
+//! A device registers a Web Push endpoint, which is used to wake it when a message is waiting.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,16 +26,16 @@ use crate::{
     wire::fields::{FieldErrors, JsonObject, field_error},
 };
 
-/// How a device is woken: an entity of its own, beside its mailbox.
+/// Entity kind of a device's push subscription, which is stored separately from its mailbox.
 pub(crate) const PUSH_SUBSCRIPTION_KIND: EntityKind = EntityKind(9);
-/// Devices that are woken at a time.
+/// Maximum number of push notifications sent concurrently.
 const MAX_CONCURRENT_PUSHES: usize = 128;
-/// Between attempts at a push service that does not take a call now.
+/// Delays between retries while a push service is unavailable.
 const RETRY_BACKOFFS: [Duration; 3] =
     [Duration::from_secs(5), Duration::from_secs(30), Duration::from_secs(5 * 60)];
 
 impl Row for SubscriptionRow {}
-/// The row of a device.
+/// Row that stores a device's push subscription.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct SubscriptionRow(PushSubscription);
 
@@ -41,7 +43,7 @@ fn subscription_entity(device: &DeviceId) -> EntityId {
     EntityId::for_device(PUSH_SUBSCRIPTION_KIND, device)
 }
 
-/// What wakes devices.
+/// State for sending push notifications to devices.
 pub(crate) struct PushNotifier {
     client: PushClient,
     contact: Option<String>,
@@ -71,12 +73,13 @@ impl Gateway {
     fn require_push_enabled(&self) -> Result<&PushNotifier, Problem> {
         match self.relay.client_policy().push_enabled {
             true => Ok(&self.push),
-            false => Err(Problem::from(codes::SWITCHED_OFF)
-                .detail("This gateway wakes no devices: connect now and then.")),
+            false => Err(Problem::from(codes::SWITCHED_OFF).detail(
+                "Push notifications are disabled on this gateway. Poll for messages instead.",
+            )),
         }
     }
 
-    /// `GET push`: what the device has to subscribe with, and where it has.
+    /// Handles `GET push`: returns the VAPID public key and the device's current push endpoint.
     pub(crate) async fn get_push_subscription(
         &self,
         ctx: &mut RequestContext,
@@ -87,7 +90,7 @@ impl Gateway {
         let mut stored =
             self.entities.read(&subscription_entity(&device), self.deadline(), read).await?;
         if stored.is_some() && self.entities.has_feature(Feature::OwnerChangeReset) {
-            // That of a phone which had the id before is called no more.
+            // Hide a subscription left by a previous owner of the id, because it is no longer used.
             let info = self.relay.device(&device, self.deadline()).await?;
             stored = stored.filter(|_| info.is_some_and(|info| info.is_push_enabled));
         }
@@ -95,7 +98,7 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &json!({ "push_key": key, "endpoint": endpoint })))
     }
 
-    /// `PUT push`: wakes the device from now on.
+    /// Handles `PUT push`: stores the device's subscription and enables push notifications.
     pub(crate) async fn set_push_subscription(
         &self,
         ctx: &mut RequestContext,
@@ -104,7 +107,7 @@ impl Gateway {
         let push = self.require_push_enabled()?;
         let subscription = parse_subscription(&JsonObject::parse(&body)?)?;
         if !push.client.is_allowed(&subscription) {
-            let detail = "must be an https:// address of the Internet";
+            let detail = "must be an https:// URL on the public Internet";
             return Err(validation_problem(field_error("endpoint", "invalid", detail)));
         }
         if !self.entities.has_feature(Feature::SenderControls) {
@@ -122,7 +125,7 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
-    /// `DELETE push`: lets it sleep.
+    /// Handles `DELETE push`: deletes the device's subscription and disables push notifications.
     pub(crate) async fn delete_push_subscription(
         &self,
         ctx: &mut RequestContext,
@@ -147,7 +150,7 @@ impl Gateway {
             .await?)
     }
 
-    /// Wakes whoever this node is to wake, for ever.
+    /// Sends a push notification to each device that this node is asked to wake. Never returns.
     pub(crate) async fn run_push_notifier(self: Arc<Self>) {
         loop {
             let device = self.relay.next_device_to_wake().await;
@@ -162,21 +165,25 @@ impl Gateway {
     async fn notify_with_retries(&self, device: &DeviceId) {
         let push = &self.push;
         for backoff in [Duration::ZERO].into_iter().chain(RETRY_BACKOFFS) {
-            // Others have their turns meanwhile.
+            // Sleep before acquiring a permit, so that the backoff does not block other
+            // notifications.
             tokio::time::sleep(backoff).await;
             let Ok(_permit) = push.permits.acquire().await else { return };
             match self.try_notify(push, device).await {
                 Ok(true) => return,
                 Ok(false) => {}
-                // The cluster is away: so is what waits.
+                // While the cluster is unavailable, the device could not fetch its messages anyway.
                 Err(problem) => {
-                    tracing::debug!(code = problem.code().as_str(), "a device was not woken");
+                    tracing::debug!(
+                        code = problem.code().as_str(),
+                        "failed to send push notification"
+                    );
                 }
             }
         }
     }
 
-    /// Answers whether it is settled.
+    /// Makes one attempt to send a push notification. Returns `false` if it should be retried.
     async fn try_notify(&self, push: &PushNotifier, device: &DeviceId) -> Result<bool, Problem> {
         let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
         let stored =
@@ -191,7 +198,7 @@ impl Gateway {
             Ok(()) => Ok(true),
             Err(PushError::Gone) => self.disable_push(device).await.map(|()| true),
             Err(error @ PushError::Rejected(_)) => {
-                tracing::info!(%error, "a push service refuses to wake a device");
+                tracing::info!(%error, "push service rejected the notification");
                 Ok(true)
             }
             Err(_) => Ok(false),
@@ -199,7 +206,8 @@ impl Gateway {
     }
 }
 
-/// Takes what a browser's `PushSubscription` is as JSON, or its three parts.
+/// Parses a browser's `PushSubscription` JSON, or an object with top-level `endpoint`, `p256dh` and
+/// `auth` fields.
 fn parse_subscription(object: &JsonObject<'_>) -> Result<PushSubscription, Problem> {
     let mut errors = FieldErrors::default();
     let endpoint = errors.check(object.required_string("endpoint"));
@@ -210,7 +218,7 @@ fn parse_subscription(object: &JsonObject<'_>) -> Result<PushSubscription, Probl
     let secret = errors.check(keys.required_string("auth"));
     errors.finish()?;
     let (Some(endpoint), Some(key), Some(secret)) = (endpoint, key, secret) else {
-        unreachable!("a missing value has noted an error")
+        unreachable!("`errors.finish()` fails if any field is missing or invalid")
     };
     PushSubscription::new(&endpoint, &key, &secret).map_err(|error| {
         let name = match error {

@@ -1,5 +1,6 @@
-//! `GET /api/v1/files/{file_id}`: all of a file or a part of it, piece by piece, so that no node ever has much of it in
-//! memory.
+//! Handler for `GET /api/v1/files/{file_id}`, with support for range requests.
+//!
+//! The file is streamed in chunks, so a node holds only a small part of it in memory.
 
 use std::{
     ops::Range,
@@ -30,7 +31,7 @@ use super::{
 };
 use crate::{codes, gateway::Gateway};
 
-/// How long a piece may take: two elections, and a node that is restarted.
+/// Timeout for reading one chunk. It covers two leader elections and a node restart.
 const CHUNK_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Gateway {
@@ -41,8 +42,10 @@ impl Gateway {
         let principal = self.authenticate(ctx).await?;
         let device = &principal.device;
         let not_found = || {
-            Problem::from(codes::NOT_FOUND)
-                .detail("There is no such file for this device: it is over, or not whole yet.")
+            Problem::from(codes::NOT_FOUND).detail(
+                "File not found for this device. It may have expired, or its upload may be \
+                     incomplete.",
+            )
         };
         let entity = ctx.path_param("file").and_then(rows::file_entity).ok_or_else(not_found)?;
         let found = self
@@ -54,9 +57,9 @@ impl Gateway {
             found => found,
         };
         let (file, is_pending) = found.ok_or_else(not_found)?;
-        // What is whole does not change any more.
+        // A complete file is immutable, so it can have a strong ETag.
         let etag = HeaderValue::from_str(&format!("\"{}\"", file.etag(&entity)));
-        let etag = etag.expect("digits are a header value");
+        let etag = etag.expect("hex digits form a valid header value");
         if ctx.parts.headers.get(header::IF_NONE_MATCH).is_some_and(|value| *value == etag) {
             let mut response = HttpResponse::new(Bytes::new().into());
             *response.status_mut() = StatusCode::NOT_MODIFIED;
@@ -68,7 +71,7 @@ impl Gateway {
             None => (StatusCode::OK, 0..file.bytes),
             Some(Err(RangeNotSatisfiable)) => {
                 let content_range = HeaderValue::from_str(&format!("bytes */{}", file.bytes));
-                let content_range = content_range.expect("a number is a header value");
+                let content_range = content_range.expect("a byte range is a valid header value");
                 return Err(Problem::from(codes::RANGE_NOT_THERE)
                     .header(header::CONTENT_RANGE, content_range));
             }
@@ -86,7 +89,7 @@ impl Gateway {
             entity,
             end: AtomicU64::new(range.start),
         });
-        // One at a time: whoever reads slowly holds up nobody else.
+        // Read one chunk at a time, so that a slow client does not tie up memory that others need.
         let chunks =
             stream::iter(split_range(blobs, range.clone())).then(move |(blob, part, end)| {
                 Arc::clone(&download).read_chunk(blob, part, end, first.take())
@@ -99,7 +102,7 @@ impl Gateway {
         let mime = HeaderValue::from_str(&file.mime).ok().filter(|mime| !mime.is_empty());
         let mime = mime.unwrap_or(HeaderValue::from_static("application/octet-stream"));
         headers.insert(header::CONTENT_TYPE, mime);
-        // A stranger made it: no browser shall take it for a page of ours.
+        // The file is untrusted, so browsers must not render it as a page from this origin.
         headers.insert(header::CONTENT_DISPOSITION, content_disposition(&file.name));
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
@@ -108,7 +111,8 @@ impl Gateway {
         headers.insert(header::ETAG, etag);
         if status == StatusCode::PARTIAL_CONTENT {
             let range = format!("bytes {}-{}/{}", range.start, range.end - 1, file.bytes);
-            let range = HeaderValue::from_str(&range).expect("numbers are a header value");
+            let range =
+                HeaderValue::from_str(&range).expect("a byte range is a valid header value");
             headers.insert(header::CONTENT_RANGE, range);
         }
         Ok(response)
@@ -116,8 +120,8 @@ impl Gateway {
 }
 
 impl Gateway {
-    /// Reads the first part of a download before the response begins, so that a lost file gets an
-    /// error status. Returns `None` if the range is empty or the part is unavailable for now.
+    /// Reads the first chunk before the response starts, so that a lost file gets an error status.
+    /// Returns `None` if the range is empty or the chunk is temporarily unavailable.
     async fn read_first_part(
         &self,
         entity: &EntityId,
@@ -134,7 +138,7 @@ impl Gateway {
         let all_parts = || split_range(Arc::clone(blobs), range.clone());
         let lost_chunks = self.file_store.lost_chunks.list();
         if !lost_chunks.is_empty() {
-            // The piece is read again because an operator may have restored it.
+            // Try the lost chunk again, because an operator may have restored it.
             let was_lost =
                 all_parts().find(|(blob, part, _)| lost_chunks.contains(&chunk_id(blob, part)));
             read(was_lost).await?;
@@ -143,7 +147,8 @@ impl Gateway {
         read(first).await
     }
 
-    /// The file if it is for a device that is linked with this one. That one has yet to fetch it.
+    /// Returns the file if it is addressed to a device linked to `device`. Such a download does not
+    /// count as the recipient's own.
     async fn find_file_via_link(
         &self,
         entity: &EntityId,
@@ -162,12 +167,12 @@ impl Gateway {
     }
 }
 
-/// Nothing of the range that was asked for is in the file.
+/// Error for a requested byte range that is entirely outside the file.
 #[derive(Debug, PartialEq, Eq)]
 struct RangeNotSatisfiable;
 
-/// The part that a client wants (RFC 9110, section 14.2); `None` for all of it. Who wants several parts, or asks for
-/// what is no range, gets all.
+/// Parses the `Range` header (RFC 9110, section 14.2). Returns `None` if the whole file should be
+/// sent, which includes malformed and multi-range requests.
 fn parse_range(
     headers: &HeaderMap,
     etag: &HeaderValue,
@@ -195,7 +200,8 @@ fn parse_range(
     Some(if range.start < range.end { Ok(range) } else { Err(RangeNotSatisfiable) })
 }
 
-/// Each piece of the range: its blob, where it is in that, and where it ends in the file.
+/// Splits a byte range of a file into chunks. Each item is the blob, the range within that blob and
+/// the chunk's end offset in the file.
 fn split_range(
     blobs: Arc<[Blob]>,
     range: Range<u64>,
@@ -221,30 +227,30 @@ fn split_range(
 fn content_disposition(name: &str) -> HeaderValue {
     let name = utf8_percent_encode(name, NON_ALPHANUMERIC);
     let value = HeaderValue::from_str(&format!("attachment; filename*=UTF-8''{name}"));
-    value.expect("it is plain ASCII")
+    value.expect("a percent-encoded name is ASCII")
 }
 
-/// Returns the blob's name and the number of the piece in which `part` begins.
+/// Returns the blob's id and the index of the chunk in which `part` begins.
 fn chunk_id(blob: &Blob, part: &Range<u64>) -> ([u8; 16], u32) {
     (blob.id, blob.locate(part).map_or(0, |(index, _)| index))
 }
 
-/// Where the pieces of an answer come from.
+/// State of one streaming file download.
 struct Download {
     store: FileStore,
     /// The caller, whose API key must stay valid during the download.
     principal: Principal,
     entity: EntityId,
-    /// Who is sent them, unless it has all of the file.
+    /// The recipient whose download progress is recorded, or `None` if no tracking is needed.
     recipient: Option<DeviceId>,
-    /// Where the answer begins in the file.
+    /// File offset at which the response starts.
     start: u64,
-    /// Up to where pieces were handed out.
+    /// File offset up to which chunks have been passed to the response body.
     end: AtomicU64,
 }
 
 impl Download {
-    /// Reads a piece, which ends at `end` in the file.
+    /// Reads one chunk. `end` is the chunk's end offset in the file.
     async fn read_chunk(
         self: Arc<Self>,
         blob: Blob,
@@ -280,10 +286,10 @@ impl Download {
     }
 }
 
-/// The answer is over.
+/// Records the download progress when the response ends.
 impl Drop for Download {
     fn drop(&mut self) {
-        // Also where it broke off: the next one goes on from there, or from before.
+        // Record aborted downloads too, because the client resumes at or before this offset.
         let part = self.start..*self.end.get_mut();
         let Some(recipient) = self.recipient.take().filter(|_| !part.is_empty()) else { return };
         let (store, entity) = (self.store.clone(), self.entity.clone());
@@ -291,7 +297,7 @@ impl Drop for Download {
             let op = |txn: &mut Transaction<'_>| record_download(txn, &recipient, &part);
             let (idempotency_key, deadline) =
                 (store.entities.new_idempotency_key(), store.deadline());
-            // Where that fails the file stays until its time is over.
+            // If recording the download fails, the file is kept until its normal expiry.
             let _ = store.entities.transact(&entity, idempotency_key, deadline, op).await;
         };
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
@@ -357,10 +363,18 @@ mod tests {
         {
             assert_eq!(parse(ignored, ""), None, "{ignored}");
         }
-        assert_eq!(parse("bytes=10-19", "\"b\""), None, "it is another file by now");
+        assert_eq!(
+            parse("bytes=10-19", "\"b\""),
+            None,
+            "the range should be ignored if the ETag has changed"
+        );
         assert_eq!(parse_range(&HeaderMap::new(), &etag, 100), None);
         let mut headers = HeaderMap::new();
         headers.insert(header::RANGE, HeaderValue::from_static("bytes=0-"));
-        assert_eq!(parse_range(&headers, &etag, 0), None, "an empty file has no parts");
+        assert_eq!(
+            parse_range(&headers, &etag, 0),
+            None,
+            "the range should be ignored for an empty file"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! What becomes of files.
+//! Transactions and entity handler for a file's upload, recipients, downloads and expiry.
 
 use std::{ops::Range, time::Duration};
 
@@ -14,54 +14,56 @@ use super::rows::{
 };
 use crate::wire::message::write_json_string;
 
-/// The largest file.
+/// Maximum file size in bytes.
 pub(crate) const MAX_FILE_BYTES: u64 = 2 * 1024 * 1024 * 1024;
-/// Whom one file is for at most.
+/// Maximum number of recipients per file.
 const MAX_RECIPIENTS: usize = 256;
-/// Parts apart from each other that are remembered of a reader: as many as download managers fetch at once. Further
-/// ones count as not sent, and the file stays until its time is over.
+/// Maximum number of disjoint downloaded ranges tracked per recipient, enough for parallel download
+/// managers. Further ranges count as not downloaded, so the file is kept until its normal expiry.
 const MAX_DOWNLOADED_RANGES: usize = 16;
-/// How long a file stays that was sent to all: a line may break when the last bytes are on it, and come back days
-/// later.
+/// Time for which a file is kept after all recipients have downloaded it. A connection may drop
+/// during the last bytes, and the client may return days later.
 const DOWNLOADED_TTL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// How long a file stays that is for nobody, after its last chunk.
+/// Time for which a file without recipients is kept after its last chunk arrives.
 const UNADDRESSED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Chunks that are forgotten in one change.
+/// Maximum number of chunks deleted per transaction.
 const DELETE_BATCH_SIZE: usize = 400;
-/// Missing chunks that are named at most.
+/// Maximum number of missing chunks listed in an error response.
 const MAX_REPORTED_MISSING: usize = 100;
-/// How long nothing comes again under the id of a file that its sender took back: longer than somebody repeats it.
+/// Time for which a cancelled file's id cannot be reused. It outlasts client retries, which would
+/// otherwise recreate the file.
 const CANCELLED_TOMBSTONE_TTL: Duration = Duration::from_secs(60 * 60);
 
-/// Why a chunk is not taken.
+/// Reason for rejecting an uploaded chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FileError {
-    /// Another chunk came under the same index, or with another number of chunks, or all have come.
-    #[error("it came before, and was another one")]
+    /// The chunk differs from a stored chunk with the same index, has a different `total_chunks`,
+    /// or is an extra chunk.
+    #[error("chunk conflicts with previously uploaded chunks")]
     Conflict,
     /// The file would exceed [`MAX_FILE_BYTES`].
-    #[error("it would be too large")]
+    #[error("file exceeds the maximum size")]
     TooLarge,
-    /// The file is for too many.
-    #[error("it is for too many")]
+    /// The file already has the maximum number of recipients.
+    #[error("file has too many recipients")]
     TooManyRecipients,
-    /// The file's time is over.
-    #[error("its time is over")]
+    /// The file has expired or was cancelled.
+    #[error("file has expired")]
     Expired,
-    /// See [`Txn`].
+    /// The entity transaction failed.
     #[error(transparent)]
     Txn(#[from] TxnError),
 }
 
-/// A chunk that comes, and what comes with it.
+/// Metadata of an uploaded chunk.
 #[derive(Clone, Debug)]
 pub(super) struct IncomingChunk {
     pub(super) sender: DeviceId,
-    /// Whether that registered within a day.
+    /// Whether the sender registered less than a day ago.
     pub(super) is_new_device: bool,
-    /// How the message is called that tells of the file.
+    /// Id of the message that notifies recipients of the file.
     pub(super) message_id: MessageId,
-    /// What its sender calls it.
+    /// Id that the sender chose for the upload.
     pub(super) upload_id: String,
     pub(super) total_chunks: u32,
     pub(super) index: u32,
@@ -70,7 +72,7 @@ pub(super) struct IncomingChunk {
     pub(super) attributes: FileAttributes,
 }
 
-/// What any chunk may say of the file.
+/// File attributes that a client may send with any chunk.
 #[derive(Clone, Debug)]
 pub(super) struct FileAttributes {
     pub(super) recipient: Option<DeviceId>,
@@ -81,21 +83,23 @@ pub(super) struct FileAttributes {
     pub(super) wants_receipt: bool,
 }
 
-/// How far a file is.
+/// State of a file's upload after a chunk was added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct UploadProgress {
     pub(super) received_chunks: u32,
     pub(super) is_complete: bool,
-    /// Whether it changed nothing: all of it had come before.
+    /// Whether the request was a duplicate that changed nothing.
     pub(super) is_duplicate: bool,
-    /// Whether the file holds the blob that came with it.
+    /// Whether the file now references the blob uploaded with this request.
     pub(super) references_blob: bool,
-    /// Whether the file is for nobody yet.
+    /// Whether the file has no recipients yet.
     pub(super) is_unaddressed: bool,
 }
 
-/// Takes a chunk: with its blob, or without where it has come before. `None` where it has to be uploaded first; then
-/// it would be taken. Its recipient keeps it for `time_max`.
+/// Adds a chunk to the file. `max_ttl` is the longest retention time allowed for the recipient.
+///
+/// `uploaded` may be `None` for a chunk that is already stored. Returns `None` if the chunk is
+/// acceptable but its blob must be uploaded first.
 pub(super) fn add_chunk(
     txn: &mut Transaction<'_>,
     incoming: &IncomingChunk,
@@ -168,7 +172,7 @@ pub(super) fn add_chunk(
     }))
 }
 
-/// Whether others count from 0 and this one from 1, or the other way round.
+/// Returns `true` if this chunk and the stored chunks disagree on whether indexes start at 0 or 1.
 fn has_index_base_conflict(
     txn: &mut Transaction<'_>,
     incoming: &IncomingChunk,
@@ -206,7 +210,7 @@ fn new_file_row(
     })
 }
 
-/// Lets one more device fetch the file; answers whether it is new.
+/// Allows a device to download the file. Returns `true` if it was not already a recipient.
 fn add_recipient(txn: &mut Transaction<'_>, recipient: &DeviceId) -> Result<bool, FileError> {
     let row_key = recipient_key(recipient);
     if txn.get::<RecipientRow>(&row_key)?.is_some() {
@@ -228,8 +232,9 @@ fn add_recipient(txn: &mut Transaction<'_>, recipient: &DeviceId) -> Result<bool
     Ok(true)
 }
 
-/// Has a file stay that is for one more, who keeps it for `time_max`: where others had fetched it its end came nearer.
-/// For an id that is nobody's it stays no longer than it would have.
+/// Resets the expiry timer for a new recipient, since completed downloads may have shortened it. A
+/// recipient with a short `max_ttl`, such as an unregistered id, does not extend an addressed
+/// file's lifetime.
 fn extend_expiry(
     txn: &mut Transaction<'_>,
     file: &FileRow,
@@ -242,17 +247,17 @@ fn extend_expiry(
     Ok(())
 }
 
-/// A file that gets recipients after its chunks.
+/// A file whose recipients are added after its chunks were uploaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct UnaddressedFile {
     pub(super) sender: DeviceId,
-    /// What all of it takes, as far as is known.
+    /// Total file size in bytes, estimated from the chunks received so far.
     pub(super) bytes: u64,
-    /// Those whom it is not for yet.
+    /// Devices that are not yet recipients of the file.
     pub(super) recipients: Vec<DeviceId>,
 }
 
-/// Whom of `recipients` a file is not for yet.
+/// Returns the file's details and the devices in `recipients` that are not yet its recipients.
 pub(super) fn find_new_recipients(
     txn: &mut Transaction<'_>,
     recipients: &[DeviceId],
@@ -267,8 +272,8 @@ pub(super) fn find_new_recipients(
     Ok(Some(UnaddressedFile { sender: file.sender, bytes, recipients: new_recipients }))
 }
 
-/// Some got a message under the id of the upload: the file is for them as well, as many as it may be for. Each keeps it
-/// for so long.
+/// Adds the recipients of messages that share the file's upload id, each with its maximum retention
+/// time. Recipients beyond the limit are ignored.
 pub(super) fn add_recipients(
     txn: &mut Transaction<'_>,
     recipients: &[(DeviceId, Duration)],
@@ -292,7 +297,8 @@ pub(super) fn add_recipients(
     Ok(())
 }
 
-/// A recipient takes nothing from the file's sender. Where it was for nobody else it does not stay for long.
+/// Removes a recipient that does not accept the file's sender. If no recipient remains, the file
+/// expires early.
 pub(super) fn remove_rejecting_recipient(
     txn: &mut Transaction<'_>,
     recipient: &DeviceId,
@@ -314,27 +320,27 @@ fn list_recipients(txn: &mut Transaction<'_>) -> Result<Vec<RecipientRow>, TxnEr
     Ok(found.into_iter().map(|(_, row)| row).collect())
 }
 
-/// How long the file stays at most.
+/// Returns the time left until the file's latest possible expiry.
 fn remaining_ttl(txn: &mut Transaction<'_>, file: &FileRow) -> Result<Duration, TxnError> {
     Ok(Duration::from_millis(file.expires_ms.saturating_sub(txn.shard_time()?)))
 }
 
-/// What some recipients have yet to learn.
+/// Data needed to notify the remaining recipients of a complete file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PendingNotifications {
     pub(super) sender: DeviceId,
     pub(super) message_id: MessageId,
     pub(super) priority: Priority,
     pub(super) ttl: Duration,
-    /// What a recipient learns of the file, as members of a JSON object.
+    /// File details for the notification, encoded as the members of a JSON object.
     pub(super) extra_fields: String,
     pub(super) recipients: Vec<DeviceId>,
-    /// What its sender calls it, if it wants to know what becomes of it.
+    /// The sender's upload id, if the sender requested a delivery receipt.
     pub(super) receipt_for: Option<MessageId>,
     pub(super) bytes: u64,
 }
 
-/// Who is to be told of the file, once it is whole.
+/// Returns the notifications that have not been sent yet, or `None` if the file is incomplete.
 pub(super) fn pending_notifications(
     txn: &mut Transaction<'_>,
 ) -> Result<Option<PendingNotifications>, TxnError> {
@@ -363,10 +369,10 @@ fn file_fields_json(file: &FileRow) -> String {
         out.push(b',');
     }
     out.extend_from_slice(format!("\"size\":{}", file.bytes).as_bytes());
-    String::from_utf8(out).expect("JSON is text")
+    String::from_utf8(out).expect("JSON is valid UTF-8")
 }
 
-/// Notes that a recipient was told.
+/// Records that a recipient has been notified of the file.
 pub(super) fn mark_notified(
     txn: &mut Transaction<'_>,
     recipient: &DeviceId,
@@ -377,8 +383,8 @@ pub(super) fn mark_notified(
     Ok(())
 }
 
-/// The indexes that are missing, the first hundred of them. `last` is that of the last chunk: who counts from 1 ends
-/// at the number of chunks.
+/// Returns the indexes of up to 100 missing chunks. `last` is the index of the final chunk. If it
+/// equals `total_chunks`, the client numbers chunks from 1.
 pub(super) fn missing_chunks(
     txn: &mut Transaction<'_>,
     total_chunks: u32,
@@ -394,7 +400,8 @@ pub(super) fn missing_chunks(
         .collect())
 }
 
-/// A whole file, if `device` may fetch it; and whether it is yet to do so: its sender has it.
+/// Returns the file if it is complete and `device` may download it. The flag is `true` if `device`
+/// is a recipient that has not downloaded it yet.
 pub(super) fn find_downloadable(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -405,13 +412,14 @@ pub(super) fn find_downloadable(
     Ok(can_download.then_some((file, row.is_some_and(|row| !row.has_downloaded))))
 }
 
-/// The chunks of a whole file, in order.
+/// Returns the blobs of a complete file, in order.
 pub(super) fn list_blobs(txn: &mut Transaction<'_>) -> Result<Vec<Blob>, TxnError> {
     let chunks = txn.scan::<ChunkRow>(CHUNK_RANGE[0], CHUNK_RANGE[1], usize::MAX)?;
     Ok(chunks.into_iter().map(|(_, chunk)| chunk.blob).collect())
 }
 
-/// Notes that a device was sent a part of the file. Once all have it whole its end comes nearer.
+/// Records that a byte range was sent to a device. Once all recipients have the whole file, its
+/// expiry is shortened.
 pub(super) fn record_download(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -434,7 +442,7 @@ pub(super) fn record_download(
     Ok(())
 }
 
-/// The parts and one more, those that touch as one.
+/// Adds `range` to `ranges`, merging ranges that overlap or are adjacent.
 fn merge_range(ranges: &[(u64, u64)], range: &Range<u64>) -> Vec<(u64, u64)> {
     let mut ranges = [ranges, &[(range.start, range.end)]].concat();
     ranges.sort_unstable();
@@ -449,8 +457,8 @@ fn merge_range(ranges: &[(u64, u64)], range: &Range<u64>) -> Vec<(u64, u64)> {
     ranges
 }
 
-/// Its sender takes the file back from somebody who has not heard of it, or from nobody in particular where it is for
-/// nobody yet. Answers whether there was something to take back. Without recipients it goes.
+/// Cancels the file for one recipient, or entirely if it has no recipients yet. The file is deleted
+/// once no recipient remains. Returns `true` if anything was cancelled.
 pub(super) fn cancel_for_recipient(
     txn: &mut Transaction<'_>,
     sender: &DeviceId,
@@ -472,7 +480,7 @@ pub(super) fn cancel_for_recipient(
     Ok(true)
 }
 
-/// Files, whose time ends.
+/// Entity handler that deletes a file when it expires.
 pub(crate) struct FileHandler;
 
 impl EntityHandler for FileHandler {
@@ -505,7 +513,7 @@ impl EntityHandler for FileHandler {
             txn.delete(recipient_key(&recipient.device));
         }
         if file.is_cancelled {
-            // Nothing is remembered of it but that it was there.
+            // Keep only a tombstone, without the file's name, media type or upload id.
             let (name, mime, upload_id) = Default::default();
             txn.put("", &FileRow { name, mime, upload_id, is_cancelled: false, ..file });
             txn.set_timer("over", CANCELLED_TOMBSTONE_TTL, &FileExpired);
@@ -570,7 +578,7 @@ mod tests {
         file.transact(op).map(|(progress, change)| (progress.unwrap(), change))
     }
 
-    /// Who is to be told, and what. They are told.
+    /// Marks all pending recipients as notified, and returns each one with its notification fields.
     fn notify_recipients(file: &mut TestEntity) -> Vec<(String, String)> {
         let Some(pending) = file.transact(pending_notifications).unwrap().0 else {
             return Vec::new();
@@ -582,7 +590,7 @@ mod tests {
         pending.recipients.iter().map(notify).collect()
     }
 
-    /// By how much the sender's account changes.
+    /// Returns the change in the sender's storage usage, in bytes.
     fn usage_delta(change: &ChangeSet) -> i64 {
         let delta = |message: &OutboxMessage| match message {
             OutboxMessage::Entity(to, body) if *to == usage_entity(&device("alice")) => Some(
@@ -596,7 +604,7 @@ mod tests {
         change.outbox.iter().filter_map(delta).sum()
     }
 
-    /// After how many days it ends, where that changes.
+    /// Returns the file's new lifetime in days, if the change sets its expiry timer.
     fn expiry_days(change: &ChangeSet) -> Option<u64> {
         let timer = change.timers.iter().find(|timer| timer.name == "over");
         timer.and_then(|timer| timer.schedule.as_ref()).map(|(after_ms, _)| after_ms / DAY_MS)
@@ -621,7 +629,7 @@ mod tests {
         assert_eq!(
             file.transact(|txn| missing_chunks(txn, 3, 3)).unwrap().0,
             [1, 2],
-            "who counts from 1"
+            "missing indexes should start at 1 for a client that counts from 1"
         );
         assert_eq!(file.transact(|txn| missing_chunks(txn, 3, 2)).unwrap().0, [0, 1, 2]);
 
@@ -633,7 +641,7 @@ mod tests {
             .transact(|txn| add_chunk(txn, &incoming_chunk(1, 3, None), Duration::MAX, None))
             .unwrap()
             .0;
-        assert_eq!(new, None, "it has to be uploaded first");
+        assert_eq!(new, None, "a new chunk should require its blob to be uploaded first");
 
         let mut named = incoming_chunk(1, 3, None);
         named.attributes.name = Some("the \"sea\".jpg".into());
@@ -642,7 +650,7 @@ mod tests {
         let expected = r#""file_name":"the \"sea\".jpg","upload_id":"u","size":30"#;
         assert_eq!(notify_recipients(&mut file), [("bob".to_owned(), expected.to_owned())]);
 
-        // Another one learns of it later, and nobody twice.
+        // A recipient added later is notified too, and no recipient is notified twice.
         assert!(!upload(&mut file, &incoming_chunk(2, 3, Some("carol"))).unwrap().0.is_duplicate);
         assert_eq!(notify_recipients(&mut file), [("carol".to_owned(), expected.to_owned())]);
         let (progress, change) = upload(&mut file, &incoming_chunk(2, 3, Some("carol"))).unwrap();
@@ -658,7 +666,7 @@ mod tests {
             assert_eq!(
                 (progress.is_unaddressed, expiry_days(&change)),
                 (true, Some(1)),
-                "it goes after a day"
+                "a file without recipients should expire after one day"
             );
         }
         assert_eq!(notify_recipients(&mut file), []);
@@ -685,7 +693,7 @@ mod tests {
             file.transact(|txn| remove_rejecting_recipient(txn, &device(name))).unwrap();
         }
         assert!(!upload(&mut file, &incoming_chunk(0, 2, None)).unwrap().0.is_unaddressed);
-        // Who takes nothing from its sender is no reason to keep it.
+        // Recipients that reject the sender do not keep the file from expiring early.
         for (name, expected_days) in [("bob", None), ("carol", Some(1))] {
             let change =
                 file.transact(|txn| remove_rejecting_recipient(txn, &device(name))).unwrap().1;
@@ -716,7 +724,7 @@ mod tests {
         assert_eq!(
             upload(&mut file, &incoming_chunk(2, 2, None)).map(drop),
             Err(FileError::Conflict),
-            "from 0"
+            "index 2 of 2 chunks should conflict with zero-based indexes"
         );
         let large = IncomingChunk { bytes: MAX_FILE_BYTES, ..incoming_chunk(1, 2, None) };
         assert_eq!(
@@ -727,7 +735,7 @@ mod tests {
         assert_eq!(
             upload(&mut file, &incoming_chunk(2, 2, None)).map(drop),
             Err(FileError::Conflict),
-            "it is whole"
+            "a complete file should reject additional chunks"
         );
     }
 
@@ -758,7 +766,7 @@ mod tests {
             )
         };
         assert_eq!((fetch(&mut file, "bob"), fetch(&mut file, "alice")), (None, None));
-        // A player looks at the end of a film first.
+        // Ranges arrive out of order, as from a video player that reads the end of the file first.
         for (range, days) in
             [(8..10, None), (0..3, None), (2..7, None), (3..4, None), (7..8, Some(7))]
         {
@@ -794,7 +802,7 @@ mod tests {
         );
         assert!(expire(&mut file));
         assert!(!expire(&mut file));
-        assert!(!expire(&mut file), "nothing is left to forget");
+        assert!(!expire(&mut file), "a deleted file should not schedule another deletion");
         assert_eq!(freed, -10 * i64::from(total));
         assert_eq!(file.get::<FileRow>("").unwrap(), None);
     }
@@ -808,11 +816,18 @@ mod tests {
         let cancel = |file: &mut TestEntity, name: &DeviceId, recipient: &DeviceId| {
             file.transact(|txn| cancel_for_recipient(txn, name, recipient)).unwrap().0
         };
-        assert!(!cancel(&mut file, &bob, &carol), "it is another's");
+        assert!(
+            !cancel(&mut file, &bob, &carol),
+            "only the sender should be able to cancel a file"
+        );
         assert!(!cancel(&mut file, &alice, &device("dave")));
         assert!(cancel(&mut file, &alice, &carol));
         upload(&mut file, &incoming_chunk(1, 2, None)).unwrap();
-        assert_eq!(notify_recipients(&mut file).len(), 1, "bob's is whole");
+        assert_eq!(
+            notify_recipients(&mut file).len(),
+            1,
+            "the remaining recipient should be notified of the complete file"
+        );
         assert!(cancel(&mut file, &alice, &bob) && !cancel(&mut file, &alice, &bob));
         let expiry =
             EntityMessage::new(entity(), heliograph_cluster_api::entities::encode(&FileExpired));
@@ -825,7 +840,7 @@ mod tests {
         file.transact(|txn| FileHandler.on_message(txn, &expiry)).unwrap();
         assert_eq!(file.get::<FileRow>("").unwrap(), None);
 
-        // One that is for nobody yet.
+        // A file without recipients can be cancelled too.
         upload(&mut file, &incoming_chunk(0, 2, None)).unwrap();
         assert!(cancel(&mut file, &alice, &bob));
     }

@@ -1,5 +1,7 @@
-//! Files: photos, videos, documents. Each is an entity that holds its chunks as blobs; who sent it and whom it is
-//! for may fetch it until it has been fetched whole, or its time is over.
+//! File transfers, for photos, videos and documents.
+//!
+//! Each file is an entity that stores its chunks as blobs. The sender and the recipients can
+//! download it until it expires. A file expires sooner once all recipients have downloaded it.
 
 mod download;
 mod entity;

@@ -1,4 +1,4 @@
-//! What is kept of files.
+//! Stored rows, entity messages and row keys for files.
 
 use heliograph_cluster_api::{
     entities::{EntityId, EntityKind, Row},
@@ -6,125 +6,125 @@ use heliograph_cluster_api::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A file. Its key is its id: 32 digits, hexadecimal.
+/// Entity kind of a file. The key is the file id, which is 32 hex digits.
 pub(super) const FILE_KIND: EntityKind = EntityKind(3);
-/// How much a device has stored in files; one for each device.
+/// Entity kind that tracks one device's file storage usage.
 pub(super) const FILE_USAGE_KIND: EntityKind = EntityKind(4);
 
-/// The row of a file itself. Beside it stand its [`ChunkRow`]s and [`RecipientRow`]s.
+/// Main row of a file entity. The entity also contains [`ChunkRow`]s and [`RecipientRow`]s.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileRow {
     pub(super) sender: DeviceId,
-    /// How the message is called that tells of it.
+    /// Id of the message that notifies recipients of the file.
     pub(super) message_id: MessageId,
-    /// What its sender calls it.
+    /// Id that the sender chose for the upload.
     pub(super) upload_id: String,
-    /// Chunks that it has, once it is whole.
+    /// Number of chunks in the complete file.
     pub(super) total_chunks: u32,
-    /// Chunks that have come.
+    /// Number of chunks received so far.
     pub(super) received_chunks: u32,
-    /// Bytes that have come.
+    /// Number of bytes received so far.
     pub(super) bytes: u64,
-    /// Its name, as its sender gave it; empty without one.
+    /// File name provided by the sender, or empty if there is none.
     pub(super) name: String,
-    /// Its media type, as its sender gave it; empty without one.
+    /// Media type provided by the sender, or empty if there is none.
     pub(super) mime: String,
-    /// The priority of the message.
+    /// Priority of the message that notifies recipients of the file.
     pub(super) priority: Priority,
-    /// When the file expires, in shard time. Clock jumps do not affect it.
+    /// Expiry time of the file, in shard time, which is not affected by wall-clock jumps.
     pub(super) expires_ms: u64,
-    /// Whether it is being forgotten.
+    /// Whether the file is being deleted.
     pub(super) is_deleting: bool,
-    /// Whether its sender took it back: then nothing comes again under its id for a while.
+    /// Whether the sender cancelled the file. A cancelled file's id is blocked for a while.
     pub(super) is_cancelled: bool,
-    /// Whether its sender wants to know what becomes of it.
+    /// Whether the sender requested a delivery receipt.
     pub(super) wants_receipt: bool,
-    /// Whether it is for nobody yet.
+    /// Whether the file has no recipients yet.
     #[serde(default)]
     pub(super) is_unaddressed: bool,
 }
 impl Row for FileRow {}
 
 impl FileRow {
-    /// What tells it from other files, also from a later one under the same id.
+    /// Returns the file's ETag, which differs from that of a later file with the same id.
     pub(super) fn etag(&self, entity: &EntityId) -> String {
         format!("{}-{:x}", entity.key.as_str(), self.expires_ms)
     }
 
-    /// Whether all of it is there.
+    /// Returns `true` if all chunks have arrived and the file is not being deleted.
     pub(super) fn is_complete(&self) -> bool {
         self.received_chunks == self.total_chunks && !self.is_deleting
     }
 }
 
-/// A chunk, under `c` and its index (u32, big-endian).
+/// Row for one chunk of a file. Its key is `c` followed by the index as a big-endian `u32`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ChunkRow {
     pub(super) blob: Blob,
-    /// The first half of its BLAKE3: the same chunk may come again.
+    /// First 16 bytes of the chunk's BLAKE3 hash, used to recognize duplicate uploads.
     #[serde(with = "serde_bytes")]
     pub(super) hash: [u8; 16],
 }
 impl Row for ChunkRow {}
 
-/// Somebody whom the file is for, under `r/` and a hash of the device's id: keys of rows may stand on the disk as they
-/// are.
+/// Row for one recipient of a file. Its key is `r/` followed by a hash of the device id, because
+/// row keys may be stored unencrypted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RecipientRow {
     pub(super) device: DeviceId,
-    /// Whether the message was sent that tells of the file.
+    /// Whether the recipient has been sent the message that announces the file.
     pub(super) is_notified: bool,
-    /// Whether it was sent all of the file.
+    /// Whether the recipient has downloaded the whole file.
     pub(super) has_downloaded: bool,
-    /// From where to where it was sent the file, in order; none touches the next.
+    /// Byte ranges that the recipient has downloaded. They are sorted and never overlap or touch.
     #[serde(default)]
     pub(super) downloaded_ranges: Vec<(u64, u64)>,
 }
 impl Row for RecipientRow {}
 
-/// The time of a file is over.
+/// Entity message that triggers the deletion of an expired file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileExpired;
 impl Row for FileExpired {}
 
-/// What a file tells the account of its sender.
+/// Message from a file to its sender's usage entity, reporting a change in size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct UsageUpdate {
-    /// By how many bytes it has grown.
+    /// Change in the file's size, in bytes. Negative when chunks are deleted.
     pub(super) delta_bytes: i64,
-    /// Whether nothing of it is left.
+    /// Whether the file has been deleted completely.
     pub(super) is_deleted: bool,
 }
 impl Row for UsageUpdate {}
 
-/// Where all chunks are.
+/// Key range of all chunk rows.
 pub(super) const CHUNK_RANGE: [&str; 2] = ["c", "d"];
-/// Where all readers are: '0' follows '/'.
+/// Key range of all recipient rows. In ASCII, '0' is the character after '/'.
 pub(super) const RECIPIENT_RANGE: [&str; 2] = ["r/", "r0"];
 
-/// Where a chunk is.
+/// Returns the row key of the chunk with the given index.
 pub(super) fn chunk_key(index: u32) -> Vec<u8> {
     [CHUNK_RANGE[0].as_bytes(), &index.to_be_bytes()].concat()
 }
 
-/// Which chunk is there.
+/// Extracts the chunk index from a row key.
 pub(super) fn parse_chunk_key(key: &[u8]) -> Option<u32> {
     key.strip_prefix(CHUNK_RANGE[0].as_bytes())?.try_into().ok().map(u32::from_be_bytes)
 }
 
-/// Where a reader is.
+/// Returns the row key of a recipient.
 pub(super) fn recipient_key(device: &DeviceId) -> String {
     let hash = blake3::hash(device.as_str().as_bytes()).to_hex();
     format!("{}{}", RECIPIENT_RANGE[0], &hash[..32])
 }
 
-/// The file of this id; `None` for what is none.
+/// Returns the entity id for a file id, or `None` if the file id is malformed.
 pub(super) fn file_entity(id: &str) -> Option<EntityId> {
     let is_id = id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    is_id.then(|| EntityId::new(FILE_KIND, id).expect("digits are a key"))
+    is_id.then(|| EntityId::new(FILE_KIND, id).expect("hex digits are a valid entity key"))
 }
 
-/// What a device has stored.
+/// Returns the id of the entity that tracks a device's file storage usage.
 pub(super) fn usage_entity(device: &DeviceId) -> EntityId {
     EntityId::for_device(FILE_USAGE_KIND, device)
 }

@@ -1,4 +1,4 @@
-//! What a sender asks about its files by the ids that it gave them, and their end where it is banned.
+//! Operations on a sender's files: status queries, cancellation, usage and deletion after a ban.
 
 use heliograph_cluster_api::{
     MessageRef, MessageStatus,
@@ -18,7 +18,8 @@ use super::{
 use crate::gateway::Gateway;
 
 impl Gateway {
-    /// Files that may be meant: by their own id, or by their sender's.
+    /// Returns the files that a message id may refer to, either as a file id or as the sender's
+    /// upload id.
     fn candidate_files(&self, message: &MessageRef) -> Vec<EntityId> {
         let MessageRef { sender, recipient, message_id } = message;
         let derived = [
@@ -29,7 +30,7 @@ impl Gateway {
         [rows::file_entity(message_id.as_str())].into_iter().chain(derived).flatten().collect()
     }
 
-    /// What became of a file.
+    /// Returns the delivery status of the message that announces a file.
     pub(crate) async fn file_status(
         &self,
         message: &MessageRef,
@@ -46,7 +47,8 @@ impl Gateway {
         Ok(None)
     }
 
-    /// Takes a file back from a recipient who has not heard of it, whole or not.
+    /// Cancels a complete or partial file for a recipient that has not received its notification
+    /// yet.
     pub(crate) async fn cancel_file(
         &self,
         message: &MessageRef,
@@ -67,7 +69,8 @@ impl Gateway {
                 let (idempotency_key, deadline) =
                     (self.entities.new_idempotency_key(), self.deadline());
                 if self.entities.transact(&file, idempotency_key, deadline, op).await? {
-                    // They may have been told just now.
+                    // Cancel the notification again, because it may have been sent since the first
+                    // attempt.
                     cancel().await?;
                     status = Some(MessageStatus::Cancelled);
                 }
@@ -77,14 +80,15 @@ impl Gateway {
         Ok(result)
     }
 
-    /// How many files a device has stored, and what they take.
+    /// Returns the number of files that a device has stored, and their total size in bytes.
     pub(crate) async fn file_usage(&self, device: &DeviceId) -> Result<(u64, u64), Problem> {
         let (bytes, files) =
             self.entities.read(&rows::usage_entity(device), self.deadline(), read_usage).await?;
         Ok((files, bytes))
     }
 
-    /// Drops all files of a device, and those to come; or keeps them again. Answers how many.
+    /// Deletes a banned device's files and blocks new ones, or lifts the block. Returns the number
+    /// of files deleted.
     pub(crate) async fn ban_files(
         &self,
         device: &DeviceId,
@@ -106,8 +110,8 @@ impl Gateway {
     }
 }
 
-/// The message that tells of a file.
+/// Returns a reference to the message that announces a file to its recipient.
 fn notification_ref(file: &EntityId, message: &MessageRef) -> MessageRef {
-    let message_id = MessageId::new(file.key.as_str()).expect("digits are an id");
+    let message_id = MessageId::new(file.key.as_str()).expect("hex digits are a valid message id");
     MessageRef { message_id, ..message.clone() }
 }

@@ -1,4 +1,4 @@
-//! Files on their way in: chunks on disk on a majority, and recipients who learn of them.
+//! Stores uploaded chunks on a majority of replicas and notifies the recipients of complete files.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -34,14 +34,16 @@ use crate::{
     messages::metadata::{self, MessageMetadata},
 };
 
-/// How often a chunk is finished anew whose replicas changed meanwhile.
+/// Maximum number of attempts to finish a blob upload when the replica set keeps changing.
 const MAX_FINISH_ATTEMPTS: usize = 3;
-/// Chunks and files that are remembered: some megabytes.
+/// Capacity of the blob list cache, counting both files and blobs. A full cache uses a few
+/// megabytes.
 const BLOB_LIST_CACHE_CAPACITY: usize = 100_000;
-/// Lost parts that a node remembers. A client retries within seconds, so a few are enough.
+/// Maximum number of lost chunks that a node remembers. Clients retry within seconds, so a short
+/// list is enough.
 const MAX_LOST_CHUNKS: usize = 1024;
 
-/// Why a chunk that was written is not taken.
+/// Error that occurs while storing a chunk's blob or adding it to the file.
 #[derive(Debug, thiserror::Error)]
 enum UploadError {
     #[error(transparent)]
@@ -51,7 +53,8 @@ enum UploadError {
 }
 
 impl UploadError {
-    /// Whether the file certainly does not hold it.
+    /// Returns `true` if the chunk was definitely not added to the file, so its blob can be
+    /// deleted.
     fn is_definite(&self) -> bool {
         !matches!(self, Self::Transaction(ChangeError::Failed(EntityError::Unavailable)))
     }
@@ -66,21 +69,21 @@ impl From<UploadError> for Problem {
     }
 }
 
-/// What takes files in. Cloning shares it.
+/// Handle for storing uploaded files. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct FileStore {
     pub(crate) entities: Entities,
     pub(crate) blobs: Arc<dyn BlobService>,
     pub(crate) relay: Arc<dyn Relay>,
     pub(crate) env: Env,
-    /// How long each step may take.
+    /// Timeout for each request to the cluster.
     pub(crate) step_timeout: Duration,
     pub(crate) blob_list_cache: Arc<BlobListCache>,
     pub(crate) lost_chunks: Arc<LostChunks>,
 }
 
-/// The chunks of files that were fetched lately, by [`rows::FileRow::etag`]: whole files do not change, and are fetched in
-/// many parts.
+/// Cache of the blob lists of recently downloaded files, keyed by [`rows::FileRow::etag`]. Complete
+/// files are immutable and are often downloaded in many range requests.
 #[derive(Default)]
 pub(crate) struct BlobListCache(Mutex<VecDeque<(String, Arc<[Blob]>)>>);
 
@@ -101,10 +104,10 @@ impl BlobListCache {
     }
 }
 
-/// Pieces at which downloads recently failed because every copy is lost, by blob and piece number.
+/// Chunks that recently failed to download because all copies are lost, by blob id and chunk index.
 ///
-/// A response that has already begun can only be aborted. The client's retry then finds the piece
-/// here and gets a proper error.
+/// A response that has already started can only be aborted. When the client retries, the chunk is
+/// found here and the client gets a proper error.
 #[derive(Default)]
 pub(crate) struct LostChunks(Mutex<VecDeque<([u8; 16], u32)>>);
 
@@ -126,7 +129,7 @@ impl FileStore {
         Instant::now() + self.step_timeout
     }
 
-    /// The chunks of a whole file, in order.
+    /// Returns the blobs of a complete file, in order.
     pub(super) async fn file_blobs(
         &self,
         entity: &EntityId,
@@ -139,15 +142,17 @@ impl FileStore {
         let found: Arc<[Blob]> =
             self.entities.read(entity, self.deadline(), list_blobs).await?.into();
         if found.iter().map(|blob| blob.bytes).sum::<u64>() != file.bytes {
-            // Its time has ended since it was looked at.
+            // The file expired after its main row was read.
             return Err(codes::NOT_FOUND.into());
         }
         self.blob_list_cache.insert(etag, &found);
         Ok(found)
     }
 
-    /// Takes a chunk, also where its sender does not wait for the answer: what is on disk counts for them. Once the
-    /// file is whole its recipients are told. `held` is the memory that the chunk takes.
+    /// Stores a chunk, and notifies the recipients once the file is complete.
+    ///
+    /// The work continues if the client disconnects, so that stored data always counts toward the
+    /// sender's quota. `reservation` accounts for the chunk's memory.
     pub(super) async fn accept_chunk(
         &self,
         file: EntityId,
@@ -204,8 +209,11 @@ impl FileStore {
         Ok(added?)
     }
 
-    /// Refuses a chunk that there is no room for, before anything of it is kept: files meet the rules that messages do.
-    /// One `is_there` that only says more of its file. Answers how long the file may stay.
+    /// Checks quotas before a chunk is stored, using the same rules as for messages. Returns the
+    /// maximum retention time.
+    ///
+    /// `is_stored` is `true` if the chunk is already stored and the request only updates the file's
+    /// attributes.
     async fn check_quota(
         &self,
         incoming: &IncomingChunk,
@@ -231,7 +239,7 @@ impl FileStore {
             sender: sender.clone(),
             is_new_device: *is_new_device,
             recipient: attributes.recipient.clone(),
-            // All chunks but the last are of one size.
+            // Estimate the file size. All chunks except the last have the same size.
             bytes: bytes * u64::from(*total_chunks),
         };
         Ok(self.relay.check_quota(quota_check, self.deadline()).await?)
@@ -255,15 +263,16 @@ impl FileStore {
                 incoming.is_new_device && self.entities.has_feature(Feature::RuntimeSettings);
             let op = |txn: &mut Transaction<'_>| add_chunk(txn, incoming, max_ttl, Some(&uploaded));
             match self.entities.transact(file, idempotency_key, self.deadline(), op).await {
-                // Other replicas vote by now.
+                // The shard's voters changed during the upload, so finish it again on the new
+                // replicas.
                 Err(ChangeError::Failed(EntityError::NotUploaded)) => {}
-                added => return Ok(added?.expect("it came with its blob")),
+                added => return Ok(added?.expect("`add_chunk` returns progress when given a blob")),
             }
         }
         Err(BlobError::Unavailable.into())
     }
 
-    /// Whether a device registered within the last day.
+    /// Returns `true` if the device registered less than a day ago.
     async fn is_new_device(&self, device: &DeviceId) -> Result<bool, Problem> {
         if !self.entities.has_feature(Feature::SenderControls) {
             return Ok(false);
@@ -273,10 +282,11 @@ impl FileStore {
         Ok(info.is_some_and(|info| is_new_device(info.registered_ms, now_ms)))
     }
 
-    /// Tells those whom a whole file is for and who do not know of it yet.
+    /// Notifies the recipients of a complete file that have not been notified yet.
     ///
     /// # Errors
-    /// One that passes, if there is one: whoever can be told is.
+    /// If some recipients cannot be notified, continues with the others and then returns one error,
+    /// preferably a retryable one.
     pub(super) async fn notify_recipients(&self, file: &EntityId) -> Result<(), Problem> {
         let Some(pending) =
             self.entities.read(file, self.deadline(), pending_notifications).await?
@@ -315,7 +325,7 @@ impl FileStore {
             let message = NewMessage {
                 sender: sender.clone(),
                 is_new_device,
-                // Whom it is for was noted when it came.
+                // The recipient was already approved as a contact during the upload.
                 auto_approves_contacts: false,
                 recipient: recipient.clone(),
                 message_id: message_id.clone(),
@@ -344,7 +354,7 @@ impl FileStore {
         result
     }
 
-    /// Has a file that is for nobody yet be for those to whom a message went under its id.
+    /// Assigns a file without recipients to the recipients of messages that share its upload id.
     async fn match_unaddressed_file(
         &self,
         file: &EntityId,
@@ -359,7 +369,8 @@ impl FileStore {
             self.entities
                 .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), op)
                 .await?;
-            // A message that comes from now on finds the file.
+            // Read again to catch messages recorded in the meantime. Later messages will find the
+            // registered file.
             recipients = self.entities.read(&entity, self.deadline(), register_op).await?.1;
         }
         match recipients.is_empty() {
@@ -368,7 +379,8 @@ impl FileStore {
         }
     }
 
-    /// Notes messages of a sender of such files. Answers which files seek somebody, and whom they found.
+    /// Records messages from a sender of unaddressed files. Returns the files that match them, each
+    /// with its recipients.
     pub(super) async fn match_messages(
         &self,
         sender: &DeviceId,
@@ -384,16 +396,17 @@ impl FileStore {
             self.entities.transact(&uploads_entity(sender), idempotency_key, deadline, op).await?;
         let mut files: BTreeMap<_, Vec<DeviceId>> = BTreeMap::new();
         for (file, recipient) in matched.iter().filter_map(|index| candidates.get(*index)) {
-            let file = rows::file_entity(file).expect("it was made as one");
+            let file = rows::file_entity(file).expect("the id is a hex-encoded `FileId`");
             files.entry(file).or_default().push(recipient.clone());
         }
         Ok(files)
     }
 
-    /// Has a file be for these as well, if they would take it, and tells them once it is whole.
+    /// Adds the recipients whose quota allows the file, and notifies them if it is complete.
     ///
     /// # Errors
-    /// As [`FileStore::notify_recipients`].
+    /// Fails if any recipient cannot be added or notified. A retryable error takes precedence over
+    /// a permanent one.
     pub(super) async fn assign_recipients(
         &self,
         file: &EntityId,
@@ -409,7 +422,7 @@ impl FileStore {
         for recipient in recipients {
             let quota_check = QuotaCheck {
                 sender: sender.clone(),
-                // What it takes of the room for newcomers was counted when it came.
+                // The file was already counted against the quota for new devices during the upload.
                 is_new_device: false,
                 recipient: Some(recipient.clone()),
                 bytes,
@@ -432,7 +445,8 @@ impl FileStore {
     }
 }
 
-/// Of two problems the one that passes: nobody is given up for another who never takes anything.
+/// Returns the retryable error if there is one, so that a permanent failure for one recipient does
+/// not stop retries for another.
 fn prefer_retryable(previous: Result<(), Problem>, problem: Problem) -> Result<(), Problem> {
     match previous {
         Err(previous) if previous.retry_after_seconds().is_some() => Err(previous),
@@ -472,7 +486,7 @@ mod tests {
         rows::file_entity(&format!("{number:032x}")).unwrap()
     }
 
-    /// The first of two chunks of so many bytes.
+    /// Returns the first chunk of a two-chunk file, with the given size in bytes.
     fn chunk(recipient: &str, bytes: u64) -> IncomingChunk {
         IncomingChunk {
             sender: device("alice"),
@@ -534,7 +548,7 @@ mod tests {
     #[tokio::test]
     async fn concurrent_uploads_of_one_chunk_leave_one_blob() {
         let fixture = Fixture::new();
-        // All are under way before one of them is taken.
+        // Block blob writes so that all uploads start before any is committed.
         let guard = fixture.blobs.write_gate.write().await;
         let file = file(0);
         let sent = (0..6).map(|number| {
@@ -543,7 +557,10 @@ mod tests {
         });
         let (results, ()) = tokio::join!(join_all(sent), async { drop(guard) });
         let accepted = results.iter().filter(|result| result.is_ok()).count();
-        assert_eq!(accepted, 2, "one, and one that was the same");
+        assert_eq!(
+            accepted, 2,
+            "only the first chunk and its identical duplicate should be accepted"
+        );
         assert_eq!(fixture.blobs.total_bytes(), 10);
     }
 
@@ -663,7 +680,7 @@ mod tests {
         let matcher = UploadMatcher::default();
         matcher.refresh_senders(store).await;
         let start = Instant::now();
-        // Of an id that is nobody's no mailbox takes as much.
+        // The large file exceeds the mailbox quota of an unregistered id.
         matcher.on_message_sent(store, &alice, (&uploads[0].0, &device("nobody")));
         tokio::time::sleep(Duration::from_secs(10)).await;
         matcher.on_message_sent(store, &alice, (&uploads[1].0, &device("carol")));

@@ -1,6 +1,8 @@
-//! What the cluster knows of senders who name nobody with their files: the files that seek somebody, and the last messages,
-//! under whose ids those may come. An entity for each such sender, and a list of them that all nodes follow. To whom a
-//! message went is sealed by its id: who reads the rows learns of none that a file has not come for.
+//! Replicated state for matching unaddressed files (uploaded without a recipient) with messages.
+//!
+//! Each sender of such files has an entity with its recent files and messages. All nodes watch a
+//! list of these senders. A message's recipient is encrypted with a key derived from the matching
+//! file's id, so it is unreadable unless that file is uploaded.
 
 use std::time::Duration;
 
@@ -16,43 +18,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::entity_list::scan_list;
 
-/// The list; one entity.
+/// Entity kind of the single entity that lists the senders of unaddressed files.
 const SENDER_LIST_KIND: EntityKind = EntityKind(18);
-/// What is known of a sender.
+/// Entity kind that stores one sender's unaddressed files and recent messages.
 const SENDER_UPLOADS_KIND: EntityKind = EntityKind(17);
-/// Senders that are listed at most. Then the one goes that was there longest, and comes again with its next file.
+/// Maximum number of listed senders. When the list is full, the oldest entry is evicted. That
+/// sender is listed again on its next upload.
 const MAX_LISTED_SENDERS: usize = 4_096;
-/// For so long nobody is listed anew.
+/// Minimum time between updates of a sender's list entry, in milliseconds.
 const RELIST_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
-/// Files of a sender that are known at most, and messages. Then the oldest goes.
+/// Maximum number of files, and of messages, tracked per sender. At the limit, the oldest is
+/// evicted.
 pub(super) const MAX_TRACKED_PER_SENDER: usize = 100;
-/// After so long without either nothing is known of a sender.
+/// Time without new files or messages after which a sender's rows are deleted.
 const IDLE_TTL: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Where the names of listed senders are.
+/// Key range of the sender list's rows, whose keys are hex digits.
 const SENDER_RANGE: [&str; 2] = ["", "g"];
-/// Where files are, by their ids; '0' follows '/'.
+/// Key range of the file rows, which are keyed by file id. In ASCII, '0' is the character after
+/// '/'.
 const FILE_RANGE: [&str; 2] = ["f/", "f0"];
-/// Where messages are, by what [`RecipientCipher`] makes of the ids that files would have.
+/// Key range of the message rows. [`RecipientCipher`] derives their keys from the matching file's
+/// id.
 const MESSAGE_RANGE: [&str; 2] = ["m/", "m0"];
 
-/// Since when something is known, in milliseconds since the Unix epoch.
+/// Time at which a row was recorded, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RecordedAt(u64);
 impl Row for RecordedAt {}
 
-/// A message, and since when it is known.
+/// Row for a sent message that may match an unaddressed file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct SentMessageRow {
     nonce: [u8; NONCE_LEN],
-    /// Its recipient.
+    /// The encrypted device id of the recipient.
     #[serde(with = "serde_bytes")]
     ciphertext: Vec<u8>,
     recorded_at: RecordedAt,
 }
 impl Row for SentMessageRow {}
 
-/// What follows from the id that a file would have, which is on no disk until the file comes.
+/// Cipher for message recipients, keyed by the matching file's id. That id is not stored anywhere
+/// until the file is uploaded.
 struct RecipientCipher([u8; 32]);
 
 impl RecipientCipher {
@@ -63,7 +70,7 @@ impl RecipientCipher {
         ))
     }
 
-    /// Where messages under the id are.
+    /// Returns the key range of the message rows that match this file id.
     fn key_range(&self) -> [String; 2] {
         let prefix = blake3::keyed_hash(&self.0, b"").to_hex();
         [
@@ -73,14 +80,16 @@ impl RecipientCipher {
     }
 
     fn key(&self) -> LessSafeKey {
-        LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &self.0).expect("it has 32 bytes"))
+        LessSafeKey::new(
+            UnboundKey::new(&CHACHA20_POLY1305, &self.0).expect("the key is 32 bytes long"),
+        )
     }
 
-    /// The place of a message to `recipient`, and what is kept there. The same recipient makes the same of it, and each
-    /// another nonce.
+    /// Returns the row key and the encrypted row for a message to `recipient`. Encryption is
+    /// deterministic, with a distinct nonce for each recipient.
     fn encrypt(&self, recipient: &DeviceId, recorded_at: RecordedAt) -> (String, SentMessageRow) {
         let hash = blake3::keyed_hash(&self.0, recipient.as_str().as_bytes());
-        let nonce = *hash.as_bytes().first_chunk().expect("a hash is longer");
+        let nonce = *hash.as_bytes().first_chunk().expect("a BLAKE3 hash is longer than a nonce");
         let mut ciphertext = recipient.as_str().as_bytes().to_vec();
         self.key()
             .seal_in_place_append_tag(
@@ -88,7 +97,7 @@ impl RecipientCipher {
                 Aad::empty(),
                 &mut ciphertext,
             )
-            .expect("an id is short");
+            .expect("a device id is far below the cipher's size limit");
         let row_key = format!("{}{}", self.key_range()[0], &hash.to_hex()[..32]);
         (row_key, SentMessageRow { nonce, ciphertext, recorded_at })
     }
@@ -104,33 +113,35 @@ impl RecipientCipher {
     }
 }
 
-/// A sender tells the list that it names nobody, and itself that nothing came for long.
+/// Empty entity message. It adds a sender to the sender list, and also serves as a sender's idle
+/// timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Signal;
 impl Row for Signal {}
 
-/// Where the list is.
+/// Returns the id of the entity that lists the senders of unaddressed files.
 pub(crate) fn sender_list_entity() -> EntityId {
-    EntityId::new(SENDER_LIST_KIND, "all").expect("a word is a key")
+    EntityId::new(SENDER_LIST_KIND, "all").expect("the constant is a valid entity key")
 }
 
-/// What is known of a sender.
+/// Returns the id of the entity that stores a sender's unaddressed files and recent messages.
 pub(super) fn uploads_entity(sender: &DeviceId) -> EntityId {
     EntityId::for_device(SENDER_UPLOADS_KIND, sender)
 }
 
-/// How a sender is called on the list.
+/// Returns a sender's key in the sender list, which is a hash of its device id.
 pub(super) fn sender_key(sender: &str) -> String {
     blake3::hash(sender.as_bytes()).to_hex()[..32].to_owned()
 }
 
-/// All names on the list.
+/// Returns the keys of all senders in the sender list.
 pub(super) fn list_senders(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
     let entries = scan_list::<RecordedAt>(txn, SENDER_RANGE, usize::MAX)?;
     Ok(entries.into_iter().map(|(key, _)| key).collect())
 }
 
-/// A file seeks somebody. Answers whether that is news, and to whom messages went under its id.
+/// Registers a file that has no recipient. Returns whether the file is new, and the recipients of
+/// matching messages.
 pub(super) fn register_file(
     txn: &mut Transaction<'_>,
     file: &str,
@@ -156,7 +167,8 @@ pub(super) fn register_file(
     Ok((is_new, recipients.collect::<Result<_, _>>()?))
 }
 
-/// Its sender sent messages, each under the id that a file would have. Answers which of them a file seeks.
+/// Records sent messages, each given as its matching file id and its recipient. Returns the indexes
+/// of the messages that match a registered file.
 pub(super) fn record_messages(
     txn: &mut Transaction<'_>,
     messages: &[(String, DeviceId)],
@@ -182,7 +194,7 @@ pub(super) fn record_messages(
     Ok(matched)
 }
 
-/// Has the oldest one go where there are as many as may be.
+/// Deletes the oldest row in a key range if the range has reached `capacity`.
 fn evict_oldest_if_full<T: Row>(
     txn: &mut Transaction<'_>,
     [from, to]: [&str; 2],
@@ -198,7 +210,7 @@ fn evict_oldest_if_full<T: Row>(
     Ok(())
 }
 
-/// What is known of senders.
+/// Entity handler that deletes a sender's tracked files and messages after the idle timeout.
 pub(crate) struct SenderUploadsHandler;
 
 impl EntityHandler for SenderUploadsHandler {
@@ -222,7 +234,7 @@ impl EntityHandler for SenderUploadsHandler {
     }
 }
 
-/// The list of them.
+/// Entity handler that adds senders of unaddressed files to the sender list.
 pub(crate) struct SenderListHandler;
 
 impl EntityHandler for SenderListHandler {
@@ -296,7 +308,7 @@ mod tests {
         }
         let mut is_new = |number| entity.transact(|txn| register_file(txn, &id(number))).unwrap().0;
         assert_eq!(is_new(MAX_TRACKED_PER_SENDER), (false, vec![]));
-        assert_eq!(is_new(1_000), (true, vec![]), "the oldest went");
+        assert_eq!(is_new(1_000), (true, vec![]), "the oldest message should have been evicted");
         assert_eq!(is_new(1_001), (true, vec![device("bob")]));
     }
 

@@ -1,5 +1,7 @@
-//! Files for an id that nobody registered. Its mailbox sees only the messages that tell of them: what they take is counted
-//! here, so that all of them together are no more than may wait for such an id.
+//! Quota for files sent to an unregistered device id.
+//!
+//! A mailbox only sees the small messages that announce files. This module adds up the file sizes,
+//! so that the total stays within the quota for unregistered ids.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,24 +17,28 @@ use serde::{Deserialize, Serialize};
 
 use super::store::FileStore;
 
-/// What waits in files for such an id: an entity each, under a name that says nothing of it.
+/// Entity kind that tracks the files waiting for one unregistered id. The key is a keyed hash, so
+/// it does not reveal the id.
 const UNREGISTERED_QUOTA_KIND: EntityKind = EntityKind(19);
-/// Files that are counted, however small: a sixth of a row.
+/// Maximum number of files per unregistered id. This many entries use about one sixth of the
+/// maximum row size.
 const MAX_FILES: usize = 256;
-/// How often a file is judged anew because another one was counted meanwhile: as many as may wait, unless operators say more.
+/// Maximum number of quota checks for a file that races with other uploads. It equals the default
+/// number of messages that may wait for an unregistered id.
 const MAX_ATTEMPTS: usize = 32;
 
-/// Bytes by the ids of files.
+/// Sizes in bytes of the files counted against the quota, by file id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ChargedFiles(BTreeMap<String, u64>);
 impl Row for ChargedFiles {}
 
-/// The time of this file is over.
+/// Timer message that releases the quota used by the file with this id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FileExpired(String);
 impl Row for FileExpired {}
 
-/// Counts a file for so long, if the others are still those beside which it was judged. Answers whether it is counted.
+/// Counts a file against the quota for the `retention` period. Returns `false` without counting it
+/// if another file was added since `checked` was read.
 fn try_charge(
     txn: &mut Transaction<'_>,
     (file, bytes): (&str, u64),
@@ -59,7 +65,7 @@ fn release(txn: &mut Transaction<'_>, file: &str) -> Result<(), TxnError> {
     Ok(())
 }
 
-/// See the module.
+/// Entity handler that releases an unregistered id's quota when a file expires.
 pub(crate) struct UnregisteredQuota;
 
 impl EntityHandler for UnregisteredQuota {
@@ -78,10 +84,11 @@ impl EntityHandler for UnregisteredQuota {
 }
 
 impl FileStore {
-    /// Counts a whole file that waits for `ttl` at most, if its recipient is such an id. One that is taken back counts on.
+    /// Counts a complete file against its recipient's quota for up to `ttl`, if the recipient is
+    /// unregistered. Cancelling the file does not release the quota.
     ///
     /// # Errors
-    /// As a message is refused for which there is no room.
+    /// Returns the same problem as for a message that exceeds the mailbox quota.
     pub(super) async fn charge_unregistered_quota(
         &self,
         file: &EntityId,
@@ -95,8 +102,8 @@ impl FileStore {
             return Ok(());
         }
         let name = self.entities.derive_idempotency_key(recipient.as_str(), "awaited")?;
-        let entity =
-            EntityId::new(UNREGISTERED_QUOTA_KIND, &hex::encode(name.0)).expect("it is short");
+        let entity = EntityId::new(UNREGISTERED_QUOTA_KIND, &hex::encode(name.0))
+            .expect("a hex digest fits in an entity key");
         let (file, bytes) = (file.key.as_str(), quota_check.bytes);
         for _ in 0..MAX_ATTEMPTS {
             let read = |txn: &mut Transaction<'_>| txn.get::<ChargedFiles>("");
@@ -139,7 +146,7 @@ mod tests {
             entity.transact(|txn| try_charge(txn, file, checked, Duration::from_secs(1))).unwrap().0
         };
         assert!(charge(("a", 10), &empty) && charge(("a", 10), &empty));
-        assert!(!charge(("b", 5), &empty), "it was judged before the other one came");
+        assert!(!charge(("b", 5), &empty), "a charge based on a stale quota check should fail");
         assert!(charge(("b", 5), &single));
         for (file, remaining) in [("b", Some(single)), ("a", None)] {
             entity.transact(|txn| release(txn, file)).unwrap();

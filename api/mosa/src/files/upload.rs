@@ -1,5 +1,6 @@
-//! `POST /api/v1/files/…`: a file at once, or in chunks, which may come out of order, twice, at once and through
-//! different nodes.
+//! Handlers for `POST /api/v1/files/…`, which upload a file in one request or in chunks.
+//!
+//! Chunks may arrive out of order, more than once, concurrently and through different nodes.
 
 use heliograph_cluster_api::{
     ClientPolicy,
@@ -25,17 +26,18 @@ use crate::{
     },
 };
 
-/// The largest file that comes at once, and the largest chunk, after Base64 is decoded.
+/// Maximum size of a chunk or a single-request file, in bytes after Base64 decoding.
 pub(crate) const MAX_UPLOAD_BYTES: usize = 5 * 1024 * 1024;
-/// Its body: Base64 in lines, and what stands around it.
+/// Maximum size of an upload's request body, allowing for Base64, line breaks and the other JSON
+/// fields.
 const MAX_UPLOAD_BODY_BYTES: usize = MAX_UPLOAD_BYTES / 10 * 14;
-/// The most chunks: the largest file in chunks of 64 KiB.
+/// Maximum number of chunks per file, enough for the largest file in 64 KiB chunks.
 pub(crate) const MAX_CHUNKS: u32 = 32 * 1024;
-/// The longest name and media type, in bytes.
+/// Maximum length of a file name or media type, in bytes.
 const MAX_TEXT_FIELD_BYTES: usize = 1024;
 
 impl Gateway {
-    /// A file that comes at once.
+    /// Handles `POST files/send`: uploads a whole file in one request.
     pub(crate) async fn upload_file(
         &self,
         ctx: &mut RequestContext,
@@ -45,7 +47,8 @@ impl Gateway {
         let mut errors = FieldErrors::default();
         let recipient = errors.check(object.device_id("recipient_id"));
         let request = parse_upload(&object, "file_data", &self.relay.client_policy(), errors)?;
-        let recipient = recipient.expect("without one there was an error");
+        let recipient =
+            recipient.expect("`parse_upload` fails if the recipient is missing or invalid");
         self.auto_approve_recipient(&principal, Some(&recipient)).await?;
         let is_new_device = principal.is_new_device(self.now_ms());
         let sender = principal.device;
@@ -55,7 +58,7 @@ impl Gateway {
         let chunk = IncomingChunk {
             sender,
             is_new_device,
-            message_id: MessageId::new(&id).expect("digits are an id"),
+            message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
             upload_id: message_id.as_str().to_owned(),
             total_chunks: 1,
             index: 0,
@@ -78,7 +81,7 @@ impl Gateway {
         Ok(json_response(StatusCode::ACCEPTED, &body))
     }
 
-    /// A chunk of a file.
+    /// Handles `POST files/chunk`: uploads one chunk of a file.
     pub(crate) async fn upload_chunk(
         &self,
         ctx: &mut RequestContext,
@@ -98,7 +101,7 @@ impl Gateway {
         let (Some(total_chunks), Some(index), Some(recipient), Some(is_last)) =
             (total, index, recipient, is_last)
         else {
-            unreachable!("a missing value has noted an error")
+            unreachable!("`errors.finish()` fails if any field is missing or invalid")
         };
         self.auto_approve_recipient(&principal, recipient.as_ref()).await?;
         let is_new_device = principal.is_new_device(self.now_ms());
@@ -109,8 +112,9 @@ impl Gateway {
         let chunk = IncomingChunk {
             sender,
             is_new_device,
-            // Its sender may send a message of its own under the id of the upload.
-            message_id: MessageId::new(&id).expect("digits are an id"),
+            // The notification uses the file id, because the sender may use the upload id for its
+            // own message.
+            message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
             upload_id,
             total_chunks,
             index,
@@ -149,11 +153,11 @@ impl Gateway {
 }
 
 fn expect_file_entity(id: &str) -> EntityId {
-    rows::file_entity(id).expect("it was made as one")
+    rows::file_entity(id).expect("the id is a hex-encoded `FileId`")
 }
 
-/// The id of the file that a device sends somebody at once under this name: what is sealed for each recipient is
-/// another file for each.
+/// Derives the id of a file uploaded in one request. The id depends on the recipient, because the
+/// sender encrypts the file separately for each one.
 pub(super) fn single_upload_file_id(
     entities: &Entities,
     sender: &DeviceId,
@@ -164,14 +168,15 @@ pub(super) fn single_upload_file_id(
     entities.derive_idempotency_key(sender.as_str(), &name).ok().map(|id| id.0)
 }
 
-/// What both ways to send have in common.
+/// Request fields common to single-request and chunked uploads.
 struct UploadRequest {
     message_id: MessageId,
     data: Vec<u8>,
     attributes: FileAttributes,
 }
 
-/// Reads it, after `errors` in what one of them has alone.
+/// Parses the common upload fields. `errors` holds the errors already found in the endpoint's own
+/// fields.
 fn parse_upload(
     object: &JsonObject<'_>,
     data: &'static str,
@@ -193,10 +198,12 @@ fn parse_upload(
     let (Some(message_id), Some(name), Some(mime), Some(priority), Some(ttl), Some(data)) =
         (message_id, name, mime, priority, ttl, data)
     else {
-        unreachable!("a missing value has noted an error")
+        unreachable!("`errors.finish()` fails if any field is missing or invalid")
     };
     if data.len() > MAX_UPLOAD_BYTES {
-        let detail = format!("Send at most {MAX_UPLOAD_BYTES} bytes at once, the rest in chunks.");
+        let detail = format!(
+            "Send at most {MAX_UPLOAD_BYTES} bytes per request. Upload larger files in chunks."
+        );
         return Err(Problem::from(codes::CONTENT_TOO_LARGE).detail(detail));
     }
     let ttl = ttl.unwrap_or(policy.default_ttl);
@@ -228,7 +235,7 @@ fn parse_in_range(
 ) -> Result<u32, FieldError> {
     let number = object.integer(name, "must be a whole number")?;
     let number = number.ok_or_else(|| is_missing(name))?;
-    let detail = || format!("must be {min} to {max}");
+    let detail = || format!("must be between {min} and {max}");
     (min..=max)
         .contains(&number)
         .then_some(number)
@@ -237,7 +244,7 @@ fn parse_in_range(
 
 fn hash_chunk(data: &[u8]) -> [u8; 16] {
     let hash = blake3::hash(data);
-    *hash.as_bytes().first_chunk().expect("it is longer")
+    *hash.as_bytes().first_chunk().expect("a BLAKE3 hash is longer than 16 bytes")
 }
 
 impl From<FileError> for Problem {

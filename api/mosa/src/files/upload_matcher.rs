@@ -1,9 +1,11 @@
-//! Files whose sender named nobody: clients of the published document send chunks, and a message under the same id,
-//! before or after. Who gets the message gets the file.
+//! Finds the recipients of files that were uploaded without one.
 //!
-//! What senders of such files send the cluster knows ([`super::unaddressed`]). So that messages of all others cost it nothing,
-//! a node tells it of those senders alone that are on its list, and remembers the last messages of others: their sender
-//! may be listed a moment later.
+//! Standard MOSA clients upload chunks and send a message with the same id, in either order. The
+//! message's recipient also receives the file.
+//!
+//! Messages are recorded in the cluster ([`super::unaddressed`]) only for senders known to upload
+//! such files, so other messages cost nothing extra. Each node also buffers recent messages from
+//! other senders, which may be listed a moment later.
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
@@ -25,18 +27,18 @@ use super::{
     unaddressed::{MAX_TRACKED_PER_SENDER, list_senders, sender_key, sender_list_entity},
 };
 
-/// Messages that a node remembers, and how long.
+/// Maximum number and age of the recent messages that a node buffers.
 const MAX_RECENT_MESSAGES: usize = 16 * 1024;
 const RECENT_MESSAGE_TTL: Duration = Duration::from_secs(10 * 60);
-/// How long the cluster is told of them, and the pause between two attempts: the first one, and the longest.
+/// Total time to retry matching a message with a file, and the initial and maximum backoff.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// What names a file: the bytes of its id.
+/// Binary form of a file id.
 pub(super) type FileId = [u8; 16];
 
-/// The id of the file whose chunks a device sends under this name: the same at every node.
+/// Derives the id of a chunked file from its sender and upload id. All nodes derive the same id.
 pub(super) fn chunked_file_id(
     entities: &Entities,
     sender: &DeviceId,
@@ -46,24 +48,26 @@ pub(super) fn chunked_file_id(
     entities.derive_idempotency_key(sender.as_str(), &name).ok().map(|id| id.0)
 }
 
-/// Messages of one sender: the files that they could be about, and for whom they are.
+/// Messages of one sender that may match files, as pairs of file id and recipient.
 pub(super) type MatchCandidates = VecDeque<(FileId, DeviceId)>;
 
-/// The sender of a message, its id and recipient, and when it came.
+/// A buffered message: its sender, its id and recipient, and its arrival time.
 type RecentMessage = (DeviceId, (MessageId, DeviceId), Instant);
 
-/// What a node knows of them.
+/// Per-node state for matching sent messages with files that have no recipient.
 #[derive(Default)]
 pub(crate) struct UploadMatcher {
-    /// The names of those who are listed.
+    /// Keys of the senders known to upload files without a recipient.
     tracked_senders: Mutex<HashSet<String>>,
-    /// The last messages of all others.
+    /// Recent messages from senders that are not tracked yet.
     recent: Mutex<VecDeque<RecentMessage>>,
     pending: Arc<PendingMatches>,
 }
 
-/// What the cluster is yet to be told, by sender. Each has one task for it: many messages are no hindrance to each other,
-/// and of more than the cluster knows the last ones count.
+/// Messages that still have to be recorded in the cluster, by sender.
+///
+/// One task per sender records them in batches, which avoids conflicting transactions. A full queue
+/// drops its oldest message, as the cluster would.
 #[derive(Default)]
 struct PendingMatches(Mutex<BTreeMap<DeviceId, (MatchCandidates, Arc<Notify>)>>);
 
@@ -96,7 +100,8 @@ impl PendingMatches {
         sender: DeviceId,
         notify: Arc<Notify>,
     ) {
-        // Recipients who take nothing now hold up those of no other file, until so many do.
+        // Use one task per file, up to a limit, so that a recipient with a full mailbox does not
+        // delay other files.
         let mut tasks = JoinSet::new();
         loop {
             while tasks.try_join_next().is_some() {}
@@ -131,7 +136,8 @@ impl PendingMatches {
     }
 }
 
-/// Tries again until it works, never will, or took too long.
+/// Retries with exponential backoff. Returns `None` after a permanent error or after
+/// `RETRY_TIMEOUT`.
 async fn retry_with_backoff<T, F>(attempt: impl Fn() -> F) -> Option<T>
 where
     F: Future<Output = Result<T, Problem>>,
@@ -144,7 +150,7 @@ where
                 if problem.retry_after_seconds().is_none() || Instant::now() >= deadline =>
             {
                 let code = problem.code().as_str();
-                tracing::debug!(code, "who got the message of a file was not told of the file");
+                tracing::debug!(code, "failed to assign file to the recipient of its message");
                 return None;
             }
             Err(_) => tokio::time::sleep(backoff).await,
@@ -154,14 +160,15 @@ where
 }
 
 impl UploadMatcher {
-    /// A device sends a message: a file under the same id is for the same recipient.
+    /// Records a sent message, so that a file uploaded with the same id goes to the same recipient.
     pub(crate) fn on_message_sent(
         &self,
         store: &FileStore,
         sender: &DeviceId,
         (message_id, recipient): (&MessageId, &DeviceId),
     ) {
-        // Whoever is listed meanwhile is found among the recent ones.
+        // Hold the lock until the message is buffered, so that a concurrent `refresh_senders`
+        // cannot miss it.
         let tracked_senders = self.tracked_senders.lock();
         if !tracked_senders.is_empty() && tracked_senders.contains(&sender_key(sender.as_str())) {
             return self.pending.add(store, sender, (message_id, recipient));
@@ -173,12 +180,13 @@ impl UploadMatcher {
         recent.push_back((sender.clone(), (message_id.clone(), recipient.clone()), Instant::now()));
     }
 
-    /// Looks at the list again.
+    /// Reloads the sender list and processes the buffered messages of newly listed senders.
     pub(crate) async fn refresh_senders(&self, store: &FileStore) {
         let current: HashSet<String> = loop {
             match store.entities.read(&sender_list_entity(), store.deadline(), list_senders).await {
                 Ok(names) => break names.into_iter().collect(),
-                // Nobody may tell of what was missed.
+                // Keep retrying, because there may be no further change notification for this
+                // update.
                 Err(_) => tokio::time::sleep(INITIAL_BACKOFF).await,
             }
         };

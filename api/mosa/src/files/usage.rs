@@ -1,4 +1,6 @@
-//! What each device has stored in files, as those tell it.
+//! Per-device accounting of stored files.
+//!
+//! Each file reports changes in its size to its sender's usage entity.
 
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
@@ -7,26 +9,28 @@ use serde::{Deserialize, Serialize};
 
 use super::rows::{self, FILE_USAGE_KIND, FileExpired, UsageUpdate};
 
-/// So many files one sender has at most.
+/// Maximum number of stored files per sender.
 pub(super) const MAX_FILES_PER_SENDER: u64 = 10_000;
-/// Files of a banned device that are dropped in one change: each is told, and leaves its row.
+/// Maximum number of a banned device's files deleted per transaction. Each file costs one entity
+/// message and one row deletion.
 pub(super) const DROP_BATCH_SIZE: usize = 400;
 
-/// The row of how many bytes there are.
+/// Row key of the counter of stored bytes.
 const BYTES_KEY: &str = "bytes";
-/// The row of how many files.
+/// Row key of the counter of stored files.
 const COUNT_KEY: &str = "files";
-/// The row of a device whose files are not kept.
+/// Row key of the marker that is present while the device is banned.
 const BANNED_KEY: &str = "banned";
-/// Where all files are, by their ids: '0' follows '/'.
+/// Key range of the file rows, which are keyed by file id. In ASCII, '0' is the character after
+/// '/'.
 const FILE_RANGE: [&str; 2] = ["f/", "f0"];
 
-/// A row that says something by being there.
+/// Empty row whose presence acts as a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Marker;
 impl Row for Marker {}
 
-/// What a device has stored: bytes, and files.
+/// Returns the number of bytes and the number of files that a device has stored.
 pub(super) fn read_usage(txn: &mut Transaction<'_>) -> Result<(u64, u64), TxnError> {
     let mut counter = |key| -> Result<u64, TxnError> {
         let counter = txn.get::<i64>(key)?.unwrap_or_default();
@@ -35,7 +39,8 @@ pub(super) fn read_usage(txn: &mut Transaction<'_>) -> Result<(u64, u64), TxnErr
     Ok((counter(BYTES_KEY)?, counter(COUNT_KEY)?))
 }
 
-/// Keeps no file of the device, or keeps them again. Answers how many it drops now: ask again until there is none.
+/// Sets or clears the device's ban flag. A ban also deletes one batch of files and returns their
+/// number, so repeat the call until none are left.
 pub(super) fn set_banned(txn: &mut Transaction<'_>, is_banned: bool) -> Result<usize, TxnError> {
     if !is_banned {
         txn.delete(BANNED_KEY);
@@ -60,7 +65,7 @@ fn file_key(file: &EntityId) -> String {
     format!("{}{}", FILE_RANGE[0], file.key.as_str())
 }
 
-/// See the module.
+/// Entity handler that updates a device's usage counters when one of its files grows or is deleted.
 pub(crate) struct FileUsageHandler;
 
 impl EntityHandler for FileUsageHandler {
@@ -85,7 +90,7 @@ impl EntityHandler for FileUsageHandler {
             return Ok(());
         }
         if txn.get::<Marker>(BANNED_KEY)?.is_some() {
-            // It was on its way when its sender was banned.
+            // The upload was in flight when the sender was banned, so delete the file now.
             txn.send_to_entity(&message.from, &FileExpired);
         } else if !is_tracked {
             txn.put(row_key, &Marker);
@@ -157,7 +162,11 @@ mod tests {
         let (count, change) = usage.transact(|txn| set_banned(txn, true)).unwrap();
         assert_eq!((count, dropped_files(&change)), (1, vec![file(total - 1)]));
         assert_eq!(usage.transact(|txn| set_banned(txn, true)).unwrap().0, 0);
-        assert_eq!(report_usage(&mut usage, total, 1, false), [file(total)], "it was on its way");
+        assert_eq!(
+            report_usage(&mut usage, total, 1, false),
+            [file(total)],
+            "a file uploaded during the ban should be deleted"
+        );
         for number in 0..=total {
             report_usage(&mut usage, number, -1, true);
         }

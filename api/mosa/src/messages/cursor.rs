@@ -1,9 +1,11 @@
-//! From where a device goes on, by Server-Sent Events or by long poll.
+//! Mailbox cursor that lets a device resume a Server-Sent Events stream or a long poll.
 
 use heliograph_cluster_api::model::{PRIORITY_COUNT, Priority};
 
-/// How far a device is: the last number that it got in each priority, the lowest first, and when the newest message of
-/// all was accepted. As text what `Last-Event-ID` says.
+/// A device's read position in its mailbox. Its text form is used as the `Last-Event-ID`.
+///
+/// Holds the last sequence number received at each priority, lowest priority first, and the
+/// acceptance time of the newest message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cursor {
     last_seqs: [u64; PRIORITY_COUNT],
@@ -20,7 +22,7 @@ impl Cursor {
         })
     }
 
-    /// The last place that the device got in a priority.
+    /// Returns the position of the last message that the device received at the given priority.
     pub(crate) fn position(self, priority: Priority) -> (Priority, u64) {
         (priority, self.last_seqs[usize::from(priority.level())])
     }
@@ -30,8 +32,10 @@ impl Cursor {
         format!("{}.{last_seqs}", self.latest_accepted_ms)
     }
 
-    /// Takes a message in; answers whether it is new. Numbers begin anew where a cluster was made of a backup: what
-    /// was accepted since then is new.
+    /// Advances the cursor past a message. Returns `true` if the device has not received it before.
+    ///
+    /// Sequence numbers can repeat after a restore from backup, so a message with a later
+    /// acceptance time also counts as new.
     pub(crate) fn advance(&mut self, priority: Priority, seq: u64, accepted_ms: u64) -> bool {
         let last_seq = &mut self.last_seqs[usize::from(priority.level())];
         let is_new = seq > *last_seq || accepted_ms > self.latest_accepted_ms;
@@ -55,7 +59,10 @@ mod tests {
         );
         assert!(cursor.advance(Priority::High, 1, 60) && !cursor.advance(Priority::Urgent, 2, 60));
         assert_eq!(cursor.encode(), "60.1.21.1.3");
-        assert!(cursor.advance(Priority::Normal, 5, 61), "the cluster was made of a backup");
+        assert!(
+            cursor.advance(Priority::Normal, 5, 61),
+            "a reused sequence number should count as new after a restore from backup"
+        );
         assert_eq!(cursor.encode(), "61.1.5.1.3");
         for invalid in ["", "1.2.3.4", "1.2.3.4.5.6", "a.b.c.d.e", "-1.0.0.0.0"] {
             assert_eq!(Cursor::parse(invalid), None, "{invalid}");

@@ -1,9 +1,9 @@
-//! What a recipient gets beside a message's content: fields of the sender's frame that this door does not know, where a
-//! file is, or what became of a message.
+//! Metadata stored with a message's content: unknown JSON fields, a file id or a receipt flag.
 //!
-//! The cluster keeps one opaque content for each message. With an annex that is [`METADATA_MAGIC`] ‖ its length (u32,
-//! big-endian) ‖ the annex as positional MessagePack ‖ the sealed content. A content that begins with the mark by
-//! itself gets an empty annex, so that nobody can forge one.
+//! The cluster stores one opaque payload per message. A payload with metadata consists of
+//! [`METADATA_MAGIC`], the metadata length (big-endian `u32`), the metadata as positional
+//! MessagePack, and the encrypted content. Content that itself starts with the magic bytes gets
+//! empty metadata, so senders cannot forge any.
 
 use std::borrow::Cow;
 
@@ -15,43 +15,48 @@ use heliograph_cluster_api::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// What contents with an annex begin with.
+/// Magic bytes at the start of a payload that has metadata.
 const METADATA_MAGIC: [u8; 16] = *b"\xffMOSA annex v1\r\n";
 
-/// What copies for linked devices begin with. Then: the length of the id of the device that the message was for (a byte),
-/// the id, and what the cluster kept of the message.
+/// Magic bytes at the start of a message copy for a linked device. They are followed by the length
+/// of the original recipient's id (one byte), that id and the original payload.
 const COPY_MAGIC: [u8; 16] = *b"\xffMOSA copy v1\r\n\0";
 
-/// See the module.
+/// Metadata that is stored in front of a message's content and delivered with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MessageMetadata<'a> {
-    /// Members of a JSON object, as they were sent: `"a":1,"b":[2]`.
+    /// Extra fields from the sender, as the members of a JSON object: `"a":1,"b":[2]`.
     #[serde(borrow)]
     pub(crate) extra_fields: Cow<'a, str>,
-    /// The id of the file that the message is about.
+    /// Id of the file that the message announces.
     #[serde(borrow)]
     pub(crate) file_id: Option<Cow<'a, str>>,
-    /// Whether the message tells what became of another one.
+    /// Whether the message is a delivery receipt for another message.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_receipt: bool,
 }
 
 impl MessageMetadata<'_> {
-    /// What the cluster keeps of a message, and how many bytes of it stand before the content.
+    /// Prepends the metadata to `content`. Returns the payload to store and the prefix length in
+    /// bytes.
     pub(crate) fn prepend_to(&self, content: Bytes) -> (Bytes, u32) {
         let is_empty = self.extra_fields.is_empty() && self.file_id.is_none() && !self.is_receipt;
         if is_empty && !content.starts_with(&METADATA_MAGIC) && !content.starts_with(&COPY_MAGIC) {
             return (content, 0);
         }
-        let metadata = rmp_serde::to_vec(self).expect("an annex is plain data and memory takes it");
-        let length = u32::try_from(metadata.len()).expect("requests are smaller").to_be_bytes();
+        let metadata =
+            rmp_serde::to_vec(self).expect("serializing plain data to a Vec cannot fail");
+        let length = u32::try_from(metadata.len())
+            .expect("requests are far smaller than 4 GiB")
+            .to_be_bytes();
         let stored = [&METADATA_MAGIC, &length[..], &metadata, &content].concat();
-        let prefix_len = u32::try_from(stored.len() - content.len()).expect("requests are smaller");
+        let prefix_len = u32::try_from(stored.len() - content.len())
+            .expect("requests are far smaller than 4 GiB");
         (stored.into(), prefix_len)
     }
 }
 
-/// What a sender is told of a message, whatever becomes of it.
+/// Builds both possible receipts for a message: one for acknowledgement and one for expiry.
 pub(crate) fn build_receipts(message_id: &MessageId) -> Box<Receipt> {
     let encode = |status| encode_receipt(message_id, status);
     Box::new(Receipt { acknowledged: encode("acknowledged"), expired: encode("expired") })
@@ -63,14 +68,15 @@ fn encode_receipt(message_id: &MessageId, status: &str) -> Bytes {
     MessageMetadata { extra_fields, file_id: None, is_receipt: true }.prepend_to(Bytes::new()).0
 }
 
-/// What stands before the contents of copies of a device's messages.
+/// Returns the prefix that marks a message as a copy of one sent to `device`.
 pub(crate) fn copy_prefix(device: &DeviceId) -> Bytes {
     let id = device.as_str().as_bytes();
-    let length = u8::try_from(id.len()).expect("ids are shorter");
+    let length = u8::try_from(id.len()).expect("device ids are shorter than 256 bytes");
     [&COPY_MAGIC[..], &[length], id].concat().into()
 }
 
-/// For which other device a message was, and what the cluster kept of it.
+/// Splits a stored payload into the original recipient, if it is a copy for a linked device, and
+/// the original payload.
 pub(crate) fn strip_copy_prefix(stored: &[u8]) -> (Option<&str>, &[u8]) {
     let parse = || {
         let (length, rest) = stored.strip_prefix(&COPY_MAGIC)?.split_first()?;
@@ -80,7 +86,7 @@ pub(crate) fn strip_copy_prefix(stored: &[u8]) -> (Option<&str>, &[u8]) {
     parse().unwrap_or((None, stored))
 }
 
-/// What the cluster kept of a message: its annex, and its content as it was sent.
+/// Splits a stored payload into its metadata and the original content.
 pub(crate) fn split(stored: &[u8]) -> (MessageMetadata<'_>, &[u8]) {
     let parse = || {
         let (length, rest) = stored.strip_prefix(&METADATA_MAGIC)?.split_first_chunk()?;
@@ -117,7 +123,7 @@ mod tests {
         let (stored, prefix_len) = metadata.prepend_to(content.clone());
         assert_eq!(stored[prefix_len as usize..], content);
         assert_eq!(split(&stored), (metadata, &content[..]));
-        // Whoever sends what looks like an annex gets it back as it was.
+        // Content that looks like metadata is delivered unchanged.
         let forged = MessageMetadata::default().prepend_to(stored.clone()).0;
         assert_eq!(split(&forged), (MessageMetadata::default(), &stored[..]));
         for len in 0..stored.len() {

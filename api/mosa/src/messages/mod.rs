@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! REST endpoints for messages, with the mailbox cursor and the format of stored message metadata.
 
 pub(crate) mod cursor;
 pub(crate) mod metadata;

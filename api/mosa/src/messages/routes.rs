@@ -1,4 +1,4 @@
-//! `/api/v1/messages/…`: send, receive, acknowledge.
+//! Handlers for `/api/v1/messages/…`: send, receive, acknowledge, status and cancel.
 
 use std::time::Duration;
 
@@ -24,17 +24,17 @@ use crate::{
     },
 };
 
-/// Messages that one receive answers at most, and by default.
+/// Maximum and default number of messages in one receive response.
 pub(crate) const MAX_RECEIVE_LIMIT: usize = 1_000;
 const DEFAULT_RECEIVE_LIMIT: usize = 100;
-/// The longest long poll that may be asked for …
+/// Longest wait that a client may request for a long poll.
 pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(60);
-/// … and when it is answered at the latest: proxies commonly cut a silent response after 60 s.
+/// Time after which a long poll always returns. Proxies commonly close idle responses after 60 s.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(55);
-/// Content that one receive answers at most; the rest comes with the next one.
+/// Maximum bytes of content in one receive response. Remaining messages go in the next response.
 const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
-/// How often a long poll looks for what is more urgent than messages that the device has and did not acknowledge: the
-/// cluster waits behind one place alone.
+/// Interval at which a long poll checks for higher-priority messages while the device has
+/// unacknowledged ones. The cluster can only wait for messages after a single position.
 const PRIORITY_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Gateway {
@@ -63,7 +63,7 @@ impl Gateway {
         Ok(json_response(StatusCode::ACCEPTED, &body))
     }
 
-    /// Names the limit that a message met.
+    /// Converts a send error into an API problem that identifies the exceeded quota, if any.
     fn send_error_to_problem(&self, error: RelayError) -> Problem {
         let policy = self.relay.client_policy();
         let (name, quota) = match error {
@@ -95,7 +95,7 @@ impl Gateway {
         let is_long_poll = !options.wait.is_zero();
         let deadline = Instant::now() + options.wait + self.config.request_timeout;
         let messages = tokio::select! {
-            // What has come goes out.
+            // Return available messages even if the poll is being cancelled at the same time.
             biased;
             messages = self.fetch_after_cursor(&device, options, cursor, deadline) => messages?,
             () = poll.cancelled(), if is_long_poll => Vec::new(),
@@ -105,14 +105,14 @@ impl Gateway {
             }
         };
         if is_long_poll && !messages.is_empty() {
-            // Its key may have ended since it began to wait.
+            // The API key may have been revoked during the long poll.
             self.relay.verify_principal(&principal, self.deadline()).await?;
         }
         let body = write_messages(&messages, cursor, &device, &self.public_urls(&ctx.origin()));
         Ok(bytes_response(StatusCode::OK, "application/json", body))
     }
 
-    /// What waits and is new to who has this cursor.
+    /// Fetches the pending messages that are newer than the client's cursor.
     async fn fetch_after_cursor(
         &self,
         device: &DeviceId,
@@ -140,7 +140,8 @@ impl Gateway {
                 return Ok(messages);
             }
             if options.after.is_none() {
-                // From the start again, where one message tells as much as a page.
+                // Restart from the front of the mailbox. One message is enough to detect new
+                // higher-priority messages.
                 options.limit = 1;
             }
         }
@@ -162,7 +163,7 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// What became of a message that the device sent.
+    /// Returns the delivery status of a message that the caller sent.
     pub(crate) async fn get_message_status(
         &self,
         ctx: &mut RequestContext,
@@ -175,7 +176,7 @@ impl Gateway {
         status_response(ctx, status)
     }
 
-    /// Takes a message back, and a file under the same id, if its recipient has not got it.
+    /// Cancels a message, and any file with the same id, if it has not been delivered yet.
     pub(crate) async fn cancel_message(
         &self,
         ctx: &mut RequestContext,
@@ -186,7 +187,7 @@ impl Gateway {
         status_response(ctx, status.or(file_status))
     }
 
-    /// The message that a call names.
+    /// Authorizes the request and parses the message id and recipient from its URL.
     async fn parse_message_ref(&self, ctx: &mut RequestContext) -> Result<MessageRef, Problem> {
         let sender = self.authorize(ctx).await?.device;
         let mut errors = FieldErrors::default();
@@ -200,7 +201,7 @@ impl Gateway {
         let recipient = errors.check(recipient);
         errors.finish()?;
         let (Some(message_id), Some(recipient)) = (message_id, recipient) else {
-            unreachable!("a missing value has noted an error")
+            unreachable!("`errors.finish()` fails if any field is missing or invalid")
         };
         Ok(MessageRef { sender, recipient, message_id })
     }
@@ -237,7 +238,7 @@ fn write_messages(
         write_message(&mut body, message, recipient, urls);
         if let Some(cursor) = &mut cursor {
             cursor.advance(message.priority, message.seq, message.accepted_ms);
-            // In place of the closing brace.
+            // Remove the closing brace to append the cursor field.
             body.pop();
             body.extend(format!(",\"mailbox_cursor\":\"{}\"}}", cursor.encode()).bytes());
         }
@@ -246,7 +247,7 @@ fn write_messages(
     body
 }
 
-/// Reads `limit`, `wait` and `after`; other parameters are somebody else's.
+/// Parses the `limit`, `wait` and `after` query parameters, and ignores all others.
 fn parse_receive_query(query: &str) -> Result<(FetchOptions, Option<Cursor>), Problem> {
     let mut cursor = None;
     let mut options =
@@ -281,7 +282,7 @@ fn parse_in_range(name: &'static str, text: &str, min: u64, max: u64) -> Result<
         _ => Err(field_error(
             name,
             "out_of_range",
-            format!("must be a whole number, {min} to {max}"),
+            format!("must be a whole number between {min} and {max}"),
         )),
     }
 }
@@ -291,7 +292,7 @@ fn parse_after(text: &str) -> Result<(Priority, u64), FieldError> {
         let (priority, seq) = text.split_once(':')?;
         Some((parse_priority(priority)?, seq.parse().ok()?))
     };
-    let detail = "must be a cursor, at first 0.0.0.0.0, or priority:seq, such as normal:42";
+    let detail = "must be a cursor (start with 0.0.0.0.0) or priority:seq, such as normal:42";
     parse().ok_or_else(|| field_error("after", "invalid", detail))
 }
 
@@ -305,7 +306,11 @@ mod tests {
         assert_eq!((options.limit, options.wait, options.after), (100, Duration::ZERO, None));
         let options = parse_receive_query("limit=5&wait=60&after=urgent%3A9&other=1").unwrap().0;
         assert_eq!(options.limit, 5);
-        assert_eq!(options.wait, Duration::from_secs(55), "before proxies give up");
+        assert_eq!(
+            options.wait,
+            Duration::from_secs(55),
+            "the wait should be capped below common proxy timeouts"
+        );
         assert_eq!(options.after, Some((Priority::Urgent, 9)));
         assert_eq!(parse_receive_query("after=2:7").unwrap().0.after, Some((Priority::High, 7)));
     }

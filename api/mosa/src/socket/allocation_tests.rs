@@ -1,7 +1,8 @@
-//! How many allocations the WebSocket path costs a message: from the bytes of a client's frame to what
-//! the cluster is asked, and from what it pushes to the bytes of a frame. The same work gives the same
-//! count on every machine: a regression guard, since times on shared machines mean nothing. Where a
-//! change lowers a figure, its bound goes down as well.
+//! Regression tests for the number of heap allocations per WebSocket message.
+//!
+//! The tests cover parsing a client's frames and writing outgoing frames. Unlike timings,
+//! allocation counts are the same on every machine. When a change reduces a count, lower its bound
+//! too.
 
 use allocation_counter::measure;
 use heliograph_cluster_api::{
@@ -26,17 +27,17 @@ use crate::{
 const MESSAGES: usize = 128;
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
 
-/// Asserts that `work` on a batch takes no more than so many allocations.
+/// Asserts that `work` makes at most `bound` heap allocations.
 fn assert_max_allocations(bound: u64, label: &str, work: impl FnOnce()) {
     let allocations = measure(work).count_total;
     println!("{label}: {allocations} allocations, bound {bound}");
     assert!(
         allocations <= bound,
-        "{label}: {allocations} allocations for {MESSAGES} messages, not {bound}"
+        "{label}: {allocations} allocations for {MESSAGES} messages, expected at most {bound}"
     );
 }
 
-/// Frames of a client, as they come from its socket.
+/// Returns a batch of masked WebSocket text frames, as a client would send them.
 fn masked_frames(text: impl Fn(usize) -> String) -> Vec<u8> {
     let mut bytes = Vec::new();
     for number in 0..MESSAGES {
@@ -45,11 +46,11 @@ fn masked_frames(text: impl Fn(usize) -> String) -> Vec<u8> {
     bytes
 }
 
-/// Hands each message of `bytes` to `take`.
+/// Decodes the WebSocket frames in `bytes` and passes each text message to `on_text`.
 fn decode(bytes: &mut [u8], mut on_text: impl FnMut(&str)) {
     let mut decoder = Decoder::new(EndpointRole::Server, MAX_MESSAGE_BYTES);
     let consumed = decoder.feed(bytes, |event| {
-        let DecodeEvent::Text(text) = event else { panic!("not a text: {event:?}") };
+        let DecodeEvent::Text(text) = event else { panic!("expected a text frame, got {event:?}") };
         on_text(text);
         Flow::Continue
     });
@@ -65,7 +66,7 @@ fn parsing_messages_stays_within_allocation_budget() {
         )
     });
     let mut requests = Vec::with_capacity(MESSAGES);
-    assert_max_allocations(512, "taking 128 messages in", || {
+    assert_max_allocations(512, "parsing 128 messages", || {
         decode(&mut bytes, |text| {
             let object = JsonObject::parse(text.as_bytes()).unwrap();
             assert_eq!(object.string("type").unwrap().as_deref(), Some("message"));
@@ -81,7 +82,7 @@ fn parsing_acks_stays_within_allocation_budget() {
     let mut bytes =
         masked_frames(|number| format!(r#"{{"type":"ack","message_ids":["{number:032x}"]}}"#));
     let mut count = 0;
-    assert_max_allocations(640, "taking 128 acknowledgements in", || {
+    assert_max_allocations(640, "parsing 128 acknowledgements", || {
         decode(&mut bytes, |text| {
             let object = JsonObject::parse(text.as_bytes()).unwrap();
             count += parse_acknowledgement(&object).unwrap().len();
@@ -113,7 +114,7 @@ fn writing_messages_and_responses_stays_within_allocation_budget() {
             out.push_text(&buffer);
         }
     });
-    assert_max_allocations(900, "writing 128 answers", || {
+    assert_max_allocations(900, "writing 128 responses", || {
         for message in &messages {
             out.push_text(&frames::accepted(
                 message.message_id.as_str(),

@@ -1,4 +1,6 @@
-//! The devices behind an uplink: each has a mailbox in the cluster, and all share one connection.
+//! Devices attached to a shared WebSocket connection (an uplink).
+//!
+//! Each attached device has its own mailbox and subscription.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -15,21 +17,21 @@ use tokio::time::Instant;
 
 use super::send_queue::{SendQueue, StalledDevice};
 
-/// Devices of one connection: a village.
+/// Maximum number of devices attached to one connection, enough for a village on one uplink.
 pub(super) const MAX_ATTACHED_DEVICES: usize = 1_000;
-/// How much may be ahead of the socket for each of them: they share the line, so that what comes for one must not
-/// keep that for others waiting for long.
+/// Delivery window of each attached device. It is small because the devices share one connection,
+/// and one device's backlog must not delay the others.
 const ATTACHED_WINDOW: DeliveryWindow = DeliveryWindow { messages: 16, bytes: 64 * 1024 };
-/// What an attachment takes in memory.
+/// Estimated memory use of one attached device, in bytes.
 const ATTACHMENT_BYTES: usize = 2 * 1024;
-/// What is remembered of a message until it is acknowledged.
+/// Estimated memory use of tracking one unacknowledged message, in bytes.
 const UNACKED_ENTRY_BYTES: usize = 192;
-/// Devices whose mailboxes go on together once there is room, and how long after them the next.
+/// Number of stalled devices that resume delivery together, and the delay between such batches.
 const RESUME_BATCH: (usize, Duration) = (16, Duration::from_millis(250));
-/// For how long at least a mailbox waits where clients hold too much memory.
+/// Minimum time for which delivery pauses when the memory budget for clients is exhausted.
 const MEMORY_PRESSURE_BACKOFF: Duration = Duration::from_secs(2);
 
-/// A device for as long as it is attached: what comes for it names this.
+/// Identity of a device for the duration of one attachment. Queued items refer to it.
 #[derive(Debug)]
 pub(super) struct AttachedDevice {
     pub(super) principal: Principal,
@@ -41,7 +43,7 @@ impl AttachedDevice {
     }
 }
 
-/// Where the cluster pushes what is for a guest.
+/// Sink that forwards an attached device's messages to the connection's send queue.
 struct AttachedSink {
     attached: Arc<AttachedDevice>,
     send_queue: Arc<SendQueue>,
@@ -57,13 +59,13 @@ impl PushSink for AttachedSink {
     }
 }
 
-/// What those messages of a device wait in line for that its rate holds back.
+/// Lock that keeps a device's messages in order while they wait for its bandwidth limit.
 pub(super) type SendLock = Arc<tokio::sync::Mutex<()>>;
 
-/// For how long a device counts as speaking.
+/// Time for which a device counts as an active sender after sending a message.
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
-/// A guest and its side of its mailbox.
+/// An attached device and its mailbox session.
 #[derive(Clone)]
 pub(super) struct Attachment {
     pub(super) attached: Arc<AttachedDevice>,
@@ -72,25 +74,27 @@ pub(super) struct Attachment {
 
 struct AttachmentState {
     attachment: Attachment,
-    /// Messages that it has not acknowledged.
+    /// Number of messages that the device has not acknowledged yet.
     unacked: usize,
     send_lock: SendLock,
 }
 
-/// See the module.
+/// The devices attached to one WebSocket connection.
 pub(super) struct AttachedDevices {
     devices: HashMap<DeviceId, AttachmentState>,
-    /// For what they hold.
+    /// Memory reservation for the attachments and the deferred frame.
     reservation: MemoryReservation,
-    /// In the outbox, not yet taken by the socket.
+    /// Messages that are in the send buffer but not yet written to the socket.
     unwritten: Vec<(Arc<dyn Session>, (Priority, u64))>,
-    /// How many are being attached.
+    /// Number of `attach` requests in progress.
     pub(super) pending_attaches: usize,
-    /// What the client said while some were: it may be about them.
+    /// A frame received while `attach` requests were in progress. It is deferred because it may
+    /// refer to those devices.
     deferred: Option<Box<str>>,
-    /// Of the connection's own device.
+    /// Send lock of the connection's own device.
     send_lock: SendLock,
-    /// Who has spoken since when, and how many did in the time before.
+    /// Devices that have sent a message in the current activity window, which began at
+    /// `window_start`.
     active_senders: HashSet<Option<DeviceId>>,
     window_start: Option<Instant>,
     previous_active_count: usize,
@@ -111,13 +115,13 @@ impl AttachedDevices {
         }
     }
 
-    /// What messages of a device wait in line for; `None` is the connection's own.
+    /// Returns the send lock of an attached device, or of the connection's own device for `None`.
     pub(super) fn send_lock(&self, device: Option<&DeviceId>) -> SendLock {
         let state = device.and_then(|device| self.devices.get(device));
         Arc::clone(state.map_or(&self.send_lock, |state| &state.send_lock))
     }
 
-    /// How many devices speak at present, this one among them.
+    /// Marks a device as an active sender and returns the number of active senders.
     pub(super) fn record_sender(&mut self, device: Option<&DeviceId>, now: Instant) -> u64 {
         if self.window_start.is_none_or(|start| now >= start + ACTIVITY_WINDOW) {
             (self.previous_active_count, self.window_start) =
@@ -128,42 +132,44 @@ impl AttachedDevices {
         self.active_senders.len().max(self.previous_active_count) as u64
     }
 
-    /// Keeps a frame until nobody is being attached.
+    /// Defers a frame until all `attach` requests have completed.
     pub(super) fn defer(&mut self, text: &str) -> Result<(), MemoryExhausted> {
         self.reservation.try_grow(text.len())?;
         self.deferred = Some(text.into());
         Ok(())
     }
 
-    /// Whether a frame waits for that.
+    /// Returns `true` if a frame is waiting for `attach` requests to complete.
     pub(super) fn has_deferred(&self) -> bool {
         self.deferred.is_some()
     }
 
-    /// The frame that waited.
+    /// Takes the deferred frame if no `attach` request is in progress.
     pub(super) fn take_deferred(&mut self) -> Option<Box<str>> {
         let text = if self.pending_attaches == 0 { self.deferred.take() } else { None };
         self.reservation.shrink(text.as_ref().map_or(0, |text| text.len()));
         text
     }
 
-    /// Whether this device may be attached.
+    /// Returns `true` if the device is already attached or the connection has room for another one.
     pub(super) fn can_attach(&self, device: &DeviceId) -> bool {
         self.devices.len() < MAX_ATTACHED_DEVICES || self.devices.contains_key(device)
     }
 
-    /// The device of this name.
+    /// Returns the attachment of the device with the given id.
     pub(super) fn find(&self, device: &str) -> Option<&Attachment> {
         self.devices.get(&DeviceId::new(device).ok()?).map(|state| &state.attachment)
     }
 
-    /// The guest's side of its mailbox, unless it has left.
+    /// Returns the device's attachment, or `None` if the device has since detached or attached
+    /// again.
     pub(super) fn current_attachment(&self, attached: &Arc<AttachedDevice>) -> Option<&Attachment> {
         let attachment = &self.devices.get(attached.device())?.attachment;
         Arc::ptr_eq(&attachment.attached, attached).then_some(attachment)
     }
 
-    /// Subscribes a device; an earlier attachment of it ends. `received` is what it got earlier.
+    /// Subscribes a device to its mailbox, replacing any previous attachment. `received` lists the
+    /// messages that it got on an earlier connection.
     pub(super) fn attach(
         &mut self,
         relay: &dyn Relay,
@@ -187,14 +193,14 @@ impl AttachedDevices {
         Ok(())
     }
 
-    /// Ends the attachment of a device.
+    /// Detaches a device and releases its memory reservation.
     pub(super) fn detach(&mut self, device: &DeviceId) {
         if let Some(removed) = self.devices.remove(device) {
             self.reservation.shrink(ATTACHMENT_BYTES + removed.unacked * UNACKED_ENTRY_BYTES);
         }
     }
 
-    /// Has mailboxes go on that had more than there was room for.
+    /// Resumes delivery, in batches, for devices that stalled because the send queue was full.
     pub(super) fn resume_delivery(&self, stalled: impl IntoIterator<Item = StalledDevice>) {
         for (index, StalledDevice { attached, is_out_of_memory }) in stalled.into_iter().enumerate()
         {
@@ -207,8 +213,8 @@ impl AttachedDevices {
         }
     }
 
-    /// Notes that a message of a guest is in the outbox. Where so many are not acknowledged that there is no memory for
-    /// them, nothing more comes for it.
+    /// Records that a message for an attached device was added to the send buffer. Fails if there
+    /// is no memory to track another unacknowledged message.
     pub(super) fn record_queued(
         &mut self,
         attached: &AttachedDevice,
@@ -221,7 +227,7 @@ impl AttachedDevices {
         Ok(())
     }
 
-    /// A guest has messages.
+    /// Acknowledges messages for an attached device and releases their memory reservation.
     pub(super) fn acknowledge(&mut self, attached: &AttachedDevice, items: &[AckItem]) {
         let Some(state) = self.devices.get_mut(attached.device()) else { return };
         let count = state.attachment.session.acknowledge(items) as usize;
@@ -230,7 +236,8 @@ impl AttachedDevices {
         self.reservation.shrink(count * UNACKED_ENTRY_BYTES);
     }
 
-    /// The socket has taken everything; answers how many messages of guests that was.
+    /// Marks the attached devices' buffered messages as delivered after a flush, and returns their
+    /// number.
     pub(super) fn on_flushed(&mut self) -> usize {
         let written = std::mem::take(&mut self.unwritten);
         for batch in written.chunk_by(|first, next| Arc::ptr_eq(&first.0, &next.0)) {

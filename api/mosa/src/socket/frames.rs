@@ -1,4 +1,4 @@
-//! The JSON frames a gateway sends.
+//! Builders for the JSON frames that the gateway sends to clients.
 
 use heliograph_cluster_api::{
     ResumeHint,
@@ -10,16 +10,17 @@ use serde_json::{Value, json};
 
 use crate::wire::{fields::JsonObject, message::write_json_string};
 
-/// What the device showed.
+/// Credential with which a device authenticated its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AuthMethod {
-    /// Its API key, which was checked.
+    /// An API key that the cluster has verified.
     ApiKey,
-    /// A ticket: its key is yet to be confirmed, and until then nothing is done in its name.
+    /// A resume ticket. The client's frames are not processed until the API key behind it is
+    /// verified.
     Ticket,
 }
 
-/// `{"type":"auth_success",…}`.
+/// Builds the `auth_success` frame, which confirms authentication.
 pub(super) fn auth_success(
     device: &DeviceId,
     ack: &str,
@@ -38,7 +39,8 @@ pub(super) fn auth_success(
     encode(&frame)
 }
 
-/// `{"type":"resume",…}`: the node goes away; where to go on, and what to show there.
+/// Builds the `resume` frame, which gives the client a URL and a ticket for reconnecting when this
+/// node drains.
 pub(super) fn resume(hint: &ResumeHint) -> Vec<u8> {
     encode(&json!({
         "type": "resume",
@@ -48,21 +50,21 @@ pub(super) fn resume(hint: &ResumeHint) -> Vec<u8> {
     }))
 }
 
-/// `{"type":"auth_error",…}`.
+/// Builds the `auth_error` frame, which reports failed authentication.
 pub(super) fn auth_error(problem: &Problem) -> Vec<u8> {
     encode(&problem_frame("auth_error", problem))
 }
 
-/// What an answer is about: fields of the frame that it answers.
+/// Fields that identify the client frame that caused an error.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ErrorContext<'a> {
-    /// The message.
+    /// Id of the message that caused the error.
     pub(super) message_id: Option<&'a str>,
-    /// Which attached device the frame came from, or names.
+    /// Id of the attached device that sent the frame, or that the frame refers to.
     pub(super) device: Option<&'a str>,
 }
 
-/// `{"type":"error",…}`.
+/// Builds the `error` frame, which reports that a client frame was rejected.
 pub(super) fn error(problem: &Problem, context: ErrorContext<'_>) -> Vec<u8> {
     let mut frame = problem_frame("error", problem);
     for (name, value) in [("message_id", context.message_id), ("device_id", context.device)] {
@@ -73,12 +75,13 @@ pub(super) fn error(problem: &Problem, context: ErrorContext<'_>) -> Vec<u8> {
     encode(&frame)
 }
 
-/// `{"type":"attached",…}`: what comes for the device comes over this connection from now on.
+/// Builds the `attached` frame, which confirms that the device's messages now arrive on this
+/// connection.
 pub(super) fn attached(device: &DeviceId) -> Vec<u8> {
     encode(&json!({ "type": "attached", "device_id": device.as_str() }))
 }
 
-/// `{"type":"detached",…}`, with the reason where the client did not ask for it.
+/// Builds the `detached` frame. `problem` is the reason if the client did not request the detach.
 pub(super) fn detached(device: &str, problem: Option<&Problem>) -> Vec<u8> {
     let mut frame =
         problem.map_or(json!({ "type": "detached" }), |problem| problem_frame("detached", problem));
@@ -86,14 +89,15 @@ pub(super) fn detached(device: &str, problem: Option<&Problem>) -> Vec<u8> {
     encode(&frame)
 }
 
-/// `{"type":"accepted",…}`: the message is on disk on a majority. `device` is the attached device that sent it.
+/// Builds the `accepted` frame, which confirms that a message is on disk on a majority of replicas.
+/// `device` is the sender if it is an attached device.
 pub(super) fn accepted(
     message_id: &str,
     accepted_ms: u64,
     duplicate: bool,
     device: Option<&DeviceId>,
 ) -> Vec<u8> {
-    // One for each message: not by way of a map.
+    // This frame is sent for every message, so use a struct to avoid allocating a JSON map.
     #[derive(Serialize)]
     #[serde(tag = "type", rename = "accepted")]
     struct Accepted<'a> {
@@ -107,7 +111,8 @@ pub(super) fn accepted(
     encode(&Accepted { message_id, timestamp: accepted_ms / 1000, duplicate, device_id: device })
 }
 
-/// `{"type":"unavailable",…}`: nobody listens to live frames. `device` is the attached device that sent them.
+/// Builds the `unavailable` frame, which reports that the recipient of an ephemeral frame is
+/// unreachable. `device` is the sender if it is an attached device.
 pub(super) fn unavailable(recipient: &DeviceId, device: Option<&DeviceId>) -> Vec<u8> {
     let mut frame = json!({ "type": "unavailable", "recipient_id": recipient.as_str() });
     if let Some(device) = device {
@@ -116,7 +121,8 @@ pub(super) fn unavailable(recipient: &DeviceId, device: Option<&DeviceId>) -> Ve
     encode(&frame)
 }
 
-/// `{"type":"skipped",…}`: these numbers never come. `recipient` is the attached device that they are of.
+/// Builds the `skipped` frame, which lists sequence numbers that will never be delivered.
+/// `recipient` is set if they belong to an attached device.
 pub(super) fn skipped(
     priority: Priority,
     from: u64,
@@ -137,13 +143,15 @@ pub(super) fn skipped(
     encode(&frame)
 }
 
-/// A live frame as it is forwarded: all that the client sent, with the sender we know.
+/// Builds an ephemeral frame for forwarding: the client's fields, with `sender_id` set to the
+/// authenticated sender.
 pub(super) fn ephemeral(object: &JsonObject<'_>, sender: &DeviceId) -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
     out.extend_from_slice(b"{\"sender_id\":");
     write_json_string(&mut out, sender.as_str());
     for (index, (name, value)) in object.fields().enumerate() {
-        // Of several the last counts: to the recipient as to us.
+        // Forward only the last of any duplicate fields, so that the recipient sees the same value
+        // as the gateway.
         let is_repeated = || object.fields().skip(index + 1).any(|(other, _)| other == name);
         if name == "sender_id" || is_repeated() {
             continue;
@@ -173,5 +181,5 @@ fn problem_frame(kind: &str, problem: &Problem) -> Value {
 }
 
 fn encode(frame: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(frame).expect("frames are plain JSON")
+    serde_json::to_vec(frame).expect("frames always serialize to JSON")
 }

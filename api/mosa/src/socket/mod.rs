@@ -1,4 +1,4 @@
-//! MOSA over WebSocket: one device's connection.
+//! Real-time delivery to devices over WebSocket and Server-Sent Events.
 
 #[cfg(test)]
 mod allocation_tests;
@@ -18,7 +18,8 @@ use heliograph_websocket::Protocol;
 use crate::gateway::Gateway;
 use protocol::DeviceProtocol;
 
-/// Takes a connection in: who it is, its first frame says.
+/// Accepts a WebSocket connection that uses JSON frames. The client authenticates in its first
+/// frame.
 pub(crate) fn accept_json(
     gateway: &Arc<Gateway>,
     upgrade: UpgradeRequest<'_>,
@@ -26,7 +27,8 @@ pub(crate) fn accept_json(
     Ok(Box::new(DeviceProtocol::new(gateway, upgrade, false)))
 }
 
-/// The same where frames are MessagePack.
+/// Accepts a WebSocket connection that uses MessagePack frames. The client authenticates in its
+/// first frame.
 pub(crate) fn accept_msgpack(
     gateway: &Arc<Gateway>,
     upgrade: UpgradeRequest<'_>,
@@ -38,8 +40,8 @@ pub(crate) fn accept_msgpack(
 mod tests {
     use super::*;
 
-    /// With tokio's task and socket, the subscription and the kernel's share this keeps an idle
-    /// connection below 4 KiB; the measurement is in the tests of this crate.
+    /// These size limits keep an idle connection under 4 KiB, including the Tokio task, the socket,
+    /// the subscription and kernel memory. This crate's integration tests measure the total.
     #[test]
     fn idle_connection_state_fits_size_limits() {
         assert!(size_of::<DeviceProtocol>() <= 96);

@@ -1,8 +1,10 @@
-//! Sub-protocol `mosa.v1.msgpack`: the frames of `mosa.v1.json` as MessagePack, for thin uplinks. Binary stands for its
-//! Base64, which takes a third more: so a frame's `content` comes as binary.
+//! Transcoding between JSON and the `mosa.v1.msgpack` subprotocol, for slow uplinks.
 //!
-//! Values go from one form into the other as they are read. A tree of what strangers send would take a hundred times
-//! its bytes.
+//! Frames have the same fields as in `mosa.v1.json`. The `content` field is binary, which avoids
+//! the 33% overhead of Base64.
+//!
+//! Values are transcoded as they are read. A parsed tree of untrusted input could use 100 times the
+//! input's size.
 
 use std::{fmt, io::Write as _};
 
@@ -15,12 +17,12 @@ use serde_json::value::RawValue;
 
 use crate::wire::{base64, message::write_json_string};
 
-/// The field that is binary.
+/// Name of the field that is binary in MessagePack and Base64 in JSON.
 const CONTENT_FIELD: &str = "content";
-/// Maps in maps; frames have two.
+/// Maximum nesting depth of a MessagePack frame. Normal frames have two levels.
 const MAX_DEPTH: usize = 16;
 
-/// Adds a frame of JSON to what is sent, as the client reads it.
+/// Appends a JSON frame to the send buffer, converted to MessagePack if `is_msgpack` is set.
 pub(super) fn send_frame(out: &mut SendBuffer, is_msgpack: bool, frame: &[u8]) {
     match is_msgpack {
         true => out.push_binary(&json_to_msgpack(frame)),
@@ -28,23 +30,23 @@ pub(super) fn send_frame(out: &mut SendBuffer, is_msgpack: bool, frame: &[u8]) {
     }
 }
 
-/// A frame of JSON as MessagePack. What its sender put into it and MessagePack cannot say, such as half a character or
-/// a number without end, is left out.
+/// Converts a JSON frame to MessagePack. Fields that cannot be converted, such as unpaired
+/// surrogates or out-of-range numbers, are omitted.
 fn json_to_msgpack(frame: &[u8]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(frame.len());
     let mut frame = serde_json::Deserializer::from_slice(frame);
-    frame.deserialize_map(FrameTranscoder(&mut encoded)).expect("our frames are JSON objects");
+    frame.deserialize_map(FrameTranscoder(&mut encoded)).expect("outgoing frames are JSON objects");
     encoded
 }
 
-/// Writes an object's members as MessagePack, each that can be.
+/// Visitor that writes a JSON object as MessagePack and skips fields that cannot be converted.
 struct FrameTranscoder<'a>(&'a mut Vec<u8>);
 
 impl<'de> Visitor<'de> for FrameTranscoder<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a frame")
+        f.write_str("a JSON object")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
@@ -75,7 +77,7 @@ impl<'de> Visitor<'de> for FrameTranscoder<'_> {
     }
 }
 
-/// What a member stands for, if it is one whose text is Base64.
+/// Returns the decoded bytes if the field is `content` and its value is canonical Base64.
 fn decode_content(name: &str, value: &RawValue) -> Option<Vec<u8>> {
     let text =
         value.get().strip_prefix('"')?.strip_suffix('"').filter(|_| name == CONTENT_FIELD)?;
@@ -85,20 +87,20 @@ fn decode_content(name: &str, value: &RawValue) -> Option<Vec<u8>> {
     (reencoded == text.as_bytes()).then_some(content)
 }
 
-/// How containers begin whose length is told with 16 and 32 bits (MessagePack's specification, formats).
+/// MessagePack format markers for maps and arrays with 16-bit or 32-bit lengths.
 const MAP_16: u8 = 0xde;
 const MAP_32: u8 = 0xdf;
 const ARRAY_32: u8 = 0xdd;
 
 fn write_msgpack(out: &mut Vec<u8>, value: impl Serialize) {
-    rmp_serde::encode::write(out, &value).expect("memory takes it");
+    rmp_serde::encode::write(out, &value).expect("writing to a Vec cannot fail");
 }
 
-/// Writes what is read as MessagePack.
+/// Visitor that writes each deserialized value as MessagePack.
 struct ToMsgpack<'a>(&'a mut Vec<u8>);
 
 impl ToMsgpack<'_> {
-    /// Writes a container: `fill` adds to it and answers how much.
+    /// Writes a MessagePack map or array. `fill` writes the elements and returns their count.
     fn write_container<E>(
         self,
         marker: u8,
@@ -179,21 +181,21 @@ impl<'de> Visitor<'de> for ToMsgpack<'_> {
     }
 }
 
-/// A client's frame as JSON; `None` for what is none.
+/// Converts a client's MessagePack frame to JSON. Returns `None` if the frame is invalid.
 pub(super) fn msgpack_to_json(frame: &[u8]) -> Option<String> {
     let mut json = Vec::with_capacity(frame.len() * 3 / 2);
     let mut frame = rmp_serde::Deserializer::new(frame);
     frame.set_max_depth(MAX_DEPTH);
     ToJson(&mut json).deserialize(&mut frame).ok()?;
-    frame.into_inner().is_empty().then(|| String::from_utf8(json).expect("JSON is text"))
+    frame.into_inner().is_empty().then(|| String::from_utf8(json).expect("JSON is valid UTF-8"))
 }
 
-/// Writes what is read as JSON.
+/// Visitor that writes each deserialized value as JSON.
 struct ToJson<'a>(&'a mut Vec<u8>);
 
 impl ToJson<'_> {
     fn write_display(self, value: impl fmt::Display) {
-        write!(self.0, "{value}").expect("memory takes it");
+        write!(self.0, "{value}").expect("writing to a Vec cannot fail");
     }
 }
 
@@ -209,7 +211,7 @@ impl<'de> Visitor<'de> for ToJson<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("what JSON can say")
+        f.write_str("a value that JSON can represent")
     }
 
     fn visit_unit<E>(self) -> Result<(), E> {
@@ -234,7 +236,7 @@ impl<'de> Visitor<'de> for ToJson<'_> {
 
     fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<(), E> {
         if !value.is_finite() {
-            return Err(E::custom("no number"));
+            return Err(E::custom("number is not finite"));
         }
         self.write_display(value);
         Ok(())
@@ -278,7 +280,7 @@ impl<'de> Visitor<'de> for ToJson<'_> {
     }
 }
 
-/// Ends what began there, in place of its last comma.
+/// Closes the JSON array or object that begins at `start`, removing its trailing comma.
 fn close_container(out: &mut Vec<u8>, start: usize, delimiter: u8) {
     if out.len() > start + 1 {
         out.pop();
@@ -304,19 +306,23 @@ mod tests {
         });
         let encoded = json_to_msgpack(frame.to_string().as_bytes());
         let binary = encoded.windows(7).filter(|part| part == b"\xc4\x05hello");
-        assert_eq!(binary.count(), 1, "that of the frame alone: {encoded:x?}");
+        assert_eq!(
+            binary.count(),
+            1,
+            "only the top-level content field should be binary: {encoded:x?}"
+        );
         assert_eq!(decode(&encoded), frame);
         for len in 0..encoded.len() {
             assert_eq!(msgpack_to_json(&encoded[..len]), None);
         }
         assert_eq!(msgpack_to_json(&[&encoded[..], &[0xc0]].concat()), None);
-        assert_eq!(msgpack_to_json(&[0x91; 100]), None, "too deep");
+        assert_eq!(msgpack_to_json(&[0x91; 100]), None, "deeply nested input should be rejected");
         for text in ["okay?", "aGVsbG8", "a b="] {
             let frame = json!({ "content": text });
             assert_eq!(
                 decode(&json_to_msgpack(frame.to_string().as_bytes())),
                 frame,
-                "text stays text"
+                "content that is not canonical Base64 should remain a string"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! A connection from its first frame on: who is it?
+//! State machine of a WebSocket connection, which authenticates the device on its first frame.
 
 use std::{
     sync::Arc,
@@ -29,34 +29,34 @@ use crate::{
 };
 
 enum ConnectionState {
-    /// Nothing came yet.
+    /// The connection is waiting for the client's `auth` frame.
     AwaitingAuth { deadline: Instant },
-    /// The cluster looks at the key.
+    /// The cluster is verifying the API key.
     Authenticating(Box<PendingAuth>),
-    /// Authenticated.
+    /// The device is authenticated and can exchange messages.
     Authenticated(Box<DeviceConnection>),
-    /// Refused; the connection closes.
+    /// Authentication failed and the connection is closing.
     Rejected,
 }
 
-/// A key that is being looked at, and what its bearer wants.
+/// An API key verification in progress, with the options from the `auth` frame.
 struct PendingAuth {
     future: BoxFuture<'static, Result<Principal, RelayError>>,
     options: AuthOptions,
 }
 
-/// What else an `auth` frame says.
+/// Optional settings in a client's `auth` frame.
 struct AuthOptions {
     ack_mode: Acknowledgement,
-    /// What the device got over an earlier connection.
+    /// Messages that the device already received on an earlier connection.
     received: Vec<(Priority, u64)>,
 }
 
-/// What frames mean on a device's connection.
+/// The MOSA protocol handler for one WebSocket connection.
 pub(super) struct DeviceProtocol {
     gateway: Arc<Gateway>,
     budget: MemoryBudget,
-    /// Where the client reaches us.
+    /// Public URLs to advertise to this client.
     urls: Arc<PublicUrls>,
     state: ConnectionState,
     is_msgpack: bool,
@@ -86,7 +86,7 @@ impl DeviceProtocol {
         self.state = ConnectionState::Rejected;
     }
 
-    /// The first frame.
+    /// Handles the first frame of a connection, which must be an `auth` frame.
     fn authenticate(&mut self, object: &JsonObject<'_>, out: &mut SendBuffer) {
         let kind = object.string("type").ok().flatten();
         if kind.as_deref() != Some("auth") {
@@ -100,7 +100,7 @@ impl DeviceProtocol {
                 return;
             }
         };
-        // A ticket that is no good is no harm where a key is there as well.
+        // If the resume ticket is invalid, fall back to the API key.
         let ticket = object.string("ticket").ok().flatten();
         let resumed = ticket
             .map(|ticket| self.gateway.relay.redeem_ticket(&ResumeTicket::from_text(&ticket)));
@@ -186,7 +186,7 @@ impl DeviceProtocol {
 }
 
 impl DeviceProtocol {
-    /// A frame as JSON, whatever the client writes.
+    /// Handles a client frame in JSON form. MessagePack frames are converted before this call.
     fn on_frame(&mut self, text: &str, out: &mut SendBuffer, cx: &mut Context<'_>) -> Flow {
         let Ok(object) = JsonObject::parse(text.as_bytes()) else {
             out.close(CloseCode::InvalidPayload);

@@ -1,6 +1,8 @@
-//! The bounded mailbox of a connection: what the cluster pushes and the socket has not taken.
+//! Bounded queue of the items that the cluster has pushed to a connection but that are not yet
+//! written.
 //!
-//! It counts among what all clients may hold: where that is too much, who reads slowest goes.
+//! Queued items count against the memory budget shared by all clients. When the budget is
+//! exhausted, the slowest readers are disconnected.
 
 use std::{collections::VecDeque, sync::Arc, task::Context};
 
@@ -17,36 +19,38 @@ use parking_lot::Mutex;
 use super::attached::AttachedDevice;
 use crate::metrics::PUSHES_REJECTED;
 
-/// Messages and skipped ranges that wait for a slow socket. The window, which bounds messages as well, is half
-/// of it.
+/// Maximum number of queued messages and skipped ranges. This is twice the default delivery window.
 const MAX_QUEUED_ITEMS: usize = 2048;
-/// Live frames that wait: they have room of their own, or a slow client would be closed for them.
+/// Maximum number of queued ephemeral frames. They have a separate limit so that they cannot cause
+/// a slow client to be disconnected.
 const MAX_EPHEMERAL_FRAMES: usize = 1024;
-/// Bytes of live frames that wait: half a second of video signalling and audio; older ones are
-/// worth nothing.
+/// Maximum bytes of queued ephemeral frames, about 0.5 s of audio and video signaling. Older frames
+/// would be useless.
 const MAX_EPHEMERAL_BYTES: usize = 256 * 1024;
-/// What a message takes beside its content: its ids, and what holds them.
+/// Estimated memory use of a queued message in addition to its content, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 512;
-/// What a skipped range takes.
+/// Estimated memory use of a queued range of skipped sequence numbers, in bytes.
 const SKIPPED_BYTES: usize = 64;
 
-/// Bytes of messages that wait for attached devices together: a slow line has no more ahead of it than for one device.
+/// Maximum bytes queued for all attached devices together. A slow uplink thus buffers no more than
+/// a single device's connection.
 const MAX_ATTACHED_BYTES: usize = 1024 * 1024;
 
-/// What goes to the socket next.
+/// An item waiting to be written to the socket.
 #[derive(Clone, Debug)]
 pub(super) enum QueueItem {
     Message(Arc<Message>),
-    /// Numbers of a priority that never come, and why.
+    /// A range of sequence numbers at one priority that will never be delivered, and the reason.
     Skipped(Priority, [u64; 2], &'static str),
     Ephemeral(Bytes),
 }
 
-/// What comes, and for which of the attached devices; `None` for the connection's own, and for live frames.
+/// A queued item and the attached device that it is for. The device is `None` for the connection's
+/// own messages and for ephemeral frames.
 type AddressedItem = (Option<Arc<AttachedDevice>>, QueueItem);
 
 impl QueueItem {
-    /// What it holds in memory, but for what each one does.
+    /// Returns the item's estimated memory use in bytes.
     fn bytes(&self) -> usize {
         match self {
             Self::Message(message) => message_bytes(message),
@@ -56,8 +60,8 @@ impl QueueItem {
     }
 }
 
-/// What waits for a device, by priority. Each priority keeps its order; what is urgent overtakes what is not, or it would
-/// come minutes later over a slow line.
+/// One device's queued items, with a FIFO queue per priority. Higher priorities go first, because
+/// on a slow link an urgent message could otherwise wait for minutes.
 #[derive(Default)]
 struct PriorityQueues([VecDeque<QueueItem>; PRIORITY_COUNT]);
 
@@ -88,27 +92,28 @@ impl PriorityQueues {
     }
 }
 
-/// An attached device whose mailbox had more than there was room for.
+/// An attached device whose delivery stalled because the send queue had no room.
 #[derive(Debug)]
 pub(super) struct StalledDevice {
     pub(super) attached: Arc<AttachedDevice>,
-    /// Whether there was no memory for any client.
+    /// Whether the cause was the exhaustion of the memory budget shared by all clients.
     pub(super) is_out_of_memory: bool,
 }
 
-/// What waits. Devices take turns, so that what comes for one keeps no other waiting; so do live frames and messages.
+/// Round-robin queue that keeps one device's backlog from delaying the others. Ephemeral frames
+/// alternate with stored messages.
 #[derive(Default)]
 struct FairQueue {
     own: PriorityQueues,
-    /// How many of them there are.
+    /// Number of items queued for the connection's own device.
     own_count: usize,
     last_was_own: bool,
-    /// For attached devices, in the order of their turns.
+    /// Queues of the attached devices, in round-robin order.
     attached_queues: VecDeque<(Arc<AttachedDevice>, PriorityQueues)>,
     attached_bytes: usize,
     stalled: Vec<StalledDevice>,
     closed: Vec<(Arc<AttachedDevice>, CloseReason)>,
-    /// With the attached device that they are for.
+    /// Queued ephemeral frames, each with the attached device that it is for.
     ephemeral: VecDeque<(Option<Arc<AttachedDevice>>, Bytes)>,
     ephemeral_bytes: usize,
     last_was_ephemeral: bool,
@@ -143,10 +148,11 @@ impl FairQueue {
         Some((Some(attached), item))
     }
 
-    /// Adds a push, if there is room for it.
+    /// Adds a push to the queue, or returns it to the caller if there is no room.
     fn try_push(&mut self, attached: Option<&Arc<AttachedDevice>>, push: Push) -> Result<(), Push> {
         if let Push::Ephemeral(frame) = push {
-            // Half of it for one of many: calls of the others go on.
+            // An attached device may use only half of the capacity, so that other devices' calls
+            // can continue.
             let is_same_device = |(owner, _): &&(Option<Arc<AttachedDevice>>, Bytes)| {
                 owner.as_ref().map(Arc::as_ptr) == attached.map(Arc::as_ptr)
             };
@@ -201,23 +207,24 @@ impl FairQueue {
 }
 
 struct QueueState {
-    /// `None` while nothing waits: an idle connection owns no queue.
+    /// The queued items. `None` while the queue is empty, which saves memory on idle connections.
     pending: Option<Box<FairQueue>>,
     reservation: MemoryReservation,
-    /// Of what was taken last: the socket has taken it when the next one is asked for.
+    /// Size of the last item popped. Its memory is released on the next pop, when it has been
+    /// written.
     writing_bytes: usize,
     close_reason: Option<CloseReason>,
     is_closed: bool,
 }
 
-/// Where the cluster pushes to; the connection takes from it.
+/// Queue between the cluster, which pushes items, and the connection, which writes them.
 pub(super) struct SendQueue {
     state: Mutex<QueueState>,
     waker: AtomicWaker,
 }
 
 impl SendQueue {
-    /// An empty one, which counts what it holds by `claim`.
+    /// Creates an empty queue that charges its memory use to `reservation`.
     pub(super) fn new(reservation: MemoryReservation) -> Self {
         let state = QueueState {
             pending: None,
@@ -229,17 +236,18 @@ impl SendQueue {
         Self { state: Mutex::new(state), waker: AtomicWaker::new() }
     }
 
-    /// What comes next, if there is something; else `cx` is woken by the next push.
+    /// Pops the next item. If the queue is empty, registers `cx` to be woken by the next push.
     pub(super) fn poll_pop(&self, cx: &Context<'_>) -> Option<AddressedItem> {
         if let Some(item) = self.pop() {
             return Some(item);
         }
         self.waker.register(cx.waker());
-        // One may have come before the waker was there.
+        // Check again, because an item may have been pushed before the waker was registered.
         self.pop()
     }
 
-    /// Why the cluster wants to close: overtakes what waits, which comes again later.
+    /// Returns the reason if the cluster has asked to close the connection. Closing takes
+    /// precedence over queued messages, which are redelivered later.
     pub(super) fn poll_close(&self, cx: &Context<'_>) -> Option<CloseReason> {
         self.waker.register(cx.waker());
         self.state.lock().close_reason
@@ -259,7 +267,8 @@ impl SendQueue {
         item
     }
 
-    /// Attached devices whose subscription the cluster has ended: they overtake all that waits.
+    /// Takes the attached devices whose subscriptions the cluster has closed. These bypass the
+    /// queued items.
     pub(super) fn take_closed(&self) -> Vec<(Arc<AttachedDevice>, CloseReason)> {
         let mut state = self.state.lock();
         state
@@ -269,7 +278,7 @@ impl SendQueue {
             .unwrap_or_default()
     }
 
-    /// Those for whom there was no room.
+    /// Takes the attached devices whose delivery stalled because the queue had no room.
     pub(super) fn take_stalled(&self) -> Vec<StalledDevice> {
         let mut state = self.state.lock();
         state
@@ -279,7 +288,7 @@ impl SendQueue {
             .unwrap_or_default()
     }
 
-    /// The connection is gone: further pushes are handed back.
+    /// Closes the queue, drops its items and rejects all further pushes.
     pub(super) fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
@@ -296,14 +305,16 @@ impl PushSink for SendQueue {
 }
 
 impl SendQueue {
-    /// Takes what is for an attached device, or for the connection's own.
+    /// Queues a push for an attached device, or for the connection's own device if `attached` is
+    /// `None`.
     pub(super) fn push_for(
         &self,
         attached: Option<&Arc<AttachedDevice>>,
         push: Push,
     ) -> Result<(), Push> {
         let result = self.state.lock().try_push(attached, push);
-        // One that has no room for a device has to know, too.
+        // Also wake the connection if an attached device's push was rejected, so that it resumes
+        // delivery later.
         if result.is_ok() || attached.is_some() {
             self.waker.wake();
         }
@@ -344,7 +355,7 @@ impl QueueState {
     }
 }
 
-/// What a push holds in memory, but for what each one does.
+/// Returns a push's estimated memory use in bytes.
 fn push_bytes(push: &Push) -> usize {
     match push {
         Push::Messages(messages) => messages.iter().map(|message| message_bytes(message)).sum(),
@@ -421,15 +432,24 @@ mod tests {
         let [slow, fast] = [(); 2].map(|()| SendQueue::new(memory.reservation()));
         let cx = Context::from_waker(Waker::noop());
         assert!(slow.push(ephemeral(24 << 10)).is_ok());
-        assert!(slow.push(ephemeral(24 << 10)).is_err(), "no more than is left for others");
+        assert!(
+            slow.push(ephemeral(24 << 10)).is_err(),
+            "a queue should not hold more memory than remains for others"
+        );
         assert!(fast.push(ephemeral(24 << 10)).is_ok());
         assert!(slow.poll_pop(&cx).is_some());
-        assert!(slow.push(ephemeral(8 << 10)).is_err(), "it is being written");
+        assert!(
+            slow.push(ephemeral(8 << 10)).is_err(),
+            "memory should stay reserved while the item is being written"
+        );
         assert!(slow.poll_pop(&cx).is_none());
         assert!(slow.push(ephemeral(24 << 10)).is_ok());
         slow.close();
         drop(fast);
-        assert!(memory.reservation().try_resize(64 << 10).is_ok(), "all is given back");
+        assert!(
+            memory.reservation().try_resize(64 << 10).is_ok(),
+            "all memory should have been released"
+        );
     }
 
     #[test]
@@ -437,7 +457,10 @@ mod tests {
         let queue = new_queue();
         let pushes =
             (0..MAX_QUEUED_ITEMS as u64).map(|seq| queue.push(message(Priority::Low, seq)));
-        assert!(pushes.into_iter().any(|pushed| pushed.is_err()), "so many in a mebibyte");
+        assert!(
+            pushes.into_iter().any(|pushed| pushed.is_err()),
+            "per-message overhead should exhaust a 1 MiB budget"
+        );
     }
 
     #[test]
@@ -447,7 +470,7 @@ mod tests {
             assert!(queue.push(ephemeral(1)).is_ok());
         }
         assert!(matches!(queue.push(ephemeral(1)), Err(Push::Ephemeral(_))));
-        // Messages have room of their own.
+        // Messages have a separate limit from ephemeral frames.
         for seq in 0..MAX_QUEUED_ITEMS as u64 {
             assert!(queue.push(message(Priority::Low, seq)).is_ok());
         }
@@ -462,7 +485,7 @@ mod tests {
         let window = crate::SocketConfig::default().window_messages;
         assert!(
             MAX_QUEUED_ITEMS >= 2 * window as usize,
-            "else a full window closes the connection"
+            "the queue must hold two delivery windows, or a full window closes the connection"
         );
     }
 

@@ -1,5 +1,6 @@
-//! `GET /api/v1/messages/stream`: the live feed as Server-Sent Events, for networks that let no WebSocket through.
-//! Devices acknowledge over REST.
+//! Handler for `GET /api/v1/messages/stream`, which delivers messages as Server-Sent Events.
+//!
+//! This is a fallback for networks that block WebSocket. Devices acknowledge messages over REST.
 
 use std::{
     pin::Pin,
@@ -33,7 +34,7 @@ use crate::{
     wire::message::write_message,
 };
 
-/// Between two signs of life: proxies cut what is silent for a minute.
+/// Interval between keepalive comments. Proxies commonly close a response that is idle for 60 s.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 
 impl Gateway {
@@ -59,7 +60,8 @@ struct EventStream {
     session: Arc<dyn Session>,
     send_queue: Arc<SendQueue>,
     cursor: Cursor,
-    /// Handed out last: the connection has taken it when the next one is asked for.
+    /// Position of the last message yielded. It counts as delivered when the stream is polled
+    /// again.
     last_yielded: Option<(Priority, u64)>,
     keepalive: Interval,
     draining: BoxFuture<'static, ()>,
@@ -97,7 +99,8 @@ impl EventStream {
     fn message_event(&mut self, message: &Message) -> Option<Bytes> {
         let position = message.position();
         if !self.cursor.advance(position.0, position.1, message.accepted_ms) {
-            // It got it over an earlier connection, and has not acknowledged it yet.
+            // The device received this message on an earlier connection but has not acknowledged it
+            // yet.
             self.session.mark_delivered(&[position]);
             return None;
         }
@@ -128,7 +131,7 @@ impl Stream for EventStream {
             self.session.mark_delivered(&[position]);
             metrics::record_delivered(1);
         }
-        // The device connects again, to another node where this one goes away.
+        // End the stream. The device will reconnect, to another node if this one is draining.
         if self.send_queue.poll_close(cx).is_some() || self.draining.as_mut().poll(cx).is_ready() {
             return Poll::Ready(None);
         }

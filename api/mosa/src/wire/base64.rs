@@ -3,7 +3,7 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 pub(crate) use heliograph_cluster_api::base64::decode;
 
-/// Encodes in the standard alphabet, padded, onto `out`.
+/// Appends `bytes` to `out` as padded standard Base64.
 pub(crate) fn encode_into(bytes: &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     out.resize(start + base64::encoded_len(bytes.len(), true).unwrap_or(0), 0);

@@ -1,4 +1,4 @@
-//! JSON objects from clients: each field is judged by itself and named when it is wrong.
+//! Field-by-field validation of JSON objects from clients, with errors that name the invalid field.
 
 use std::borrow::Cow;
 
@@ -13,7 +13,7 @@ use heliograph_server::{FieldError, Problem, exact_integer};
 
 use crate::codes;
 
-/// Fields of one object; a phone sends below ten.
+/// Maximum number of fields in a JSON object. Phones typically send fewer than 10.
 const MAX_FIELDS: usize = 256;
 
 /// A JSON object whose values are not yet parsed.
@@ -47,40 +47,41 @@ impl<'de: 'a, 'a> Deserialize<'de> for JsonObject<'a> {
     }
 }
 
-/// A string, borrowed where it has no escapes.
+/// A JSON string that borrows from the input unless it contains escape sequences.
 #[derive(Deserialize)]
 #[serde(transparent)]
 struct CowStr<'a>(#[serde(borrow)] Cow<'a, str>);
 
 impl<'a> JsonObject<'a> {
-    /// Parses a body.
+    /// Parses a request body or a frame as a JSON object.
     pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self, Problem> {
         serde_json::from_slice(bytes).map_err(|error| {
             Problem::from(codes::BAD_JSON).detail(format!(
-                "Send one JSON object in UTF-8; line {}, column {} is not.",
+                "Invalid JSON at line {}, column {}. Send a single JSON object encoded as UTF-8.",
                 error.line(),
                 error.column()
             ))
         })
     }
 
-    /// All fields.
+    /// Returns all fields in their original order, including duplicates.
     pub(crate) fn fields(&self) -> impl Iterator<Item = (&str, &'a RawValue)> {
         self.0.iter().map(|(name, value)| (name.as_ref(), *value))
     }
 
-    /// A field's value; the last one where it comes twice; `null` is absent.
+    /// Returns a field's raw value. The last duplicate wins, and `null` counts as absent.
     fn get(&self, name: &str) -> Option<&'a RawValue> {
         let (_, value) = self.0.iter().rev().find(|(key, _)| key == name)?;
         (value.get() != "null").then_some(*value)
     }
 
-    /// Whether the field is there.
+    /// Returns `true` if the field is present and not `null`.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
-    /// An optional field of any type that serde knows. `expected` says what it must be.
+    /// Deserializes an optional field. `expected` is the error detail for a value of the wrong
+    /// type.
     pub(crate) fn optional<T: Deserialize<'a>>(
         &self,
         name: &'static str,
@@ -92,7 +93,8 @@ impl<'a> JsonObject<'a> {
             .map_err(|_| field_error(name, "wrong_type", expected))
     }
 
-    /// An optional whole number. JSON knows one kind of numbers: 7.0 is one, and some languages write it so.
+    /// Parses an optional integer field. Values such as `7.0` are accepted, because some languages
+    /// write integers that way.
     pub(crate) fn integer<T: TryFrom<u64>>(
         &self,
         name: &'static str,
@@ -106,27 +108,27 @@ impl<'a> JsonObject<'a> {
         number.map(Some).ok_or_else(|| field_error(name, "wrong_type", expected))
     }
 
-    /// An optional string.
+    /// Parses an optional string field.
     pub(crate) fn string(&self, name: &'static str) -> Result<Option<Cow<'a, str>>, FieldError> {
         Ok(self.optional::<CowStr<'a>>(name, "must be a string")?.map(|text| text.0))
     }
 
-    /// A string that must be there.
+    /// Parses a required string field.
     pub(crate) fn required_string(&self, name: &'static str) -> Result<Cow<'a, str>, FieldError> {
         self.string(name)?.ok_or_else(|| missing_field(name))
     }
 
-    /// A device id that must be there.
+    /// Parses a required device id field.
     pub(crate) fn device_id(&self, name: &'static str) -> Result<DeviceId, FieldError> {
         parse_device_id(name, &self.required_string(name)?)
     }
 
-    /// A message id, if there is one.
+    /// Parses an optional message id field.
     pub(crate) fn message_id(&self, name: &'static str) -> Result<Option<MessageId>, FieldError> {
         self.string(name)?.map(|text| parse_message_id(name, &text)).transpose()
     }
 
-    /// A priority that we have told, as word, number, or number in a string.
+    /// Parses a priority that must match exactly, given as a name, a number or a numeric string.
     pub(crate) fn strict_priority(&self, name: &'static str) -> Result<Priority, FieldError> {
         let value = self.get(name).map_or("", |value| value.get().trim_matches('"'));
         let is_level =
@@ -137,18 +139,20 @@ impl<'a> JsonObject<'a> {
         })
     }
 
-    /// A priority as word, number, or number in a string: the nearest that we have. Normal where there is none.
+    /// Parses a priority given as a name, a number or a numeric string, and picks the closest
+    /// supported one. Defaults to normal.
     pub(crate) fn lenient_priority(&self, name: &'static str) -> Result<Priority, FieldError> {
         let Some(value) = self.get(name) else { return Ok(Priority::default()) };
         let nearest = match serde_json::from_str::<CowStr<'_>>(value.get()) {
             Ok(CowStr(word)) => nearest_priority(&word),
             Err(_) => value.get().parse().ok().map(priority_from_number),
         };
-        nearest.ok_or_else(|| field_error(name, "wrong_type", "must be a word or a number"))
+        nearest
+            .ok_or_else(|| field_error(name, "wrong_type", "must be a priority name or a number"))
     }
 }
 
-/// The priority that somebody's word or number comes nearest to.
+/// Maps an arbitrary priority name or number to the closest supported priority.
 fn nearest_priority(text: &str) -> Option<Priority> {
     let matches_any = |words: &[&str]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
     let number = || text.trim().parse().ok().map(priority_from_number);
@@ -165,7 +169,7 @@ fn priority_from_number(number: f64) -> Priority {
     Priority::ALL[3 - number.clamp(0.0, 3.0).round() as usize]
 }
 
-/// A priority from a word or digit.
+/// Parses a priority from its name or its single-digit level.
 pub(crate) fn parse_priority(text: &str) -> Option<Priority> {
     Priority::ALL.into_iter().find(|priority| {
         text.eq_ignore_ascii_case(priority.name())
@@ -173,21 +177,22 @@ pub(crate) fn parse_priority(text: &str) -> Option<Priority> {
     })
 }
 
-/// A device id from text.
+/// Parses a device id, and reports errors against the field `name`.
 pub(crate) fn parse_device_id(name: &'static str, text: &str) -> Result<DeviceId, FieldError> {
     DeviceId::new(text).map_err(|error| id_error(name, error))
 }
 
-/// A message id from text.
+/// Parses a message id chosen by a sender, and reports errors against the field `name`.
 pub(crate) fn parse_message_id(name: &'static str, text: &str) -> Result<MessageId, FieldError> {
-    // There is to be room for a mark.
+    // Leave room for the suffix that the mailbox may append to make the id unique.
     if text.len() > MAX_MESSAGE_ID_BYTES {
         return Err(id_error(name, IdError::TooLong { max_bytes: MAX_MESSAGE_ID_BYTES }));
     }
     parse_delivered_message_id(name, text)
 }
 
-/// The id under which a mailbox shows a message, perhaps with a mark.
+/// Parses a message id as delivered to a recipient, which may include a suffix added by the
+/// mailbox.
 pub(crate) fn parse_delivered_message_id(
     name: &'static str,
     text: &str,
@@ -203,7 +208,7 @@ fn id_error(name: &'static str, error: IdError) -> FieldError {
     FieldError { field: name, code, detail: error.to_string().into() }
 }
 
-/// A field error.
+/// Creates a validation error for the field `name`.
 pub(crate) fn field_error(
     name: &'static str,
     code: &'static str,
@@ -212,27 +217,27 @@ pub(crate) fn field_error(
     FieldError { field: name, code, detail: detail.into() }
 }
 
-/// The error of a field that must be there.
+/// Creates the validation error for a missing required field.
 pub(crate) fn missing_field(name: &'static str) -> FieldError {
-    field_error(name, "missing", "must be present")
+    field_error(name, "missing", "is required")
 }
 
-/// Gathers the errors of all fields, so that a client learns of all at once.
+/// Collects validation errors, so that one response can report all invalid fields.
 #[derive(Debug, Default)]
 pub(crate) struct FieldErrors(Vec<FieldError>);
 
 impl FieldErrors {
-    /// The value, or `None` with its error noted.
+    /// Returns the value, or records the error and returns `None`.
     pub(crate) fn check<T>(&mut self, result: Result<T, FieldError>) -> Option<T> {
         result.map_err(|error| self.0.push(error)).ok()
     }
 
-    /// Notes an error.
+    /// Records a validation error.
     pub(crate) fn push(&mut self, error: FieldError) {
         self.0.push(error);
     }
 
-    /// The problem, when there were errors.
+    /// Returns a validation problem if any error was recorded.
     pub(crate) fn finish(self) -> Result<(), Problem> {
         if self.0.is_empty() { Ok(()) } else { Err(self.0.into()) }
     }

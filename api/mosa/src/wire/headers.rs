@@ -1,4 +1,4 @@
-//! The header rules of every MOSA call.
+//! Validation of the HTTP headers that MOSA requests must carry.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use heliograph_server::Problem;
 
 use crate::codes;
 
-/// The request's own time, in Unix seconds.
+/// Name of the header that carries the client's time in Unix seconds.
 pub(crate) const TIMESTAMP_HEADER: &str = "x-mosa-timestamp";
 
-/// 406 unless `AcceptFn` admits `application/json`.
+/// Fails with status 406 unless the `Accept` header allows `application/json`.
 pub(crate) fn check_accept(headers: &HeaderMap) -> Result<(), Problem> {
     let mut fields = headers.get_all(header::ACCEPT).iter().peekable();
     if fields.peek().is_none() {
@@ -30,14 +30,14 @@ fn accepts_json(range: &str) -> bool {
             name.trim().eq_ignore_ascii_case("q") && q.trim().parse::<f32>().is_ok_and(|q| q <= 0.0)
         })
     });
-    // An empty field says nothing about what is wanted.
+    // An empty `Accept` header expresses no preference, so it allows JSON.
     let matches = ["", "*/*", "application/*", "application/json"]
         .iter()
         .any(|candidate| media.eq_ignore_ascii_case(candidate));
     matches && !is_excluded
 }
 
-/// 415 unless the body is JSON in UTF-8.
+/// Fails with status 415 unless the `Content-Type` is JSON in UTF-8.
 pub(crate) fn check_content_type(headers: &HeaderMap) -> Result<(), Problem> {
     let text = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let Some(text) = text else { return Err(codes::UNSUPPORTED_MEDIA_TYPE.into()) };
@@ -53,7 +53,8 @@ pub(crate) fn check_content_type(headers: &HeaderMap) -> Result<(), Problem> {
     if is_json && is_utf8 { Ok(()) } else { Err(codes::UNSUPPORTED_MEDIA_TYPE.into()) }
 }
 
-/// 401 unless `X-MOSA-Timestamp` is within `skew` of `now_ms`. Answers the text as it was sent.
+/// Fails with status 401 unless `X-MOSA-Timestamp` is within `max_skew` of `now_ms`. Returns the
+/// header value as sent.
 pub(crate) fn check_timestamp(
     headers: &HeaderMap,
     now_ms: u64,
@@ -69,7 +70,7 @@ pub(crate) fn check_timestamp(
         return Err(invalid());
     }
     let seconds: u64 = text.parse().map_err(|_| invalid())?;
-    // Some clocks count milliseconds.
+    // Some clients send milliseconds, which have 13 digits.
     let seconds = if text.len() == 13 { seconds / 1000 } else { seconds };
     if seconds.abs_diff(now) > max_skew.as_secs() {
         return Err(reject(codes::TIMESTAMP_SKEWED));
@@ -127,7 +128,11 @@ mod tests {
         };
         assert_eq!(check("1000"), Ok("1000".to_owned()));
         assert!(check("1300").is_ok() && check("700").is_ok());
-        assert_eq!(check("0000001000999"), Ok("0000001000999".to_owned()), "milliseconds");
+        assert_eq!(
+            check("0000001000999"),
+            Ok("0000001000999".to_owned()),
+            "a timestamp in milliseconds should be accepted"
+        );
         assert_eq!(check("1301"), Err(codes::TIMESTAMP_SKEWED));
         assert_eq!(check("699"), Err(codes::TIMESTAMP_SKEWED));
         for invalid in ["", "abc", "-5", "1e3", "99999999999999999999999", "1000.5", "+1000"] {

@@ -1,4 +1,4 @@
-//! The JSON of messages and acknowledgements, the same over REST and WebSocket.
+//! JSON format of messages and acknowledgements, shared by REST and WebSocket.
 
 use std::{io::Write as _, time::Duration};
 
@@ -20,26 +20,27 @@ use crate::{
     },
 };
 
-/// Messages that one acknowledgement names at most; a receive answers 1,000 at most.
+/// Maximum number of messages per acknowledgement. It equals the maximum size of a receive
+/// response.
 pub(crate) const MAX_ACK_ITEMS: usize = 1_000;
 
-/// A message a client wants stored.
+/// A client's validated request to send a message.
 #[derive(Debug)]
 pub(crate) struct MessageRequest {
     pub(crate) recipient: DeviceId,
-    /// `None` where the client leaves it to us.
+    /// Message id chosen by the client, or `None` if the gateway should generate one.
     pub(crate) message_id: Option<MessageId>,
     pub(crate) priority: Priority,
     pub(crate) ttl: Option<Duration>,
     pub(crate) content: Bytes,
-    /// Whether the sender wants to know what becomes of it.
+    /// Whether the sender requested a delivery receipt.
     pub(crate) wants_receipt: bool,
-    /// Fields that are the recipient's business, as members of a JSON object.
+    /// Unknown fields to pass through to the recipient, as the members of a JSON object.
     pub(crate) extra_fields: String,
 }
 
 impl MessageRequest {
-    /// Checks every field, by what clients may do.
+    /// Parses a send request and validates every field against the client policy.
     pub(crate) fn parse(object: &JsonObject<'_>, policy: &ClientPolicy) -> Result<Self, Problem> {
         let mut errors = FieldErrors::default();
         let recipient = errors.check(object.device_id("recipient_id"));
@@ -73,20 +74,20 @@ impl MessageRequest {
                     extra_fields,
                 })
             }
-            _ => unreachable!("a missing value has noted an error"),
+            _ => unreachable!("`errors.finish()` fails if any field is missing or invalid"),
         }
     }
 }
 
 fn content_too_large(policy: &ClientPolicy) -> Problem {
     let detail = format!(
-        "Send at most {} bytes of content, with what further fields take.",
+        "Send at most {} bytes of content, including any custom fields.",
         policy.max_content_bytes
     );
     Problem::from(codes::CONTENT_TOO_LARGE).detail(detail)
 }
 
-/// What a message's sender says to us, and what we say to its recipient.
+/// Fields that the gateway reads or sets itself, and never passes through from sender to recipient.
 const RESERVED_FIELDS: [&str; 18] = [
     "type",
     "message_id",
@@ -108,7 +109,7 @@ const RESERVED_FIELDS: [&str; 18] = [
     "content_lost",
 ];
 
-/// All other fields, the last of each name, as members of a JSON object.
+/// Returns all non-reserved fields as the members of a JSON object. The last duplicate wins.
 fn collect_extra_fields(object: &JsonObject<'_>) -> String {
     let mut extra_fields = Vec::new();
     for (index, (name, value)) in object.fields().enumerate() {
@@ -123,7 +124,7 @@ fn collect_extra_fields(object: &JsonObject<'_>) -> String {
         extra_fields.push(b':');
         extra_fields.extend_from_slice(value.get().as_bytes());
     }
-    String::from_utf8(extra_fields).expect("JSON is text")
+    String::from_utf8(extra_fields).expect("JSON is valid UTF-8")
 }
 
 enum ContentError {
@@ -145,7 +146,7 @@ fn parse_content(object: &JsonObject<'_>, max_bytes: usize) -> Result<Bytes, Con
     Ok(content.into())
 }
 
-/// Reads `ttl_seconds`.
+/// Parses the optional `ttl_seconds` field, which must not exceed `max_ttl`.
 pub(crate) fn parse_ttl(
     object: &JsonObject<'_>,
     max_ttl: Duration,
@@ -156,13 +157,13 @@ pub(crate) fn parse_ttl(
     };
     let ttl = Duration::from_secs(seconds);
     if seconds == 0 || ttl > max_ttl {
-        let detail = format!("must be 1 to {}", max_ttl.as_secs());
+        let detail = format!("must be between 1 and {}", max_ttl.as_secs());
         return Err(field_error(name, "out_of_range", detail));
     }
     Ok(Some(ttl))
 }
 
-/// Reads `message_ids`, `message_id` and `seqs`.
+/// Parses the messages to acknowledge from the `message_ids`, `message_id` and `seqs` fields.
 pub(crate) fn parse_acknowledgement(object: &JsonObject<'_>) -> Result<Vec<AckItem>, Problem> {
     let mut errors = FieldErrors::default();
     let mut items = Vec::new();
@@ -183,26 +184,28 @@ pub(crate) fn parse_acknowledgement(object: &JsonObject<'_>) -> Result<Vec<AckIt
     let seqs = parse_seqs("seqs", object, &mut errors);
     items.extend(seqs.into_iter().map(|(priority, seq)| AckItem::Seq(priority, seq)));
     if items.len() > MAX_ACK_ITEMS {
-        let detail = format!("must name at most {MAX_ACK_ITEMS} messages in all");
+        let detail = format!("must list at most {MAX_ACK_ITEMS} messages in total");
         errors.push(field_error("message_ids", "too_many", detail));
     }
     errors.finish()?;
     Ok(items)
 }
 
-/// Reads what a device got over an earlier connection: `received` of its `auth` frame.
+/// Parses the `received` field, which lists the messages that a device got on an earlier
+/// connection.
 pub(crate) fn parse_received(object: &JsonObject<'_>) -> Result<Vec<(Priority, u64)>, Problem> {
     let mut errors = FieldErrors::default();
     let received = parse_seqs("received", object, &mut errors);
     if received.len() > MAX_ACK_ITEMS {
-        let detail = format!("must name at most {MAX_ACK_ITEMS} messages");
+        let detail = format!("must list at most {MAX_ACK_ITEMS} messages");
         errors.push(field_error("received", "too_many", detail));
     }
     errors.finish()?;
     Ok(received)
 }
 
-/// Reads an optional array of `{priority, seq}`, up to one more than may be.
+/// Parses an optional array of `{priority, seq}` objects. Reads one item beyond the limit so that
+/// the caller can detect an oversized array.
 fn parse_seqs(
     name: &'static str,
     object: &JsonObject<'_>,
@@ -220,16 +223,17 @@ fn parse_seq(name: &'static str, value: &RawValue) -> Result<(Priority, u64), Fi
     let rename_field = |error: FieldError| FieldError { field: name, ..error };
     let priority = object.strict_priority("priority").map_err(rename_field)?;
     let seq = object.integer("seq", "seq must be a whole number").map_err(rename_field)?;
-    let seq = seq.ok_or_else(|| field_error(name, "missing", "seq must be present"))?;
+    let seq = seq.ok_or_else(|| field_error(name, "missing", "seq is required"))?;
     Ok((priority, seq))
 }
 
-/// Appends a JSON string.
+/// Appends `text` to `out` as a quoted and escaped JSON string.
 pub(crate) fn write_json_string(out: &mut Vec<u8>, text: &str) {
-    serde_json::to_writer(out, text).expect("a string is JSON, and a vector takes it");
+    serde_json::to_writer(out, text).expect("writing to a Vec cannot fail");
 }
 
-/// Appends a message as its recipient gets it, who reaches us at `address`.
+/// Appends a message to `out` as the JSON object that its recipient receives. File links are built
+/// from `urls`.
 pub(crate) fn write_message(
     out: &mut Vec<u8>,
     message: &Message,
@@ -265,7 +269,7 @@ pub(crate) fn write_message(
         message.accepted_ms,
         message.seq
     );
-    written.expect("a vector takes it");
+    written.expect("writing to a Vec cannot fail");
     if let Some(id) = &metadata.file_id {
         out.extend_from_slice(b",\"file_id\":");
         write_json_string(out, id);

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Parsing and serialization of the MOSA wire format: headers, JSON fields, messages and Base64.
 
 pub(crate) mod base64;
 pub(crate) mod fields;

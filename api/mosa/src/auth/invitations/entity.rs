@@ -1,4 +1,4 @@
-//! What becomes of invitations.
+//! Transactions and entity handlers that create, redeem, revoke and expire invitations.
 
 use std::time::Duration;
 
@@ -13,23 +13,24 @@ use super::rows::{
 };
 use crate::entity_list::scan_list;
 
-/// Invitations that are listed at most, the first by id.
+/// Maximum number of invitations in a listing, which is ordered by id.
 pub(super) const MAX_LISTED: usize = 1_000;
-/// Behind all rows of guests: '0' follows '/'.
+/// Key range of all redemption rows. In ASCII, '0' is the character after '/'.
 const REDEMPTION_RANGE: [&str; 2] = ["guest/", "guest0"];
 
-/// Why a device is not let in. Strangers are told the same in each case.
+/// Error returned when an invitation cannot be redeemed. Clients are not told why an invitation is
+/// invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum InvitationError {
-    /// There is no such invitation (any more), or it has let in all that it may.
+    /// The invitation does not exist, has expired or is used up.
     #[error("the invitation is not valid")]
     Invalid,
-    /// See [`Txn`].
+    /// The entity transaction failed.
     #[error(transparent)]
     Txn(#[from] TxnError),
 }
 
-/// Begins to invite.
+/// Creates an invitation and starts its expiry timer.
 pub(super) fn create(
     txn: &mut Transaction<'_>,
     max_devices: u32,
@@ -44,7 +45,7 @@ pub(super) fn create(
     Ok(invitation)
 }
 
-/// Lets a device in; one that is in already may come again.
+/// Redeems the invitation for a device. Redeeming it again for the same device uses no extra slot.
 pub(crate) fn redeem(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -53,7 +54,8 @@ pub(crate) fn redeem(
     let mut invitation: InvitationRow = txn.get("")?.ok_or(InvitationError::Invalid)?;
     let row_key = redemption_key(device);
     if let Some(redemption) = txn.get::<RedemptionRow>(&row_key)? {
-        // With another key too: the relay refuses it, an operator let it in, or the first one has not registered yet.
+        // A different key is allowed here, because the relay decides which key owns the id. An
+        // operator may have released the id, or the first key may not have registered yet.
         if !redemption.is_repeated {
             txn.put(row_key, &RedemptionRow { is_repeated: true, ..redemption });
         }
@@ -68,8 +70,10 @@ pub(crate) fn redeem(
     Ok(())
 }
 
-/// Takes back the place of a device that was let in and not registered, because another one has its id: it may
-/// come by another. One that came more than once keeps its place: it may have been registered meanwhile.
+/// Frees the invitation slot of a device whose id was already taken, so that it can retry with
+/// another id.
+///
+/// A slot that was redeemed more than once stays used, because another attempt may have succeeded.
 pub(crate) fn undo_redemption(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -94,7 +98,7 @@ fn redemption_key(device: &DeviceId) -> String {
     format!("{}{}", REDEMPTION_RANGE[0], device.as_str())
 }
 
-/// Invites no more. Answers whether it did before.
+/// Revokes the invitation. Returns `true` if it existed.
 pub(super) fn revoke(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     let existed = txn.get::<InvitationRow>("")?.is_some();
     txn.cancel_timer("over");
@@ -102,7 +106,7 @@ pub(super) fn revoke(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     Ok(existed)
 }
 
-/// All that there are, by id.
+/// Returns up to `MAX_LISTED` invitations, ordered by id.
 pub(super) fn list_all(
     txn: &mut Transaction<'_>,
 ) -> Result<Vec<(String, InvitationRow)>, TxnError> {
@@ -125,7 +129,7 @@ fn delete(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     Ok(())
 }
 
-/// Invitations, whose time ends.
+/// Entity handler that deletes an invitation when it expires.
 pub(crate) struct InvitationHandler;
 
 impl EntityHandler for InvitationHandler {
@@ -143,7 +147,7 @@ impl EntityHandler for InvitationHandler {
     }
 }
 
-/// The list, which hears of them.
+/// Entity handler that applies updates from invitations to the invitation list.
 pub(crate) struct InvitationListHandler;
 
 impl EntityHandler for InvitationListHandler {
@@ -189,7 +193,11 @@ mod tests {
         let mut entity = invitation(2);
         assert_eq!(try_redeem(&mut entity, "alice", 1), Ok(()));
         assert_eq!(try_redeem(&mut entity, "alice", 1), Ok(()));
-        assert_eq!(try_redeem(&mut entity, "alice", 2), Ok(()), "it takes no second place");
+        assert_eq!(
+            try_redeem(&mut entity, "alice", 2),
+            Ok(()),
+            "the same device should not use a second slot"
+        );
         assert_eq!(try_redeem(&mut entity, "bob", 2), Ok(()));
         assert_eq!(try_redeem(&mut entity, "carol", 3), Err(InvitationError::Invalid));
         assert_eq!(try_redeem(&mut entity, "bob", 2), Ok(()));
@@ -200,7 +208,7 @@ mod tests {
         let mut entity = invitation(1);
         assert_eq!(try_redeem(&mut entity, "alice", 1), Ok(()));
         assert_eq!(try_redeem(&mut entity, "alice", 2), Ok(()));
-        // The second was registered first.
+        // The second key won the race, so the request with the first key undoes its redemption.
         let alice = DeviceId::new("alice").unwrap();
         entity.transact(|txn| undo_redemption(txn, &alice, &[1; 32])).unwrap();
         assert_eq!(try_redeem(&mut entity, "bob", 3), Err(InvitationError::Invalid));
@@ -218,7 +226,7 @@ mod tests {
         assert_eq!(
             try_redeem(&mut entity, "bob", 1),
             Err(InvitationError::Invalid),
-            "it was another's"
+            "an undo with a different key should not free the slot"
         );
         undo(&mut entity, "alice", 1);
         undo(&mut entity, "alice", 1);

@@ -1,8 +1,8 @@
-//! Invitations: who may register where an operator decides it.
+//! Invitations, which let an operator control which devices may register.
 //!
-//! An invitation is an entity under the hash of its token, so that whoever reads rows can use none. It lets in so
-//! many devices, each with one key, until its time is over; a device that was let in may come again. The list
-//! that operators see is an entity of its own, which invitations tell about themselves.
+//! Each invitation is an entity keyed by the hash of its token, so stored data does not reveal a
+//! usable token. It admits a limited number of devices until it expires, and an admitted device may
+//! register again. Invitations report their state to a separate list entity, which operators read.
 
 mod entity;
 mod routes;

@@ -1,4 +1,4 @@
-//! Invitations on the wire: operators make them, devices show them.
+//! Admin endpoints for invitations, and extraction of the invitation token from a registration.
 
 use std::time::Duration;
 
@@ -18,17 +18,18 @@ use crate::{
     wire::fields::{JsonObject, field_error},
 };
 
-/// A token is typed in where there is no camera: 80 bits are beyond guessing at a node that answers so many a
-/// second.
+/// Length of an invitation token in bytes. The token is short enough to type, and 80 bits cannot be
+/// guessed at a node's request rate.
 const TOKEN_BYTES: usize = 10;
-/// The longest note, in characters.
+/// Maximum length of an invitation's note, in characters.
 const MAX_NOTE_CHARS: usize = 200;
-/// The longest time: a year and a day.
+/// Maximum lifetime of an invitation: 366 days.
 const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 60 * 60);
-/// The most devices of one invitation: each is a row beside it, and all go in one change.
+/// Maximum number of devices per invitation. Each device adds a row, and all rows must be deleted
+/// in one transaction.
 pub(super) const MAX_DEVICES: u32 = 900;
 
-/// The id of the invitation with this token.
+/// Derives an invitation's id from its token.
 fn invitation_id(token: &str) -> String {
     let hash = blake3::derive_key("heliograph 2026 invitation v1", token.trim().as_bytes());
     hex::encode(&hash[..16])
@@ -36,10 +37,10 @@ fn invitation_id(token: &str) -> String {
 
 fn invitation_entity(id: &str) -> Option<EntityId> {
     let is_id = id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    is_id.then(|| EntityId::new(INVITATION_KIND, id).expect("digits are a key"))
+    is_id.then(|| EntityId::new(INVITATION_KIND, id).expect("hex digits are a valid entity key"))
 }
 
-/// The invitation that a device shows: in the address that was typed in, a header field or the body.
+/// Returns the invitation whose token is in the request's URL path, `X-MOSA-Invite` header or body.
 pub(crate) fn presented_invitation(
     ctx: &RequestContext,
     body: &JsonObject<'_>,
@@ -50,7 +51,7 @@ pub(crate) fn presented_invitation(
     invitation_entity(&invitation_id(&token))
 }
 
-/// What an operator wants.
+/// Body of a request to create an invitation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CreateInvitationRequest {
@@ -65,45 +66,51 @@ fn default_devices() -> u32 {
     1
 }
 
-/// What operators ask for.
+/// Admin API handlers for invitations.
 impl Gateway {
-    /// Makes an invitation; its token is shown once.
+    /// Creates an invitation. The token appears only in this response.
     pub(crate) async fn create_invitation(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let body = ctx.body(ctx.max_body_bytes()).await?;
-        let CreateInvitationRequest { devices, seconds, note } = serde_json::from_slice(&body).map_err(|_| {
-            Problem::from(codes::BAD_JSON)
-                .detail("Send {\"seconds\": …, \"devices\": …, \"note\": \"…\"}; only seconds must be there.")
-        })?;
+        let CreateInvitationRequest { devices, seconds, note } = serde_json::from_slice(&body)
+            .map_err(|_| {
+                Problem::from(codes::BAD_JSON).detail(
+                    "Send {\"seconds\": …, \"devices\": …, \"note\": \"…\"}. Only `seconds` is \
+                     required.",
+                )
+            })?;
         let out_of_range =
             |name, detail: String| Problem::from(vec![field_error(name, "out_of_range", detail)]);
         if !(1..=MAX_DEVICES).contains(&devices) {
-            return Err(out_of_range("devices", format!("must be 1 to {MAX_DEVICES}")));
+            return Err(out_of_range("devices", format!("must be between 1 and {MAX_DEVICES}")));
         }
         let ttl = Duration::from_secs(seconds);
         if ttl.is_zero() || ttl > MAX_TTL {
-            return Err(out_of_range("seconds", format!("must be 1 to {}", MAX_TTL.as_secs())));
+            return Err(out_of_range(
+                "seconds",
+                format!("must be between 1 and {}", MAX_TTL.as_secs()),
+            ));
         }
         if note.chars().count() > MAX_NOTE_CHARS || note.chars().any(char::is_control) {
             return Err(out_of_range(
                 "note",
-                format!("must be a line of at most {MAX_NOTE_CHARS} characters"),
+                format!("must be a single line of at most {MAX_NOTE_CHARS} characters"),
             ));
         }
         let mut token = [0; TOKEN_BYTES];
         self.env.entropy.fill(&mut token);
         let token = hex::encode(token);
         let id = invitation_id(&token);
-        let entity = invitation_entity(&id).expect("it was made as one");
+        let entity = invitation_entity(&id).expect("`invitation_id` returns a valid id");
         let invitation = self
             .entities
             .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), |txn| {
                 entity::create(txn, devices, ttl, &note)
             })
             .await?;
-        tracing::info!(devices, "an operator invites devices");
+        tracing::info!(devices, "invitation created");
         let mut body = invitation_json(&id, &invitation);
         body["token"] = token.into();
         if let Some(url) = &self.config.public_url {
@@ -112,7 +119,7 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// Lists them, as far as the list has heard of them: milliseconds later.
+    /// Lists invitations. The list is updated asynchronously and may lag by a few milliseconds.
     pub(crate) async fn list_invitations(
         &self,
         _: &mut RequestContext,
@@ -123,14 +130,14 @@ impl Gateway {
         Ok(json_response(StatusCode::OK, &json!({ "invitations": entries })))
     }
 
-    /// Withdraws one. Who came in by it stays.
+    /// Revokes an invitation. Devices that already used it stay registered.
     pub(crate) async fn revoke_invitation(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let not_found = || {
             Problem::from(codes::NOT_FOUND)
-                .detail("There is no such invitation: it is over, or was withdrawn.")
+                .detail("Invitation not found. It may have expired or been revoked.")
         };
         let entity = ctx.path_param("id").and_then(invitation_entity).ok_or_else(not_found)?;
         let idempotency_key = self.entities.new_idempotency_key();

@@ -1,49 +1,51 @@
-//! What is kept of invitations, and what they say to their list.
+//! Stored rows and entity messages for invitations.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
-/// An invitation. Its key is its id: half of the hash of its token, hexadecimal.
+/// Entity kind of an invitation. The key is the invitation id: the first half of the token's hash,
+/// in hex.
 pub(super) const INVITATION_KIND: EntityKind = EntityKind(1);
-/// All that there are; one entity.
+/// Entity kind of the single entity that lists all invitations.
 pub(super) const INVITATION_LIST_KIND: EntityKind = EntityKind(2);
 
-/// The row of an invitation itself; beside it stands one for each [`RedemptionRow`], under `guest/` and the device's id.
+/// Main row of an invitation. Each admitted device has a [`RedemptionRow`] under `guest/` followed
+/// by its id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InvitationRow {
-    /// How many devices it lets in.
+    /// Maximum number of devices that the invitation admits.
     pub(super) max_devices: u32,
-    /// How many it has let in.
+    /// Number of devices admitted so far.
     pub(super) devices: u32,
-    /// Until when, in milliseconds since the Unix epoch.
+    /// Expiry time in milliseconds since the Unix epoch.
     pub(super) expires_ms: u64,
-    /// For whom it is, in the operator's words.
+    /// The operator's free-text note, such as the name of the invitee.
     pub(super) note: String,
 }
 impl Row for InvitationRow {}
 
-/// A device that was let in.
+/// Row that records that a device has redeemed the invitation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RedemptionRow {
-    /// With this public key alone.
+    /// Public key with which the device first redeemed the invitation.
     #[serde(with = "serde_bytes")]
     pub(super) public_key: [u8; 32],
-    /// Whether it has come more than once.
+    /// Whether the device has redeemed the invitation more than once.
     pub(super) is_repeated: bool,
 }
 impl Row for RedemptionRow {}
 
-/// The time of an invitation is over.
+/// Timer message that fires when an invitation expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InvitationExpired;
 impl Row for InvitationExpired {}
 
-/// What an invitation tells the list: how it is now, or that it is gone.
+/// Message from an invitation to the list: its current state, or `None` if it was deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ListUpdate(pub(super) Option<InvitationRow>);
 impl Row for ListUpdate {}
 
-/// The list.
+/// Returns the id of the entity that lists all invitations.
 pub(super) fn list_entity() -> EntityId {
-    EntityId::new(INVITATION_LIST_KIND, "all").expect("a word is a key")
+    EntityId::new(INVITATION_LIST_KIND, "all").expect("the constant is a valid entity key")
 }

@@ -1,4 +1,4 @@
-//! Who waits.
+//! The replicated list of pending requests to take over a device id.
 
 use std::time::Duration;
 
@@ -13,38 +13,39 @@ use serde::{Deserialize, Serialize};
 
 use crate::entity_list::{eviction_candidate, scan_list};
 
-/// All that wait; one entity.
+/// Entity kind of the single entity that lists all takeover requests.
 const TAKEOVER_LIST_KIND: EntityKind = EntityKind(5);
-/// How long one waits: by then somebody has asked the operator, or nobody will.
+/// Lifetime of a takeover request. A day is long enough for the user to contact the operator.
 const REQUEST_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-/// How many wait at most; then the oldest goes of those that want the id that most want.
+/// Maximum number of pending requests. When the list is full, the oldest request for the most
+/// requested id is evicted.
 pub(super) const MAX_REQUESTS: usize = 1_000;
-/// Behind all codes.
+/// Exclusive upper bound for scanning release codes. In ASCII, ':' sorts after all digits.
 const CODES_END: &str = ":";
 
-/// One that waits, under its code.
+/// A pending request to take over a device id, stored under its release code.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TakeoverRequest {
     pub(super) device: DeviceId,
-    /// The public key that it came with.
+    /// Public key of the phone that made the request.
     #[serde(with = "serde_bytes")]
     pub(super) public_key: [u8; 32],
-    /// Since when, in milliseconds since the Unix epoch.
+    /// Time of the request in milliseconds since the Unix epoch.
     pub(super) requested_ms: u64,
 }
 impl Row for TakeoverRequest {}
 
-/// The time of the phone with this code is over.
+/// Timer message that fires when the request with this release code expires.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RequestExpired(String);
 impl Row for RequestExpired {}
 
-/// Where all are.
+/// Returns the id of the entity that lists all takeover requests.
 pub(crate) fn list_entity() -> EntityId {
-    EntityId::new(TAKEOVER_LIST_KIND, "all").expect("a word is a key")
+    EntityId::new(TAKEOVER_LIST_KIND, "all").expect("the constant is a valid entity key")
 }
 
-/// Has a phone wait, from now on.
+/// Adds a takeover request, or restarts its lifetime if it already exists.
 pub(super) fn add_request(
     txn: &mut Transaction<'_>,
     code: &str,
@@ -68,14 +69,14 @@ pub(super) fn add_request(
     Ok(())
 }
 
-/// All that wait, by code.
+/// Returns all pending takeover requests, ordered by release code.
 pub(super) fn list_requests(
     txn: &mut Transaction<'_>,
 ) -> Result<Vec<(String, TakeoverRequest)>, TxnError> {
     scan_list(txn, ["", CODES_END], usize::MAX)
 }
 
-/// Nobody waits for this device's id any more: one got it.
+/// Removes all takeover requests for a device id after one of them was approved.
 pub(super) fn remove_for_device(
     txn: &mut Transaction<'_>,
     device: &DeviceId,
@@ -93,7 +94,7 @@ fn remove_request(txn: &mut Transaction<'_>, code: &str) {
     txn.cancel_timer(code);
 }
 
-/// See the module.
+/// Entity handler that deletes takeover requests when they expire.
 pub(crate) struct TakeoverListHandler;
 
 impl EntityHandler for TakeoverListHandler {
@@ -144,7 +145,7 @@ mod tests {
         assert_eq!(
             add(&mut entity, 0).len(),
             MAX_REQUESTS,
-            "it waited already, and does so from now on"
+            "repeating a request should renew it without evicting another"
         );
         let after = add(&mut entity, MAX_REQUESTS);
         let codes = after.iter().take(2).map(|(code, _)| code.as_str());
@@ -152,7 +153,7 @@ mod tests {
             (after.len(), codes.collect::<Vec<_>>()),
             (MAX_REQUESTS, vec!["00000000", "00000002"])
         );
-        // Another device's goes last, however old it is.
+        // The only request for another device id is not evicted, even though it is the oldest.
         let bob = TakeoverRequest {
             device: DeviceId::new("bob").unwrap(),
             public_key: [2; 32],

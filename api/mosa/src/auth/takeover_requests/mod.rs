@@ -1,5 +1,7 @@
-//! Phones that wait for an operator: each has an id that belongs to another key, such as a phone that was reset. It
-//! shows a short code, and `heliograph devices release CODE` lets it in.
+//! Requests to take over a device id that is bound to another key, for example after a phone reset.
+//!
+//! The phone displays a short release code. An operator approves the request with
+//! `heliograph devices release CODE`.
 
 mod entity;
 mod routes;

@@ -1,4 +1,4 @@
-//! What such a phone is told, and what operators ask for.
+//! Handlers that create, list and approve requests to take over a device id.
 
 use heliograph_cluster_api::{Registration, entities::Transaction, model::DeviceId};
 use heliograph_server::{HttpResponse, Problem, Rate, RequestContext, json_response};
@@ -18,11 +18,13 @@ struct ReleaseRequest {
     device: DeviceId,
 }
 
-/// Phones that one address may have wait: whoever asks for the ids of others shall not take their places.
+/// Rate limit for takeover requests per IP address, so that one client cannot flood the list and
+/// evict legitimate requests.
 const TAKEOVER_REQUEST_RATE: Rate = Rate { per_second: 1, burst: 20 };
 
 impl Gateway {
-    /// Refuses a device whose id belongs to another key, and says how it gets in all the same.
+    /// Records a takeover request for an id that is bound to another key. Returns the error for the
+    /// client, including a release code if the request was recorded.
     pub(crate) async fn reject_taken_id(
         &self,
         ctx: &RequestContext,
@@ -51,13 +53,15 @@ impl Gateway {
         }
         let code = format!("{}-{}", &code[..4], &code[4..]);
         let detail = format!(
-            "The id belongs to another key, or was used before. If it is yours, tell the operator \
-             {code}, and register again once they have released it; else choose another id."
+            "This device id belongs to another key or is already in use. If the id is yours, \
+             give the operator the code {code} and register again after they release it. \
+             Otherwise, choose a different id."
         );
         problem.detail(detail).extension("release_code", code)
     }
 
-    /// Eight digits: short enough to be read out, and nobody can find those of another phone.
+    /// Derives an 8-digit release code, short enough to read aloud. It depends on a cluster secret,
+    /// so clients cannot compute another phone's code.
     fn release_code(&self, registration: &Registration) -> Result<String, Problem> {
         let name = format!("release\n{}", hex::encode(registration.public_key));
         let digest = u128::from_be_bytes(
@@ -66,22 +70,23 @@ impl Gateway {
         Ok(format!("{:08}", digest % 100_000_000))
     }
 
-    /// Lets the phone in that shows a code.
+    /// Approves a takeover request by binding the device id to the requesting phone's key.
     pub(crate) async fn release_device(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let usage_hint =
-            "Send {\"code\": \"…\", \"device\": \"…\"}: as the phone shows it, and its id.";
+        let usage_hint = "Send {\"code\": \"…\", \"device\": \"…\"} with the release code shown on the phone \
+             and its device id.";
         let ReleaseRequest { code, device } = ctx.json(usage_hint).await?;
         let code: String = code.chars().filter(char::is_ascii_digit).collect();
         let find = |txn: &mut Transaction<'_>| txn.get::<TakeoverRequest>(&code);
         let Some(request) = self.entities.read(&list_entity(), self.deadline(), find).await? else {
-            let detail = "No phone waits with this code: have it register once more.";
+            let detail = "No pending request has this release code. Ask the user to register the phone \
+                 again.";
             return Err(Problem::from(codes::NOT_FOUND).detail(detail));
         };
         if request.device != device {
-            let detail = "The phone with this code wants another device's id.";
+            let detail = "This release code belongs to a request for a different device id.";
             return Err(Problem::from(codes::CONFLICT).detail(detail));
         }
         self.relay
@@ -91,11 +96,11 @@ impl Gateway {
         self.entities
             .transact(&list_entity(), self.entities.new_idempotency_key(), self.deadline(), code)
             .await?;
-        tracing::info!("an operator released a device id");
+        tracing::info!("device id released by operator");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 
-    /// Tells those who watch the node how many wait.
+    /// Updates the gauge of pending takeover requests.
     pub(crate) async fn update_takeover_gauge(&self) {
         if let Ok(requests) =
             self.entities.read(&list_entity(), self.deadline(), entity::list_requests).await
@@ -104,7 +109,7 @@ impl Gateway {
         }
     }
 
-    /// Lists those that wait.
+    /// Lists the pending takeover requests.
     pub(crate) async fn list_takeover_requests(
         &self,
         _: &mut RequestContext,

@@ -1,4 +1,4 @@
-//! What a connection does for the devices that are attached to it.
+//! Attaching and detaching devices on a shared connection, and delivering their messages.
 
 use std::{sync::Arc, task::Context};
 
@@ -23,8 +23,8 @@ use crate::{
 };
 
 impl DeviceConnection {
-    /// Which attached device a frame is of; `None` for the connection's own. Where nobody was ever attached it is its
-    /// own whatever `sender_id` says.
+    /// Returns the attached device that sent a frame, or `None` for the connection's own device.
+    /// `sender_id` is ignored if the client has never attached a device.
     pub(super) fn attached_sender(
         &self,
         object: &JsonObject<'_>,
@@ -72,7 +72,8 @@ impl DeviceConnection {
         Ok(())
     }
 
-    /// Once there is one, what names another sender is not taken for this device's own any more.
+    /// Returns the attached devices, creating the set on first use. From then on, the `sender_id`
+    /// of each frame is checked.
     pub(super) fn attached_devices_mut(&mut self) -> &mut AttachedDevices {
         let budget = self.reservation.budget();
         self.attached_devices
@@ -101,7 +102,8 @@ impl DeviceConnection {
         devices
             .attach(&*relay, &send_queue, principal, received)
             .map_err(|_exhausted| codes::OVERLOADED)?;
-        // A Pong says that the uplink has a message, not that the device behind it has.
+        // Require explicit acknowledgements. A Pong only proves that the uplink received a message,
+        // not the attached device.
         self.ack_mode = Acknowledgement::Explicit;
         send_frame(out, self.is_msgpack, &frames::attached(&device));
         Ok(())
@@ -122,22 +124,24 @@ impl DeviceConnection {
         Ok(())
     }
 
-    /// Takes up what the client said while devices were being attached.
+    /// Processes the frame that was deferred while `attach` requests were in progress.
     pub(super) fn process_deferred(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
         let deferred = self.attached_devices.as_mut().and_then(|devices| devices.take_deferred());
         let Some(text) = deferred else { return };
-        let object = JsonObject::parse(text.as_bytes()).expect("it was one when it came");
+        let object = JsonObject::parse(text.as_bytes())
+            .expect("the frame was parsed before it was deferred");
         self.on_frame(&text, &object, out, cx);
     }
 
-    /// Lets attached devices go whose subscription the cluster has ended, even while the socket takes nothing.
+    /// Detaches the devices whose subscriptions the cluster has closed, even if the socket is
+    /// blocked.
     pub(super) fn detach_closed(&mut self, out: &mut SendBuffer) {
         if self.attached_devices.is_none() {
             return;
         }
         for (attached, reason) in self.send_queue.take_closed() {
             if reason == CloseReason::NodeRestarting {
-                // So does the connection.
+                // The node is restarting, so drain the whole connection.
                 self.start_drain();
                 continue;
             }
@@ -164,7 +168,7 @@ impl DeviceConnection {
         send_frame(out, self.is_msgpack, &frame);
     }
 
-    /// Writes what came for an attached device, unless that has left.
+    /// Writes a queued item for an attached device, unless the device has detached.
     pub(super) fn deliver_to_attached(
         &mut self,
         attached: &Arc<AttachedDevice>,

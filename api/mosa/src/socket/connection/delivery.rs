@@ -1,4 +1,4 @@
-//! Messages on their way to the device: written, and acknowledged by its Pongs.
+//! Message delivery to a device, with implicit acknowledgement through WebSocket Pings and Pongs.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -13,22 +13,23 @@ use crate::{
     metrics, public_urls::PublicUrls, socket::msgpack::send_frame, wire::message::write_message,
 };
 
-/// Pings after messages that may be under way; a Pong answers all before it.
+/// Maximum number of outstanding acknowledgement Pings. One Pong also confirms all earlier Pings.
 const MAX_PENDING_PINGS: usize = 16;
 
-/// A Ping that covers the messages written before it.
+/// A WebSocket Ping whose Pong confirms the messages written before it.
 pub(super) struct AckPing {
     nonce: u64,
-    /// How many of the unacknowledged messages it covers, counted from the connection's start.
+    /// Number of messages that the Ping confirms, counted from the start of the connection.
     covered_count: u64,
 }
 
-/// What waits for a Pong.
+/// Messages and Pings that are waiting for a Pong.
 #[derive(Default)]
 pub(super) struct Unacknowledged {
-    /// Each message, and whether a Pong is final for it.
+    /// Each message's priority and sequence number, and whether a Pong acknowledges it (`true`) or
+    /// only marks it as retained.
     pub(super) items: VecDeque<(Priority, u64, bool)>,
-    /// How many were acknowledged before `items`.
+    /// Number of messages already confirmed and removed from `items`.
     acked_count: u64,
     pub(super) pings: VecDeque<AckPing>,
 }
@@ -44,10 +45,11 @@ impl DeviceConnection {
         }
     }
 
-    /// Returns whether a message was accepted after this connection's grace period had ended.
+    /// Returns `true` if a Pong may acknowledge the message, because it was accepted after this
+    /// connection's grace period.
     ///
-    /// The grace period runs on the monotonic clock. A wrong wall clock can therefore never make a
-    /// Pong final for a message that is written during the grace period.
+    /// The grace period uses the monotonic clock. A wrong wall clock therefore cannot affect
+    /// messages that are written during the grace period.
     fn is_pong_final(&self, message: &Message) -> bool {
         let grace = self.gateway.config.socket.pong_grace;
         let since_grace = self.authenticated_at.elapsed().checked_sub(grace);
@@ -66,7 +68,8 @@ impl DeviceConnection {
         unacked.pings.push_back(AckPing { nonce: out.push_ping(), covered_count });
     }
 
-    /// The socket has taken everything.
+    /// Marks all buffered messages as delivered after the send buffer has been flushed to the
+    /// socket.
     pub(crate) fn on_flushed(&mut self) {
         if let Some(attached_devices) = &mut self.attached_devices {
             metrics::record_delivered(attached_devices.on_flushed());
@@ -79,7 +82,7 @@ impl DeviceConnection {
         self.session.mark_delivered(&written);
     }
 
-    /// A Pong to a Ping of ours came, which also answers those before it.
+    /// Handles a Pong, which confirms the messages covered by its Ping and by all earlier Pings.
     pub(crate) fn on_pong(&mut self, nonce: u64) {
         let unacked = &mut self.unacknowledged;
         let is_confirmed = |ping: &&AckPing| nonce.wrapping_sub(ping.nonce) <= u64::MAX / 2;
@@ -89,7 +92,7 @@ impl DeviceConnection {
             return;
         };
         let count = usize::try_from(covered_count - unacked.acked_count)
-            .expect("bounded by what is waiting");
+            .expect("the count is at most the length of `items`");
         let (mut acknowledged, mut retained) = (Vec::new(), Vec::new());
         for (priority, seq, is_final) in unacked.items.drain(..count) {
             if is_final {
@@ -100,7 +103,7 @@ impl DeviceConnection {
         }
         unacked.acked_count = covered_count;
         if unacked.items.is_empty() {
-            // An idle connection owns no queue.
+            // Free the buffers to keep idle connections small.
             unacked.items = VecDeque::new();
             unacked.pings = VecDeque::new();
         }
@@ -109,7 +112,7 @@ impl DeviceConnection {
     }
 }
 
-/// Adds a message as its recipient gets it.
+/// Serializes a message for its recipient and appends the frame to the send buffer.
 pub(super) fn write_message_frame(
     out: &mut SendBuffer,
     is_msgpack: bool,

@@ -1,4 +1,4 @@
-//! Whether the connection's key still is one, and why not.
+//! Background checks of a connection's API key, after a resume or a revocation.
 
 use std::{
     sync::Arc,
@@ -12,10 +12,11 @@ use heliograph_websocket::{SendBuffer, codec::CloseCode};
 use super::DeviceConnection;
 use crate::gateway::Gateway;
 
-/// The question whether the key behind a ticket still is one, or why the connection's is none any more.
+/// A pending check that verifies the API key behind a resume ticket, or finds out why a key was
+/// revoked.
 pub(super) struct KeyCheck {
     future: BoxFuture<'static, Result<(), RelayError>>,
-    /// What the device got earlier and does not acknowledge by itself.
+    /// Messages from an earlier connection to acknowledge once the key is verified.
     implicit_acks: Vec<AckItem>,
 }
 
@@ -33,7 +34,8 @@ impl KeyCheck {
 }
 
 impl DeviceConnection {
-    /// The key has ended: whoever is banned must not come back with another one.
+    /// Checks whether the key was revoked because of a ban. A banned client gets a different close
+    /// code, so that it does not retry with a new key.
     pub(super) fn check_revocation_reason(&mut self) {
         let (relay, deadline) = (Arc::clone(&self.gateway.relay), self.gateway.deadline());
         let device = self.principal.device.clone();

@@ -1,4 +1,5 @@
-//! An authenticated connection: frames in, pushes out, acknowledgements between.
+//! An authenticated WebSocket connection: handles client frames, delivers messages and tracks
+//! acknowledgements.
 
 mod attach;
 mod delivery;
@@ -48,47 +49,53 @@ use crate::{
     },
 };
 
-/// How long a live frame may take: later it is worth nothing.
+/// Timeout for forwarding an ephemeral frame. Real-time data is useless after this delay.
 const EPHEMERAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The largest live frame: half of what waits for a recipient at most.
+/// Maximum size of an ephemeral frame in bytes. This is half of a recipient's queue capacity for
+/// such frames.
 const MAX_EPHEMERAL_FRAME_BYTES: usize = 128 * 1024;
-/// How long a connection that has to go may take to bring to an end what is under way: answers
-/// to its messages take milliseconds, Pongs a round trip.
+/// Time for which a draining connection waits for pending requests and Pongs. Requests take
+/// milliseconds, and a Pong takes one round trip.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long answers may take after that, while nothing more is taken in.
+/// Additional time for which a draining connection waits for in-flight requests after it stops
+/// reading frames.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a sender is told that nobody listens, for each recipient.
+/// Minimum interval between `unavailable` frames about the same recipient.
 const UNAVAILABLE_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
-/// Those remembered for that.
+/// Maximum number of recent `unavailable` frames tracked for rate limiting.
 const MAX_UNAVAILABLE_NOTICES: usize = 256;
-/// Delivered and not acknowledged messages of one connection; then it must answer Pings first.
+/// Maximum number of delivered but unacknowledged messages per connection. At the limit, delivery
+/// pauses until the client responds to a Ping.
 const MAX_UNACKNOWLEDGED: usize = 4_096;
-/// How something under way ended.
+/// Result of a request that the connection made to the cluster.
 enum Completion {
-    /// Of which attached device, if any.
+    /// Result of sending a message, with its id and the attached device that sent it, if any.
     Sent(MessageId, Option<DeviceId>, Result<Accepted, RelayError>),
-    /// From which attached device, if any, and to whom.
+    /// Result of forwarding an ephemeral frame, with the attached sender, if any, and the
+    /// recipient.
     Ephemeral(Option<DeviceId>, DeviceId, Result<EphemeralOutcome, RelayError>),
-    /// A device wants to be attached: as which one, and what it got earlier.
+    /// Result of authenticating a device to attach, with its expected id and the messages that it
+    /// already received.
     Attach(Result<Principal, RelayError>, Option<DeviceId>, Vec<(Priority, u64)>),
 }
 
-/// Something under way, and the bytes that it holds.
+/// An in-flight request. Resolves to its result and the number of reserved bytes to release.
 type RequestFuture = BoxFuture<'static, (Completion, usize)>;
 
-/// How far a connection is that has to go.
+/// Progress of a connection's graceful shutdown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DrainPhase {
     NotDraining,
-    /// Nothing more is delivered; what is under way comes to its end, until then.
+    /// Delivery has stopped. The connection waits until the deadline for pending requests and
+    /// Pongs.
     Quiescing(Instant),
-    /// Nothing more is taken in, either.
+    /// Reading has stopped too. The connection waits until the deadline for in-flight requests.
     AwaitingInFlight(Instant),
-    /// All is said.
+    /// The connection is closing and exchanges no more messages.
     Closed,
 }
 
-/// An authenticated connection.
+/// State of an authenticated WebSocket connection.
 pub(super) struct DeviceConnection {
     gateway: Arc<Gateway>,
     principal: Principal,
@@ -97,17 +104,17 @@ pub(super) struct DeviceConnection {
     ack_mode: Acknowledgement,
     authenticated_at: Instant,
     unacknowledged: Unacknowledged,
-    /// In the outbox, not yet taken by the socket.
+    /// Messages that are in the send buffer but not yet written to the socket.
     unwritten: Vec<(Priority, u64)>,
-    /// `None` while nothing is under way.
+    /// Requests in flight to the cluster, or `None` if there are none.
     in_flight: Option<Box<FuturesUnordered<RequestFuture>>>,
-    /// For what they hold.
+    /// Memory reservation for the in-flight requests.
     reservation: MemoryReservation,
     unavailable_notices: HashMap<(Option<DeviceId>, DeviceId), Instant>,
-    /// Where the client has ever attached a device.
+    /// The attached devices. `None` until the client first tries to attach one.
     attached_devices: Option<Box<AttachedDevices>>,
     key_check: Option<Box<KeyCheck>>,
-    /// What came and went lately, each way.
+    /// Token buckets for the connection's bandwidth limit, one per direction.
     link_buckets: [BandwidthBucket; 2],
     drain_phase: DrainPhase,
     is_msgpack: bool,
@@ -115,7 +122,8 @@ pub(super) struct DeviceConnection {
 }
 
 impl DeviceConnection {
-    /// Subscribes the connection to its mailbox. `received` is what the device got earlier.
+    /// Subscribes the connection to the device's mailbox. `received` lists the messages that the
+    /// device got on an earlier connection.
     pub(super) fn new(
         gateway: Arc<Gateway>,
         budget: &MemoryBudget,
@@ -132,7 +140,7 @@ impl DeviceConnection {
         let sink = Arc::clone(&send_queue) as Arc<_>;
         let session = gateway.relay.connect(&principal, received, window, sink);
         let implicit_acks: Vec<AckItem> = match ack_mode {
-            // The application itself lists these messages, so it has seen them.
+            // The app itself reported these messages as received, so they count as acknowledged.
             Acknowledgement::Pong => {
                 received.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq)).collect()
             }
@@ -166,10 +174,11 @@ impl DeviceConnection {
         }
     }
 
-    /// Whether one more may be under way.
+    /// Returns `true` if the connection can process another frame from the client.
     pub(super) fn is_ready_for_input(&self) -> bool {
         let in_flight = self.in_flight.as_ref().map_or(0, |in_flight| in_flight.len());
-        // While clients hold much, each has one thing under way: others wait in its socket.
+        // Under memory pressure, allow only one request per connection. Further frames wait in the
+        // socket.
         let is_under_pressure = self.reservation.budget().is_under_pressure();
         let max_in_flight =
             if is_under_pressure { 1 } else { self.gateway.config.socket.max_in_flight };
@@ -183,14 +192,15 @@ impl DeviceConnection {
         can_process && in_flight < max_in_flight
     }
 
-    /// The node goes away: nothing more is delivered, and once all is said the connection closes.
+    /// Starts a graceful shutdown: stops delivery, and closes the connection once pending work is
+    /// done.
     pub(super) fn start_drain(&mut self) {
         if self.drain_phase == DrainPhase::NotDraining {
             self.drain_phase = DrainPhase::Quiescing(Instant::now() + QUIESCE_TIMEOUT);
         }
     }
 
-    /// When [`DeviceConnection::on_deadline`] wants to be called.
+    /// Returns the time at which [`DeviceConnection::on_deadline`] must be called.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.drain_phase {
             DrainPhase::NotDraining | DrainPhase::Closed => None,
@@ -200,8 +210,8 @@ impl DeviceConnection {
         }
     }
 
-    /// Whoever cannot stop talking is not listened to any more; whoever gets no answers goes
-    /// without them.
+    /// Advances the drain after a timeout. The first timeout stops reading frames, and the second
+    /// closes the connection even if requests are in flight.
     pub(super) fn on_deadline(&mut self, out: &mut SendBuffer) {
         match self.drain_phase {
             DrainPhase::Quiescing(_) => {
@@ -220,14 +230,15 @@ impl DeviceConnection {
         out.close(CloseCode::Restart);
     }
 
-    /// Whether nothing is under way in either direction.
+    /// Returns `true` if the connection has no pending requests and no Pongs to wait for.
     fn is_quiescent(&self) -> bool {
         let waits_for_pongs = matches!(self.drain_phase, DrainPhase::Quiescing(_))
             && !self.unacknowledged.items.is_empty();
         self.in_flight.is_none() && self.key_check.is_none() && !waits_for_pongs
     }
 
-    /// One frame of the client. What may be about devices that are being attached waits until they are.
+    /// Handles one client frame. While `attach` requests are in progress, other frames are deferred
+    /// because they may refer to those devices.
     pub(super) fn on_frame(
         &mut self,
         text: &str,
@@ -276,7 +287,7 @@ impl DeviceConnection {
         if self.is_ready_for_input() { Flow::Continue } else { Flow::Pause }
     }
 
-    /// Takes one request from the allowance of whoever speaks.
+    /// Counts one request against the rate limit of the device that sent the frame.
     fn check_rate_limit(&self, attached_sender: Option<&Attachment>) -> Result<(), Problem> {
         let device = attached_sender
             .map_or(&self.principal.device, |attached_sender| attached_sender.attached.device());
@@ -329,7 +340,7 @@ impl DeviceConnection {
         let attached_sender =
             attached_sender.map(|attached_sender| attached_sender.attached.device().clone());
         if !self.gateway.relay.client_policy().ephemeral_frames_enabled {
-            // A call has some fifty frames a second: one answer a second says it.
+            // A call sends about 50 frames per second, so report the error only once per second.
             return match self.should_notify_unavailable((attached_sender, recipient)) {
                 true => Err(codes::SWITCHED_OFF.into()),
                 false => Ok(()),
@@ -380,7 +391,8 @@ impl DeviceConnection {
         Ok(bytes)
     }
 
-    /// Starts something. It is polled at once: the cluster keeps the order in which messages were.
+    /// Starts a request and polls it immediately, because the cluster orders messages by their
+    /// first poll.
     fn start_request(
         &mut self,
         mut future: RequestFuture,
@@ -439,7 +451,8 @@ impl DeviceConnection {
         }
     }
 
-    /// Whether it is time to say again that frames of a call come to nobody.
+    /// Returns `true` if the rate limit allows another `unavailable` notice for this sender and
+    /// recipient.
     fn should_notify_unavailable(&mut self, pair: (Option<DeviceId>, DeviceId)) -> bool {
         let now = Instant::now();
         let notices = &mut self.unavailable_notices;
@@ -451,9 +464,10 @@ impl DeviceConnection {
         true
     }
 
-    /// Adds what waits to the outbox.
+    /// Drives in-flight requests and moves queued items into the send buffer.
     pub(super) fn poll(&mut self, urls: &PublicUrls, out: &mut SendBuffer, cx: &mut Context<'_>) {
-        // A revoked key ends the connection even while its socket takes nothing.
+        // Check for a close first, so that a revoked key closes the connection even if the socket
+        // is blocked.
         match self.send_queue.poll_close(cx) {
             None => {}
             Some(CloseReason::NodeRestarting) => self.start_drain(),

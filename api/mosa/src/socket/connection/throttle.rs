@@ -1,8 +1,8 @@
-//! How fast a connection and the devices on it send and get.
+//! Bandwidth limits for a WebSocket connection and its attached devices.
 //!
-//! The connection of one device is read and written no faster than its rate allows, as if its line were slow. An uplink
-//! carries many, which share its rate: whoever sends more than their part while it is short has their messages wait, so that
-//! those of others go on.
+//! A single device's connection is read and written no faster than its limit. Attached devices
+//! share the connection's limit. When bandwidth is scarce, messages from a device that exceeds its
+//! share are delayed so that other devices can continue.
 
 use std::{future::poll_fn, sync::Arc, task::Poll};
 
@@ -14,11 +14,11 @@ use tokio::time::Instant;
 use super::DeviceConnection;
 use crate::{bandwidth::device_rate, codes, gateway::Gateway, socket::attached::SendLock};
 
-/// Messages of one device on an uplink that may wait for its rate; a further one is refused, since all that are under way
-/// have room together.
+/// Maximum number of messages per attached device that may wait for bandwidth. More are rejected,
+/// because all devices share the connection's limit on in-flight requests.
 const MAX_THROTTLED_MESSAGES: usize = 16;
 
-/// A message that goes once its sender's rate allows it.
+/// State for sending a message once its sender's bandwidth limit allows it.
 pub(super) struct ThrottledSend {
     pub(super) gateway: Arc<Gateway>,
     pub(super) send_lock: SendLock,
@@ -26,7 +26,7 @@ pub(super) struct ThrottledSend {
 }
 
 impl DeviceConnection {
-    /// See [`Protocol::read_allowance`](heliograph_websocket::Protocol::read_allowance).
+    /// Returns the number of bytes that may be transferred now, or the time at which to try again.
     pub(crate) fn available_bandwidth(
         &self,
         direction: TrafficDirection,
@@ -38,7 +38,7 @@ impl DeviceConnection {
         let link_allowance =
             self.link_buckets[direction as usize].available(policy.link_rate, now)?;
         let device_allowance = match &self.attached_devices {
-            // Whoever speaks pays for it.
+            // With attached devices, each sender is throttled per message in `throttle_send`.
             Some(_) => usize::MAX,
             None => {
                 let device = &self.principal.device;
@@ -49,7 +49,7 @@ impl DeviceConnection {
         Ok(link_allowance.min(device_allowance))
     }
 
-    /// So many bytes were read or written.
+    /// Counts bytes read or written against the bandwidth limits.
     pub(crate) fn consume_bandwidth(&mut self, direction: TrafficDirection, bytes: usize) {
         if !self.gateway.bandwidth.is_enabled() {
             return;
@@ -63,10 +63,11 @@ impl DeviceConnection {
         }
     }
 
-    /// How a message of a device on an uplink is paced; `None` where nothing holds it back.
+    /// Returns the throttle for a message on a connection with attached devices, or `None` if it
+    /// can be sent immediately.
     ///
     /// # Errors
-    /// 429 where too many of it wait already.
+    /// Returns a 429 problem if too many of the device's messages are already waiting.
     pub(super) fn throttle_send(
         &mut self,
         sender: Option<&DeviceId>,
@@ -84,7 +85,8 @@ impl DeviceConnection {
                 rate = if rate == 0 { share } else { rate.min(share) };
             }
         }
-        // Beside this one and the device's own: those that wait. None overtakes them.
+        // Each waiting message holds a reference to the lock, in addition to this clone and the
+        // device's own. A new message must queue behind them.
         let waiting = Arc::strong_count(&send_lock) - 2;
         if waiting >= MAX_THROTTLED_MESSAGES {
             return Err(codes::RATE_LIMITED.into());
@@ -99,7 +101,8 @@ impl DeviceConnection {
 }
 
 impl ThrottledSend {
-    /// Sends a message in its turn, after those that wait for the same device's rate.
+    /// Sends a message once the bandwidth limit allows it, after the device's earlier throttled
+    /// messages.
     pub(super) fn send(
         self,
         session: Arc<dyn Session>,
@@ -121,7 +124,8 @@ impl ThrottledSend {
                 rate,
                 Instant::now(),
             );
-            // The cluster keeps the order in which messages are first asked for.
+            // Poll once while holding the lock, because the cluster orders messages by their first
+            // poll.
             let mut sending = session.send(message, gateway.deadline());
             let first_poll = poll_fn(|cx| Poll::Ready(sending.as_mut().poll(cx))).await;
             drop(guard);
