@@ -81,7 +81,7 @@ fn invite_mode_registers_only_invited_devices() {
     assert!(devices(&["withdraw", id]).status.success());
     let withdrawn_again = devices(&["withdraw", id]);
     assert!(
-        utf8(&withdrawn_again.stderr).contains("no such invitation"),
+        utf8(&withdrawn_again.stderr).contains("Invitation not found"),
         "{}",
         utf8(&withdrawn_again.stderr)
     );
@@ -118,7 +118,7 @@ fn operator_releases_device_id_to_new_key() {
     assert!(requests.contains(code) && requests.contains("alice"), "{requests}");
     let wrong_device = devices(&["release", code, "--device", "bob"]);
     assert!(
-        utf8(&wrong_device.stderr).contains("another device"),
+        utf8(&wrong_device.stderr).contains("different device id"),
         "{}",
         utf8(&wrong_device.stderr)
     );
@@ -180,7 +180,10 @@ fn import_reserves_device_ids_for_their_keys() {
         let imported = import();
         let stdout = utf8(&imported.stdout);
         assert_eq!(imported.status.code(), Some(8), "{stdout}");
-        assert!(stdout.contains("line 3, \"carol\": another key has this id"), "{stdout}");
+        assert!(
+            stdout.contains("line 3, \"carol\": the id is registered to a different key"),
+            "{stdout}"
+        );
         assert!(
             stdout.contains("line 4, \"dave\": the key must be") && stdout.contains(summary),
             "{stdout}"

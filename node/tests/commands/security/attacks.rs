@@ -362,7 +362,7 @@ fn register_confusable_ids(fixture: &Fixture) {
         let body = json!({"device_id": confusable, "public_key": PUBLIC_KEY}).to_string();
         let (status, problem) = fixture.nodes[index + 1].post(REGISTER_PATH, "", &body).unwrap();
         let detail = problem["errors"][0]["detail"].as_str().unwrap_or_default();
-        assert!(status == 400 && detail.contains("looks like"), "{confusable}: {problem}");
+        assert!(status == 400 && detail.contains("too similar"), "{confusable}: {problem}");
     }
 }
 
