@@ -1,17 +1,17 @@
-//! What a batch is applied to, and who hears of it.
+//! Mutable state shared by the commands of one batch.
 
 use super::{Effect, mailbox::cache::MailboxCache};
 
-/// What a batch is applied to.
+/// The rows, mailbox cache and effect list that a command batch modifies.
 pub(crate) struct ApplyContext<'a, R: ?Sized> {
     pub(super) rows: &'a mut R,
     pub(super) mailboxes: MailboxCache,
-    /// `None` where nobody hears of them.
+    /// Effects collected so far, or `None` if effects are not being collected.
     pub(super) effects: Option<Vec<Effect>>,
 }
 
 impl<R: ?Sized> ApplyContext<'_, R> {
-    /// Tells the leader's actors, where they listen.
+    /// Records an effect for the leader's actors, if effects are being collected.
     pub(super) fn emit(&mut self, effect: impl FnOnce() -> Effect) {
         if let Some(effects) = &mut self.effects {
             effects.push(effect());

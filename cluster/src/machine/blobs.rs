@@ -1,11 +1,13 @@
-//! Which blobs the shard holds, and for whom: a pure function of (rows, command), like all of the state
-//! machine. Their bytes are beside the rows (`crate::blobs`).
+//! Tracks which blobs a shard references and which rows own them.
 //!
-//! A blob is taken in the command that stores the row that holds it, and let go with that row. Copies of a message for
-//! linked devices hold its blob as well, and the last one lets it go. Its name
-//! begins with the shard time until which it may be taken. What was let go before then leaves its name: no
-//! copy of a command takes it again. So a piece on a disk whose time is over and that no row names is of no
-//! use to anybody.
+//! The blob data is stored outside the rows (see `crate::blobs`). The command that stores an owning
+//! row also acquires the blob, and deleting that row releases it. Message copies for linked devices
+//! share a blob, which is released with its last owner.
+//!
+//! A blob id starts with a commit deadline in shard time, after which the blob cannot be acquired.
+//! A blob released before its deadline leaves a tombstone, so that a duplicate command cannot
+//! acquire it again. A chunk on disk is therefore safe to delete once its deadline has passed and
+//! no row references it.
 
 use std::collections::BTreeSet;
 
@@ -19,80 +21,85 @@ use super::{
 };
 use crate::model::{MailboxKey, Priority, ShardId, UploadedBlob, chunk_count};
 
-/// Names of blobs that were let go which each command forgets once their time is over: more than it
-/// leaves.
+/// Number of expired tombstones deleted per blob release. A release adds at most 1 tombstone, so
+/// they cannot accumulate.
 const TOMBSTONES_PRUNED_PER_RELEASE: usize = 2;
 
-/// The root of a blob whose loss an operator has accepted. No real blob has this BLAKE3 hash.
+/// Root hash that marks a blob as written off (lost). No real blob has this BLAKE3 hash.
 const WRITTEN_OFF: Checksum = [0; 32];
 
-/// Whose a blob is.
+/// A row that holds a reference to a blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BlobOwner {
-    /// The content of a message.
+    /// A message whose content is the blob, identified by mailbox, priority and sequence number.
     Message(MailboxKey, Priority, u64),
-    /// A row of an entity.
+    /// An entity row, identified by the entity's address and the row key.
     #[serde(rename = "Row")]
     EntityRow(EntityAddress, Bytes),
-    /// A copy of a message on its way to another shard, by its number.
+    /// A message copy in the outbox, identified by destination shard and sequence number.
     #[serde(rename = "Sent")]
     Outbox(ShardId, u64),
 }
 
-/// A blob that the shard holds.
+/// Stored metadata of a blob that the shard references.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRow {
-    /// Its length.
+    /// Size of the blob in bytes.
     pub bytes: u64,
-    /// What its pieces are: `heliograph_storage::root_of`.
+    /// Root hash of the blob's chunks, computed by `heliograph_storage::root_of`.
     #[serde(with = "serde_bytes")]
     pub root: Checksum,
-    /// For whom.
+    /// The rows that reference the blob.
     pub owners: Vec<BlobOwner>,
-    /// Whether it counts for those who registered within a day: see [`UploadedBlob::from_new_device`].
+    /// Whether the blob counts toward the quota for devices registered less than a day ago. Copied
+    /// from [`UploadedBlob::from_new_device`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_new_device: bool,
 }
 
 impl BlobRow {
-    /// How many pieces it has.
+    /// Returns the number of chunks in the blob.
     pub fn chunk_count(&self) -> u32 {
         chunk_count(self.bytes)
     }
 
-    /// Returns whether an operator has accepted the loss of the blob. Replicas no longer need its
-    /// pieces, but the row stays so that readers can tell the blob from a released one.
+    /// Returns `true` if an operator has accepted the loss of the blob.
+    ///
+    /// Replicas no longer need its chunks. The row stays so that readers can distinguish a lost
+    /// blob from a released one.
     pub fn is_written_off(&self) -> bool {
         self.root == WRITTEN_OFF
     }
 }
 
-/// A blob that nobody holds any more, and how many pieces it has.
+/// The id and chunk count of a blob that is no longer referenced.
 pub type ReleasedBlob = (BlobId, u32);
 
-/// The name of a blob that may be taken until `commit_deadline_ms`, milliseconds of shard time since the Unix epoch.
+/// Builds a blob id from a commit deadline (shard time, in milliseconds since the Unix epoch) and a
+/// random number.
 pub fn blob_id(deadline_ms: u64, random: u64) -> BlobId {
     BlobId((u128::from(deadline_ms) << 64 | u128::from(random)).to_be_bytes())
 }
 
-/// Until when a blob may be taken.
+/// Returns the latest shard time, in milliseconds, at which a command may acquire the blob.
 pub fn commit_deadline_ms(id: BlobId) -> u64 {
-    u64::from_be_bytes(*id.0.first_chunk().expect("it is longer"))
+    u64::from_be_bytes(*id.0.first_chunk().expect("a blob id is longer than 8 bytes"))
 }
 
-/// What the shard has of its blobs beside rows.
+/// In-memory state that a shard needs to acquire and release blobs.
 #[derive(Debug, Default)]
 pub(crate) struct BlobTracker {
-    /// The voters in force; two sets while they change.
+    /// The shard's current voters. There are two sets during a membership change.
     pub(super) voters: Vec<BTreeSet<u64>>,
-    /// Let go since this was last asked.
+    /// Blobs released since this list was last drained.
     pub(super) released: Vec<ReleasedBlob>,
-    /// By how many bytes those of newcomers have grown since this was last asked.
+    /// Change in the total size of new devices' blobs since this counter was last reset, in bytes.
     pub(super) new_device_bytes_delta: i64,
 }
 
 impl BlobTracker {
-    /// Whether a blob may be taken.
+    /// Returns `true` if the blob's deadline has not passed, its id is unused, and a majority of
+    /// each voter set stores it.
     pub(super) fn can_acquire(
         &self,
         source: &(impl RowsRead + ?Sized),
@@ -112,7 +119,7 @@ impl BlobTracker {
         Ok(!is_id_used)
     }
 
-    /// Holds a blob for one more `holder`.
+    /// Adds `owner` to the blob's owners, creating the blob's row if needed.
     pub(super) fn acquire(
         target: &mut (impl RowsWrite + ?Sized),
         uploaded: &UploadedBlob,
@@ -130,7 +137,7 @@ impl BlobTracker {
         Ok(())
     }
 
-    /// Lets a blob go that this one holds. It stays as long as others do.
+    /// Removes `owner` from the blob's owners, and releases the blob if no owners remain.
     pub(super) fn release(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -162,7 +169,8 @@ impl BlobTracker {
     }
 }
 
-/// Writes off those of the blobs that the shard still holds. Returns how many rows changed.
+/// Marks the given blobs as lost, skipping any that the shard no longer references. Returns the
+/// number of rows changed.
 pub(super) fn write_off(
     target: &mut (impl RowsWrite + ?Sized),
     ids: &[BlobId],
@@ -177,7 +185,7 @@ pub(super) fn write_off(
     Ok(count)
 }
 
-/// Returns the row of a blob, if the shard holds the blob.
+/// Returns a blob's row, or `None` if the shard does not reference the blob.
 pub(crate) fn read(
     source: &(impl RowsRead + ?Sized),
     id: BlobId,
@@ -189,10 +197,10 @@ fn write(target: &mut (impl RowsWrite + ?Sized), id: BlobId, row: &BlobRow) {
     target.put(&layout::blob(id), rows::encode(row, 96));
 }
 
-/// At most `limit` of the blobs that the shard holds, from this name on.
+/// Lists up to `limit` referenced blobs in id order, starting at `from`.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn list_blobs(
     source: &(impl RowsRead + ?Sized),
     from: BlobId,
@@ -206,27 +214,28 @@ pub fn list_blobs(
     decoded.collect()
 }
 
-/// The blob that a row is about, if it is about one.
+/// Decodes a key-value pair as a blob row. Returns `None` if the pair is not a valid blob row.
 pub fn decode_entry(key: &[u8], value: &[u8]) -> Option<(BlobId, BlobRow)> {
     let is_blob = (&layout::blob(blob_id(0, 0))[..]..&layout::blobs_end()[..]).contains(&key);
     let id = layout::parse_blob_id(key).filter(|_| is_blob)?;
     Some((id, rows::decode(value).ok()?))
 }
 
-/// The least name after this one.
+/// Returns the smallest blob id greater than `id`.
 pub fn next_id(id: BlobId) -> BlobId {
     BlobId(u128::from_be_bytes(id.0).saturating_add(1).to_be_bytes())
 }
 
-/// Forgets a blob that is not there, and leaves the row that holds it: for who restores a shard.
+/// Deletes the row of a blob whose data is missing, but keeps the rows that reference it. Used when
+/// restoring a shard.
 pub(crate) fn remove_missing(target: &mut (impl RowsWrite + ?Sized), id: BlobId) {
     target.delete(&layout::blob(id));
 }
 
-/// Whether the shard holds a blob.
+/// Returns `true` if the shard references the blob.
 ///
 /// # Errors
-/// When rows cannot be read.
+/// Returns a storage error if the blob's row cannot be read.
 pub fn is_referenced(
     source: &(impl RowsRead + ?Sized),
     id: BlobId,
@@ -342,20 +351,32 @@ mod tests {
         let enqueue = with_blob(message(1, "a", "1", "x"), 60, 1);
         let copy = Enqueue { blob: enqueue.blob.clone(), ..message(1, "a", "2", "") };
         send(&mut shard, enqueue);
-        assert_eq!(send(&mut shard, copy.clone()), Outcome::NotUploaded, "it is another's");
+        assert_eq!(
+            send(&mut shard, copy.clone()),
+            Outcome::NotUploaded,
+            "a blob owned by another message must be rejected"
+        );
         acknowledge(&mut shard, 1);
-        assert_eq!(send(&mut shard, copy.clone()), Outcome::NotUploaded, "it is gone");
+        assert_eq!(
+            send(&mut shard, copy.clone()),
+            Outcome::NotUploaded,
+            "a released blob must be rejected"
+        );
         let tombstone_count = |shard: &TestShard| {
             let (from, to) = (layout::blob_tombstone(blob_id(0, 0)), [0xff; 3]);
             shard.merged_rows().scan(&from, &to, 99).unwrap().len()
         };
         assert_eq!(tombstone_count(&shard), 1);
-        // Its name is forgotten when it can do no harm any more.
+        // The tombstone is pruned once the blob's commit deadline has passed.
         shard.advance_to(61);
-        assert_eq!(send(&mut shard, copy), Outcome::NotUploaded, "its time is over");
+        assert_eq!(
+            send(&mut shard, copy),
+            Outcome::NotUploaded,
+            "a blob past its deadline must be rejected"
+        );
         send(&mut shard, with_blob(message(1, "a", "3", "x"), 70, 1));
         acknowledge(&mut shard, 2);
-        assert_eq!(tombstone_count(&shard), 1, "that of the last one alone");
+        assert_eq!(tombstone_count(&shard), 1, "only the last blob's tombstone should remain");
     }
 
     #[test]

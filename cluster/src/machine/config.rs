@@ -1,49 +1,56 @@
-//! What a shard bounds.
+//! Per-shard limits.
 
 use serde::{Deserialize, Serialize};
 
-/// The bounds of a shard. They decide what commands do, so every replica must hold the same.
+/// Limits that a shard enforces. They affect command outcomes, so all replicas must use the same
+/// values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardConfig {
-    /// Pending messages of a mailbox. 10,000: a month offline at one message every four minutes.
+    /// Maximum number of pending messages per mailbox. The default of 10,000 covers a month offline
+    /// at 1 message every 4 minutes.
     pub max_mailbox_messages: u32,
-    /// Bytes of the pending messages' rows of a mailbox. 64 MiB: a thousand of the largest.
+    /// Maximum total size of a mailbox's pending message rows, in bytes. The default of 64 MiB
+    /// holds about 1,000 of the largest inline messages.
     pub max_mailbox_bytes: u64,
-    /// API keys of a device; a further one drops the oldest. 8: a few installations and rotations.
+    /// Maximum number of API keys per device. Adding another key revokes the oldest. The default of
+    /// 8 allows for a few installations and key rotations.
     pub max_keys_per_device: usize,
-    /// The longest a message waits, in milliseconds; a longer wish is cut to it. A year: operators set
-    /// what clients may wish for.
+    /// Maximum message TTL in milliseconds. Longer TTLs are clamped. The default is 1 year, because
+    /// operators set the limit for clients separately.
     pub max_ttl_ms: u64,
-    /// How long a message id is remembered, in milliseconds of shard time.
+    /// Time for which a message id is kept for deduplication, in milliseconds of shard time.
     pub dedup_window_ms: u64,
-    /// How many message ids a shard remembers at most. A million take some 60 MB.
+    /// Maximum number of deduplication entries per shard. 1 million entries use about 60 MB.
     pub max_dedup_entries: usize,
-    /// Skipped ranges kept for one priority of a mailbox; a further one drops the oldest. 128:
-    /// what expires together is one range, so this many need acknowledgements in between.
+    /// Maximum number of skipped sequence ranges kept per mailbox and priority. Adding another
+    /// range drops the oldest. Consecutive expired messages form one range, so the default of 128
+    /// is only reached if acknowledgements separate the ranges.
     pub max_gaps: usize,
-    /// How much of a mailbox those who write to it may fill.
+    /// Limits on the share of a mailbox that senders may fill.
     #[serde(default, skip_serializing_if = "SenderShares::is_default")]
     pub shares: SenderShares,
 }
 
-/// How much of a mailbox may be filled by whom, in hundredths of what it holds. 100 bounds nothing.
+/// Limits on the share of a mailbox that senders may fill, in percent of its capacity. 100 means no
+/// limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SenderShares {
-    /// By one sender.
+    /// Percentage of a mailbox that a single sender may fill.
     pub sender_percent: u8,
-    /// By all together who registered within the last day.
+    /// Percentage of a mailbox that all devices registered in the last day may fill together.
     pub new_devices_percent: u8,
 }
 
 impl Default for SenderShares {
-    /// Nobody keeps others from writing, and a swarm of new ids does not either.
+    /// Returns shares that prevent a single sender, or many new devices, from filling a mailbox and
+    /// blocking other senders.
     fn default() -> Self {
         Self { sender_percent: 25, new_devices_percent: 50 }
     }
 }
 
 impl SenderShares {
-    /// Nobody is bounded.
+    /// Shares that let any sender fill the whole mailbox.
     pub const UNLIMITED: Self = Self { sender_percent: 100, new_devices_percent: 100 };
 
     fn is_default(&self) -> bool {

@@ -1,7 +1,8 @@
-//! Pure state machines: functions of (rows, command) → (rows, outcome, effects).
+//! Deterministic state machines for shards and message delivery.
 //!
-//! No clock, randomness, I/O or `async` here; every replica that applies the same commands holds
-//! the same rows.
+//! Applying a command to a shard's rows yields new rows, an outcome and effects. This module uses
+//! no system clock, randomness, I/O or `async`, so replicas that apply the same commands hold the
+//! same rows.
 
 mod apply_context;
 pub mod blobs;

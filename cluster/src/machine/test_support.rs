@@ -1,4 +1,4 @@
-//! What tests of the state machine share.
+//! Shared helpers for state machine tests.
 
 use bytes::Bytes;
 use heliograph_storage::MemoryRows;
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::model::{Blob, DeviceId, MailboxKey, MessageId, Priority, UploadedBlob};
 
-/// A machine with its rows.
+/// A shard state machine backed by in-memory rows.
 pub(crate) struct TestShard {
     pub(super) rows: MemoryRows,
     pub(super) machine: ShardStateMachine,
@@ -27,7 +27,7 @@ impl TestShard {
         self.machine.apply(&mut self.rows, &CommandBatch { time_ms, commands }).unwrap()
     }
 
-    /// The outcome of one command at the present shard time.
+    /// Applies one command at the current shard time and returns its outcome.
     pub(crate) fn apply_one(&mut self, command: Command) -> Outcome {
         let mut applied = self.apply(0, vec![command]);
         assert_eq!(applied.outcomes.len(), 1);
@@ -38,7 +38,7 @@ impl TestShard {
         self.apply(time_ms, Vec::new());
     }
 
-    /// The rows as they are.
+    /// Returns a view of the current rows, including unflushed changes.
     pub(crate) fn merged_rows(&self) -> MergedRows<'_, MemoryRows> {
         self.machine.merged_rows(&self.rows)
     }
@@ -53,7 +53,7 @@ pub(crate) fn mailbox(number: u8) -> MailboxKey {
     MailboxKey([number; 16])
 }
 
-/// A message whose fingerprints follow from what it is, as in production.
+/// Builds a message whose fingerprints are derived from its fields, as in production.
 pub(crate) fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue {
     let hash = |text: String| {
         let hash = blake3::hash(text.as_bytes());
@@ -76,8 +76,8 @@ pub(crate) fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue 
     }
 }
 
-/// The same with its content in a blob of so many bytes, which replicas 1 and 2 have and which may be held
-/// until then.
+/// Replaces the message's content with a blob of the given size and commit deadline, stored on
+/// replicas 1 and 2.
 pub(super) fn with_blob(message: Enqueue, deadline_ms: u64, bytes: u64) -> Enqueue {
     let id = super::blobs::blob_id(deadline_ms, message.fingerprint as u64).0;
     let blob = Blob { id, key: [7; 32], bytes };

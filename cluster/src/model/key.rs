@@ -1,4 +1,4 @@
-//! Where a mailbox lives: device id → keyed hash → slot → shard.
+//! Routing keys: a device id is hashed to a mailbox key, which determines its slot and shard.
 
 use std::{
     fmt,
@@ -10,16 +10,17 @@ use serde::{Deserialize, Serialize};
 
 use super::{DeviceId, EntityKey};
 
-/// The number of slots; fixed for ever, so that shards can be split along slots.
+/// Number of slots in a cluster. It never changes, so that shards can be split along slot
+/// boundaries.
 pub const SLOT_COUNT: u16 = 4096;
 
-/// A slot: the unit in which mailboxes are placed on shards.
+/// A partition of the key space, which is the unit for assigning mailboxes to shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Slot(pub u16);
 
 impl Slot {
-    /// The first mailbox that it may hold.
+    /// Returns the smallest mailbox key in the slot.
     pub fn first_mailbox(self) -> MailboxKey {
         let mut key = [0; 16];
         key[..2].copy_from_slice(&(self.0 << 4).to_be_bytes());
@@ -27,18 +28,19 @@ impl Slot {
     }
 }
 
-/// A shard: one Raft group over a range of slots. Shard `n` is storage group `n + 1`.
+/// The id of a shard, which is a Raft group that owns a range of slots. Shard `n` is storage group
+/// `n + 1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ShardId(pub u16);
 
-/// A mailbox: the first 16 bytes of the keyed BLAKE3 of its device id. The relay's rows and wire
-/// name mailboxes by this alone.
+/// The identifier of a mailbox in storage and between nodes: the first 16 bytes of the keyed BLAKE3
+/// hash of its device id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MailboxKey(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
 impl MailboxKey {
-    /// The mailbox's slot: the first 12 bits of the hash.
+    /// Returns the mailbox's slot, which is the first 12 bits of its key.
     pub fn slot(&self) -> Slot {
         Slot(u16::from_be_bytes([self.0[0], self.0[1]]) >> 4)
     }
@@ -50,11 +52,13 @@ impl fmt::Debug for MailboxKey {
     }
 }
 
-/// Values by mailbox. Without a seed: the same operations give the same order, as simulations need.
+/// A hash map keyed by mailbox. It has no random seed, so iteration order is reproducible in
+/// simulations.
 pub type MailboxMap<V> = HashMap<MailboxKey, V, BuildHasherDefault<MailboxKeyHasher>>;
 
-/// Hashes a mailbox key for [`MailboxMap`]: it is a keyed hash already, so that some of its bytes will
-/// do, and nobody can aim at one place of the map.
+/// The hasher for [`MailboxMap`], which uses the last 8 bytes of a mailbox key as its hash.
+///
+/// Mailbox keys are already keyed hashes, so an attacker cannot force collisions.
 #[derive(Clone, Debug, Default)]
 pub struct MailboxKeyHasher(u64);
 
@@ -72,8 +76,8 @@ impl Hasher for MailboxKeyHasher {
     }
 }
 
-/// Hashes device ids with the cluster's key, so that rows do not name devices and nobody can aim
-/// at one slot.
+/// Hashes device ids with the cluster's routing key. This hides device ids in row keys and prevents
+/// an attacker from targeting one slot.
 #[derive(Clone)]
 pub struct RoutingHasher {
     key: [u8; 32],
@@ -81,22 +85,23 @@ pub struct RoutingHasher {
 
 impl fmt::Debug for RoutingHasher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("KeyHasher")
+        f.write_str("RoutingHasher")
     }
 }
 
 impl RoutingHasher {
-    /// A hasher under the cluster's routing key.
+    /// Creates a hasher from the cluster's routing key.
     pub fn new(key: [u8; 32]) -> Self {
         Self { key }
     }
 
-    /// The mailbox of `device`.
+    /// Returns the mailbox key of a device.
     pub fn mailbox(&self, device: &DeviceId) -> MailboxKey {
         self.hash(device.as_str())
     }
 
-    /// Where the entities of this key live: beside the mailbox of the device that is called so.
+    /// Returns the slot of the entities with this key. It is the same slot as the mailbox of a
+    /// device with that id.
     pub fn slot(&self, key: &EntityKey) -> Slot {
         self.hash(key.as_str()).slot()
     }

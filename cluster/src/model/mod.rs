@@ -1,4 +1,4 @@
-//! The words of the contracts, and those for where things live.
+//! The cluster API's model types, plus the types that map mailboxes to slots and shards.
 
 mod key;
 

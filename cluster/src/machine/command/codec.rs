@@ -1,32 +1,32 @@
-//! How a batch stands in the log: a version byte and positional MessagePack.
+//! Log encoding of command batches: a version byte followed by positional MessagePack.
 
 use bytes::Bytes;
 
 use crate::machine::CommandBatch;
 
-/// The version of every batch written today.
+/// The format version that this build writes.
 const VERSION: u8 = 1;
 
-/// Bytes of a command besides its content, about.
+/// Approximate encoded size of a command excluding its content, in bytes.
 const COMMAND_OVERHEAD_BYTES: usize = 192;
 
-/// Why bytes are not a batch.
+/// An error from decoding a command batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// There is no version byte.
-    #[error("the batch is empty")]
+    /// The input is empty, so it has no version byte.
+    #[error("command batch is empty")]
     Empty,
-    /// This build does not know the version.
-    #[error("the batch has version {0}, which this build does not read")]
+    /// The batch has a format version that this build does not support.
+    #[error("command batch has unsupported format version {0}")]
     Version(u8),
-    /// The rest is not a batch.
-    #[error("the batch is malformed")]
+    /// The bytes after the version are not a valid batch.
+    #[error("command batch is malformed")]
     Malformed,
 }
 
 impl CommandBatch {
-    /// The batch as it stands in the log.
+    /// Encodes the batch for the Raft log.
     pub fn encode(&self) -> Bytes {
         let content_bytes: usize =
             self.commands.iter().map(crate::machine::Command::content_bytes).sum();
@@ -34,15 +34,16 @@ impl CommandBatch {
             Vec::with_capacity(16 + content_bytes + self.commands.len() * COMMAND_OVERHEAD_BYTES);
         bytes.push(VERSION);
         rmp_serde::encode::write(&mut bytes, self)
-            .expect("commands are plain data and memory takes them");
+            .expect("serializing commands into a Vec cannot fail");
         Bytes::from(bytes)
     }
 
-    /// Reads what [`CommandBatch::encode`] wrote. Contents are copied, so that a message does not
-    /// keep its whole batch in memory.
+    /// Decodes a batch produced by [`CommandBatch::encode`].
+    ///
+    /// Message contents are copied, so that a message does not keep its whole batch in memory.
     ///
     /// # Errors
-    /// When the bytes are not a batch of a known version.
+    /// Returns a [`DecodeError`] if the input is empty, malformed or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         match bytes.split_first() {
             Some((&VERSION, body)) => {
@@ -87,7 +88,8 @@ mod tests {
         enqueue.content_fingerprint = 4;
         enqueue.ttl_ms = 5;
         let key = "c410abababababababababababababababab";
-        // Version, [time, [{"Enqueue": [...]}]]; the content is one bin (c4), not an array.
+        // The layout is a version byte, then `[time, [{"Enqueue": [...]}]]`. The content is a
+        // MessagePack bin (0xc4), not an array.
         let expected = format!(
             "01\
              92019181a7456e7175657565\
@@ -126,8 +128,9 @@ mod tests {
     }
 
     fn arb_command() -> impl Strategy<Value = Command> {
-        let position = (0..4u8, any::<u64>())
-            .prop_map(|(level, seq)| (Priority::try_from(level).expect("0 to 3"), seq));
+        let position = (0..4u8, any::<u64>()).prop_map(|(level, seq)| {
+            (Priority::try_from(level).expect("levels 0 to 3 are valid priorities"), seq)
+        });
         prop_oneof![
             ("[a-z]{1,20}", "[a-z]{1,20}", ".{0,200}", any::<u64>(), any::<u128>()).prop_map(
                 |(sender, id, content, ttl_ms, fingerprint)| {

@@ -1,7 +1,7 @@
-//! What a shard's log says.
+//! Commands stored in a shard's Raft log.
 //!
-//! Commands travel in batches ([`CommandBatch`]), one batch a Raft entry. They are encoded as
-//! positional MessagePack behind a version byte; new variants go at the end.
+//! Each Raft entry holds one [`CommandBatch`], encoded as a version byte followed by positional
+//! MessagePack. Add new enum variants at the end.
 
 pub(crate) mod codec;
 pub(crate) mod outcome;
@@ -17,92 +17,95 @@ use super::{
 };
 use crate::model::{DeviceId, MailboxKey, MessageId, Priority, ShardId, UploadedBlob};
 
-/// One Raft entry: commands in order, and the leader's time.
+/// The payload of one Raft entry: an ordered list of commands and the leader's timestamp.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CommandBatch {
-    /// The leader's proposal for shard time, milliseconds since the Unix epoch. Shard time becomes
-    /// the greater of this and what it was.
+    /// Shard time proposed by the leader, in milliseconds since the Unix epoch. Shard time advances
+    /// to this value but never moves backward.
     pub time_ms: u64,
-    /// The commands.
+    /// The commands, in the order in which they are applied.
     pub commands: Vec<Command>,
 }
 
-/// A change to a shard.
+/// A replicated operation on a shard.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Command {
-    /// Creates a device, or gives a known one another API key.
+    /// Registers a new device, or issues another API key to an existing device.
     Register(Register),
-    /// Forgets an API key (idempotent).
+    /// Revokes one or all of a device's API keys. This command is idempotent.
     RevokeKey {
         /// The device's mailbox.
         mailbox: MailboxKey,
-        /// Which key; all of the device's for `None`.
+        /// The API key to revoke, or `None` to revoke all of the device's keys.
         key_id: Option<u64>,
     },
-    /// Stores a message.
+    /// Stores a message in the recipient's mailbox.
     Enqueue(Enqueue),
-    /// Forgets messages that their recipient has (idempotent).
+    /// Deletes messages that the recipient has confirmed. This command is idempotent.
     Acknowledge {
         /// The recipient's mailbox.
         mailbox: MailboxKey,
-        /// Which messages.
+        /// The priority and sequence number of each message.
         items: Vec<(Priority, u64)>,
     },
-    /// Moves shard time on and expires what is due, at most `limit` messages; then as many timers of
-    /// entities ring.
+    /// Advances shard time and removes up to `limit` expired messages. Then fires up to `limit`
+    /// entity timers that are due.
     Expire {
-        /// At most so many messages.
+        /// Maximum number of messages to expire.
         limit: u32,
     },
-    /// Changes the shard's entities. Boxed: what most commands are, a message, shall not carry its size.
+    /// Changes the shard's entities. The payload is boxed to keep `Command` small.
     Entities(Box<EntityCommand>),
-    /// A device uses an API key for the first time. If nobody proved its public key before it is whose this API key
-    /// is: all others end.
+    /// Records the first use of an API key. If the device never proved its public key, its other
+    /// API keys are revoked.
     UseKey {
         /// The device's mailbox.
         mailbox: MailboxKey,
-        /// Which key.
+        /// The id of the API key that was used.
         key_id: u64,
     },
-    /// An operator lets whoever has this public key register the device. All its API keys end. Nothing happens where
-    /// it was registered since the operator was asked; where that was never, it is only done where nobody has the id.
+    /// Reassigns a device id to a new public key at an operator's request, and revokes the device's
+    /// API keys.
+    ///
+    /// Has no effect if the new key was registered after the request. If `requested_ms` is 0, the
+    /// command only reserves an id that is free.
     #[serde(rename = "Release")]
     ReleaseDevice(ReleaseDevice),
-    /// Stores a message for an id that nobody seems to have registered: there is little room while that is so, and it
-    /// waits for a day. Boxed: two of this size make all commands larger.
+    /// Stores a message for a device id that appears to be unregistered. Such a mailbox has a small
+    /// quota, and its messages expire after a day. The payload is boxed to keep `Command` small.
     #[serde(rename = "EnqueueForNobody")]
     EnqueueUnregisteredLegacy(Box<Enqueue>),
-    /// Changes whom a mailbox takes messages from. Boxed as well.
+    /// Changes which senders a mailbox accepts. The payload is boxed to keep `Command` small.
     #[serde(rename = "Contacts")]
     UpdateContacts(Box<UpdateContacts>),
-    /// An operator bans a device, or no longer. All its API keys end.
+    /// Bans or unbans a device. A ban revokes all of the device's API keys.
     Ban(Box<Ban>),
-    /// A device gets another API key for one of its own, which ends once the new one is used.
+    /// Issues a replacement API key. The old key is revoked when the new key is first used.
     #[serde(rename = "Rotate")]
     RotateKey(Box<RotateKey>),
-    /// Its sender takes a message back (idempotent).
+    /// Deletes a pending message at its sender's request. This command is idempotent.
     Cancel {
         /// The recipient's mailbox.
         mailbox: MailboxKey,
-        /// Which message.
+        /// The priority and sequence number of the message to cancel.
         position: (Priority, u64),
     },
-    /// A device gets a recovery code, or a phone takes one over by it.
+    /// Sets a device's recovery code, or redeems a code to move the device to a new phone.
     Recovery(Box<RecoveryCommand>),
-    /// Operators want more, or less, to wait in mailboxes from now on.
+    /// Sets the shard's default mailbox quotas.
     #[serde(rename = "Bound")]
     SetQuotas(Box<ShardQuotas>),
-    /// The same for single mailboxes: all that have a size of their own.
+    /// Replaces the list of quota overrides for individual mailboxes.
     #[serde(rename = "Rooms")]
     SetQuotaOverrides(Box<QuotaOverrides>),
-    /// A device gets a side of a link, or loses it.
+    /// Adds or removes one device's side of a link between two devices.
     Link(Box<LinkCommand>),
     /// Like [`Command::EnqueueUnregisteredLegacy`], but each sender may fill only its share of the mailbox.
     /// Requires the feature `UnregisteredShares`.
     EnqueueUnregistered(Box<Enqueue>),
-    /// Retains pending messages that an early Pong confirmed (idempotent). Requires the feature
-    /// `RetainedMessages`.
+    /// Marks pending messages as retained after an early WebSocket Pong confirmed them. This
+    /// command is idempotent and requires the feature `RetainedMessages`.
     Retain {
         /// The recipient's mailbox.
         mailbox: MailboxKey,
@@ -119,7 +122,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Whether the shard holds a blob by it.
+    /// Returns `true` if the command carries a reference to a blob.
     pub fn references_blob(&self) -> bool {
         match self {
             Self::Enqueue(enqueue) => enqueue.blob.is_some(),
@@ -137,7 +140,7 @@ impl Command {
         }
     }
 
-    /// Bytes of content it carries: what a batch is sized by.
+    /// Returns the approximate payload size in bytes, which is used to limit the size of a batch.
     pub fn content_bytes(&self) -> usize {
         match self {
             Self::Enqueue(enqueue) => enqueue.content.len(),
@@ -165,120 +168,122 @@ impl Command {
     }
 }
 
-/// See [`Command::Register`]. The signature has been checked before.
+/// Arguments of [`Command::Register`]. The signature, if any, is verified before the command is
+/// proposed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Register {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
-    /// The device.
+    /// The device's id.
     pub device: DeviceId,
-    /// Its public key: Ed25519, or the hash of one of another kind.
+    /// The device's Ed25519 public key, or the hash of a public key of another type.
     #[serde(with = "serde_bytes")]
     pub public_key: [u8; 32],
-    /// Whether a valid signature came with the request; without one a known device is refused.
+    /// Whether the request had a valid signature. Without a signature, `policy` decides whether an
+    /// existing device may register again.
     pub signed: bool,
-    /// The new API key's id, random.
+    /// The randomly generated id of the new API key.
     pub key_id: u64,
-    /// The keyed BLAKE3 of the new API key's secret.
+    /// The keyed BLAKE3 hash of the new API key's secret.
     #[serde(with = "serde_bytes")]
     pub key_hash: [u8; 32],
-    /// By which rules a known device may register again.
+    /// The rules that decide whether an existing device may register again.
     #[serde(default, skip_serializing_if = "RegistrationRules::is_legacy")]
     pub policy: RegistrationRules,
-    /// Whether what the owner before said of senders and of being woken ends, where a signature takes the id from
-    /// who proved nothing; never by the former rules: [`Feature::OwnerChangeReset`].
-    ///
-    /// [`Feature::OwnerChangeReset`]: heliograph_cluster_api::Feature::NewOwners
+    /// Whether to clear the contacts and push setting when a signed registration takes the id from
+    /// an unproven owner. Never set under the legacy rules. Requires the feature
+    /// `OwnerChangeReset`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub clears_contacts: bool,
 }
 
-/// See [`Command::ReleaseDevice`].
+/// Arguments of [`Command::ReleaseDevice`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseDevice {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
-    /// The device.
+    /// The device's id.
     pub device: DeviceId,
     /// The new owner's public key.
     #[serde(with = "serde_bytes")]
     pub public_key: [u8; 32],
-    /// When the operator was asked, in milliseconds since the Unix epoch.
+    /// Time of the operator's request, in milliseconds since the Unix epoch. 0 only reserves a free
+    /// id.
     pub requested_ms: u64,
-    /// Whether what the owner before said of senders and of being woken ends: [`Feature::OwnerChangeReset`].
-    ///
-    /// [`Feature::OwnerChangeReset`]: heliograph_cluster_api::Feature::NewOwners
+    /// Whether to clear the previous owner's contacts and push setting. Requires the feature
+    /// `OwnerChangeReset`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub clears_contacts: bool,
 }
 
-/// See [`Command::UpdateContacts`].
+/// Arguments of [`Command::UpdateContacts`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdateContacts {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
-    /// What changes.
+    /// The change to apply to the contact settings.
     pub change: ContactsChange,
-    /// The API key that asked for it, which has to be the device's still: [`Feature::OwnerChangeReset`].
-    ///
-    /// [`Feature::OwnerChangeReset`]: heliograph_cluster_api::Feature::NewOwners
+    /// The API key that made the request. The change is rejected if the device no longer has this
+    /// key. Requires the feature `OwnerChangeReset`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<u64>,
 }
 
-/// A change to whom a mailbox takes messages from. Devices are named by their fingerprints as senders.
+/// A change to a mailbox's contact settings. Devices are identified by their sender fingerprints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContactsChange {
-    /// From whom in general, and the mailbox's own device: it may always write to itself.
+    /// Sets the accept policy. The second field is the fingerprint of the mailbox's own device,
+    /// which may always send to itself.
     #[serde(rename = "Accept")]
     SetPolicy(AcceptPolicy, u64),
-    /// What it says of another device; nothing any more for `None`.
+    /// Approves or blocks a sender. `None` removes the sender from the contact list.
     Set(u64, Option<ContactState>),
-    /// It writes to another device: approved where it takes messages from those alone, unless it said something of it
-    /// before.
+    /// Approves a device that the mailbox's owner sent a message to. Applies only if the mailbox
+    /// accepts listed senders only and has no entry for that device.
     #[serde(rename = "Note")]
     AutoApprove(u64),
-    /// Whether its device wants to be woken when something waits.
+    /// Enables or disables push notifications for pending messages.
     #[serde(rename = "Wake")]
     SetPushEnabled(bool),
 }
 
-/// See [`Command::Ban`].
+/// Arguments of [`Command::Ban`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ban {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
-    /// The device.
+    /// The device's id.
     pub device: DeviceId,
-    /// Whether it is banned from now on.
+    /// `true` to ban the device, or `false` to lift the ban.
     pub is_banned: bool,
 }
 
-/// See [`Command::RotateKey`].
+/// Arguments of [`Command::RotateKey`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotateKey {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
-    /// The key that it has.
+    /// The id of the API key being replaced.
     pub old_key_id: u64,
-    /// The new one.
+    /// The id of the new API key.
     pub key_id: u64,
-    /// The keyed BLAKE3 of the new one's secret.
+    /// The keyed BLAKE3 hash of the new API key's secret.
     #[serde(with = "serde_bytes")]
     pub key_hash: [u8; 32],
 }
 
-/// By which rules a device that is known may register again. Without a signature and by no other rule it may not.
+/// Rules that decide whether an existing device may register again without a signature.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum RegistrationRules {
-    /// Those of releases before first use counted.
+    /// The rules of older releases: registering again always requires a signature.
     #[default]
     Legacy,
-    /// Who proved nothing may register again as long as nobody used an API key, as who lost the answer does. After a
-    /// week without that anybody may.
+    /// An unproven device may register again until one of its API keys is used, for example after a
+    /// lost response. If no key is used for a week, the id becomes available to any client.
     FirstUse,
-    /// The same for who showed an API key of the device: it may have another one.
+    /// The client presented one of the device's API keys, so it may get another key. The `FirstUse`
+    /// rules also apply.
     WithApiKey,
 }
 
@@ -301,23 +306,23 @@ impl TryFrom<u8> for RegistrationRules {
             0 => Ok(Self::Legacy),
             1 => Ok(Self::FirstUse),
             2 => Ok(Self::WithApiKey),
-            _ => Err("rules must be 0 to 2"),
+            _ => Err("registration rules must be between 0 and 2"),
         }
     }
 }
 
-/// See [`Command::Enqueue`].
+/// A message to store in a mailbox with [`Command::Enqueue`].
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Enqueue {
     /// The recipient's mailbox.
     pub mailbox: MailboxKey,
-    /// Who sends.
+    /// The id of the sending device.
     pub sender: DeviceId,
-    /// The sender's id for the message.
+    /// The message id chosen by the sender.
     pub message_id: MessageId,
-    /// The priority.
+    /// The message's delivery priority.
     pub priority: Priority,
-    /// How long it may wait, in milliseconds of shard time.
+    /// The message's time to live, in milliseconds of shard time.
     pub ttl_ms: u64,
     /// Keyed BLAKE3 fingerprint of (recipient, message id).
     pub fingerprint: u128,
@@ -325,33 +330,34 @@ pub struct Enqueue {
     pub sender_fingerprint: u64,
     /// Keyed BLAKE3 fingerprint of the content.
     pub content_fingerprint: u64,
-    /// The ciphertext.
+    /// The encrypted message content.
     pub content: Bytes,
-    /// Where it stands among what its connection sends; the default for what stands alone.
+    /// The message's place in its connection's send order. The default value imposes no ordering.
     pub order: SendOrder,
-    /// The ciphertext where it is too large for a row: then `content` is what stands before it.
+    /// The blob that holds the ciphertext, if it is too large for a row. `content` is then a prefix
+    /// of the blob's data.
     #[serde(default)]
     pub blob: Option<Box<UploadedBlob>>,
-    /// How much of the mailbox its sender may fill.
+    /// The kind of sender, which determines the share of the mailbox that it may fill.
     #[serde(default)]
     pub origin: MessageOrigin,
-    /// What its sender is told once it left.
+    /// The receipt to deliver to the sender when the message leaves the mailbox.
     #[serde(default)]
     pub receipt: Option<Box<ReceiptCommand>>,
 }
 
-/// A message to the sender of another one, sent when that leaves its mailbox.
+/// A delivery receipt, sent to a message's sender when the message leaves the recipient's mailbox.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ReceiptCommand {
-    /// The shard of the sender's mailbox; `None` where both are in one.
+    /// The shard of the sender's mailbox, or `None` if both mailboxes are in the same shard.
     pub shard: Option<ShardId>,
-    /// What is sent where the recipient acknowledged the message.
+    /// The receipt to send if the recipient acknowledges the message.
     pub message: Enqueue,
-    /// Its content where the message expired.
+    /// The receipt's content if the message expires instead.
     pub expired_content: Bytes,
 }
 
-/// Fields at the end that say nothing are left out: the release before knows fewer.
+/// Omits trailing fields that have default values, so that older releases can decode the command.
 impl Serialize for Enqueue {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let has_receipt = self.receipt.is_some();
@@ -383,25 +389,28 @@ impl Serialize for Enqueue {
     }
 }
 
-/// What counts for how much of a mailbox a sender may fill.
+/// The kind of sender of a message, which determines the mailbox quotas that apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum MessageOrigin {
-    /// From before senders had shares: a node may apply it that knows neither them nor marks of message ids.
+    /// Legacy behavior, compatible with nodes that support neither sender shares nor message id
+    /// suffixes.
     #[default]
     Unspecified,
-    /// A device that registered longer than a day ago.
+    /// A device that registered more than a day ago.
     EstablishedDevice,
-    /// A device that registered since.
+    /// A device that registered within the last day.
     NewDevice,
-    /// The recipient asked for it: a receipt. Whom it takes messages from does not matter.
+    /// A delivery receipt. The recipient requested it, so the mailbox's accept policy does not
+    /// apply.
     Receipt,
-    /// A domain says it, in a sender's name: no share of that one keeps it back.
+    /// A message that an entity sends on behalf of a device. That device's sender share does not
+    /// apply.
     Entity,
 }
 
 impl MessageOrigin {
-    /// Whether what is stored counts for its sender.
+    /// Returns `true` if a message with this origin counts toward its sender's quota.
     pub fn counts_toward_sender_quota(self) -> bool {
         matches!(self, Self::EstablishedDevice | Self::NewDevice)
     }
@@ -422,29 +431,32 @@ impl TryFrom<u8> for MessageOrigin {
             2 => Ok(Self::NewDevice),
             3 => Ok(Self::Receipt),
             4 => Ok(Self::Entity),
-            _ => Err("an origin must be 0 to 4"),
+            _ => Err("message origin must be between 0 and 4"),
         }
     }
 }
 
-/// Keeps the order in which a connection sends to one mailbox in one priority, whatever becomes of its
-/// requests on their way: a message that names the one before it is refused as long as that one has
-/// not had its turn ([`super::Outcome::OutOfOrder`]).
+/// Preserves the order of one connection's messages per mailbox and priority, even if requests are
+/// reordered or retried.
+///
+/// A message is rejected with [`super::Outcome::OutOfOrder`] until its predecessor has been
+/// processed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SendOrder {
-    /// Its number among the messages that the connection has under way; 0 where nothing follows it.
+    /// The message's number among the connection's in-flight messages, or 0 if no message follows
+    /// it.
     pub number: u16,
     predecessor: Option<Predecessor>,
 }
 
-/// A message's fingerprint and its number, as bytes: every message on its way carries room for one, and
-/// numbers would add as much again to have their place.
+/// The fingerprint and number of the preceding message. The fingerprint is a byte array because the
+/// alignment of `u128` would add padding to every in-flight message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Predecessor(#[serde(with = "serde_bytes")] [u8; 16], NonZeroU16);
 
 impl SendOrder {
-    /// Behind the message `after`, where the sender does not know yet what became of that: its fingerprint
-    /// and its number, which is not 0.
+    /// Creates a send order. `predecessor` is the fingerprint and nonzero number of the preceding
+    /// message, if its outcome is still unknown.
     pub fn new(number: u16, predecessor: Option<(u128, u16)>) -> Self {
         let to_predecessor = |(fingerprint, number): (u128, u16)| {
             Some(Predecessor(fingerprint.to_be_bytes(), NonZeroU16::new(number)?))
@@ -452,7 +464,7 @@ impl SendOrder {
         Self { number, predecessor: predecessor.and_then(to_predecessor) }
     }
 
-    /// The message before it.
+    /// Returns the fingerprint and number of the preceding message, if any.
     pub fn predecessor(&self) -> Option<(u128, u16)> {
         self.predecessor
             .map(|predecessor| (u128::from_be_bytes(predecessor.0), predecessor.1.get()))

@@ -1,5 +1,6 @@
-//! What applying a command answers, and what it tells the leader's actors. Outcomes travel between nodes: new variants go at
-//! the end.
+//! Results of applying a command: an outcome for the proposer and effects for the leader's actors.
+//!
+//! Outcomes are sent between nodes, so add new variants at the end.
 
 use std::sync::Arc;
 
@@ -10,154 +11,162 @@ use crate::{
     model::{MailboxKey, Message, Priority},
 };
 
-/// What applying a [`crate::machine::Command`] answers to whoever proposed it.
+/// The result of applying a [`crate::machine::Command`], returned to the proposer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// The device stands and has the new API key.
+    /// The device is registered and has the new API key.
     Registered,
-    /// The device id belongs to another public key, or the request for a known device was not
-    /// signed.
+    /// The device id belongs to another public key, or the request did not prove ownership of an
+    /// existing device.
     DeviceTaken,
-    /// So many keys were forgotten.
+    /// Zero or more API keys were revoked.
     KeysRevoked {
-        /// Their ids.
+        /// The ids of the revoked API keys.
         key_ids: Vec<u64>,
     },
-    /// The message is stored.
+    /// The message was stored in the mailbox.
     Enqueued {
-        /// Its number.
+        /// The sequence number assigned to the message.
         seq: u64,
-        /// The date of acceptance, in milliseconds since the Unix epoch.
+        /// The time at which the message was accepted, in milliseconds since the Unix epoch.
         accepted_ms: u64,
-        /// Whether this very message was accepted before.
+        /// Whether the same message had already been accepted.
         duplicate: bool,
     },
-    /// The same (sender, recipient, message id) came with another content.
+    /// A message with the same sender, recipient and id but different content was already accepted.
     Conflict,
-    /// The mailbox is at its limit of messages or bytes.
+    /// The mailbox has reached its message or byte quota.
     MailboxFull,
-    /// So many pending messages were forgotten.
+    /// Acknowledged messages were deleted.
     Acknowledged {
-        /// How many; those already gone do not count.
+        /// Number of messages deleted, excluding any that were already gone.
         count: u32,
     },
-    /// So many messages expired.
+    /// Expired messages were deleted.
     Expired {
-        /// How many.
+        /// Number of messages that expired.
         count: u32,
-        /// Whether more are due.
+        /// Whether more expiry work is due.
         has_more: bool,
     },
-    /// The content exceeds [`crate::model::MAX_INLINE_CONTENT_BYTES`]. Whoever proposes checks before;
-    /// this keeps a faulty proposal from stopping the shard.
+    /// The content exceeds [`crate::model::MAX_INLINE_CONTENT_BYTES`]. Proposers check the size
+    /// first, so this outcome only keeps a faulty proposal from stopping the shard.
     TooLarge,
-    /// Another device of the slot has an API key with this id: propose again with another one.
+    /// Another API key in the same slot has this id. Retry with a different key id.
     KeyIdTaken,
-    /// The message that goes before this one has not had its turn: see [`crate::machine::Turn`]. Nothing was done.
+    /// The message was not stored because its predecessor has not been processed. See
+    /// [`crate::machine::SendOrder`].
     #[serde(rename = "OutOfTurn")]
     OutOfOrder,
-    /// To [`crate::machine::Command::Entities`].
+    /// The result of a [`crate::machine::Command::Entities`] command.
     Entities(EntityOutcome),
-    /// The blob cannot be held: see [`crate::model::Uploaded`]. Nothing was done; write it anew.
+    /// The blob missed its deadline, was already used, or is on too few replicas. Nothing was
+    /// stored, and the blob must be uploaded again.
     NotUploaded,
-    /// The recipient takes no messages from this sender.
+    /// The recipient does not accept messages from this sender.
     #[serde(rename = "NotAccepted")]
     SenderNotAccepted,
-    /// The contacts are as they were asked to be.
+    /// The contact settings were updated.
     ContactsChanged,
-    /// The mailbox names as many others as it may. Nothing was done.
+    /// The change was rejected because the mailbox's contact list is full.
     #[serde(rename = "ContactsFull")]
     TooManyContacts,
     /// An operator has banned the device.
     Banned,
-    /// To [`crate::machine::Command::Cancel`]: whether the message was still there.
+    /// The result of [`crate::machine::Command::Cancel`]: `true` if the message was still pending.
     Cancelled(bool),
-    /// The device has this recovery code.
+    /// The recovery code was set.
     RecoverySet,
-    /// The recovery code is none of the device's, or does not count any more. Nothing was done.
+    /// The request was rejected because the recovery code is unknown or no longer valid.
     RecoveryInvalid,
-    /// Too many recovery codes were set by signatures. Nothing was done.
+    /// The request was rejected because too many recovery codes were set using a signature as
+    /// proof.
     #[serde(rename = "RecoveryFull")]
     TooManyRecoveryCodes,
-    /// A phone took the device over, and has the API key.
+    /// The device was moved to a new phone, and the new API key was issued.
     Recovered {
-        /// The API keys that ended.
+        /// The ids of the revoked API keys.
         key_ids: Vec<u64>,
     },
-    /// The shard goes by the bounds.
+    /// The new quotas are in effect.
     #[serde(rename = "Bounded")]
     QuotasSet,
-    /// As much of the sender waits as may, everywhere together. Leaders say it, before anything is proposed.
+    /// The sender has reached its cluster-wide quota. The leader returns this outcome without
+    /// proposing the command.
     #[serde(rename = "SenderFull")]
     SenderQuotaExceeded,
-    /// The disks fill up, and the sender is new, or the message large. The same.
+    /// Disk space is low, and either the sender is new or the message is large. The leader returns
+    /// this outcome without proposing the command.
     #[serde(rename = "NoRoom")]
     InsufficientStorage,
-    /// The device's side of the link is as it was asked to be.
+    /// The device's side of the link was added or removed.
     #[serde(rename = "Linked")]
     LinkUpdated,
-    /// The device is linked with as many others as it may be. Nothing was done.
+    /// The link was rejected because the device has the maximum number of links.
     #[serde(rename = "LinksFull")]
     TooManyLinks,
     /// The number of blobs that [`crate::machine::Command::WriteOffBlobs`] wrote off.
     BlobsWrittenOff(u32),
-    /// To [`crate::machine::Command::Clock`]: whether the shard's confirmed date changed.
+    /// The result of [`crate::machine::Command::Clock`]: `true` if the shard's confirmed date
+    /// changed.
     ClockAdjusted(bool),
 }
 
-/// What the leader's actors have to know of a change.
+/// A state change that is reported to the leader's actors.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Effect {
-    /// A message arrived in a mailbox.
+    /// A message was added to a mailbox.
     Enqueued {
-        /// Which mailbox.
+        /// The mailbox that received the message.
         mailbox: MailboxKey,
-        /// The message.
+        /// The stored message.
         message: Arc<Message>,
-        /// Whether its recipient wants to be woken for it.
+        /// Whether the recipient has enabled push notifications.
         push_enabled: bool,
     },
-    /// Messages left a mailbox.
+    /// Messages were removed from a mailbox.
     Removed {
-        /// Which mailbox.
+        /// The mailbox that held the messages.
         mailbox: MailboxKey,
-        /// Which messages.
+        /// The priority and sequence number of each message.
         items: Vec<(Priority, u64)>,
-        /// Why.
+        /// The reason for the removal.
         reason: RemovalReason,
     },
     /// API keys were revoked.
     KeysRevoked {
         /// The device's mailbox.
         mailbox: MailboxKey,
-        /// Their ids.
+        /// The ids of the revoked API keys.
         key_ids: Vec<u64>,
     },
-    /// Messages of entities wait: to be received here, or to be sent to another shard.
+    /// Entity messages are waiting to be processed on this shard or sent to another shard.
     EntityMessagesPending,
     /// Rows of an entity changed.
     EntityChanged {
-        /// Which one.
+        /// The address of the entity that changed.
         entity: EntityAddress,
     },
 }
 
-/// Why a message left its mailbox.
+/// The reason why a message was removed from its mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum RemovalReason {
-    /// The recipient has it.
+    /// The recipient confirmed that it received the message.
     Acknowledged,
-    /// Its time ran out; its number reaches the recipient as `skipped`.
+    /// The message's TTL passed. The recipient sees its sequence number in a `skipped` frame.
     Expired,
-    /// The sender took it back; its number reaches the recipient as `skipped`.
+    /// The sender canceled the message. The recipient sees its sequence number in a `skipped`
+    /// frame.
     Cancelled,
 }
 
 impl RemovalReason {
-    /// The word clients see in a `skipped` frame; `None` where no client is told.
+    /// Returns the reason to send in a `skipped` frame, or `None` if the removal is not reported to
+    /// clients.
     pub fn skip_reason(self) -> Option<&'static str> {
         match self {
             Self::Acknowledged => None,
@@ -184,7 +193,7 @@ impl TryFrom<u8> for RemovalReason {
             1 => Ok(Self::Acknowledged),
             2 => Ok(Self::Expired),
             3 => Ok(Self::Cancelled),
-            _ => Err("reason must be 1 to 3"),
+            _ => Err("removal reason must be between 1 and 3"),
         }
     }
 }

@@ -1,16 +1,18 @@
-//! The pure core of a mailbox actor: who gets which message when.
+//! Decides which messages of a mailbox are pushed to which connection, and when.
 //!
-//! The mailbox actor on the shard's leader owns a [`DeliveryState`] while somebody listens. It feeds
-//! what happens ([`DeliveryInput`]) and does what comes back ([`DeliveryOutput`]). Promises:
+//! The mailbox actor on the shard's leader owns a [`DeliveryState`] while a client is listening.
+//! The actor passes in events ([`DeliveryInput`]) and performs the returned actions
+//! ([`DeliveryOutput`]). The state machine guarantees the following:
 //!
-//! - Only the newest subscription is served. When a newer one appears it starts at the oldest
-//!   pending message and so takes over what the older has in flight; when it goes, the older goes
-//!   on where it was. Nothing is lost with a subscription, since what it had stays pending.
-//! - A subscription gets ascending numbers within a priority, a higher priority first, no number
-//!   twice, and for numbers that will never come a [`DeliveryOutput::Skipped`] in their place.
-//! - At most the window is pushed and not written, at most
-//!   [`DeliveryLimits::max_unacknowledged`] pushed and not acknowledged.
-//! - An acknowledgement passes only for what was offered.
+//! - Only the newest subscription is served. It starts at the oldest pending message, so it also
+//!   receives the messages in flight to older subscriptions. When it ends, the previous
+//!   subscription resumes. Unacknowledged messages stay pending, so none are lost.
+//! - A subscription receives higher priorities first. Within a priority, sequence numbers ascend
+//!   and never repeat. A [`DeliveryOutput::Skipped`] takes the place of messages that will never
+//!   arrive.
+//! - Messages pushed but not yet written are limited by the connection's window. Messages pushed
+//!   but not yet acknowledged are limited by [`DeliveryLimits::max_unacknowledged`].
+//! - A message can be acknowledged only after it was offered (pushed, or returned over REST).
 
 #[cfg(test)]
 mod model_tests;
@@ -30,31 +32,33 @@ use subscription::Subscription;
 use super::{MailboxCounts, MessageSummary, QueuePage, RemovalReason};
 use crate::model::{Message, PRIORITY_COUNT, Priority};
 
-/// A connection's subscription, unique in the cluster.
+/// The cluster-wide unique id of a connection's subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubscriptionId {
-    /// The node of the connection.
+    /// The node that holds the connection.
     pub node: u16,
-    /// The connection's number on that node.
+    /// A number that identifies the connection on its node.
     pub number: u64,
 }
 
-/// The bounds of a [`DeliveryState`].
+/// Limits that a [`DeliveryState`] enforces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliveryLimits {
-    /// Messages pushed to a subscription and not acknowledged. 2,048 at some 50 ms from push to
-    /// committed acknowledgement is 40,000 messages a second, more than a shard takes in.
+    /// Maximum number of unacknowledged messages per subscription. At about 50 ms from push to
+    /// committed acknowledgement, the default of 2,048 allows 40,000 messages per second, more than
+    /// a shard can accept.
     pub max_unacknowledged: usize,
-    /// Messages a read asks for, and a lane buffers. 128 small ones are an eighth of a window; larger ones
-    /// meet `max_read_bytes` first.
+    /// Maximum number of messages per read and per priority queue buffer. The default of 128 small
+    /// messages is 1/8 of a delivery window. Larger messages reach `max_read_bytes` first.
     pub max_read_messages: usize,
-    /// Bytes a read asks for, and a lane buffers: 1 MiB holds at least 16 of the largest.
+    /// Maximum number of bytes per read and per priority queue buffer. The default of 1 MiB holds
+    /// at least 16 of the largest inline messages.
     pub max_read_bytes: usize,
-    /// Subscriptions of one mailbox; past it the oldest is dropped. 16: a device has one, or a
-    /// few half-dead ones while it moves between networks.
+    /// Maximum number of subscriptions per mailbox, above which the oldest is evicted. The default
+    /// of 16 leaves room for stale connections of a device that is switching networks.
     pub max_subscriptions: usize,
-    /// Offered numbers remembered for acknowledgements by id. Never reached while it exceeds the
-    /// mailbox's limit of pending messages.
+    /// Maximum number of offered messages tracked for acknowledgement by id. This limit is never
+    /// reached if it exceeds the mailbox's message quota.
     pub max_offers: usize,
 }
 
@@ -70,125 +74,131 @@ impl Default for DeliveryLimits {
     }
 }
 
-/// What a connection already has when it subscribes again after a leader change. Empty for a new
-/// connection.
+/// The messages that a connection already has when it resubscribes after a leader change. Empty for
+/// a new connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionResume {
-    /// Pushed to it and not yet written: (priority, number, bytes of content).
+    /// Messages pushed but not yet written to the socket, as (priority, sequence number, content
+    /// bytes).
     pub in_flight: Vec<(Priority, u64, u32)>,
-    /// Written and not acknowledged.
+    /// Messages written to the socket but not yet acknowledged.
     pub delivered: Vec<(Priority, u64)>,
-    /// Acknowledged by the device, not yet confirmed by the shard.
+    /// Messages that the device acknowledged, but whose acknowledgement the shard has not yet
+    /// confirmed.
     pub unconfirmed: Vec<(Priority, u64)>,
 }
 
-/// What happened.
+/// An event passed to [`DeliveryState::handle`].
 #[derive(Clone, Debug)]
 pub enum DeliveryInput {
     /// A message was accepted (`Effect::Enqueued`).
     Enqueued(Arc<Message>),
-    /// Messages left the mailbox (`Effect::Removed`).
+    /// Messages were removed from the mailbox (`Effect::Removed`).
     Removed {
-        /// Which.
+        /// The priority and sequence number of each message.
         items: Vec<(Priority, u64)>,
-        /// Why.
+        /// The reason for the removal.
         reason: RemovalReason,
     },
-    /// The answer to [`DeliveryOutput::Read`]: `queries::read_lane`, done after the output was received.
+    /// The result of a [`DeliveryOutput::Read`]. The `queries::read_queue` call must run after the
+    /// read was requested.
     ReadCompleted {
-        /// From the output.
+        /// The id of the read request.
         read_id: u64,
-        /// From the output.
+        /// The priority that was read.
         priority: Priority,
-        /// The rows.
+        /// The messages and gaps that the read returned.
         page: QueuePage,
     },
-    /// A connection subscribes, or subscribes again (which replaces what was known of it).
+    /// A connection subscribed. Subscribing again replaces the connection's previous state.
     Subscribe {
-        /// Who.
+        /// The connection's subscription id.
         id: SubscriptionId,
-        /// When it connected, milliseconds since the Unix epoch: the greatest is the newest.
+        /// Time at which the connection opened, in milliseconds since the Unix epoch. The newest
+        /// connection is served.
         connected_ms: u64,
-        /// Its window.
+        /// The connection's flow control window.
         window: DeliveryWindow,
-        /// What it already has.
+        /// The messages that the connection already has.
         resume: SubscriptionResume,
     },
-    /// A connection is gone.
+    /// A connection closed or unsubscribed.
     Unsubscribe(SubscriptionId),
-    /// A connection wrote messages to its socket: frees its window.
+    /// A connection wrote messages to its socket, which frees space in its window.
     Written {
-        /// Who.
+        /// The connection's subscription id.
         id: SubscriptionId,
-        /// Which.
+        /// The priority and sequence number of each message.
         items: Vec<(Priority, u64)>,
     },
-    /// A connection's device has messages.
+    /// The device acknowledged messages over a connection.
     Acked {
-        /// Who.
+        /// The connection's subscription id.
         id: SubscriptionId,
-        /// Which.
+        /// The priority and sequence number of each message.
         items: Vec<(Priority, u64)>,
     },
-    /// Time passed; nothing else happened.
+    /// Time has advanced without any other event.
     Tick,
 }
 
-/// What the actor has to do, in this order.
+/// An action for the mailbox actor. Actions must be performed in the order returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeliveryOutput {
     /// Send messages to a connection.
     Push {
-        /// Who.
+        /// The connection's subscription id.
         id: SubscriptionId,
-        /// In the order of delivery.
+        /// The messages to send, in delivery order.
         messages: Vec<Arc<Message>>,
     },
-    /// Tell a connection that numbers will never come.
+    /// Notify a connection that a range of sequence numbers will never be delivered.
     Skipped {
-        /// Who.
+        /// The connection's subscription id.
         id: SubscriptionId,
-        /// The priority.
+        /// The priority of the skipped messages.
         priority: Priority,
-        /// First number.
+        /// The first skipped sequence number.
         from: u64,
-        /// Last number.
+        /// The last skipped sequence number (inclusive).
         to: u64,
-        /// Expired or cancelled.
+        /// Whether the skipped messages expired or were canceled.
         reason: RemovalReason,
     },
-    /// Read rows and answer with [`DeliveryInput::ReadCompleted`].
+    /// Read messages from storage and pass the result back as [`DeliveryInput::ReadCompleted`].
     Read {
-        /// For the answer.
+        /// An id that matches the result to this read request.
         read_id: u64,
-        /// Which priority.
+        /// The priority to read.
         priority: Priority,
-        /// From which number.
+        /// The first sequence number to read.
         from: u64,
-        /// At most so many messages.
+        /// Maximum number of messages to read.
         limit: usize,
-        /// At most so many bytes, but at least one message.
+        /// Maximum number of bytes to read. The first message is returned even if it is larger.
         max_bytes: usize,
     },
-    /// Propose `Command::Acknowledge`. The connection's acknowledgement is confirmed once that is
-    /// applied.
+    /// Propose `Command::Acknowledge`. The connection's acknowledgement is confirmed once the
+    /// command is applied.
     Acknowledge {
-        /// Who.
+        /// The connection's subscription id.
         id: SubscriptionId,
-        /// Which; all were offered to it.
+        /// The acknowledged messages, all of which were offered to the connection.
         items: Vec<(Priority, u64)>,
     },
-    /// Too many subscriptions: this one, the oldest, is forgotten; close its connection.
+    /// Close the connection of this subscription. It was evicted as the oldest because the mailbox
+    /// has too many subscriptions.
     Evicted(SubscriptionId),
 }
 
-/// See the module.
+/// The delivery state of one mailbox: its subscriptions, read-ahead buffers and offered messages.
 #[derive(Debug)]
 pub struct DeliveryState {
     limits: DeliveryLimits,
-    /// Offers of messages accepted at or after this shard time are all in `offers`.
+    /// Shard time from which `offers` is complete. Messages accepted earlier may have been offered
+    /// without being tracked.
     offers_complete_since_ms: u64,
-    /// By priority level; what they buffer is for the active subscription.
+    /// Read-ahead buffers for the active subscription, indexed by priority level.
     queues: [PriorityQueue; PRIORITY_COUNT],
     subscriptions: BTreeMap<SubscriptionId, Subscription>,
     active: Option<SubscriptionId>,
@@ -197,9 +207,11 @@ pub struct DeliveryState {
 }
 
 impl DeliveryState {
-    /// For a mailbox that holds `counts`, read after this leader's term began. From
-    /// `offers_complete_since_ms` on (shard time) every offer to the device went through this value:
-    /// messages accepted before may have been offered by someone else.
+    /// Creates the delivery state of a mailbox. `counts` must have been read during the current
+    /// leader's term.
+    ///
+    /// Messages accepted before `offers_complete_since_ms` (shard time) may have been offered
+    /// elsewhere, for example by a previous leader. All later offers must go through this state.
     pub fn new(
         limits: DeliveryLimits,
         counts: &MailboxCounts,
@@ -216,7 +228,7 @@ impl DeliveryState {
         }
     }
 
-    /// Takes what happened at shard time `now_ms`; answers what to do.
+    /// Handles an event at shard time `now_ms` and returns the actions to perform.
     pub fn handle(&mut self, input: DeliveryInput, now_ms: u64) -> Vec<DeliveryOutput> {
         let mut outputs = Vec::new();
         match input {
@@ -254,7 +266,7 @@ impl DeliveryState {
         outputs
     }
 
-    /// Remembers what a REST reader is given, so that it can acknowledge it.
+    /// Records messages returned over REST, so that the client can acknowledge them.
     pub fn record_offers(&mut self, messages: &[Arc<Message>]) {
         for message in messages {
             self.offers.insert(message);
@@ -262,8 +274,10 @@ impl DeliveryState {
         }
     }
 
-    /// Finds what an acknowledgement over REST means among the offers. The second list is what is
-    /// not known here: look each up (`queries::find_by_id`, `queries::find`) and ask
+    /// Resolves REST acknowledgements to the positions of offered messages.
+    ///
+    /// The second list holds the items that match no tracked offer. Look up each of them
+    /// (`queries::find_by_id`, `queries::find`) and pass the result to
     /// [`DeliveryState::resolve_untracked_ack`].
     pub fn resolve_acks(&self, items: &[AckItem]) -> (Vec<(Priority, u64)>, Vec<AckItem>) {
         let mut positions = Vec::with_capacity(items.len());
@@ -289,41 +303,44 @@ impl DeliveryState {
         (positions, unknown)
     }
 
-    /// Where the message is that an acknowledgement means which is not in the offers, if an earlier leader may have
-    /// offered it. A retained message was always offered.
+    /// Returns the position of a message that has no tracked offer, if it may still be
+    /// acknowledged.
+    ///
+    /// This is the case if an earlier leader may have offered the message. A retained message has
+    /// always been offered.
     pub fn resolve_untracked_ack(&self, summary: &MessageSummary) -> Option<(Priority, u64)> {
         let is_older = summary.accepted_ms < self.offers_complete_since_ms;
         (is_older || summary.is_retained).then_some((summary.priority, summary.seq))
     }
 
-    /// Returns whether a subscription has received a message and not yet acknowledged it.
+    /// Returns `true` if the subscription has received the message but not yet acknowledged it.
     pub fn is_unacknowledged(&self, id: SubscriptionId, position: (Priority, u64)) -> bool {
         self.subscriptions.get(&id).is_some_and(|subscription| subscription.contains(position))
     }
 
-    /// Whether somebody has this pending message: it was written to a connection, or read over REST.
+    /// Returns `true` if the pending message was written to a connection or read over REST.
     pub fn is_delivered(&self, position: (Priority, u64)) -> bool {
         self.offers.is_read(position)
             || self.subscriptions.values().any(|subscription| subscription.has_written(position))
     }
 
-    /// Whether there is something that may be pushed once other messages leave, or places in the
-    /// window become free.
+    /// Returns `true` if any messages are still buffered or waiting to be read from storage.
     pub fn has_backlog(&self) -> bool {
         !self.queues.iter().all(PriorityQueue::is_idle)
     }
 
-    /// Whether nobody subscribes and nothing is remembered as offered.
+    /// Returns `true` if there are no subscriptions and no tracked offers.
     pub fn is_idle(&self) -> bool {
         self.subscriptions.is_empty() && self.offers.is_empty()
     }
 
-    /// The subscription that is served.
+    /// Returns the subscription that currently receives messages.
     pub fn active(&self) -> Option<SubscriptionId> {
         self.active
     }
 
-    /// How many messages `id` has and did not acknowledge, and how many of them it did not write.
+    /// Returns the subscription's number of unacknowledged messages, and how many of those are not
+    /// yet written to the socket.
     pub fn outstanding(&self, id: SubscriptionId) -> Option<(usize, usize)> {
         self.subscriptions.get(&id).map(Subscription::outstanding)
     }
@@ -376,7 +393,8 @@ impl DeliveryState {
                 outputs.push(DeliveryOutput::Evicted(oldest));
             }
         }
-        // Even where the same one stays active: its cursors start anew.
+        // Clear the active subscription so that the queues restart even if the same subscription is
+        // selected again.
         self.active = None;
         self.select_active();
     }
@@ -404,7 +422,8 @@ impl DeliveryState {
         }
     }
 
-    /// Pushes what may be pushed to the active subscription; asks for the rows it lacks.
+    /// Pushes as many messages as allowed to the active subscription, and requests a read when a
+    /// buffer runs out.
     fn dispatch(&mut self, now_ms: u64, outputs: &mut Vec<DeliveryOutput>) {
         let Some(id) = self.active else { return };
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
@@ -425,7 +444,8 @@ impl DeliveryState {
                 }
                 match queue.peek(now_ms) {
                     QueueHead::Empty => break,
-                    // What is on its way may be of this priority: the lower ones wait.
+                    // The pending read may return messages of this priority, so lower priorities
+                    // must wait.
                     QueueHead::ReadPending => break 'queues,
                     QueueHead::NeedsRead => {
                         self.last_read_id += 1;
@@ -524,7 +544,8 @@ mod tests {
         DeliveryOutput::Push { id: id(number), messages }
     }
 
-    /// The ticket of the only output, a read of the normal lane from `from`.
+    /// Asserts that the only output is a normal-priority read starting at `from`, and returns its
+    /// id.
     fn expect_read(outputs: &[DeliveryOutput], from: u64) -> u64 {
         match outputs {
             [
@@ -535,7 +556,7 @@ mod tests {
                 assert_eq!(*read_from, from);
                 *read_id
             }
-            other => panic!("not one read: {other:?}"),
+            other => panic!("expected exactly one read, got {other:?}"),
         }
     }
 
@@ -578,7 +599,7 @@ mod tests {
         let mut delivery =
             DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(3), 0);
         let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
-        // What arrives while the read is under way waits for it.
+        // A message that arrives during a read is not pushed until the read completes.
         assert_eq!(delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 3)), 0), []);
         let outputs = delivery.handle(
             read_completed(
@@ -626,7 +647,7 @@ mod tests {
         let outputs =
             delivery.handle(DeliveryInput::Written { id: id(1), items: vec![(NORMAL, 1)] }, 0);
         assert_eq!(outputs, [push(1, &[(NORMAL, 3)])]);
-        // Written twice or never pushed: nothing is freed twice.
+        // Duplicate or unknown positions in a `Written` event do not free window space.
         let items = vec![(NORMAL, 1), (NORMAL, 9)];
         delivery.handle(DeliveryInput::Written { id: id(1), items }, 0);
         assert_eq!(delivery.outstanding(id(1)), Some((3, 2)));
@@ -669,13 +690,13 @@ mod tests {
             delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 2)), 0),
             [push(2, &[(NORMAL, 2)])]
         );
-        // An older one that comes late does not take over.
+        // An older connection that subscribes late does not become active.
         let resume = SubscriptionResume::default();
         let older =
             DeliveryInput::Subscribe { id: id(9), connected_ms: 0, window: LARGE_WINDOW, resume };
         delivery.handle(older, 0);
         assert_eq!(delivery.active(), Some(id(2)));
-        // The first goes on behind what it has.
+        // The first subscription resumes after the messages that it already has.
         let read_id = expect_read(&delivery.handle(DeliveryInput::Unsubscribe(id(2)), 0), 2);
         let outputs =
             delivery.handle(read_completed(read_id, 2, 3, vec![item(NORMAL, 2)], vec![]), 0);
@@ -809,7 +830,7 @@ mod tests {
         assert_eq!(outputs[0], acknowledge);
         assert_eq!(delivery.outstanding(id(1)), Some((4, 1)));
         let read_id = expect_read(&outputs[1..], 1);
-        // 1 is gone: its acknowledgement had been committed.
+        // Message 1 is missing from the read because its acknowledgement was already committed.
         let items = (2..6).map(|seq| item(NORMAL, seq)).collect();
         let outputs = delivery.handle(read_completed(read_id, 1, 6, items, vec![]), 0);
         assert_eq!(outputs, [push(1, &[(NORMAL, 5)])]);
@@ -823,7 +844,7 @@ mod tests {
         delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 1)), 0);
         let acked = |seq| DeliveryInput::Acked { id: id(1), items: vec![(NORMAL, seq)] };
         assert_eq!(delivery.handle(acked(2), 0), []);
-        // Repeated until confirmed.
+        // A repeated acknowledgement is proposed again until the shard confirms it.
         for _ in 0..2 {
             let outputs = delivery.handle(acked(1), 0);
             assert_eq!(
@@ -887,7 +908,7 @@ mod tests {
         Arc::make_mut(&mut copy).message_id = item(NORMAL, 1).message_id.clone();
         delivery.record_offers(&[item(NORMAL, 1), copy.clone()]);
         for seq in [1, 2] {
-            // It is offered as long as it waits.
+            // The duplicate is offered again on every read while it is pending.
             delivery.record_offers(std::slice::from_ref(&copy));
             assert_eq!(delivery.resolve_acks(&[by_id("normal-1")]).0, [(NORMAL, seq)]);
             delivery.handle(removed(&[(NORMAL, seq)], RemovalReason::Acknowledged), 0);

@@ -1,4 +1,5 @@
-//! Random histories of a mailbox, its machine, its delivery and its connections.
+//! Property tests that run random event sequences against a shard, a delivery state and simulated
+//! connections.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -46,12 +47,12 @@ enum Action {
         skip: usize,
         count: usize,
     },
-    /// A proposal is applied, or lost with its connection none the wiser.
+    /// Applies the next proposal, or drops it without notifying the connection.
     ApplyProposal {
         lost: bool,
     },
     Confirm(usize),
-    /// Rows are read; the answer comes later.
+    /// Executes a read but delays its result until `CompleteRead`.
     PerformRead,
     CompleteRead,
     AcknowledgeElsewhere(usize),
@@ -64,7 +65,7 @@ enum Action {
     ChangeLeader {
         lost_pushes: usize,
     },
-    /// Where nothing is under way, the delivery goes and comes back out of its resting form.
+    /// Passivates and reactivates the delivery state, if it is idle.
     Passivate,
 }
 
@@ -93,13 +94,14 @@ fn arb_action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// What a connection heard, in order: (priority, first, last, pushed).
+/// A range of sequence numbers that a connection received: (priority, first, last, whether pushed
+/// rather than skipped).
 type ReceivedRange = (Priority, u64, u64, bool);
 
 #[derive(Default)]
 struct Connection {
     received: Vec<ReceivedRange>,
-    /// Pushed, with its bytes, and not written.
+    /// Messages pushed but not yet written, with their sizes in bytes.
     in_flight: BTreeMap<(Priority, u64), u32>,
     delivered: BTreeSet<(Priority, u64)>,
     unconfirmed: BTreeSet<(Priority, u64)>,
@@ -123,11 +125,11 @@ struct Simulation {
     delivery: DeliveryState,
     connections: BTreeMap<SubscriptionId, Connection>,
     next_connection: u64,
-    /// Reads asked for, with their answers once performed.
+    /// Requested reads, each with its result once it has been executed.
     reads: VecDeque<(DeliveryOutput, Option<DeliveryInput>)>,
     proposals: VecDeque<Vec<(Priority, u64)>>,
     acknowledged: BTreeSet<(Priority, u64)>,
-    /// What was named in acknowledgements, even where it had expired before.
+    /// Every position listed in an acknowledgement, including messages that had already expired.
     named_in_acks: BTreeSet<(Priority, u64)>,
     skipped: BTreeSet<(Priority, u64)>,
     accepted: BTreeSet<(Priority, u64)>,
@@ -176,14 +178,17 @@ impl Simulation {
                 DeliveryOutput::Skipped { id, priority, from, to, reason } => {
                     assert_eq!(reason, RemovalReason::Expired);
                     for seq in from..=to {
-                        assert!(self.skipped.contains(&(priority, seq)), "{seq} was not skipped");
+                        assert!(
+                            self.skipped.contains(&(priority, seq)),
+                            "message {seq} was reported as skipped but did not expire"
+                        );
                     }
                     self.record_received(id, priority, from, to, false);
                 }
                 read @ DeliveryOutput::Read { .. } => self.reads.push_back((read, None)),
                 DeliveryOutput::Acknowledge { items, .. } => self.proposals.push_back(items),
                 DeliveryOutput::Evicted(id) => {
-                    self.connections.remove(&id).expect("a connection is dropped once");
+                    self.connections.remove(&id).expect("a connection is evicted only once");
                 }
             }
         }
@@ -197,21 +202,23 @@ impl Simulation {
         to: u64,
         is_push: bool,
     ) {
-        let connection = self.connections.get(&id).expect("outputs are for those who subscribe");
+        let connection =
+            self.connections.get(&id).expect("outputs refer only to subscribed connections");
         let last = connection.last_seq(priority);
         for seq in last + 1..from {
             let position = (priority, seq);
             let is_removed =
                 self.acknowledged.contains(&position) || self.skipped.contains(&position);
-            assert!(is_removed, "{id:?} was not told of {position:?}");
-            // A skipped number may go untold only where the device was past it.
+            assert!(is_removed, "{id:?} did not receive pending message {position:?}");
+            // A skipped message may go unreported only if the device acknowledged that message or a
+            // later one.
             let is_unreported =
                 self.skipped.contains(&position) && !self.acknowledged.contains(&position);
             let is_acked_past =
                 self.named_in_acks.range(position..=(priority, u64::MAX)).next().is_some();
             assert!(
                 !is_unreported || is_acked_past,
-                "{id:?} was not told that {position:?} was skipped"
+                "{id:?} was not notified that {position:?} was skipped"
             );
         }
         let connection = self.connections.get_mut(&id).unwrap();
@@ -219,17 +226,25 @@ impl Simulation {
     }
 
     fn on_pushed(&mut self, id: SubscriptionId, position: (Priority, u64), bytes: u32) {
-        assert_eq!(self.delivery.active(), Some(id), "only the newest is served");
+        assert_eq!(
+            self.delivery.active(),
+            Some(id),
+            "only the active subscription should receive messages"
+        );
         let newest = self.connections.keys().next_back().copied();
         assert_eq!(newest, Some(id));
         let pending = self.pending();
         let item = pending.iter().find(|candidate| candidate.position() == position);
-        let item = item.unwrap_or_else(|| panic!("{position:?} is not pending any more"));
+        let item =
+            item.unwrap_or_else(|| panic!("pushed message {position:?} is no longer pending"));
         let now_ms = self.shard.machine.time_ms();
-        assert!(item.expires_ms > now_ms, "{position:?} is due");
+        assert!(item.expires_ms > now_ms, "pushed message {position:?} has expired");
         let connection = &self.connections[&id];
         assert!(!connection.contains(position), "{position:?} was pushed twice");
-        assert!(connection.last_seq(position.0) < position.1, "{position:?} came out of order");
+        assert!(
+            connection.last_seq(position.0) < position.1,
+            "{position:?} was pushed out of order"
+        );
         let blocked = |queue: Priority| {
             let oldest = pending.iter().find(|candidate| {
                 let newer = candidate.seq > connection.last_seq(queue);
@@ -239,7 +254,10 @@ impl Simulation {
         };
         let higher = Priority::ALL.into_iter().take_while(|candidate| *candidate > position.0);
         for queue in higher {
-            assert!(blocked(queue), "{position:?} overtook {queue:?}");
+            assert!(
+                blocked(queue),
+                "{position:?} was pushed before a message of higher priority {queue:?}"
+            );
         }
         self.record_received(id, position.0, position.1, position.1, true);
         let connection = self.connections.get_mut(&id).unwrap();
@@ -339,7 +357,8 @@ impl Simulation {
             for _ in 0..lost_pushes {
                 let position =
                     connection.received.last().map(|candidate| (candidate.0, candidate.1));
-                // Only what was neither written nor settled can have been lost on the way.
+                // A push can be lost in transit only if its message was neither written nor
+                // removed.
                 let Some(position) =
                     position.filter(|candidate| connection.in_flight.contains_key(candidate))
                 else {
@@ -357,7 +376,7 @@ impl Simulation {
 
     fn passivate(&mut self) {
         if let Some(passivated) = self.delivery.passivate() {
-            assert_eq!(self.pending(), [], "what rests has nothing to deliver");
+            assert_eq!(self.pending(), [], "a passivated mailbox should have no pending messages");
             self.delivery = DeliveryState::activate(LIMITS, &passivated);
         }
     }
@@ -427,7 +446,7 @@ impl Simulation {
         }
     }
 
-    /// A fresh connection that reads and acknowledges everything gets everything.
+    /// Checks that a new connection that acknowledges everything receives all pending messages.
     fn drain(&mut self) {
         self.apply(Command::Expire { limit: 1_000 });
         self.run_action(Action::Subscribe);
@@ -444,13 +463,18 @@ impl Simulation {
                 break;
             }
         }
-        assert_eq!(self.pending(), [], "everything is delivered in the end");
-        let id = self.delivery.active().expect("the drain is subscribed");
+        assert_eq!(self.pending(), [], "all messages should eventually be delivered");
+        let id = self.delivery.active().expect("the draining connection is subscribed");
         assert_eq!(self.delivery.outstanding(id), Some((0, 0)));
         let is_drained = |id: &SubscriptionId| self.delivery.outstanding(*id) == Some((0, 0));
-        // One that is not served may know of messages that went before its leader led.
+        // An inactive subscription may still list messages that were removed before the last leader
+        // change.
         let is_done = self.connections.keys().all(is_drained);
-        assert_eq!(self.delivery.passivate().is_some(), is_done, "what is done can rest");
+        assert_eq!(
+            self.delivery.passivate().is_some(),
+            is_done,
+            "passivation should succeed exactly when all subscriptions are drained"
+        );
         let removed: BTreeSet<_> = self.acknowledged.union(&self.skipped).copied().collect();
         assert_eq!(removed, self.accepted, "accepted = acknowledged + expired");
         assert!(self.acknowledged.is_disjoint(&self.skipped));
@@ -458,7 +482,7 @@ impl Simulation {
         for priority in Priority::ALL {
             let queue = counts.queues[usize::from(priority.level())];
             let assigned = self.accepted.iter().filter(|(other, _)| *other == priority).count();
-            assert_eq!(queue.next_seq, assigned as u64 + 1, "numbers have no gaps");
+            assert_eq!(queue.next_seq, assigned as u64 + 1, "sequence numbers should have no gaps");
         }
         assert_eq!(counts.queues.len(), PRIORITY_COUNT);
     }

@@ -1,4 +1,4 @@
-//! Which message an id in an acknowledgement means: what was offered to the device.
+//! Tracks the messages offered to a device, so that acknowledgements by message id can be resolved.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -7,19 +7,20 @@ use std::{
 
 use crate::model::{Message, MessageId, Priority};
 
-/// Offered, pending messages by place and by id. Bounded: past `max` nothing more is noted.
+/// Pending messages that were offered to the device, indexed by position and by id. Offers beyond
+/// `capacity` are not tracked.
 #[derive(Debug)]
 pub(super) struct OfferedMessages {
     capacity: usize,
     by_position: BTreeMap<(Priority, u64), Offer>,
-    /// Made when it is first asked: only acknowledgements over REST do.
+    /// Index by message id. It is built on first use because only REST acknowledgements need it.
     by_id: OnceLock<HashMap<MessageId, (Priority, u64)>>,
 }
 
 #[derive(Debug)]
 struct Offer {
     id: MessageId,
-    /// Whether it was read over REST.
+    /// Whether the message was returned over REST.
     is_read: bool,
 }
 
@@ -28,12 +29,13 @@ impl OfferedMessages {
         Self { capacity, by_position: BTreeMap::new(), by_id: OnceLock::new() }
     }
 
-    /// Notes an offer, unless there is no room.
+    /// Records that a message was offered, unless the capacity has been reached.
     pub(super) fn insert(&mut self, message: &Message) {
         let position = message.position();
         if self.by_position.len() < self.capacity || self.contains(position) {
             let id = message.message_id.clone();
-            // Its sender may have sent it again when nobody remembered it: then the first one goes first.
+            // A sender can reuse a message id after the deduplication window. The older message is
+            // acknowledged first.
             if let Some(by_id) = self.by_id.get_mut() {
                 by_id.entry(id.clone()).or_insert(position);
             }
@@ -50,7 +52,7 @@ impl OfferedMessages {
         }
     }
 
-    /// What was noted was read over REST.
+    /// Marks a tracked message as returned over REST.
     pub(super) fn mark_read(&mut self, position: (Priority, u64)) {
         if let Some(offer) = self.by_position.get_mut(&position) {
             offer.is_read = true;
@@ -62,7 +64,7 @@ impl OfferedMessages {
     }
 
     pub(super) fn by_id(&self, id: &MessageId) -> Option<(Priority, u64)> {
-        // Backwards, so that the first of several stays.
+        // Iterate in reverse so that the oldest message wins when several have the same id.
         let all =
             || self.by_position.iter().rev().map(|(position, offer)| (offer.id.clone(), *position));
         self.by_id.get_or_init(|| all().collect()).get(id).copied()

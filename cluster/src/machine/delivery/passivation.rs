@@ -1,5 +1,6 @@
-//! A [`DeliveryState`] with nothing under way, in as few bytes as it takes to go on from there: what a
-//! mailbox that is listened to costs while nothing comes.
+//! Converts an idle [`DeliveryState`] to and from a compact form.
+//!
+//! The compact form minimizes the memory used by a mailbox that has subscribers but no traffic.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use super::{
 };
 use crate::model::PRIORITY_COUNT;
 
-/// A subscription that has nothing unacknowledged.
+/// The compact form of a subscription that has no unacknowledged messages.
 #[derive(Clone, Copy, Debug)]
 struct PassivatedSubscription {
     id: SubscriptionId,
@@ -19,19 +20,20 @@ struct PassivatedSubscription {
     window: DeliveryWindow,
 }
 
-/// See the module.
+/// The compact form of an idle [`DeliveryState`].
 #[derive(Clone, Debug)]
 pub struct PassivatedDelivery {
     offers_complete_since_ms: u64,
     last_read_id: u64,
-    /// By priority level: the number the next message to be accepted gets.
+    /// The next sequence number to be assigned, indexed by priority level.
     tails: [u64; PRIORITY_COUNT],
     subscriptions: Box<[PassivatedSubscription]>,
 }
 
 impl DeliveryState {
-    /// What is left of it where nothing is under way: all that was accepted is settled, all that
-    /// was asked for is answered. `None` otherwise, and where nobody subscribes.
+    /// Returns the compact form of the delivery state.
+    ///
+    /// Returns `None` if there are no subscriptions, or if any message or read is outstanding.
     pub fn passivate(&self) -> Option<PassivatedDelivery> {
         let is_idle = !self.subscriptions.is_empty()
             && self.offers.is_empty()
@@ -49,7 +51,7 @@ impl DeliveryState {
         })
     }
 
-    /// Goes on where `resting` was taken, as if it had never been.
+    /// Restores a delivery state from its compact form.
     pub fn activate(limits: DeliveryLimits, passivated: &PassivatedDelivery) -> Self {
         let subscriptions: BTreeMap<_, _> = passivated
             .subscriptions
@@ -59,7 +61,7 @@ impl DeliveryState {
         let mut delivery = Self {
             limits,
             offers_complete_since_ms: passivated.offers_complete_since_ms,
-            // Whoever is served has had everything: a lane begins at its tail.
+            // The active subscription has received every message, so each queue starts at its tail.
             queues: passivated.tails.map(PriorityQueue::new),
             subscriptions,
             active: None,

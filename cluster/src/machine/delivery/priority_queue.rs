@@ -1,4 +1,4 @@
-//! One priority of a mailbox, as read ahead for the active subscription.
+//! Read-ahead buffer for one priority of a mailbox.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -8,8 +8,8 @@ use crate::{
     model::{Message, Priority},
 };
 
-/// Removals remembered while a read is under way; past it the read's answer is thrown away and
-/// asked for again. 1,024: a few full acknowledgements.
+/// Maximum number of removals tracked during a read. Above this limit, the read is discarded and
+/// repeated. 1,024 covers a few full acknowledgement batches.
 const MAX_REMOVALS_PER_READ: usize = 1024;
 
 #[derive(Debug)]
@@ -27,39 +27,40 @@ impl Entry {
     }
 }
 
-/// A read under way.
+/// A storage read that has been requested but has not completed.
 #[derive(Debug)]
 struct PendingRead {
     read_id: u64,
     from: u64,
-    /// What left since it was asked for; the answer may not know.
+    /// Messages removed since the read was requested. The read's result may still contain them.
     removed: Vec<(u64, RemovalReason)>,
 }
 
-/// What a lane has next.
+/// The state of the front of a priority queue.
 #[derive(Debug)]
 pub(super) enum QueueHead<'a> {
-    /// Nothing, or nothing that may be pushed yet.
+    /// No message is ready to be pushed.
     Empty,
-    /// An answer is on its way.
+    /// The buffer is empty and a storage read is in progress.
     ReadPending,
-    /// Rows have to be read.
+    /// The buffer is empty and more messages must be read from storage.
     NeedsRead,
-    /// Numbers that will never come.
+    /// A range of sequence numbers that will never be delivered.
     Skip(Gap),
-    /// A message that may be pushed.
+    /// A message that is ready to be pushed.
     Message(&'a Arc<Message>),
 }
 
-/// See the module.
+/// Messages and gaps of one priority, read ahead for the active subscription.
 #[derive(Debug)]
 pub(super) struct PriorityQueue {
-    /// The number the next message to be accepted gets.
+    /// The sequence number that the next accepted message will get.
     tail: u64,
-    /// `buffer` tells all there is below this number; the rows are read from here.
+    /// The sequence number at which the next storage read starts. `buffer` is complete below this
+    /// number.
     buffered_until: u64,
     buffer: VecDeque<Entry>,
-    /// Bytes of contents in `buffer`.
+    /// Total size of the message contents in `buffer`, in bytes.
     bytes: usize,
     pending_read: Option<PendingRead>,
 }
@@ -69,17 +70,18 @@ impl PriorityQueue {
         Self { tail, buffered_until: tail, buffer: VecDeque::new(), bytes: 0, pending_read: None }
     }
 
-    /// The number the next message to be accepted gets.
+    /// Returns the sequence number that the next accepted message will get.
     pub(super) fn tail(&self) -> u64 {
         self.tail
     }
 
-    /// Whether nothing is buffered, awaited or left to read.
+    /// Returns `true` if the buffer is empty, no read is pending and nothing is left to read.
     pub(super) fn is_idle(&self) -> bool {
         self.buffer.is_empty() && self.pending_read.is_none() && self.buffered_until == self.tail
     }
 
-    /// Starts anew at `next`, or rests where there is no active subscription.
+    /// Clears the buffer and restarts at `next_seq`. `None` means that no subscription is active,
+    /// and restarts at the tail.
     pub(super) fn restart(&mut self, next_seq: Option<u64>) {
         self.buffer.clear();
         self.bytes = 0;
@@ -90,7 +92,7 @@ impl PriorityQueue {
     pub(super) fn on_enqueued(&mut self, message: Arc<Message>, limits: &DeliveryLimits) {
         let seq = message.seq;
         if seq < self.tail {
-            // The rows that told of it were read ahead of this event.
+            // A storage read returned this message before the event arrived.
             return;
         }
         let is_contiguous = self.buffered_until == seq && self.pending_read.is_none();
@@ -103,7 +105,7 @@ impl PriorityQueue {
         }
     }
 
-    /// Takes note that `seq` left, of which a read that is under way may not know.
+    /// Removes message `seq` from the buffer, and records the removal for any read in progress.
     pub(super) fn on_removed(&mut self, seq: u64, reason: RemovalReason) {
         self.remove_buffered(seq, reason);
         if let Some(pending_read) = &mut self.pending_read {
@@ -125,7 +127,7 @@ impl PriorityQueue {
         }
     }
 
-    /// The message at the front, whether or not it may be pushed.
+    /// Returns the position of the message at the front, even if it has expired.
     pub(super) fn front(&self) -> Option<(Priority, u64)> {
         match self.buffer.front() {
             Some(Entry::Message(message)) => Some(message.position()),
@@ -136,7 +138,7 @@ impl PriorityQueue {
     pub(super) fn peek(&self, now_ms: u64) -> QueueHead<'_> {
         match self.buffer.front() {
             Some(Entry::Skip(gap)) => QueueHead::Skip(*gap),
-            // A due message waits to be expired.
+            // An expired message blocks the queue until an `Expire` command removes it.
             Some(Entry::Message(message)) if message.expires_ms <= now_ms => QueueHead::Empty,
             Some(Entry::Message(message)) => QueueHead::Message(message),
             None if self.buffered_until >= self.tail => QueueHead::Empty,
@@ -145,12 +147,12 @@ impl PriorityQueue {
         }
     }
 
-    /// Removes what [`PriorityQueue::peek`] showed.
+    /// Removes the entry that [`PriorityQueue::peek`] returned.
     pub(super) fn pop(&mut self) {
         self.remove_at(0);
     }
 
-    /// Notes that a read is under way; answers from which number.
+    /// Records the start of a read and returns the first sequence number to read.
     pub(super) fn start_read(&mut self, read_id: u64) -> u64 {
         self.pending_read =
             Some(PendingRead { read_id, from: self.buffered_until, removed: Vec::new() });
@@ -161,10 +163,13 @@ impl PriorityQueue {
         self.pending_read.as_ref().is_some_and(|pending_read| pending_read.read_id == read_id)
     }
 
-    /// Takes the answer to the awaited read.
+    /// Adds the result of the pending read to the buffer.
     pub(super) fn on_read_completed(&mut self, page: QueuePage) {
         let Some(pending_read) = self.pending_read.take() else { return };
-        assert_eq!(pending_read.from, page.from, "the answer is to what was asked");
+        assert_eq!(
+            pending_read.from, page.from,
+            "the page should start at the requested sequence number"
+        );
         let mut gaps = page.gaps.into_iter().peekable();
         for item in page.items {
             while let Some(gap) = gaps.next_if(|gap| gap.from < item.seq) {
@@ -176,7 +181,7 @@ impl PriorityQueue {
             self.push(Entry::Skip(gap));
         }
         self.buffered_until = page.end;
-        // The rows may be ahead of the events.
+        // The read may include messages whose `Enqueued` events have not arrived yet.
         self.tail = self.tail.max(page.end);
         for (seq, reason) in pending_read.removed {
             self.remove_buffered(seq, reason);
@@ -196,7 +201,7 @@ impl PriorityQueue {
         }
     }
 
-    /// Puts a range where the message at `at` was, joined to its neighbours.
+    /// Inserts a gap at `index`, merging it with adjacent gaps that have the same reason.
     fn insert_skip(&mut self, mut index: usize, mut gap: Gap) {
         if let Some(Entry::Skip(after)) = self.buffer.get(index)
             && after.reason == gap.reason

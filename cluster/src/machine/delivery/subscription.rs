@@ -1,4 +1,4 @@
-//! What one connection has of its mailbox.
+//! Per-connection delivery progress and flow control.
 
 use std::collections::BTreeMap;
 
@@ -7,21 +7,21 @@ use heliograph_cluster_api::DeliveryWindow;
 use super::{QueuePage, SubscriptionResume};
 use crate::model::{PRIORITY_COUNT, Priority};
 
-/// A message the connection has and did not acknowledge.
+/// The state of a message that was pushed to a connection but not yet acknowledged.
 #[derive(Clone, Copy, Debug)]
 enum UnackedState {
-    /// Pushed, not written; so many bytes.
+    /// The message is not yet written to the socket. The field is its size in bytes.
     InFlight(u32),
-    /// Written.
+    /// The message was written to the socket.
     Delivered,
 }
 
-/// See the module.
+/// One connection's subscription to a mailbox, with its window and unacknowledged messages.
 #[derive(Debug)]
 pub(super) struct Subscription {
-    /// When the connection came.
+    /// Time at which the connection opened, in milliseconds since the Unix epoch.
     pub(super) connected_ms: u64,
-    /// By priority level: the first number not passed yet.
+    /// The next sequence number to deliver, indexed by priority level.
     pub(super) next_seq: [u64; PRIORITY_COUNT],
     pub(super) window: DeliveryWindow,
     unacked: BTreeMap<(Priority, u64), UnackedState>,
@@ -61,17 +61,18 @@ impl Subscription {
         self.unacked.contains_key(&position)
     }
 
-    /// Whether the message was written to the connection's socket.
+    /// Returns `true` if the message was written to the connection's socket.
     pub(super) fn has_written(&self, position: (Priority, u64)) -> bool {
         matches!(self.unacked.get(&position), Some(UnackedState::Delivered))
     }
 
-    /// Whether nothing more may be pushed, whatever its size.
+    /// Returns `true` if a message count limit prevents any further push.
     pub(super) fn is_full(&self, max_unacknowledged: usize) -> bool {
         self.unacked.len() >= max_unacknowledged || self.in_flight >= self.window.messages
     }
 
-    /// Whether a message of `bytes` fits the window. One that exceeds the whole window goes alone.
+    /// Returns `true` if a message of size `bytes` fits in the window. An oversized message fits
+    /// when nothing else is in flight.
     pub(super) fn fits_window(&self, bytes: usize) -> bool {
         let after = self.in_flight_bytes + bytes as u64;
         self.in_flight == 0 || after <= u64::from(self.window.bytes)
@@ -80,7 +81,7 @@ impl Subscription {
     pub(super) fn on_pushed(&mut self, position: (Priority, u64), bytes: usize) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let previous = self.unacked.insert(position, UnackedState::InFlight(bytes));
-        assert!(previous.is_none(), "a number is pushed to a subscription once");
+        assert!(previous.is_none(), "a message must be pushed to a subscription only once");
         self.in_flight += 1;
         self.in_flight_bytes += u64::from(bytes);
     }
@@ -94,7 +95,8 @@ impl Subscription {
         }
     }
 
-    /// What of `items` was offered to the connection; having it implies that it was written.
+    /// Marks acknowledged messages as written, and returns those that were actually offered to this
+    /// connection.
     pub(super) fn on_acked(&mut self, items: &[(Priority, u64)]) -> Vec<(Priority, u64)> {
         self.on_written(items);
         items.iter().filter(|position| self.unacked.contains_key(*position)).copied().collect()
@@ -106,7 +108,8 @@ impl Subscription {
         }
     }
 
-    /// Forgets what it presented when it came but is no longer pending.
+    /// Drops unacknowledged entries that `page` shows are no longer pending. A resumed subscription
+    /// can have such stale entries.
     pub(super) fn retain_pending(&mut self, priority: Priority, page: &QueuePage) {
         let range = (priority, page.from)..(priority, page.end);
         let stale: Vec<_> = self
@@ -120,12 +123,13 @@ impl Subscription {
         }
     }
 
-    /// Whether it has acknowledged all it got.
+    /// Returns `true` if the subscription has no unacknowledged messages.
     pub(super) fn is_idle(&self) -> bool {
         self.unacked.is_empty()
     }
 
-    /// (unacknowledged, of them not written)
+    /// Returns the number of unacknowledged messages, and how many of those are not yet written to
+    /// the socket.
     pub(super) fn outstanding(&self) -> (usize, usize) {
         (self.unacked.len(), self.in_flight as usize)
     }

@@ -1,8 +1,9 @@
-//! Devices of one person get copies of each other's messages.
+//! Device links, which copy incoming messages between the devices of one user.
 //!
-//! A link is a number in the rows of two devices. Whoever's row has it has copies sent to the other's mailbox, by the
-//! way that all messages between shards take; a copy is taken in only where the row of that mailbox's device has the
-//! number, too. So a link needs the consent of both, and whatever ends one of the devices ends it.
+//! A link is a shared id stored in the rows of two devices. Messages for a linked device are copied
+//! to its peer's mailbox, through the outbox if the peer is in another shard. A copy is stored only
+//! if the peer's row has the same link id. Both devices must therefore consent to a link, and
+//! resetting either device breaks it.
 
 use bytes::Bytes;
 use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
@@ -24,53 +25,55 @@ use crate::{
     model::{DeviceId, MAX_INLINE_CONTENT_BYTES, MailboxKey, Priority, ShardId, UploadedBlob},
 };
 
-/// Links of a device: more than anybody has phones, and each message costs a copy for each.
+/// Maximum number of links per device. 8 is more phones than a user has, and each link costs one
+/// copy per message.
 pub const MAX_LINKS: usize = 8;
 
-/// What may stand before the content of a copy, beside what a row has room for: the MOSA gateway needs 145 bytes.
+/// Extra bytes allowed in a copied message's row for the link's content prefix. The MOSA frontend
+/// needs 145 bytes.
 const MAX_CONTENT_PREFIX_BYTES: usize = 256;
 
-/// A device's side of a link.
+/// One device's side of a link to another device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkRow {
-    /// The number that both sides have. Random.
+    /// The random link id, shared by both devices.
     pub id: u64,
-    /// The other device.
+    /// The id of the peer device.
     pub device: DeviceId,
-    /// Its mailbox.
+    /// The peer device's mailbox.
     pub mailbox: MailboxKey,
-    /// The shard of that; `None` where both are in one.
+    /// The shard of the peer's mailbox, or `None` if both mailboxes are in the same shard.
     pub shard: Option<ShardId>,
-    /// What stands before the content of each copy that the other one gets.
+    /// Bytes prepended to the content of each copy sent to the peer.
     pub content_prefix: Bytes,
-    /// What the other one told this one when they were linked. Opaque.
+    /// Opaque data that the peer device provided when the link was created.
     pub peer_data: Bytes,
 }
 
-/// See [`crate::machine::Command::Link`].
+/// A change to a device's links, applied by [`crate::machine::Command::Link`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LinkCommand {
-    /// The device has one more link, or another one to the same device.
+    /// Adds a link, replacing any existing link to the same peer.
     Add {
         /// The device's mailbox.
         mailbox: MailboxKey,
-        /// Its public key, which it has proven.
+        /// The public key that the device proved it owns.
         #[serde(with = "serde_bytes")]
         public_key: [u8; 32],
-        /// The link.
+        /// The link to add.
         link: LinkRow,
     },
-    /// The device has this link no more (idempotent).
+    /// Removes a link. This command is idempotent.
     Remove {
         /// The device's mailbox.
         mailbox: MailboxKey,
-        /// The link's number.
+        /// The id of the link to remove.
         id: u64,
     },
 }
 
 impl LinkCommand {
-    /// The mailbox of the device whose side it is.
+    /// Returns the mailbox of the device whose links are changed.
     pub fn mailbox(&self) -> MailboxKey {
         match self {
             Self::Add { mailbox, .. } | Self::Remove { mailbox, .. } => *mailbox,
@@ -78,16 +81,16 @@ impl LinkCommand {
     }
 }
 
-/// A copy of a message on its way to a linked device.
+/// A copy of a message, addressed to a linked device.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LinkedCopy {
-    /// The link's number.
+    /// The id of the link that authorizes the copy.
     pub link_id: u64,
-    /// What is to be stored there.
+    /// The message to store in the linked device's mailbox.
     pub message: Enqueue,
 }
 
-/// See `Command::Link`.
+/// Adds or removes one device's side of a link.
 pub(crate) fn apply<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     command: &LinkCommand,
@@ -114,14 +117,14 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
             let mailbox = ctx.mailboxes.get_mut(ctx.rows, mailbox)?;
             mailbox.row.senders.get_or_insert_default().has_links = true;
         }
-        // The mailbox learns with its next message that there are none.
+        // The mailbox's `has_links` flag is cleared lazily, when the next message arrives.
         LinkCommand::Remove { id, .. } => device.links.retain(|existing| existing.id != *id),
     }
     devices::write(ctx.rows, &command.mailbox(), &device);
     Ok(Outcome::LinkUpdated)
 }
 
-/// The links of a mailbox's device.
+/// Reads the links of the device that owns the mailbox.
 pub(crate) fn read_links(
     source: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -138,13 +141,13 @@ impl ShardStateMachine {
     ) -> Result<(), storage::Error> {
         let links = read_links(ctx.rows, &enqueue.mailbox)?;
         if links.is_empty() {
-            // They ended with the device, or were taken away.
+            // The links were removed or the device was reset, so clear the stale `has_links` flag.
             let row = &mut ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?.row;
             if let Some(senders) = &mut row.senders {
                 senders.has_links = false;
             }
         }
-        // Who sent it has it.
+        // The device that sent the message does not need a copy.
         for link in links.iter().filter(|link| link.device != enqueue.sender) {
             let copy = RoutedMessage::LinkedCopy(make_copy(enqueue, link).into());
             let routed = entities::route(ctx.rows, link.shard, &copy)?;
@@ -156,7 +159,8 @@ impl ShardStateMachine {
         Ok(())
     }
 
-    /// Takes copies in for devices that agreed to them.
+    /// Stores message copies in linked devices' mailboxes. A copy is dropped if its recipient does
+    /// not have the link.
     pub(crate) fn enqueue_copies<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -175,25 +179,26 @@ impl ShardStateMachine {
     }
 }
 
-/// How a message comes to a mailbox.
+/// The route by which a message reaches a mailbox.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EnqueuePath {
     Direct,
-    /// From that of a linked device.
+    /// The message is a copy from a linked device's mailbox.
     LinkedCopy,
 }
 
 impl EnqueuePath {
-    /// Whether its id is to be shown with a mark, and which messages hold it back.
+    /// Returns whether the message id needs a suffix to be unique, and the pending messages that
+    /// must be removed before this message is delivered.
     pub(crate) fn resolve_id_collision(
         self,
         enqueue: &Enqueue,
         duplicates: &[DedupMatch],
     ) -> (bool, Vec<(Priority, u64)>) {
         match enqueue.origin {
-            // It has one.
+            // The id of a linked copy already has a suffix.
             _ if self == Self::LinkedCopy => (false, Vec::new()),
-            // As a release does that knows no marks.
+            // Match the behavior of releases that do not support message id suffixes.
             MessageOrigin::Unspecified => {
                 let pending = duplicates
                     .iter()
@@ -209,7 +214,7 @@ impl EnqueuePath {
         }
     }
 
-    /// The largest content of a row.
+    /// Returns the maximum size of inline message content, in bytes.
     pub(crate) fn max_content_bytes(self) -> usize {
         match self {
             Self::Direct => MAX_INLINE_CONTENT_BYTES,
@@ -217,7 +222,8 @@ impl EnqueuePath {
         }
     }
 
-    /// Whether a message may hold a blob. A copy that stays in the shard holds the same as the message.
+    /// Returns `true` if the message may reference the blob. A copy within the same shard shares
+    /// the original's blob.
     pub(crate) fn can_acquire_blob(
         self,
         rows: &(impl RowsRead + ?Sized),
@@ -228,7 +234,8 @@ impl EnqueuePath {
         Ok(is_shared || blobs.can_acquire(rows, time_ms, uploaded)?)
     }
 
-    /// Whether a message stays out whose sender the mailbox does not accept.
+    /// Returns `true` if the message must be rejected, given that the mailbox's contact settings do
+    /// not accept its sender.
     pub(crate) fn rejects_unaccepted_sender(
         self,
         rows: &(impl RowsRead + ?Sized),
@@ -236,7 +243,8 @@ impl EnqueuePath {
     ) -> Result<bool, storage::Error> {
         match self {
             Self::Direct => Ok(enqueue.origin != MessageOrigin::Receipt),
-            // The device that it was for has taken it.
+            // The original recipient accepted the message, so only an explicit block rejects the
+            // copy.
             Self::LinkedCopy => {
                 senders::is_blocked(rows, &enqueue.mailbox, enqueue.sender_fingerprint)
             }
@@ -244,7 +252,8 @@ impl EnqueuePath {
     }
 }
 
-/// What the other device gets of a message that this one got. A blob has no preface: that stands in the row.
+/// Builds the copy of a message for a linked device. The link's prefix is stored inline, even if
+/// the content is in a blob.
 fn make_copy(enqueue: &Enqueue, link: &LinkRow) -> LinkedCopy {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&enqueue.fingerprint.to_le_bytes());
@@ -256,7 +265,8 @@ fn make_copy(enqueue: &Enqueue, link: &LinkRow) -> LinkedCopy {
     let message = Enqueue {
         mailbox: link.mailbox,
         sender: enqueue.sender.clone(),
-        // Its sender may have sent another one under the same id there, and learns of this one nothing.
+        // The sender is unaware of the copy and may use the same id for the linked device, so add a
+        // suffix.
         message_id: enqueue.message_id.with_suffix(layout::id_hash(fingerprint)),
         priority: enqueue.priority,
         ttl_ms: enqueue.ttl_ms,
@@ -292,7 +302,7 @@ mod tests {
         register(number, 0, 0).device
     }
 
-    /// One side of the link.
+    /// Builds the command that adds the `from` device's side of a link.
     fn add_link(from: u8, to: u8, shard: Option<ShardId>) -> Command {
         let link = LinkRow {
             id: LINK,
@@ -306,7 +316,7 @@ mod tests {
         Command::Link(command.into())
     }
 
-    /// Devices 1 and 2, linked with each other in one shard.
+    /// Creates a shard with devices 1, 2 and 3, in which devices 1 and 2 are linked.
     fn shard() -> TestShard {
         let mut shard = TestShard::new(ShardConfig::default());
         for number in [1, 2, 3] {
@@ -350,11 +360,11 @@ mod tests {
             (copy.sender.as_str(), copy.message_id.without_suffix().unwrap().as_str()),
             ("bob", "m")
         );
-        // It has a name of its own, by which it is found.
+        // The copy can be looked up by its own message id suffix.
         let suffix = copy.message_id.suffix().unwrap();
         let found = queries::find_by_suffix(&shard.merged_rows(), &mailbox(2), suffix).unwrap();
         assert_eq!(found[0].message_id, copy.message_id);
-        // What one of the two writes to the other they have both.
+        // A message from one linked device to the other is not copied back to the sender.
         send(&mut shard, 1, device(2).as_str(), "p");
         assert_eq!(pending(&shard, 2).len(), 3);
     }
@@ -403,7 +413,7 @@ mod tests {
         assert_eq!(
             shard.apply_one(add_link(1, 2, None)),
             Outcome::LinkUpdated,
-            "another one to the same device"
+            "replacing a link should succeed at the limit"
         );
     }
 
@@ -425,7 +435,10 @@ mod tests {
             shard.apply_one(Command::Acknowledge { mailbox: mailbox(1), items });
         }
         let copy_count = pending(&shard, 2).len();
-        assert!((1..=10).contains(&copy_count), "a quarter: {copy_count}");
+        assert!(
+            (1..=10).contains(&copy_count),
+            "copies should fill at most 25% of the mailbox, got {copy_count}"
+        );
     }
 
     #[test]
@@ -451,7 +464,7 @@ mod tests {
         shard.apply_one(add_link(1, 4, Some(remote_shard)));
         send(&mut shard, 1, "bob", "m");
         shard.reload();
-        // The outbox: see `docs/reference/rows.md`.
+        // This key prefix identifies outbox rows (see `docs/reference/rows.md`).
         let outbox_row =
             shard.rows.iter().find(|(key, _)| key.starts_with(b"\xff\xff\x09")).unwrap();
         let outbox_message: RoutedMessage = rows::decode(outbox_row.1).unwrap();
@@ -465,7 +478,11 @@ mod tests {
             )
         };
         other.apply_one(receive(1));
-        assert_eq!(contents(&other, 4), [""; 0], "it has not agreed");
+        assert_eq!(
+            contents(&other, 4),
+            [""; 0],
+            "a device without the link should not receive the copy"
+        );
         other.apply_one(add_link(4, 1, Some(ShardId(0))));
         for _ in 0..3 {
             other.apply_one(receive(2));
@@ -487,7 +504,7 @@ mod tests {
         shard.apply_one(Command::Acknowledge { mailbox: mailbox(to), items });
     }
 
-    /// How many blobs the shard holds, and how many it let go since this was last asked.
+    /// Returns the number of referenced blobs, and the number released since the last call.
     fn blob_counts(shard: &mut TestShard) -> (usize, usize) {
         let referenced =
             blobs::list_blobs(&shard.merged_rows(), blobs::blob_id(0, 0), 9).unwrap().len();
@@ -507,7 +524,11 @@ mod tests {
             assert_eq!((&copy.content[..], &copy.blob), (&b"for 1: "[..], &original.blob));
             assert_eq!(blob_counts(&mut shard), (1, 0));
             acknowledge(&mut shard, first);
-            assert_eq!(blob_counts(&mut shard), (1, 0), "the other one waits");
+            assert_eq!(
+                blob_counts(&mut shard),
+                (1, 0),
+                "the other pending message should keep the blob"
+            );
             acknowledge(&mut shard, 3 - first);
             assert_eq!(blob_counts(&mut shard), (0, 1));
         }
@@ -523,7 +544,7 @@ mod tests {
         send(&mut shard, 1, "bob", "small");
         shard.apply_one(Command::Enqueue(with_blob(message(1, "bob", "m", "x"), 50, 500_000)));
         acknowledge(&mut shard, 1);
-        assert_eq!(blob_counts(&mut shard), (1, 0), "it is on its way");
+        assert_eq!(blob_counts(&mut shard), (1, 0), "the copy in the outbox should keep the blob");
         let batch =
             entities::queries::outbox_batch(&shard.merged_rows(), remote_shard, 9, usize::MAX)
                 .unwrap();
@@ -545,12 +566,20 @@ mod tests {
             };
             (last_seq, contents(&other, 4).len(), blob_counts(&mut other))
         };
-        assert_eq!(receive(&batch.messages), (1, 1, (0, 0)), "its content is not there yet");
+        assert_eq!(
+            receive(&batch.messages),
+            (1, 1, (0, 0)),
+            "the copy should wait until its blob is uploaded"
+        );
         let mut messages = batch.messages.clone();
         let RoutedMessage::LinkedCopy(linked_copy) = &mut messages[1] else { unreachable!() };
         linked_copy.message.blob.as_mut().unwrap().replicas = vec![4, 5];
         assert_eq!(receive(&messages), (2, 2, (1, 0)));
-        assert_eq!(receive(&messages), (2, 2, (1, 0)), "once");
+        assert_eq!(
+            receive(&messages),
+            (2, 2, (1, 0)),
+            "a repeated batch should not be stored twice"
+        );
         acknowledge(&mut other, 4);
         assert_eq!(blob_counts(&mut other), (0, 1));
 

@@ -1,4 +1,4 @@
-//! Devices and their API keys.
+//! Device registration, bans and API key management.
 
 pub(crate) mod links;
 pub(crate) mod recovery_codes;
@@ -14,12 +14,13 @@ use super::{
 };
 use crate::model::{DeviceId, MailboxKey};
 
-/// Bytes of a device or key row besides the device id, about.
+/// Approximate size of a device or API key row excluding the device id, in bytes.
 const ROW_BYTES: usize = 128;
-/// How long an id is kept for whoever registered it and never used an API key: a week.
+/// Time after which a registration expires if none of its API keys was used (1 week).
 const UNUSED_REGISTRATION_TTL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
-/// See `Command::Register`. Repeating it changes nothing.
+/// Registers a device or issues another API key to it. Applying the same command twice has no
+/// further effect.
 pub(super) fn register<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     register: &Register,
@@ -56,7 +57,8 @@ pub(super) fn register<R: RowsWrite + ?Sized>(
                 ownership => ownership,
             };
             if new_ownership != device.ownership {
-                // Others know its public key, and one of them may have got these.
+                // The public key is not secret, so an attacker may have obtained the existing API
+                // keys without a signature.
                 delete_keys(ctx, &register.mailbox, &std::mem::take(&mut device.key_ids));
             }
             if register.clears_contacts && device.ownership == OwnershipProof::UsedUnproven {
@@ -73,7 +75,7 @@ pub(super) fn register<R: RowsWrite + ?Sized>(
         Some(_) => return Ok(Outcome::DeviceTaken),
     };
     if device.ownership.is_unused() {
-        // A week from the last time on.
+        // Each registration restarts the 1-week expiry period of an unused device.
         device.registered_ms = now_ms;
     }
     let excess = (device.key_ids.len() + 1).saturating_sub(config.max_keys_per_device.max(1));
@@ -88,7 +90,7 @@ fn key_row(register: &Register) -> ApiKeyRow {
     ApiKeyRow { mailbox: *mailbox, device: device.clone(), hash: *key_hash, replaces: None }
 }
 
-/// Gives a device the API key of a registration, and writes both.
+/// Adds the registration's API key to the device, and writes the key row and the device row.
 pub(super) fn issue_key<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     register: &Register,
@@ -100,7 +102,7 @@ pub(super) fn issue_key<R: RowsWrite + ?Sized>(
     write(ctx.rows, &register.mailbox, device);
 }
 
-/// A device that nobody had before.
+/// Builds the row for a newly registered device.
 pub(super) fn new_device_row(register: &Register, now_ms: u64) -> DeviceRow {
     let ownership = match (register.policy, register.signed) {
         (RegistrationRules::Legacy, _) => OwnershipProof::Established,
@@ -118,8 +120,9 @@ pub(super) fn new_device_row(register: &Register, now_ms: u64) -> DeviceRow {
     }
 }
 
-/// Whether somebody took an id long ago and never used it. One that an operator released waits for its phone, and one
-/// that somebody has a recovery code of for them.
+/// Returns `true` if a device id was registered at least a week ago and never used.
+///
+/// An id does not expire if an operator reserved it or if it has a valid recovery code.
 fn is_registration_expired(device: &DeviceRow, now_ms: u64) -> bool {
     let is_unused = device.ownership.is_unused() && !device.key_ids.is_empty();
     is_unused
@@ -127,7 +130,7 @@ fn is_registration_expired(device: &DeviceRow, now_ms: u64) -> bool {
         && now_ms.saturating_sub(device.registered_ms) >= UNUSED_REGISTRATION_TTL_MS
 }
 
-/// See `Command::UseKey`.
+/// Records the first use of an API key, and revokes the keys that it supersedes.
 pub(super) fn use_key<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     mailbox: &MailboxKey,
@@ -159,7 +162,8 @@ pub(super) fn use_key<R: RowsWrite + ?Sized>(
     Ok(Outcome::KeysRevoked { key_ids: others })
 }
 
-/// See `Command::RotateKey`. Repeating it changes nothing.
+/// Issues an API key that replaces an existing key. Applying the same command twice has no further
+/// effect.
 pub(super) fn rotate<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     &RotateKey { mailbox, old_key_id, key_id, key_hash }: &RotateKey,
@@ -175,7 +179,7 @@ pub(super) fn rotate<R: RowsWrite + ?Sized>(
     }
     device.key_ids.push(key_id);
     let excess = device.key_ids.len().saturating_sub(config.max_keys_per_device.max(2));
-    // The one that it has counts until the new one does.
+    // Never evict the key being replaced, because it must stay valid until the new key is used.
     let mut dropped = device.key_ids.clone();
     dropped.retain(|id| *id != old_key_id);
     dropped.truncate(excess);
@@ -186,7 +190,7 @@ pub(super) fn rotate<R: RowsWrite + ?Sized>(
     Ok(Outcome::Registered)
 }
 
-/// See `Command::ReleaseDevice`.
+/// Reassigns a device id to a new public key and revokes the device's API keys.
 pub(super) fn release<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     ReleaseDevice { mailbox, device, public_key, requested_ms, clears_contacts }: &ReleaseDevice,
@@ -214,7 +218,7 @@ pub(super) fn release<R: RowsWrite + ?Sized>(
     Ok(Outcome::KeysRevoked { key_ids })
 }
 
-/// Keeps an id for whoever has this public key; nobody is put out for them.
+/// Reserves a device id for a public key, unless the id already has an owner.
 fn reserve<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     existing: Option<DeviceRow>,
@@ -240,7 +244,7 @@ fn reserve<R: RowsWrite + ?Sized>(
     }
 }
 
-/// A device whose owner has yet to come: its id does not lapse.
+/// Builds the row for a reserved device id. The reservation does not expire.
 fn reserved_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> DeviceRow {
     DeviceRow {
         device: device.clone(),
@@ -253,7 +257,7 @@ fn reserved_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> 
     }
 }
 
-/// See `Command::Ban`.
+/// Bans a device and revokes its API keys, or lifts the ban.
 pub(super) fn ban<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     Ban { mailbox, device, is_banned }: &Ban,
@@ -267,7 +271,8 @@ pub(super) fn ban<R: RowsWrite + ?Sized>(
         return Ok(none_revoked);
     }
     if !is_banned {
-        // Whoever proves its public key may come back: to know it is not enough. One that never registered is anybody's.
+        // An unbanned device must sign its next registration. An id that was never registered
+        // becomes free again.
         match existing.filter(|existing| existing.public_key != [0; 32]) {
             Some(existing) => {
                 write(
@@ -303,7 +308,8 @@ pub(super) fn ban<R: RowsWrite + ?Sized>(
     Ok(Outcome::KeysRevoked { key_ids })
 }
 
-/// See `Command::RevokeKey`.
+/// Revokes one API key. If `key_id` is `None`, revokes all of the device's keys and removes its
+/// links.
 pub(super) fn revoke<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     mailbox: &MailboxKey,
@@ -319,7 +325,7 @@ pub(super) fn revoke<R: RowsWrite + ?Sized>(
         delete_keys(ctx, mailbox, &revoked);
         device.key_ids = remaining;
         if removes_links {
-            // Somebody else may have made them.
+            // An attacker with a stolen API key may have created the links.
             device.links = Vec::new();
         }
         write(ctx.rows, mailbox, &device);
@@ -327,7 +333,7 @@ pub(super) fn revoke<R: RowsWrite + ?Sized>(
     Ok(Outcome::KeysRevoked { key_ids: revoked })
 }
 
-/// The device of a mailbox.
+/// Reads the row of the device that owns the mailbox.
 pub(super) fn read(
     source: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,

@@ -1,5 +1,7 @@
-//! Devices get recovery codes, and phones take devices over by them: see [`heliograph_cluster_api::RecoveryCodes`], which
-//! is a part of the device's row. So whatever ends the device ends them.
+//! Recovery codes, which let a user move a device to a new phone.
+//!
+//! The codes ([`heliograph_cluster_api::RecoveryCodes`]) are stored in the device's row, so banning
+//! or releasing the device invalidates them.
 
 use heliograph_cluster_api::SetCodeError;
 use heliograph_storage::{self as storage, RowsWrite};
@@ -15,45 +17,46 @@ use crate::{
     model::MailboxKey,
 };
 
-/// See [`crate::machine::Command::Recovery`]. Codes are named by their hashes under the cluster's key.
+/// A recovery code operation, applied by [`crate::machine::Command::Recovery`]. Codes are
+/// identified by their hashes, keyed with the cluster key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum RecoveryCommand {
-    /// A device gets another code.
+    /// Sets a new recovery code for a device.
     Set(SetRecoveryCode),
-    /// A phone takes a device over by a code.
+    /// Redeems a recovery code to move a device to a new phone.
     #[serde(rename = "Use")]
     Redeem {
-        /// The code.
+        /// The hash of the recovery code.
         #[serde(with = "serde_bytes")]
         code: [u8; 32],
-        /// The phone.
+        /// The new phone's registration.
         register: Register,
     },
 }
 
-/// See [`RecoveryCommand::Set`].
+/// Arguments of [`RecoveryCommand::Set`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetRecoveryCode {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
-    /// The new code.
+    /// The hash of the new recovery code.
     #[serde(with = "serde_bytes")]
     pub code: [u8; 32],
-    /// By what right.
+    /// Proof that the client may set a recovery code.
     pub proof: RecoveryProofHash,
 }
 
-/// See [`heliograph_cluster_api::RecoveryProof`].
+/// The form of a [`heliograph_cluster_api::RecoveryProof`] that is stored in the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecoveryProofHash {
-    /// A code that counts.
+    /// The hash of a valid recovery code.
     Code(#[serde(with = "serde_bytes")] [u8; 32]),
-    /// A signature by the device's public key, which has been checked before.
+    /// The device's public key. Its signature is verified before the command is proposed.
     PublicKey(#[serde(with = "serde_bytes")] [u8; 32]),
 }
 
 impl RecoveryCommand {
-    /// The device's mailbox.
+    /// Returns the mailbox of the affected device.
     pub fn mailbox(&self) -> MailboxKey {
         match self {
             Self::Set(set) => set.mailbox,
@@ -62,7 +65,7 @@ impl RecoveryCommand {
     }
 }
 
-/// See `Command::Recovery`. Repeating it changes nothing.
+/// Sets or redeems a recovery code. Applying the same command twice has no further effect.
 pub(crate) fn apply<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     command: &RecoveryCommand,
@@ -78,7 +81,8 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
     match command {
         RecoveryCommand::Set(set) => Ok(self::set(ctx, set, device, now_ms)),
         RecoveryCommand::Redeem { register, .. } if device.public_key == register.public_key => {
-            // The answer was lost, or no code was needed. The rules are those for whoever registers again.
+            // The device already has this public key, so this is a retry or no code was needed.
+            // Apply the normal registration rules.
             Ok(match devices::register(ctx, register, config, now_ms)? {
                 Outcome::DeviceTaken => Outcome::RecoveryInvalid,
                 outcome => outcome,
@@ -128,7 +132,7 @@ fn take_over<R: RowsWrite + ?Sized>(
         return Ok(Outcome::RecoveryInvalid);
     }
     devices::delete_keys(ctx, &register.mailbox, &key_ids);
-    // It woke the old phone.
+    // Push notifications went to the old phone, so disable them.
     let mailbox = ctx.mailboxes.get_mut(ctx.rows, &register.mailbox)?;
     if let Some(senders) = &mut mailbox.row.senders {
         senders.push_enabled = false;
@@ -160,7 +164,7 @@ mod tests {
         Command::Recovery(RecoveryCommand::Set(command).into())
     }
 
-    /// A phone that cannot sign takes the device over.
+    /// Builds an unsigned command that redeems a recovery code.
     fn recover(code: [u8; 32], public_key: u8, key_id: u64) -> Command {
         let register = Register {
             signed: false,
@@ -170,7 +174,8 @@ mod tests {
         Command::Recovery(RecoveryCommand::Redeem { code, register }.into())
     }
 
-    /// A device that uses API key 1 and has a code on paper.
+    /// Creates a shard with a device that has used API key 1 and has the recovery code
+    /// `PAPER_CODE`.
     fn shard() -> TestShard {
         let mut shard = TestShard::new(ShardConfig::default());
         let first = Register { policy: RegistrationRules::FirstUse, ..register(1, OWNER, 1) };
@@ -199,7 +204,7 @@ mod tests {
         assert_eq!(
             shard.apply_one(recover(PAPER_CODE, 8, 2)),
             Outcome::Registered,
-            "the network repeats it"
+            "a duplicate recovery command should succeed"
         );
         let (row, slot) = (device(&shard), mailbox(1).slot());
         assert_eq!((row.public_key, row.key_ids), ([8; 32], vec![2]));
@@ -210,7 +215,7 @@ mod tests {
         assert_eq!(
             shard.apply_one(Command::Register(old)),
             Outcome::DeviceTaken,
-            "its key is nobody's"
+            "the old public key should no longer own the device"
         );
     }
 
@@ -218,14 +223,14 @@ mod tests {
     fn used_code_is_rejected_except_on_retry() {
         let mut shard = shard();
         shard.apply_one(recover(PAPER_CODE, 8, 2));
-        // The same phone again, with another API key: as anybody who registers again.
+        // A retry from the same phone with a new API key follows the normal registration rules.
         assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 3)), Outcome::Registered);
         assert_eq!(shard.apply_one(recover(PAPER_CODE, 9, 4)), Outcome::RecoveryInvalid);
         shard.apply_one(Command::UseKey { mailbox: mailbox(1), key_id: 3 });
         assert_eq!(
             shard.apply_one(recover(PAPER_CODE, 8, 5)),
             Outcome::RecoveryInvalid,
-            "it has got in"
+            "the code should be invalid once the new API key is used"
         );
         shard.advance_to(100 * DAY);
         for key in [8, 9, OWNER] {
@@ -234,7 +239,7 @@ mod tests {
         assert_eq!(device(&shard).key_ids, [3]);
     }
 
-    /// Each of these is how somebody ends what another one can do.
+    /// Bans and releases revoke a user's access, so a recovery code must not bypass them.
     #[test]
     fn ban_and_release_invalidate_recovery_codes() {
         let (mailbox, id) = (mailbox(1), register(1, 0, 0).device);
@@ -274,7 +279,7 @@ mod tests {
         );
     }
 
-    /// He has its key: he can sign.
+    /// The thief has the device's private key and can sign requests.
     #[test]
     fn older_code_recovers_device_from_thief() {
         let mut shard = shard();
@@ -284,7 +289,8 @@ mod tests {
             shard.apply_one(recover([2; 32], 66, 2)),
             Outcome::Recovered { key_ids: vec![1] }
         );
-        // He never uses what he got, and hopes that the id lapses with all that is known of it.
+        // The thief leaves the new API key unused, so that the registration and its recovery codes
+        // might expire.
         shard.advance_to(10 * DAY);
         assert_eq!(shard.apply_one(recover([2; 32], 66, 3)), Outcome::Registered);
         assert_eq!(
@@ -296,7 +302,8 @@ mod tests {
         }
     }
 
-    /// A device that has said it takes nothing from anybody, twice over, and wants to be woken. Its neighbour has said the same.
+    /// Creates two devices, each with the `Listed` policy, two blocked senders and push
+    /// notifications enabled.
     fn shard_with_contact_settings() -> TestShard {
         let mut shard = TestShard::new(ShardConfig::default());
         for number in [1, 2] {
@@ -322,7 +329,7 @@ mod tests {
         shard
     }
 
-    /// Which of all that still stands.
+    /// Returns which of the four settings from `shard_with_contact_settings` are still in effect.
     fn contact_settings(shard: &TestShard, number: u8) -> [bool; 4] {
         let (rows, mailbox) = (shard.merged_rows(), mailbox(number));
         let is_blocked = |sender| senders::is_blocked(&rows, &mailbox, sender).unwrap();

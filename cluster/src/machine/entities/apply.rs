@@ -20,25 +20,25 @@ use crate::{
     model::ShardId,
 };
 
-/// How long it is remembered what was done once, in milliseconds of shard time: a day, as the contract of
-/// `Idempotency-Key` says.
+/// Time for which an idempotency key is kept, in milliseconds of shard time. The `Idempotency-Key`
+/// API guarantees 1 day.
 pub(super) const IDEMPOTENCY_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// What applying a command did beside the rows of entities.
+/// The outcome of an entity command, and the follow-up work that it leaves for the caller.
 #[derive(Debug)]
 pub(crate) struct EntityApplyResult {
     pub(crate) outcome: EntityOutcome,
-    /// Messages that are for mailboxes of this shard.
+    /// Messages that the caller must store in this shard's mailboxes.
     pub(crate) mailbox_messages: Vec<Enqueue>,
-    /// Copies that are for mailboxes of this shard.
+    /// Copies for linked devices that the caller must store in this shard's mailboxes.
     pub(crate) copies: Vec<LinkedCopy>,
-    /// Whether messages came that somebody has to see to.
+    /// Whether new inbox or outbox messages are waiting for the leader to dispatch them.
     pub(crate) needs_dispatch: bool,
-    /// Whether an entity, or its index, has other rows than before.
+    /// Whether the command changed the rows of an entity or its index.
     pub(crate) is_changed: bool,
 }
 
-/// Applies a command.
+/// Applies an entity command to the shard's rows.
 pub(crate) fn apply(
     target: &mut (impl RowsWrite + ?Sized),
     blobs: &mut BlobTracker,
@@ -118,7 +118,7 @@ fn apply_change(
     if change.response.is_none() {
         return Ok(CommitOutcome::Applied);
     }
-    // Whoever proposes checks before; this keeps a faulty proposal from stopping the shard.
+    // Proposers check the size first. This check keeps a faulty proposal from stopping the shard.
     if !is_storable(change) {
         return Ok(CommitOutcome::TooLarge);
     }
@@ -130,7 +130,8 @@ fn apply_change(
         }
     }
     let Some(counters) = apply_increments(target, change)? else {
-        // A copy that comes later, when there is room, must not be done any more.
+        // Record the rejection, so that a delayed duplicate is not applied later when the counter
+        // has room.
         record_idempotency_key(target, &mut outbox.counts, time_ms, change, None);
         return Ok(CommitOutcome::OutOfBounds);
     };
@@ -167,7 +168,9 @@ fn is_storable(change: &EntityChange) -> bool {
         && change.response.as_ref().is_none_or(|response| response.len() <= MAX_ROW_BYTES)
 }
 
-/// The rows that sums are in, as they will be; `None` where one would leave its bounds, or is no sum.
+/// Computes the new values of the change's counter rows without writing them.
+///
+/// Returns `None` if a counter would go out of bounds or a row does not hold an integer.
 fn apply_increments(
     target: &(impl RowsWrite + ?Sized),
     change: &EntityChange,
@@ -197,8 +200,10 @@ fn apply_increments(
     Ok(Some(counters))
 }
 
-/// Lets go the blobs of rows that are deleted or get others, and takes the new ones. `held` is how many of the
-/// entity's rows hold some; answers how many do then.
+/// Releases the blobs of deleted or replaced rows and acquires the new blobs.
+///
+/// `blob_count` is the number of the entity's rows that reference a blob. Returns the updated
+/// count.
 fn update_blob_refs(
     target: &mut (impl RowsWrite + ?Sized),
     blobs: &mut BlobTracker,
@@ -269,7 +274,7 @@ fn write_index(
     let Some((index_address, indexing)) = change.index.as_deref() else { return Ok(()) };
     let next = target.get(&layout::row(index_address, index::NEXT_SEQ_KEY))?;
     let next = next.map_or(Ok(0), |next| decode::<i64>(&next));
-    let next = next.map_err(|_| shard_rows::corruption("number of an index"))?;
+    let next = next.map_err(|_| shard_rows::corruption("index sequence number"))?;
     put_all(target, index_address, &indexing.rows(&change.entity.id.key, next.cast_unsigned()));
     counts.last_version += 1;
     rows::write(
@@ -293,7 +298,7 @@ fn put_all(
     }
 }
 
-/// Keeps the answer to what was done once.
+/// Stores a request's response under its idempotency key and schedules the key's expiry.
 fn record_idempotency_key(
     target: &mut (impl RowsWrite + ?Sized),
     counts: &mut CountsRow,
@@ -309,7 +314,7 @@ fn record_idempotency_key(
     counts.idempotency_keys += 1;
 }
 
-/// Sets a timer or takes it back.
+/// Sets or cancels an entity timer.
 fn apply_timer(
     target: &mut (impl RowsWrite + ?Sized),
     time_ms: u64,
@@ -329,7 +334,7 @@ fn apply_timer(
     Ok(())
 }
 
-/// Notes on the timers that `change` has just set that they were set at `time_ms`.
+/// Records `time_ms` as the creation time of the timers that `change` has just set.
 pub(crate) fn stamp_timers(
     target: &mut (impl RowsWrite + ?Sized),
     change: &EntityChange,
@@ -359,10 +364,11 @@ pub(crate) fn fire_skipped_timers(
     let end = layout::due_from(skipped.expired_until_ms.saturating_add(1));
     let entries = target.scan(from.max(&first), &end, limit + 1)?;
     for (entry, _) in entries.iter().take(limit) {
-        let (_, key, kind) = layout::parse_due(entry).ok_or(shard_rows::corruption("due entry"))?;
+        let (_, key, kind) =
+            layout::parse_due(entry).ok_or(shard_rows::corruption("due index key"))?;
         let layout::DueKind::Timer(entity) = kind else { continue };
         let timer: TimerRow = rows::read(target, key)?
-            .ok_or(shard_rows::corruption("due entry without its timer"))?;
+            .ok_or(shard_rows::corruption("due index entry has no timer row"))?;
         if timer.set_ms.is_none_or(|set_ms| set_ms < skipped.written_before_ms) {
             outbox.push_inbox(target, &entity, entity.id.clone(), timer.body);
             target.delete(key);
@@ -375,16 +381,16 @@ pub(crate) fn fire_skipped_timers(
     Ok(entries.get(limit).map(|(entry, _)| Bytes::copy_from_slice(entry)))
 }
 
-/// What [`process_due`] did.
+/// The result of [`process_due`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DueResult {
-    /// Whether more is due.
+    /// Whether more timers or idempotency keys are due.
     pub(crate) has_more: bool,
-    /// See [`EntityApplyResult`].
+    /// Whether new inbox or outbox messages are waiting for the leader to dispatch them.
     pub(crate) needs_dispatch: bool,
 }
 
-/// Does what is due, at most `limit` rows: timers become messages, what was done once is forgotten.
+/// Fires due timers and deletes expired idempotency keys, up to `limit` rows in total.
 pub(crate) fn process_due(
     target: &mut (impl RowsWrite + ?Sized),
     time_ms: u64,
@@ -400,14 +406,15 @@ pub(crate) fn process_due(
 }
 
 impl Outbox {
-    /// See [`process_due`]; answers whether there is more.
+    /// Processes up to `limit` due timers and idempotency keys. Returns `true` if more are due.
     fn process_due(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
         time_ms: u64,
         limit: usize,
     ) -> Result<bool, storage::Error> {
-        // Mostly nothing is; and this range, which is always the same, is mostly known to be empty.
+        // Usually nothing is due. `next_due` checks this cheaply because it always scans the same
+        // range, which is usually known to be empty.
         if next_due(target)?.is_none_or(|due_ms| due_ms > time_ms) {
             return Ok(false);
         }
@@ -415,12 +422,12 @@ impl Outbox {
         let entries = target.scan(&layout::due_from(0), &end, limit + 1)?;
         for (entry, _) in entries.iter().take(limit) {
             let (_, key, kind) =
-                layout::parse_due(entry).ok_or(shard_rows::corruption("due entry"))?;
+                layout::parse_due(entry).ok_or(shard_rows::corruption("due index key"))?;
             match kind {
                 layout::DueKind::IdempotencyKey => self.counts.idempotency_keys -= 1,
                 layout::DueKind::Timer(entity) => {
                     let timer: TimerRow = rows::read(target, key)?
-                        .ok_or(shard_rows::corruption("due entry without its timer"))?;
+                        .ok_or(shard_rows::corruption("due index entry has no timer row"))?;
                     self.push_inbox(target, &entity, entity.id.clone(), timer.body);
                 }
             }
@@ -431,7 +438,8 @@ impl Outbox {
     }
 }
 
-/// See [`EntityCommand::StartEpoch`]: for who restores a shard, before anything is applied.
+/// Starts a new outbox epoch, like [`EntityCommand::StartEpoch`]. Called when restoring a shard,
+/// before any command is applied.
 pub(crate) fn start_epoch(target: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
     let mut counts = rows::read_counts(target)?;
     counts.epoch += 1;
@@ -439,7 +447,7 @@ pub(crate) fn start_epoch(target: &mut (impl RowsWrite + ?Sized)) -> Result<(), 
     Ok(())
 }
 
-/// Counts a message that its mailbox did not take: it was full, as any sender may find it.
+/// Counts an internally routed message that its mailbox rejected, for example because it was full.
 pub(crate) fn count_rejected(target: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
     let mut counts = rows::read_counts(target)?;
     counts.rejected += 1;
@@ -447,18 +455,19 @@ pub(crate) fn count_rejected(target: &mut (impl RowsWrite + ?Sized)) -> Result<(
     Ok(())
 }
 
-/// What [`route`] left to be done.
+/// Follow-up work for the caller of [`route`].
 #[derive(Debug)]
 pub(crate) struct RouteResult {
-    /// See [`EntityApplyResult`].
+    /// Messages that the caller must store in this shard's mailboxes.
     pub(crate) mailbox_messages: Vec<Enqueue>,
-    /// See [`EntityApplyResult`].
+    /// Copies for linked devices that the caller must store in this shard's mailboxes.
     pub(crate) copies: Vec<LinkedCopy>,
-    /// See [`EntityApplyResult`].
+    /// Whether new inbox or outbox messages are waiting for the leader to dispatch them.
     pub(crate) needs_dispatch: bool,
 }
 
-/// Sends a message that no entity sends; `to` another shard, or to itself.
+/// Routes a message that does not come from an entity. `to` is the destination shard, or `None` for
+/// this shard.
 pub(crate) fn route(
     target: &mut (impl RowsWrite + ?Sized),
     to: Option<ShardId>,
@@ -474,12 +483,12 @@ pub(crate) fn route(
     Ok(RouteResult { mailbox_messages, copies, needs_dispatch })
 }
 
-/// When the next row is due.
+/// Returns the shard time at which the next timer or idempotency key is due.
 pub(crate) fn next_due(
     source: &(impl storage::RowsRead + ?Sized),
 ) -> Result<Option<u64>, storage::Error> {
     let first = source.scan(&layout::due_from(0), &layout::due_end(), 1)?;
     let Some((key, _)) = first.first() else { return Ok(None) };
-    let (at_ms, ..) = layout::parse_due(key).ok_or(shard_rows::corruption("due entry"))?;
+    let (at_ms, ..) = layout::parse_due(key).ok_or(shard_rows::corruption("due index key"))?;
     Ok(Some(at_ms))
 }

@@ -1,4 +1,6 @@
-//! What the log says of entities. Replicas only put and delete rows: no domain's code runs here.
+//! Raft commands for entities, and their outcomes.
+//!
+//! Replicas only write and delete rows. No application code runs when these commands are applied.
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -12,147 +14,153 @@ use crate::{
     model::{ShardId, Slot, UploadedBlob},
 };
 
-/// An entity and where it lives.
+/// An entity's id together with the slot that stores it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EntityAddress {
-    /// Follows from the key, under the cluster's routing key.
+    /// The entity's slot, derived from its key with the cluster's routing key.
     pub slot: Slot,
-    /// The entity.
+    /// The entity's kind and key.
     pub id: EntityId,
 }
 
 /// A change to a shard's entities.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum EntityCommand {
-    /// Changes one entity, if it still is as it was read.
+    /// Changes one entity, provided that its version still matches the version that was read.
     Change(EntityChange),
-    /// Takes in messages from another shard, in the order of their numbers: each once.
+    /// Receives messages from another shard, exactly once and in sequence order.
     #[serde(rename = "Arrive")]
     Receive {
-        /// From which shard.
+        /// The sending shard.
         from: ShardId,
-        /// Its epoch.
+        /// The sending shard's outbox epoch.
         epoch: OutboxEpoch,
-        /// The number of the first one.
+        /// The sequence number of the first message.
         first_seq: u64,
-        /// The messages.
+        /// The messages, with consecutive sequence numbers.
         messages: Vec<RoutedMessage>,
     },
-    /// Forgets messages that another shard has taken in (idempotent).
+    /// Deletes outbox messages that the destination shard has received. This command is idempotent.
     #[serde(rename = "Sent")]
     TruncateOutbox {
-        /// Which shard.
+        /// The destination shard.
         to: ShardId,
-        /// The number of the last one.
+        /// The sequence number of the last message to delete.
         last_seq: u64,
     },
-    /// Takes a message that its entity cannot take out of the way of those behind it.
+    /// Moves a failing message from an entity's inbox to the dead letters, which unblocks later
+    /// messages.
     #[serde(rename = "SetAside")]
     DeadLetter {
-        /// Whose message.
+        /// The entity that the message is addressed to.
         entity: EntityAddress,
-        /// Its number.
+        /// The message's inbox sequence number.
         seq: u64,
-        /// How often it was tried since it last began to wait.
+        /// Number of attempts since the message last entered the inbox.
         attempts: u32,
-        /// What kind of trouble it is.
+        /// The kind of failure.
         reason: IssueKind,
-        /// Why, in words for an operator.
+        /// A description of the failure for operators.
         detail: String,
     },
-    /// The shard goes on from a state that may be older than what others have seen of it: its messages get
-    /// numbers of a new epoch.
+    /// Starts a new outbox epoch. This is needed when a shard resumes from an older state than
+    /// other shards may have seen.
     #[serde(rename = "BeginEpoch")]
     StartEpoch,
-    /// An operator decided about messages that were set aside.
+    /// Retries or drops dead letters at an operator's request.
     #[serde(rename = "Resolve")]
     ResolveDeadLetters {
-        /// Their numbers; what is not set aside (any more) is passed over.
+        /// The sequence numbers of the dead letters. Unknown numbers are ignored.
         seqs: Vec<u64>,
-        /// What becomes of them.
+        /// Whether to retry or drop the messages.
         resolution: DeadLetterAction,
     },
 }
 
-/// A run of numbers of messages from one shard to another. It ends when the shard goes on from an older
-/// state: numbers that it gave since then come again, for other messages.
+/// A generation of sequence numbers for messages from one shard to another.
+///
+/// A new epoch starts when the sending shard resumes from an older state, because it then reuses
+/// sequence numbers for different messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutboxEpoch {
-    /// Counts them.
+    /// The epoch number, which increases with each new epoch.
     pub number: u64,
-    /// The last number of the one before, as far as the shard knows.
+    /// The last sequence number of the previous epoch, according to the sending shard's state.
     pub previous_last_seq: u64,
 }
 
-/// See [`EntityCommand::Change`]; its parts are those of [`heliograph_cluster_api::entities::Change`].
+/// Arguments of [`EntityCommand::Change`]. The fields correspond to those of
+/// [`heliograph_cluster_api::entities::Change`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EntityChange {
-    /// The entity.
+    /// The entity to change.
     pub entity: EntityAddress,
-    /// What it happens for.
+    /// The request or inbox message that caused the change.
     pub cause: ChangeCause,
-    /// The answer to be kept with the cause; `None` where nothing is done.
+    /// The response to store for duplicate requests. With `None`, the command only checks for
+    /// duplicates and conflicts and writes nothing.
     pub response: Option<Bytes>,
-    /// The version that was read.
+    /// The entity version that the change is based on, or `None` to skip the version check.
     pub read_version: Option<u64>,
-    /// Rows put, and deleted for `None`.
+    /// Rows to write. A value of `None` deletes the row.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
-    /// What is added to rows.
+    /// Increments to apply to counter rows.
     pub increments: Vec<Increment>,
-    /// Timers set and taken back.
+    /// Timers to set or cancel.
     pub timers: Vec<TimerUpdate>,
-    /// Messages, each with the shard that it is for; `None` for this one.
+    /// Messages to send, each with its destination shard (`None` for this shard).
     pub messages: Vec<(Option<ShardId>, RoutedMessage)>,
-    /// Blobs that rows hold from now on.
+    /// Blobs to attach, each with the key of the row that will own it.
     pub blobs: Vec<(Bytes, UploadedBlob)>,
-    /// The shard's index of the entity's kind, and what is done to it.
+    /// The address of this shard's index for the entity's kind, and the update to apply to it.
     pub index: Option<Box<(EntityAddress, IndexUpdate)>>,
 }
 
-/// A message on its way.
+/// A message routed to an entity or mailbox, in this shard or another shard.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum RoutedMessage {
-    /// To an entity.
+    /// A message for an entity's inbox.
     Entity {
-        /// Which one.
+        /// The destination entity.
         to: EntityAddress,
-        /// Who sent it.
+        /// The sending entity.
         from: EntityId,
-        /// What it says.
+        /// The encoded message body.
         body: Bytes,
     },
-    /// Into a mailbox.
+    /// A message for a device's mailbox.
     Mailbox(Enqueue),
-    /// A copy, into the mailbox of a linked device.
+    /// A copy of a message for a linked device's mailbox.
     #[serde(rename = "Copy")]
     LinkedCopy(Box<LinkedCopy>),
 }
 
-/// What applying an [`EntityCommand`] answers.
+/// The result of applying an [`EntityCommand`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntityOutcome {
-    /// To a change.
+    /// The result of [`EntityCommand::Change`].
     Change(CommitOutcome),
-    /// To arriving messages: the last number that this shard has from the other one.
+    /// The result of [`EntityCommand::Receive`], which acknowledges the messages received so far.
     #[serde(rename = "Arrived")]
     Received {
-        /// Its number.
+        /// The last sequence number received from the sending shard.
         last_seq: u64,
     },
-    /// To arriving messages of an epoch that is over: this shard has heard of a later one.
+    /// The messages were ignored because this shard has already seen a later epoch from the sending
+    /// shard.
     #[serde(rename = "EpochOver")]
     StaleEpoch,
-    /// It is so now.
+    /// The command was applied and has no result value.
     Done,
-    /// To an operator's decision.
+    /// The result of [`EntityCommand::ResolveDeadLetters`].
     Resolved {
-        /// How many messages it was about.
+        /// Number of dead letters that were retried or dropped.
         count: u32,
     },
 }
 
 impl EntityCommand {
-    /// Bytes of what it carries, about.
+    /// Returns the approximate payload size in bytes.
     pub(crate) fn content_bytes(&self) -> usize {
         match self {
             Self::Change(change) => change.content_bytes(),
@@ -165,7 +173,7 @@ impl EntityCommand {
         }
     }
 
-    /// Whether the shard grows by it.
+    /// Returns `true` if the command may add data to the shard.
     pub(crate) fn adds_data(&self) -> bool {
         match self {
             Self::Change(change) => !matches!(change.cause, ChangeCause::Message(_)),
@@ -179,7 +187,7 @@ impl EntityCommand {
 }
 
 impl EntityChange {
-    /// Its keys and news for the index.
+    /// Returns the keys and feed payloads that the change writes to the index.
     pub(super) fn index_payloads(&self) -> impl Iterator<Item = &Bytes> {
         let indexing = self.index.iter().map(|index| &index.1);
         indexing
@@ -201,9 +209,9 @@ impl EntityChange {
 }
 
 impl RoutedMessage {
-    /// Bytes of what it carries, about.
+    /// Returns the approximate payload size in bytes.
     pub(crate) fn content_bytes(&self) -> usize {
-        /// Of names and numbers around it.
+        /// Approximate size of a routed message's addresses and numeric fields, in bytes.
         const OVERHEAD_BYTES: usize = 64;
         OVERHEAD_BYTES
             + match self {

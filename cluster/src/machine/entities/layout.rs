@@ -1,7 +1,7 @@
-//! Where the rows of entities are: `docs/reference/rows.md`. Beside those of [`crate::machine::rows::layout`].
+//! Storage keys of entity rows, as documented in `docs/reference/rows.md`.
 //!
-//! All that an entity has stands together, under its slot: slot | 7 | kind | length of the key | key, and
-//! then a byte that says what the row is.
+//! All rows of an entity share the prefix `slot | 7 | kind | key length | key`, followed by a tag
+//! byte for the row type. Other shard rows are defined in [`crate::machine::rows::layout`].
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{EntityId, EntityKind, IdempotencyKey, RowRange};
@@ -9,7 +9,7 @@ use heliograph_cluster_api::entities::{EntityId, EntityKind, IdempotencyKey, Row
 use super::EntityAddress;
 use crate::model::{EntityKey, ShardId, Slot};
 
-/// Kind of the rows under a slot; those below are a mailbox's.
+/// Kind byte of entity rows within a slot. Lower values are used for mailbox rows.
 const ENTITY: u8 = 7;
 
 const HEAD: u8 = 0;
@@ -18,7 +18,7 @@ const TIMER: u8 = 2;
 const IDEMPOTENCY: u8 = 3;
 const BLOB_REF: u8 = 4;
 
-/// The slot of rows that belong to the shard as a whole, and their kinds.
+/// The pseudo-slot of shard-wide rows. The constants that follow are their kind bytes.
 const SHARD_WIDE: [u8; 2] = [0xff; 2];
 const COUNTS: u8 = 5;
 const DUE: u8 = 6;
@@ -38,7 +38,7 @@ fn shard_wide(kind: u8, suffix: &[&[u8]]) -> Vec<u8> {
     key
 }
 
-/// What all keys of an entity begin with.
+/// Returns the prefix shared by all of an entity's keys.
 fn prefix(entity: &EntityAddress) -> Vec<u8> {
     prefixed(entity, &[], &[])
 }
@@ -49,12 +49,12 @@ fn entity_key(entity: &EntityAddress, tag: u8, suffix: &[u8]) -> Vec<u8> {
 
 fn prefixed(entity: &EntityAddress, tag: &[u8], suffix: &[u8]) -> Vec<u8> {
     let key = entity.id.key.as_str().as_bytes();
-    let length = u8::try_from(key.len()).expect("keys of entities are at most 128 bytes");
+    let length = u8::try_from(key.len()).expect("entity keys are at most 128 bytes");
     let (slot, kind) = (entity.slot.0.to_be_bytes(), entity.id.kind.0.to_be_bytes());
     concat_key(&[&slot, &[ENTITY], &kind, &[length], key, tag, suffix])
 }
 
-/// Splits a key that begins as an entity's do.
+/// Splits a storage key into its entity address and the remaining bytes.
 fn split_entity_prefix(key: &[u8]) -> Option<(EntityAddress, &[u8])> {
     let (slot, suffix) = key.split_first_chunk()?;
     let (&[ENTITY], suffix) = suffix.split_first_chunk()? else { return None };
@@ -66,71 +66,71 @@ fn split_entity_prefix(key: &[u8]) -> Option<(EntityAddress, &[u8])> {
     Some((EntityAddress { slot: Slot(u16::from_be_bytes(*slot)), id }, suffix))
 }
 
-/// What says which version an entity has.
+/// Returns the key of the row that stores an entity's version.
 pub(super) fn head(entity: &EntityAddress) -> Vec<u8> {
     entity_key(entity, HEAD, &[])
 }
 
-/// A row of a domain.
+/// Returns the storage key of an entity's application row.
 pub(super) fn row(entity: &EntityAddress, key: &[u8]) -> Vec<u8> {
     entity_key(entity, ROW, key)
 }
 
-/// The rows of a domain that are wanted: from here to there.
+/// Returns the start and end storage keys for a range of an entity's application rows.
 pub(super) fn row_range(entity: &EntityAddress, range: &RowRange) -> (Vec<u8>, Vec<u8>) {
     (row(entity, &range.from), row(entity, &range.to))
 }
 
-/// The key that the domain gave a row of `entity`.
+/// Converts the storage key of an entity's row back to the application's row key.
 pub(super) fn strip_row_prefix(entity: &EntityAddress, key: &Bytes) -> Bytes {
     key.slice(prefix(entity).len() + 1..)
 }
 
-/// A timer.
+/// Returns the key of an entity's named timer.
 pub(super) fn timer(entity: &EntityAddress, name: &[u8]) -> Vec<u8> {
     entity_key(entity, TIMER, name)
 }
 
-/// Something that was done once.
+/// Returns the key of the row that stores the response for an idempotency key.
 pub(super) fn idempotency(entity: &EntityAddress, key: IdempotencyKey) -> Vec<u8> {
     entity_key(entity, IDEMPOTENCY, &key.0)
 }
 
-/// The blob that a row of a domain holds.
+/// Returns the key of the blob reference that belongs to an application row.
 pub(super) fn blob_ref(entity: &EntityAddress, key: &[u8]) -> Vec<u8> {
     entity_key(entity, BLOB_REF, key)
 }
 
-/// What is to be done with a row once its time has come.
+/// The type of row that an entry in the due index refers to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum DueKind {
-    /// A timer: its entity is told.
+    /// A timer, which sends a message to its entity when it fires.
     Timer(EntityAddress),
-    /// Something that was done once: it is forgotten.
+    /// An idempotency key, which is deleted when it expires.
     IdempotencyKey,
 }
 
-/// What shard-wide numbers there are.
+/// Returns the key of the shard-wide entity counters.
 pub(super) fn counts() -> Vec<u8> {
     shard_wide(COUNTS, &[])
 }
 
-/// The entry of a row in the order of what is due.
+/// Returns the key of a row's entry in the due index, which is ordered by time.
 pub(super) fn due(at_ms: u64, row: &[u8]) -> Vec<u8> {
     shard_wide(DUE, &[&at_ms.to_be_bytes(), row])
 }
 
-/// The first entry of what is due at or after `at_ms`.
+/// Returns the smallest due index key for time `at_ms`.
 pub(super) fn due_from(at_ms: u64) -> Vec<u8> {
     due(at_ms, &[])
 }
 
-/// The first key after all that will be due.
+/// Returns the first key after the due index.
 pub(super) fn due_end() -> Vec<u8> {
     shard_wide(DUE + 1, &[])
 }
 
-/// When an entry is due, which row it names, and what that is.
+/// Parses a due index key into the due time, the key of the referenced row, and that row's type.
 pub(super) fn parse_due(key: &[u8]) -> Option<(u64, &[u8], DueKind)> {
     let (at_ms, row) = key.get(3..)?.split_first_chunk()?;
     let (entity, suffix) = split_entity_prefix(row)?;
@@ -142,76 +142,78 @@ pub(super) fn parse_due(key: &[u8]) -> Option<(u64, &[u8], DueKind)> {
     Some((u64::from_be_bytes(*at_ms), row, kind))
 }
 
-/// A message that waits to be received.
+/// Returns the key of a message in an entity's inbox.
 pub(super) fn inbox(entity: &EntityAddress, seq: u64) -> Vec<u8> {
     shard_wide(INBOX, &[&prefix(entity), &seq.to_be_bytes()])
 }
 
-/// The first key of the messages that wait, of all entities.
+/// Returns the first key of the range that holds all inboxes.
 pub(super) fn inbox_start() -> Vec<u8> {
     shard_wide(INBOX, &[])
 }
 
-/// The first key after the messages that wait for `entity`.
+/// Returns the first key after the inbox of `entity`.
 pub(super) fn inbox_after(entity: &EntityAddress) -> Vec<u8> {
     let mut key = inbox(entity, u64::MAX);
     key.push(0);
     key
 }
 
-/// The first key after all messages that wait.
+/// Returns the first key after all inboxes.
 pub(super) fn inbox_end() -> Vec<u8> {
     shard_wide(INBOX + 1, &[])
 }
 
-/// Whose message it is that waits, and its number.
+/// Parses an inbox key into the entity's address and the message's sequence number.
 pub(super) fn parse_inbox(key: &[u8]) -> Option<(EntityAddress, u64)> {
     let (entity, seq) = split_entity_prefix(key.get(3..)?)?;
     Some((entity, u64::from_be_bytes(seq.try_into().ok()?)))
 }
 
-/// A message that was set aside, by its number alone: operators know no more of it.
+/// Returns the key of a dead letter. The key omits the entity, because operators identify dead
+/// letters by sequence number.
 pub(super) fn dead_letter(seq: u64) -> Vec<u8> {
     shard_wide(DEAD_LETTER, &[&seq.to_be_bytes()])
 }
 
-/// The first key after all messages that were set aside.
+/// Returns the first key after all dead letters.
 pub(super) fn dead_letter_end() -> Vec<u8> {
     shard_wide(DEAD_LETTER + 1, &[])
 }
 
-/// The number of a message that was set aside.
+/// Parses the sequence number from a dead letter's key.
 pub(super) fn parse_dead_letter_seq(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(3..)?.try_into().ok()?))
 }
 
-/// A message for another shard.
+/// Returns the key of an outbox message for shard `to`.
 pub(super) fn outbox(to: ShardId, seq: u64) -> Vec<u8> {
     shard_wide(OUTBOX, &[&to.0.to_be_bytes(), &seq.to_be_bytes()])
 }
 
-/// The first key after all messages for other shards.
+/// Returns the first key after all outbox messages.
 pub(super) fn outbox_end() -> Vec<u8> {
     shard_wide(OUTBOX + 1, &[])
 }
 
-/// Which shard a message is for, and its number.
+/// Parses an outbox key into the destination shard and sequence number.
 pub(super) fn parse_outbox(key: &[u8]) -> Option<(ShardId, u64)> {
     let (to, seq) = key.get(3..)?.split_first_chunk()?;
     Some((ShardId(u16::from_be_bytes(*to)), u64::from_be_bytes(seq.try_into().ok()?)))
 }
 
-/// The last number given to a message for another shard.
+/// Returns the key of the row that stores the last sequence number assigned to a message for shard
+/// `to`.
 pub(super) fn send_cursor(to: ShardId) -> Vec<u8> {
     shard_wide(SEND_CURSOR, &[&to.0.to_be_bytes()])
 }
 
-/// The last number taken in from another shard.
+/// Returns the key of the row that stores the last sequence number received from shard `from`.
 pub(super) fn receive_cursor(from: ShardId) -> Vec<u8> {
     shard_wide(RECEIVE_CURSOR, &[&from.0.to_be_bytes()])
 }
 
-/// The shard-wide rows of entities: from here to there.
+/// Returns the start and end keys of all shard-wide entity rows.
 pub(crate) fn shard_wide_range() -> (Vec<u8>, Vec<u8>) {
     (counts(), shard_wide(RECEIVE_CURSOR + 1, &[]))
 }
@@ -272,7 +274,7 @@ mod tests {
         }
     }
 
-    /// Who reads an entity looks at no message that waits to be written.
+    /// Reading an entity must not require scanning unflushed mailbox messages.
     #[test]
     fn entity_ranges_contain_no_mailbox_rows() {
         for entity in [address(1, "a"), address(0x0aba, &"a".repeat(40))] {
@@ -284,7 +286,7 @@ mod tests {
 
     #[test]
     fn entities_with_shared_key_prefix_do_not_overlap() {
-        // One key begins as the other does.
+        // One entity's key is a prefix of the other's.
         let (short, long) = (address(1, "a"), address(1, "ab"));
         let (from, to) = row_range(&short, &RowRange::all());
         for other in [row(&long, b""), head(&long), head(&short), timer(&short, b"")] {

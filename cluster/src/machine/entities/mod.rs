@@ -1,8 +1,11 @@
-//! Entities in a shard's rows: one command changes any of them. A pure function of (rows, command), like
-//! all of the state machine; a domain's rules are in [`heliograph_cluster_api::entities`] and never run here.
+//! Stores entities in a shard's rows and applies changes to them.
 //!
-//! A version is the number of the change of the whole shard that was an entity's last, so that none comes
-//! twice, even if an entity goes and comes again. An entity without rows has none, and leaves nothing.
+//! One command can change any of the shard's entities. The application rules are defined through
+//! [`heliograph_cluster_api::entities`] and never run in the state machine.
+//!
+//! An entity's version is the value of a shard-wide change counter at the entity's last change.
+//! Versions therefore never repeat, even if an entity is deleted and created again. An entity
+//! without rows has no version and uses no storage.
 
 mod apply;
 mod command;

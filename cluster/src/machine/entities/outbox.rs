@@ -1,8 +1,8 @@
-//! Messages of entities: into inboxes and mailboxes of this shard, and on their way to others.
+//! Routes entity messages to local inboxes and mailboxes, or to the outbox for other shards.
 //!
-//! Those for another shard are numbered without gaps, for each pair of shards. The other shard takes in the
-//! one behind the last that it has, and keeps that number alone: so each arrives once and in order, whatever
-//! is repeated.
+//! Messages between each pair of shards have consecutive sequence numbers. The receiving shard
+//! stores the last number it received and accepts only the next one. Each message therefore arrives
+//! exactly once and in order, even if a batch is sent again.
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -20,7 +20,7 @@ use crate::{
     model::{ShardId, UploadedBlob},
 };
 
-/// Why a message is set aside.
+/// Details of the failure that caused a message to be dead-lettered.
 pub(super) struct DeliveryFailure<'a> {
     pub(super) at_ms: u64,
     pub(super) attempts: u32,
@@ -28,11 +28,11 @@ pub(super) struct DeliveryFailure<'a> {
     pub(super) detail: &'a str,
 }
 
-/// The messages of one command.
+/// Routes the messages of one command and tracks the resulting counter changes.
 #[derive(Debug)]
 pub(super) struct Outbox {
     pub(super) counts: CountsRow,
-    /// See [`super::apply::Applied`].
+    /// Messages that the caller must store in this shard's mailboxes.
     pub(super) mailbox_messages: Vec<Enqueue>,
     pub(super) copies: Vec<LinkedCopy>,
     pub(super) needs_dispatch: bool,
@@ -43,7 +43,8 @@ impl Outbox {
         Self { counts, mailbox_messages: Vec::new(), copies: Vec::new(), needs_dispatch: false }
     }
 
-    /// Takes a message of this shard; `to` another one, or to itself.
+    /// Routes a message that originates in this shard. `to` is the destination shard, or `None` for
+    /// this shard.
     pub(super) fn route(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -69,7 +70,8 @@ impl Outbox {
         Ok(())
     }
 
-    /// See [`super::EntityCommand::Receive`].
+    /// Delivers messages received from another shard, skipping duplicates and messages that are out
+    /// of order.
     pub(super) fn receive(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -81,7 +83,8 @@ impl Outbox {
         let previous: ReceiveCursorRow = rows::read(target, &cursor_key)?.unwrap_or_default();
         let mut row = previous;
         if row.epoch < epoch.number {
-            // What it has forgotten that it sent will not come, and has no numbers any more.
+            // The sender resumed from an older state. Move the cursor into the sender's valid
+            // range, so that lost or reused sequence numbers do not block delivery.
             let confirmed_seq = first_seq.saturating_sub(1);
             let last_seq =
                 row.last_seq.clamp(confirmed_seq, epoch.previous_last_seq.max(confirmed_seq));
@@ -92,7 +95,7 @@ impl Outbox {
                 if let Some(uploaded) = message.blob()
                     && !blobs.can_acquire(target, time_ms, uploaded)?
                 {
-                    // It comes again, with its content written anew.
+                    // The sending shard will upload the blob again and retry this message.
                     break;
                 }
                 self.deliver_local(target, message);
@@ -108,7 +111,8 @@ impl Outbox {
         }
     }
 
-    /// See [`super::EntityCommand::TruncateOutbox`].
+    /// Deletes outbox messages for shard `to` up to and including `last_seq`, and releases their
+    /// blobs.
     pub(super) fn truncate(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -123,7 +127,7 @@ impl Outbox {
         if let Some((key, _)) = target.scan(&layout::outbox(to, 0), &end, 1)?.first() {
             let (_, first_seq) =
                 layout::parse_outbox(key).ok_or(shard_rows::corruption("outbox key"))?;
-            // They are without gaps.
+            // Outbox sequence numbers are consecutive, so no further scan is needed.
             for seq in first_seq..=last_seq {
                 let key = layout::outbox(to, seq);
                 if cursor.blob_count > 0
@@ -142,7 +146,7 @@ impl Outbox {
         Ok(EntityOutcome::Done)
     }
 
-    /// See [`super::EntityCommand::DeadLetter`].
+    /// Moves a message from an entity's inbox to the dead letters.
     pub(super) fn dead_letter(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -159,14 +163,14 @@ impl Outbox {
             target.delete(&key);
             self.counts.inbox_len -= 1;
             *self.counts.dead_letters_mut(reason) += 1;
-            // What waits behind it may go on.
+            // Later messages in the inbox can now be processed.
             self.needs_dispatch = true;
         }
         Ok(EntityOutcome::Done)
     }
 
-    /// See [`super::EntityCommand::ResolveDeadLetters`]. Who has a message repeated has it come first again: it keeps
-    /// its number.
+    /// Retries or drops dead letters. A retried message keeps its sequence number, so it is
+    /// processed before newer messages.
     pub(super) fn resolve_dead_letters(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -203,7 +207,7 @@ impl Outbox {
         }
     }
 
-    /// Puts a message into an entity's inbox.
+    /// Appends a message to an entity's inbox.
     pub(super) fn push_inbox(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -220,7 +224,7 @@ impl Outbox {
 }
 
 impl RoutedMessage {
-    /// The content of a message that is too large for a row.
+    /// Returns the blob that holds the message's content, if the content is not inline.
     pub(crate) fn blob(&self) -> Option<&UploadedBlob> {
         match self {
             Self::LinkedCopy(copy) => copy.message.blob.as_deref(),
@@ -228,7 +232,7 @@ impl RoutedMessage {
         }
     }
 
-    /// Whether it can be a row.
+    /// Returns `true` if the message is small enough to be stored in a row.
     pub(super) fn is_storable(&self) -> bool {
         match self {
             Self::Entity { body, .. } => body.len() <= MAX_ROW_BYTES,

@@ -1,4 +1,4 @@
-//! What leaders read of entities.
+//! Read-only queries over entities, inboxes, outboxes and dead letters.
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -16,24 +16,25 @@ use crate::{
     model::ShardId,
 };
 
-/// Bytes of an entity's rows in one answer: most entities fit.
+/// Approximate maximum size of the rows in one entity view, in bytes. Most entities fit in a single
+/// view.
 const MAX_VIEW_BYTES: usize = 64 * 1024;
 
-/// What the shard's entities come to.
+/// Counts of a shard's entity messages and idempotency keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntityCounts {
-    /// Messages that wait for their entities.
+    /// Number of messages waiting in entity inboxes.
     pub inbox_len: u64,
-    /// Things done once that are remembered.
+    /// Number of stored idempotency keys.
     pub idempotency_keys: u64,
-    /// Messages that wait to be sent to other shards.
+    /// Number of messages waiting to be sent to other shards.
     pub outbox_len: u64,
-    /// Messages that were set aside: refused ones, and faulty ones.
+    /// Number of dead letters, as `[rejected, faulty]`.
     pub dead_letters: [u64; 2],
 }
 
 impl EntityCounts {
-    /// What two shards have together.
+    /// Returns the sum of the counts of two shards.
     pub fn merge(self, other: Self) -> Self {
         Self {
             inbox_len: self.inbox_len + other.inbox_len,
@@ -47,20 +48,21 @@ impl EntityCounts {
     }
 }
 
-/// Counts what the shard has for its entities.
+/// Reads the shard's counts of entity messages and idempotency keys.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn counts(source: &(impl RowsRead + ?Sized)) -> Result<EntityCounts, storage::Error> {
     let rows::CountsRow { inbox_len, idempotency_keys, outbox_len, dead_letters, .. } =
         rows::read_counts(source)?;
     Ok(EntityCounts { inbox_len, idempotency_keys, outbox_len, dead_letters })
 }
 
-/// Whether something was done once already, or refused for good.
+/// Returns `true` if a request with this idempotency key was already applied or permanently
+/// rejected.
 ///
 /// # Errors
-/// When rows cannot be read.
+/// Returns a storage error if the row cannot be read.
 pub fn has_idempotency_key(
     source: &(impl RowsRead + ?Sized),
     entity: &EntityAddress,
@@ -69,10 +71,11 @@ pub fn has_idempotency_key(
     Ok(source.get(&layout::idempotency(entity, key))?.is_some())
 }
 
-/// An entity's rows in some ranges, as many as fit into one answer.
+/// Reads an entity's rows in the given ranges, up to about 64 KiB. The view lists the ranges that
+/// it covers.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn view(
     source: &(impl RowsRead + ?Sized),
     entity: &EntityAddress,
@@ -97,7 +100,8 @@ pub fn view(
     Ok(view)
 }
 
-/// Adds rows of a range while there are bytes `left`, and answers how far that went.
+/// Appends the rows in `range` until its row limit or `remaining_bytes` is used up. Returns the
+/// part of the range that was covered.
 fn read_range(
     source: &(impl RowsRead + ?Sized),
     entity: &EntityAddress,
@@ -129,10 +133,11 @@ fn read_range(
     }
 }
 
-/// The first entity at or after `from`, or of all, that a message waits for.
+/// Returns the next entity after `after` that has inbox messages. `None` starts the search at the
+/// first entity.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn next_inbox_entity(
     source: &(impl RowsRead + ?Sized),
     after: Option<&EntityAddress>,
@@ -143,10 +148,10 @@ pub fn next_inbox_entity(
     first.first().map(|(key, _)| entity(key).map(|(entity, _)| entity)).transpose()
 }
 
-/// The first message that waits for an entity, and its number.
+/// Returns the oldest message in an entity's inbox, with its sequence number.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn first_inbox_message(
     source: &(impl RowsRead + ?Sized),
     entity: &EntityAddress,
@@ -158,10 +163,10 @@ pub fn first_inbox_message(
     Ok(Some((seq, EntityMessage::new(from, body))))
 }
 
-/// The first shard at or after `from` that messages are to be sent to.
+/// Returns the first destination shard at or after `from` that has outbox messages.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn next_outbox_shard(
     source: &(impl RowsRead + ?Sized),
     from: ShardId,
@@ -171,21 +176,22 @@ pub fn next_outbox_shard(
     first.first().map(|(key, _)| shard(key).map(|(to, _)| to)).transpose()
 }
 
-/// Messages for another shard.
+/// A batch of consecutive outbox messages for one destination shard.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OutboxBatch {
-    /// See [`OutboxEpoch`].
+    /// The sending shard's outbox epoch.
     pub epoch: OutboxEpoch,
-    /// The number of the first one.
+    /// The sequence number of the first message.
     pub first_seq: u64,
-    /// The messages; none where none wait.
+    /// The messages to send. Empty if the outbox has none for the destination.
     pub messages: Vec<RoutedMessage>,
 }
 
-/// The first messages for another shard: at most `limit`, and about `bytes_max`.
+/// Reads the oldest outbox messages for shard `to`, up to `limit` messages and about `max_bytes`
+/// bytes.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn outbox_batch(
     source: &(impl RowsRead + ?Sized),
     to: ShardId,
@@ -221,10 +227,10 @@ fn send_cursor(
     Ok(row.for_epoch(rows::read_counts(source)?.epoch))
 }
 
-/// How many messages wait to be sent to another shard.
+/// Returns the number of outbox messages for shard `to`.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn outbox_len(source: &(impl RowsRead + ?Sized), to: ShardId) -> Result<u64, storage::Error> {
     let found = source.scan(&layout::outbox(to, 0), &layout::outbox(to, u64::MAX), 1)?;
     let Some((key, _)) = found.first() else { return Ok(0) };
@@ -232,11 +238,10 @@ pub fn outbox_len(source: &(impl RowsRead + ?Sized), to: ShardId) -> Result<u64,
     Ok((send_cursor(source, to)?.last_seq + 1).saturating_sub(first_seq))
 }
 
-/// At most `limit` of the messages that were set aside, from number `from` on, as an operator of `shard`
-/// sees them.
+/// Lists up to `limit` dead letters for operators, starting at sequence number `from`.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn list_dead_letters(
     source: &(impl RowsRead + ?Sized),
     shard: ShardId,
@@ -245,7 +250,8 @@ pub fn list_dead_letters(
 ) -> Result<Vec<DeadLetter>, storage::Error> {
     let found = source.scan(&layout::dead_letter(from), &layout::dead_letter_end(), limit)?;
     let decoded = found.iter().map(|(key, value)| {
-        let seq = layout::parse_dead_letter_seq(key).ok_or(shard_rows::corruption("aside key"))?;
+        let seq =
+            layout::parse_dead_letter_seq(key).ok_or(shard_rows::corruption("dead letter key"))?;
         let row: rows::DeadLetterRow = shard_rows::decode(value)?;
         Ok(DeadLetter {
             id: DeadLetterId { shard: shard.0, number: seq },

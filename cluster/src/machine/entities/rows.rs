@@ -1,4 +1,5 @@
-//! What the rows of entities say, but for those of their domains: `docs/reference/rows.md`.
+//! Stored values of entity bookkeeping rows, as documented in `docs/reference/rows.md`. Application
+//! rows are not defined here.
 
 use bytes::Bytes;
 use heliograph_cluster_api::{admin::IssueKind, entities::EntityId};
@@ -8,40 +9,40 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{EntityAddress, OutboxEpoch, layout};
 use crate::machine::rows;
 
-/// Numbers that count for the shard's entities together.
+/// Shard-wide counters for all entities.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CountsRow {
-    /// Changes of entities: their versions.
+    /// The last version assigned to any entity in the shard.
     pub(super) last_version: u64,
-    /// The last number given to a message that waits here.
+    /// The last sequence number assigned to an inbox message.
     pub(super) last_inbox_seq: u64,
-    /// Messages that wait.
+    /// Number of messages waiting in entity inboxes.
     pub(super) inbox_len: u64,
-    /// Things done once that are remembered.
+    /// Number of stored idempotency keys.
     pub(super) idempotency_keys: u64,
-    /// Messages that mailboxes did not take.
+    /// Number of internally routed messages that mailboxes rejected.
     pub(super) rejected: u64,
-    /// How often this shard began anew from a state that may be older than what others saw of it.
+    /// The outbox epoch, which counts how often the shard resumed from a possibly outdated state.
     pub(super) epoch: u64,
-    /// Messages that wait to be sent to other shards.
+    /// Number of messages waiting to be sent to other shards.
     pub(super) outbox_len: u64,
-    /// Messages that were set aside: refused ones, and faulty ones.
+    /// Number of dead letters, as `[rejected, faulty]`.
     pub(super) dead_letters: [u64; 2],
 }
 
 impl CountsRow {
-    /// How many messages were set aside for `reason`.
+    /// Returns the dead letter counter for `reason`.
     pub(super) fn dead_letters_mut(&mut self, reason: IssueKind) -> &mut u64 {
         &mut self.dead_letters[usize::from(reason != IssueKind::MessageRejected)]
     }
 }
 
-/// An entity.
+/// An entity's header row, which exists as long as the entity has application rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HeadRow {
-    /// The shard's change that was its last.
+    /// The value of the shard's change counter at the entity's last change.
     pub(super) version: u64,
-    /// How many of its rows hold blobs.
+    /// Number of the entity's rows that reference a blob.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) blob_count: u32,
 }
@@ -50,14 +51,14 @@ fn is_zero(blob_count: &u32) -> bool {
     *blob_count == 0
 }
 
-/// The blob that a row holds.
+/// A reference from an entity's row to a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BlobRefRow {
     pub(super) id: BlobId,
     pub(super) chunks: u32,
 }
 
-/// A timer.
+/// A scheduled entity timer and the message that it will send.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TimerRow {
     pub(super) due_ms: u64,
@@ -68,50 +69,51 @@ pub(super) struct TimerRow {
     pub(super) set_ms: Option<u64>,
 }
 
-/// Something that was done once.
+/// The stored result of a request with an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IdempotencyRow {
-    /// What was answered; `None` where a sum would have left its bounds.
+    /// The response to replay, or `None` if the request was rejected because a counter would go out
+    /// of bounds.
     pub(super) response: Option<Bytes>,
 }
 
-/// A message that waits for its entity.
+/// A message waiting in an entity's inbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InboxRow {
     pub(super) from: EntityId,
     pub(super) body: Bytes,
-    /// How often it was tried in vain until an operator had it repeated.
+    /// Number of failed attempts before an operator last retried the message.
     pub(super) attempts: u32,
 }
 
-/// A message that was set aside.
+/// An entity message that was dead-lettered, with details of the failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DeadLetterRow {
     pub(super) entity: EntityAddress,
     pub(super) message: InboxRow,
-    /// When, milliseconds of shard time since the Unix epoch.
+    /// Shard time at which the message was dead-lettered, in milliseconds since the Unix epoch.
     pub(super) at_ms: u64,
     pub(super) reason: IssueKind,
-    /// In words for an operator.
+    /// A description of the failure for operators.
     pub(super) detail: String,
 }
 
-/// What was sent to another shard.
+/// The state of the outbox for one destination shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SendCursorRow {
-    /// The last number given.
+    /// The last sequence number assigned to a message for the destination.
     pub(super) last_seq: u64,
-    /// In which epoch.
+    /// The outbox epoch in which this row was last updated.
     epoch: u64,
-    /// The last number of the epoch before.
+    /// The last sequence number of the previous epoch.
     previous_last_seq: u64,
-    /// How many of those that wait to be sent hold blobs.
+    /// Number of outbox messages for the destination that reference a blob.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) blob_count: u32,
 }
 
 impl SendCursorRow {
-    /// The row as of `epoch`.
+    /// Returns the cursor advanced to `epoch`.
     pub(super) fn for_epoch(self, epoch: u64) -> Self {
         if self.epoch == epoch {
             self
@@ -125,12 +127,12 @@ impl SendCursorRow {
     }
 }
 
-/// What was taken in from another shard.
+/// The position up to which messages from another shard have been received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ReceiveCursorRow {
-    /// The last number.
+    /// The last sequence number received from the sending shard.
     pub(super) last_seq: u64,
-    /// The other shard's epoch.
+    /// The sending shard's outbox epoch.
     pub(super) epoch: u64,
 }
 
@@ -141,12 +143,12 @@ pub(super) fn read<T: DeserializeOwned>(
     source.get(key)?.map(|value| rows::decode(&value)).transpose()
 }
 
-/// Sets a row that may be there already.
+/// Writes a row, replacing any existing value.
 pub(super) fn write(target: &mut (impl RowsWrite + ?Sized), key: &[u8], row: &impl Serialize) {
     target.put(key, rows::encode(row, 64));
 }
 
-/// Sets a row whose key was never used before.
+/// Writes a row whose key has never been used before.
 pub(super) fn write_new(target: &mut (impl RowsWrite + ?Sized), key: &[u8], row: &impl Serialize) {
     target.put_new(key, rows::encode(row, 64));
 }

@@ -31,7 +31,7 @@ fn idempotent_cause(number: u8) -> ChangeCause {
     ChangeCause::Request(IdempotencyKey([number; 16]))
 }
 
-/// A change of nothing, answered with its number.
+/// Builds an empty change that uses `number` as its idempotency key and response.
 fn change(key: &str, number: u8) -> EntityChange {
     EntityChange {
         entity: address(key),
@@ -77,14 +77,14 @@ fn apply_change(shard: &mut TestShard, change: EntityChange) -> CommitOutcome {
     }
 }
 
-/// Version and rows.
+/// Returns an entity's version and all of its rows.
 fn view(shard: &TestShard, key: &str) -> (u64, Vec<(Bytes, Bytes)>) {
     let view = queries::view(&shard.merged_rows(), &address(key), &[RowRange::all()], 0).unwrap();
     assert_eq!(view.ranges, [RowRange::all()]);
     (view.version, view.rows)
 }
 
-/// What waits for an entity.
+/// Consumes all messages in an entity's inbox and returns their bodies.
 fn drain_inbox(shard: &mut TestShard, key: &str) -> Vec<String> {
     let mut bodies = Vec::new();
     while let Some((number, message)) =
@@ -97,7 +97,7 @@ fn drain_inbox(shard: &mut TestShard, key: &str) -> Vec<String> {
         assert_eq!(
             apply_change(shard, consume),
             CommitOutcome::Duplicate(None),
-            "it is taken once"
+            "an inbox message should be consumed only once"
         );
     }
     bodies
@@ -118,7 +118,7 @@ fn change_is_idempotent_and_checks_read_version() {
     let retry = EntityChange { read_version: Some(version), ..stale };
     assert_eq!(apply_change(&mut shard, retry), CommitOutcome::Applied);
     assert!(view(&shard, "x").0 > version);
-    // Who only asks leaves nothing behind, and learns what is known.
+    // A change without a response writes nothing, but still reports conflicts and duplicates.
     let probe =
         |number, read_version| EntityChange { response: None, read_version, ..change("x", number) };
     assert_eq!(apply_change(&mut shard, probe(3, Some(version))), CommitOutcome::Conflict);
@@ -160,10 +160,14 @@ fn out_of_bounds_increment_stays_rejected_on_retry() {
     assert_eq!(view(&shard, "x").1, [("n".into(), encode(&8_i64))]);
     assert_eq!(apply_change(&mut shard, add(2, 2)), CommitOutcome::OutOfBounds);
     assert_eq!(apply_change(&mut shard, add(3, -4)), CommitOutcome::Applied);
-    // There is room now, but it was answered.
+    // The increment would fit now, but the stored rejection is replayed.
     assert_eq!(apply_change(&mut shard, add(2, 2)), CommitOutcome::Duplicate(None));
     let text = EntityChange { rows: vec![put("n", "text")], ..add(4, 1) };
-    assert_eq!(apply_change(&mut shard, text), CommitOutcome::OutOfBounds, "a text is no sum");
+    assert_eq!(
+        apply_change(&mut shard, text),
+        CommitOutcome::OutOfBounds,
+        "a text row should not be usable as a counter"
+    );
     assert_eq!(view(&shard, "x").1, [("n".into(), encode(&0_i64))]);
 }
 
@@ -191,7 +195,7 @@ fn cross_shard_messages_arrive_once_and_in_order() {
     assert_eq!(
         apply(&mut destination, receive(2, &messages[1..])),
         received(0),
-        "not before the first"
+        "later messages should be ignored until the first one arrives"
     );
     assert_eq!(apply(&mut destination, receive(1, &messages[..2])), received(2));
     destination.reload();
@@ -211,11 +215,12 @@ fn cross_shard_messages_arrive_once_and_in_order() {
     assert_eq!(
         queries::outbox_batch(&source.rows, to, 9, 9999).unwrap().first_seq,
         4,
-        "numbers go on"
+        "sequence numbers should continue after truncation"
     );
 }
 
-/// One shard goes on from an older state than the other has seen: what it says then is heard.
+/// A shard restored to an older state reuses sequence numbers, but its new messages must still be
+/// delivered.
 #[test]
 fn restored_shard_resumes_delivery_in_new_epoch() {
     let (from, to) = (ShardId(3), ShardId(4));
@@ -243,7 +248,8 @@ fn restored_shard_resumes_delivery_in_new_epoch() {
     assert_eq!(send(&source, &mut destination), EntityOutcome::Received { last_seq: 2 });
     assert_eq!(send(&source, &mut destination), EntityOutcome::Received { last_seq: 2 });
     assert_eq!(drain_inbox(&mut destination, "y"), ["a", "lost", "as well", "b"]);
-    // The other way round: what it had not taken in is known to it no more, and what comes follows.
+    // A destination that lost its state skips messages already truncated from the outbox and
+    // receives the rest.
     let mut empty_destination = TestShard::new(ShardConfig::default());
     apply(&mut source, EntityCommand::TruncateOutbox { to, last_seq: 1 });
     assert_eq!(send(&source, &mut empty_destination), EntityOutcome::Received { last_seq: 2 });
@@ -306,19 +312,15 @@ fn dead_letters_can_be_listed_retried_and_dropped() {
         error: "why".into(),
     };
     assert_eq!(list_dead_letters(&shard), [expected]);
-    // Repeated, it waits again, and how often it failed is not forgotten.
+    // A retried message returns to the inbox and keeps its attempt count.
     assert_eq!(resolve(&mut shard, DeadLetterAction::Retry), 1);
     assert_eq!((counts(&shard), list_dead_letters(&shard).len()), ((1, [0, 0]), 0));
     dead_letter(&mut shard, IssueKind::MessageFaulty);
     assert_eq!((counts(&shard), list_dead_letters(&shard)[0].attempts), ((0, [0, 1]), 12));
     resolve(&mut shard, DeadLetterAction::Retry);
     assert_eq!(drain_inbox(&mut shard, "y"), ["bad"]);
-    assert_eq!(
-        resolve(&mut shard, DeadLetterAction::Drop),
-        0,
-        "there is nothing left to decide about"
-    );
-    // Dropped, it is gone.
+    assert_eq!(resolve(&mut shard, DeadLetterAction::Drop), 0, "no dead letters should remain");
+    // A dropped dead letter is deleted permanently.
     let messages = vec![(None, entity_message("y", "bad"))];
     apply_change(&mut shard, EntityChange { messages, ..change("x", 2) });
     let (seq, _) = queries::first_inbox_message(&shard.rows, &address("y")).unwrap().unwrap();
@@ -380,7 +382,8 @@ fn digest_covers_entity_rows_inbox_and_outbox() {
     assert!(shard.rows.get(&layout::counts()).unwrap().is_some());
 }
 
-/// Both are rows alone: nothing of an entity is in memory, and a start reads no more of it than of a message.
+/// Entities and pending messages are stored only as rows, so an entity needs no more memory or
+/// startup reads than a message.
 #[test]
 fn entity_uses_no_more_storage_than_pending_message() {
     const COUNT: usize = 200;
@@ -405,13 +408,13 @@ fn entity_uses_no_more_storage_than_pending_message() {
     }
     entities.reload();
     let (message, entity) = (stored_bytes(&messages) / COUNT, stored_bytes(&entities) / COUNT);
-    assert!(entity <= message, "an entity {entity} bytes, a message {message}");
-    // What was done once is forgotten after a day.
+    assert!(entity <= message, "entity uses {entity} bytes, message uses {message} bytes");
+    // Idempotency keys expire after a day.
     entities.advance_to(DAY_MS);
     entities.apply_one(Command::Expire { limit: 999 });
     entities.reload();
     let entity = stored_bytes(&entities) / COUNT;
-    println!("an entity {entity} bytes, a message {message}");
+    println!("entity uses {entity} bytes, message uses {message} bytes");
 }
 
 fn uploaded(number: u64) -> UploadedBlob {
@@ -438,7 +441,7 @@ fn blob_is_released_when_replaced_or_row_is_deleted() {
     assert_eq!(
         apply_change(&mut shard, attach_blob(2, 1)),
         CommitOutcome::NotUploaded,
-        "it is held"
+        "a blob that is already referenced should be rejected"
     );
     let renamed = EntityChange { rows: vec![put("a", "2")], ..change("x", 3) };
     assert_eq!(apply_change(&mut shard, renamed), CommitOutcome::Applied);
@@ -456,7 +459,7 @@ fn blob_is_released_when_replaced_or_row_is_deleted() {
     assert_eq!(blob_ids(&shard), [[0; 16]; 0]);
     let released: Vec<_> = shard.machine.take_released_blobs().iter().map(|(id, _)| id.0).collect();
     assert_eq!(released, [first, second]);
-    assert_eq!(view(&shard, "x"), (0, vec![]), "nothing is left of it");
+    assert_eq!(view(&shard, "x"), (0, vec![]), "the entity should have no version or rows left");
 }
 
 #[test]

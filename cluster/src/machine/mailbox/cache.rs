@@ -1,6 +1,8 @@
-//! The mailboxes that batches touch: their rows are read once while they are busy, and written before
-//! rows are frozen, as their new messages are. Until then readers find them here, by way of
-//! [`MergedRows`](crate::machine::MergedRows).
+//! Write-back cache for mailbox rows and new messages.
+//!
+//! A busy mailbox's row is read once and then updated in memory. Changed rows and new messages are
+//! written before the rows are frozen for a checkpoint or snapshot. Until then, readers see them
+//! through [`MergedRows`](crate::machine::MergedRows).
 
 use bytes::Bytes;
 use hashbrown::hash_map::EntryRef;
@@ -21,41 +23,43 @@ use crate::{
     model::{Blob, MailboxKey, MailboxMap, Priority},
 };
 
-/// Bytes of a mailbox row, about.
+/// Approximate encoded size of a mailbox row, in bytes.
 const MAILBOX_ROW_BYTES: usize = 40;
 
-/// Rows remembered between batches: 16,384 take some 2 MB, and are the mailboxes of several seconds
-/// at full load. Past it all are forgotten, and read again; so they are at each checkpoint, since a
-/// shard that was busy once must not keep that memory.
+/// Maximum number of mailboxes cached between batches. 16,384 entries use about 2 MB and cover
+/// several seconds at full load.
+///
+/// The cache is cleared above this limit. It is also cleared at each checkpoint, so that an idle
+/// shard releases the memory.
 const MAX_CACHED_MAILBOXES: usize = 16_384;
-/// Rows that wait to be written: past it they are, after the batch. Writing 4,096 takes some 3 ms, the
-/// longest that the batch before a checkpoint is held up by them.
+/// Number of dirty mailbox rows above which they are written after the current batch. Writing 4,096
+/// rows takes about 3 ms, which bounds the delay before a checkpoint.
 const MAX_DIRTY_MAILBOXES: usize = 4_096;
-/// Bytes of messages that are not rows yet: past it they are, after the batch. At full load some hundred
-/// messages of a shard wait to be acknowledged.
+/// Size of unflushed messages, in bytes, above which they are written after the current batch. At
+/// full load, a shard has a few hundred messages awaiting acknowledgement.
 const MAX_UNFLUSHED_BYTES: usize = 1024 * 1024;
 
-/// A mailbox that batches touched.
+/// A cached mailbox row and the mailbox's unflushed messages.
 #[derive(Debug)]
 pub(crate) struct CachedMailbox {
     pub(crate) row: MailboxRow,
     pub(crate) unflushed: UnflushedMessages,
-    /// Whether it is in `unwritten`.
+    /// Whether the mailbox is in the cache's `dirty` list.
     is_dirty: bool,
 }
 
-/// See the module.
+/// A write-back cache of recently used mailboxes.
 #[derive(Debug, Default)]
 pub(crate) struct MailboxCache {
     entries: MailboxMap<CachedMailbox>,
-    /// In the order in which batches came to them.
+    /// Mailboxes that may have unwritten changes, in order of first access.
     dirty: Vec<MailboxKey>,
-    /// Of the messages that came since they were last made rows.
+    /// Total size of the messages not yet written as rows, in bytes.
     unflushed_bytes: usize,
 }
 
 impl MailboxCache {
-    /// `mailbox`, to be changed.
+    /// Returns the cached mailbox, loading it if needed, and marks it as dirty.
     pub(crate) fn get_mut(
         &mut self,
         source: &(impl RowsRead + ?Sized),
@@ -76,18 +80,18 @@ impl MailboxCache {
         Ok(cached)
     }
 
-    /// Bytes of messages that are not rows yet.
+    /// Returns the total size of the messages not yet written as rows, in bytes.
     pub(crate) fn unflushed_bytes(&self) -> usize {
         self.unflushed_bytes
     }
 
-    /// When the first of the messages that are not rows yet is due.
+    /// Returns the earliest expiry time of any unflushed message.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         let unflushed = self.dirty.iter().map(|mailbox| &self.entries[mailbox].unflushed);
         unflushed.filter_map(UnflushedMessages::next_expiry).min()
     }
 
-    /// Takes an accepted message in.
+    /// Adds an accepted message to its mailbox without writing it to storage yet.
     pub(crate) fn insert_message(
         &mut self,
         source: &(impl RowsRead + ?Sized),
@@ -102,7 +106,8 @@ impl MailboxCache {
         Ok(())
     }
 
-    /// Takes a pending message out; `None` where there is none.
+    /// Removes a pending message from the cache or from storage. Returns `None` if the message does
+    /// not exist.
     pub(crate) fn remove_message(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -139,16 +144,16 @@ impl MailboxCache {
         }))
     }
 
-    /// Makes rows of all messages.
+    /// Writes all unflushed messages as rows.
     pub(crate) fn flush_messages(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         for mailbox in &self.dirty {
-            let cached = self.entries.get_mut(mailbox).expect("what is unwritten is here");
+            let cached = self.entries.get_mut(mailbox).expect("dirty mailboxes are always cached");
             cached.unflushed.flush(mailbox, target);
         }
         self.unflushed_bytes = 0;
     }
 
-    /// Notes that the number of a message that left for this reason will never come.
+    /// Records that a message's sequence number was skipped, and the reason.
     pub(crate) fn add_gap(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -163,12 +168,14 @@ impl MailboxCache {
             _ => read_gaps(target, mailbox, priority)?,
         };
         row.add(seq, reason, max_gaps);
-        queue.gaps = u32::try_from(row.ranges.len()).expect("ranges are bounded");
+        queue.gaps =
+            u32::try_from(row.ranges.len()).expect("the number of ranges is limited by max_gaps");
         target.put(&key, rows::encode(&row, 4 + row.ranges.len() * 20));
         Ok(())
     }
 
-    /// The recipient has come past `seq`, so it was told of the skipped ranges before.
+    /// Deletes the skipped ranges up to `seq`. A recipient that acknowledged `seq` has already been
+    /// notified of them.
     pub(crate) fn prune_gaps(
         &mut self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -181,7 +188,8 @@ impl MailboxCache {
         }
         let mut row = read_gaps(target, mailbox, priority)?;
         row.prune_through(seq);
-        let remaining = u32::try_from(row.ranges.len()).expect("ranges are bounded");
+        let remaining =
+            u32::try_from(row.ranges.len()).expect("the number of ranges is limited by max_gaps");
         if remaining == queue.gaps {
             return Ok(());
         }
@@ -195,7 +203,7 @@ impl MailboxCache {
         Ok(())
     }
 
-    /// The value of the row at `key` where it waits to be written.
+    /// Returns the unwritten value for `key`, if the cache has one.
     pub(crate) fn dirty(&self, key: &[u8]) -> Option<Bytes> {
         let (mailbox, row) = layout::parse_mailbox_row(key)?;
         let cached = self.entries.get(&mailbox)?;
@@ -217,7 +225,7 @@ impl MailboxCache {
         }
     }
 
-    /// The mailboxes that wait to be written at `from <= key < to`, in no order.
+    /// Returns the dirty mailbox rows with `from <= key < to`, in no particular order.
     pub(crate) fn dirty_mailbox_rows(
         &self,
         from: &[u8],
@@ -232,12 +240,13 @@ impl MailboxCache {
         })
     }
 
-    /// All rows of messages that wait to be written, in no order.
+    /// Returns the message, expiry index and id index rows of all unflushed messages, in no
+    /// particular order.
     pub(crate) fn all_unflushed_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> {
         self.dirty.iter().flat_map(|mailbox| self.entries[mailbox].unflushed.rows(mailbox))
     }
 
-    /// Those of one mailbox's messages at `from <= key < to`, in their order.
+    /// Returns one mailbox's unflushed message rows with `from <= key < to`, in key order.
     pub(crate) fn unflushed_message_rows(
         &self,
         mailbox: &MailboxKey,
@@ -248,7 +257,8 @@ impl MailboxCache {
         cached.into_iter().flat_map(move |cached| cached.unflushed.message_rows(mailbox, from, to))
     }
 
-    /// Those of one mailbox's index of ids at `from <= key < to`, in no order.
+    /// Returns one mailbox's unflushed id index rows with `from <= key < to`, in no particular
+    /// order.
     pub(crate) fn unflushed_id_index_rows(
         &self,
         mailbox: &MailboxKey,
@@ -259,7 +269,7 @@ impl MailboxCache {
         cached.into_iter().flat_map(move |cached| cached.unflushed.id_index_rows(mailbox, from, to))
     }
 
-    /// Keeps to the bounds, after a batch.
+    /// Writes back or clears cached data that exceeds the cache's limits. Called after each batch.
     pub(crate) fn enforce_limits(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         let is_full = self.entries.len() > MAX_CACHED_MAILBOXES;
         if is_full || self.dirty.len() > MAX_DIRTY_MAILBOXES {
@@ -272,7 +282,7 @@ impl MailboxCache {
         }
     }
 
-    /// Writes all rows that wait for it, and gives the memory of what is remembered back.
+    /// Writes all dirty rows and frees the cache's memory.
     pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         self.write_back(target);
         *self = Self::default();
@@ -281,7 +291,7 @@ impl MailboxCache {
     fn write_back(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         self.flush_messages(target);
         for mailbox in self.dirty.drain(..) {
-            let cached = self.entries.get_mut(&mailbox).expect("what is unwritten is here");
+            let cached = self.entries.get_mut(&mailbox).expect("dirty mailboxes are always cached");
             if let Some(value) = cached.dirty_row() {
                 target.put(&layout::mailbox(&mailbox), value);
             }
@@ -291,27 +301,28 @@ impl MailboxCache {
 }
 
 impl CachedMailbox {
-    /// The row's value where it is to be written; one that was only looked at has none.
+    /// Returns the encoded row if it needs to be written. A mailbox that was never used has no row.
     fn dirty_row(&self) -> Option<Bytes> {
         let has_row = self.is_dirty && !self.row.is_empty();
         has_row.then(|| rows::encode(&self.row, MAILBOX_ROW_BYTES))
     }
 }
 
-/// A message that left its mailbox.
+/// Details of a removed message, needed to update the deduplication table, blobs and sender usage.
 #[derive(Debug, PartialEq)]
 pub(crate) struct RemovedMessage {
-    /// See `Enqueue`.
+    /// The fingerprint of the recipient and message id.
     pub(crate) fingerprint: u128,
-    /// Where it is remembered, if it never was a row.
+    /// The message's location in the deduplication table. Known only if the message was never
+    /// flushed.
     pub(crate) dedup_location: Option<u64>,
-    /// Its content, where that was too large for a row.
+    /// The blob that holds the content, if the content is too large for a row.
     pub(crate) blob: Option<Box<Blob>>,
-    /// What it was of its sender's share, if that has one.
+    /// The usage released from the sender's share, if the sender's usage was tracked.
     pub(crate) charge: Option<SenderCharge>,
 }
 
-/// The row of `mailbox`; the default for one that never got a message.
+/// Reads a mailbox's row. Returns the default row if the mailbox was never used.
 pub(crate) fn read_mailbox(
     source: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -322,7 +333,7 @@ pub(crate) fn read_mailbox(
     }
 }
 
-/// The skipped ranges of one priority.
+/// Reads the skipped sequence ranges of one priority of a mailbox.
 pub(crate) fn read_gaps(
     source: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -355,7 +366,7 @@ mod tests {
         for number in 0..100 {
             enqueue(&mut cache, &rows, number);
         }
-        assert!(rows.is_empty(), "rows wait for the flush");
+        assert!(rows.is_empty(), "no rows should be written before the flush");
         cache.flush(&mut rows);
         assert_eq!((cache.entries.capacity(), cache.dirty.capacity()), (0, 0));
         for number in 0..100 {
@@ -368,7 +379,7 @@ mod tests {
         let mut rows = MemoryRows::default();
         let mut cache = MailboxCache::default();
         enqueue(&mut cache, &rows, 1);
-        // Looked at, and never sent anything.
+        // This mailbox is accessed but receives no message, so it gets no row.
         cache.get_mut(&rows, &key(2)).unwrap();
         let dirty_rows: Vec<_> = cache.dirty_mailbox_rows(b"", &[0xff]).collect();
         let row_key = layout::mailbox(&key(1));

@@ -1,9 +1,11 @@
-//! Which message ids a shard remembers.
+//! Deduplication table for recently accepted message ids.
 //!
-//! Entries stand in the order of acceptance in *parts*; a part covers at most a span of shard time
-//! and a number of entries, is one row when flushed, and is dropped as a whole. An index by
-//! fingerprint finds entries. Everything here is a function of the commands applied, so replicas
-//! hold the same parts whenever they were flushed or loaded.
+//! Entries are grouped into *buckets* in order of acceptance. A bucket covers a limited span of
+//! shard time and a limited number of entries. It is flushed as one row and evicted as a whole. A
+//! hash index finds entries by fingerprint.
+//!
+//! The table depends only on the applied commands, so all replicas hold the same buckets regardless
+//! of when they flush or load.
 
 use std::collections::VecDeque;
 
@@ -19,26 +21,27 @@ use crate::{
     model::Priority,
 };
 
-/// Bits of an entry's location that number it within its part.
+/// Number of low bits in an entry's location that hold its offset within the bucket.
 const OFFSET_BITS: u32 = 10;
-/// Entries of a part: at most 56 bytes each in a row, so that a part stays below 64 KiB.
+/// Maximum number of entries per bucket. An entry encodes to at most 56 bytes, so a bucket's row
+/// stays below 64 KiB.
 const MAX_BUCKET_ENTRIES: usize = 1 << OFFSET_BITS;
-/// Parts a window is divided in at least, so that forgetting is smooth.
+/// Minimum number of buckets per deduplication window, so that entries expire gradually.
 const BUCKETS_PER_WINDOW: u64 = 60;
-/// Parts read at once when loading: 1 MiB.
+/// Number of buckets read per scan when loading the table (up to 1 MiB).
 const LOAD_PAGE_BUCKETS: usize = 16;
 
-/// What became of a message.
+/// The delivery status of a message in the deduplication table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub(crate) enum DedupStatus {
-    /// It is in its mailbox.
+    /// The message is still in its mailbox.
     Pending,
-    /// The recipient has it.
+    /// The recipient acknowledged the message.
     Acknowledged,
-    /// Its time ran out.
+    /// The message's TTL passed.
     Expired,
-    /// Its sender took it back.
+    /// The sender canceled the message.
     Cancelled,
 }
 
@@ -61,13 +64,13 @@ impl TryFrom<u8> for DedupStatus {
             1 => Ok(Self::Acknowledged),
             2 => Ok(Self::Expired),
             3 => Ok(Self::Cancelled),
-            _ => Err("status must be 0 to 3"),
+            _ => Err("deduplication status must be between 0 and 3"),
         }
     }
 }
 
 impl DedupStatus {
-    /// Why it left its mailbox.
+    /// Returns the reason why the message was removed, or `None` if it is still pending.
     pub(crate) fn removal_reason(self) -> Option<RemovalReason> {
         match self {
             Self::Pending => None,
@@ -88,33 +91,34 @@ impl From<RemovalReason> for DedupStatus {
     }
 }
 
-/// A remembered message.
+/// The deduplication record of one accepted message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DedupEntry {
-    /// Of (recipient, message id).
+    /// The fingerprint of the recipient and message id.
     pub(crate) fingerprint: u128,
-    /// Of the sender.
+    /// The fingerprint of the sender.
     pub(crate) sender: u64,
-    /// Of the content.
+    /// The fingerprint of the message content.
     pub(crate) content: u64,
-    /// The number it got.
+    /// The sequence number assigned to the message.
     pub(crate) seq: u64,
-    /// Milliseconds since the part began.
+    /// Time of acceptance, in milliseconds since the start of the bucket.
     offset_ms: u32,
-    /// The priority it got it in.
+    /// The message's priority.
     pub(crate) priority: Priority,
-    /// What became of it.
+    /// Whether the message is still pending, or why it was removed.
     pub(crate) status: DedupStatus,
-    /// The turn in which it was last sent; see [`crate::machine::Turn`].
+    /// The send number of the latest attempt to send the message. See
+    /// [`crate::machine::SendOrder`].
     send_number: u16,
 }
 
-/// An entry as found.
+/// An entry returned by a deduplication lookup, with its absolute acceptance time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DedupMatch {
-    /// The entry.
+    /// The matching deduplication entry.
     pub(crate) entry: DedupEntry,
-    /// When the message was accepted.
+    /// Shard time at which the message was accepted, in milliseconds since the Unix epoch.
     pub(crate) accepted_ms: u64,
 }
 
@@ -137,17 +141,18 @@ struct BucketRow {
     entries: Vec<DedupEntry>,
 }
 
-/// See the module.
+/// A shard's table of recently accepted message ids, used to detect duplicates.
 #[derive(Debug)]
 pub(crate) struct DedupTable {
     window_ms: u64,
     max_entries: usize,
     max_bucket_entries: usize,
     buckets: VecDeque<Bucket>,
-    /// The number of the next part; the last in `parts` is one less.
+    /// The number of the next bucket to create. The last bucket in `buckets` has the preceding
+    /// number.
     next_bucket: u64,
     len: usize,
-    /// Locations by fingerprint.
+    /// Entry locations, indexed by fingerprint.
     index: HashTable<u64>,
 }
 
@@ -170,7 +175,8 @@ impl DedupTable {
         loop {
             let page = source.scan(&from, &layout::dedup_end(), LOAD_PAGE_BUCKETS)?;
             for (key, value) in &page {
-                let number = layout::parse_dedup_bucket(key).ok_or(rows::corruption("part key"))?;
+                let number = layout::parse_dedup_bucket(key)
+                    .ok_or(rows::corruption("deduplication bucket key"))?;
                 dedup.load_bucket(number, rows::decode(value)?)?;
             }
             match page.last() {
@@ -181,7 +187,9 @@ impl DedupTable {
             }
         }
         if !dedup.buckets.is_empty() && dedup.next_bucket != next_bucket {
-            return Err(rows::corruption("deduplication parts beyond their count"));
+            return Err(rows::corruption(
+                "deduplication buckets do not match the stored bucket counter",
+            ));
         }
         Ok(dedup)
     }
@@ -191,7 +199,7 @@ impl DedupTable {
             self.next_bucket = number;
         }
         if number != self.next_bucket || row.entries.len() > MAX_BUCKET_ENTRIES {
-            return Err(rows::corruption("deduplication part"));
+            return Err(rows::corruption("deduplication bucket"));
         }
         self.next_bucket += 1;
         let count = row.entries.len();
@@ -207,17 +215,18 @@ impl DedupTable {
         Ok(())
     }
 
-    /// The number of the next part, to be kept beside the parts.
+    /// Returns the number of the next bucket, which must be stored together with the buckets.
     pub(crate) fn next_bucket(&self) -> u64 {
         self.next_bucket
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries in the deduplication table.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// The entries of a fingerprint that are within the window, in the order of acceptance.
+    /// Returns the entries with this fingerprint that are still within the deduplication window,
+    /// oldest first.
     pub(crate) fn lookup(&self, fingerprint: u128, now_ms: u64) -> Vec<DedupMatch> {
         let mut locations: Vec<u64> = self
             .index
@@ -234,7 +243,8 @@ impl DedupTable {
         found.filter(|found| now_ms < found.accepted_ms.saturating_add(self.window_ms)).collect()
     }
 
-    /// Remembers an accepted message; what exceeds the table's bound is forgotten, oldest first. Answers where it stands.
+    /// Records an accepted message and returns the entry's location. If the table is full, the
+    /// oldest bucket is evicted first.
     pub(crate) fn insert(
         &mut self,
         new: NewDedupEntry,
@@ -252,8 +262,9 @@ impl DedupTable {
             self.buckets.push_back(Bucket { start_ms: now_ms, entries: Vec::new(), dirty: true });
             self.next_bucket += 1;
         }
-        let bucket = self.buckets.back_mut().expect("a part was just ensured");
-        let offset_ms = u32::try_from(now_ms - bucket.start_ms).expect("a part's span fits");
+        let bucket = self.buckets.back_mut().expect("a bucket exists or was just created");
+        let offset_ms =
+            u32::try_from(now_ms - bucket.start_ms).expect("a bucket's time span fits in u32");
         bucket.entries.push(DedupEntry {
             fingerprint: new.fingerprint,
             sender: new.sender,
@@ -272,8 +283,9 @@ impl DedupTable {
         location
     }
 
-    /// Notes what became of a message, if it is still remembered. Who knows its `location` spares the index a look, which
-    /// mostly misses the processor's caches.
+    /// Updates a message's status, unless its entry was evicted.
+    ///
+    /// Passing the entry's `location` avoids an index lookup, which usually misses the CPU caches.
     pub(crate) fn set_status(
         &mut self,
         (fingerprint, location): (u128, Option<u64>),
@@ -289,13 +301,13 @@ impl DedupTable {
         }
     }
 
-    /// Whether a sender's message has had this turn.
+    /// Returns `true` if the sender's message was last processed with this send number.
     pub(crate) fn has_send_number(&self, fingerprint: u128, sender: u64, send_number: u16) -> bool {
         self.locate(fingerprint, |entry| entry.sender == sender && entry.send_number == send_number)
             .is_some()
     }
 
-    /// Notes that a known message was sent again.
+    /// Updates the send number of a message that was sent again.
     pub(crate) fn set_send_number(&mut self, fingerprint: u128, sender: u64, send_number: u16) {
         let location = self.locate(fingerprint, |entry| entry.sender == sender);
         if let Some(location) = location {
@@ -303,7 +315,7 @@ impl DedupTable {
         }
     }
 
-    /// Forgets the parts that are past the window.
+    /// Evicts buckets whose entries are all older than the deduplication window.
     pub(crate) fn expire(&mut self, now_ms: u64, target: &mut (impl RowsWrite + ?Sized)) {
         while let Some(bucket) = self.buckets.front()
             && bucket.last_ms().saturating_add(self.window_ms) <= now_ms
@@ -312,7 +324,7 @@ impl DedupTable {
         }
     }
 
-    /// Writes the parts that changed.
+    /// Writes the buckets that changed since the last flush.
     pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         let first = self.first_bucket();
         for (number, bucket) in (first..).zip(&mut self.buckets).filter(|(_, bucket)| bucket.dirty)
@@ -347,7 +359,8 @@ impl DedupTable {
     }
 
     fn bucket_index(&self, location: u64) -> usize {
-        usize::try_from((location >> OFFSET_BITS) - self.first_bucket()).expect("parts are few")
+        usize::try_from((location >> OFFSET_BITS) - self.first_bucket())
+            .expect("the bucket count fits in usize")
     }
 
     fn entry(&self, location: u64) -> &DedupEntry {
@@ -371,15 +384,15 @@ impl DedupTable {
     fn index_entry(&mut self, location: u64) {
         let (buckets, first) = (&self.buckets, self.first_bucket());
         let fingerprint = |location: &u64| {
-            let bucket_index =
-                usize::try_from((location >> OFFSET_BITS) - first).expect("few parts");
+            let bucket_index = usize::try_from((location >> OFFSET_BITS) - first)
+                .expect("the bucket count fits in usize");
             hash(buckets[bucket_index].entries[offset(*location)].fingerprint)
         };
         self.index.insert_unique(fingerprint(&location), location, fingerprint);
     }
 }
 
-/// What [`DedupTable::insert`] takes.
+/// The fields of a new entry for [`DedupTable::insert`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NewDedupEntry {
     pub(crate) fingerprint: u128,
@@ -390,7 +403,8 @@ pub(crate) struct NewDedupEntry {
     pub(crate) send_number: u16,
 }
 
-/// A fingerprint is a keyed hash already.
+/// Truncates a fingerprint for use in the hash index. Fingerprints are already keyed hashes, so no
+/// further hashing is needed.
 fn hash(fingerprint: u128) -> u64 {
     fingerprint as u64
 }

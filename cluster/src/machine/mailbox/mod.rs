@@ -1,4 +1,5 @@
-//! TODO: describe this module.
+//! Mailbox state inside the shard state machine: the write-back cache, deduplication table and
+//! sender controls.
 
 pub(crate) mod cache;
 pub(crate) mod dedup;

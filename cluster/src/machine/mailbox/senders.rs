@@ -1,4 +1,4 @@
-//! Who may write to a mailbox, and how much of it each of them may fill.
+//! Per-mailbox sender controls: the accept policy, contacts, and each sender's share of the quota.
 
 use heliograph_cluster_api::{AcceptPolicy, ContactState};
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
@@ -13,44 +13,46 @@ use crate::{
     model::MailboxKey,
 };
 
-/// Devices that a mailbox says something of: more than anybody knows.
+/// Maximum number of approved or blocked senders per mailbox. 10,000 is more contacts than a user
+/// needs.
 const MAX_CONTACTS: u32 = 10_000;
-/// Senders whose messages may wait at a time: a share takes 25 bytes at most, and all are in the mailbox's row, which
-/// has 64 KiB.
+/// Maximum number of senders with pending messages in one mailbox. Each sender takes up to 25 bytes
+/// in the mailbox's row, which is limited to 64 KiB.
 const MAX_SENDERS: usize = 2_000;
-/// Further ones whom the device approved.
+/// Number of additional sender entries reserved for approved senders.
 const APPROVED_SENDER_RESERVE: usize = 100;
 
-/// What a mailbox's row says of those who write to it.
+/// The part of a mailbox's row that holds contact settings and per-sender usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SendersRow {
     pub(crate) accept_policy: AcceptPolicy,
-    /// The fingerprint of the mailbox's own device; 0 until it says from whom it takes messages.
+    /// The fingerprint of the mailbox's own device, or 0 until the device sets an accept policy.
     own_fingerprint: u64,
-    /// How many rows of contacts there are.
+    /// Number of contact rows that belong to the mailbox.
     contact_count: u32,
-    /// Whose messages wait, by [`hash`].
+    /// Usage of each sender with pending messages, sorted by the sender's [`hash`].
     usage: Vec<SenderUsageRow>,
-    /// Whether the mailbox's device wants to be woken when something waits.
+    /// Whether the device has enabled push notifications for pending messages.
     pub(crate) push_enabled: bool,
-    /// Messages that wait whose senders want to know what becomes of them.
+    /// Number of pending messages whose senders requested a receipt.
     pub(crate) pending_receipts: u32,
-    /// Whether the device may have linked ones, which get copies: its own row says so.
+    /// Whether the device may have links. This is only a hint, and the device's row is
+    /// authoritative.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_links: bool,
 }
 
-/// What waits of one sender.
+/// The number and size of one sender's pending messages in a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct SenderUsageRow {
     sender: u64,
     messages: u32,
     bytes: u64,
-    /// Whether it was a newcomer when one of them came.
+    /// Whether the sender was a new device when any of its pending messages arrived.
     is_new_device: bool,
 }
 
-/// What a message was of its sender's share.
+/// The usage that one message adds to its sender's quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SenderCharge {
     pub(crate) sender: u64,
@@ -58,7 +60,10 @@ pub(crate) struct SenderCharge {
     pub(crate) is_new_device: bool,
 }
 
-/// What a sender's share is found by: the first bytes of the BLAKE3 of its id. Rows of messages hold the id itself.
+/// Returns the key under which a sender's usage is tracked: the first 8 bytes of the BLAKE3 hash of
+/// its device id.
+///
+/// The key can be recomputed from a message row, which stores the device id.
 pub fn hash(sender: &str) -> u64 {
     let mut prefix = [0; 8];
     prefix.copy_from_slice(&blake3::hash(sender.as_bytes()).as_bytes()[..8]);
@@ -66,13 +71,15 @@ pub fn hash(sender: &str) -> u64 {
 }
 
 impl SendersRow {
-    /// Whether it says nothing.
+    /// Returns `true` if all fields have their default values.
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether a further message of so many bytes is within its sender's share of what the mailbox holds, and within
-    /// that of all newcomers where it is one. Where none waits one always is, unless too many others have some.
+    /// Returns `true` if another message of size `bytes` fits in its sender's share of the mailbox.
+    ///
+    /// A message from a new device must also fit in the combined share for new devices. An unused
+    /// share always fits one message, unless the mailbox has too many senders.
     pub(crate) fn has_capacity(
         &self,
         (sender, origin, bytes): (u64, MessageOrigin, u64),
@@ -104,7 +111,7 @@ impl SendersRow {
         self.usage.iter().filter(|usage| usage.is_new_device)
     }
 
-    /// Whether messages of a sender wait.
+    /// Returns `true` if the mailbox has pending messages from the sender.
     pub(crate) fn has_messages_from(&self, sender: u64) -> bool {
         self.find(sender).is_ok()
     }
@@ -115,7 +122,7 @@ impl SendersRow {
         })
     }
 
-    /// A message came. Answers whether its sender passes for a newcomer.
+    /// Adds a message to its sender's usage. Returns `true` if the sender counts as a new device.
     pub(crate) fn add(&mut self, sender: u64, origin: MessageOrigin, bytes: u64) -> bool {
         let is_new_device = origin == MessageOrigin::NewDevice;
         let index = self.find(sender).unwrap_or_else(|index| {
@@ -130,8 +137,10 @@ impl SendersRow {
         usage.is_new_device
     }
 
-    /// A message left. One that was not counted takes from those that were, and no more than there is. Answers what it
-    /// took, if anything.
+    /// Subtracts a removed message from its sender's usage. Returns the amount subtracted, or
+    /// `None` if the sender has no tracked usage.
+    ///
+    /// Messages that were never counted are subtracted too, but usage never drops below 0.
     pub(crate) fn remove(&mut self, sender: u64, bytes: u64) -> Option<SenderCharge> {
         let index = self.find(sender).ok()?;
         let usage = &mut self.usage[index];
@@ -150,7 +159,7 @@ impl SendersRow {
     }
 }
 
-/// What a mailbox says of a sender, by its fingerprint.
+/// Reads whether a mailbox has approved or blocked the sender with the given fingerprint.
 pub(crate) fn read_contact(
     source: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -159,7 +168,7 @@ pub(crate) fn read_contact(
     source.get(&layout::contact(mailbox, sender))?.map(|value| rows::decode(&value)).transpose()
 }
 
-/// Whether a mailbox's device has blocked a sender, by its fingerprint.
+/// Returns `true` if the mailbox has blocked the sender with the given fingerprint.
 pub(crate) fn is_blocked(
     source: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -168,16 +177,16 @@ pub(crate) fn is_blocked(
     Ok(read_contact(source, mailbox, sender)? == Some(ContactState::Blocked))
 }
 
-/// How a mailbox receives a sender.
+/// The access that a mailbox's contact settings grant to a sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SenderAccess {
-    /// Whether its messages and calls come through.
+    /// Whether the mailbox accepts messages and calls from the sender.
     pub is_accepted: bool,
-    /// Whether it was approved.
+    /// Whether the mailbox's owner has approved the sender.
     pub is_approved: bool,
 }
 
-/// See [`SenderAccess`]; `sender` is its fingerprint.
+/// Evaluates a mailbox's contact settings for the sender with the given fingerprint.
 pub(crate) fn sender_access(
     source: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -199,7 +208,7 @@ pub(crate) fn sender_access(
     Ok(SenderAccess { is_accepted, is_approved: contact == Some(ContactState::Approved) })
 }
 
-/// See `Command::UpdateContacts`.
+/// Applies a change to a mailbox's contact settings.
 pub(crate) fn change(
     target: &mut (impl RowsWrite + ?Sized),
     mailboxes: &mut MailboxCache,
@@ -246,8 +255,10 @@ pub(crate) fn change(
     Ok(Outcome::ContactsChanged)
 }
 
-/// Forgets whom a mailbox takes messages from, and that its device is woken: somebody else has the id now, who may not know
-/// that such things can be said, and would get nothing but what the one before allowed.
+/// Resets a mailbox's accept policy, contacts and push setting when its device id gets a new owner.
+///
+/// The new owner's client may not support these settings, and would otherwise receive only what the
+/// previous owner allowed.
 pub(crate) fn clear_contacts(
     target: &mut (impl RowsWrite + ?Sized),
     mailboxes: &mut MailboxCache,
@@ -283,7 +294,7 @@ mod tests {
             super::change(&mut self.rows, &mut self.mailboxes, &update).unwrap()
         }
 
-        /// Whether messages of this sender come through.
+        /// Returns `true` if the mailbox accepts messages from the sender.
         fn accepts_sender(&mut self, sender: u64) -> bool {
             let senders = self.mailboxes.get_mut(&self.rows, &MAILBOX).unwrap().row.senders.clone();
             sender_access(&self.rows, &MAILBOX, senders.as_deref(), sender).unwrap().is_accepted
@@ -298,10 +309,16 @@ mod tests {
         mailbox.change(ContactsChange::Set(1, Some(ContactState::Blocked)));
         assert!(!mailbox.accepts_sender(1) && mailbox.accepts_sender(2));
         mailbox.change(ContactsChange::SetPolicy(AcceptPolicy::Contacted, 9));
-        assert!(!mailbox.accepts_sender(2) && mailbox.accepts_sender(9), "it may write to itself");
+        assert!(
+            !mailbox.accepts_sender(2) && mailbox.accepts_sender(9),
+            "a device should always be able to send to itself"
+        );
         mailbox.change(ContactsChange::AutoApprove(2));
         mailbox.change(ContactsChange::AutoApprove(1));
-        assert!(mailbox.accepts_sender(2) && !mailbox.accepts_sender(1), "who is blocked stays so");
+        assert!(
+            mailbox.accepts_sender(2) && !mailbox.accepts_sender(1),
+            "auto-approval should not unblock a sender"
+        );
         mailbox.change(ContactsChange::Set(2, None));
         mailbox.change(ContactsChange::Set(3, None));
         assert!(!mailbox.accepts_sender(2));
@@ -316,7 +333,10 @@ mod tests {
         let mut mailbox =
             TestMailbox { rows: MemoryRows::default(), mailboxes: MailboxCache::default() };
         assert_eq!(mailbox.change(ContactsChange::AutoApprove(1)), Outcome::ContactsChanged);
-        assert!(mailbox.rows.is_empty(), "who takes messages from everybody needs no list");
+        assert!(
+            mailbox.rows.is_empty(),
+            "auto-approval should store no contact under the Everyone policy"
+        );
         mailbox.change(ContactsChange::SetPolicy(AcceptPolicy::Contacted, 9));
         for sender in 0..u64::from(MAX_CONTACTS) {
             assert_eq!(
@@ -327,7 +347,11 @@ mod tests {
         assert_eq!(mailbox.change(ContactsChange::AutoApprove(1 << 40)), Outcome::TooManyContacts);
         assert_eq!(mailbox.change(ContactsChange::AutoApprove(7)), Outcome::ContactsChanged);
         let blocked = ContactsChange::Set(7, Some(ContactState::Blocked));
-        assert_eq!(mailbox.change(blocked), Outcome::ContactsChanged, "it has its row");
+        assert_eq!(
+            mailbox.change(blocked),
+            Outcome::ContactsChanged,
+            "an existing contact should be changeable at the limit"
+        );
     }
 
     #[test]
@@ -342,22 +366,25 @@ mod tests {
         }
         assert!(
             !has_capacity(&row, 1, MessageOrigin::EstablishedDevice, 10),
-            "a quarter of the messages"
+            "a sender should be limited to 25% of the messages"
         );
         assert!(
             has_capacity(&row, 2, MessageOrigin::EstablishedDevice, 9_000),
-            "a first one always fits"
+            "a sender's first message should always fit"
         );
         row.add(2, MessageOrigin::EstablishedDevice, 2_400);
         assert!(
             !has_capacity(&row, 2, MessageOrigin::EstablishedDevice, 101),
-            "a quarter of the bytes"
+            "a sender should be limited to 25% of the bytes"
         );
         for sender in 10..60 {
             assert!(has_capacity(&row, sender, MessageOrigin::NewDevice, 1));
             row.add(sender, MessageOrigin::NewDevice, 1);
         }
-        assert!(!has_capacity(&row, 99, MessageOrigin::NewDevice, 1), "half for all newcomers");
+        assert!(
+            !has_capacity(&row, 99, MessageOrigin::NewDevice, 1),
+            "new devices together should be limited to 50%"
+        );
         assert!(has_capacity(&row, 99, MessageOrigin::EstablishedDevice, 1));
         row.remove(10, 1);
         assert!(has_capacity(&row, 99, MessageOrigin::NewDevice, 1));
@@ -397,7 +424,7 @@ mod tests {
                 limits,
                 SenderShares::UNLIMITED
             ),
-            "it is one of them"
+            "a sender that is already tracked should still be accepted"
         );
         for approved in 1..=APPROVED_SENDER_RESERVE as u64 {
             assert!(!row.has_capacity(

@@ -1,4 +1,6 @@
-//! The messages of a mailbox that are not rows yet: most are acknowledged before they would become some.
+//! In-memory messages that have not been written as rows yet.
+//!
+//! Most messages are acknowledged before the next flush, so they never need a row.
 
 use std::{cmp::Reverse, collections::VecDeque};
 
@@ -10,26 +12,27 @@ use crate::{
     model::{Blob, MailboxKey, Priority},
 };
 
-/// A message that is not a row yet.
+/// An accepted message that has not been written as a row yet.
 #[derive(Clone, Debug)]
 pub(crate) struct UnflushedMessage {
     pub(crate) priority: Priority,
     pub(crate) seq: u64,
     pub(crate) expires_ms: u64,
-    /// See `Enqueue`.
+    /// The fingerprint of the recipient and message id.
     pub(crate) fingerprint: u128,
-    /// The value that its row will have.
+    /// The encoded value of the message's future row.
     pub(crate) value: Bytes,
-    /// The content where it is too large for a row.
+    /// The blob that holds the content, if the content is too large for a row.
     pub(crate) blob: Option<Box<Blob>>,
-    /// See [`super::senders::hash`].
+    /// The hash of the sender's device id, from [`super::senders::hash`].
     pub(crate) sender_hash: u64,
-    /// Where it is remembered: see [`super::dedup::DedupTable::insert`].
+    /// The message's location in the deduplication table, as returned by
+    /// [`super::dedup::DedupTable::insert`].
     pub(crate) dedup_location: u64,
 }
 
 impl UnflushedMessage {
-    /// Bytes of its row and its blob.
+    /// Returns the combined size of the message's row and blob, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.value.len() + self.blob.as_deref().map_or(0, blob_bytes)
     }
@@ -38,36 +41,36 @@ impl UnflushedMessage {
         layout::message(mailbox, self.priority, self.seq)
     }
 
-    /// Of its entry in the expiry index.
+    /// Returns the message's key in the expiry index.
     fn expiry_key(&self, mailbox: &MailboxKey) -> [u8; 36] {
         layout::expiry(self.expires_ms, mailbox, self.priority, self.seq)
     }
 
-    /// Of its entry in the index of ids.
+    /// Returns the message's key in the id index.
     fn id_key(&self, mailbox: &MailboxKey) -> [u8; 36] {
         layout::id_index(mailbox, self.fingerprint, (self.priority, self.seq))
     }
 }
 
-/// See the module. In the order of delivery.
+/// The unflushed messages of one mailbox, sorted in delivery order.
 #[derive(Debug, Default)]
 pub(crate) struct UnflushedMessages(VecDeque<UnflushedMessage>);
 
 impl UnflushedMessages {
-    /// Takes one in that is not there.
+    /// Inserts a message. Panics if a message with the same position already exists.
     pub(crate) fn insert(&mut self, message: UnflushedMessage) {
         match self.find((message.priority, message.seq)) {
             Err(index) => self.0.insert(index, message),
-            Ok(_) => unreachable!("each number is given once"),
+            Ok(_) => unreachable!("each sequence number is assigned only once"),
         }
     }
 
-    /// Takes one out.
+    /// Removes and returns the message at `position`.
     pub(crate) fn remove(&mut self, position: (Priority, u64)) -> Option<UnflushedMessage> {
         self.find(position).ok().and_then(|index| self.0.remove(index))
     }
 
-    /// One of them.
+    /// Returns the message at `position`.
     pub(crate) fn get(&self, position: (Priority, u64)) -> Option<&UnflushedMessage> {
         self.find(position).ok().map(|index| &self.0[index])
     }
@@ -78,7 +81,7 @@ impl UnflushedMessages {
         })
     }
 
-    /// Makes rows of all.
+    /// Writes all unflushed messages as rows.
     pub(crate) fn flush(&mut self, mailbox: &MailboxKey, target: &mut (impl RowsWrite + ?Sized)) {
         for message in self.0.drain(..) {
             target.put_new(&message.key(mailbox), message.value.clone());
@@ -87,7 +90,7 @@ impl UnflushedMessages {
         }
     }
 
-    /// The messages' rows at `from <= key < to`, in their order.
+    /// Returns one mailbox's unflushed message rows with `from <= key < to`, in key order.
     pub(crate) fn message_rows(
         &self,
         mailbox: &MailboxKey,
@@ -100,7 +103,8 @@ impl UnflushedMessages {
         in_range.map(|(key, value)| (Bytes::copy_from_slice(&key), value.clone()))
     }
 
-    /// Their entries in the index of ids at `from <= key < to`, in no order.
+    /// Returns one mailbox's unflushed id index rows with `from <= key < to`, in no particular
+    /// order.
     pub(crate) fn id_index_rows(
         &self,
         mailbox: &MailboxKey,
@@ -112,7 +116,8 @@ impl UnflushedMessages {
         in_range.map(|key| (Bytes::copy_from_slice(&key), KEY_ONLY))
     }
 
-    /// All rows that they will be, in no order.
+    /// Returns the message, expiry index and id index rows of all unflushed messages, in no
+    /// particular order.
     pub(crate) fn rows(&self, mailbox: &MailboxKey) -> impl Iterator<Item = (Bytes, Bytes)> {
         self.0.iter().flat_map(|message| {
             let key = Bytes::copy_from_slice(&message.key(mailbox));
@@ -122,7 +127,7 @@ impl UnflushedMessages {
         })
     }
 
-    /// When the first of them is due.
+    /// Returns the earliest expiry time of any unflushed message.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         self.0.iter().map(|message| message.expires_ms).min()
     }

@@ -1,7 +1,6 @@
-//! Read-only functions over a shard's rows.
+//! Read-only queries over a shard's rows.
 //!
-//! Each reads little more than it returns: rows are scanned in pages sized by what was found so
-//! far.
+//! Scans size each page from the rows seen so far, so a query reads little more than it returns.
 
 pub(crate) mod types;
 
@@ -18,17 +17,20 @@ use super::{
 };
 use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, Priority, Slot};
 
-/// Rows of the first page: unread, a row may have 64 KiB, so a page has half a MiB at most.
+/// Number of rows in the first page of a scan, when row sizes are still unknown. A row can be 64
+/// KiB, so the page is at most 512 KiB.
 const FIRST_PAGE_ROWS: usize = 8;
-/// Rows of the largest page.
+/// Maximum number of rows per page of a scan.
 const MAX_PAGE_ROWS: usize = 128;
 
-/// Pending messages in the order of delivery (highest priority first, then the oldest) after
-/// `after`: at most `limit`, at most `bytes_max` bytes of rows and blobs but at least one message. What is
-/// due at `now_ms` is hidden. Retained messages are included.
+/// Returns the pending and retained messages after position `after`, highest priority first and
+/// then oldest first.
+///
+/// The result has at most `limit` messages and `max_bytes` bytes of rows and blobs, but the first
+/// message may exceed `max_bytes`. Messages that have expired by `now_ms` are omitted.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn pending_messages(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -104,12 +106,14 @@ impl MessageScan {
     }
 }
 
-/// What there is to tell of one priority from number `from` on: at most `limit` messages, at most
-/// `bytes_max` bytes of rows and blobs but at least one message. Due messages are shown: they are pending
-/// until they are expired.
+/// Reads the messages and gaps of one priority, starting at sequence number `from`.
+///
+/// The page has at most `limit` messages and `max_bytes` bytes of rows and blobs, but the first
+/// message may exceed `max_bytes`. Messages past their TTL are included until an `Expire` command
+/// removes them.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn read_queue(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -152,10 +156,10 @@ pub fn read_queue(
     Ok(QueuePage { from, end, items, gaps })
 }
 
-/// What a mailbox holds.
+/// Returns a mailbox's message counts, next sequence numbers and size.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn mailbox_counts(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -163,10 +167,10 @@ pub fn mailbox_counts(
     Ok(cache::read_mailbox(rows, mailbox)?.counts())
 }
 
-/// The number of the oldest pending message of a priority.
+/// Returns the sequence number of the oldest pending message with the given priority.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn first_pending_seq(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -180,15 +184,17 @@ pub fn first_pending_seq(
     found.first().map(|(key, _)| parse_position(key).map(|(_, seq)| seq)).transpose()
 }
 
-/// Messages with one id that a search by id looks at. Two devices that use the same id by accident are plausible; so many
-/// need as many devices that mean it, and then those behind them are acknowledged once they are offered again.
+/// Maximum number of messages examined in a lookup by id.
+///
+/// Two devices may use the same id by accident, but 64 matches require deliberate collisions.
+/// Messages beyond the limit can be acknowledged once they are offered again.
 const MAX_ID_MATCHES: usize = 64;
 
-/// The pending messages to which their senders gave this id, in the order of acceptance. `fingerprint` is that of
-/// recipient and id (see `Enqueue`).
+/// Returns the pending messages that have the given sender-assigned id, oldest first. `fingerprint`
+/// is the fingerprint of the recipient and message id.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn find_by_id(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -197,12 +203,11 @@ pub fn find_by_id(
     find_indexed(rows, mailbox, fingerprint, |row| row.fingerprint == fingerprint)
 }
 
-/// The pending copies of messages for linked devices that have this mark: see [`MessageId::suffix`].
+/// Returns the pending linked-device copies whose message id has the given suffix. See
+/// [`MessageId::suffix`].
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
-///
-/// [`MessageId::suffix`]: crate::model::MessageId::mark
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn find_by_suffix(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -220,9 +225,11 @@ fn find_indexed(
     let (from, to) = layout::id_index_range(mailbox, fingerprint);
     let mut found = Vec::new();
     for (key, _) in rows.scan(&from, &to, MAX_ID_MATCHES)? {
-        let position = layout::parse_id_index_position(&key).ok_or(rows::corruption("id key"))?;
+        let position =
+            layout::parse_id_index_position(&key).ok_or(rows::corruption("id index key"))?;
         let stored = message_value(rows, mailbox, position)?;
-        let (value, is_retained) = stored.ok_or(rows::corruption("id entry without a message"))?;
+        let (value, is_retained) =
+            stored.ok_or(rows::corruption("id index entry has no message row"))?;
         let row: MessageRow<'_> = rows::decode(&value)?;
         if predicate(&row) {
             found.push((row.ordinal, row.to_summary(position, is_retained)?));
@@ -232,10 +239,10 @@ fn find_indexed(
     Ok(found.into_iter().map(|(_, found)| found).collect())
 }
 
-/// The links of a mailbox's device.
+/// Returns the links of the device that owns the mailbox.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn links(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -243,10 +250,10 @@ pub fn links(
     super::devices::links::read_links(rows, mailbox)
 }
 
-/// Returns the pending or retained message with this sequence number.
+/// Returns the pending or retained message with the given priority and sequence number.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn find_by_position(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -272,10 +279,10 @@ fn message_value(
     Ok(rows.get(&layout::retained(mailbox, position))?.map(|value| (value, true)))
 }
 
-/// The device of a mailbox.
+/// Returns the device that owns the mailbox, or `None` if the id is unregistered.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn device(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -285,10 +292,10 @@ pub fn device(
 
 pub use super::mailbox::senders::SenderAccess;
 
-/// How a mailbox receives a sender, by its fingerprint.
+/// Evaluates a mailbox's contact settings for the sender with the given fingerprint.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn sender_access(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -298,10 +305,10 @@ pub fn sender_access(
     senders::sender_access(rows, mailbox, row.senders.as_deref(), sender)
 }
 
-/// From whom a mailbox takes messages in general.
+/// Returns the policy that decides which senders a mailbox accepts by default.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn accept_policy(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -310,10 +317,11 @@ pub fn accept_policy(
     Ok(row.senders.map(|senders| senders.accept_policy).unwrap_or_default())
 }
 
-/// The same, and what it says of another device, by its fingerprint as a sender.
+/// Returns a mailbox's accept policy and its contact entry for the sender with the given
+/// fingerprint.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn contact(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -322,10 +330,10 @@ pub fn contact(
     Ok((accept_policy(rows, mailbox)?, senders::read_contact(rows, mailbox, sender)?))
 }
 
-/// Whether something waits for a mailbox whose device wants to be woken for it.
+/// Returns `true` if the mailbox has pending messages and push notifications are enabled.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn needs_push(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -333,10 +341,10 @@ pub fn needs_push(
     Ok(row_needs_push(&cache::read_mailbox(rows, mailbox)?))
 }
 
-/// Whether a mailbox's device wants to be woken when something waits.
+/// Returns `true` if the mailbox's device has enabled push notifications.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn is_push_enabled(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
@@ -348,10 +356,10 @@ fn row_needs_push(row: &MailboxRow) -> bool {
     row.pending_count() > 0 && row.senders.as_ref().is_some_and(|senders| senders.push_enabled)
 }
 
-/// All such mailboxes of a slot.
+/// Lists the mailboxes in a slot that have pending messages and push notifications enabled.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn mailboxes_needing_push(
     rows: &(impl RowsRead + ?Sized),
     slot: Slot,
@@ -359,10 +367,11 @@ pub fn mailboxes_needing_push(
     mailboxes_where(rows, slot, row_needs_push)
 }
 
-/// The mailboxes of a slot in which messages of a sender wait. Those that came before senders had shares do not count.
+/// Lists the mailboxes in a slot that have pending messages from `sender`. Messages stored before
+/// sender shares were enabled are not considered.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn mailboxes_with_sender(
     rows: &(impl RowsRead + ?Sized),
     slot: Slot,
@@ -395,10 +404,10 @@ fn mailboxes_where(
     }
 }
 
-/// Registered devices of `from`'s slot from that mailbox on, at most `limit`.
+/// Lists up to `limit` registered devices, starting at mailbox `from` and staying within its slot.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn list_devices(
     rows: &(impl RowsRead + ?Sized),
     from: &MailboxKey,
@@ -412,10 +421,10 @@ pub fn list_devices(
     rows.scan(&first, &last, limit)?.into_iter().map(decode_device).collect()
 }
 
-/// An API key, by what its text tells.
+/// Looks up an API key by the slot and key id that are encoded in its text.
 ///
 /// # Errors
-/// When rows cannot be read or are damaged.
+/// Returns a storage error if a row is unreadable or corrupt.
 pub fn api_key(
     rows: &(impl RowsRead + ?Sized),
     slot: Slot,
@@ -424,7 +433,7 @@ pub fn api_key(
     rows.get(&layout::api_key(slot, key_id))?.map(|value| rows::decode(&value)).transpose()
 }
 
-/// A waiting message, as its sender submitted it.
+/// A stored message in the form in which its sender submitted it.
 #[derive(Clone, Debug)]
 pub(crate) struct StoredMessage {
     pub(crate) mailbox: MailboxKey,
@@ -434,7 +443,7 @@ pub(crate) struct StoredMessage {
     /// The fingerprint of the recipient and the message id.
     pub(crate) fingerprint: u128,
     pub(crate) expires_ms: u64,
-    /// Empty if the content is in `blob`.
+    /// The inline content. Empty if the content is in `blob`.
     pub(crate) content: Bytes,
     pub(crate) blob: Option<Blob>,
 }
@@ -474,11 +483,11 @@ fn decode_message<'a>(
     Ok((position, rows::decode(value)?))
 }
 
-/// A scan in pages, sized so that little is read in vain.
+/// A paginated range scan that adapts its page size to avoid reading unneeded rows.
 pub(super) struct Pager {
     from: Vec<u8>,
     end: Vec<u8>,
-    /// Bytes of a row, by the last page.
+    /// Average row size in the previous page, in bytes.
     average_row_bytes: Option<usize>,
 }
 
@@ -488,7 +497,7 @@ pub(super) struct Page {
 }
 
 impl Pager {
-    /// The rows at `from <= key < end`.
+    /// Creates a scan over the rows with `from <= key < end`.
     pub(super) fn new(from: Vec<u8>, end: Vec<u8>) -> Self {
         Self { from, end, average_row_bytes: None }
     }
@@ -514,16 +523,18 @@ impl Pager {
     }
 }
 
-/// The least key after `key`.
+/// Returns the smallest key greater than `key`.
 fn successor_key(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
-/// A digest of what the rows say of devices, mailboxes, entities and blobs: equal for replicas that have applied
-/// the same entries. Leaves out what is written at checkpoints alone.
+/// Computes a digest of the device, mailbox, entity and blob rows.
+///
+/// Replicas that have applied the same entries produce the same digest. Rows that are written only
+/// at checkpoints are excluded.
 ///
 /// # Errors
-/// When rows cannot be read.
+/// Returns a storage error if a row cannot be read.
 pub fn digest(rows: &(impl RowsRead + ?Sized)) -> Result<[u8; 32], storage::Error> {
     let mut hasher = blake3::Hasher::new();
     let mailbox_range = (Vec::new(), layout::dedup(0).to_vec());

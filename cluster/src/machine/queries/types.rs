@@ -1,4 +1,4 @@
-//! What a read of a mailbox yields.
+//! Result types of mailbox queries.
 
 use std::sync::Arc;
 
@@ -7,48 +7,48 @@ use crate::{
     model::{DeviceId, Message, MessageId, Priority},
 };
 
-/// Numbers of one priority that will never come, and why.
+/// A range of sequence numbers within one priority that will never be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
-    /// The first number.
+    /// The first skipped sequence number.
     pub from: u64,
-    /// The last number.
+    /// The last skipped sequence number (inclusive).
     pub to: u64,
-    /// [`RemovalReason::Expired`] or [`RemovalReason::Cancelled`].
+    /// The reason for the gap: [`RemovalReason::Expired`] or [`RemovalReason::Cancelled`].
     pub reason: RemovalReason,
 }
 
-/// Everything there is to tell of the numbers `from..end` of one priority: what is neither in
-/// `items` nor in `gaps` was acknowledged.
+/// The messages and gaps of one priority with sequence numbers in `from..end`. Numbers in neither
+/// `items` nor `gaps` were acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueuePage {
-    /// The first number asked for.
+    /// The first sequence number that was requested.
     pub from: u64,
-    /// The first number that this read does not tell of.
+    /// The first sequence number that this page does not cover.
     pub end: u64,
-    /// The pending messages, ascending, due ones too.
+    /// The pending messages in ascending order, including any that are past their TTL.
     pub items: Vec<Arc<Message>>,
-    /// The skipped ranges, ascending, clipped to `from..end`.
+    /// The skipped ranges in ascending order, clipped to `from..end`.
     pub gaps: Vec<Gap>,
 }
 
-/// What a mailbox holds of one priority.
+/// Counters for one priority of a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueCounts {
-    /// The number the next message gets.
+    /// The sequence number that the next message will get.
     pub next_seq: u64,
-    /// How many messages are pending.
+    /// Number of pending messages.
     pub count: u32,
-    /// How many skipped ranges are kept.
+    /// Number of stored ranges of skipped sequence numbers.
     pub gaps: u32,
 }
 
-/// What a mailbox holds; the default for one that never got a message.
+/// Counters for a mailbox. The default value describes a mailbox that never received a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MailboxCounts {
-    /// By priority level.
+    /// Counters for each priority, indexed by priority level.
     pub queues: [QueueCounts; crate::model::PRIORITY_COUNT],
-    /// Bytes of pending contents, with their headers.
+    /// Total size of the pending messages' rows and blobs, in bytes.
     pub bytes: u64,
 }
 
@@ -58,18 +58,18 @@ impl Default for QueueCounts {
     }
 }
 
-/// A pending message found by its id or number, without its content.
+/// The metadata of a pending or retained message, without its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MessageSummary {
-    /// Its priority.
+    /// The message's priority.
     pub priority: Priority,
-    /// Its number.
+    /// The message's sequence number.
     pub seq: u64,
-    /// Who sent it.
+    /// The id of the sending device.
     pub sender: DeviceId,
-    /// Its id in this mailbox.
+    /// The message id that the recipient sees, including any suffix.
     pub message_id: MessageId,
-    /// Shard time of acceptance.
+    /// Shard time at which the message was accepted, in milliseconds since the Unix epoch.
     pub accepted_ms: u64,
     /// Whether the message is retained after an early Pong.
     pub is_retained: bool,

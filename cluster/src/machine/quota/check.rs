@@ -1,4 +1,6 @@
-//! Whether something may be kept for a mailbox beside it, such as a file: asked before it is, by the rules for messages.
+//! Quota check for data stored outside a mailbox, such as a file.
+//!
+//! The check runs before the upload and applies the same rules as for messages.
 
 use heliograph_storage::{self as storage, RowsRead};
 use serde::{Deserialize, Serialize};
@@ -12,28 +14,29 @@ use crate::{
     model::MailboxKey,
 };
 
-/// See the module.
+/// A query that checks whether a recipient would accept data of a given size from a sender.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaQuery {
     /// The recipient's mailbox.
     pub mailbox: MailboxKey,
-    /// The hash of the sender's id: see [`crate::machine::sender_hash`].
+    /// The hash of the sender's device id, from [`crate::machine::sender_hash`].
     pub sender: u64,
-    /// The sender's fingerprint.
+    /// The fingerprint of the sender.
     pub sender_fingerprint: u64,
-    /// What counts for how much of a mailbox the sender may fill.
+    /// The kind of sender, which determines the share of the mailbox that it may fill.
     pub origin: MessageOrigin,
-    /// What it takes.
+    /// Size of the data to store, in bytes.
     pub bytes: u64,
 }
 
 impl QuotaQuery {
-    /// How long it may stay, in milliseconds, or as what a message would be refused.
+    /// Returns the longest allowed retention time in milliseconds, or the outcome with which a
+    /// message would be rejected.
     ///
-    /// `unregistered_shares` says whether the feature `UnregisteredShares` is enabled.
+    /// `has_unregistered_shares` is `true` if the feature `UnregisteredShares` is enabled.
     ///
     /// # Errors
-    /// When rows cannot be read or are damaged.
+    /// Returns a storage error if a row is unreadable or corrupt.
     pub fn evaluate(
         &self,
         rows: &(impl RowsRead + ?Sized),
@@ -47,8 +50,8 @@ impl QuotaQuery {
             return Ok(Err(Outcome::SenderNotAccepted));
         }
         let quotas = ShardQuotas::read(rows, config)?;
-        // A device's mailbox has to take the message that tells of it; an id that is nobody's gets no more than it may in
-        // messages.
+        // A registered mailbox only needs room for the message that announces the data. For an
+        // unregistered id, the data itself must fit in the mailbox quota.
         let quota = match devices::read(rows, &self.mailbox)? {
             Some(_) => {
                 let quota_override = QuotaOverrides::read(rows)?.0.get(&self.mailbox).copied();
@@ -88,7 +91,11 @@ mod tests {
             };
             query.evaluate(&shard.merged_rows(), &config, true).unwrap()
         };
-        assert_eq!(evaluate(&shard, 1 << 20), Ok(DAY_MS), "nobody has this id");
+        assert_eq!(
+            evaluate(&shard, 1 << 20),
+            Ok(DAY_MS),
+            "an unregistered id should allow 1 MiB for 1 day"
+        );
         assert_eq!(evaluate(&shard, (1 << 20) + 1), Err(Outcome::MailboxFull));
         for number in 0..32 {
             let message = message(1, "a", &number.to_string(), "x");

@@ -1,27 +1,27 @@
-//! How much may wait in a mailbox, and of whom.
+//! The effective quota of a single mailbox, and the admission check for new messages.
 
 use crate::machine::{
     MessageOrigin, SenderShares, ShardConfig, ShardQuotas, mailbox::senders::SenderAccess,
     rows::MailboxRow,
 };
 
-/// How long a message waits for an id that nobody registered: a day.
+/// Maximum TTL of a message addressed to an unregistered device id (1 day).
 const UNREGISTERED_TTL_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// What may wait in a mailbox.
+/// The limits that apply to the pending messages of one mailbox.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MailboxQuota {
     pub(crate) max_messages: u32,
     pub(crate) max_bytes: u64,
     pub(crate) max_ttl_ms: u64,
-    /// How much of it may be filled by whom.
+    /// Limits on the share of a mailbox that senders may fill.
     pub(crate) shares: SenderShares,
     /// Whether the mailbox has a registered device, which can approve senders.
     pub(crate) has_owner: bool,
 }
 
 impl MailboxQuota {
-    /// That of a device.
+    /// Returns the default quota for a registered device's mailbox.
     pub(crate) fn for_registered(quotas: &ShardQuotas, config: &ShardConfig) -> Self {
         Self {
             max_messages: quotas.max_mailbox_messages,
@@ -32,7 +32,7 @@ impl MailboxQuota {
         }
     }
 
-    /// The same with messages and bytes of its own, where it has some.
+    /// Replaces the message and byte limits with a per-mailbox override, if there is one.
     pub(crate) fn with_override(self, quota_override: Option<(u32, u64)>) -> Self {
         quota_override.map_or(self, |(max_messages, max_bytes)| Self {
             max_messages,
@@ -41,9 +41,10 @@ impl MailboxQuota {
         })
     }
 
-    /// That of an id that nobody registered: enough for who is about to.
+    /// Returns the small quota for an unregistered id, meant for a device that is about to
+    /// register.
     ///
-    /// `has_shares` is false until the feature `UnregisteredShares` is enabled.
+    /// `has_shares` is `false` until the feature `UnregisteredShares` is enabled.
     pub(crate) fn for_unregistered(quotas: &ShardQuotas, has_shares: bool) -> Self {
         Self {
             max_messages: quotas.max_unregistered_messages,
@@ -54,8 +55,10 @@ impl MailboxQuota {
         }
     }
 
-    /// Takes a message into its sender's share; `None` where the mailbox has no room for it. Answers whether it counts as
-    /// one of a newcomer.
+    /// Checks the quota and charges a message to its sender's share.
+    ///
+    /// Returns `None` if the message does not fit. Otherwise, returns whether the sender counts as
+    /// a new device.
     pub(crate) fn try_reserve(
         &self,
         row: &mut MailboxRow,
@@ -79,7 +82,8 @@ impl MailboxQuota {
         has_capacity.then(|| senders.add(sender, origin, bytes))
     }
 
-    /// A tenth is for those whom the device approved, unless one sender may fill all.
+    /// Returns the quota minus the 10% reserved for approved senders. Nothing is reserved if the
+    /// sender share is 100%.
     fn for_unapproved_senders(self) -> Self {
         match self.shares.sender_percent {
             100.. => self,

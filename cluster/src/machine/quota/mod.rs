@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Mailbox quotas, per-mailbox overrides and per-sender usage accounting.
 
 pub(crate) mod check;
 pub(crate) mod mailbox_quota;

@@ -1,4 +1,7 @@
-//! Mailboxes with a size of their own. As [`Bounds`](crate::machine::Bounds) it comes through the log, and stays in a row.
+//! Quota overrides for individual mailboxes.
+//!
+//! Like [`ShardQuotas`](crate::machine::ShardQuotas), overrides are replicated through the Raft log
+//! and stored in a row.
 
 use std::collections::BTreeMap;
 
@@ -13,22 +16,23 @@ use crate::{
     model::MailboxKey,
 };
 
-/// What may wait in each of them: messages, and their bytes. An operator names 1,000 devices at most in a cluster: 30 bytes
-/// each are well within a row.
+/// The message and byte limits of each mailbox that has its own quota.
+///
+/// A cluster allows at most 1,000 overrides of about 30 bytes each, so they fit in one row.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaOverrides(pub BTreeMap<MailboxKey, (u32, u64)>);
 
 impl QuotaOverrides {
-    /// Those of a shard.
+    /// Reads a shard's quota overrides.
     ///
     /// # Errors
-    /// When the row cannot be read or is damaged.
+    /// Returns a storage error if the row is unreadable or corrupt.
     pub fn read(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
         let value = source.get(&layout::quota_overrides())?;
         value.map_or(Ok(Self::default()), |value| rows::decode(&value))
     }
 
-    /// See `Command::SetQuotaOverrides`.
+    /// Stores the overrides, or deletes their row if there are none.
     pub(crate) fn write(&self, target: &mut (impl RowsWrite + ?Sized)) -> Outcome {
         match self.0.is_empty() {
             true => target.delete(&layout::quota_overrides()),

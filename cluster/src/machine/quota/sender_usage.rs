@@ -1,7 +1,7 @@
-//! What waits of each sender in all mailboxes of a shard together.
+//! Tracks each sender's pending messages across all mailboxes of a shard.
 //!
-//! It is counted with every message that is stored or removed, and decides nothing here: leaders tell each other of those who
-//! have much, and refuse more of them before it is proposed.
+//! Usage is updated whenever a message is stored or removed, but the state machine does not enforce
+//! it. Leaders exchange their heavy senders and reject over-quota messages before proposing them.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -13,21 +13,23 @@ use crate::machine::{
     rows::{self, layout},
 };
 
-/// From so much on leaders tell of a sender: with 16 shards a tenth of what one may have remains untold.
+/// Usage at which a sender counts as heavy and is reported to other leaders. With 16 shards, about
+/// 10% of a sender's quota can go unreported.
 const HEAVY_THRESHOLD: UsageTotals = UsageTotals { messages: 32, bytes: 256 * 1024 };
-/// Senders remembered between checkpoints, beside the notable ones: some 2 MB. Past it they are written.
+/// Maximum number of senders cached between checkpoints in addition to heavy senders (about 2 MB).
+/// The cache is flushed above this limit.
 const MAX_CACHED_SENDERS: usize = 16_384;
-/// Rows read at once.
+/// Number of rows read per scan when loading heavy senders.
 const PAGE_ROWS: usize = 1_024;
-/// Bytes of a row.
+/// Approximate encoded size of a usage row, in bytes.
 const ROW_BYTES: usize = 16;
 
-/// What waits of a sender.
+/// The number and size of a sender's pending messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageTotals {
-    /// Messages.
+    /// Number of pending messages.
     pub messages: u32,
-    /// Bytes of their rows and blobs.
+    /// Total size of the pending messages' rows and blobs, in bytes.
     pub bytes: u64,
 }
 
@@ -36,7 +38,7 @@ impl UsageTotals {
         self.messages >= HEAVY_THRESHOLD.messages || self.bytes >= HEAVY_THRESHOLD.bytes
     }
 
-    /// Both together.
+    /// Returns the sum of two usage totals, saturating on overflow.
     #[must_use]
     pub fn saturating_add(self, other: Self) -> Self {
         Self {
@@ -49,22 +51,22 @@ impl UsageTotals {
 #[derive(Clone, Copy, Debug)]
 struct CachedUsage {
     current: UsageTotals,
-    /// What its row says.
+    /// The usage that is currently stored in the sender's row.
     flushed: UsageTotals,
 }
 
-/// See the module; by [`crate::machine::mailbox::senders::hash`].
+/// Shard-wide usage per sender, keyed by [`crate::machine::mailbox::senders::hash`].
 #[derive(Debug, Default)]
 pub(crate) struct ShardSenderUsage {
     cached: BTreeMap<u64, CachedUsage>,
-    /// How many were read since all were written.
+    /// Number of senders loaded into the cache since the last flush.
     loaded_since_flush: usize,
-    /// Bytes of all newcomers together, and what their row says.
+    /// Total bytes used by new devices, as `[current, flushed]`.
     new_device_bytes: [u64; 2],
 }
 
 impl ShardSenderUsage {
-    /// Reads the notable ones; others are read when they are touched.
+    /// Loads the heavy senders. Other senders are loaded on demand.
     pub(crate) fn load(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
         let (mut from, end) = layout::heavy_sender_range();
         let new_device_bytes = source.get(&layout::new_device_usage())?;
@@ -74,7 +76,7 @@ impl ShardSenderUsage {
             let page = source.scan(&from, &end, PAGE_ROWS)?;
             for (key, value) in &page {
                 let sender =
-                    layout::parse_usage_sender(key).ok_or(rows::corruption("tally key"))?;
+                    layout::parse_usage_sender(key).ok_or(rows::corruption("sender usage key"))?;
                 let current: UsageTotals = rows::decode(value)?;
                 cached.insert(sender, CachedUsage { current, flushed: current });
             }
@@ -103,7 +105,7 @@ impl ShardSenderUsage {
         Ok(&mut cached.current)
     }
 
-    /// A message of so many bytes came.
+    /// Adds a stored message to its sender's usage.
     pub(crate) fn add(
         &mut self,
         source: &(impl RowsRead + ?Sized),
@@ -115,7 +117,8 @@ impl ShardSenderUsage {
         Ok(())
     }
 
-    /// One left. Those that came before they were counted take no more than there is.
+    /// Subtracts a removed message from its sender's usage. Usage saturates at 0, because older
+    /// messages may never have been counted.
     pub(crate) fn remove(
         &mut self,
         source: &(impl RowsRead + ?Sized),
@@ -129,12 +132,12 @@ impl ShardSenderUsage {
         Ok(())
     }
 
-    /// What is kept of newcomers beside mailboxes has grown by so much.
+    /// Adjusts the total for new devices by `delta` bytes stored outside mailboxes, such as files.
     pub(crate) fn adjust_new_device_bytes(&mut self, delta: i64) {
         self.new_device_bytes[0] = self.new_device_bytes[0].saturating_add_signed(delta);
     }
 
-    /// What waits of one.
+    /// Returns one sender's usage in this shard.
     pub(crate) fn get(
         &self,
         source: &(impl RowsRead + ?Sized),
@@ -142,7 +145,7 @@ impl ShardSenderUsage {
     ) -> Result<UsageTotals, storage::Error> {
         match self.cached.get(&sender) {
             Some(cached) => Ok(cached.current),
-            // All notable ones are known.
+            // Heavy senders are always cached, so only the regular usage row needs to be read.
             None => {
                 let row = source.get(&layout::sender_usage(sender, false))?;
                 row.map_or(Ok(UsageTotals::default()), |value| rows::decode(&value))
@@ -150,25 +153,26 @@ impl ShardSenderUsage {
         }
     }
 
-    /// Those who have much.
+    /// Returns the usage of each heavy sender, keyed by the hash of its device id.
     pub(crate) fn heavy_senders(&self) -> Vec<(u64, UsageTotals)> {
         let heavy_senders = self.cached.iter().filter(|(_, cached)| cached.current.is_heavy());
         heavy_senders.map(|(sender, cached)| (*sender, cached.current)).collect()
     }
 
-    /// Bytes of all newcomers together.
+    /// Returns the total bytes stored for senders that were new devices (registered less than a day
+    /// earlier) when they sent.
     pub(crate) fn new_device_bytes(&self) -> u64 {
         self.new_device_bytes[0]
     }
 
-    /// Keeps to its bound, after a batch.
+    /// Flushes the cache if it exceeds its size limit. Called after each batch.
     pub(crate) fn enforce_limits(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         if self.loaded_since_flush > MAX_CACHED_SENDERS {
             self.flush(target);
         }
     }
 
-    /// Writes what has changed, and keeps only the notable ones.
+    /// Writes changed usage rows and evicts all but the heavy senders from the cache.
     pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
         for (sender, cached) in &mut self.cached {
             let (current, flushed) = (cached.current, cached.flushed);
@@ -224,11 +228,16 @@ mod tests {
             assert_eq!(table.get(&rows, sender).unwrap(), usage);
         }
         assert_eq!(table.new_device_bytes(), 10);
-        assert_eq!((rows.len(), table.cached.len()), (3, 1), "who has nothing has no row");
+        assert_eq!(
+            (rows.len(), table.cached.len()),
+            (3, 1),
+            "a sender without usage should have no row"
+        );
         let mut table = ShardSenderUsage::load(&rows).unwrap();
         assert_eq!(table.new_device_bytes(), 10);
         assert_eq!(table.heavy_senders(), [(7, heavy)]);
-        // It becomes one of many, and goes.
+        // The heavy sender drops below the threshold, and its row is deleted when its usage reaches
+        // 0.
         table.remove(&rows, charge(7, 100)).unwrap();
         table.remove(&rows, charge(8, 10)).unwrap();
         table.flush(&mut rows);

@@ -1,5 +1,7 @@
-//! How much may wait in mailboxes, as long as operators want it so. All replicas go by the same, so a change comes
-//! through the log, and stays in a row.
+//! Default mailbox quotas, which operators can change at run time.
+//!
+//! All replicas must use the same values, so changes are replicated through the Raft log and stored
+//! in a row.
 
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
@@ -9,26 +11,27 @@ use crate::machine::{
     rows::{self, layout},
 };
 
-/// Bytes of the row.
+/// Approximate encoded size of the quota row, in bytes.
 const ROW_BYTES: usize = 32;
 
-/// What may wait in the mailboxes of a shard. A mailbox that holds more keeps it.
+/// The default quotas for a shard's mailboxes. Lowering a quota does not delete existing messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardQuotas {
-    /// Pending messages of a mailbox.
+    /// Maximum number of pending messages per mailbox.
     pub max_mailbox_messages: u32,
-    /// Bytes of their rows and blobs.
+    /// Maximum total size of a mailbox's pending message rows and blobs, in bytes.
     pub max_mailbox_bytes: u64,
-    /// How much of it may be filled by whom.
+    /// Limits on the share of a mailbox that senders may fill.
     pub shares: SenderShares,
-    /// Messages for an id that nobody registered …
+    /// Maximum number of pending messages for an unregistered device id.
     pub max_unregistered_messages: u32,
-    /// … and their bytes: enough for who is about to.
+    /// Maximum size of the pending messages for an unregistered device id, in bytes. It only needs
+    /// to cover a device that is about to register.
     pub max_unregistered_bytes: u64,
 }
 
 impl ShardQuotas {
-    /// Those that a cluster has until somebody changes them.
+    /// Returns the initial quotas, which apply until an operator changes them.
     pub fn from_config(config: &ShardConfig) -> Self {
         Self {
             max_mailbox_messages: config.max_mailbox_messages,
@@ -39,10 +42,10 @@ impl ShardQuotas {
         }
     }
 
-    /// Those that a shard goes by.
+    /// Reads a shard's current quotas, falling back to the defaults from `config`.
     ///
     /// # Errors
-    /// When the row cannot be read or is damaged.
+    /// Returns a storage error if the row is unreadable or corrupt.
     pub fn read(
         source: &(impl RowsRead + ?Sized),
         config: &ShardConfig,
@@ -53,7 +56,7 @@ impl ShardQuotas {
         }
     }
 
-    /// See `Command::SetQuotas`.
+    /// Stores the quotas in the shard's rows.
     pub(crate) fn write(&self, target: &mut (impl RowsWrite + ?Sized)) -> Outcome {
         target.put(&layout::quotas(), rows::encode(self, ROW_BYTES));
         Outcome::QuotasSet

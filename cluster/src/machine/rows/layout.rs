@@ -1,13 +1,13 @@
-//! Where a shard's rows are: `docs/reference/rows.md`.
+//! Storage keys of a shard's rows, as documented in `docs/reference/rows.md`.
 //!
-//! Every key is slot (u16, big endian) | kind (u8) | what names the row within the kind. All
-//! numbers are big endian, so that keys sort as numbers do.
+//! Every key has the form `slot (u16) | kind (u8) | kind-specific id`. Integers are big-endian, so
+//! keys sort in numeric order.
 
 use heliograph_storage::BlobId;
 
 use crate::model::{MailboxKey, Priority, Slot};
 
-/// The slot of rows that belong to the shard as a whole: past the last slot.
+/// The pseudo-slot of shard-wide rows, which sorts after every real slot.
 const SHARD_WIDE: u16 = u16::MAX;
 
 const DEVICE: u8 = 1;
@@ -24,7 +24,7 @@ const EXPIRY: u8 = 1;
 const DEDUP: u8 = 2;
 const CLOCK: u8 = 3;
 const SEQ_FLOOR: u8 = 4;
-// Those from 5 to 11 are of entities.
+// Shard-wide kinds 5 to 11 are used by entities.
 const BLOB: u8 = 12;
 const BLOB_TOMBSTONE: u8 = 13;
 const QUOTAS: u8 = 16;
@@ -41,7 +41,7 @@ fn concat_key<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
         key[offset..offset + part.len()].copy_from_slice(part);
         offset += part.len();
     }
-    assert_eq!(offset, N, "the parts make up the key");
+    assert_eq!(offset, N, "key parts must add up to the key length");
     key
 }
 
@@ -49,50 +49,51 @@ fn mailbox_prefix(kind: u8, mailbox: &MailboxKey) -> [u8; 19] {
     concat_key(&[&mailbox.slot().0.to_be_bytes(), &[kind], &mailbox.0])
 }
 
-/// A device.
+/// Returns the key of a device's row.
 pub(crate) fn device(mailbox: &MailboxKey) -> [u8; 19] {
     mailbox_prefix(DEVICE, mailbox)
 }
 
-/// The devices of `mailbox`'s slot from that one on: from here to there.
+/// Returns the key range of the device rows from `mailbox` to the end of its slot.
 pub(crate) fn device_range(mailbox: &MailboxKey) -> ([u8; 19], [u8; 20]) {
     let last = concat_key(&[&mailbox.slot().0.to_be_bytes(), &[DEVICE], &[0xff; 16], &[0]]);
     (device(mailbox), last)
 }
 
-/// The mailboxes of `mailbox`'s slot from that one on: from here to there.
+/// Returns the key range of the mailbox rows from `from` to the end of its slot.
 pub(crate) fn mailbox_range(from: &MailboxKey) -> ([u8; 19], [u8; 20]) {
     let last = concat_key(&[&from.slot().0.to_be_bytes(), &[MAILBOX], &[0xff; 16], &[0]]);
     (mailbox(from), last)
 }
 
-/// Whose row this is, of a device or a mailbox.
+/// Parses the mailbox from the key of a device, mailbox or message row.
 pub(crate) fn parse_mailbox(key: &[u8]) -> Option<MailboxKey> {
     Some(MailboxKey(key.get(3..19)?.try_into().ok()?))
 }
 
-/// An API key.
+/// Returns the key of an API key's row.
 pub(crate) fn api_key(slot: Slot, key_id: u64) -> [u8; 11] {
     concat_key(&[&slot.0.to_be_bytes(), &[KEY], &key_id.to_be_bytes()])
 }
 
-/// A mailbox.
+/// Returns the key of a mailbox's row.
 pub(crate) fn mailbox(mailbox: &MailboxKey) -> [u8; 19] {
     mailbox_prefix(MAILBOX, mailbox)
 }
 
-/// Which of the rows that change with a mailbox's messages a key names.
+/// The kinds of rows that the mailbox cache can hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MailboxRowKind {
     Mailbox,
     Message((Priority, u64)),
-    /// A message's entry of the expiry index, with when it is due.
+    /// A message's expiry index entry, with the expiry time.
     Expiry((Priority, u64), u64),
-    /// A message's entry of the index of ids, with what it is found by.
+    /// A message's id index entry, with the id hash.
     Id((Priority, u64), u64),
 }
 
-/// Which mailbox's row of these kinds a key names.
+/// Parses a key into its mailbox and row kind. Returns `None` for rows that the mailbox cache never
+/// holds.
 pub(crate) fn parse_mailbox_row(key: &[u8]) -> Option<(MailboxKey, MailboxRowKind)> {
     let is_shard_wide = key.starts_with(&SHARD_WIDE.to_be_bytes());
     let mailbox = || key.get(3..19)?.try_into().ok().map(MailboxKey);
@@ -113,20 +114,20 @@ pub(crate) fn parse_mailbox_row(key: &[u8]) -> Option<(MailboxKey, MailboxRowKin
     }
 }
 
-/// Which rows of those kinds there may be in a range.
+/// The kinds of cached mailbox rows that a key range can contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MailboxRangeKind {
     None,
-    /// Mailboxes of one slot.
+    /// Mailbox rows of a single slot.
     Mailboxes,
-    /// Messages of one mailbox.
+    /// Message rows of a single mailbox.
     MessagesOf(MailboxKey),
-    /// Entries of one mailbox's index of ids.
+    /// Id index entries of a single mailbox.
     IdsOf(MailboxKey),
     Any,
 }
 
-/// What there may be at `from <= key < to`.
+/// Determines which kinds of cached mailbox rows the range `from <= key < to` can contain.
 pub(crate) fn classify_range(from: &[u8], to: &[u8]) -> MailboxRangeKind {
     let (Some(head), Some(end)) = (from.get(..3), to.get(..3)) else {
         return MailboxRangeKind::Any;
@@ -140,7 +141,7 @@ pub(crate) fn classify_range(from: &[u8], to: &[u8]) -> MailboxRangeKind {
         MAILBOX => MailboxRangeKind::Mailboxes,
         MESSAGE | ID_INDEX => match from.get(3..19) {
             Some(mailbox) if to.get(3..19) == Some(mailbox) => {
-                let mailbox = MailboxKey(mailbox.try_into().expect("it is 16 bytes"));
+                let mailbox = MailboxKey(mailbox.try_into().expect("the slice is 16 bytes long"));
                 let is_message = head[2] == MESSAGE;
                 if is_message {
                     MailboxRangeKind::MessagesOf(mailbox)
@@ -154,13 +155,14 @@ pub(crate) fn classify_range(from: &[u8], to: &[u8]) -> MailboxRangeKind {
     }
 }
 
-/// A message. The priority is turned round: keys sort in the order of delivery.
+/// Returns the key of a pending message. The priority is inverted so that keys sort in delivery
+/// order.
 pub(crate) fn message(mailbox: &MailboxKey, priority: Priority, seq: u64) -> [u8; 28] {
     let priority_byte = 255 - priority.level();
     concat_key(&[&mailbox_prefix(MESSAGE, mailbox), &[priority_byte], &seq.to_be_bytes()])
 }
 
-/// The first key after every message of a mailbox.
+/// Returns the first key after all pending messages of a mailbox.
 pub(crate) fn messages_end(mailbox: &MailboxKey) -> [u8; 29] {
     concat_key(&[&message(mailbox, Priority::Low, u64::MAX), &[0]])
 }
@@ -175,13 +177,14 @@ pub(crate) fn retained_end(mailbox: &MailboxKey, priority: Priority) -> [u8; 29]
     concat_key(&[&retained(mailbox, (priority, u64::MAX)), &[0]])
 }
 
-/// The place of a message by its key.
+/// Parses the priority and sequence number from a message key.
 pub(crate) fn parse_message_position(key: &[u8]) -> Option<(Priority, u64)> {
     let (priority_byte, seq) = key.get(19..28)?.split_first()?;
     parse_position(*priority_byte, seq)
 }
 
-/// An entry of a mailbox's index of ids: finds a pending message by the lower half of its fingerprint.
+/// Returns a message's key in its mailbox's id index, which finds messages by the lower 64 bits of
+/// their fingerprint.
 pub(crate) fn id_index(
     mailbox: &MailboxKey,
     fingerprint: u128,
@@ -197,39 +200,39 @@ pub(crate) fn id_index(
     ])
 }
 
-/// What the index of ids finds a message by.
+/// Returns the part of a fingerprint that the id index uses: its lower 64 bits.
 pub(crate) fn id_hash(fingerprint: u128) -> u64 {
     fingerprint as u64
 }
 
-/// Where the entries of one fingerprint begin and end.
+/// Returns the key range of the id index entries for a fingerprint.
 pub(crate) fn id_index_range(mailbox: &MailboxKey, fingerprint: u128) -> ([u8; 36], [u8; 37]) {
     let first = id_index(mailbox, fingerprint, (Priority::Urgent, 0));
     (first, concat_key(&[&id_index(mailbox, fingerprint, (Priority::Low, u64::MAX)), &[0]]))
 }
 
-/// The place of a message by its entry in the index of ids.
+/// Parses the priority and sequence number from an id index key.
 pub(crate) fn parse_id_index_position(key: &[u8]) -> Option<(Priority, u64)> {
     let (priority_byte, seq) = key.get(27..36)?.split_first()?;
     parse_position(*priority_byte, seq)
 }
 
-/// What a mailbox says of a sender, by its fingerprint.
+/// Returns the key of a mailbox's contact entry for the sender with the given fingerprint.
 pub(crate) fn contact(mailbox: &MailboxKey, sender: u64) -> [u8; 27] {
     concat_key(&[&mailbox_prefix(CONTACT, mailbox), &sender.to_be_bytes()])
 }
 
-/// What the sender of a message gets once that left.
+/// Returns the key of the receipt that is sent when a message leaves its mailbox.
 pub(crate) fn receipt(mailbox: &MailboxKey, (priority, seq): (Priority, u64)) -> [u8; 28] {
     concat_key(&[&mailbox_prefix(RECEIPT, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
 }
 
-/// The skipped ranges of one priority of a mailbox.
+/// Returns the key of the skipped sequence ranges for one priority of a mailbox.
 pub(crate) fn gaps(mailbox: &MailboxKey, priority: Priority) -> [u8; 20] {
     concat_key(&[&mailbox_prefix(GAPS, mailbox), &[255 - priority.level()]])
 }
 
-/// An entry of the expiry index.
+/// Returns a message's key in the expiry index.
 pub(crate) fn expiry(
     expires_ms: u64,
     mailbox: &MailboxKey,
@@ -246,17 +249,17 @@ pub(crate) fn expiry(
     ])
 }
 
-/// The first key of the expiry index at or after `expires_ms`.
+/// Returns the smallest expiry index key for time `expires_ms`.
 pub(crate) fn expiry_from(expires_ms: u64) -> [u8; 11] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[EXPIRY], &expires_ms.to_be_bytes()])
 }
 
-/// The first key after the expiry index.
+/// Returns the first key after the expiry index.
 pub(crate) fn expiry_end() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[EXPIRY + 1]])
 }
 
-/// What an entry of the expiry index names: when, and which message.
+/// Parses an expiry index key into the expiry time, mailbox, priority and sequence number.
 pub(crate) fn parse_expiry(key: &[u8]) -> Option<(u64, MailboxKey, Priority, u64)> {
     let expires_ms = u64::from_be_bytes(key.get(3..11)?.try_into().ok()?);
     let mailbox = MailboxKey(key.get(11..27)?.try_into().ok()?);
@@ -265,43 +268,44 @@ pub(crate) fn parse_expiry(key: &[u8]) -> Option<(u64, MailboxKey, Priority, u64
     Some((expires_ms, mailbox, priority, seq))
 }
 
-/// A part of the deduplication table.
+/// Returns the key of a deduplication bucket.
 pub(crate) fn dedup(bucket: u64) -> [u8; 11] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[DEDUP], &bucket.to_be_bytes()])
 }
 
-/// The first key after the deduplication table.
+/// Returns the first key after the deduplication table.
 pub(crate) fn dedup_end() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[DEDUP + 1]])
 }
 
-/// Which part of the deduplication table a key names.
+/// Parses the bucket number from a deduplication key.
 pub(crate) fn parse_dedup_bucket(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(3..11)?.try_into().ok()?))
 }
 
-/// Shard time and what else counts shard-wide.
+/// Returns the key of the row that stores shard time and the deduplication bucket counter.
 pub(crate) fn clock() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[CLOCK]])
 }
 
-/// What may wait in mailboxes.
+/// Returns the key of the shard's default mailbox quotas.
 pub(crate) fn quotas() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[QUOTAS]])
 }
 
-/// Mailboxes with a size of their own.
+/// Returns the key of the per-mailbox quota overrides.
 pub(crate) fn quota_overrides() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[QUOTA_OVERRIDES]])
 }
 
-/// What waits of a sender. Those who have much stand apart.
+/// Returns the key of a sender's usage row. Heavy senders have a separate key range so that they
+/// can be loaded together.
 pub(crate) fn sender_usage(sender: u64, is_heavy: bool) -> [u8; 11] {
     let kind = if is_heavy { HEAVY_SENDER_USAGE } else { SENDER_USAGE };
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[kind], &sender.to_be_bytes()])
 }
 
-/// The tallies of those who have much: from here to there.
+/// Returns the key range of the heavy senders' usage rows.
 pub(crate) fn heavy_sender_range() -> (Vec<u8>, [u8; 3]) {
     (
         sender_usage(0, true).to_vec(),
@@ -309,69 +313,69 @@ pub(crate) fn heavy_sender_range() -> (Vec<u8>, [u8; 3]) {
     )
 }
 
-/// What waits of newcomers.
+/// Returns the key of the combined usage of all new devices.
 pub(crate) fn new_device_usage() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[NEW_DEVICE_USAGE]])
 }
 
-/// Whose tally a key names.
+/// Parses the sender's hash from a usage key.
 pub(crate) fn parse_usage_sender(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(3..11)?.try_into().ok()?))
 }
 
-/// From where mailboxes are numbered.
+/// Returns the key of the sequence number floor that is set when a cluster is restored.
 pub(crate) fn seq_floor() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[SEQ_FLOOR]])
 }
 
-/// The key of the row that records jumps of the wall clock.
+/// Returns the key of the row that records jumps of the wall clock.
 pub(crate) fn calendar() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[CALENDAR]])
 }
 
-/// A blob that the shard holds.
+/// Returns the key of a blob's row.
 pub(crate) fn blob(id: BlobId) -> [u8; 19] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[BLOB], &id.0])
 }
 
-/// The first key after all blobs.
+/// Returns the first key after all blob rows.
 pub(crate) fn blobs_end() -> [u8; 3] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[BLOB + 1]])
 }
 
-/// Which blob a key names.
+/// Parses the blob id from the key of a blob row.
 pub(crate) fn parse_blob_id(key: &[u8]) -> Option<BlobId> {
     Some(BlobId(key.get(3..)?.try_into().ok()?))
 }
 
-/// The name of a blob that was let go.
+/// Returns the key of a released blob's tombstone.
 pub(crate) fn blob_tombstone(id: BlobId) -> [u8; 19] {
     concat_key(&[&SHARD_WIDE.to_be_bytes(), &[BLOB_TOMBSTONE], &id.0])
 }
 
-/// The rows of blobs: from here to there.
+/// Returns the key range of all blob rows and blob tombstones.
 pub(crate) fn blob_range() -> (Vec<u8>, Vec<u8>) {
     let end: [u8; 3] = concat_key(&[&SHARD_WIDE.to_be_bytes(), &[BLOB_TOMBSTONE + 1]]);
     (blob(BlobId([0; 16])).to_vec(), end.to_vec())
 }
 
-/// What a row is about, for those who count rows.
+/// The kinds of rows that are counted in statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowKind {
-    /// A device.
+    /// A device's row.
     Device,
-    /// An API key.
+    /// An API key's row.
     ApiKey,
-    /// A message.
+    /// The row of a pending or retained message.
     Message,
-    /// When a message expires, milliseconds since the Unix epoch.
+    /// A message's entry in the expiry index.
     Expiry {
-        /// When.
+        /// Time at which the message expires, in milliseconds since the Unix epoch.
         at_ms: u64,
     },
 }
 
-/// What the row of this key is about; none for those that nobody counts.
+/// Returns the kind of row that a key identifies, or `None` for kinds that are not counted.
 pub fn row_kind(key: &[u8]) -> Option<RowKind> {
     let (slot, rest) = key.split_first_chunk()?;
     match (u16::from_be_bytes(*slot), *rest.first()?) {
@@ -398,7 +402,7 @@ mod tests {
 
     #[test]
     fn key_encoding_is_stable() {
-        // Slot 0xaba: the first 12 bits of the hash.
+        // The slot 0xaba is the first 12 bits of the mailbox hash.
         assert_eq!(hex(&device(&MAILBOX_KEY)), format!("0aba01{HASH}"));
         assert_eq!(hex(&api_key(Slot(0x0aba), 7)), "0aba020000000000000007");
         assert_eq!(hex(&mailbox(&MAILBOX_KEY)), format!("0aba03{HASH}"));

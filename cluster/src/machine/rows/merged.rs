@@ -1,4 +1,4 @@
-//! A shard's rows as they are: what is written, and what waits for it.
+//! A read view that merges a shard's stored rows with its unflushed changes.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use heliograph_storage::{Error, RowsRead};
 use super::layout::{self, MailboxRangeKind};
 use crate::machine::mailbox::cache::MailboxCache;
 
-/// See the module. Made by [`ShardStateMachine::merged_rows`](crate::machine::ShardStateMachine::merged_rows).
+/// A shard's stored rows merged with the unflushed changes in its mailbox cache. Created by
+/// [`ShardStateMachine::merged_rows`](crate::machine::ShardStateMachine::merged_rows).
 #[derive(Debug)]
 pub struct MergedRows<'a, R: ?Sized> {
     flushed: &'a R,
@@ -26,16 +27,16 @@ impl<R: RowsRead + ?Sized> RowsRead for MergedRows<'_, R> {
         self.mailboxes.dirty(key).map_or_else(|| self.flushed.get(key), |value| Ok(Some(value)))
     }
 
-    /// A range that is not of one mailbox's messages may cost a look at all that waits: it is for those
-    /// who read all.
+    /// Scans a key range. A range that spans several mailboxes may iterate over all unflushed data,
+    /// so use such ranges only for full scans.
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let mut rows = self.flushed.scan(from, to, limit)?;
         match layout::classify_range(from, to) {
             MailboxRangeKind::None => Ok(rows),
             MailboxRangeKind::MessagesOf(mailbox) => {
-                // A message waits or is written, never both.
+                // A message is either unflushed or stored, so the two sources have no duplicates.
                 rows.extend(self.mailboxes.unflushed_message_rows(&mailbox, from, to).take(limit));
-                // Quick for two runs that are sorted, as these are.
+                // The stable sort is fast here because the input consists of two sorted runs.
                 rows.sort_by(|a, b| a.0.cmp(&b.0));
                 rows.truncate(limit);
                 Ok(rows)
@@ -77,7 +78,7 @@ mod tests {
         MailboxKey([number; 16])
     }
 
-    /// Accepts a message of any priority.
+    /// Adds a message whose priority is derived from `seq`.
     fn enqueue(mailboxes: &mut MailboxCache, rows: &MemoryRows, number: u8, seq: u64) {
         let priority = Priority::ALL[seq as usize % 4];
         let value = Bytes::copy_from_slice(&[number, seq as u8]);
@@ -95,7 +96,8 @@ mod tests {
         mailboxes.insert_message(rows, &key(number), message).unwrap();
     }
 
-    /// Mailboxes 1 to 9, the odd ones written with fewer messages.
+    /// Creates mailboxes 1 to 9 with unflushed messages. The odd-numbered mailboxes also have
+    /// flushed messages.
     fn mailboxes() -> (MemoryRows, MailboxCache) {
         let (mut rows, mut mailboxes) = (MemoryRows::default(), MailboxCache::default());
         for number in (1..10).step_by(2) {

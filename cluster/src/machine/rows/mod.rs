@@ -1,7 +1,7 @@
-//! What a shard's rows say: `docs/reference/rows.md`.
+//! Stored values of a shard's rows, as documented in `docs/reference/rows.md`.
 //!
-//! A value is a version byte and positional MessagePack. New fields go at the end, under a new
-//! version; older versions stay readable.
+//! A value is a version byte followed by positional MessagePack. Add new fields at the end, under a
+//! new version, and keep older versions readable.
 
 pub(crate) mod layout;
 pub(crate) mod merged;
@@ -19,37 +19,37 @@ use super::{
 };
 use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, PRIORITY_COUNT, Priority};
 
-/// The version of every row written today.
+/// The row format version that this build writes.
 pub(super) const VERSION: u8 = 1;
 
-/// The value of a row whose key says it all.
+/// The value of a row that stores all of its information in the key.
 pub(super) const KEY_ONLY: Bytes = Bytes::from_static(&[VERSION]);
 
-/// A device, by its mailbox.
+/// The stored state of a device, keyed by its mailbox.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct DeviceRow {
-    /// The device.
+    /// The device's id.
     pub device: DeviceId,
-    /// Its public key: Ed25519, or the hash of one of another kind.
+    /// The device's Ed25519 public key, or the hash of a public key of another type.
     #[serde(with = "serde_bytes")]
     pub public_key: [u8; 32],
-    /// Shard time of its registration, or of its release by an operator, in milliseconds since the Unix epoch; until
-    /// an API key is used, that of the last one.
+    /// Shard time at which the device was registered or released by an operator, in milliseconds
+    /// since the Unix epoch. Each registration updates it until an API key is used.
     pub registered_ms: u64,
-    /// Its API keys' ids, the oldest first.
+    /// The ids of the device's API keys, oldest first.
     pub key_ids: Vec<u64>,
-    /// How sure it is whose it is.
+    /// The evidence that the current owner has given for owning the device id.
     #[serde(default)]
     pub ownership: OwnershipProof,
-    /// By what another phone may take it over.
+    /// Recovery codes that can move the device to another phone.
     #[serde(default)]
     pub recovery: RecoveryCodes,
-    /// Its sides of links with other devices of its person.
+    /// The device's links to other devices of the same user.
     #[serde(default)]
     pub links: Vec<LinkRow>,
 }
 
-/// Fields at the end that say nothing are left out.
+/// Omits trailing fields that have default values.
 impl Serialize for DeviceRow {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let has_links = !self.links.is_empty();
@@ -75,25 +75,27 @@ impl Serialize for DeviceRow {
     }
 }
 
-/// How sure it is whose a device is.
+/// The ownership state of a device id: whether its public key was proven and whether an API key was
+/// used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum OwnershipProof {
-    /// Its owner proved the public key and used an API key; or it registered when nobody asked.
+    /// The owner proved the public key and used an API key, or registered under the legacy rules.
     #[default]
     Established,
-    /// Somebody registered it, and neither proved the key nor used what they got.
+    /// The device registered without proving its public key and has not used an API key yet.
     Claimed,
-    /// Its owner proved the public key and has used no API key yet.
+    /// The owner proved the public key but has not used an API key yet.
     Proven,
-    /// Whoever used an API key first has it; nobody proved the public key.
+    /// The id belongs to the client that first used an API key, but the public key was never
+    /// proven.
     UsedUnproven,
-    /// An operator lets nobody register it.
+    /// An operator banned the device id, so it cannot be registered.
     Banned,
 }
 
 impl OwnershipProof {
-    /// Whether nobody used an API key yet.
+    /// Returns `true` if none of the device's API keys has been used yet.
     pub fn is_unused(self) -> bool {
         matches!(self, Self::Claimed | Self::Proven)
     }
@@ -114,45 +116,45 @@ impl TryFrom<u8> for OwnershipProof {
             2 => Ok(Self::Proven),
             3 => Ok(Self::UsedUnproven),
             4 => Ok(Self::Banned),
-            _ => Err("a standing must be 0 to 4"),
+            _ => Err("ownership state must be between 0 and 4"),
         }
     }
 }
 
-/// An API key, by its slot and id.
+/// A stored API key, keyed by slot and key id.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiKeyRow {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
-    /// The device.
+    /// The device's id.
     pub device: DeviceId,
-    /// The keyed BLAKE3 of the secret.
+    /// The keyed BLAKE3 hash of the API key's secret.
     #[serde(with = "serde_bytes")]
     pub hash: [u8; 32],
-    /// The key that ends when this one is first used.
+    /// The id of the API key to revoke when this key is first used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u64>,
 }
 
 impl std::fmt::Debug for ApiKeyRow {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("KeyRow").field("mailbox", &self.mailbox).finish_non_exhaustive()
+        f.debug_struct("ApiKeyRow").field("mailbox", &self.mailbox).finish_non_exhaustive()
     }
 }
 
-/// A mailbox.
+/// The stored counters and settings of a mailbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub(crate) struct MailboxRow {
-    /// By priority level.
+    /// Counters for each priority, indexed by priority level.
     pub(super) queues: [QueueRow; PRIORITY_COUNT],
-    /// Bytes of the pending messages' rows and blobs.
+    /// Total size of the pending messages' rows and blobs, in bytes.
     pub(super) bytes: u64,
-    /// How many messages were ever accepted: numbers them across priorities.
+    /// Number of messages ever accepted, used to order messages across priorities.
     pub(super) total_accepted: u64,
-    /// Those who write to it, as far as there is something to say of them.
+    /// Contact settings and per-sender usage, if there are any.
     #[serde(default)]
     pub(super) senders: Option<Box<SendersRow>>,
-    /// The retained messages, which `lanes`, `bytes` and `senders` do not count.
+    /// Usage of retained messages, which is not included in `queues`, `bytes` or `senders`.
     #[serde(default)]
     pub(super) retained: RetainedUsage,
 }
@@ -181,9 +183,9 @@ impl Serialize for MailboxRow {
 /// The space that the retained messages of a mailbox use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RetainedUsage {
-    /// The number of messages.
+    /// Number of retained messages.
     pub(super) count: u32,
-    /// The size of their rows and blobs.
+    /// Total size of the retained messages' rows and blobs, in bytes.
     pub(super) bytes: u64,
     /// An upper bound on the part of `bytes` that new devices sent. It still counts against the
     /// cluster-wide limit for new devices, which could otherwise fill the disks by sending to each
@@ -191,19 +193,19 @@ pub(super) struct RetainedUsage {
     pub(super) new_device_bytes: u64,
 }
 
-/// One priority of a mailbox.
+/// Stored counters for one priority of a mailbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct QueueRow {
-    /// The last number given; 0 where none was.
+    /// The last sequence number assigned, or 0 if there was none.
     pub(super) last_seq: u64,
-    /// How many messages are pending.
+    /// Number of pending messages.
     pub(super) count: u32,
-    /// How many skipped ranges are kept.
+    /// Number of stored ranges of skipped sequence numbers.
     pub(super) gaps: u32,
 }
 
 impl MailboxRow {
-    /// Whether it says no more than no row, and there never was one.
+    /// Returns `true` if the mailbox was never used and therefore needs no row.
     pub(super) fn is_empty(&self) -> bool {
         self.total_accepted == 0 && self.senders.is_none()
     }
@@ -220,20 +222,21 @@ impl MailboxRow {
         &mut self.queues[usize::from(priority.level())]
     }
 
-    /// A message of so many bytes came.
+    /// Updates the counters for an added message of size `bytes`.
     pub(super) fn add(&mut self, priority: Priority, bytes: usize) {
         self.bytes += bytes as u64;
         self.total_accepted += 1;
         self.queue_mut(priority).count += 1;
     }
 
-    /// A message of so many bytes left.
+    /// Updates the counters for a removed message of size `bytes`.
     pub(super) fn remove(&mut self, priority: Priority, bytes: usize) {
         self.bytes -= bytes as u64;
         self.queue_mut(priority).count -= 1;
     }
 
-    /// The same for its sender's share, if it has one; answers what it was there.
+    /// Subtracts a removed message from its sender's share. Returns the amount subtracted, or
+    /// `None` if the sender has no tracked usage.
     pub(super) fn release_sender_charge(
         &mut self,
         sender: u64,
@@ -252,36 +255,38 @@ impl MailboxRow {
     }
 }
 
-/// A message; priority and number are in its key.
+/// A stored message. Its priority and sequence number are in the row's key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MessageRow<'a> {
-    /// See `Enqueue`: finds its entry in the deduplication table.
+    /// The fingerprint of the recipient and message id, used to find the message's deduplication
+    /// entry.
     pub(super) fingerprint: u128,
-    /// Which message of the mailbox it is, across priorities.
+    /// The message's position in the mailbox's acceptance order, across all priorities.
     pub(super) ordinal: u64,
     pub(super) accepted_ms: u64,
     pub(super) expires_ms: u64,
-    /// Whether its id needs a mark: another sender's message with that id was remembered when it was accepted.
+    /// Whether the message id needs a suffix, because another sender's message had the same id when
+    /// this message was accepted.
     pub(super) has_suffix: bool,
-    /// Those of them that were pending, in a cluster with nodes of a release before [`crate::Feature::SenderControls`]: they
-    /// held it back until those were gone.
+    /// Pending messages from other senders that had the same id. Releases without the feature
+    /// `SenderControls` delay this message until those messages are removed.
     pub(super) blocked_by: Vec<(Priority, u64)>,
     pub(super) sender: &'a str,
     pub(super) message_id: &'a str,
     #[serde(with = "serde_bytes")]
     pub(super) content: &'a [u8],
-    /// The content where it is too large for a row.
+    /// The blob that holds the content, if the content is too large for a row.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) blob: Option<Blob>,
 }
 
 impl MessageRow<'_> {
-    /// Bytes of the row, whose value this is, and of its blob.
+    /// Returns the combined size of the encoded row `value` and the message's blob, in bytes.
     pub(super) fn bytes(&self, value: &[u8]) -> usize {
         value.len() + self.blob.as_ref().map_or(0, blob_bytes)
     }
 
-    /// The row as its mailbox's readers see it; the content is shared with `value`.
+    /// Converts the row to a [`Message`] whose content shares the buffer of `value`.
     pub(super) fn to_message(
         &self,
         (priority, seq): (Priority, u64),
@@ -316,7 +321,7 @@ impl MessageRow<'_> {
         })
     }
 
-    /// Its sender, and its id in this mailbox.
+    /// Returns the sender and the message id that the recipient sees, including any suffix.
     fn sender_and_id(&self) -> Result<(DeviceId, MessageId), storage::Error> {
         let sender = DeviceId::new(self.sender).map_err(|_| corruption("sender"))?;
         let id = MessageId::new(self.message_id).map_err(|_| corruption("message id"))?;
@@ -325,19 +330,20 @@ impl MessageRow<'_> {
     }
 }
 
-/// What a blob counts in its mailbox.
+/// Returns the number of bytes that a blob counts toward its mailbox's quota.
 pub(super) fn blob_bytes(blob: &Blob) -> usize {
     usize::try_from(blob.bytes).unwrap_or(usize::MAX)
 }
 
-/// The skipped ranges of one priority of a mailbox, ascending: (first, last, why).
+/// The skipped sequence ranges of one mailbox priority, as ascending (first, last, reason) tuples.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GapsRow {
     pub(super) ranges: Vec<(u64, u64, RemovalReason)>,
 }
 
 impl GapsRow {
-    /// Adds a number, joined to the ranges it touches; past `max` ranges the oldest goes.
+    /// Adds a sequence number, merging it with adjacent ranges that have the same reason. Drops the
+    /// oldest range if there are more than `max`.
     pub(super) fn add(&mut self, seq: u64, reason: RemovalReason, max: usize) {
         let index = self.ranges.partition_point(|(from, ..)| *from < seq);
         self.ranges.insert(index, (seq, seq, reason));
@@ -365,7 +371,7 @@ impl GapsRow {
         self.ranges.retain(|(_, to, _)| *to > seq);
     }
 
-    /// The ranges within `from..end`, clipped to it.
+    /// Returns the ranges that overlap `from..end`, clipped to that interval.
     pub(super) fn within(&self, from: u64, end: u64) -> Vec<Gap> {
         let overlapping =
             self.ranges.iter().filter(|(first, last, _)| *first < end && *last >= from);
@@ -382,28 +388,28 @@ impl GapsRow {
 /// Shard-wide counters, written when the shard's auxiliary state is flushed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ClockRow {
-    /// Shard time.
+    /// Shard time, in milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
-    /// The number of the deduplication table's next part.
+    /// The number of the deduplication table's next bucket.
     pub(super) next_dedup_bucket: u64,
 }
 
-/// From where mailboxes are numbered, in a cluster that was restored from a backup.
+/// The lower bound for new sequence numbers in a cluster that was restored from a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SeqFloorRow {
-    /// Messages accepted from now on get numbers above this one.
+    /// Newly accepted messages get sequence numbers above this value.
     pub(super) floor: u64,
 }
 
-/// A row's value.
+/// Encodes a row's value as a version byte followed by MessagePack.
 pub(super) fn encode<T: Serialize>(row: &T, bytes_hint: usize) -> Bytes {
     let mut value = Vec::with_capacity(1 + bytes_hint);
     value.push(VERSION);
-    rmp_serde::encode::write(&mut value, row).expect("rows are plain data and memory takes them");
+    rmp_serde::encode::write(&mut value, row).expect("serializing a row into a Vec cannot fail");
     Bytes::from(value)
 }
 
-/// Reads a row's value.
+/// Decodes a row's value after checking its version byte.
 pub(super) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Result<T, storage::Error> {
     match value.split_first() {
         Some((&VERSION, body)) => rmp_serde::from_slice(body).map_err(|_| corruption("row")),
@@ -415,7 +421,7 @@ pub(super) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Result<T, stora
     }
 }
 
-/// A row that is not what was written.
+/// Builds the storage error for a corrupt row.
 pub(super) fn corruption(reason: &'static str) -> storage::Error {
     storage::Error::Corruption { path: PathBuf::from("rows"), offset: 0, reason }
 }
@@ -457,17 +463,17 @@ mod tests {
             shard.rows.iter().map(|(key, value)| format!("{} {}", hex(key), hex(value))).collect();
         let (hash, nines) = ("ab".repeat(16), "09".repeat(32));
         let expected = [
-            // device: [device, public key, registered, key ids]
+            // Device row: `[device, public key, registration time, key ids]`.
             format!(
                 "0aba01{hash} 0194aa6465766963652d313731c420{sevens}cd03e89109",
                 sevens = "07".repeat(32)
             ),
-            // key: [mailbox, device, hash]
+            // API key row: `[mailbox, device, hash]`.
             format!("0aba020000000000000009 0193c410{hash}aa6465766963652d313731c420{nines}"),
-            // mailbox: [[last number, count, ranges] by level, bytes, accepted]
+            // Mailbox row: `[[last_seq, count, gaps] per priority, bytes, total_accepted]`.
             format!("0aba03{hash} 01939493000000930302019300000093000000 5703"),
-            // message: [fingerprint, ordinal, accepted, expires, marked, held for, sender, id,
-            // content]
+            // Message rows: `[fingerprint, ordinal, accepted_ms, expires_ms, has_suffix,
+            // blocked_by, sender, message_id, content]`.
             format!(
                 "0aba04{hash}fe0000000000000001 \
                  0199c4100000000000000000000000000000010200cd03e8cd03f2c290a173a16dc407636f6e74656e74"
@@ -477,26 +483,28 @@ mod tests {
                  0199c4100000000000000000000000000000010201cd03e8cd03f2c391920101a173a16d\
                  c407636f6e74656e74"
             ),
-            // gaps: [[[first, last, reason]]]
+            // Gaps row: `[[[first, last, reason]]]`.
             format!("0aba05{hash}fe 01919193030302"),
-            // ids
+            // Entries of the message id index.
             format!("0aba06{hash}0000000000000102fe0000000000000001 01"),
             format!("0aba06{hash}0000000000000102fe0000000000000002 01"),
-            // expiry
+            // Entries of the expiry index.
             format!("ffff0100000000000003f2{hash}fe0000000000000001 01"),
             format!("ffff0100000000000003f2{hash}fe0000000000000002 01"),
-            // dedup: [from, [[fingerprint, sender, content, number, offset, priority, status, turn]]]
+            // Deduplication bucket: `[start_ms, [[fingerprint, sender, content, seq, offset_ms,
+            // priority, status, send_number]]]`.
             "ffff020000000000000000 \
              0192cd03e893 \
              98c41000000000000000000000000000000102 03040100010000 \
              98c41000000000000000000000000000000102 05040200010000 \
              98c41000000000000000000000000000000506 03040300010200"
                 .to_owned(),
-            // clock: [time, next part]
+            // Clock row: `[time_ms, next_dedup_bucket]`.
             "ffff03 0192cd03e901".to_owned(),
         ];
         for (row, expected) in rows.iter().zip(&expected) {
-            let (key, value) = expected.split_once(' ').expect("a key and a value");
+            let (key, value) =
+                expected.split_once(' ').expect("each expected row has a key and a value");
             assert_eq!(*row, format!("{key} {}", value.replace(' ', "")));
         }
         assert_eq!(rows.len(), expected.len());
@@ -530,7 +538,11 @@ mod tests {
         let row = decode::<MessageRow<'_>>(&value).unwrap();
         let message = row.to_message((Priority::Normal, 2), &value).unwrap();
         let shared = value.slice_ref(&message.content);
-        assert_eq!(shared.as_ptr(), message.content.as_ptr(), "the content is not copied");
+        assert_eq!(
+            shared.as_ptr(),
+            message.content.as_ptr(),
+            "the content should share the row's buffer"
+        );
     }
 
     #[test]

@@ -21,7 +21,8 @@ use crate::machine::{
     time::calendar::SkippedTime,
 };
 
-/// The calendar and the progress of catching up. The row is absent until the first jump.
+/// A shard's calendar and the progress of its scan for data expired by a clock jump. This state is
+/// stored only after the first jump.
 #[derive(Debug, Default)]
 pub(super) struct ClockJumpState {
     calendar: Arc<Calendar>,
@@ -34,7 +35,7 @@ struct CatchUpScan {
     skipped: SkippedTime,
     /// The key at which the scan of the expiry index continues. `None` when that scan is complete.
     next_message: Option<Bytes>,
-    /// The same for the index of entity timers.
+    /// The key at which the scan of entity timers continues. `None` when that scan is complete.
     next_timer: Option<Bytes>,
 }
 
@@ -72,7 +73,7 @@ impl ShardStateMachine {
         let is_adjusted = match action {
             None => false,
             Some(ClockAction::Confirm) => calendar.confirm(self.time_ms).is_some_and(|skipped| {
-                // The empty key is before all others.
+                // The empty key sorts first, so both scans start at the beginning.
                 let (next_message, next_timer) = (Some(Bytes::new()), Some(Bytes::new()));
                 self.clock_jumps.catch_up = Some(CatchUpScan { skipped, next_message, next_timer });
                 true
@@ -80,7 +81,8 @@ impl ShardStateMachine {
             Some(ClockAction::Reset) => calendar.reset(wall_ms),
         };
         if is_adjusted && action == Some(ClockAction::Reset) {
-            // The confirmation that started the scan was a mistake. Save the data that is left.
+            // The confirmation that started the scan was a mistake. Stop the scan so that no more
+            // data expires.
             self.clock_jumps.catch_up = None;
         }
         self.clock_jumps.write(target);
@@ -97,7 +99,8 @@ impl ShardStateMachine {
         ReleaseDevice { requested_ms, ..release.clone() }
     }
 
-    /// Notes the time on timers that are set after a jump, so that catching up leaves them alone.
+    /// Records the creation time on timers set after a clock jump, so that the catch-up scan does
+    /// not fire them.
     pub(super) fn stamp_timers(
         &self,
         target: &mut (impl RowsWrite + ?Sized),
@@ -128,7 +131,8 @@ impl ShardStateMachine {
             next_message = self.expire_skipped(ctx, skipped, &from, limit as usize)?;
         }
         if let Some(from) = next_timer {
-            // Most entries of this index are idempotency keys, which are cheap to pass over.
+            // Most entries in the due index are idempotency keys, which are cheap to skip, so use a
+            // larger limit.
             next_timer =
                 entities::fire_skipped_timers(ctx.rows, skipped, &from, MAX_EXPIRE_BATCH as usize)?;
             ctx.emit(|| Effect::EntityMessagesPending);
@@ -140,7 +144,8 @@ impl ShardStateMachine {
         Ok(())
     }
 
-    /// Checks up to `limit` entries of the expiry index. Returns the key to continue at, if any.
+    /// Expires messages written before a confirmed jump, checking up to `limit` index entries.
+    /// Returns the key to continue at, if any.
     fn expire_skipped<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -156,7 +161,8 @@ impl ShardStateMachine {
             let (_, mailbox, priority, seq) =
                 layout::parse_expiry(key).ok_or(rows::corruption("expiry key"))?;
             let value = ctx.rows.get(&layout::message(&mailbox, priority, seq))?;
-            // A retained message has no such row. Its retention may have begun after the jump.
+            // Skip retained messages, which have no pending row. Their retention may have started
+            // after the jump.
             let Some(value) = value else { continue };
             if rows::decode::<MessageRow<'_>>(&value)?.accepted_ms < skipped.written_before_ms {
                 let (position, reason) = ((priority, seq), RemovalReason::Expired);
@@ -209,7 +215,7 @@ mod tests {
         outcome == Outcome::ClockAdjusted(true)
     }
 
-    /// Stores a message and returns the date that its sender is given.
+    /// Stores a message and returns the acceptance date reported to its sender.
     fn send(shard: &mut TestShard, id: &str, ttl_ms: u64) -> u64 {
         match shard.apply_one(Command::Enqueue(Enqueue { ttl_ms, ..message(1, "alice", id, "x") }))
         {
@@ -252,10 +258,10 @@ mod tests {
             shard.apply_one(Command::Expire { limit: 1 });
             shard.reload();
         }
-        panic!("expiry does not finish");
+        panic!("expiry did not finish within 20 commands");
     }
 
-    /// Returns the ids and dates of the waiting messages.
+    /// Returns the ids and acceptance dates of the pending messages.
     fn pending(shard: &TestShard) -> (Vec<String>, Vec<u64>) {
         let now_ms = shard.machine.time_ms();
         let mut all = queries::pending_messages(
@@ -283,7 +289,7 @@ mod tests {
 
         assert!(
             !report_clock(&mut shard, BASE_MS + 8_000, CONFIRM),
-            "there is nothing left to confirm"
+            "a reverted jump should leave nothing to confirm"
         );
         assert_eq!(**shard.machine.calendar(), Calendar::default());
         assert_eq!((pending(&shard).1, timers_fired(&shard)), (vec![BASE_MS, BASE_MS + 1], 0));
@@ -303,7 +309,7 @@ mod tests {
         set_timer(&mut shard, 4, HOUR / 2);
         assert!(
             !report_clock(&mut shard, BASE_MS + 2 * DAY + 1, RESET),
-            "a reset never moves forward"
+            "a reset should never move the date forward"
         );
         assert!(report_clock(&mut shard, BASE_MS + 2 * DAY + 2, CONFIRM));
         send(&mut shard, "after", HOUR / 2);
@@ -333,12 +339,14 @@ mod tests {
 
     #[test]
     fn reset_corrects_dates_and_keeps_remaining_ttl() {
-        // Release 0.2.0 followed a wrong clock. Messages from before then are still here only because
-        // nothing has expired them yet.
+        // Simulate release 0.2.0, which let shard time follow a wall clock that was a year ahead.
         let mut shard = shard_at(BASE_MS + YEAR);
         assert_eq!(send(&mut shard, "future", DAY), BASE_MS + YEAR);
         set_timer(&mut shard, 1, DAY);
-        assert!(!report_clock(&mut shard, BASE_MS + 1, CONFIRM), "a confirmation never moves back");
+        assert!(
+            !report_clock(&mut shard, BASE_MS + 1, CONFIRM),
+            "a confirmation should never move the date backward"
+        );
         assert!(!shard.machine.calendar().is_jump_stable(BASE_MS + 2 * YEAR, DAY));
         assert_eq!(send(&mut shard, "corrected", 2 * DAY), BASE_MS + 1);
         assert!(report_clock(&mut shard, BASE_MS + 2, RESET));

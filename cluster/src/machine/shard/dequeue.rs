@@ -1,4 +1,4 @@
-//! How messages leave their mailboxes: acknowledged, expired or cancelled.
+//! Removes messages from mailboxes when they are acknowledged, expire or are canceled.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +53,7 @@ impl ShardStateMachine {
                 layout::parse_expiry(key).ok_or(rows::corruption("expiry key"))?;
             let position = (priority, seq);
             let reason = self.remove(ctx, &mailbox, position, RemovalReason::Expired)?;
-            let reason = reason.ok_or(rows::corruption("expiry entry without a message"))?;
+            let reason = reason.ok_or(rows::corruption("expiry index entry has no message row"))?;
             if reason == RemovalReason::Acknowledged {
                 ctx.emit(|| Effect::Removed { mailbox, items: vec![position], reason });
                 continue;
@@ -89,7 +89,7 @@ impl ShardStateMachine {
         Ok(Outcome::Cancelled(true))
     }
 
-    /// Tells the sender of a message that left what became of it, if it wanted to know.
+    /// Sends a receipt for a removed message, if its sender requested one.
     fn send_receipt<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -111,7 +111,7 @@ impl ShardStateMachine {
         if !senders::sender_access(ctx.rows, mailbox, Some(senders), sender_fingerprint)?
             .is_accepted
         {
-            // Who is blocked by now learns nothing any more.
+            // A sender that the mailbox no longer accepts gets no receipt.
             return Ok(());
         }
         match reason {

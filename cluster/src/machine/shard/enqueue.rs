@@ -1,4 +1,4 @@
-//! How messages come into their mailboxes: in their turn, once, and where there is room.
+//! Stores messages in mailboxes, enforcing send order, deduplication and quotas.
 
 use bytes::Bytes;
 use heliograph_storage::{self as storage, RowsWrite};
@@ -21,17 +21,17 @@ use crate::{
     model::{MAX_CONTENT_BYTES, Message, Priority},
 };
 
-/// The most pending messages of other senders with one id, where a message is held back for them: more are an attack,
-/// and each takes room in its row.
+/// Maximum number of pending messages with the same id under the legacy collision rules. More
+/// collisions indicate an attack, and each one makes the message's row larger.
 pub(super) const MAX_LEGACY_ID_COLLISIONS: usize = 8;
-/// Bytes of a message's row besides sender, id and content, at most.
+/// Maximum size of a message row excluding sender, id and content, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 
-/// Bytes of a receipt, about.
+/// Approximate encoded size of a receipt row, in bytes.
 const RECEIPT_BYTES: usize = 512;
 
 impl ShardStateMachine {
-    /// Stores a message if it is its turn.
+    /// Stores a message, unless its predecessor in the send order has not been processed yet.
     pub(super) fn enqueue_in_order<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
@@ -178,7 +178,8 @@ impl ShardStateMachine {
         self.dedup.insert(entry, self.time_ms, rows)
     }
 
-    /// What a copy of a message from the same sender is answered.
+    /// Returns the outcome for a message id that the same sender has already used, and records the
+    /// new send number.
     fn handle_duplicate(&mut self, enqueue: &Enqueue, original: &DedupMatch) -> Outcome {
         if enqueue.order.number > 0 {
             let Enqueue { fingerprint, sender_fingerprint, order, .. } = *enqueue;
@@ -197,7 +198,7 @@ fn encode_message(row: &MessageRow<'_>) -> Bytes {
     rows::encode(row, bytes)
 }
 
-/// The message as its recipient gets it.
+/// Builds the message as it is delivered to the recipient.
 fn build_message(
     enqueue: &Enqueue,
     seq: u64,

@@ -1,10 +1,13 @@
-//! The state machine of a shard: devices, API keys, mailboxes.
+//! The state machine of a shard, which applies commands to devices, API keys, mailboxes and
+//! entities.
 //!
-//! The Raft group's apply path owns a [`ShardStateMachine`]. Everything lives in rows; what nearly every
-//! message changes (shard time, the deduplication table, mailboxes) is kept in memory too, as the newest
-//! messages are, and written by [`ShardStateMachine::flush`] before rows are frozen for a checkpoint or a
-//! snapshot. Until then [`ShardStateMachine::merged_rows`] shows readers the rows as they are. Replicas that applied
-//! the same batches and then flushed hold the same rows, bit for bit.
+//! The Raft group's apply path owns a [`ShardStateMachine`]. All state is stored in rows.
+//! Frequently changed state (shard time, the deduplication table, mailboxes and the newest
+//! messages) is also cached in memory.
+//!
+//! [`ShardStateMachine::flush`] writes the cached state before the rows are frozen for a checkpoint
+//! or snapshot. Until then, readers use [`ShardStateMachine::merged_rows`]. Replicas that apply the
+//! same batches and then flush hold identical rows.
 
 mod clock_jumps;
 mod dequeue;
@@ -34,27 +37,31 @@ use super::{
 };
 use crate::model::MailboxKey;
 
-/// The most messages one `Expire` removes, whatever it asks for: keeps an apply below some 10 ms.
+/// Maximum number of messages that one `Expire` command removes, regardless of its `limit`. This
+/// keeps applying it under about 10 ms.
 const MAX_EXPIRE_BATCH: u32 = 4096;
 
-/// Rows of entities that are due and done with for each of their commands: more than it leaves.
+/// Number of due entity rows processed per entity command. This exceeds the rate at which commands
+/// add idempotency keys, so cleanup keeps up.
 const DUE_ROWS_PER_COMMAND: usize = 2;
 
-/// How far above their last ones a restored cluster numbers messages: more than any mailbox gets between
-/// a backup and its restore (two years at 57 messages a second), and so little that clients who keep
-/// numbers as doubles see two million restores.
+/// Amount by which each restore from a backup raises the sequence number floor.
+///
+/// 2^32 is more messages than a mailbox receives between a backup and its restore (2 years at 57
+/// messages per second). Clients that store sequence numbers as doubles can still handle 2 million
+/// restores.
 const RESTORE_SEQ_STEP: u64 = 1 << 32;
 
-/// What applying a batch did.
+/// The outcomes and effects of applying a command batch.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ApplyResult {
-    /// One for each command.
+    /// The outcome of each command, in batch order.
     pub outcomes: Vec<Outcome>,
-    /// What the leader's actors have to know, in order.
+    /// The effects to report to the leader's actors, in the order in which they occurred.
     pub effects: Vec<Effect>,
 }
 
-/// See the module.
+/// The deterministic state machine that applies a shard's committed commands to its rows.
 #[derive(Debug)]
 pub struct ShardStateMachine {
     config: ShardConfig,
@@ -63,22 +70,25 @@ pub struct ShardStateMachine {
     sender_usage: ShardSenderUsage,
     time_ms: u64,
     clock_jumps: ClockJumpState,
-    /// Numbers up to this one may have been given by the cluster that this one was restored from.
+    /// The highest sequence number that the original cluster may have assigned, if this cluster was
+    /// restored from a backup.
     seq_floor: u64,
     dedup: DedupTable,
     mailboxes: MailboxCache,
     blobs: BlobTracker,
-    /// Messages of this batch that were refused for good: those behind them have their turn.
+    /// Fingerprints and send numbers of messages permanently rejected in the current batch. They no
+    /// longer block their successors.
     rejected_in_batch: Vec<(u128, u16)>,
     /// Mailboxes with retained messages that grew during the current command, with their limits.
     eviction_queue: Vec<(MailboxKey, MailboxQuota)>,
 }
 
 impl ShardStateMachine {
-    /// Reads what [`ShardStateMachine::flush`] wrote: at start, and after a snapshot was installed.
+    /// Loads the state that [`ShardStateMachine::flush`] wrote. Called at startup and after
+    /// installing a snapshot.
     ///
     /// # Errors
-    /// When rows cannot be read or are damaged.
+    /// Returns a storage error if a row is unreadable or corrupt.
     pub fn load(
         rows: &(impl RowsRead + ?Sized),
         config: ShardConfig,
@@ -110,23 +120,26 @@ impl ShardStateMachine {
         })
     }
 
-    /// Sets who votes in the group from here on, by their Raft ids; two sets while they change. A blob is
-    /// held only if a majority has it.
+    /// Sets the Raft ids of the current voters. There are two sets during a membership change.
+    ///
+    /// A blob is accepted only if a majority of each set stores it.
     pub fn set_voters(&mut self, voters: Vec<BTreeSet<u64>>) {
         self.blobs.voters = voters;
     }
 
-    /// The blobs that were let go since this was last called.
+    /// Returns the blobs released since the last call.
     pub fn take_released_blobs(&mut self) -> Vec<ReleasedBlob> {
         std::mem::take(&mut self.blobs.released)
     }
 
-    /// For a restored cluster, before anything is applied: messages get numbers that the cluster it
-    /// was restored from has given to none. Clients remember what they received by its number, and shards
-    /// what they took in from each other.
+    /// Raises the sequence number floor and starts a new outbox epoch. Call this when restoring a
+    /// shard, before applying any command.
+    ///
+    /// Clients and other shards deduplicate by sequence number, so a restored cluster must not
+    /// reuse the original cluster's numbers.
     ///
     /// # Errors
-    /// When rows cannot be read or are damaged.
+    /// Returns a storage error if a row is unreadable or corrupt.
     pub fn advance_seq_floor(rows: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
         let floor = read_seq_floor(rows)?.floor + RESTORE_SEQ_STEP;
         let row = rows::encode(&SeqFloorRow { floor }, 16);
@@ -134,10 +147,11 @@ impl ShardStateMachine {
         entities::start_epoch(rows)
     }
 
-    /// Applies a committed batch. Between calls nobody else may change the rows.
+    /// Applies a committed batch. No other code may modify the rows between calls.
     ///
     /// # Errors
-    /// When rows cannot be read or are damaged: the replica is not to be used any further.
+    /// Returns a storage error if a row is unreadable or corrupt. The replica must not be used
+    /// after an error.
     pub fn apply(
         &mut self,
         rows: &mut (impl RowsWrite + ?Sized),
@@ -148,10 +162,12 @@ impl ShardStateMachine {
         Ok(ApplyResult { outcomes, effects: effects.unwrap_or_default() })
     }
 
-    /// The same on a replica whose actors do not act: nobody would hear of the effects.
+    /// Applies a committed batch without collecting effects, for replicas whose actors are
+    /// inactive.
     ///
     /// # Errors
-    /// As [`ShardStateMachine::apply`].
+    /// Returns a storage error if a row is unreadable or corrupt. The replica must not be used
+    /// after an error.
     pub fn apply_without_effects(
         &mut self,
         rows: &mut (impl RowsWrite + ?Sized),
@@ -171,7 +187,8 @@ impl ShardStateMachine {
         let mut ctx =
             ApplyContext { rows, mailboxes: std::mem::take(&mut self.mailboxes), effects };
         let mut outcomes = Vec::with_capacity(batch.commands.len());
-        // So forgetting keeps pace by itself. Once a batch: looking takes a page from the disk.
+        // Process due rows in proportion to the entity commands, so that cleanup keeps up. Do this
+        // once per batch, because each check reads a page from disk.
         let entity_commands =
             batch.commands.iter().filter(|command| matches!(command, Command::Entities(_)));
         let max_due = DUE_ROWS_PER_COMMAND * entity_commands.count();
@@ -192,11 +209,11 @@ impl ShardStateMachine {
         Ok((outcomes, effects))
     }
 
-    /// Writes what is kept in memory and has changed, and lets go of what can be read again. Call it
-    /// before rows are frozen.
+    /// Writes all changed in-memory state and frees the caches. Call this before the rows are
+    /// frozen.
     ///
     /// # Errors
-    /// None today; writing may come to read.
+    /// Currently never fails. The `Result` allows future versions to read rows while flushing.
     pub fn flush(&mut self, rows: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
         self.dedup.flush(rows);
         self.mailboxes.flush(rows);
@@ -206,24 +223,24 @@ impl ShardStateMachine {
         Ok(())
     }
 
-    /// The rows with what this machine has not written yet: what to read of them, except by those who
-    /// have just flushed.
+    /// Returns a view of `rows` that includes unflushed changes. Readers must use this view unless
+    /// they have just flushed.
     pub fn merged_rows<'a, R: RowsRead + ?Sized>(&'a self, rows: &'a R) -> MergedRows<'a, R> {
         MergedRows::new(rows, &self.mailboxes)
     }
 
-    /// Shard time, milliseconds since the Unix epoch.
+    /// Returns shard time, in milliseconds since the Unix epoch.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
     }
 
-    /// Bytes of messages that are not rows yet.
+    /// Returns the total size of the messages not yet written as rows, in bytes.
     pub fn unflushed_bytes(&self) -> usize {
         self.mailboxes.unflushed_bytes()
     }
 
-    /// What became of a message that a sender (by its fingerprint) sent, if its id is still remembered; `None` for one
-    /// that waits as well.
+    /// Returns the reason why a sender's message was removed. Returns `None` if the message is
+    /// still pending or is no longer in the deduplication table.
     pub fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
         let duplicates = self.dedup.lookup(fingerprint, self.time_ms);
         duplicates
@@ -234,15 +251,16 @@ impl ShardStateMachine {
             .removal_reason()
     }
 
-    /// Those of whom much waits, by the hashes of their ids.
+    /// Returns the usage of each heavy sender, keyed by the hash of its device id.
     pub fn heavy_senders(&self) -> Vec<(u64, UsageTotals)> {
         self.sender_usage.heavy_senders()
     }
 
-    /// What waits of these, by the hashes of their ids.
+    /// Returns the usage of each of the given senders, which are identified by the hashes of their
+    /// device ids.
     ///
     /// # Errors
-    /// When rows cannot be read or are damaged.
+    /// Returns a storage error if a row is unreadable or corrupt.
     pub fn usage_by_sender(
         &self,
         rows: &(impl RowsRead + ?Sized),
@@ -251,20 +269,22 @@ impl ShardStateMachine {
         senders.iter().map(|sender| self.sender_usage.get(rows, *sender)).collect()
     }
 
-    /// Bytes that wait of those who had registered within a day when they sent.
+    /// Returns the total bytes stored for senders that were new devices (registered less than a day
+    /// earlier) when they sent.
     pub fn new_device_bytes(&self) -> u64 {
         self.sender_usage.new_device_bytes()
     }
 
-    /// How many message ids are remembered, for a metric.
+    /// Returns the number of entries in the deduplication table.
     pub fn dedup_len(&self) -> usize {
         self.dedup.len()
     }
 
-    /// When the next message or timer is due; `Expire` is worth proposing from then on.
+    /// Returns the shard time at which the next message or timer is due. Proposing `Expire` is
+    /// useful from that time on.
     ///
     /// # Errors
-    /// When rows cannot be read or are damaged.
+    /// Returns a storage error if a row is unreadable or corrupt.
     pub fn next_expiry(
         &self,
         rows: &(impl RowsRead + ?Sized),
@@ -301,7 +321,8 @@ impl ShardStateMachine {
                 self.enqueue_in_order(ctx, enqueue, &self.mailbox_quota(&enqueue.mailbox))
             }
             Command::EnqueueUnregisteredLegacy(enqueue) | Command::EnqueueUnregistered(enqueue) => {
-                // Somebody may have come since the leader looked, and an elected one knows not all that there is.
+                // Check again, because the device may have registered since the leader checked, or
+                // a newly elected leader had stale state.
                 let is_unregistered = super::devices::read(ctx.rows, &enqueue.mailbox)?.is_none();
                 let has_shares = matches!(command, Command::EnqueueUnregistered(_));
                 let quota = match is_unregistered {
@@ -346,7 +367,7 @@ impl ShardStateMachine {
 
     pub(super) fn mailbox_quota(&self, mailbox: &MailboxKey) -> MailboxQuota {
         let quota = MailboxQuota::for_registered(&self.quotas, &self.config);
-        // Most shards have no such mailbox.
+        // Most shards have no quota overrides, so skip the lookup.
         let quota_override = if self.quota_overrides.0.is_empty() {
             None
         } else {
@@ -378,13 +399,13 @@ impl ShardStateMachine {
         Ok(Outcome::Entities(applied.outcome))
     }
 
-    /// Stores what the shard itself sends to its mailboxes.
+    /// Stores messages that the shard itself generates, such as receipts and entity messages.
     fn enqueue_internal<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
         messages: &[Enqueue],
     ) -> Result<(), storage::Error> {
-        // It is said once: no share of its sender keeps it back.
+        // Internal messages are never retried, so sender shares must not reject them.
         for enqueue in messages {
             let quota = MailboxQuota {
                 shares: SenderShares::UNLIMITED,

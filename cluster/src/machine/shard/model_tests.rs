@@ -1,4 +1,5 @@
-//! Random commands against a plain model, on replicas that flush and load at different times.
+//! Property tests that compare shard replicas with a simple reference model. The replicas flush and
+//! reload at different times.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +65,7 @@ fn arb_round() -> impl Strategy<Value = Round> {
         .prop_map(|(elapsed_ms, steps, reload)| Round { elapsed_ms, steps, reload })
 }
 
-/// A message as the model keeps it, for ever.
+/// A message in the reference model, which never deletes messages.
 #[derive(Clone, Debug)]
 struct ModelMessage {
     sender: u8,
@@ -83,7 +84,8 @@ struct Model {
     now_ms: u64,
     messages: BTreeMap<MessageKey, ModelMessage>,
     order: Vec<MessageKey>,
-    /// By (mailbox, priority): skipped numbers up to here are known to the recipient.
+    /// The highest acknowledged sequence number per mailbox and priority. The recipient already
+    /// knows about gaps up to this number.
     acked_through: BTreeMap<(u8, Priority), u64>,
 }
 
@@ -121,7 +123,8 @@ impl Model {
             return Outcome::Enqueued { seq, accepted_ms, duplicate: true };
         }
         let has_suffix = !duplicates.is_empty();
-        // Fewer senders than a release that knows no marks would refuse.
+        // The model ignores the legacy limit on id collisions, because the test is not expected to
+        // reach it.
         if self.pending(to).len() >= MAX_MESSAGES as usize {
             return Outcome::MailboxFull;
         }
@@ -225,18 +228,19 @@ fn check_mailbox(shard: &TestShard, model: &Model, to: u8) {
     }
 }
 
-/// Every expired number that the recipient is not past is in a range, and nothing else but the
-/// rest of a range that the recipient is in the middle of.
+/// Checks that gaps contain only expired messages, and include every expired message after the last
+/// acknowledged one.
 fn check_gaps(gaps: &[Gap], model: &Model, (to, priority): (u8, Priority)) {
     let acked_through = model.acked_through.get(&(to, priority)).copied().unwrap_or(0);
     let is_reported = |seq| gaps.iter().any(|gap| gap.from <= seq && seq <= gap.to);
     for seq in 1..=model.last_seq(to, priority) {
         let expired = model.messages[&(to, priority, seq)].removal == Some(RemovalReason::Expired);
-        assert!(!is_reported(seq) || expired, "{seq} did not expire");
-        // What expires after the recipient came past it is told of until it acknowledges again.
+        assert!(!is_reported(seq) || expired, "message {seq} is in a gap but did not expire");
+        // A message that expires after a later one was acknowledged is reported only until the next
+        // acknowledgement.
         assert!(
             is_reported(seq) || !expired || seq <= acked_through,
-            "{seq} expired and is not told"
+            "message {seq} expired but is not in a gap"
         );
     }
 }
@@ -257,7 +261,7 @@ proptest! {
             };
             let batch = CommandBatch::decode(&batch.encode()).unwrap();
             let applied = leader.machine.apply(&mut leader.rows, &batch).unwrap();
-            // The rows tell, below, whether it did the same.
+            // The follower's rows are compared with the leader's at the end of the test.
             follower.machine.apply_without_effects(&mut follower.rows, &batch).unwrap();
             for (step, outcome) in steps.iter().zip(&applied.outcomes) {
                 let expected = match step {
@@ -285,7 +289,7 @@ proptest! {
     }
 }
 
-/// Accepted, acknowledged and expired messages each have their effect.
+/// Checks that every accepted, acknowledged or expired message produced exactly one effect.
 fn check_effects(outcomes: &[Outcome], effects: &[Effect]) {
     let (mut enqueued, mut removed) = (0, 0);
     for outcome in outcomes {
@@ -299,13 +303,13 @@ fn check_effects(outcomes: &[Outcome], effects: &[Effect]) {
         match effect {
             Effect::Enqueued { .. } => enqueued -= 1,
             Effect::Removed { items, .. } => removed -= items.len() as u32,
-            _ => panic!("there are messages alone"),
+            _ => panic!("expected only Enqueued and Removed effects"),
         }
     }
     assert_eq!((enqueued, removed), (0, 0));
 }
 
-/// Everything that concerns who writes to a mailbox.
+/// Generates commands that affect which senders may write to a mailbox.
 fn arb_sender_command() -> impl Strategy<Value = Command> {
     let mailbox = (1..4u8).prop_map(mailbox);
     let state = prop_oneof![
@@ -353,7 +357,7 @@ fn arb_sender_command() -> impl Strategy<Value = Command> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
-    /// Whenever they write their rows, replicas answer the same and come to the same rows.
+    /// Replicas must produce the same outcomes and rows regardless of when they flush.
     #[test]
     fn sender_access_is_independent_of_flush_timing(
         steps in prop::collection::vec((arb_sender_command(), any::<bool>()), 1..60)

@@ -37,7 +37,7 @@ impl ShardStateMachine {
         }
         let count = u32::try_from(retained.len()).unwrap_or(u32::MAX);
         if count > 0 {
-            // For subscriptions, a retained message is the same as an acknowledged one.
+            // Subscriptions treat a retained message as acknowledged.
             let reason = RemovalReason::Acknowledged;
             ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: retained, reason });
         }
@@ -157,7 +157,7 @@ fn next_to_evict(
                 .ok_or(rows::corruption("retained message key"));
         }
     }
-    Err(rows::corruption("retained count without a message"))
+    Err(rows::corruption("mailbox counts retained messages but has no retained row"))
 }
 
 #[cfg(test)]
@@ -206,7 +206,7 @@ mod tests {
         shard.apply_one(Command::Acknowledge { mailbox: mailbox(1), items: vec![position] })
     }
 
-    /// Returns the ids that a REST read returns.
+    /// Returns the message ids that a REST client would receive.
     fn received(shard: &TestShard, to: u8) -> Vec<String> {
         let (rows, now_ms) = (shard.merged_rows(), shard.machine.time_ms());
         let all =
@@ -221,7 +221,7 @@ mod tests {
         (read.items.iter().map(|message| message.seq).collect(), read.gaps.len())
     }
 
-    /// Returns a message that asks for a receipt, which is delivered to mailbox `reply_to`.
+    /// Builds a message that requests a receipt, which is delivered to mailbox `reply_to`.
     fn with_receipt(to: u8, reply_to: u8, id: &str) -> Enqueue {
         let receipt_message = message(reply_to, "b", &format!("receipt-{id}"), "acknowledged");
         let receipt_message = Enqueue { origin: MessageOrigin::Receipt, ..receipt_message };
@@ -268,7 +268,11 @@ mod tests {
             enqueue(&mut shard, with_blob(message, 5_000, 100_000));
             if retains {
                 retain(&mut shard, 1, &[(NORMAL, 1)]);
-                assert_eq!(shard.machine.take_released_blobs(), [], "the blob is still needed");
+                assert_eq!(
+                    shard.machine.take_released_blobs(),
+                    [],
+                    "a retained message should keep its blob"
+                );
                 assert!(shard.machine.new_device_bytes() > 100_000);
             }
             shard.reload();
@@ -307,11 +311,15 @@ mod tests {
             shard.apply(time_ms, vec![Command::Expire { limit: 9 }]);
             received(shard, 1)
         };
-        assert_eq!(expire_at(&mut shard, 700), ["m"], "retention does not extend the time to live");
+        assert_eq!(expire_at(&mut shard, 700), ["m"], "retention should not extend the TTL");
         assert_eq!(expire_at(&mut shard, 499 + RETENTION_MS), ["m"]);
         assert_eq!(received(&shard, 2), [""; 0]);
         assert_eq!(expire_at(&mut shard, 500 + RETENTION_MS), [""; 0]);
-        assert_eq!(pushed(&shard), (vec![], 0), "nothing is reported as skipped");
+        assert_eq!(
+            pushed(&shard),
+            (vec![], 0),
+            "retained messages should not be reported as skipped"
+        );
         let receipts =
             queries::pending_messages(&shard.merged_rows(), &mailbox(2), None, 9, 999, 0);
         assert_eq!(receipts.unwrap()[0].content, "acknowledged");

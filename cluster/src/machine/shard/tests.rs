@@ -26,7 +26,7 @@ fn enqueue(shard: &mut TestShard, message: Enqueue) -> Outcome {
 fn expect_enqueued(outcome: &Outcome) -> (u64, bool) {
     match outcome {
         Outcome::Enqueued { seq, duplicate, .. } => (*seq, *duplicate),
-        other => panic!("not accepted: {other:?}"),
+        other => panic!("expected Enqueued, got {other:?}"),
     }
 }
 
@@ -76,7 +76,11 @@ fn restored_shard_never_reuses_sequence_numbers() {
         shard.reload();
     };
     restore(&mut shard);
-    assert_eq!(pending(&shard, 1), [(NORMAL, 1)], "what waited keeps its number");
+    assert_eq!(
+        pending(&shard, 1),
+        [(NORMAL, 1)],
+        "a pending message should keep its sequence number"
+    );
     assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "2", "x"))), (STEP + 1, false));
     assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "3", "x"))), (STEP + 2, false));
     assert_eq!(expect_enqueued(&enqueue(&mut shard, message(2, "a", "1", "x"))), (STEP + 1, false));
@@ -145,14 +149,19 @@ fn colliding_id_from_other_sender_gets_suffix() {
     }
     let mut expected = vec![same.clone()];
     expected.extend(senders[1..].iter().map(|sender| with_suffix(&same, sender)));
-    assert_eq!(visible_ids(&shard), expected, "however many there are, none waits for another");
+    assert_eq!(
+        visible_ids(&shard),
+        expected,
+        "all messages with colliding ids should be deliverable at once"
+    );
     let fingerprint = message(1, "x", "same", "").fingerprint;
     let found = queries::find_by_id(&shard.merged_rows(), &mailbox(1), fingerprint).unwrap();
     assert_eq!(found.iter().map(|item| item.message_id.clone()).collect::<Vec<_>>(), expected);
     let all: Vec<_> = found.iter().map(|item| (item.priority, item.seq)).collect();
     acknowledge(&mut shard, 1, &all);
 
-    // Also when the first is gone: its recipient remembers the id. And nobody gets at the mark of somebody else.
+    // The suffix is added even after the first message is gone, because the recipient remembers its
+    // id. A sender also cannot forge another sender's suffixed id.
     let victim_id = with_suffix(&same, "victim");
     for (sender, id) in [("thief", victim_id.as_str()), ("victim", "same")] {
         let copy =
@@ -163,7 +172,7 @@ fn colliding_id_from_other_sender_gets_suffix() {
     assert_eq!(visible_ids(&shard), [with_suffix(&victim_id, "thief"), victim_id]);
 }
 
-/// Counts what is read.
+/// A row source that counts read operations and returned rows.
 struct CountingRows<'a, R>(&'a R, Cell<usize>);
 
 impl<R: RowsRead> RowsRead for CountingRows<'_, R> {
@@ -202,12 +211,12 @@ fn find_by_id_cost_is_independent_of_backlog() {
             let fingerprint = message(1, "x", id, "x").fingerprint;
             let found = queries::find_by_id(&rows, &mailbox(1), fingerprint).unwrap();
             assert_eq!(found.first().map(|found| found.seq), seq);
-            assert!(rows.1.get() <= 3, "{} reads for {id}", rows.1.get());
+            assert!(rows.1.get() <= 3, "expected at most 3 reads, got {} for {id}", rows.1.get());
         }
     }
 }
 
-/// Sends as part of a pipeline: message `number` behind `after`.
+/// Builds a pipelined message with send number `number` that must follow `predecessor`.
 fn ordered_message(id: &str, number: u16, predecessor: Option<(&str, u16)>) -> Enqueue {
     let predecessor = predecessor.map(|(id, number)| (message(1, "a", id, id).fingerprint, number));
     Enqueue { order: SendOrder::new(number, predecessor), ..message(1, "a", id, id) }
@@ -222,7 +231,7 @@ fn message_is_rejected_until_predecessor_is_applied() {
     assert_eq!(enqueue(&mut shard, second.clone()), Outcome::OutOfOrder);
     assert_eq!(expect_enqueued(&enqueue(&mut shard, ordered_message("1", 11, None))), (1, false));
     assert_eq!(enqueue(&mut shard, third.clone()), Outcome::OutOfOrder);
-    // What was refused is not remembered by a replica that starts now, either.
+    // Out-of-order messages leave no state behind, so a reloaded replica behaves the same way.
     shard.reload();
     assert_eq!(expect_enqueued(&enqueue(&mut shard, second)), (2, false));
     shard.reload();
@@ -232,7 +241,7 @@ fn message_is_rejected_until_predecessor_is_applied() {
 #[test]
 fn resent_message_takes_new_place_in_send_order() {
     let mut shard = TestShard::new(ShardConfig::default());
-    // It was accepted over an earlier connection.
+    // This message was first accepted over an earlier connection.
     expect_enqueued(&enqueue(&mut shard, ordered_message("old", 7, None)));
     let next = ordered_message("3", 13, Some(("old", 12)));
     assert_eq!(enqueue(&mut shard, next.clone()), Outcome::OutOfOrder);
@@ -253,7 +262,8 @@ fn rejected_message_unblocks_successors_only_within_batch() {
     let commands = [first, second.clone(), third].map(Command::Enqueue);
     let outcomes = shard.apply(0, commands.to_vec()).outcomes;
     assert_eq!(outcomes, [Outcome::MailboxFull, Outcome::MailboxFull, Outcome::MailboxFull]);
-    // A later one has to ask anew: replicas that start in between do not know.
+    // Rejections are forgotten after their batch, because a replica that restarts between batches
+    // would not have them.
     assert_eq!(enqueue(&mut shard, second), Outcome::OutOfOrder);
 }
 
@@ -284,7 +294,7 @@ fn quotas_set_by_command_survive_reload() {
         ..ShardQuotas::from_config(&shard.config)
     };
     assert_eq!(shard.apply_one(Command::SetQuotas(quotas.into())), Outcome::QuotasSet);
-    assert!(!fits(&mut shard, "4"), "what is there stays, and no more comes");
+    assert!(!fits(&mut shard, "4"), "a mailbox at the lowered quota should reject new messages");
     shard.reload();
     assert_eq!(ShardQuotas::read(&shard.rows, &shard.config).unwrap(), quotas);
     assert!(!fits(&mut shard, "4"));
@@ -315,7 +325,10 @@ fn quota_override_applies_to_one_mailbox() {
     assert_eq!(admitted, [(true, true), (true, true), (true, false), (false, false)]);
     shard.apply_one(Command::SetQuotaOverrides(QuotaOverrides::default().into()));
     shard.reload();
-    assert!(!fits(&mut shard, 1, "5"), "it keeps what it has");
+    assert!(
+        !fits(&mut shard, 1, "5"),
+        "the mailbox should stay full after its override is removed"
+    );
     assert_eq!(QuotaOverrides::read(&shard.rows).unwrap(), QuotaOverrides::default());
 }
 
@@ -337,7 +350,11 @@ fn sender_usage_is_summed_across_mailboxes() {
         ));
     }
     let heavy = shard.machine.heavy_senders();
-    assert_eq!((heavy.len(), heavy[0].1.messages), (1, 40), "what a domain says does not count");
+    assert_eq!(
+        (heavy.len(), heavy[0].1.messages),
+        (1, 40),
+        "messages from entities should not count toward sender usage"
+    );
     shard.reload();
     assert_eq!(shard.machine.heavy_senders(), heavy);
     for to in [1, 2] {
@@ -434,7 +451,8 @@ fn due_messages_expire_in_order_and_leave_gaps() {
     let items = vec![(NORMAL, 2), (NORMAL, 3)];
     let reason = RemovalReason::Expired;
     assert_eq!(partial.effects, [Effect::Removed { mailbox: mailbox(1), items, reason }]);
-    // The last one is due: readers do not see it any more, the lane still does.
+    // Message 1 is past its TTL. `pending_messages` hides it, but `read_queue` returns it until it
+    // is removed.
     assert_eq!(pending(&shard, 1), [(NORMAL, 4)]);
     let queue =
         queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 1, 9, usize::MAX).unwrap();
@@ -446,7 +464,7 @@ fn due_messages_expire_in_order_and_leave_gaps() {
     let queue =
         queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 2, 9, usize::MAX).unwrap();
     assert_eq!(queue.gaps, [Gap { from: 2, to: 3, reason }]);
-    // Past the gap the recipient knows of it.
+    // Acknowledging a later message prunes the gap.
     acknowledge(&mut shard, 1, &[(NORMAL, 4)]);
     let queue =
         queries::read_queue(&shard.merged_rows(), &mailbox(1), NORMAL, 1, 9, usize::MAX).unwrap();
@@ -542,7 +560,7 @@ fn register_keeps_first_public_key() {
     assert_eq!((key.mailbox, key.device), (mailbox(1), device.device));
 }
 
-/// In milliseconds.
+/// One day in milliseconds.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const WEEK_MS: u64 = 7 * DAY_MS;
 
@@ -574,10 +592,14 @@ fn first_key_use_establishes_device_ownership() {
     assert_eq!(
         shard.apply_one(register_first_use(7, 2, false)),
         Outcome::Registered,
-        "the answer was lost"
+        "a retry after a lost response should succeed"
     );
     assert_eq!(shard.apply_one(register_first_use(8, 3, false)), Outcome::DeviceTaken);
-    assert_eq!(shard.apply_one(use_key(9)), keys_revoked(&[]), "there is no such key");
+    assert_eq!(
+        shard.apply_one(use_key(9)),
+        keys_revoked(&[]),
+        "using an unknown key should revoke nothing"
+    );
     let used = shard.apply(1, vec![use_key(2)]);
     assert_eq!(used.outcomes, [keys_revoked(&[1])]);
     assert_eq!(used.effects, [Effect::KeysRevoked { mailbox: mailbox(1), key_ids: vec![1] }]);
@@ -602,12 +624,20 @@ fn rotated_key_is_revoked_when_replacement_is_used() {
             super::super::RotateKey { mailbox: mailbox(1), old_key_id, key_id, key_hash: [9; 32] };
         Command::RotateKey(rotate.into())
     };
-    assert_eq!(shard.apply_one(rotate(9, 2)), Outcome::DeviceTaken, "it has no such key");
+    assert_eq!(
+        shard.apply_one(rotate(9, 2)),
+        Outcome::DeviceTaken,
+        "rotating an unknown key should fail"
+    );
     assert_eq!(shard.apply_one(rotate(1, 2)), Outcome::Registered);
-    assert_eq!(shard.apply_one(rotate(1, 2)), Outcome::Registered, "the answer was lost");
+    assert_eq!(
+        shard.apply_one(rotate(1, 2)),
+        Outcome::Registered,
+        "a repeated rotation should succeed"
+    );
     assert_eq!(shard.apply_one(rotate(2, 1)), Outcome::KeyIdTaken);
     assert_eq!(shard.apply_one(use_key(1)), keys_revoked(&[]));
-    // Nobody used those that were asked for meanwhile.
+    // Further rotations evict the oldest unused replacement key and keep the key being replaced.
     shard.apply_one(rotate(1, 3));
     shard.apply_one(rotate(1, 4));
     assert_eq!(key_ids(&shard), [1, 3, 4]);
@@ -615,7 +645,11 @@ fn rotated_key_is_revoked_when_replacement_is_used() {
     assert_eq!(shard.apply_one(use_key(3)), keys_revoked(&[1]));
     assert_eq!(shard.apply_one(use_key(3)), keys_revoked(&[]));
     assert_eq!(key_ids(&shard), [3, 4]);
-    assert_eq!(shard.apply_one(use_key(4)), keys_revoked(&[]), "what it was to end has ended");
+    assert_eq!(
+        shard.apply_one(use_key(4)),
+        keys_revoked(&[]),
+        "the replaced key should already be revoked"
+    );
 }
 
 #[test]
@@ -623,17 +657,25 @@ fn first_signed_registration_revokes_earlier_keys() {
     let mut shard = TestShard::new(ShardConfig::default());
     shard.apply_one(register_first_use(7, 1, false));
     assert_eq!(shard.apply_one(register_first_use(7, 2, true)), Outcome::Registered);
-    assert_eq!(key_ids(&shard), [2], "nobody had used the other");
+    assert_eq!(
+        key_ids(&shard),
+        [2],
+        "the unused key from the unsigned registration should be revoked"
+    );
     assert_eq!(shard.apply_one(register_first_use(7, 3, false)), Outcome::DeviceTaken);
     assert_eq!(shard.apply_one(register_first_use(7, 4, true)), Outcome::Registered);
     assert_eq!(shard.apply_one(use_key(4)), keys_revoked(&[]));
-    assert_eq!(key_ids(&shard), [2, 4], "each was given to its owner");
+    assert_eq!(key_ids(&shard), [2, 4], "keys from signed registrations should be kept");
 
     let mut shard = TestShard::new(ShardConfig::default());
     shard.apply_one(register_first_use(7, 1, false));
     shard.apply_one(use_key(1));
     assert_eq!(shard.apply_one(register_first_use(7, 2, true)), Outcome::Registered);
-    assert_eq!(key_ids(&shard), [2], "somebody had used it, who knew the public key");
+    assert_eq!(
+        key_ids(&shard),
+        [2],
+        "the used key from the unsigned registration should be revoked"
+    );
     assert_eq!(shard.apply_one(register_first_use(7, 3, true)), Outcome::Registered);
     assert_eq!(key_ids(&shard), [2, 3]);
 }
@@ -682,11 +724,15 @@ fn release_transfers_device_to_new_public_key() {
     };
     let release = Command::ReleaseDevice(release);
     assert_eq!(shard.apply(3000, vec![release.clone()]).outcomes, [keys_revoked(&[1])]);
-    // Its phone was on a journey.
+    // A released id stays reserved even if the new owner registers weeks later.
     shard.advance_to(9 * WEEK_MS);
     assert_eq!(shard.apply_one(register_first_use(7, 2, true)), Outcome::DeviceTaken);
     assert_eq!(shard.apply_one(register_first_use(8, 3, false)), Outcome::Registered);
-    assert_eq!(shard.apply_one(release), keys_revoked(&[]), "the operator's answer was lost");
+    assert_eq!(
+        shard.apply_one(release),
+        keys_revoked(&[]),
+        "a repeated release should revoke nothing"
+    );
     assert_eq!(key_ids(&shard), [3]);
 }
 
@@ -704,7 +750,11 @@ fn reservation_holds_id_without_displacing_owner() {
         })
     };
     assert_eq!(shard.apply_one(reserve(7)), Outcome::Registered);
-    assert_eq!(shard.apply_one(reserve(7)), keys_revoked(&[]), "again changes nothing");
+    assert_eq!(
+        shard.apply_one(reserve(7)),
+        keys_revoked(&[]),
+        "a repeated reservation should change nothing"
+    );
     assert_eq!(shard.apply_one(reserve(8)), Outcome::DeviceTaken);
     shard.advance_to(9 * WEEK_MS);
     assert_eq!(shard.apply_one(register_first_use(8, 1, false)), Outcome::DeviceTaken);
@@ -725,16 +775,21 @@ fn unregistered_mailbox_has_small_quota_and_one_day_ttl() {
         assert_eq!(expect_enqueued(&send(&mut shard, number, 10)), (number as u64 + 1, false));
     }
     assert_eq!(send(&mut shard, 32, 10), Outcome::MailboxFull);
-    assert_eq!(expect_enqueued(&send(&mut shard, 31, 10)), (32, true), "it was accepted before");
-    // Whoever registers has all the room that there is, and what came before.
+    assert_eq!(
+        expect_enqueued(&send(&mut shard, 31, 10)),
+        (32, true),
+        "a duplicate should be recognized in a full mailbox"
+    );
+    // A plain `Enqueue` uses the full quota of a registered device, and the earlier messages are
+    // kept.
     assert_eq!(expect_enqueued(&enqueue(&mut shard, message(1, "a", "more", "x"))), (33, false));
     let expire = Command::Expire { limit: 99 };
     let expired = shard.apply(DAY_MS + 1, vec![expire]);
     assert_eq!(expired.outcomes, [Outcome::Expired { count: 33, has_more: false }]);
     let admitted =
         (100..200).take_while(|number| send(&mut shard, *number, 60_000) != Outcome::MailboxFull);
-    assert_eq!(admitted.count(), 17, "a mebibyte");
-    // The leader had not heard yet that somebody registered it.
+    assert_eq!(admitted.count(), 17, "17 messages of 60,000 bytes should fit in 1 MiB");
+    // The device registers, but the leader still proposes the command for unregistered ids.
     shard.apply_one(Command::Register(register(1, 7, 100)));
     for number in 200..240 {
         assert_ne!(send(&mut shard, number, 10), Outcome::MailboxFull);
@@ -766,7 +821,7 @@ fn key_id_of_another_device_is_not_overwritten() {
     let mut shard = TestShard::new(ShardConfig::default());
     shard.apply_one(Command::Register(register(1, 7, 100)));
     let mut other = register(2, 7, 100);
-    // The same slot, another mailbox.
+    // Use a different mailbox in the same slot.
     other.mailbox = mailbox(1);
     other.mailbox.0[15] = 0;
     assert_eq!(shard.apply_one(Command::Register(other)), Outcome::KeyIdTaken);
@@ -831,14 +886,18 @@ fn unknown_row_version_is_rejected() {
 fn only_necessary_rows_are_written() {
     let mut shard = TestShard::new(ShardConfig::default());
     enqueue(&mut shard, message(1, "a", "1", "x"));
-    assert!(shard.rows.is_empty(), "a message that comes and goes is never a row");
+    assert!(shard.rows.is_empty(), "a message should not be written before a flush");
     shard.apply(1, vec![Command::Expire { limit: 9 }]);
     let kinds: BTreeSet<_> = shard.rows.iter().map(|(key, _)| (key[0], key[2])).collect();
-    assert_eq!(shard.rows.len(), 3, "message and its entries in both indexes: {kinds:?}");
+    assert_eq!(shard.rows.len(), 3, "expected a message row and 2 index rows, got {kinds:?}");
     acknowledge(&mut shard, 1, &[(NORMAL, 1)]);
     acknowledge(&mut shard, 5, &[(NORMAL, 1)]);
-    assert!(shard.rows.is_empty(), "the mailbox waits, and one that never was has nothing");
+    assert!(shard.rows.is_empty(), "no mailbox row should be written before a flush");
     shard.reload();
     let kinds: BTreeSet<_> = shard.rows.iter().map(|(key, _)| (key[0], key[2])).collect();
-    assert_eq!(shard.rows.len(), 3, "mailbox, clock and deduplication: {kinds:?}");
+    assert_eq!(
+        shard.rows.len(),
+        3,
+        "expected mailbox, clock and deduplication rows, got {kinds:?}"
+    );
 }

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::clock::{JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS};
 use crate::model::Message;
 
-/// The number of confirmed jumps and resets that the calendar remembers. Each outage of more than
-/// an hour adds one. Forgetting the oldest only shifts the dates shown for data from before it.
+/// Maximum number of confirmed jumps and resets kept in the calendar. Each outage of more than 1
+/// hour adds one. Dropping the oldest only shifts the dates shown for older data.
 const MAX_PERIODS: usize = 64;
 
 /// The leader's report of the nodes' wall clock. Requires [`crate::Feature::ClockJumps`].
@@ -21,7 +21,7 @@ const MAX_PERIODS: usize = 64;
 pub struct ClockCommand {
     /// The wall clock, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// How to adopt that time as the shard's date. `None` only records the difference.
+    /// The action that adopts `wall_ms` as the shard's date. `None` only records the difference.
     pub action: Option<ClockAction>,
 }
 
@@ -30,35 +30,36 @@ pub struct ClockCommand {
 struct Jump {
     /// The shard time at which the jump was first seen.
     since_ms: u64,
-    /// The wall clock minus the confirmed date.
+    /// The wall clock minus the confirmed date, in milliseconds.
     skew_ms: i64,
     /// The shard time since which the jump has had about the size `stable_skew_ms`.
     stable_since_ms: u64,
     stable_skew_ms: i64,
 }
 
-/// Time that a confirmed jump has skipped.
+/// The period of time that a confirmed clock jump skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SkippedTime {
-    /// Only data that was written before this shard time has aged by the jump.
+    /// Shard time of the jump. Only data written before this time is aged by the jump.
     pub(crate) written_before_ms: u64,
-    /// Such data has expired if its deadline is at or before this shard time.
+    /// Data written before the jump has expired if its deadline is at or before this shard time.
     pub(crate) expired_until_ms: u64,
 }
 
 /// The mapping from one shard's time to dates. The default maps every time to itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Calendar {
-    /// Pairs of a shard time and the offset (date minus shard time) from then on, ascending.
+    /// Ascending pairs of a shard time and the offset (date minus shard time) that applies from
+    /// that time on.
     periods: Vec<(u64, i64)>,
-    /// The jump that is neither confirmed nor undone.
+    /// The current clock jump, if it has been neither confirmed nor reverted.
     jump: Option<Jump>,
-    /// The size of the last reset, until a forward jump undoes that reset.
+    /// Size of the last reset in milliseconds. Cleared when a forward jump reverts that reset.
     last_reset_ms: u64,
 }
 
 impl Calendar {
-    /// Returns the offsets that apply now.
+    /// Returns the current offsets between shard time and the wall clock.
     pub fn offsets(&self) -> ClockOffsets {
         ClockOffsets {
             confirmed_ms: self.periods.last().map_or(0, |(_, offset_ms)| *offset_ms),
@@ -98,7 +99,7 @@ impl Calendar {
         to_signed(wall_ms) - to_signed(date_ms)
     }
 
-    /// Returns whether the calendar already describes this reading of the wall clock.
+    /// Returns `true` if the calendar already reflects this reading of the wall clock.
     pub fn has_recorded(&self, time_ms: u64, wall_ms: u64) -> bool {
         let skew_ms = self.skew_ms(time_ms, wall_ms);
         match self.jump {
@@ -110,7 +111,8 @@ impl Calendar {
         }
     }
 
-    /// Returns whether a forward jump has kept its size for `duration_ms` of shard time.
+    /// Returns `true` if a forward jump has kept about the same size for `duration_ms` of shard
+    /// time.
     pub fn is_jump_stable(&self, time_ms: u64, duration_ms: u64) -> bool {
         self.jump.is_some_and(|jump| {
             jump.skew_ms > 0 && time_ms.saturating_sub(jump.stable_since_ms) >= duration_ms
@@ -127,13 +129,14 @@ impl Calendar {
             Some(jump) if skew_ms.abs_diff(jump.stable_skew_ms) < LARGE_JUMP_THRESHOLD_MS => {
                 Some(Jump { skew_ms, ..jump })
             }
-            // The clocks jumped again, so the new time has to prove itself for another day.
+            // The clocks jumped again, so restart the period for which the jump must be stable.
             Some(jump) => Some(Jump { since_ms: jump.since_ms, ..new_jump }),
             None => Some(new_jump),
         };
     }
 
-    /// Adopts a forward jump. Returns `None` if there is none.
+    /// Confirms the current forward jump and returns the time that it skipped. Returns `None` if
+    /// there is no forward jump.
     pub(crate) fn confirm(&mut self, time_ms: u64) -> Option<SkippedTime> {
         let jump = self.jump.take_if(|jump| jump.skew_ms > 0)?;
         self.start_period(jump.since_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
@@ -146,10 +149,10 @@ impl Calendar {
         Some(SkippedTime { written_before_ms: jump.since_ms, expired_until_ms })
     }
 
-    /// Adopts a backward jump. Returns whether there was one.
+    /// Adopts the current backward jump. Returns `false` if there is no backward jump.
     ///
     /// Data that is dated after `wall_ms` moves back by the size of the jump. Older data keeps its
-    /// date, because it may be from before the clocks went wrong.
+    /// date, because it may predate the clock error.
     pub(crate) fn reset(&mut self, wall_ms: u64) -> bool {
         let Some(jump) = self.jump.take_if(|jump| jump.skew_ms < 0) else { return false };
         let starts = std::iter::once((0, 0)).chain(self.periods.iter().copied());

@@ -1,50 +1,54 @@
-//! Shard time, as its leader proposes it.
+//! Computes the shard time that a leader proposes.
 //!
-//! The leader owns a [`ShardClock`] for its term. Shard time runs with the leader's monotonic clock
-//! and leans towards the wall clock while they are less than a minute apart. It follows a forward
-//! step of up to an hour if a majority of the nodes agrees. It never follows a larger jump, because
-//! nodes that share a time server are wrong together. The [`crate::machine::Calendar`] records such jumps.
+//! The leader owns a [`ShardClock`] for its term. Shard time advances with the leader's monotonic
+//! clock and slews toward the wall clock while they are less than 1 minute apart. It follows a
+//! forward step of up to 1 hour if a majority of the nodes agrees.
+//!
+//! It never follows a larger jump, because nodes that share a time server can all be wrong at once.
+//! The [`crate::machine::Calendar`] records such jumps.
 
-/// Up to this difference the leader's wall clock is followed without asking anybody. A minute:
-/// unsynchronised clocks drift by seconds a day, while mistakes are of hours and years.
+/// Clock difference below which shard time follows the leader's wall clock without agreement from
+/// other nodes. 1 minute separates drift (seconds per day) from clock errors (hours or years).
 pub const JUMP_THRESHOLD_MS: u64 = 60_000;
 
 /// Shard time does not follow a jump of the wall clock that is larger than this. One hour covers
 /// restarts and ordinary corrections, and is short compared with the default retention of 30 days.
 pub const LARGE_JUMP_THRESHOLD_MS: u64 = 60 * 60 * 1000;
 
-/// Shard time behind the wall clock catches up by this part of the time that passes (1/8), so
-/// that time has no leaps below [`JUMP_THRESHOLD_MS`] within a term; ahead of it, it runs slower by the same part.
+/// Divisor of the maximum slew rate. Shard time runs up to 1/8 faster or slower to approach the
+/// wall clock. Within a term, differences below [`JUMP_THRESHOLD_MS`] therefore cause no steps.
 const SLEW_DIVISOR: u64 = 8;
 
-/// See the module.
+/// The leader's source of shard time for one Raft term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardClock {
     time_ms: u64,
     monotonic_ms: u64,
-    /// Whether nothing was proposed in this term.
+    /// Whether no time has been proposed yet in this term.
     is_new_term: bool,
-    /// The sum of recent steps. Limiting the sum stops a clock that runs away in small steps.
+    /// The sum of recent forward steps, in milliseconds. Limiting it stops shard time from
+    /// following a clock that runs away in small steps.
     stepped_ms: u64,
 }
 
-/// What a leader knows of the time.
+/// The local and peer clock readings available to a leader.
 #[derive(Clone, Copy, Debug)]
 pub struct ClockReadings<'a> {
-    /// The leader's monotonic clock, milliseconds since any fixed point.
+    /// The leader's monotonic clock, in milliseconds since an arbitrary fixed point.
     pub monotonic_ms: u64,
-    /// The leader's wall clock, milliseconds since the Unix epoch.
+    /// The leader's wall clock, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// The peers' wall clocks, as of now: of those heard of lately.
+    /// The estimated current wall clocks of the peers that reported recently.
     pub peers_wall_ms: &'a [u64],
-    /// How many nodes the cluster has, this one included.
+    /// Number of nodes in the cluster, including this node.
     pub node_count: usize,
     /// The shard's confirmed date minus its shard time, in milliseconds.
     pub offset_ms: i64,
 }
 
 impl ClockReadings<'_> {
-    /// Returns the wall clock time that a majority of all nodes has, to within [`JUMP_THRESHOLD_MS`].
+    /// Returns the wall clock time on which a majority of all nodes agrees, to within
+    /// [`JUMP_THRESHOLD_MS`].
     pub fn agreed_wall_ms(&self) -> Option<u64> {
         let has_majority = |candidate_ms: &u64| {
             let clocks = self.peers_wall_ms.iter().chain([&self.wall_ms]);
@@ -56,21 +60,23 @@ impl ClockReadings<'_> {
             .or_else(|| Some(median_wall_ms(self)).filter(has_majority))
     }
 
-    /// Returns the wall clock time that a majority of the reachable nodes has.
+    /// Returns the wall clock time on which a majority of the reachable nodes agrees.
     pub fn observed_wall_ms(&self) -> Option<u64> {
         Self { node_count: self.peers_wall_ms.len() + 1, ..*self }.agreed_wall_ms()
     }
 }
 
 impl ShardClock {
-    /// At the start of a term, from the shard time applied so far. A new shard has none (0): it
-    /// begins at the median of the wall clocks known, since nothing waits yet that could expire,
-    /// and messages accepted at the epoch would all be due at the first jump.
+    /// Creates the clock at the start of a term, from the last applied shard time.
+    ///
+    /// A new shard has time 0 and starts at the median of the known wall clocks. This is safe
+    /// because it has no data that could expire. Starting at the Unix epoch would make all messages
+    /// expire at the first jump.
     pub fn new(time_ms: u64, monotonic_ms: u64) -> Self {
         Self { time_ms, monotonic_ms, is_new_term: true, stepped_ms: 0 }
     }
 
-    /// The time last proposed.
+    /// Returns the shard time that was last proposed.
     pub fn time_ms(&self) -> u64 {
         self.time_ms
     }
@@ -80,7 +86,7 @@ impl ShardClock {
         self.time_ms = self.time_ms.max(time_ms);
     }
 
-    /// The time to propose now; never less than before.
+    /// Returns the shard time to propose now. The value never decreases.
     pub fn propose(&mut self, readings: ClockReadings<'_>) -> u64 {
         let elapsed_ms = readings.monotonic_ms.saturating_sub(self.monotonic_ms);
         self.monotonic_ms = self.monotonic_ms.max(readings.monotonic_ms);
@@ -96,7 +102,8 @@ impl ShardClock {
         let (ahead_ms, behind_ms) =
             (target_ms.saturating_sub(projected_ms), projected_ms.saturating_sub(target_ms));
         let distance_ms = ahead_ms.max(behind_ms);
-        // A new leader also steps by less than a minute: it does not know how long the shard idled.
+        // A new leader also steps by less than 1 minute, because it cannot determine how long the
+        // shard was idle.
         let should_step =
             is_agreed && (ahead_ms >= JUMP_THRESHOLD_MS || is_new_term && ahead_ms > 0);
         self.time_ms = if distance_ms > LARGE_JUMP_THRESHOLD_MS
@@ -107,7 +114,8 @@ impl ShardClock {
             self.stepped_ms += ahead_ms;
             target_ms
         } else {
-            // Time never goes back: a wall clock that is behind is met by running slower.
+            // Shard time never moves backward. If the wall clock is behind, shard time runs slower
+            // instead.
             projected_ms + ahead_ms.min(elapsed_ms.div_ceil(SLEW_DIVISOR))
                 - behind_ms.min(elapsed_ms / SLEW_DIVISOR)
         };
@@ -115,7 +123,7 @@ impl ShardClock {
     }
 }
 
-/// The lower median of the wall clocks known.
+/// Returns the lower median of the known wall clocks.
 fn median_wall_ms(readings: &ClockReadings<'_>) -> u64 {
     let mut clocks = readings.peers_wall_ms.to_vec();
     clocks.push(readings.wall_ms);
@@ -145,13 +153,13 @@ mod tests {
     #[test]
     fn slews_toward_wall_clock() {
         let mut clock = ShardClock::new(BASE_MS, 0);
-        // The wall clock is 100 ms ahead: met at an eighth of what passes.
+        // The wall clock is 100 ms ahead. Shard time catches up by 1/8 of the elapsed time.
         assert_eq!(clock.propose(readings(80, BASE_MS + 180, &[])), BASE_MS + 90);
         for step in 2..=10 {
             clock.propose(readings(80 * step, BASE_MS + 80 * step + 100, &[]));
         }
         assert_eq!(clock.time_ms(), BASE_MS + 900);
-        // Then it is set back 10 s: shard time runs slower.
+        // When the wall clock is set back by 10 s, shard time runs slower.
         assert_eq!(clock.propose(readings(1_600, BASE_MS - 8_400, &[])), BASE_MS + 900 + 700);
     }
 
@@ -159,7 +167,7 @@ mod tests {
     fn new_leader_steps_to_agreed_wall_clock_once() {
         let (mut clock, now) = (ShardClock::new(BASE_MS, 0), BASE_MS + 45_000);
         assert_eq!(clock.propose(readings(1, now, &[now - 20, now + 30])), now);
-        // From then on there are no leaps.
+        // After the first proposal, small differences are corrected by slewing only.
         assert_eq!(clock.propose(readings(9, now + 4_008, &[now, now])), now + 9);
         let mut isolated = ShardClock::new(BASE_MS, 0);
         assert_eq!(isolated.propose(readings(8, now, &[])), BASE_MS + 9);

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Shard time: the leader's clock that proposes it, and the calendar that maps it to dates.
 
 pub(crate) mod calendar;
 pub(crate) mod clock;
