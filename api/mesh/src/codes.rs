@@ -1,58 +1,65 @@
-//! What this door says no with: what doors share, and its own.
+//! Error codes of the mesh API, including the codes that all frontends share.
 
 pub(crate) use heliograph_server::codes::*;
 
 heliograph_server::codes! {
-    /// What was asked for is JSON, and cannot be done.
+    /// The request is well-formed JSON but has invalid fields.
     VALIDATION_FAILED = 422 "validation_failed", "Some fields are not valid", "Correct the fields named in `errors`.";
-    /// A signature that does not verify.
-    SIGNATURE_INVALID = 401 "signature_invalid", "The signature does not verify", "Get a challenge at /api/v1/mesh/auth/challenge?public_key=…, sign its `text` with that key (Ed25519), and send `signature` and `challenge`; each works once, for 5 minutes.";
-    /// A webhook that the billing server did not sign.
-    WEBHOOK_UNSIGNED = 401 "webhook_unsigned", "The webhook's signature does not verify", "Enter the webhook's secret in `mesh.billing.webhook-secret-file`.";
-    /// The billing server does not answer.
-    BILLING_AWAY = 503 "billing_away", "The billing server does not answer", "Repeat with the same Idempotency-Key: it is one order.";
-    /// The account's plan has no messages.
-    PLAN_NEEDED = 402 "plan_needed", "The account's plan has no messages to radios", "Choose one of /api/v1/mesh/plans, and ask the operator for it.";
-    /// The month's messages are spent.
-    QUOTA_SPENT = 402 "quota_spent", "The messages of this month are spent", "Wait for the next month, which begins at `month_ends`, or take a larger plan.";
-    /// The account's plan is for people.
-    API_NEEDED = 403 "api_needed", "The account's plan is not for programs", "Send one message at a time, or take a plan with `api`.";
-    /// One of the two wants nothing of the other.
-    BLOCKED = 403 "blocked", "You and this radio do not write to each other", "One of you has blocked the other. If it was you, undo it by DELETE /api/v1/mesh/blocks/….";
-    /// The account's plan has no part for another one.
-    MEMBERS_MAX = 409 "members_max", "The account's plan has no part for another one", "Take somebody out by DELETE /api/v1/mesh/members/…, or take a plan with more `members`.";
-    /// As many radios are blocked as may be.
-    BLOCKS_MAX = 409 "blocks_max", "The account blocks as many radios as it may", "Undo one by DELETE /api/v1/mesh/blocks/….";
-    /// As many webhooks are there as may be.
-    WEBHOOKS_MAX = 409 "webhooks_max", "The account has as many webhooks as it may", "End one by DELETE /api/v1/mesh/webhooks/….";
-    /// The plan is for radios that the account names.
-    NODE_NOT_NAMED = 403 "node_not_named", "The account's plan is for radios that it has named", "Name the radio by POST /api/v1/mesh/account/nodes.";
-    /// As many radios are named as the plan has.
-    NODES_MAX = 409 "nodes_max", "The account's plan has no room for another radio", "Forget one by DELETE /api/v1/mesh/account/nodes/…, or take a larger plan.";
-    /// A token that is none of ours, or whose time is over.
+    /// The sign-in signature is invalid, or the challenge is expired or already used.
+    SIGNATURE_INVALID = 401 "signature_invalid", "Invalid signature", "Get a challenge from /api/v1/mesh/auth/challenge?public_key=…, sign its `text` with \
+         that key (Ed25519), and send `signature` and `challenge`. A challenge can be used once \
+         and expires after 5 minutes.";
+    /// The billing webhook has a missing or invalid signature.
+    WEBHOOK_UNSIGNED = 401 "webhook_unsigned", "Invalid webhook signature", "Put the webhook's secret in the file that `mesh.billing.webhook-secret-file` names.";
+    /// The billing server is unreachable or rejected the request.
+    BILLING_AWAY = 503 "billing_away", "The billing server is unavailable", "Retry with the same Idempotency-Key to avoid creating a second order.";
+    /// The account's plan does not allow sending messages.
+    PLAN_NEEDED = 402 "plan_needed", "The account's plan does not include messages to radios", "Choose a plan from /api/v1/mesh/plans and ask the operator for it.";
+    /// The monthly message quota is exhausted.
+    QUOTA_SPENT = 402 "quota_spent", "Monthly message quota exceeded", "Wait until the quota resets at `month_ends`, or upgrade to a larger plan.";
+    /// The account's plan does not include bulk sending or webhooks.
+    API_NEEDED = 403 "api_needed", "The account's plan does not include API features", "Send one message at a time, or upgrade to a plan with `api` enabled.";
+    /// The account has blocked the radio, or the radio has blocked the account.
+    BLOCKED = 403 "blocked", "Messages between you and this radio are blocked", "Either you or the radio's owner blocked the other. To remove your own block, call \
+         DELETE /api/v1/mesh/blocks/….";
+    /// The plan's member limit is reached.
+    MEMBERS_MAX = 409 "members_max", "The plan's member limit is reached", "Remove a member with DELETE /api/v1/mesh/members/…, or upgrade to a plan with more \
+         `members`.";
+    /// The account has blocked the maximum number of radios.
+    BLOCKS_MAX = 409 "blocks_max", "Too many blocked radios", "Unblock a radio with DELETE /api/v1/mesh/blocks/….";
+    /// The account has the maximum number of webhooks.
+    WEBHOOKS_MAX = 409 "webhooks_max", "The account's webhook limit is reached", "Remove a webhook with DELETE /api/v1/mesh/webhooks/….";
+    /// The plan requires an allowlist of radios, and the recipient is not on it.
+    NODE_NOT_NAMED = 403 "node_not_named", "The radio is not on the account's allowlist", "Add the radio with POST /api/v1/mesh/account/nodes.";
+    /// The allowlist has as many radios as the plan permits.
+    NODES_MAX = 409 "nodes_max", "The plan's radio limit is reached", "Remove a radio with DELETE /api/v1/mesh/account/nodes/…, or upgrade to a larger plan.";
+    /// The token is invalid, expired or revoked.
     SIGN_IN = 401 "sign_in", "The token is not valid", "Sign in again at /api/v1/mesh/auth/token.";
     /// No gateway has heard the radio yet.
-    NODE_UNKNOWN = 404 "node_unknown", "No gateway has heard this radio", "Choose one of /api/v1/mesh/nodes, or wait until the radio has said who it is: that takes up to three hours.";
-    /// The number of a key belongs to another node.
-    NODE_ID_TAKEN = 409 "node_id_taken", "The node's number is taken", "Draw another key: its number follows from it.";
+    NODE_UNKNOWN = 404 "node_unknown", "No gateway has heard this radio", "Choose a radio from /api/v1/mesh/nodes, or wait until the radio broadcasts its node \
+         info. This can take up to 3 hours.";
+    /// The node number derived from the key belongs to another mesh node.
+    NODE_ID_TAKEN = 409 "node_id_taken", "The node number is already in use", "Generate a new key pair. The node number is derived from the public key.";
     /// The account has no virtual node.
-    NODE_MISSING = 409 "node_missing", "The account has no node yet", "Give it one by PUT /api/v1/mesh/account/node.";
-    /// A message id was used for another message.
-    ID_USED = 409 "id_used", "The message id was used for another message", "Choose a fresh message_id.";
-    /// The packet id of another message that is on its way.
-    PACKET_USED = 409 "packet_used", "The packet id was used", "Get fresh ones from /api/v1/mesh/packet-ids, and seal the message anew.";
-    /// A message that nobody has transmitted yet.
-    MESSAGE_WAITS = 409 "message_waits", "The message waits for a gateway", "Delete it once it was transmitted or has failed: after a day without a gateway it is given back.";
-    /// A text in clear, where no gateway sends it in its own name.
-    MUST_BE_SEALED = 422 "must_be_sealed", "The message must be sealed", "Seal it for the radio's `public_key`, and send `sealed`: no gateway that hears the radio sends texts in its own name (`takes_texts`).";
-    /// A text in clear with a word that the operator does not send.
-    TEXT_REFUSED = 422 "text_refused", "The text has a word that is not sent in clear", "Write it with other words, or seal it.";
-    /// Too many keys were tried for the account's node.
-    NODE_DRAWN = 429 "node_drawn", "The account has had many nodes", "Keep the one that it has.";
-    /// The account has as many messages as it may.
-    ACCOUNT_FULL = 429 "account_full", "The account has as many messages as it may", "Wait until old ones have gone: they stay for 90 days.";
-    /// Web users wrote to the radio as often as they may.
-    NODE_BUSY = 429 "node_busy", "Too many people write to this radio", "Wait: all web users together may write to it ten times an hour.";
-    /// As much waits for the radio as may.
-    NODE_FULL = 429 "node_full", "Too much waits for this radio", "Wait until the radio has answered to what is on its way.";
+    NODE_MISSING = 409 "node_missing", "The account has no virtual node yet", "Create a virtual node with PUT /api/v1/mesh/account/node.";
+    /// The message id is already used by a different message.
+    ID_USED = 409 "id_used", "The message id is already used by a different message", "Use a new message_id.";
+    /// The packet id is already used by another pending message.
+    PACKET_USED = 409 "packet_used", "The packet id is already in use", "Get new ids from /api/v1/mesh/packet-ids and encrypt the message again.";
+    /// The message cannot be deleted because it has not been transmitted yet.
+    MESSAGE_WAITS = 409 "message_waits", "The message is still waiting for a gateway", "Delete the message after it is transmitted or fails. If no gateway transmits it within \
+         a day, it fails and is refunded.";
+    /// The message is plaintext, but no gateway that hears the radio can send plaintext.
+    MUST_BE_SEALED = 422 "must_be_sealed", "The message must be encrypted", "Encrypt the message for the radio's `public_key` and send it in `sealed`. No gateway \
+         that hears this radio supports plaintext (see `takes_texts`).";
+    /// The plaintext message contains a word that the operator has blocked.
+    TEXT_REFUSED = 422 "text_refused", "The text contains a blocked word", "Reword the text, or send it encrypted.";
+    /// The account has tried too many keys for its virtual node.
+    NODE_DRAWN = 429 "node_drawn", "The account has changed its node key too many times", "Keep using the current node key.";
+    /// The account stores the maximum number of messages.
+    ACCOUNT_FULL = 429 "account_full", "The account's message storage is full", "Delete old messages, or wait until they expire after 90 days.";
+    /// The radio's hourly limit for messages from web users is reached.
+    NODE_BUSY = 429 "node_busy", "Too many messages were sent to this radio", "Retry later. A radio accepts 10 messages per hour from all web users combined.";
+    /// The radio has the maximum number of pending messages.
+    NODE_FULL = 429 "node_full", "Too many messages are queued for this radio", "Retry after the radio acknowledges its pending messages.";
 }

@@ -1,4 +1,4 @@
-//! What can be set of the mesh gateway.
+//! Configuration of the mesh frontend.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -9,43 +9,44 @@ use http::Uri;
 
 use crate::{accounts::ExternalIssuer, billing::BillingConfig, plans::Plan};
 
-/// The mesh gateway of a node.
+/// Configuration of the mesh frontend on one cluster node.
 #[derive(Clone, Debug)]
 pub struct MeshConfig {
-    /// Where radios on the Internet reach it by MQTT.
+    /// Address of the MQTT listener that gateways connect to.
     pub listen: SocketAddr,
-    /// What secures that port. Radios on private addresses, and in trusted networks, may leave it out: some boards have
-    /// no TLS.
+    /// Transport security of the MQTT listener. Radios on private or trusted networks may connect
+    /// without TLS, because some boards do not support it.
     pub security: Security,
-    /// The name of the mesh's primary channel, as radios have it.
+    /// Name of the mesh's primary channel, as configured on the radios.
     pub channel: String,
-    /// The channel's key in Base64, as radios show it. With it acknowledgements and names are read, and nothing else.
+    /// The channel key in Base64, as radios display it. It is used only to read acknowledgments,
+    /// node info and positions.
     pub channel_key: String,
-    /// Networks from which gateways need no password.
+    /// Networks from which gateways can connect without a password.
     pub trusted_networks: Vec<Subnet>,
-    /// Networks of one's own in which webhooks, push services and issuers may be.
+    /// Private networks in which webhook endpoints, push services and token issuers are allowed.
     pub networks: Vec<Subnet>,
-    /// What push services may write to: a `mailto:` or `https:` address.
+    /// Operator contact that is sent to push services: a `mailto:` or `https:` URL.
     pub contact: Option<String>,
-    /// Who else says who somebody is.
+    /// External identity providers whose tokens are accepted.
     pub issuers: Vec<ExternalIssuer>,
-    /// Where web users reach the cluster: they sign for that host alone.
+    /// Public URL of the cluster. Sign-in signatures are bound to its host.
     pub public_url: Option<String>,
-    /// Over how many radios a web user's message goes at most: 0 to 7.
+    /// Maximum hop limit of a web user's message, from 0 to 7.
     pub max_hops: u32,
-    /// Words that no text has which a gateway sends in its own name, and no web user's name. What is sealed nobody can look
-    /// at.
+    /// Words that are rejected in plaintext messages and web user names. Encrypted messages cannot
+    /// be checked.
     pub blocked_words: Vec<String>,
-    /// What accounts may do; all that they like without any.
+    /// The available plans. If empty, accounts have no quotas.
     pub plans: Vec<Plan>,
-    /// Where plans are paid; nowhere without.
+    /// The payment server. If `None`, plans cannot be bought.
     pub billing: Option<BillingConfig>,
-    /// How long the cluster may take for a request.
+    /// Timeout for a request to the cluster.
     pub request_timeout: Duration,
 }
 
 impl MeshConfig {
-    /// A gateway that listens there, for a mesh as radios come out of the box.
+    /// Creates a configuration that listens on `listen` and matches the factory settings of radios.
     pub fn new(listen: SocketAddr) -> Self {
         Self {
             listen,
@@ -65,13 +66,13 @@ impl MeshConfig {
         }
     }
 
-    /// The host of [`MeshConfig::public_url`].
+    /// Returns the host of [`MeshConfig::public_url`].
     pub(crate) fn public_host(&self) -> Option<String> {
         let url = self.public_url.as_ref()?.parse::<Uri>().ok()?;
         url.host().map(str::to_owned)
     }
 
-    /// Whole words, in capitals or not.
+    /// Returns `true` if `text` contains a blocked word. Matches whole words and ignores case.
     pub(crate) fn contains_blocked_word(&self, text: &str) -> bool {
         let words: Vec<_> =
             text.split(|c: char| !c.is_alphanumeric()).map(str::to_lowercase).collect();
@@ -95,17 +96,17 @@ impl MeshConfig {
     }
 }
 
-/// A setting that cannot be used.
+/// An invalid value in the mesh configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MeshConfigError {
-    /// The channel's key.
-    #[error("the channel's key must be Base64 of at most 32 bytes, as radios show it")]
+    /// The channel key is not valid Base64 or is too long.
+    #[error("the channel key must be Base64 of at most 32 bytes, as radios display it")]
     InvalidChannelKey,
-    /// A plan's price.
+    /// A plan's price is not a positive amount.
     #[error("a plan's `price` must be an amount above 0, like \"4.99\"")]
     InvalidPrice,
-    /// Two plans of one name.
+    /// Two plans have the same name.
     #[error("two plans have the same `name`")]
     DuplicatePlan,
 }

@@ -1,3 +1,3 @@
-//! What fuzzers feed.
+//! Entry points for fuzz targets.
 
 pub use crate::mqtt::fuzz::fuzz_packets as mqtt;

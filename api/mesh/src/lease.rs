@@ -1,19 +1,20 @@
-//! What one node does for all: whoever has the turn goes on as long as it is there.
+//! A lease that selects one cluster node to run a background task. The holder keeps it by renewing
+//! it.
 
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
-/// Where the turn is among the rows of an entity: behind all ids.
+/// Row key of the lease. It sorts after all ids in the same entity.
 const LEASE_KEY: &str = "~turn";
 
-/// Who has it, and until when, in milliseconds since the Unix epoch.
+/// The lease holder's id and the expiry time, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Lease(u64, u64);
 impl Row for Lease {}
 
-/// Takes the turn for a node, or keeps it, for so long. Answers whether it has it.
+/// Acquires or renews the lease for `ttl`. Returns `true` if `node` now holds it.
 pub(crate) fn try_acquire(
     txn: &mut Transaction<'_>,
     node: u64,

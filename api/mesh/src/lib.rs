@@ -1,10 +1,17 @@
-//! The mesh gateway: web users write to Meshtastic radios and get their answers.
+//! The Meshtastic frontend, which relays messages between web users and mesh radios.
 //!
-//! Radios on the Internet are **gateways**: they speak MQTT to any node ([`mqtt`]). A web user is an **account**, and a
-//! virtual **node** of the mesh, whose key the browser alone has. A **message** is a row of its account; the radio that it
-//! is for has it on its way: it waits at gateways that hear the radio, until one transmits it and the radio answers. Each
-//! of the four is an entity in a folder of its own: `rows.rs` is what is kept, `rules.rs` what becomes of it, `routes.rs`
-//! what is asked over HTTP.
+//! The crate has four main concepts, each in its own module:
+//!
+//! - A **gateway** is a radio with Internet access. It connects to any cluster node over MQTT.
+//! - An **account** is a web user. It has a virtual mesh node whose private key stays in the
+//!   browser.
+//! - A mesh **node** is a radio or a virtual node. A radio's entity tracks the deliveries to that
+//!   radio.
+//! - A **message** is a row of its account. It is queued at gateways that hear the target radio
+//!   until one transmits it and the radio acknowledges it.
+//!
+//! In each module, `rows.rs` defines the stored data, `rules.rs` the state transitions and
+//! `routes.rs` the HTTP handlers.
 
 mod accounts;
 mod billing;

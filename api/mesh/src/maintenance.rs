@@ -1,5 +1,7 @@
-//! What nobody asks for and somebody has to look after: orders whose webhook never came, and how long messages wait. One
-//! node does it for all.
+//! Periodic maintenance: reconciles orders whose webhook never arrived and updates the queue
+//! metrics.
+//!
+//! Only the cluster node that holds the maintenance lease does this work.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,10 +18,10 @@ use crate::{
     state::MeshState,
 };
 
-/// Between two looks.
+/// Time between two maintenance runs.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What waits at gateways.
+/// Totals for the messages queued at all gateways.
 #[derive(Default)]
 struct QueueStats {
     messages: usize,
@@ -27,14 +29,14 @@ struct QueueStats {
 }
 
 impl MeshState {
-    /// Looks after it, for ever.
+    /// Runs the maintenance loop. Never returns.
     pub(crate) async fn run_maintenance(self: Arc<Self>) {
         let mut reconciler = OrderReconciler::default();
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             if let Err(problem) = self.maintenance_tick(&mut reconciler).await {
-                // The cluster is away: the next turn does it.
-                tracing::debug!(code = problem.code().as_str(), "nobody looked after the mesh");
+                // The cluster is unavailable. The next tick retries.
+                tracing::debug!(code = problem.code().as_str(), "mesh maintenance failed");
             }
         }
     }
@@ -48,7 +50,7 @@ impl MeshState {
             && self.acquire_maintenance_lease().await?;
         let mut stats = QueueStats::default();
         let now_ms = self.now_ms();
-        // A node that does not have the turn knows of nothing.
+        // A node without the lease reads no gateways and reports zero.
         for (number, _) in gateways.into_iter().filter(|_| holds_lease) {
             let status = self
                 .entities
@@ -66,7 +68,7 @@ impl MeshState {
                 self.entities.read(&refunds_entity, self.deadline(), refunds::total).await?;
             counter!(REFUNDED_MESSAGES).absolute(count);
         }
-        // Last: who waits for a gateway is seen also while the billing server is away.
+        // Reconcile last, so that the queue metrics are updated even if the billing server is down.
         let should_reconcile = holds_lease && self.btcpay.is_some();
         let needs_review =
             if should_reconcile { self.reconcile_orders(reconciler).await? } else { 0 };

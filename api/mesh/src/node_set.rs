@@ -1,18 +1,19 @@
-//! Numbers of nodes in keys of rows, eight hexadecimal digits each, and sets of them.
+//! Sets of mesh node numbers, stored as row keys with 8 hexadecimal digits per number.
 
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-/// A node that is in a set.
+/// Empty row that marks a node as a member of a set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct MemberRow;
 impl Row for MemberRow {}
 
-/// A set of nodes among the rows of an entity: a row for each, under this and its number.
+/// A set of node numbers in an entity. Each member is a row whose key is this prefix plus the
+/// number.
 pub(crate) struct NodeSet(pub(crate) &'static str);
 
 impl NodeSet {
-    /// Whether it is there.
+    /// Returns `true` if the set contains `number`.
     pub(crate) fn contains(
         &self,
         txn: &mut Transaction<'_>,
@@ -21,7 +22,7 @@ impl NodeSet {
         Ok(txn.get::<MemberRow>(self.row_key(number))?.is_some())
     }
 
-    /// Adds a node where there are fewer than `max`. Answers whether it is there now.
+    /// Adds `number` if the set has fewer than `max` members. Returns `true` if it is now a member.
     pub(crate) fn insert(
         &self,
         txn: &mut Transaction<'_>,
@@ -37,14 +38,14 @@ impl NodeSet {
         Ok(is_member)
     }
 
-    /// Takes it out.
+    /// Removes `number` from the set.
     pub(crate) fn remove(&self, txn: &mut Transaction<'_>, number: u32) {
         txn.delete(self.row_key(number));
     }
 
-    /// All of them, ascending.
+    /// Returns all node numbers in the set, in ascending order.
     pub(crate) fn list(&self, txn: &mut Transaction<'_>) -> Result<Vec<u32>, TxnError> {
-        // '~' follows all digits.
+        // '~' sorts after all hex digits, so the range covers every key with the prefix.
         let entries = txn.scan::<MemberRow>(self.0, format!("{}~", self.0), usize::MAX)?;
         Ok(entries
             .iter()
@@ -57,7 +58,7 @@ impl NodeSet {
     }
 }
 
-/// The number that these digits are.
+/// Parses a node number from hexadecimal digits.
 pub(crate) fn parse_hex_number(digits: &[u8]) -> Option<u32> {
     u32::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
 }

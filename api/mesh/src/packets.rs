@@ -1,4 +1,6 @@
-//! What gateways hear, read with the channel's key alone, and what they are given.
+//! Decodes packets received from gateways and builds packets for gateways to transmit.
+//!
+//! Decoding uses only the channel key, so end-to-end encrypted payloads stay opaque.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -13,47 +15,48 @@ use crate::{
     nodes::{self, SenderInfo, rows::GeoPosition},
 };
 
-/// The longest name that all radios keep whole.
+/// Maximum length of a name that no radio truncates.
 const MAX_NAME_BYTES: usize = 24;
-/// By which people at radios know who writes from the web.
+/// Name suffix that shows radio users that the sender is a web user.
 const WEB_SUFFIX: &str = " [web]";
-/// Who has no name of their own to show.
+/// Display name for a web user whose own name is empty or not allowed.
 const FALLBACK_NAME: &str = "Somebody";
 
-/// What a packet says, as far as we may know.
+/// The part of a received packet's payload that the relay can read.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum UplinkPayload {
-    /// Who its writer is.
+    /// The sender's name and public key.
     NodeInfo(nodes::rows::NodeUser),
-    /// What became of the packet of this id: an error, or 0.
+    /// Delivery result for an earlier packet: its id and an error code, or 0 for success.
     RoutingStatus(u32, u32),
-    /// Where its writer is, who lets others know.
+    /// The position that the sender shares.
     Position(GeoPosition),
-    /// Something for its recipient alone.
+    /// An end-to-end encrypted message that only the recipient can read.
     Encrypted(PacketContent),
-    /// Anything else: nothing of it is read.
+    /// Any other payload. Its content is ignored.
     Other,
 }
 
-/// A packet that a gateway heard.
+/// A packet that a gateway received over the air.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Uplink {
-    /// Who wrote it.
+    /// Node number of the sender.
     pub(crate) from: u32,
-    /// For whom.
+    /// Node number of the recipient.
     pub(crate) to: u32,
-    /// Its id.
+    /// The Meshtastic packet id.
     pub(crate) packet_id: u32,
-    /// Whether its writer waits for an acknowledgement.
+    /// Whether the sender requests an acknowledgment.
     pub(crate) wants_ack: bool,
-    /// How it was heard.
+    /// The receiving gateway, hop count and signal quality.
     pub(crate) rx: RxMetadata,
-    /// What it says.
+    /// The decoded payload.
     pub(crate) payload: UplinkPayload,
 }
 
 impl Uplink {
-    /// Reads an envelope of this gateway; `None` for what is none, or came from the Internet itself.
+    /// Decodes an envelope from `gateway`. Returns `None` if it is invalid or the packet itself
+    /// came via MQTT.
     pub(crate) fn decode(envelope: &Bytes, gateway: u32, channel: &Channel) -> Option<Self> {
         let envelope = Envelope::parse(envelope).ok()?;
         let packet = envelope.packet?;
@@ -95,14 +98,15 @@ fn decode_channel_packet(packet: &Packet, gateway: u32, channel: &Channel) -> Up
     {
         return UplinkPayload::Position(GeoPosition { latitude, longitude });
     }
-    // Whose radio is on the Internet wants to be there.
+    // A gateway's owner has connected it to the Internet, which implies consent to be listed.
     let is_public = data.allows_mqtt() || packet.from == gateway;
     data.as_user().map_or(UplinkPayload::Other, |user| {
         UplinkPayload::NodeInfo(to_node_user(&user, is_public))
     })
 }
 
-/// What is kept of it: of who wants to be known to nobody the key alone, or nobody could read what they write to the web.
+/// Converts node info for storage. For a private radio, only the key is kept, because web users
+/// need it to decrypt that radio's messages.
 fn to_node_user(user: &User, is_public: bool) -> nodes::rows::NodeUser {
     let public_name = |public_name: String| if is_public { public_name } else { String::new() };
     nodes::rows::NodeUser {
@@ -112,7 +116,7 @@ fn to_node_user(user: &User, is_public: bool) -> nodes::rows::NodeUser {
     }
 }
 
-/// A web user's message.
+/// Builds the envelope for a web user's encrypted message.
 pub(crate) fn message_envelope(job: &TransmitJob) -> Envelope {
     let from = NodeNum(job.sender.number);
     let outgoing = PacketBuilder {
@@ -123,7 +127,8 @@ pub(crate) fn message_envelope(job: &TransmitJob) -> Envelope {
     outgoing.pki_envelope(job.content.payload.clone().into(), from)
 }
 
-/// A web user's text for a gateway that sends it in its own name, and its topic. It says who wrote it, and from where.
+/// Returns the MQTT topic and JSON document for a plaintext message. The text starts with the web
+/// user's name, because the gateway sends it as its own.
 pub(crate) fn text_document(job: &TransmitJob, queued_at_ms: u64) -> (String, Bytes) {
     let target = NodeNum(job.to);
     let text = job.content.as_text().unwrap_or_default();
@@ -140,13 +145,15 @@ pub(crate) fn text_document(job: &TransmitJob, queued_at_ms: u64) -> (String, By
         retry_count: 0,
         packet_id: Some(job.content.packet_id),
     };
-    let document = serde_json::to_vec(&document).expect("it is made of texts and numbers");
+    let document =
+        serde_json::to_vec(&document).expect("strings, numbers and bytes always serialize");
     (format!("{}{target}", plaintext::OUTBOUND_TOPIC_PREFIX), document.into())
 }
 
-/// A web user's name as people at radios read it: nobody takes them for a radio, nor for the relay.
+/// Returns a web user's name as shown on radios, marked so that it cannot impersonate a radio or
+/// the relay.
 pub(crate) fn web_display_name(name: &str) -> String {
-    // These would turn round what follows them.
+    // Bidirectional control characters could reverse the text that follows the name.
     let is_bidi_control = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let name = name.replace(is_bidi_control, "");
     let max_len = name.len().min(MAX_NAME_BYTES - WEB_SUFFIX.len());
@@ -159,22 +166,23 @@ pub(crate) fn web_display_name(name: &str) -> String {
     format!("{name}{WEB_SUFFIX}")
 }
 
-/// Whether people could write STOP to whoever has this name: the relay's own node is called "STOP ends web messages".
+/// Returns `true` if `name` resembles the service node's name, "STOP ends web messages". Radio
+/// users might send STOP to such an account by mistake.
 fn impersonates_service_node(name: &str) -> bool {
     let name = name.to_lowercase().replace('0', "o").replace('5', "s");
     let words = name.split(|c: char| !c.is_alphabetic()).filter(|word| !word.is_empty());
-    // Stopford is somebody's name.
+    // Allow real names that merely start with "stop", such as Stopford.
     let is_short_first_word = words.clone().next().is_some_and(|first| first.len() <= "stop".len());
     let letters: String = words.collect();
     letters.starts_with("stopends") || is_short_first_word && letters.starts_with("stop")
 }
 
-/// A web user's text as people at radios read it.
+/// Returns `text` prefixed with the web user's display name.
 pub(crate) fn prefix_sender_name(name: &str, text: &str) -> String {
     format!("{}: {text}", web_display_name(name))
 }
 
-/// Tells radios who writes to them.
+/// Builds a broadcast that announces the sender's name and public key to radios.
 pub(crate) fn announcement_envelope(sender: &SenderInfo, channel: &Channel) -> Envelope {
     let number = NodeNum(sender.number);
     let base_name = sender.name.strip_suffix(WEB_SUFFIX).unwrap_or(&sender.name);
@@ -186,7 +194,7 @@ pub(crate) fn announcement_envelope(sender: &SenderInfo, channel: &Channel) -> E
     outgoing.channel_envelope(channel, &Data::user(&user, false), number)
 }
 
-/// Tells a radio that its packet arrived, in the name of a web user.
+/// Builds an acknowledgment of a radio's packet on behalf of a web user.
 pub(crate) fn ack_envelope(
     (from, packet_id): (u32, u32),
     (to, acked_packet_id): (u32, u32),

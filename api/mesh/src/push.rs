@@ -1,4 +1,4 @@
-//! Browsers of web users are woken when a radio has written: what is pushed says nothing but that there is something.
+//! Web Push notifications for new messages from radios. A notification carries no message content.
 
 use std::sync::Arc;
 
@@ -17,12 +17,13 @@ use crate::{
     state::MeshState,
 };
 
-/// Where an account keeps its browser's subscription.
+/// Row key of the account's push subscription.
 pub(crate) const SUBSCRIPTION_KEY: &str = "push";
-/// Browsers that are woken at a time; the others find what there is when they come.
+/// Maximum concurrent push requests. Further notifications are dropped, and those browsers see the
+/// messages on their next visit.
 const MAX_CONCURRENT_PUSHES: usize = 64;
 
-/// The row of a subscription.
+/// A stored Web Push subscription.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct SubscriptionRow(PushSubscription);
 impl Row for SubscriptionRow {}
@@ -40,7 +41,7 @@ struct SubscriptionKeys {
     auth: String,
 }
 
-/// What wakes browsers.
+/// Sends Web Push notifications to browsers.
 pub(crate) struct PushNotifier {
     client: PushClient,
     identity: OnceCell<VapidKey>,
@@ -60,7 +61,7 @@ impl MeshState {
         Ok(self.push.identity.get_or_try_init(load).await?)
     }
 
-    /// `GET push`: what a browser subscribes with.
+    /// Handles `GET push`: returns the public VAPID key that browsers subscribe with.
     pub(crate) async fn get_push_key(
         &self,
         ctx: &mut RequestContext,
@@ -70,13 +71,13 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &json!({ "push_key": key })))
     }
 
-    /// `PUT push`: wakes this browser from now on, in place of another one.
+    /// Handles `PUT push`: stores the browser's push subscription, replacing any previous one.
     pub(crate) async fn set_push_subscription(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let account_name = self.authorize(ctx).await?;
-        let hint = "Send what PushSubscription.toJSON() says.";
+        let hint = "Send the result of PushSubscription.toJSON().";
         let SubscriptionBody { endpoint, keys } = ctx.json(hint).await?;
         let target =
             PushSubscription::new(&endpoint, &keys.p256dh, &keys.auth).map_err(|error| {
@@ -88,17 +89,13 @@ impl MeshState {
                 invalid_field(field, "invalid", error.to_string())
             })?;
         if !self.push.client.is_allowed(&target) {
-            return Err(invalid_field(
-                "endpoint",
-                "invalid",
-                "must be an https:// address of the Internet",
-            ));
+            return Err(invalid_field("endpoint", "invalid", "must be a public https:// URL"));
         }
         self.store_push_subscription(&account_name, Some(SubscriptionRow(target))).await?;
         Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
-    /// `DELETE push`.
+    /// Handles `DELETE push`: removes the account's push subscription.
     pub(crate) async fn delete_push_subscription(
         &self,
         ctx: &mut RequestContext,
@@ -127,13 +124,14 @@ impl MeshState {
             .await?)
     }
 
-    /// Wakes an account's browser, beside what goes on here. Where that fails it finds what there is when it comes.
+    /// Notifies the account's browser in a background task. If the push fails, the browser sees the
+    /// messages on its next visit.
     pub(crate) fn spawn_push_notification(&self, account_name: String) {
         let Ok(permit) = Arc::clone(&self.push.permits).try_acquire_owned() else { return };
         let state = self.to_arc();
         tokio::spawn(async move {
             if let Err(problem) = state.send_push_notification(&account_name).await {
-                tracing::debug!(code = problem.code().as_str(), "a browser was not woken");
+                tracing::debug!(code = problem.code().as_str(), "failed to send push notification");
             }
             drop(permit);
         });
@@ -149,7 +147,7 @@ impl MeshState {
         match result {
             Err(PushError::Gone) => self.store_push_subscription(account_name, None).await,
             Err(error) => {
-                tracing::debug!(%error, "a push service did not wake a browser");
+                tracing::debug!(%error, "push service request failed");
                 Ok(())
             }
             Ok(()) => Ok(()),

@@ -1,4 +1,4 @@
-//! What the door answers, and where.
+//! Registers the routes, MQTT listener and entity handlers of the mesh frontend.
 
 use std::sync::Arc;
 
@@ -17,15 +17,16 @@ use crate::{
     webhooks,
 };
 
-/// The door, before it is opened.
+/// The mesh frontend with a validated configuration, ready to be registered with a server.
 #[derive(Debug)]
 pub struct MeshFrontend(MeshConfig, Channel);
 
 impl MeshFrontend {
-    /// A gateway with these settings.
+    /// Creates the mesh frontend from `config`.
     ///
     /// # Errors
-    /// When one cannot be used.
+    /// Returns a [`MeshConfigError`] if the channel key or a plan's price is invalid, or if two
+    /// plans have the same name.
     pub fn new(config: MeshConfig) -> Result<Self, MeshConfigError> {
         let channel = config.parse_channel()?;
         config.validate_plans()?;
@@ -67,7 +68,8 @@ impl Frontend for MeshFrontend {
     }
 }
 
-/// Who receives what its entities are told: each node has them, also one without the door.
+/// Returns the handlers for all mesh entities. Every cluster node needs them, even if the frontend
+/// is disabled there.
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     vec![
         Arc::new(messages::AccountHandler),
@@ -86,7 +88,7 @@ fn api_path(path: &str) -> String {
     format!("/api/v1/mesh{path}")
 }
 
-/// What the page asks for, and radios behind phones.
+/// Adds the routes that the web app uses, and the WebSocket endpoint for MQTT clients.
 fn add_web_routes(
     routes: &mut Routes<'_>,
     state: &Arc<MeshState>,
@@ -192,7 +194,7 @@ fn add_web_routes(
         );
 }
 
-/// What customers' programs ask for, and the billing server.
+/// Adds the routes for customers' programs and for the billing server's webhook.
 fn add_integration_routes(routes: &mut Routes<'_>, state: &Arc<MeshState>) {
     let (webhooks_path, webhook_path) = (api_path("/webhooks"), api_path("/webhooks/{webhook}"));
     routes

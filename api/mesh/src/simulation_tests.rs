@@ -1,5 +1,7 @@
-//! A month of clock: people write, gateways come and go, radios sleep, and messages between entities take their time.
-//! Whatever happens, each message ends in one state, and quotas add up to the message.
+//! Simulates a month of mesh traffic with gateway outages, sleeping radios and delayed entity
+//! messages.
+//!
+//! The test checks that every message reaches a final state and that quotas match exactly.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,19 +25,19 @@ use crate::{
 };
 
 const DAY_SECS: u64 = 24 * 3600;
-/// Between two things that happen.
+/// Simulated time between two steps.
 const STEP_SECS: u64 = 600;
 const USERS: u32 = 6;
 const RADIOS: u32 = 4;
 const GATEWAYS: u32 = 3;
 
-/// The people and the machines.
+/// State of the simulated users, radios and gateways.
 struct Simulation {
     world: TestWorld,
     rng: StdRng,
     plans: PlanCatalog,
     is_online: [bool; GATEWAYS as usize],
-    /// What was written, and by whom.
+    /// The user and message id of every send attempt.
     sent: Vec<(u32, String)>,
 }
 
@@ -59,7 +61,7 @@ impl Simulation {
     }
 
     fn step(&mut self) {
-        // A gateway is away for hours, and all of them for days now and then.
+        // Gateways randomly go offline for hours at a time.
         for is_online in &mut self.is_online {
             *is_online ^= self.rng.random_bool(0.02);
         }
@@ -69,7 +71,7 @@ impl Simulation {
         if self.rng.random_bool(0.15) {
             self.send_random_messages();
         }
-        // Once there is no gateway for longer than messages wait.
+        // One outage of all gateways lasts longer than a message can stay queued.
         let is_outage = (10..12).contains(&(self.world.now_ms / 1000 / DAY_SECS));
         for gateway in 0..if is_outage { 0 } else { GATEWAYS } {
             while self.is_online[gateway as usize] && self.transmit(gateway) {}
@@ -98,7 +100,7 @@ impl Simulation {
     fn send_random_messages(&mut self) {
         let user = self.rng.random_range(0..USERS);
         let (count, to) = match self.rng.random_bool(0.05) {
-            // As many as one radio gets within an hour.
+            // Send enough messages to reach one radio's hourly limit.
             true => (10, 10),
             false => (1, 10 + self.rng.random_range(0..RADIOS)),
         };
@@ -117,7 +119,7 @@ impl Simulation {
             .collect();
         let from = user.to_string();
         let plans = self.plans.clone();
-        // Said twice now and then; refused, it is as if nothing had been said.
+        // Sometimes send the request twice. A rejected request must have no effect.
         for _ in 0..self.rng.random_range(1..3) {
             let _ = self
                 .world
@@ -125,12 +127,12 @@ impl Simulation {
         }
     }
 
-    /// Answers whether there was something to transmit.
+    /// Transmits the gateway's next job. Returns `false` if it has none.
     fn transmit(&mut self, gateway: u32) -> bool {
         let entity = gateways::gateway_entity(9 + gateway);
         let schedule = self.world.transact(&entity, gateways::rules::read_schedule).unwrap();
         let Some((key, job)) = schedule.jobs.into_iter().next() else { return false };
-        // It dies before it has said so.
+        // In 10% of cases, the gateway dies before it confirms the transmission.
         if self.rng.random_bool(0.9) {
             let complete =
                 |txn: &mut Transaction<'_>| gateways::rules::complete_job(txn, &key, 9 + gateway);
@@ -139,7 +141,7 @@ impl Simulation {
         let error = match self.rng.random_range(0..10) {
             0..5 => 0,
             5..7 => 35,
-            // The radio sleeps, or its answer gets lost.
+            // The radio is asleep, or its acknowledgment is lost.
             _ => return true,
         };
         let packet_id = job.content.packet_id;
@@ -151,7 +153,7 @@ impl Simulation {
         true
     }
 
-    /// What was taken of all that this user wrote.
+    /// Returns all accepted messages of `user`.
     fn messages(&mut self, user: u32) -> Vec<MessageRow> {
         let ids: Vec<_> = self.sent.iter().filter(|(sender, _)| *sender == user).cloned().collect();
         let mut get_row = |id: &str| {
@@ -166,7 +168,7 @@ fn user_entity(user: u32) -> heliograph_cluster_api::entities::EntityId {
     account_entity(&user.to_string())
 }
 
-/// Checks one message's life. Answers whether its plan paid for it.
+/// Checks a message's state history. Returns `true` if the message was charged to the quota.
 fn check_lifecycle(row: &MessageRow) -> bool {
     let states: Vec<_> = row.history.iter().map(|(state, _)| *state).collect();
     let last = row.state();
@@ -176,7 +178,7 @@ fn check_lifecycle(row: &MessageRow) -> bool {
     };
     let first_terminal = states.iter().position(|state| !is_non_terminal(state)).unwrap();
     let tail = &states[first_terminal..];
-    // An answer that comes late is the only word after the last.
+    // Only a late acknowledgment may change a final state.
     assert!(matches!(tail, [_] | [MessageState::Failed, MessageState::Delivered]), "{states:?}");
     assert!(row.history.is_sorted_by_key(|(_, at)| *at), "{states:?}");
     let was_transmitted = states.contains(&MessageState::Transmitted);
@@ -187,7 +189,7 @@ fn check_lifecycle(row: &MessageRow) -> bool {
 #[test]
 fn simulated_month_finishes_all_messages_and_balances_quotas() {
     let mut outcome_counts = BTreeMap::<String, u32>::new();
-    // More of them in .ci/night.
+    // The nightly run (`.ci/night`) simulates more months.
     let months = std::env::var("MESH_MONTHS").map_or(1, |months| months.parse().unwrap());
     for seed in 0..months {
         let mut month = Simulation::new(seed);
@@ -220,14 +222,15 @@ fn simulated_month_finishes_all_messages_and_balances_quotas() {
                 send_times.entry(row.node).or_default().extend(queued.map(|_| row.history[0].1));
             }
         }
-        // By when they were sent: they reach the radio's side up to a minute later.
+        // These are send times. Requests reach the radio's entity up to a minute later, so shorten
+        // the window.
         for times in send_times.values_mut() {
             times.sort_unstable();
             let window_ms = 3_600_000 - 60_000;
             assert!(times.windows(11).all(|window| window[10] - window[0] >= window_ms), "{seed}");
         }
     }
-    // It was a month in which everything happened.
+    // The simulation must have produced each of these failure reasons.
     for reason in [
         FailureReason::NoGateway,
         FailureReason::NoAcknowledgement,

@@ -1,4 +1,4 @@
-//! What all calls and connections share.
+//! State shared by all HTTP requests and MQTT connections of the mesh frontend.
 
 use std::sync::{Arc, Weak};
 
@@ -27,30 +27,30 @@ use crate::{
     service_node::ServiceNode,
 };
 
-/// What one account may ask for.
+/// Request rate limit per account.
 const REQUEST_RATE: Rate = Rate { per_second: 10, burst: 100 };
-/// Who signs in: a village behind one address comes in at once.
+/// Sign-in rate limit per address. The burst lets a whole village behind one NAT sign in at once.
 const SIGN_IN_RATE: Rate = Rate { per_second: 1, burst: 100 };
 
-/// An answer that many get.
+/// A cached JSON response body, shared between requests.
 pub(crate) type CachedResponse = Arc<serde_json::Value>;
 
-/// The mesh gateway of one node.
+/// Shared state of the mesh frontend on one cluster node.
 pub(crate) struct MeshState {
     pub(crate) config: MeshConfig,
     pub(crate) channel: Channel,
     pub(crate) plans: PlanCatalog,
-    /// `None` where nothing is sold.
+    /// Client for the billing server, or `None` if billing is not configured.
     pub(crate) btcpay: Option<BtcPayClient>,
     pub(crate) entities: Entities,
     pub(crate) env: Env,
     pub(crate) drain: Arc<DrainController>,
-    /// Whom web users can write to, as they were told last.
+    /// The cached list of reachable radios and the time when it was built.
     pub(crate) node_list_cache: Mutex<Option<(Instant, CachedResponse)>>,
-    /// Names this node among those that do something for all.
+    /// Random id that identifies this cluster node as a lease holder.
     pub(crate) lease_holder_id: u64,
     pub(crate) push: PushNotifier,
-    /// Calls addresses that customers name.
+    /// HTTP client for customer-supplied URLs.
     pub(crate) egress: EgressClient,
     pub(crate) service_node: OnceCell<ServiceNode>,
     issuer: OnceCell<TokenIssuer>,
@@ -99,22 +99,22 @@ impl MeshState {
         })
     }
 
-    /// Itself, for what outlives a call.
+    /// Returns an owned handle to the state, for tasks that outlive a request.
     pub(crate) fn to_arc(&self) -> Arc<Self> {
-        self.weak_self.upgrade().expect("whoever calls it has it")
+        self.weak_self.upgrade().expect("the caller keeps the Arc alive")
     }
 
-    /// When the cluster must have answered a request that begins now.
+    /// Returns the deadline for a cluster request that starts now.
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.config.request_timeout
     }
 
-    /// The server's time, milliseconds since the Unix epoch.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> u64 {
         self.env.clock.wall_ms()
     }
 
-    /// Who issues tokens.
+    /// Returns the token issuer, loading its key on first use.
     pub(crate) async fn issuer(&self) -> Result<&TokenIssuer, Problem> {
         let load = || TokenIssuer::load_or_create(&self.entities, &self.env, self.deadline());
         Ok(self.issuer.get_or_try_init(load).await?)
@@ -153,7 +153,7 @@ impl MeshState {
         Ok(token)
     }
 
-    /// Takes one attempt to sign in from the allowance of where it comes from.
+    /// Counts a sign-in attempt against the client address's rate limit.
     pub(crate) fn check_sign_in_rate(&self, ctx: &RequestContext) -> Result<(), Problem> {
         let Some(client_addr) = ctx.client_addr() else { return Ok(()) };
         let limit = self.sign_in_limiter.acquire(

@@ -1,4 +1,4 @@
-//! All entities of the mesh on maps, with their messages and a clock: what tests of the rules run in.
+//! An in-memory test harness for all mesh entities, with message delivery and a simulated clock.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,30 +15,31 @@ use crate::{
     plans::refunds::RefundsHandler,
 };
 
-/// When something happens: in milliseconds, and in the order in which it was said.
+/// Orders events by due time in milliseconds, then by scheduling order.
 type EventKey = (u64, u64);
 
-/// See the module.
+/// In-memory mesh entities with their pending messages, timers and simulated clock.
 #[derive(Default)]
 pub(crate) struct TestWorld {
     entities: BTreeMap<EntityId, TestEntity>,
-    /// Messages on their way: from whom, to whom, and what they say. Timers are those to oneself.
+    /// Undelivered messages as (sender, recipient, body). A timer is a message from an entity to
+    /// itself.
     pending: BTreeMap<EventKey, (EntityId, EntityId, Bytes)>,
-    /// When timers ring, by whose they are and their names.
+    /// The pending event of each timer, by entity and timer name.
     timers: BTreeMap<(EntityId, Bytes), EventKey>,
     last_seq: u64,
     pub(crate) now_ms: u64,
-    /// Draws how long messages take, up to a minute; none does without.
+    /// Generates message delays of up to a minute. If `None`, messages arrive immediately.
     delay_rng: Option<StdRng>,
 }
 
 impl TestWorld {
-    /// One in which messages between entities take their time.
+    /// Creates a world in which messages between entities have random delays.
     pub(crate) fn with_delays(rng: StdRng) -> Self {
         Self { delay_rng: Some(rng), ..Self::default() }
     }
 
-    /// Runs code over an entity, and what follows of it.
+    /// Runs a transaction on an entity and schedules the resulting messages and timers.
     pub(crate) fn transact<T, E>(
         &mut self,
         entity: &EntityId,
@@ -53,7 +54,7 @@ impl TestWorld {
         Ok(value)
     }
 
-    /// Lets time pass: all that is due happens when it is.
+    /// Advances the clock and delivers each message and timer at its due time.
     pub(crate) fn advance(&mut self, duration: Duration) {
         let until = self.now_ms + duration.as_millis() as u64;
         while let Some(entry) = self.pending.first_entry().filter(|entry| entry.key().0 <= until) {
@@ -64,7 +65,7 @@ impl TestWorld {
         self.now_ms = until;
     }
 
-    /// Whether nothing is left of an entity.
+    /// Returns `true` if the entity has no stored data.
     pub(crate) fn is_empty(&mut self, entity: &EntityId) -> bool {
         self.entity(entity).is_empty()
     }
@@ -111,11 +112,12 @@ impl TestWorld {
         (at_ms, self.last_seq)
     }
 
-    /// Messages from one entity to another arrive in order, whatever else overtakes them.
+    /// Picks a random arrival time that preserves the order of messages between the same two
+    /// entities.
     fn arrival_time(&mut self, from: &EntityId, to: &EntityId) -> u64 {
         let Some(delay_rng) = &mut self.delay_rng else { return self.now_ms };
         let at_ms = self.now_ms + delay_rng.random_range(0..60_000_u64);
-        // None takes longer than a minute.
+        // No delay exceeds a minute, so later events need no check.
         let upcoming = self.pending.range(..=(self.now_ms + 60_000, u64::MAX));
         let mut same_route =
             upcoming.rev().filter(|(_, (a, b, _))| from != to && (a, b) == (from, to));

@@ -1,4 +1,5 @@
-//! Web users: an account is a key pair, which the user keeps, and a virtual node of the mesh.
+//! Web user accounts. An account is identified by the user's key pair and has one virtual mesh
+//! node.
 
 mod oidc;
 pub(crate) mod revocation;

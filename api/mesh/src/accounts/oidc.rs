@@ -1,4 +1,5 @@
-//! Others that say who somebody is, such as an OpenID Connect provider: their tokens count as our own do.
+//! Verifies tokens from external issuers, such as OpenID Connect providers. They grant the same
+//! access as the cluster's own tokens.
 
 use std::{fmt, time::Duration};
 
@@ -14,35 +15,37 @@ use zeroize::Zeroizing;
 
 use super::revocation::{TokenOrigin, VerifiedToken};
 
-/// What an issuer may take to tell its keys.
+/// Time and size limits for fetching an issuer's JWKS.
 const JWKS_REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 256 * 1024 };
-/// How old keys are when they are asked for again: whoever is not to sign any more does not for longer.
+/// Time after which an issuer's keys are fetched again. This bounds how long a revoked key is
+/// accepted.
 const JWKS_CACHE_TTL: Duration = Duration::from_secs(60 * 60);
-/// Between two questions for a key that nobody knows: strangers make up as many as they like.
+/// Minimum time between JWKS fetches for unknown key ids, which an attacker can invent without
+/// limit.
 const MIN_JWKS_FETCH_INTERVAL: Duration = Duration::from_secs(60);
-/// Clocks differ.
+/// Tolerance for clock skew between the issuer and this node.
 const LEEWAY_SECONDS: f64 = 60.0;
 /// The end of the year 9999, in seconds since the Unix epoch. A later expiry is not a real date.
 const MAX_EXPIRY: f64 = 253_402_300_799.0;
 
-/// Somebody whose tokens count.
+/// An external identity provider whose tokens are accepted.
 #[derive(Clone)]
 pub struct ExternalIssuer {
-    /// Its name, as `iss` in its tokens.
+    /// The required value of the `iss` claim.
     pub issuer: String,
-    /// For whom its tokens are, as `aud` in them.
+    /// The required value of the `aud` claim.
     pub audience: String,
-    /// What they are signed with.
+    /// The keys that verify the issuer's tokens.
     pub keys: IssuerKeys,
 }
 
-/// What tokens are signed with.
+/// Source of the keys that verify an issuer's tokens.
 #[derive(Clone)]
 pub enum IssuerKeys {
-    /// Where it tells its public keys (JWKS, RFC 7517): EdDSA, ES256 and RS256.
+    /// URL of the issuer's public keys (JWKS, RFC 7517), for EdDSA, ES256 and RS256.
     Url(String),
-    /// A secret that both have: HS256.
+    /// A shared secret, for HS256.
     Secret(Zeroizing<String>),
 }
 
@@ -64,13 +67,13 @@ struct Claims {
     iat: f64,
 }
 
-/// Who the writer of a token says they are, before anything is checked.
+/// The issuer claim, read before verification to select the key.
 #[derive(Deserialize)]
 struct UnverifiedClaims {
     iss: String,
 }
 
-/// All of them.
+/// All configured external issuers and their cached keys.
 pub(crate) struct ExternalIssuers {
     entries: Vec<IssuerEntry>,
     egress: EgressClient,
@@ -81,14 +84,14 @@ struct IssuerEntry {
     jwks: Mutex<JwksCache>,
 }
 
-/// Public keys as they were told last.
+/// The most recently fetched public keys of an issuer.
 #[derive(Default)]
 struct JwksCache {
     set: Option<JwkSet>,
     fetched_at: Option<Instant>,
 }
 
-/// The name of an account that an issuer speaks for.
+/// Derives the account name for a subject of an external issuer.
 fn derive_account_name(iss: &str, sub: &str) -> String {
     let name = format!("{}\n{iss}{sub}", iss.len());
     let name = blake3::derive_key("heliograph 2026 mesh outside account v1", name.as_bytes());
@@ -119,13 +122,14 @@ impl ExternalIssuers {
             }
             _ => return None,
         };
-        // The key decides what it is good for, not the token.
+        // The algorithm was checked against the key type above, so the token cannot choose a
+        // different kind.
         let mut validation = Validation::new(header.alg);
         validation.set_issuer(&[&entry.config.issuer]);
         validation.set_audience(&[&entry.config.audience]);
         // Without this, a claim that is missing or has the wrong type is not checked at all.
         validation.set_required_spec_claims(&["iss", "aud"]);
-        // By our own clock.
+        // Expiry is checked separately against the node's own clock.
         validation.validate_exp = false;
         let Claims { sub, exp, nbf, iat } =
             jsonwebtoken::decode::<Claims>(token, &key, &validation).ok()?.claims;
@@ -138,8 +142,8 @@ impl ExternalIssuers {
         })
     }
 
-    /// The account of whom an issuer knows by this `sub`, which stands behind the issuer's name and a blank where there are
-    /// others.
+    /// Returns the account name for an external subject. With several issuers, `text` must be the
+    /// issuer, a space and the subject.
     pub(crate) fn account_for_subject(&self, text: &str) -> Option<String> {
         let mut issuers = self.entries.iter().map(|entry| entry.config.issuer.as_str());
         if let Some((iss, sub)) = text.split_once(' ')
@@ -151,7 +155,8 @@ impl ExternalIssuers {
         Some(derive_account_name(only_issuer, text))
     }
 
-    /// The issuer's key of this id; its only one for a token that names none.
+    /// Returns the issuer's key with `key_id`. Without an id, returns the issuer's key if there is
+    /// exactly one.
     async fn decoding_key(
         &self,
         entry: &IssuerEntry,
@@ -177,10 +182,10 @@ impl ExternalIssuers {
         match self.egress.send(request, JWKS_REQUEST_LIMITS).await {
             Ok(response) => match serde_json::from_slice(response.body()) {
                 Ok(set) => cache.set = Some(set),
-                Err(_) => tracing::warn!("an issuer's keys are no JWKS"),
+                Err(_) => tracing::warn!("token issuer returned an invalid JWKS"),
             },
-            // Those that are known go on.
-            Err(error) => tracing::warn!(%error, "an issuer does not tell its keys"),
+            // Keep using the cached keys.
+            Err(error) => tracing::warn!(%error, "failed to fetch token issuer's JWKS"),
         }
         find(&cache)
     }

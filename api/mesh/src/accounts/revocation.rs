@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::token::TOKEN_TTL_SECS;
 use crate::messages::AccountMessage;
 
-/// The tombstone's key. It is in the range of used challenges, whose keys are hexadecimal, so that
-/// the timer message that removes those also removes the tombstone. Release 0.2 knows no other.
+/// Row key of the tombstone. It shares the prefix of used challenges, so their expiry timer also
+/// removes it. Release 0.2 has no other suitable timer message. Challenge keys are hexadecimal and
+/// cannot collide with it.
 const TOMBSTONE_KEY: &str = "s/deleted";
 /// How long the tombstone of an account with our own tokens is kept: twice a token's lifetime,
 /// which leaves a day for differences between the clocks of nodes.
@@ -23,16 +24,16 @@ const TOMBSTONE_TTL: Duration = Duration::from_secs(2 * TOKEN_TTL_SECS);
 pub(crate) struct VerifiedToken {
     /// The name of the account.
     pub(crate) account: String,
-    /// When the token was issued, in seconds since the Unix epoch; 0 if the token does not say.
+    /// Issue time in seconds since the Unix epoch, or 0 if the token has none.
     pub(crate) issued_at: u64,
-    /// Who issued the token.
+    /// The issuer of the token.
     pub(crate) origin: TokenOrigin,
 }
 
 /// The issuer of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TokenOrigin {
-    /// This cluster.
+    /// The token was issued by this cluster.
     Cluster {
         /// The account's [`last_deletion`] at sign-in. `None` in tokens of release 0.2.
         last_deletion: Option<u64>,
@@ -41,7 +42,7 @@ pub(crate) enum TokenOrigin {
     External,
 }
 
-/// The record of a deletion.
+/// Records when an account was deleted.
 #[derive(Serialize, Deserialize)]
 struct Tombstone {
     /// Seconds since the Unix epoch. Each deletion of an account has a higher value than the last.
@@ -61,7 +62,8 @@ pub(crate) fn is_revoked(
 ) -> Result<bool, TxnError> {
     Ok(match (last_deletion(txn)?, token.origin) {
         (0, _) => false,
-        // This needs no clock, so a user can sign in again within the second of the deletion.
+        // Comparing deletion markers needs no clock, so a user can sign in within the same second
+        // as the deletion.
         (deleted_at, TokenOrigin::Cluster { last_deletion: Some(seen) }) => seen != deleted_at,
         (deleted_at, _) => token.issued_at <= deleted_at,
     })

@@ -1,4 +1,4 @@
-//! Web users sign in, and say who they are on the mesh.
+//! HTTP handlers for sign-in, accounts and virtual nodes.
 
 use base64::{
     Engine as _,
@@ -20,12 +20,13 @@ use super::{
 };
 use crate::{codes, messages, nodes, state::MeshState};
 
-/// The longest name: radios cut it at 24 bytes or later, and ours says where it writes from.
+/// Maximum length of an account's name. On radios it is shortened to fit 24 bytes with the web
+/// suffix.
 const MAX_NAME_BYTES: usize = 32;
-/// Packet ids that are given out at once.
+/// Maximum number of packet ids allocated per request.
 const MAX_PACKET_IDS: u32 = 100;
 
-/// A field that is wrong.
+/// Returns a validation problem for one invalid request field.
 pub(crate) fn invalid_field(
     field: &'static str,
     code: &'static str,
@@ -35,7 +36,7 @@ pub(crate) fn invalid_field(
     Problem::from(codes::VALIDATION_FAILED).extension("errors", json!([error]))
 }
 
-/// Bytes of Base64 in either alphabet, padded or not.
+/// Decodes standard or URL-safe Base64, with or without padding.
 pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
     // Release 0.2 accepted both alphabets within one value.
     heliograph_cluster_api::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
@@ -43,7 +44,7 @@ pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
 
 fn parse_key(field: &'static str, text: &str) -> Result<[u8; 32], Problem> {
     let key = decode_base64(text).and_then(|key| key.try_into().ok());
-    key.ok_or_else(|| invalid_field(field, "invalid", "must be a key: 32 bytes in Base64"))
+    key.ok_or_else(|| invalid_field(field, "invalid", "must be a 32-byte key in Base64"))
 }
 
 #[derive(Deserialize)]
@@ -65,12 +66,12 @@ struct SetNodeRequest {
 }
 
 impl MeshState {
-    /// An account as people name it: by its node, as radios and its page show that, or by its own name.
+    /// Resolves an account name or a virtual node id, such as `!a1b2c3d4`, to the account name.
     pub(crate) async fn resolve_account(&self, text: &str) -> Result<String, Problem> {
         if let Some(key) = decode_base64(text).filter(|key| key.len() == 32) {
             return Ok(URL_SAFE_NO_PAD.encode(key));
         }
-        let detail = "must be the id that the account's page shows, like !a1b2c3d4";
+        let detail = "must be the node id shown on the account's page, like !a1b2c3d4";
         let unknown_account = || invalid_field("account", "invalid", detail);
         let NodeNum(number) = text.parse().map_err(|_| unknown_account())?;
         let read = |txn: &mut Transaction<'_>| txn.get::<nodes::rows::NodeRow>("");
@@ -81,7 +82,8 @@ impl MeshState {
             .ok_or_else(unknown_account)
     }
 
-    /// The same for operators, who may know people by the `sub` of another issuer's tokens.
+    /// Resolves an account for operators. Accepts an account name, a node id or the `sub` claim of
+    /// an external token.
     pub(crate) async fn resolve_account_or_subject(&self, text: &str) -> Result<String, Problem> {
         match self.resolve_account(text).await {
             Err(problem)
@@ -93,7 +95,7 @@ impl MeshState {
         }
     }
 
-    /// `GET auth/challenge`.
+    /// Handles `GET auth/challenge`: returns a sign-in challenge for a public key.
     pub(crate) async fn get_challenge(
         &self,
         ctx: &mut RequestContext,
@@ -101,7 +103,7 @@ impl MeshState {
         self.check_sign_in_rate(ctx)?;
         let query = ctx.parts.uri.query().unwrap_or_default().as_bytes();
         let encoded_key = form_urlencoded::parse(query).find(|(name, _)| name == "public_key");
-        // A plus sign is a blank there.
+        // Query decoding turns an unescaped `+` into a space, so restore it.
         let encoded_key = encoded_key.map(|(_, text)| text.replace(' ', "+")).unwrap_or_default();
         let name = URL_SAFE_NO_PAD.encode(parse_key("public_key", &encoded_key)?);
         let mut nonce = [0; 8];
@@ -118,7 +120,8 @@ impl MeshState {
         ))
     }
 
-    /// What was drawn, and a proof that we drew it for this account.
+    /// Builds a challenge from the nonce and a MAC that proves the cluster issued it for this
+    /// account.
     fn build_challenge(&self, account_name: &str, nonce: &str) -> Result<String, Problem> {
         let mac = self
             .entities
@@ -126,7 +129,8 @@ impl MeshState {
         Ok(format!("{nonce}{}", hex::encode(mac.0)))
     }
 
-    /// Names the gateway, so that another one cannot use the signature here.
+    /// Returns the text that the client signs. It includes the host, so a signature made for
+    /// another server is invalid here.
     fn text_to_sign(&self, challenge: &str) -> Result<String, Problem> {
         let cluster_id = self.entities.derive_idempotency_key("gateway", "name")?.0;
         let host = self.config.public_host();
@@ -134,7 +138,7 @@ impl MeshState {
         Ok(format!("{host}\nmesh\n{challenge}"))
     }
 
-    /// `POST auth/token`.
+    /// Handles `POST auth/token`: exchanges a signed challenge for a token.
     pub(crate) async fn create_token(
         &self,
         ctx: &mut RequestContext,
@@ -145,7 +149,7 @@ impl MeshState {
         let key = parse_key("public_key", &public_key)?;
         let account_name = URL_SAFE_NO_PAD.encode(key);
         let verifying_key = VerifyingKey::from_bytes(&key)
-            .map_err(|_| invalid_field("public_key", "invalid", "must be a key of Ed25519"))?;
+            .map_err(|_| invalid_field("public_key", "invalid", "must be an Ed25519 public key"))?;
         let nonce = challenge.get(..32).unwrap_or_default();
         let issued_at_ms =
             nonce.get(..16).and_then(|timestamp| u64::from_str_radix(timestamp, 16).ok());
@@ -179,7 +183,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// `GET account`.
+    /// Handles `GET account`: returns the account and its virtual node.
     pub(crate) async fn get_account(
         &self,
         ctx: &mut RequestContext,
@@ -198,7 +202,8 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// `DELETE account`: forgets it with all that it has, its plan as well, and revokes its tokens.
+    /// Handles `DELETE account`: deletes all of the account's data, including its plan, and revokes
+    /// its tokens.
     pub(crate) async fn delete_account(
         &self,
         ctx: &mut RequestContext,
@@ -215,7 +220,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
-    /// `PUT account/node`.
+    /// Handles `PUT account/node`: sets the key and name of the account's virtual node.
     pub(crate) async fn set_account_node(
         &self,
         ctx: &mut RequestContext,
@@ -229,16 +234,12 @@ impl MeshState {
             || display_name.len() > MAX_NAME_BYTES
             || display_name.chars().any(char::is_control)
         {
-            let detail = format!("must be a line of 1 to {MAX_NAME_BYTES} bytes");
+            let detail = format!("must be a single line of 1 to {MAX_NAME_BYTES} bytes");
             return Err(invalid_field("name", "invalid", detail));
         }
-        // Radios are told it in clear.
+        // The name is not end-to-end encrypted, so the word filter applies.
         if self.config.contains_blocked_word(display_name) {
-            return Err(invalid_field(
-                "name",
-                "refused_word",
-                "has a word that is not sent in clear",
-            ));
+            return Err(invalid_field("name", "refused_word", "contains a blocked word"));
         }
         let number = NodeNum::from_public_key(&key);
         if !number.is_unicast() {
@@ -271,7 +272,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &json!({ "node_id": number })))
     }
 
-    /// `POST packet-ids`.
+    /// Handles `POST packet-ids`: allocates packet ids for the client to encrypt messages with.
     pub(crate) async fn allocate_packet_ids(
         &self,
         ctx: &mut RequestContext,

@@ -1,4 +1,4 @@
-//! What is kept of a web user. What it wrote and got lies beside it: see [`crate::message_count`].
+//! Stored rows of an account. Its message rows are defined in `messages::rows`.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
@@ -8,72 +8,76 @@ use crate::plans::{
     grants::{PaidPeriod, SuspendedGrant},
 };
 
-/// A web user. Its key is the account's name: the public key that it proves itself by, in Base64 for URLs.
+/// Entity kind of accounts. The entity key is the account name: the sign-in public key in URL-safe
+/// Base64.
 pub(crate) const ACCOUNT_KIND: EntityKind = EntityKind(20);
-/// Secrets of the gateway, one for all nodes: what signs tokens, and the key of its own node.
+/// Entity kind of cluster-wide secrets: the token signing key and the service node's key seed.
 pub(crate) const SECRET_KIND: EntityKind = EntityKind(21);
 
-/// The account of the relay's own node: see [`crate::service_node`]. The Base64 of a key is longer.
+/// Account name of the service node. It cannot collide with a user's account name, which is longer.
 pub(crate) const SERVICE_ACCOUNT: &str = "service";
-/// Whose the numbers are of accounts that have left: nobody gets them, since radios know their keys.
+/// Placeholder owner for the node numbers of deleted accounts. The numbers stay reserved because
+/// radios remember their keys.
 pub(crate) const DELETED_ACCOUNT: &str = "gone";
 
-/// The row of an account itself.
+/// The root row of an account.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AccountRow {
-    /// What it is on the mesh.
+    /// The account's virtual mesh node, if it has one.
     pub(crate) node: Option<VirtualNode>,
-    /// The packet id that its node gets next. None comes twice, since (id, node) is what seals a packet.
+    /// The last allocated packet id. Ids must not repeat, because the id and node number form the
+    /// encryption nonce.
     pub(crate) last_packet_id: u32,
-    /// When its next message is due at its steady rate, in milliseconds since the Unix epoch (GCRA).
+    /// Theoretical arrival time of the send rate limiter (GCRA), in milliseconds since the Unix
+    /// epoch.
     pub(crate) send_due_ms: u64,
-    /// How often one of its messages has changed.
+    /// Sequence number of the latest change to any of the account's messages.
     pub(crate) last_change_seq: u64,
-    /// How many messages it has.
+    /// Number of stored messages.
     pub(crate) message_count: u32,
-    /// How many numbers were tried for its node.
+    /// Number of node numbers that the account has tried to claim.
     pub(crate) node_attempts: u32,
-    /// Its plan, if somebody gave it one.
+    /// The plan that the account bought or was granted, if any.
     pub(crate) grant: Option<PlanGrant>,
-    /// Plans that go on once that is over, the next one last.
+    /// Suspended plans that resume after the current plan expires. The last entry resumes first.
     pub(crate) suspended_grants: Vec<SuspendedGrant>,
-    /// What orders have paid of them.
+    /// The plan periods that each order paid for.
     pub(crate) paid_periods: Vec<PaidPeriod>,
-    /// Plans that it has a part in, and whose they are.
+    /// Plans that other accounts share with this account, with each owner's name.
     pub(crate) shared_grants: Vec<(String, PlanGrant)>,
-    /// What it has spent of that.
+    /// Quota usage in the current billing period.
     pub(crate) usage: QuotaUsage,
-    /// When its browser was woken last, in milliseconds since the Unix epoch.
+    /// Time of the last push notification, in milliseconds since the Unix epoch.
     pub(crate) last_push_ms: u64,
 }
 impl Row for AccountRow {}
 
 impl AccountRow {
-    /// The plan that counts now: its own, or else the first that it has a part in.
+    /// Returns the account's own active plan, or else the first active shared plan.
     pub(crate) fn grant(&self, now_ms: u64) -> Option<&PlanGrant> {
         let shared = self.shared_grants.iter().map(|(_, grant)| grant);
         self.grant.iter().chain(shared).find(|grant| grant.is_active(now_ms))
     }
 }
 
-/// A web user as radios see it.
+/// A web user's identity on the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VirtualNode {
-    /// Its number: the CRC32 of its key.
+    /// The node number, which is the CRC32 of the public key.
     pub(crate) number: u32,
-    /// X25519; the browser has the other half.
+    /// The X25519 public key. The private key stays in the browser.
     #[serde(with = "serde_bytes")]
     pub(crate) key: [u8; 32],
-    /// What radios show.
+    /// The name that radios display.
     pub(crate) name: String,
 }
 
-/// A challenge that was answered, under `s/` and what was drawn for it.
+/// Marks a sign-in challenge as used. Stored under `s/{nonce}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UsedChallengeRow;
 impl Row for UsedChallengeRow {}
 
-/// The entity of an account.
+/// Returns the entity id of an account.
 pub(crate) fn account_entity(name: &str) -> EntityId {
-    EntityId::new(ACCOUNT_KIND, name).expect("the Base64 of a key is a key")
+    EntityId::new(ACCOUNT_KIND, name).expect("an account name is a valid entity key")
 }

@@ -1,4 +1,4 @@
-//! What becomes of accounts.
+//! State transitions of accounts: challenges, virtual nodes and packet ids.
 
 use std::time::Duration;
 
@@ -7,25 +7,27 @@ use heliograph_cluster_api::entities::{Transaction, TxnError};
 use super::rows::{AccountRow, UsedChallengeRow, VirtualNode};
 use crate::messages::AccountMessage;
 
-/// Within which time a challenge is answered.
+/// Time after which a sign-in challenge expires.
 pub(crate) const CHALLENGE_TTL: Duration = Duration::from_secs(5 * 60);
 
-/// Takes a challenge. Answers whether it is the first time.
+/// Marks a challenge as used. Returns `false` if it was used before.
 pub(crate) fn consume_challenge(txn: &mut Transaction<'_>, nonce: &str) -> Result<bool, TxnError> {
     let key = format!("s/{nonce}");
     let is_unused = txn.get::<UsedChallengeRow>(&key)?.is_none();
     if is_unused {
         txn.put(&key, &UsedChallengeRow);
-        // Clocks of nodes differ.
+        // Keep the row for twice the challenge lifetime to allow for clock skew between nodes.
         txn.set_timer(&key, 2 * CHALLENGE_TTL, &AccountMessage::ExpireChallenge(nonce.to_owned()));
     }
     Ok(is_unused)
 }
 
-/// Numbers that are tried for one account's node: one in 65,000 is taken where there are as many others.
+/// Maximum node numbers that one account may try. Collisions are rare: with 65,000 nodes, 1 in
+/// 65,000 numbers is taken.
 const MAX_NODE_ATTEMPTS: u32 = 32;
 
-/// Answers whether one more number may be tried for the account's node: each stays taken.
+/// Counts an attempt to claim a node number. Returns `false` if the account has no attempts left.
+/// The limit exists because claimed numbers are never released.
 pub(crate) fn record_node_attempt(
     txn: &mut Transaction<'_>,
     number: u32,
@@ -42,14 +44,14 @@ pub(crate) fn record_node_attempt(
     Ok(true)
 }
 
-/// Gives the account its node; another key is another node. Answers what it was before.
+/// Sets the account's virtual node and returns the previous one. A new key means a new node number.
 pub(crate) fn set_node(
     txn: &mut Transaction<'_>,
     node: &VirtualNode,
 ) -> Result<Option<VirtualNode>, TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     if account.node.as_ref().is_none_or(|existing| existing.number != node.number) {
-        // Anywhere: radios take packets for repeated whose ids they remember.
+        // Start at a random id, because radios drop packets whose ids they have seen before.
         let [a, b, c, d, ..] = txn.generate_id();
         account.last_packet_id = u32::from_le_bytes([a, b, c, d]);
     }
@@ -58,7 +60,7 @@ pub(crate) fn set_node(
     Ok(previous)
 }
 
-/// Gives out packet ids for what the account seals.
+/// Allocates `count` packet ids for the account's encrypted messages.
 pub(crate) fn allocate_packet_ids(
     txn: &mut Transaction<'_>,
     count: u32,
@@ -70,7 +72,7 @@ pub(crate) fn allocate_packet_ids(
 }
 
 impl AccountRow {
-    /// The next packet id: 0 is none.
+    /// Returns the next packet id, skipping the invalid id 0.
     pub(crate) fn next_packet_id(&mut self) -> u32 {
         self.last_packet_id = self.last_packet_id.wrapping_add(1).max(1);
         self.last_packet_id
@@ -101,7 +103,7 @@ mod tests {
         let mut account = TestEntity::new(account_entity("a"));
         account.transact(|txn| set_node(txn, &node(1))).unwrap();
         let (mut ids, _) = account.transact(|txn| allocate_packet_ids(txn, 100)).unwrap();
-        // The same node with another name goes on.
+        // Renaming the node must not reset its packet id counter.
         let renamed = VirtualNode { name: "Bob".into(), ..node(1) };
         assert_eq!(account.transact(|txn| set_node(txn, &renamed)).unwrap().0, Some(node(1)));
         ids.extend(account.transact(|txn| allocate_packet_ids(txn, 100)).unwrap().0);

@@ -1,4 +1,5 @@
-//! Tokens of web users: JSON Web Tokens (RFC 7519) that each node checks by itself.
+//! Access tokens of web users. They are JSON Web Tokens (RFC 7519) that any node can verify
+//! locally.
 
 use ed25519_dalek::SigningKey;
 use heliograph_cluster_api::{
@@ -15,15 +16,15 @@ use super::{
     rows::SECRET_KIND,
 };
 
-/// How long a token counts: a browser signs in again by itself.
+/// Lifetime of a token. Browsers sign in again automatically when it expires.
 pub(crate) const TOKEN_TTL_SECS: u64 = 24 * 60 * 60;
-/// Who issues them, and for what: a token of another part of the cluster is none here.
+/// Value of the `iss` and `aud` claims, so that tokens of other frontends are rejected.
 const ISSUER_NAME: &str = "heliograph-mesh";
-/// An Ed25519 key in PKCS#8 is these bytes and the secret (RFC 8410).
+/// The bytes that precede the secret in a PKCS#8-encoded Ed25519 key (RFC 8410).
 const PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
-/// The row of a secret of the cluster.
+/// A stored cluster-wide secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SecretRow(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
 impl Row for SecretRow {}
@@ -42,11 +43,11 @@ struct Claims {
     aud: String,
     sub: String,
     exp: u64,
-    /// See [`TokenOrigin::Cluster`].
+    /// Time of the account's last deletion when the token was issued. Used to detect revocation.
     last_deletion: Option<u64>,
 }
 
-/// Issues tokens, and knows them again.
+/// Issues and verifies access tokens.
 pub(crate) struct TokenIssuer {
     encoding_key: EncodingKey,
     decoding_key: DecodingKey,
@@ -54,13 +55,14 @@ pub(crate) struct TokenIssuer {
 }
 
 impl TokenIssuer {
-    /// With the cluster's key, which the first node that needs it draws.
+    /// Loads the cluster's signing key, generating it if no node has done so yet.
     pub(crate) async fn load_or_create(
         entities: &Entities,
         env: &Env,
         deadline: Instant,
     ) -> Result<Self, ChangeError<TxnError>> {
-        let entity = EntityId::new(SECRET_KIND, "mesh").expect("a word is a key");
+        let entity =
+            EntityId::new(SECRET_KIND, "mesh").expect("the constant is a valid entity key");
         let SecretRow(secret) =
             entities.get_or_init(&entity, deadline, || SecretRow::generate(env)).await?;
         Ok(Self::new(&secret))
@@ -72,7 +74,7 @@ impl TokenIssuer {
         let mut validation = Validation::new(Algorithm::EdDSA);
         validation.set_issuer(&[ISSUER_NAME]);
         validation.set_audience(&[ISSUER_NAME]);
-        // By our own clock.
+        // Expiry is checked separately against the node's own clock.
         validation.validate_exp = false;
         Self {
             encoding_key: EncodingKey::from_ed_der(&pkcs8),
@@ -81,7 +83,7 @@ impl TokenIssuer {
         }
     }
 
-    /// A token for an account.
+    /// Issues a token for `account`.
     pub(crate) fn issue(&self, account: &str, last_deletion: u64, now_ms: u64) -> String {
         let claims = Claims {
             iss: ISSUER_NAME.to_owned(),
@@ -91,7 +93,7 @@ impl TokenIssuer {
             last_deletion: Some(last_deletion),
         };
         jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), &claims, &self.encoding_key)
-            .expect("the key is one of Ed25519")
+            .expect("the signing key is a valid Ed25519 key")
     }
 
     /// Verifies a token. Returns `None` unless this cluster issued it and it has not expired.

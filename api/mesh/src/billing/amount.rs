@@ -1,23 +1,23 @@
-//! Money, exactly.
+//! Exact fixed-point amounts of money.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// Digits behind the point: bitcoin has the most.
+/// Number of decimal places. Bitcoin needs 8, more than other currencies.
 const DECIMALS: usize = 8;
 
 /// An amount of money in hundred-millionths of its currency's unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Amount(pub(crate) u64);
 
-/// A text that is no amount.
+/// The string is not a valid amount of money.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("must be an amount like \"5\" or \"4.99\"")]
 pub(crate) struct ParseAmountError;
 
 impl Amount {
-    /// So many times as much; `None` where nobody has that.
+    /// Multiplies the amount by `count`. Returns `None` on overflow.
     pub(crate) fn checked_mul(self, count: u32) -> Option<Self> {
         self.0.checked_mul(count.into()).map(Self)
     }
@@ -29,7 +29,7 @@ impl FromStr for Amount {
     fn from_str(text: &str) -> Result<Self, ParseAmountError> {
         let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
         let are_digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        // Zeros behind what counts are as good as none.
+        // Trailing zeros do not count toward the limit on decimal places.
         let fraction = match fraction.trim_end_matches('0') {
             "" if are_digits(fraction) => "0",
             fraction => fraction,
@@ -46,7 +46,7 @@ impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unit = 10_u64.pow(8);
         let fraction = format!("{:0DECIMALS$}", self.0 % unit);
-        // Two digits at least, as people write prices.
+        // Show at least 2 decimal places, as is usual for prices.
         let decimals = fraction.trim_end_matches('0').len().max(2);
         write!(f, "{}.{}", self.0 / unit, &fraction[..decimals])
     }

@@ -1,4 +1,6 @@
-//! BTCPay Server's Greenfield API, as far as orders need it: <https://docs.btcpayserver.org/API/Greenfield/v1/>.
+//! Client for the invoice endpoints of BTCPay Server's Greenfield API.
+//!
+//! Reference: `https://docs.btcpayserver.org/API/Greenfield/v1/`.
 
 use std::time::Duration;
 
@@ -13,27 +15,28 @@ use serde_json::{Value, json};
 use super::{Amount, BillingConfig, rows::OrderRow};
 use crate::codes;
 
-/// What the server may take. An invoice has a few KiB, and metadata of ours alone.
+/// Time and size limits for BTCPay requests. An invoice is a few KiB and holds only our own
+/// metadata.
 const REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 1024 * 1024 };
-/// What a webhook's signature begins with.
+/// Prefix of a webhook's signature header value.
 const SIGNATURE_PREFIX: &str = "sha256=";
 
-/// Where an invoice is. What later releases add is as good as new.
+/// Status of a BTCPay invoice. Unknown statuses are treated as `New`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub(super) enum InvoiceStatus {
-    /// Paid, and certain.
+    /// The payment is confirmed.
     Settled,
-    /// Nobody paid in time.
+    /// The invoice was not paid in time.
     Expired,
-    /// What was paid never became certain.
+    /// The payment was never confirmed.
     Invalid,
-    /// Not yet.
+    /// The invoice is unpaid or awaits confirmation.
     #[serde(other)]
     New,
 }
 
-/// An invoice as the server tells it.
+/// An invoice as returned by BTCPay.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Invoice {
@@ -50,12 +53,12 @@ pub(super) struct Invoice {
 }
 
 impl Invoice {
-    /// The order that it is for.
+    /// Returns the id of the order that the invoice belongs to.
     pub(super) fn order_id(&self) -> Option<&str> {
         self.metadata["orderId"].as_str()
     }
 
-    /// What it asks for.
+    /// Returns the invoiced amount.
     pub(super) fn amount(&self) -> Option<Amount> {
         match &self.amount {
             Value::String(text) => text.parse().ok(),
@@ -64,33 +67,33 @@ impl Invoice {
         }
     }
 
-    /// Whether money came that did not settle it.
+    /// Returns `true` if the invoice was paid partially, late or in excess.
     pub(super) fn has_irregular_payment(&self) -> bool {
         matches!(self.additional_status.as_str(), "PaidPartial" | "PaidLate" | "PaidOver")
     }
 
-    /// Whether more came than it asks for.
+    /// Returns `true` if more than the invoiced amount was paid.
     pub(super) fn is_overpaid(&self) -> bool {
         self.additional_status == "PaidOver"
     }
 
-    /// Its id, and where it is paid.
+    /// Returns the invoice id and the URL of its checkout page.
     pub(super) fn into_id_and_checkout_link(self) -> (String, String) {
         (self.id, self.checkout_link)
     }
 }
 
-/// Why the server did not do it.
+/// Error from a request to the BTCPay server.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BtcPayError {
-    /// No answer, or one that is none: it is unknown whether it was done.
-    #[error("the billing server does not answer")]
+    /// The response is missing or invalid. The server may have processed the request.
+    #[error("the billing server is unavailable")]
     Unavailable,
-    /// It has no such invoice.
-    #[error("the billing server knows no such invoice")]
+    /// The invoice does not exist.
+    #[error("invoice not found on the billing server")]
     NotFound,
-    /// It does not do it for us: the key, the store or the address is wrong.
-    #[error("the billing server refuses it ({0})")]
+    /// The server rejected the request because the API key, store id or URL is wrong.
+    #[error("the billing server rejected the request ({0})")]
     Rejected(StatusCode),
 }
 
@@ -100,15 +103,15 @@ impl From<BtcPayError> for Problem {
             BtcPayError::NotFound => codes::NOT_FOUND.into(),
             BtcPayError::Unavailable => codes::BILLING_AWAY.into(),
             BtcPayError::Rejected(status) => {
-                // Somebody has to change the configuration.
-                tracing::error!(%status, "the billing server refuses what the gateway asks for");
+                // Log an error, because the operator must fix the configuration.
+                tracing::error!(%status, "billing server rejected request, check its URL, store id and API key");
                 codes::BILLING_AWAY.into()
             }
         }
     }
 }
 
-/// The operator's server.
+/// Client for the operator's BTCPay server.
 pub(crate) struct BtcPayClient {
     pub(super) config: BillingConfig,
     egress: EgressClient,
@@ -124,12 +127,12 @@ impl BtcPayClient {
         Self { config, egress: EgressClient::new(EgressPolicy::allow_all()), webhook_keys }
     }
 
-    /// What prices are in.
+    /// Returns the currency of the plan prices.
     pub(crate) fn currency(&self) -> &str {
         &self.config.currency
     }
 
-    /// Whether the server signed a webhook's body, as it came.
+    /// Returns `true` if `signature` is valid for the raw webhook body.
     pub(super) fn verify_webhook_signature(&self, body: &[u8], signature: &str) -> bool {
         let signature =
             signature.strip_prefix(SIGNATURE_PREFIX).and_then(|hex| hex::decode(hex).ok());
@@ -138,7 +141,8 @@ impl BtcPayClient {
         })
     }
 
-    /// Makes an invoice for an order. The server knows no repetition: ask for the order's before.
+    /// Creates an invoice for an order. The call is not idempotent, so check for an existing
+    /// invoice first.
     pub(super) async fn create_invoice(
         &self,
         order_id: &str,
@@ -154,7 +158,7 @@ impl BtcPayClient {
         self.request(Method::POST, "", Some(&body)).await
     }
 
-    /// The invoices of an order: more than one where an answer got lost.
+    /// Lists an order's invoices. There can be several if a creation response was lost.
     pub(super) async fn list_invoices(&self, order_id: &str) -> Result<Vec<Invoice>, BtcPayError> {
         self.request(Method::GET, &format!("?orderId={order_id}"), None).await
     }
@@ -177,7 +181,7 @@ impl BtcPayClient {
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::from(body.map(Value::to_string).unwrap_or_default()))
             .map_err(|_| BtcPayError::Rejected(StatusCode::BAD_REQUEST))?;
-        // Late or not at all: it is unknown whether it was done.
+        // After a timeout or network error, the server may still have processed the request.
         let response = self
             .egress
             .send(request, REQUEST_LIMITS)

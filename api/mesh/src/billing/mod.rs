@@ -1,8 +1,9 @@
-//! Plans that are paid for, by a BTCPay server of the operator's.
+//! Payment for plans through the operator's BTCPay server.
 //!
-//! An **order** is an entity: what somebody wants, at the price of our own table. The server makes an invoice for it and
-//! tells us by webhook when that changes; what it tells is a hint to ask it again ([`btcpay`]). [`rules::judge`] decides
-//! by the invoice alone, an order is paid once, and its account is told so by the cluster.
+//! An **order** is an entity that records a plan and its configured price. BTCPay creates an
+//! invoice for it and sends a webhook when the invoice changes. The webhook only triggers a new
+//! fetch of the invoice, and `rules::classify_invoice` decides from that data. A paid order grants
+//! its plan exactly once.
 
 mod amount;
 mod btcpay;
@@ -20,18 +21,18 @@ pub(crate) use btcpay::BtcPayClient;
 pub(crate) use reconcile::OrderReconciler;
 pub(crate) use rules::OpenOrdersHandler;
 
-/// Where invoices are made and paid.
+/// Connection settings for the BTCPay server.
 #[derive(Clone)]
 pub struct BillingConfig {
-    /// The BTCPay server, such as `https://pay.example.org`.
+    /// Base URL of the BTCPay server, such as `https://pay.example.org`.
     pub url: String,
-    /// The store's id there.
+    /// Id of the BTCPay store.
     pub store_id: String,
-    /// What our prices are in.
+    /// Currency of the plan prices.
     pub currency: String,
-    /// A key that may view and create invoices of the store, and nothing else.
+    /// API key that needs only the permissions to view and create the store's invoices.
     pub api_key: Zeroizing<String>,
-    /// What webhooks are signed with; two of them while one takes the other's place.
+    /// Secrets that verify webhook signatures. There are two during a rotation.
     pub webhook_secrets: Vec<Zeroizing<String>>,
 }
 

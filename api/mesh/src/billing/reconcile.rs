@@ -1,4 +1,5 @@
-//! Looks after orders whose webhook never came. One that cannot be settled keeps no other from it.
+//! Polls BTCPay for open orders in case their webhook was lost. A failing order does not block the
+//! others.
 
 use std::collections::BTreeSet;
 
@@ -10,22 +11,24 @@ use super::{
 };
 use crate::state::MeshState;
 
-/// Failures in a row that end a round: then it is the server that is away, and each may take ten seconds of the minute.
+/// Consecutive failures that end a reconciliation round. The server is then probably down, and each
+/// request can take 10 s of the 60 s interval.
 const MAX_CONSECUTIVE_FAILURES: u32 = 5;
 
-/// What a node remembers from one round through the orders to the next.
+/// State that is kept between rounds of order reconciliation.
 #[derive(Debug, Default)]
 pub(crate) struct OrderReconciler {
-    /// The order that was asked for last: the next round begins behind it.
+    /// Id of the last polled order. The next round starts after it.
     cursor: String,
-    /// How many have failed in a row.
+    /// Number of consecutive failed polls.
     consecutive_failures: u32,
-    /// Those that somebody has to look at, as was last heard of them.
+    /// Orders that needed an operator's review when they were last polled.
     needs_review: BTreeSet<String>,
 }
 
 impl OrderReconciler {
-    /// Begins a round through these orders, which are sorted. Answers them as they have their turn.
+    /// Starts a round. Takes sorted order ids and returns them in polling order, starting after the
+    /// cursor.
     fn start_round(&mut self, mut ids: Vec<String>) -> Vec<String> {
         self.consecutive_failures = 0;
         self.needs_review.retain(|id| ids.binary_search(id).is_ok());
@@ -34,7 +37,8 @@ impl OrderReconciler {
         ids
     }
 
-    /// Notes how far an order is; `None` where that was not found out. Answers whether the round goes on.
+    /// Records an order's status, or `None` if the poll failed. Returns `true` if the round should
+    /// continue.
     fn record(&mut self, id: String, status: Option<OrderStatus>) -> bool {
         self.consecutive_failures =
             if status.is_some() { 0 } else { self.consecutive_failures + 1 };
@@ -49,7 +53,8 @@ impl OrderReconciler {
 }
 
 impl MeshState {
-    /// Asks the billing server for all open orders. Answers how many somebody has to look at.
+    /// Polls the billing server for all open orders. Returns the number that need an operator's
+    /// review.
     pub(crate) async fn reconcile_orders(
         &self,
         reconciler: &mut OrderReconciler,
@@ -70,7 +75,7 @@ impl MeshState {
             }
         }
         if let Some(code) = last_error {
-            tracing::warn!(failed, code = code.as_str(), "orders are left for the next round");
+            tracing::warn!(failed, code = code.as_str(), "failed to reconcile orders, will retry");
         }
         Ok(reconciler.needs_review.len())
     }
@@ -80,7 +85,7 @@ impl MeshState {
 mod tests {
     use super::*;
 
-    /// One round through orders that are a letter each; answers those that were asked for.
+    /// Runs one round in which each letter of `ids` is an order. Returns the polled ids.
     fn run_round(
         reconciler: &mut OrderReconciler,
         ids: &str,

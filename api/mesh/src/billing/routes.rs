@@ -1,4 +1,4 @@
-//! Orders: made by web users, paid at the billing server, which tells us.
+//! HTTP handlers for orders and for the billing server's webhook.
 
 use heliograph_cluster_api::entities::{EntityId, Transaction};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
@@ -16,7 +16,7 @@ use crate::{
     accounts::routes::invalid_field, codes, plans::quota::MAX_GRANT_MONTHS, state::MeshState,
 };
 
-/// The largest webhook.
+/// Maximum size of a BTCPay webhook body.
 const MAX_WEBHOOK_BYTES: usize = 64 * 1024;
 
 #[derive(Deserialize)]
@@ -30,7 +30,7 @@ fn default_months() -> u32 {
     1
 }
 
-/// What we need of a webhook: the rest is a hint at best.
+/// The webhook field that identifies the order. The other fields are not trusted.
 #[derive(Deserialize)]
 struct WebhookEvent {
     #[serde(default)]
@@ -40,11 +40,13 @@ struct WebhookEvent {
 impl MeshState {
     fn btcpay(&self) -> Result<&BtcPayClient, Problem> {
         self.btcpay.as_ref().ok_or_else(|| {
-            Problem::from(codes::NOT_FOUND).detail("This gateway sells nothing: ask its operator.")
+            Problem::from(codes::NOT_FOUND)
+                .detail("Billing is not enabled on this server. Ask the operator for a plan.")
         })
     }
 
-    /// `POST billing/invoices`: orders a plan. With an `Idempotency-Key` it is one order, however often it is sent.
+    /// Handles `POST billing/invoices`: orders a plan. Retries with the same `Idempotency-Key`
+    /// return the same order.
     pub(crate) async fn create_order(
         &self,
         ctx: &mut RequestContext,
@@ -70,7 +72,7 @@ impl MeshState {
             ));
         };
         let idempotency_key = ctx.idempotency_key(&account_name, &self.entities)?;
-        // Whoever knows it learns where the order is paid, so nobody is to guess it.
+        // The order id reveals the checkout URL, so it must be unguessable.
         let id = hex::encode(
             self.entities
                 .derive_idempotency_key(
@@ -79,7 +81,7 @@ impl MeshState {
                 )?
                 .0,
         );
-        let entity = order_entity(&id).expect("it was made as one");
+        let entity = order_entity(&id).expect("the generated order id has 32 hex digits");
         let new_order = OrderRow {
             account: account_name,
             plan,
@@ -108,7 +110,8 @@ impl MeshState {
         Ok(json_response(StatusCode::CREATED, &body))
     }
 
-    /// The order's invoice. One may have been made whose answer got lost.
+    /// Returns the order's invoice, creating it if needed. An earlier attempt may have created one
+    /// and lost the response.
     async fn ensure_invoice(
         &self,
         btcpay: &BtcPayClient,
@@ -135,7 +138,8 @@ impl MeshState {
         stored.await?.ok_or_else(|| codes::NOT_FOUND.into())
     }
 
-    /// `GET billing/invoices/{order}`: how far it is, as the billing server says now.
+    /// Handles `GET billing/invoices/{order}`: returns the order, refreshing an open one from the
+    /// billing server.
     pub(crate) async fn get_order(
         &self,
         ctx: &mut RequestContext,
@@ -163,8 +167,8 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// `POST billing/webhook/btcpay`. Answered with 200 once what it means is on disk on a majority: anything else has the
-    /// server tell it again.
+    /// Handles `POST billing/webhook/btcpay`. Returns 200 only after the order update is committed.
+    /// BTCPay retries after any other response.
     pub(crate) async fn on_btcpay_webhook(
         &self,
         ctx: &mut RequestContext,
@@ -178,14 +182,15 @@ impl MeshState {
         }
         let event: Option<WebhookEvent> = serde_json::from_slice(&body).ok();
         let id = event.as_ref().and_then(|event| event.metadata["orderId"].as_str());
-        // Other invoices of the store are none of our business, and it would hold back the next webhook for an hour.
+        // Ignore the store's unrelated invoices. An error would make BTCPay delay the next webhook
+        // by an hour.
         if let Some((id, entity)) = id.and_then(|id| Some((id, order_entity(id)?))) {
             self.sync_order(id, &entity).await?;
         }
         Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
-    /// Asks the billing server for an order, and does what follows. Answers how far it is.
+    /// Fetches an order's invoices, updates the order and returns its status.
     pub(super) async fn sync_order(
         &self,
         id: &str,
@@ -204,7 +209,7 @@ impl MeshState {
         Ok(self.entities.transact(entity, idempotency_key, deadline, update).await?)
     }
 
-    /// `GET orders`, for operators: those that are not settled, or were paid too well.
+    /// Handles the admin route `GET orders`: lists unsettled and overpaid orders.
     pub(crate) async fn list_orders(
         &self,
         _: &mut RequestContext,

@@ -1,69 +1,69 @@
-//! What is kept of orders.
+//! Stored rows of orders.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
 use super::Amount;
 
-/// An order. Its key is its id, 32 hexadecimal digits that nobody guesses.
+/// Entity kind of orders. The entity key is the order id: 32 unguessable hexadecimal digits.
 pub(crate) const ORDER_KIND: EntityKind = EntityKind(25);
-/// Those that are looked after; one entity.
+/// Entity kind of the single list of orders that are still polled.
 pub(super) const OPEN_ORDERS_KIND: EntityKind = EntityKind(26);
 
-/// How far an order is.
+/// The order's payment status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum OrderStatus {
-    /// Nobody has paid yet, or it is not certain.
+    /// The order is unpaid, or its payment is not confirmed yet.
     Open,
-    /// It is paid, and its account has the plan.
+    /// The order is paid, and the account has received the plan.
     Paid,
-    /// Its time is over, or its money never came.
+    /// The order expired, or its payment was never confirmed.
     #[serde(rename = "over")]
     Closed,
-    /// Somebody has to look at it: it was paid in part, late, or otherwise than was asked.
+    /// The payment was partial, late or did not match the order. An operator must review it.
     #[serde(rename = "odd")]
     NeedsReview,
 }
 
-/// The row of an order.
+/// A stored order for a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OrderRow {
-    /// Whose it is.
+    /// Name of the account that placed the order.
     pub(crate) account: String,
-    /// What they want.
+    /// Name of the ordered plan.
     pub(crate) plan: String,
-    /// For so many months.
+    /// Number of months ordered.
     pub(crate) months: u32,
-    /// What it costs.
+    /// Total price of the order.
     pub(crate) amount: Amount,
-    /// In which currency.
+    /// Currency of the price.
     pub(crate) currency: String,
-    /// The server's invoice and the page where it is paid, once there is one.
+    /// The BTCPay invoice id and checkout URL, once the invoice exists.
     pub(crate) invoice: Option<(String, String)>,
-    /// How far it is.
+    /// The order's payment status.
     pub(crate) status: OrderStatus,
-    /// Whether more was paid than asked: somebody may want it back.
+    /// Whether the customer paid too much and may want a refund.
     pub(crate) is_overpaid: bool,
-    /// Whether it is in the list of those that are looked after.
+    /// Whether the order is in the list of open orders.
     pub(crate) is_listed: bool,
-    /// When it was made, in milliseconds since the Unix epoch.
+    /// Creation time in milliseconds since the Unix epoch.
     pub(crate) created_at_ms: u64,
 }
 impl Row for OrderRow {}
 
-/// What an order tells the list: whether somebody has to look after it.
+/// Message that adds an order to the list of open orders (`true`) or removes it (`false`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IsOpen(pub(super) bool);
 impl Row for IsOpen {}
 
-/// The order of this id; `None` for what is none.
+/// Returns the entity id of an order, or `None` if `id` is malformed.
 pub(crate) fn order_entity(id: &str) -> Option<EntityId> {
     let is_valid = id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    is_valid.then(|| EntityId::new(ORDER_KIND, id).expect("digits are a key"))
+    is_valid.then(|| EntityId::new(ORDER_KIND, id).expect("hex digits are a valid entity key"))
 }
 
-/// Their list.
+/// Returns the entity id of the list of open orders.
 pub(super) fn open_orders_entity() -> EntityId {
-    EntityId::new(OPEN_ORDERS_KIND, "all").expect("a word is a key")
+    EntityId::new(OPEN_ORDERS_KIND, "all").expect("the constant is a valid entity key")
 }

@@ -1,4 +1,4 @@
-//! What becomes of orders.
+//! State transitions of orders.
 
 use std::time::Duration;
 
@@ -12,12 +12,15 @@ use super::{
 };
 use crate::{accounts::rows::account_entity, messages};
 
-/// How long an order is looked after: BTCPay watches an invoice for a day, and whoever marks one by hand does it soon.
+/// How long an order is polled. BTCPay monitors an invoice for a day, and manual corrections
+/// usually follow soon.
 const ORDER_TRACKING_PERIOD: Duration = Duration::from_secs(3 * 24 * 60 * 60);
-/// Orders that are open at once: beyond them people have to wait until some are paid or over.
+/// Maximum number of open orders that are polled. Further orders wait until some are paid or
+/// closed.
 const MAX_OPEN_ORDERS: usize = 10_000;
 
-/// What an invoice says of its order. It is believed only where all that was asked for is as it was asked.
+/// Returns the order status that an invoice implies. A settled invoice counts as paid only if its
+/// order id, amount and currency match.
 pub(super) fn classify_invoice(order: &OrderRow, id: &str, invoice: &Invoice) -> OrderStatus {
     let matches_order = invoice.order_id() == Some(id)
         && invoice.amount() == Some(order.amount)
@@ -25,7 +28,7 @@ pub(super) fn classify_invoice(order: &OrderRow, id: &str, invoice: &Invoice) ->
     match invoice.status {
         InvoiceStatus::Settled if matches_order => OrderStatus::Paid,
         InvoiceStatus::Settled => OrderStatus::NeedsReview,
-        // Money came, and not as it should.
+        // A payment arrived, but it was late or had the wrong amount.
         InvoiceStatus::Expired | InvoiceStatus::Invalid if invoice.has_irregular_payment() => {
             OrderStatus::NeedsReview
         }
@@ -34,8 +37,8 @@ pub(super) fn classify_invoice(order: &OrderRow, id: &str, invoice: &Invoice) ->
     }
 }
 
-/// What all invoices of an order come to: one that is paid is enough, and one that can be paid is better than one that
-/// could.
+/// Combines the statuses of an order's invoices. The precedence is paid, needs review, open,
+/// closed.
 pub(super) fn combine_statuses(statuses: impl Iterator<Item = OrderStatus>) -> OrderStatus {
     let rank = |status: &OrderStatus| match status {
         OrderStatus::Paid => 3,
@@ -46,7 +49,7 @@ pub(super) fn combine_statuses(statuses: impl Iterator<Item = OrderStatus>) -> O
     statuses.max_by_key(rank).unwrap_or(OrderStatus::Open)
 }
 
-/// Keeps an order; the one that is there where it was made before.
+/// Stores a new order, or returns the existing order with the same id.
 pub(super) fn create_order(
     txn: &mut Transaction<'_>,
     new_order: &OrderRow,
@@ -60,7 +63,7 @@ pub(super) fn create_order(
     Ok(order)
 }
 
-/// Keeps the order's invoice; the one that it has where another node was quicker.
+/// Stores the order's invoice. If another node stored one first, returns that invoice instead.
 pub(super) fn attach_invoice(
     txn: &mut Transaction<'_>,
     invoice: &(String, String),
@@ -73,8 +76,8 @@ pub(super) fn attach_invoice(
     Ok(Some(invoice.clone()))
 }
 
-/// The order's invoices were looked at. What is paid gives its account the plan, once; money that does not come after
-/// all takes it back.
+/// Applies the status observed in the order's invoices. A payment grants the plan once, and a
+/// reversed payment revokes it.
 pub(super) fn update_status(
     txn: &mut Transaction<'_>,
     (observed, is_overpaid): (OrderStatus, bool),
@@ -83,7 +86,7 @@ pub(super) fn update_status(
     let is_old =
         txn.now()?.saturating_sub(order.created_at_ms) > ORDER_TRACKING_PERIOD.as_millis() as u64;
     let status = match observed {
-        // Whatever the server has forgotten since.
+        // A paid order stays paid even if the server no longer has its invoice.
         OrderStatus::Open if order.status == OrderStatus::Paid => OrderStatus::Paid,
         OrderStatus::Open if is_old => OrderStatus::Closed,
         observed => observed,
@@ -98,7 +101,7 @@ pub(super) fn update_status(
     if let Some(notification) = notification {
         txn.send_to_entity(&account_entity(&order.account), &notification);
     }
-    // Somebody may pay late, or wants back what was too much.
+    // Keep tracking the order while a late payment or a refund request is possible.
     let is_listed = match status {
         OrderStatus::Open | OrderStatus::NeedsReview => true,
         OrderStatus::Closed => !is_old,
@@ -114,13 +117,13 @@ pub(super) fn update_status(
     Ok(status)
 }
 
-/// The ids of orders that are looked after.
+/// Returns the ids of the orders that are still polled.
 pub(super) fn list_open_orders(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
     let entries = txn.scan::<IsOpen>("", "g", MAX_OPEN_ORDERS)?;
     Ok(entries.iter().map(|(id, _)| String::from_utf8_lossy(id).into_owned()).collect())
 }
 
-/// The list of orders that are looked after, which each tells about itself.
+/// Maintains the list of open orders from the messages that orders send.
 pub(crate) struct OpenOrdersHandler;
 
 impl EntityHandler for OpenOrdersHandler {

@@ -1,5 +1,7 @@
-//! Who wants nothing of whom: a web user of radios, and a radio of web users, of one or of all. Neither learns which of
-//! the two it was. Both keep it in rows of their own.
+//! Blocklists between web users and radios.
+//!
+//! A web user can block radios. A radio can block one web user or all of them. Each side stores its
+//! own list, and errors do not reveal which side set the block.
 
 mod routes;
 
@@ -7,25 +9,26 @@ use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use crate::node_set::NodeSet;
 
-/// Whom the entity wants nothing of.
+/// The nodes that this account or radio has blocked.
 pub(crate) const BLOCKED_NODES: NodeSet = NodeSet("b/");
-/// Those of them whom a radio blocked in a sealed message. What a gateway says in its name does not undo it.
+/// Blocks that a radio set with an encrypted command. A plaintext command, which a gateway could
+/// forge, cannot remove them.
 pub(crate) const AUTHENTICATED_BLOCKS: NodeSet = NodeSet("bs/");
-/// All web users, as radios block them.
+/// Wildcard node number with which a radio blocks all web users.
 pub(crate) const ALL_WEB_USERS: u32 = u32::MAX;
-/// How many one account or radio blocks.
+/// Maximum number of nodes that one account or radio can block.
 pub(crate) const MAX_BLOCKED_NODES: usize = 200;
 
-/// What somebody wants who has had enough, or has thought better of it.
+/// A change to a blocklist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BlockChange {
-    /// Nothing more of this node, or of [`ALL_WEB_USERS`].
+    /// Blocks the given node, or [`ALL_WEB_USERS`].
     Block(u32),
-    /// To hear of it again.
+    /// Unblocks the given node, or [`ALL_WEB_USERS`].
     Unblock(u32),
 }
 
-/// Whether the entity wants nothing of this node.
+/// Returns `true` if this account or radio has blocked the node `number`.
 pub(crate) fn is_blocked(txn: &mut Transaction<'_>, number: u32) -> Result<bool, TxnError> {
     Ok(BLOCKED_NODES.contains(txn, number)? || BLOCKED_NODES.contains(txn, ALL_WEB_USERS)?)
 }

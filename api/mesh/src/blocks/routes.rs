@@ -1,4 +1,4 @@
-//! Web users block radios.
+//! HTTP handlers for a web user's blocklist.
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::NodeNum;
@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl MeshState {
-    /// `GET blocks`.
+    /// Handles `GET blocks`: lists the radios that the account has blocked.
     pub(crate) async fn list_blocks(
         &self,
         ctx: &mut RequestContext,
@@ -26,7 +26,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &json!({ "nodes": nodes })))
     }
 
-    /// `POST blocks`: nothing of this radio arrives any more, and it gets nothing.
+    /// Handles `POST blocks`: blocks messages to and from a radio.
     pub(crate) async fn block_node(
         &self,
         ctx: &mut RequestContext,
@@ -46,7 +46,7 @@ impl MeshState {
         }
     }
 
-    /// `DELETE blocks/{node}`.
+    /// Handles `DELETE blocks/{node}`: unblocks a radio.
     pub(crate) async fn unblock_node(
         &self,
         ctx: &mut RequestContext,

@@ -1,5 +1,6 @@
-//! How long packets take in the air, and how much of an hour a gateway has for them: what goes beyond its region's duty
-//! cycle its radio drops without a word.
+//! Estimates packet airtime and tracks each gateway's hourly budget.
+//!
+//! A radio silently drops packets that exceed its region's duty cycle.
 
 use std::time::Duration;
 
@@ -7,30 +8,30 @@ use super::rows::AirtimeLog;
 use heliograph_cluster_api::entities::time_until;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
-/// In such parts it is remembered when something was transmitted.
+/// Width of the time buckets in which airtime is recorded.
 const BUCKET_MS: u64 = 5 * 60 * 1000;
-/// What stands in clear before each packet.
+/// Size of the unencrypted header of each packet.
 const HEADER_BYTES: usize = 16;
-/// Symbols before it, in quarters.
+/// Length of the LoRa preamble, in quarter symbols.
 const PREAMBLE_QUARTER_SYMBOLS: usize = 4 * 16 + 17;
-/// Symbols that take longer than this, in microseconds, are told in another way.
+/// Symbol duration in microseconds above which LoRa uses low data rate optimization.
 const SLOW_SYMBOL_US: usize = 16_000;
 
-/// How radios speak: LoRa's spreading factor, the bandwidth in kHz, and in how many bits four are told.
+/// LoRa modem settings: spreading factor, bandwidth in kHz, and coding rate denominator (4/n).
 #[derive(Clone, Copy)]
 struct ModemParams(usize, usize, usize);
 
-/// A gateway's air, as far as its topics tell of it.
+/// A gateway's modem settings and airtime budget, inferred from its MQTT topics.
 #[derive(Clone, Copy)]
 pub(super) struct AirtimeModel {
     modem: ModemParams,
-    /// What of an hour web users' messages may take.
+    /// Airtime per hour that web users' messages may use.
     pub(super) budget: Duration,
 }
 
 impl AirtimeModel {
-    /// Where the region stands in what is before the topics, and the preset is the channel's name, as in radios that
-    /// nobody has set otherwise. Else the air is Europe's, and the preset the one that radios come with.
+    /// Infers the region from the topic root and the modem preset from the channel name, as on
+    /// radios with default settings. Falls back to the European budget and the `LongFast` preset.
     pub(super) fn new(root: Option<&str>, channel: &str) -> Self {
         let regions = root.unwrap_or_default().split('/');
         let permille = regions.filter_map(budget_permille).next().unwrap_or(50);
@@ -40,7 +41,8 @@ impl AirtimeModel {
         }
     }
 
-    /// How long a packet takes that carries so many bytes: the formula of LoRa's makers (Semtech AN1200.13).
+    /// Returns the airtime of a packet with a payload of `bytes`, using the formula in Semtech
+    /// AN1200.13.
     pub(super) fn time_on_air(self, bytes: usize) -> Duration {
         let ModemParams(spreading_factor, bandwidth_khz, coding_rate) = self.modem;
         let symbol_us = (1000 << spreading_factor) / bandwidth_khz;
@@ -52,8 +54,9 @@ impl AirtimeModel {
     }
 }
 
-/// Half of what a radio may transmit there within an hour: it also has the mesh's packets to pass on. Where the law knows
-/// no bound it is a quarter, as others want to be heard, too.
+/// Returns a region's airtime budget in thousandths of an hour. The budget is half of the legal
+/// duty cycle, because the radio also forwards mesh traffic. Unregulated regions get 25%, to leave
+/// room for other radios.
 fn budget_permille(region: &str) -> Option<u64> {
     Some(match region {
         "EU_433" | "EU_868" | "EU_N_868" | "UA_433" | "TH" => 50,
@@ -81,7 +84,7 @@ fn modem_params(preset: &str) -> ModemParams {
 }
 
 impl AirtimeLog {
-    /// Adds a packet that took so long.
+    /// Records the airtime of a transmitted packet.
     pub(super) fn record(&mut self, now_ms: u64, airtime: Duration) {
         let (bucket, ms) =
             (now_ms / BUCKET_MS, u32::try_from(airtime.as_millis()).unwrap_or(u32::MAX));
@@ -92,19 +95,19 @@ impl AirtimeLog {
         }
     }
 
-    /// What it transmitted within the last hour.
+    /// Returns the total airtime used in the last hour.
     pub(super) fn last_hour_total(&self, now_ms: u64) -> Duration {
         Duration::from_millis(self.active_buckets(now_ms).map(|(_, ms)| ms).sum())
     }
 
-    /// What counts still: until when, and how many milliseconds.
+    /// Returns the unexpired buckets as (expiry time, airtime), both in milliseconds.
     fn active_buckets(&self, now_ms: u64) -> impl DoubleEndedIterator<Item = (u64, u64)> {
         let buckets = self.0.iter().map(|(bucket, ms)| (bucket_expiry_ms(*bucket), u64::from(*ms)));
         buckets.filter(move |(expires_at_ms, _)| is_in_window(*expires_at_ms, now_ms))
     }
 
-    /// When there is room again for who has so much of an hour, in milliseconds since the Unix epoch; `None` where there
-    /// is.
+    /// Returns when airtime becomes available again, in milliseconds since the Unix epoch. Returns
+    /// `None` if `budget` is not exhausted.
     pub(super) fn available_at_ms(&self, now_ms: u64, budget: Duration) -> Option<u64> {
         let mut remaining_ms = budget.as_millis() as u64;
         self.active_buckets(now_ms).rev().find_map(|(expires_at_ms, ms)| {
@@ -114,7 +117,7 @@ impl AirtimeLog {
     }
 }
 
-/// When nothing of this part is within the last hour.
+/// Returns the time at which the bucket leaves the one-hour window.
 fn bucket_expiry_ms(bucket: u64) -> u64 {
     (bucket + 1) * BUCKET_MS + HOUR_MS
 }

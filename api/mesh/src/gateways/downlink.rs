@@ -1,4 +1,4 @@
-//! What a connected gateway is given next, as a function of its jobs, of what it has asked for, and of the time.
+//! Schedules packets for a connected gateway, based on its jobs, subscriptions and airtime budget.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,51 +22,51 @@ use crate::{
     packets,
 };
 
-/// Envelopes that a gateway may have without having said that it took them: it has a queue of 16 and drops what is
-/// above in silence, and each text brings an acknowledgement, and one of that.
+/// Maximum unacknowledged envelopes per gateway. The radio silently drops packets beyond its queue
+/// of 16, and each message causes 2 more acknowledgment packets.
 const MAX_IN_FLIGHT: usize = 4;
-/// Acknowledgements that wait for their turn; a radio repeats what got none.
+/// Maximum number of queued acknowledgments. If one is dropped, the radio resends its message.
 const MAX_QUEUED_ACKS: usize = 16;
-/// The shortest pause between two packets.
+/// Minimum time between two packets sent to a gateway.
 const MIN_PACKET_INTERVAL: Duration = Duration::from_secs(2);
-/// What an acknowledgement carries.
+/// Payload size of an acknowledgment packet.
 const ACK_BYTES: usize = 13;
-/// What stands beside a text that a radio seals itself.
+/// Bytes added to a plaintext message when the gateway's radio encrypts it.
 const TEXT_OVERHEAD_BYTES: usize = 20;
 
-/// What an envelope that was given out is for.
+/// The purpose of an envelope sent to a gateway.
 pub(super) enum DownlinkKind {
     Job(Bytes),
     Announcement(u32),
     Ack,
 }
 
-/// What is to be done next.
+/// The next step that the downlink scheduler requests.
 pub(super) enum SchedulerAction {
     Send(Downlink),
     WaitUntil(Instant),
     Idle,
 }
 
-/// See the module.
+/// Decides which packet a connected gateway transmits next, and when.
 #[derive(Default)]
 pub(super) struct DownlinkScheduler {
     schedule: TransmitSchedule,
     filters: TopicFilters,
-    /// Places of jobs that the gateway has, and has not taken.
+    /// Row keys of the jobs that were sent to the gateway but are not completed yet.
     dispatched_jobs: BTreeSet<Bytes>,
     acks: VecDeque<Envelope>,
-    /// The relay's own node, where radios there do not know it: they meet it before the first web user.
+    /// A pending announcement of the service node. It is sent before the first web user's message.
     service_sender: Option<Box<SenderInfo>>,
-    /// What it is for, and how long it is in the air.
+    /// Purpose and airtime of each unacknowledged downlink, by id.
     in_flight: BTreeMap<u64, (DownlinkKind, Duration)>,
     last_id: u64,
-    /// When the next packet may go out.
+    /// Earliest time at which the next packet may be sent.
     next_send_at: Option<Instant>,
 }
 
 impl DownlinkScheduler {
-    /// For a gateway that came in with this.
+    /// Creates a scheduler for a gateway that logged in with `password_hash`.
     pub(super) fn new(password_hash: Option<PasswordHash>) -> Self {
         Self {
             schedule: TransmitSchedule { password_hash, ..TransmitSchedule::default() },
@@ -74,24 +74,24 @@ impl DownlinkScheduler {
         }
     }
 
-    /// By what a gateway gets in now.
+    /// Returns the hash of the gateway's currently valid password.
     pub(super) fn password_hash(&self) -> Option<PasswordHash> {
         self.schedule.password_hash
     }
 
-    /// The gateway asks for this now.
+    /// Replaces the gateway's topic subscriptions.
     pub(super) fn filters(&mut self, filters: TopicFilters) {
         self.filters = filters;
     }
 
-    /// Adds an acknowledgement.
+    /// Queues an acknowledgment, or drops it if the queue is full.
     pub(super) fn enqueue_ack(&mut self, ack: Envelope) {
         if self.acks.len() < MAX_QUEUED_ACKS {
             self.acks.push_back(ack);
         }
     }
 
-    /// Web users that were announced, and the gateway has not said yet that it took that.
+    /// Returns the node numbers of announcements that the gateway has not acknowledged yet.
     pub(super) fn pending_announcements(&self) -> Vec<u32> {
         let number = |(kind, _): &(DownlinkKind, Duration)| match kind {
             DownlinkKind::Announcement(number) => Some(*number),
@@ -100,12 +100,12 @@ impl DownlinkScheduler {
         self.in_flight.values().filter_map(number).collect()
     }
 
-    /// Whether it is about to announce the relay's own node.
+    /// Returns `true` if an announcement of the service node is pending.
     pub(super) fn has_service_announcement(&self) -> bool {
         self.service_sender.is_some()
     }
 
-    /// What there is to do has changed.
+    /// Replaces the transmit schedule after the gateway's rows have changed.
     pub(super) fn set_schedule(
         &mut self,
         schedule: TransmitSchedule,
@@ -117,12 +117,13 @@ impl DownlinkScheduler {
         self.service_sender = self.service_sender.take().or(service_sender.map(Box::new));
     }
 
-    /// The gateway has taken what has this id. Answers what it was for, and how long it is in the air.
+    /// Removes a downlink that the gateway acknowledged, and returns its purpose and airtime.
     pub(super) fn in_flight(&mut self, id: u64) -> Option<(DownlinkKind, Duration)> {
         self.in_flight.remove(&id)
     }
 
-    /// That a job was taken is noted, or nobody knows: then it goes out once more, and radios know it again by its id.
+    /// Finishes a dispatched job. If its completion was not recorded, the job is sent again and
+    /// radios deduplicate it by packet id.
     pub(super) fn finish_job(&mut self, key: &Bytes, is_recorded: bool) {
         self.dispatched_jobs.remove(key);
         if is_recorded {
@@ -130,8 +131,8 @@ impl DownlinkScheduler {
         }
     }
 
-    /// What the gateway is given now; `now_ms` is the same in milliseconds since the Unix epoch. Messages wait where it has
-    /// transmitted for its hour.
+    /// Returns the next action. `now_ms` is `now` in milliseconds since the Unix epoch. Messages
+    /// wait while the hourly airtime budget is exhausted.
     pub(super) fn next_action(
         &mut self,
         channel: &Channel,
@@ -144,7 +145,8 @@ impl DownlinkScheduler {
         let model = AirtimeModel::new(self.filters.root(), channel.name());
         let airtime_log = &self.schedule.airtime_log;
         let available_at_ms = airtime_log.available_at_ms(now_ms, model.budget);
-        // Nobody waits for an acknowledgement for long: they go out as long as the radio transmits at all.
+        // Delayed acknowledgments are useless, so they may exceed the budget up to the full duty
+        // cycle.
         let is_over_duty_cycle = airtime_log.available_at_ms(now_ms, 2 * model.budget).is_some();
         if !accepts_encrypted || is_over_duty_cycle || self.schedule.is_paused {
             self.acks.clear();
@@ -169,7 +171,7 @@ impl DownlinkScheduler {
         };
         let mut airtime = model.time_on_air(packet.on_air_bytes);
         if let DownlinkKind::Job(_) = kind {
-            // The radio passes on its acknowledgement as well.
+            // The gateway also relays the acknowledgment of this message.
             airtime += model.time_on_air(ACK_BYTES);
         }
         histogram!(AIRTIME_SECONDS).record(airtime);
@@ -180,8 +182,8 @@ impl DownlinkScheduler {
         SchedulerAction::Send(Downlink { id: self.last_id, topic, payload, needs_ack: true })
     }
 
-    /// The first job that the gateway can take. What it has not asked for it is not given: its channel may take nothing
-    /// from the Internet, and texts in clear still go.
+    /// Returns the first job that the gateway's subscriptions allow. A gateway whose channel has
+    /// downlink disabled can still send plaintext jobs.
     fn next_job(&self, accepts_encrypted: bool) -> Option<(Bytes, TransmitJob)> {
         let accepts_text = self.filters.accepts_text();
         let accepts = |job: &TransmitJob| {
@@ -192,7 +194,8 @@ impl DownlinkScheduler {
         jobs.find(|(_, job)| self.schedule.can_transmit(job) && accepts(job)).cloned()
     }
 
-    /// Begins with a job: whom radios there do not know they meet first.
+    /// Returns the next packet for a job. If the mesh does not know the sender yet, an announcement
+    /// goes first.
     fn start_job(
         &mut self,
         key: Bytes,
@@ -227,7 +230,7 @@ impl DownlinkScheduler {
     }
 }
 
-/// Something for a gateway, and how many bytes of it its radio sends behind the header.
+/// An MQTT message for a gateway, with the size of its radio payload after the header.
 struct OutboundPacket {
     topic: String,
     payload: Bytes,
@@ -262,7 +265,7 @@ mod tests {
         Channel::new("LongFast", &[1]).unwrap()
     }
 
-    /// A message of a web user whom radios know.
+    /// Returns a job from a web user who is already announced.
     fn job(content: PacketContent) -> (Bytes, TransmitJob) {
         let sender =
             SenderInfo { number: 7, key: [1; 32], name: "Alice [web]".into(), announcement_id: 1 };
@@ -281,7 +284,7 @@ mod tests {
         )
     }
 
-    /// A gateway that asks for that, with a message that is sealed and one that is not.
+    /// Returns a scheduler with the given subscriptions, one encrypted job and one plaintext job.
     fn scheduler_with(filters: &[&str]) -> DownlinkScheduler {
         let jobs = vec![
             job(PacketContent::encrypted(5, vec![7; 84])),
@@ -302,13 +305,13 @@ mod tests {
         scheduler
     }
 
-    /// That a radio's message arrived.
+    /// Returns an acknowledgment of a radio's message.
     fn ack_envelope() -> Envelope {
         let outgoing = PacketBuilder::new(NodeNum(7), NodeNum(8), 9);
         outgoing.channel_envelope(&channel(), &Data::ack(3), NodeNum(7))
     }
 
-    /// Topics of all that it is given while it takes each.
+    /// Acknowledges every downlink until the scheduler is idle, and returns their topics.
     fn drain_topics(scheduler: &mut DownlinkScheduler) -> Vec<String> {
         let (mut topics, mut now) = (Vec::new(), Instant::now());
         loop {
@@ -330,7 +333,7 @@ mod tests {
         for (filters, expected) in [
             (&["msh/2/e/#", "mesh/outbound/+"][..], &[ack, encrypted, text][..]),
             (&["msh/2/e/PKI/+", "msh/2/e/LongFast/+"], &[ack, encrypted]),
-            // Its first channel takes nothing from the Internet.
+            // The gateway's primary channel has downlink disabled.
             (&["msh/2/e/PKI/+", "msh/2/e/Other/+", "mesh/outbound/+"], &[text]),
             (&["mesh/outbound/+"], &[text]),
         ] {
@@ -356,10 +359,15 @@ mod tests {
         assert_eq!(drain_topics(&mut scheduler), [""; 0]);
         scheduler.set_schedule(set_paused(false), None);
         scheduler.enqueue_ack(ack_envelope());
-        assert_eq!(drain_topics(&mut scheduler).len(), 1, "the one that is still waited for");
+        assert_eq!(
+            drain_topics(&mut scheduler).len(),
+            1,
+            "only the new acknowledgment should be sent"
+        );
     }
 
-    /// Half of Europe's 360 seconds; a packet of 100 bytes and the acknowledgement that follows take one and a half.
+    /// The budget is 180 s, half of Europe's duty cycle. A 100-byte packet and its acknowledgment
+    /// take 1.5 s.
     #[test]
     fn backlog_stays_within_hourly_airtime_budget() {
         let (mut world, entity, start) = (TestWorld::default(), gateway_entity(9), Instant::now());
@@ -383,7 +391,9 @@ mod tests {
             match scheduler.next_action(&channel(), (now, now_ms)) {
                 SchedulerAction::Send(downlink) => {
                     let (kind, airtime) = scheduler.in_flight(downlink.id).unwrap();
-                    let DownlinkKind::Job(key) = kind else { panic!("they know her") };
+                    let DownlinkKind::Job(key) = kind else {
+                        panic!("expected a job, since the sender is already announced")
+                    };
                     let record = |txn: &mut Transaction<'_>| {
                         rules::record_airtime(txn, airtime)?;
                         rules::complete_job(txn, &key, 9)
@@ -396,7 +406,7 @@ mod tests {
                 SchedulerAction::Idle => break,
             }
         }
-        assert_eq!(times.len(), 150, "the others waited");
+        assert_eq!(times.len(), 150, "every job should be sent eventually");
         let in_first_hour = times.iter().filter(|at| **at < 3600).count();
         assert_eq!(in_first_hour, 122);
         assert!(times[149] < 2 * 3600);

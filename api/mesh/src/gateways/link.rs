@@ -1,5 +1,6 @@
-//! A gateway that is connected: what it is to transmit comes from its jobs, what it hears goes to accounts and nodes
-//! ([`super::uplink`]).
+//! Connects an MQTT session to the cluster: authenticates the gateway and sends it its queued jobs.
+//!
+//! Received packets are handled in the `uplink` module.
 
 use std::{
     net::IpAddr,
@@ -39,26 +40,26 @@ use crate::{
     state::MeshState,
 };
 
-/// After a change that was not done.
+/// Delay before retrying a failed read of the transmit schedule.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// State of a gateway that is connected over MQTT.
 pub(super) struct ConnectedGateway {
     pub(super) state: Arc<MeshState>,
     pub(super) number: u32,
-    /// What it came in with; an operator may end it.
+    /// Hash of the password used at login, kept to detect revocation. `None` on trusted networks.
     password_hash: Option<PasswordHash>,
     _gauge: GaugeGuard,
     scheduler: Mutex<DownlinkScheduler>,
     wakeup: Notify,
     supports_text: AtomicBool,
-    /// Whether it has ever said what became of one.
+    /// Whether the gateway has ever reported the delivery status of a plaintext message.
     pub(super) reports_status: AtomicBool,
     job_watch: AsyncMutex<JobWatch>,
     pub(super) recent_radios: RecentRadios,
 }
 
-/// A gateway that is counted as long as it is connected.
+/// Counts a gateway in the connected-gateways gauge until dropped.
 struct GaugeGuard;
 
 impl GaugeGuard {
@@ -74,7 +75,7 @@ impl Drop for GaugeGuard {
     }
 }
 
-/// The gateway's rows, followed by whoever waits for the next packet.
+/// Watch on the gateway's rows, held by the task that waits for the next downlink.
 struct JobWatch {
     watch: EntityWatch,
     is_stale: bool,
@@ -138,7 +139,7 @@ impl MeshState {
         let read = |txn: &mut Transaction<'_>| txn.get::<PasswordHash>("");
         let stored_hash = self.entities.read(&gateway_entity(number), self.deadline(), read).await;
         let stored_hash = stored_hash.map_err(|_| LoginError::Unavailable)?;
-        // Parallel guesses have all passed the first check.
+        // Check again, because concurrent guesses can all pass the first check.
         check_limit()?;
         // Both are hashes, so the time that the comparison takes reveals nothing.
         if stored_hash != Some(presented_hash) {
@@ -170,9 +171,9 @@ impl GatewayLink for ConnectedGateway {
                     self.on_text_status(&status).await
                 }
             };
-            // A radio repeats what got no answer.
+            // Dropping the packet is safe, because radios resend unacknowledged messages.
             if let Err(error) = result {
-                tracing::debug!(%error, "what a gateway heard was not kept");
+                tracing::debug!(%error, "failed to store packet from gateway");
             }
         })
     }
@@ -180,7 +181,8 @@ impl GatewayLink for ConnectedGateway {
     fn on_filters_changed(&self, filters: TopicFilters) {
         let supports_text = filters.accepts_text();
         if self.supports_text.swap(supports_text, Ordering::Relaxed) != supports_text {
-            // It is noted with each radio that it hears.
+            // Plaintext support is stored with each sighting of a radio, so the cached sightings
+            // are now stale.
             self.recent_radios.clear();
         }
         self.scheduler.lock().filters(filters);
@@ -192,7 +194,7 @@ impl GatewayLink for ConnectedGateway {
             let mut job_watch = self.job_watch.lock().await;
             loop {
                 if job_watch.is_stale {
-                    // In a box: what it needs is not to be held while there is nothing to do.
+                    // Box the future so that an idle connection does not reserve memory for it.
                     match Box::pin(self.reload_schedule()).await {
                         Ok(()) => job_watch.is_stale = false,
                         Err(_) => Box::pin(tokio::time::sleep(RETRY_DELAY)).await,
@@ -255,7 +257,7 @@ impl GatewayLink for ConnectedGateway {
                 self.scheduler.lock().finish_job(&key, result.is_ok());
             }
             if let Err(error) = result {
-                tracing::debug!(%error, "what a gateway took was not noted");
+                tracing::debug!(%error, "failed to record gateway transmission");
             }
             self.wakeup.notify_one();
         })
@@ -263,7 +265,7 @@ impl GatewayLink for ConnectedGateway {
 }
 
 impl ConnectedGateway {
-    /// Reads what there is to transmit.
+    /// Reloads the gateway's transmit schedule from the cluster.
     async fn reload_schedule(&self) -> Result<(), ClusterError> {
         let deadline = self.state.deadline();
         let mut schedule = self
@@ -302,17 +304,17 @@ impl ConnectedGateway {
         Ok(())
     }
 
-    /// Whether it sends texts in its own name.
+    /// Returns `true` if the gateway can send plaintext messages from its own node.
     pub(super) fn supports_text(&self) -> bool {
         self.supports_text.load(Ordering::Relaxed)
     }
 
-    /// Whether an operator has ended the password that it came in with: then it gets nothing more, and nobody listens
-    /// to it.
+    /// Returns `true` if an operator revoked the password used at login. A revoked gateway receives
+    /// nothing, and its publishes are ignored.
     fn is_revoked(&self) -> bool {
         self.password_hash.is_some() && self.scheduler.lock().password_hash() != self.password_hash
     }
 }
 
-/// The cluster did not answer.
+/// Error from a failed cluster request.
 pub(super) type ClusterError = ChangeError<TxnError>;

@@ -1,4 +1,5 @@
-//! Radios that are on the Internet: what they are to transmit, and whom they hear.
+//! Gateways (radios connected to the Internet), their transmit queues and the radios that they
+//! hear.
 
 mod airtime;
 mod downlink;

@@ -1,4 +1,4 @@
-//! Operators decide which radios are gateways.
+//! Admin API handlers that add, remove, pause and list gateways.
 
 use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::NodeNum;
@@ -14,7 +14,8 @@ use super::{
 };
 use crate::{codes, nodes::parse_node_id, state::MeshState};
 
-/// Beyond guessing, in what fits into 31 letters.
+/// Random bytes in a gateway password: unguessable, yet within the radios' limit of 31 characters
+/// as hex.
 const PASSWORD_BYTES: usize = 12;
 
 #[derive(Deserialize)]
@@ -27,13 +28,14 @@ struct PauseRequest {
     is_paused: bool,
 }
 
-/// What is kept of a password.
+/// Hashes a gateway password for storage.
 pub(super) fn hash_password(password: &str) -> PasswordHash {
     PasswordHash(blake3::derive_key("heliograph 2026 mesh gateway v1", password.as_bytes()))
 }
 
 impl MeshState {
-    /// `POST gateways`: lets a radio in, with a password that is shown once. Another one ends the earlier.
+    /// Handles `POST gateways`: issues a gateway password, which is shown only once and replaces
+    /// any previous one.
     pub(crate) async fn add_gateway(
         &self,
         ctx: &mut RequestContext,
@@ -48,7 +50,7 @@ impl MeshState {
         let set_password =
             |txn: &mut Transaction<'_>| rules::set_password(txn, Some(hash_password(&password)));
         self.entities.transact(&entity, idempotency_key, self.deadline(), set_password).await?;
-        tracing::info!("an operator lets a gateway in");
+        tracing::info!("gateway password issued");
         let body = json!({
             "node_id": NodeNum(number),
             "password": password,
@@ -60,7 +62,8 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// `DELETE gateways/{node}`: its password ends, also for a connection that it has.
+    /// Handles `DELETE gateways/{node}`: revokes the gateway's password, also for an open
+    /// connection.
     pub(crate) async fn remove_gateway(
         &self,
         ctx: &mut RequestContext,
@@ -71,11 +74,15 @@ impl MeshState {
         let revoke = |txn: &mut Transaction<'_>| rules::set_password(txn, None);
         match self.entities.transact(&entity, idempotency_key, self.deadline(), revoke).await? {
             true => Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" }))),
-            false => Err(Problem::from(codes::NOT_FOUND).detail("It has no password.")),
+            false => {
+                Err(Problem::from(codes::NOT_FOUND)
+                    .detail("The gateway has no password to revoke."))
+            }
         }
     }
 
-    /// `PUT gateways/{node}/pause`: it transmits nothing until told otherwise, and is listened to.
+    /// Handles `PUT gateways/{node}/pause`: pauses or resumes transmission. A paused gateway still
+    /// receives packets.
     pub(crate) async fn set_gateway_paused(
         &self,
         ctx: &mut RequestContext,
@@ -86,11 +93,11 @@ impl MeshState {
             (gateway_entity(number), self.entities.new_idempotency_key());
         let pause = |txn: &mut Transaction<'_>| rules::set_paused(txn, is_paused);
         self.entities.transact(&entity, idempotency_key, self.deadline(), pause).await?;
-        tracing::info!(is_paused, "an operator has a gateway pause, or go on");
+        tracing::info!(is_paused, "gateway pause state changed");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 
-    /// `GET gateways`: those that have signed in.
+    /// Handles `GET gateways`: lists the gateways that have logged in.
     pub(crate) async fn list_gateways(
         &self,
         _: &mut RequestContext,

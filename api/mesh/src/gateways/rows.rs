@@ -1,4 +1,4 @@
-//! What is kept of gateways.
+//! Stored rows of gateways.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
@@ -11,112 +11,115 @@ use crate::{
     },
 };
 
-/// A gateway. Its key is its number, 8 hexadecimal digits.
+/// Entity kind of gateways. The entity key is the node number as 8 hexadecimal digits.
 pub(crate) const GATEWAY_KIND: EntityKind = EntityKind(23);
-/// All gateways that ever signed in; one entity.
+/// Entity kind of the single list of all gateways that have ever logged in.
 pub(crate) const GATEWAY_LIST_KIND: EntityKind = EntityKind(24);
 
-/// The row of a gateway itself: the hash of its password.
+/// Hash of a gateway's password, stored as the gateway's root row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PasswordHash(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
 impl Row for PasswordHash {}
 
-/// A gateway that an operator has pause: it hears, and transmits nothing. Under [`PausedRow::KEY`].
+/// Marks a gateway as paused by an operator: it receives but does not transmit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PausedRow;
 impl Row for PausedRow {}
 
 impl PausedRow {
-    /// Where the row is.
+    /// Row key of the pause marker.
     pub(crate) const KEY: &str = "paused";
 }
 
-/// What a gateway has transmitted within the last hour, under [`AirtimeLog::KEY`]: numbers of parts of an hour since the Unix
-/// epoch, ascending, and how many milliseconds of each.
+/// A gateway's airtime in the last hour, as (bucket index, milliseconds) in ascending order.
+/// Buckets are counted from the Unix epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AirtimeLog(pub(crate) Vec<(u64, u32)>);
 impl Row for AirtimeLog {}
 
 impl AirtimeLog {
-    /// Where the row is.
+    /// Row key of the airtime log.
     pub(crate) const KEY: &str = "aired";
 }
 
-/// A message that a gateway is to transmit, under `j/`, when it came, and its way.
+/// A message queued at a gateway. Stored under `j/{enqueue time}{delivery id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TransmitJob {
-    /// Names it.
+    /// Id of the delivery that this job belongs to.
     pub(crate) delivery_id: DeliveryId,
-    /// For which radio.
+    /// Node number of the target radio.
     pub(crate) to: u32,
-    /// Who writes.
+    /// Mesh identity of the sender.
     pub(crate) sender: SenderInfo,
-    /// What it says.
+    /// The packet to transmit.
     pub(crate) content: PacketContent,
-    /// Over how many radios it may go.
+    /// Maximum number of radios that may forward the packet.
     pub(crate) hop_limit: u8,
-    /// Whether the radio seems not to know the sender.
+    /// Whether to announce the sender again because the radio may not have the sender's key.
     pub(crate) needs_announcement: bool,
 }
 impl Row for TransmitJob {}
 
-/// The number of the web user whose job was done last, under [`LastSenderRow::KEY`].
+/// Node number of the sender whose job completed last, used for round-robin scheduling.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastSenderRow(pub(crate) u32);
 impl Row for LastSenderRow {}
 
 impl LastSenderRow {
-    /// Where the row is.
+    /// Row key of the last sender.
     pub(crate) const KEY: &str = "turn";
 }
 
-/// Where the job of a way lies, under `w/` and the way.
+/// Index from a delivery to its job's row key. Stored under `w/{delivery id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JobKeyRow(pub(crate) String);
 impl Row for JobKeyRow {}
 
-/// When a web user was announced, and wrote last, under `a/` and its number: in milliseconds since the Unix epoch.
+/// Times of a web user's last announcement and last message, in milliseconds since the Unix epoch.
+/// Stored under `a/{node number}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AnnouncementRow(pub(crate) u64, pub(crate) u64);
 impl Row for AnnouncementRow {}
 
-/// A radio that the gateway hears, under `h/` and its number.
+/// A radio that the gateway hears. Stored under `h/{node number}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NeighborRow {
-    /// What it says of itself.
+    /// The names and public key that the radio broadcasts.
     pub(crate) user: NodeUser,
-    /// When it was heard, in milliseconds since the Unix epoch.
+    /// Time when the radio was last heard, in milliseconds since the Unix epoch.
     pub(crate) last_heard_ms: u64,
-    /// Over how many others.
+    /// Number of hops between the radio and the gateway.
     pub(crate) hops: u8,
-    /// Where it is, if it shares that.
+    /// The radio's position, if it shares one.
     pub(crate) position: Option<nodes::rows::GeoPosition>,
-    /// Whether the gateway sends it texts in its own name.
+    /// Whether the gateway can send plaintext messages to this radio.
     pub(crate) supports_text: bool,
 }
 impl Row for NeighborRow {}
 
-/// The row of a gateway in the list, under its number: when it signed in last, in milliseconds since the Unix epoch.
+/// A gateway's last login time in milliseconds since the Unix epoch. Stored in the gateway list
+/// under its node number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastLoginRow(pub(crate) u64);
 impl Row for LastLoginRow {}
 
-/// How many gateways are in the list, under [`GatewayCountRow::KEY`]: to count them each time would take a thousand rows.
+/// Number of gateways in the list, stored to avoid scanning up to 1,000 rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GatewayCountRow(pub(crate) usize);
 impl Row for GatewayCountRow {}
 
 impl GatewayCountRow {
-    /// Where the row is: behind all numbers.
+    /// Row key of the count. It sorts after all node numbers.
     pub(crate) const KEY: &str = "~listed";
 }
 
-/// The entity of a gateway.
+/// Returns the entity id of a gateway.
 pub(crate) fn gateway_entity(number: u32) -> EntityId {
-    EntityId::new(GATEWAY_KIND, &format!("{number:08x}")).expect("digits are a key")
+    EntityId::new(GATEWAY_KIND, &format!("{number:08x}"))
+        .expect("hex digits are a valid entity key")
 }
 
-/// The list.
+/// Returns the entity id of the gateway list.
 pub(crate) fn gateway_list_entity() -> EntityId {
-    EntityId::new(GATEWAY_LIST_KIND, "all").expect("a word is a key")
+    EntityId::new(GATEWAY_LIST_KIND, "all").expect("the constant is a valid entity key")
 }

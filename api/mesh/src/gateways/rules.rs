@@ -1,4 +1,4 @@
-//! What becomes of a gateway's jobs.
+//! State transitions of gateways: job queues, announcements and neighbor lists.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,65 +18,68 @@ use crate::{
     nodes::{self, rows::DeliveryId},
 };
 
-/// What may wait at one gateway, sealed and as much in clear, as it may take the one alone: some hours of airtime. What does
-/// not fit is asked of another one.
+/// Maximum jobs per gateway, which is a few hours of airtime. Encrypted and plaintext jobs each
+/// have this limit, because a gateway may accept only one kind. A job that does not fit is later
+/// offered to another gateway.
 const MAX_JOBS: usize = 300;
-/// How many jobs of each kind are looked at ahead.
+/// Number of encrypted jobs, and of plaintext jobs, loaded into a transmit schedule.
 const JOB_LOOKAHEAD: usize = 16;
-/// Radios that are listed of one gateway: they remember 80 to 250 themselves.
+/// Maximum radios listed per gateway. Radios themselves remember 80 to 250 nodes.
 const MAX_NEIGHBORS: usize = 500;
-/// How long a radio is listed after it was heard last.
+/// How long a radio stays listed after it was last heard.
 const NEIGHBOR_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// How long radios remember who a web user is, as far as we rely on it.
+/// How long radios are assumed to remember an announced web user.
 pub(crate) const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Web users who write through one gateway at a time: radios remember 80 to 250 nodes, and most of them are to be their
-/// own.
+/// Maximum web users that send through one gateway at a time. Radios remember only 80 to 250 nodes,
+/// and most of those should be real radios.
 pub(crate) const MAX_ACTIVE_SENDERS: usize = 20;
-/// How long somebody counts as one of them after their last message there.
+/// How long a web user counts as an active sender after their last message through the gateway.
 const ACTIVE_SENDER_TTL: Duration = Duration::from_secs(60 * 60);
-/// Gateways that are listed.
+/// Maximum number of entries in the gateway list.
 const MAX_GATEWAYS: usize = 1_000;
 
-/// What a gateway is told.
+/// A message to a gateway entity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum GatewayMessage {
-    /// It is to transmit this.
+    /// Queues a job for transmission.
     Transmit(TransmitJob),
-    /// It is not to transmit it any more.
+    /// Removes a delivery's job from the queue.
     #[serde(rename = "Withdraw")]
     Cancel(DeliveryId),
-    /// The time of a row is over.
+    /// Deletes the expired row with this key.
     #[serde(rename = "Forget")]
     ExpireRow(String),
 }
 impl Row for GatewayMessage {}
 
-/// What is next, and who was announced.
+/// A gateway's next jobs and the state needed to schedule them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TransmitSchedule {
-    /// Jobs and where they lie, the first first.
+    /// Jobs with their row keys, in transmission order.
     pub(crate) jobs: Vec<(Bytes, TransmitJob)>,
-    /// Numbers of web users who need no announcement.
+    /// Node numbers of the web users who are already announced.
     pub(crate) announced: Vec<u32>,
-    /// How many of them have written within the last hour.
+    /// Number of web users who sent through the gateway in the last hour.
     pub(crate) active_senders: usize,
-    /// By which password it gets in.
+    /// Hash of the gateway's current password.
     pub(crate) password_hash: Option<PasswordHash>,
-    /// What it has transmitted.
+    /// The gateway's recent airtime.
     pub(crate) airtime_log: AirtimeLog,
-    /// Whether an operator has it transmit nothing.
+    /// Whether an operator has paused the gateway.
     pub(crate) is_paused: bool,
 }
 
 impl TransmitSchedule {
-    /// Whether it can transmit this now: radios know its writer, have room for them, or need not know them.
+    /// Returns `true` if the job is plaintext, its sender is already announced, or the limit on
+    /// active senders is not reached.
     pub(crate) fn can_transmit(&self, job: &TransmitJob) -> bool {
         let is_known = self.announced.contains(&job.sender.number);
         self.active_senders < MAX_ACTIVE_SENDERS || is_known || !job.content.is_encrypted
     }
 }
 
-/// Lets a radio in with this password, or with none any more. Answers whether it had one.
+/// Sets the gateway's password, or revokes it with `None`. Returns `true` if there was a previous
+/// password.
 pub(crate) fn set_password(
     txn: &mut Transaction<'_>,
     password_hash: Option<PasswordHash>,
@@ -89,22 +92,22 @@ pub(crate) fn set_password(
     Ok(had_password)
 }
 
-/// What there is of a gateway.
+/// Summary of a gateway's state for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GatewayStatus {
-    /// Messages that it is to transmit.
+    /// Number of queued messages.
     pub(crate) queued: usize,
-    /// Since when the first of them waits, in milliseconds since the Unix epoch.
+    /// Enqueue time of the oldest job, in milliseconds since the Unix epoch.
     pub(crate) oldest_queued_ms: Option<u64>,
-    /// Radios that it hears.
+    /// Number of radios that the gateway hears.
     pub(crate) neighbors: usize,
-    /// How long it was in the air within the last hour.
+    /// Airtime used in the last hour.
     pub(crate) airtime: Duration,
-    /// Whether an operator has it transmit nothing.
+    /// Whether an operator has paused the gateway.
     pub(crate) is_paused: bool,
 }
 
-/// See [`GatewayStatus`].
+/// Reads the gateway's queue length, neighbor count, airtime and pause state.
 pub(crate) fn read_status(txn: &mut Transaction<'_>) -> Result<GatewayStatus, TxnError> {
     let jobs = list_jobs(txn)?;
     let oldest_queued_ms = jobs.first().and_then(|(key, _)| job_queued_at_ms(key));
@@ -115,17 +118,17 @@ pub(crate) fn read_status(txn: &mut Transaction<'_>) -> Result<GatewayStatus, Tx
     Ok(GatewayStatus { queued: jobs.len(), oldest_queued_ms, neighbors, airtime, is_paused })
 }
 
-/// All that waits, by when it came.
+/// Returns all queued jobs, oldest first.
 fn list_jobs(txn: &mut Transaction<'_>) -> Result<Vec<(Bytes, TransmitJob)>, TxnError> {
     txn.scan("j/", "j0", 2 * MAX_JOBS)
 }
 
-/// Since when the job at this place waits.
+/// Returns the enqueue time encoded in a job's row key.
 pub(crate) fn job_queued_at_ms(key: &[u8]) -> Option<u64> {
     u64::from_str_radix(str::from_utf8(key.get(2..18)?).ok()?, 16).ok()
 }
 
-/// Has the gateway transmit nothing, or go on.
+/// Pauses or resumes the gateway's transmissions.
 pub(crate) fn set_paused(txn: &mut Transaction<'_>, is_paused: bool) -> Result<(), TxnError> {
     match is_paused {
         true => txn.put(PausedRow::KEY, &PausedRow),
@@ -134,7 +137,7 @@ pub(crate) fn set_paused(txn: &mut Transaction<'_>, is_paused: bool) -> Result<(
     Ok(())
 }
 
-/// What the gateway is to do next.
+/// Reads the gateway's transmit schedule.
 pub(crate) fn read_schedule(txn: &mut Transaction<'_>) -> Result<TransmitSchedule, TxnError> {
     let now = txn.now()?;
     let is_unexpired = |at_ms: u64| now.saturating_sub(at_ms) < ANNOUNCEMENT_TTL.as_millis() as u64;
@@ -157,15 +160,15 @@ pub(crate) fn read_schedule(txn: &mut Transaction<'_>) -> Result<TransmitSchedul
     };
     if !schedule.is_paused {
         let LastSenderRow(last_sender) = txn.get(LastSenderRow::KEY)?.unwrap_or_default();
-        // Whoever has to wait for room holds up nobody behind.
+        // Skip jobs that wait for a free sender slot, so that they do not block later jobs.
         let jobs = list_jobs(txn)?.into_iter().filter(|(_, job)| schedule.can_transmit(job));
         schedule.jobs = round_robin(jobs, last_sender);
     }
     Ok(schedule)
 }
 
-/// The next jobs of each kind. Writers take turns, by their numbers and from the one on who had the last: else whoever writes
-/// to a hundred radios at once has the air for hours.
+/// Returns the next jobs in round-robin order by sender number, starting after `last_sender`.
+/// Otherwise one bulk send to 100 radios could occupy the gateway for hours.
 fn round_robin(
     jobs: impl Iterator<Item = (Bytes, TransmitJob)>,
     last_sender: u32,
@@ -189,7 +192,7 @@ fn round_robin(
     jobs.into_iter().map(|(_, job)| job).collect()
 }
 
-/// The gateway has taken something that is in the air for so long.
+/// Adds a transmitted packet's airtime to the gateway's log.
 pub(crate) fn record_airtime(txn: &mut Transaction<'_>, airtime: Duration) -> Result<(), TxnError> {
     let mut airtime_log: AirtimeLog = txn.get(AirtimeLog::KEY)?.unwrap_or_default();
     airtime_log.record(txn.wall_clock()?, airtime);
@@ -197,7 +200,7 @@ pub(crate) fn record_airtime(txn: &mut Transaction<'_>, airtime: Duration) -> Re
     Ok(())
 }
 
-/// The gateway has taken the job at `place`.
+/// Removes the job at `key` after the gateway accepted it, and notifies the target radio's entity.
 pub(crate) fn complete_job(
     txn: &mut Transaction<'_>,
     key: &[u8],
@@ -217,7 +220,7 @@ pub(crate) fn complete_job(
     Ok(())
 }
 
-/// The gateway has announced a web user.
+/// Records that the gateway announced a web user.
 pub(crate) fn record_announcement(txn: &mut Transaction<'_>, number: u32) -> Result<(), TxnError> {
     let key = format!("a/{number:08x}");
     let now = txn.now()?;
@@ -226,13 +229,13 @@ pub(crate) fn record_announcement(txn: &mut Transaction<'_>, number: u32) -> Res
     Ok(())
 }
 
-/// Whether this radio is listed, or can be.
+/// Returns `true` if the radio is in the neighbor list or the list has room for it.
 pub(crate) fn can_list_neighbor(txn: &mut Transaction<'_>, number: u32) -> Result<bool, TxnError> {
     let is_known = txn.get::<NeighborRow>(format!("h/{number:08x}"))?.is_some();
     Ok(is_known || txn.scan::<NeighborRow>("h/", "h0", MAX_NEIGHBORS)?.len() < MAX_NEIGHBORS)
 }
 
-/// The gateway hears a radio that has said who it is.
+/// Adds or updates a radio in the neighbor list after the gateway heard its node info.
 pub(crate) fn record_neighbor(
     txn: &mut Transaction<'_>,
     number: u32,
@@ -247,7 +250,7 @@ pub(crate) fn record_neighbor(
     Ok(())
 }
 
-/// A radio that the gateway hears has told where it is.
+/// Updates the position of a radio in the neighbor list.
 pub(crate) fn record_position(
     txn: &mut Transaction<'_>,
     number: u32,
@@ -261,7 +264,7 @@ pub(crate) fn record_position(
     Ok(())
 }
 
-/// The radios that the gateway hears, and that want to be known, by number.
+/// Returns the public radios that the gateway hears, ordered by node number.
 pub(crate) fn list_neighbors(
     txn: &mut Transaction<'_>,
 ) -> Result<Vec<(u32, NeighborRow)>, TxnError> {
@@ -271,14 +274,14 @@ pub(crate) fn list_neighbors(
     Ok(entries.filter_map(parse_entry).collect())
 }
 
-/// The gateway signs in.
+/// Records the gateway's login in the gateway list.
 pub(crate) fn record_login(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let now = txn.wall_clock()?;
     txn.send_to_entity(&gateway_list_entity(), &LastLoginRow(now));
     Ok(())
 }
 
-/// All gateways, by number, and when they signed in last.
+/// Returns the node number and last login time of every gateway, ordered by number.
 pub(crate) fn list_gateways(txn: &mut Transaction<'_>) -> Result<Vec<(u32, u64)>, TxnError> {
     let entries = txn.scan::<LastLoginRow>("", "g", MAX_GATEWAYS)?;
     Ok(entries
@@ -293,18 +296,19 @@ fn enqueue_job(txn: &mut Transaction<'_>, job: &TransmitJob) -> Result<(), TxnEr
             .get::<TransmitJob>(&key)?
             .is_some_and(|existing| existing.content.packet_id == job.content.packet_id)
     {
-        // It keeps its turn.
+        // The job is already queued and keeps its position.
         return Ok(());
     }
     cancel_job(txn, job.delivery_id)?;
     if job.needs_announcement {
-        // Then the announcement comes before it, once.
+        // Deleting the row causes one new announcement before this job.
         txn.delete(format!("a/{:08x}", job.sender.number));
     }
     let mut queued = list_jobs(txn)?;
     queued.retain(|(_, candidate)| candidate.content.is_encrypted == job.content.is_encrypted);
     if queued.len() >= MAX_JOBS {
-        // Whoever has the most there makes room for who has less: the last one goes, as if it had not fitted.
+        // The queue is full. Evict the newest job of the sender with the most jobs, if the new
+        // sender has clearly fewer.
         let jobs_of_sender = |candidate: &TransmitJob| {
             let has_same_sender =
                 |(_, other): &&(_, TransmitJob)| other.sender.number == candidate.sender.number;
@@ -336,7 +340,7 @@ fn cancel_job(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
     Ok(())
 }
 
-/// Gateways, which are told what to do.
+/// Handles messages sent to gateway entities.
 pub(crate) struct GatewayHandler;
 
 impl EntityHandler for GatewayHandler {
@@ -358,7 +362,7 @@ impl EntityHandler for GatewayHandler {
     }
 }
 
-/// The list of gateways, which each tells that it is there.
+/// Maintains the gateway list from the login messages that gateways send.
 pub(crate) struct GatewayListHandler;
 
 impl EntityHandler for GatewayListHandler {
@@ -393,7 +397,7 @@ mod tests {
         test_world::TestWorld,
     };
 
-    /// Has a gateway transmit what this web user wrote.
+    /// Queues a job from web user `number` at gateway 9.
     fn submit_job(world: &mut TestWorld, number: u32, content: PacketContent) {
         let delivery_id = DeliveryId(number, content.packet_id, 8);
         let sender = SenderInfo { number, key: [1; 32], name: "Alice".into(), announcement_id: 1 };
@@ -454,7 +458,7 @@ mod tests {
             world.transact(&gateway_entity(number), record_login).unwrap();
         };
         (0..=1_000).for_each(&mut log_in);
-        // Who comes again takes no room, and was there later.
+        // A repeated login updates the time without using another list entry.
         log_in(0);
         let gateways = world.transact(&gateway_list_entity(), list_gateways).unwrap();
         assert_eq!((gateways.len(), gateways[0].0, gateways[999].0), (1_000, 0, 999));

@@ -1,4 +1,4 @@
-//! What a gateway hears, and what follows for nodes and accounts.
+//! Applies packets received from a gateway to node and account entities.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
@@ -30,12 +30,12 @@ use super::{
     rules,
 };
 
-/// How often it is noted that a gateway hears a radio.
+/// Minimum time between two stored sightings of the same radio by one gateway.
 const RECENT_RADIO_TTL: Duration = Duration::from_secs(5 * 60);
-/// Radios of which that is remembered.
+/// Maximum number of entries in the cache of recently heard radios.
 const MAX_RECENT_RADIOS: usize = 512;
 
-/// Nodes that were heard a short time ago, and what they are known by if they are radios.
+/// Cache of recently heard nodes. The identity is `None` for a node that is not a radio.
 #[derive(Default)]
 pub(super) struct RecentRadios(Mutex<BTreeMap<u32, (Instant, Option<RadioIdentity>)>>);
 
@@ -62,8 +62,8 @@ impl RecentRadios {
 }
 
 impl ConnectedGateway {
-    /// Does what follows. Answers the id of the packet by which the writer is told that its own arrived, where it wants
-    /// to know that.
+    /// Processes a received packet. Returns a packet id for the acknowledgment, if one should be
+    /// sent.
     pub(super) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
         let Uplink { from, to, wants_ack, rx, payload, .. } = uplink;
         let entities = &self.state.entities;
@@ -73,12 +73,12 @@ impl ConnectedGateway {
             UplinkPayload::NodeInfo(user) => Some(user.clone()),
             _ => None,
         };
-        // Who invents radios invents as many as a gateway lists.
+        // The neighbor limit also bounds how many fake radios an attacker can create.
         let can_list = |txn: &mut Transaction<'_>| rules::can_list_neighbor(txn, from);
         if user.is_some() && !entities.read(&gateway_id, deadline, can_list).await? {
             return Ok(None);
         }
-        // To itself it sends nothing.
+        // A gateway cannot send plaintext to itself.
         let supports_text = from != self.number && self.supports_text();
         let is_node_update =
             matches!(payload, UplinkPayload::NodeInfo(_) | UplinkPayload::Position(_));
@@ -97,7 +97,8 @@ impl ConnectedGateway {
             }
         };
         let Some(RadioIdentity { key }) = radio else { return Ok(None) };
-        // Its first key counts, for whoever reads the list as well.
+        // A radio's first key is pinned, so the neighbor list ignores node info with a different
+        // key.
         if let Some(user) = user.filter(|user| user.key == key) {
             let last_heard_ms = self.state.now_ms();
             let hops = rx.hops;
@@ -147,7 +148,7 @@ impl ConnectedGateway {
         Ok(ack_id.filter(|_| wants_ack))
     }
 
-    /// Takes a message for a web user, or for the relay itself.
+    /// Handles an encrypted message to a web user or to the service node.
     async fn on_encrypted_message(
         &self,
         to: u32,
@@ -181,7 +182,8 @@ impl ConnectedGateway {
         Ok(received.ack_id)
     }
 
-    /// Somebody wrote to the gateway itself: to the relay, or to the web user who wrote to them there.
+    /// Handles a plaintext message addressed to the gateway. It is either a command for the relay
+    /// or a reply to the last web user who wrote.
     pub(super) async fn on_text(&self, text: plaintext::InboundText) -> Result<(), ClusterError> {
         let from = text.source_node_id.0;
         let rx = RxMetadata {
@@ -203,7 +205,8 @@ impl ConnectedGateway {
         let (entity, idempotency_key) = (nodes::node_entity(from), entities.new_idempotency_key());
         let (is_known, reply_target) =
             entities.transact(&entity, idempotency_key, self.state.deadline(), lookup).await?;
-        // Where a bridge tells of texts alone radios get known by them, to who has their id.
+        // Some bridges report only text messages. Register the radio without a name, so that users
+        // who know its id can reach it.
         let payload = if is_known {
             UplinkPayload::Other
         } else {
@@ -211,7 +214,7 @@ impl ConnectedGateway {
         };
         let (to, packet_id) = (self.number, content.packet_id);
         self.on_uplink(Uplink { from, to, packet_id, wants_ack: false, rx, payload }).await?;
-        // Whom no text reached through here has nothing to answer.
+        // Without an earlier plaintext delivery through this gateway, the text cannot be a reply.
         let Some((ReplyTarget { account, number, .. }, is_deliverable)) = reply_target else {
             return Ok(());
         };
@@ -226,7 +229,7 @@ impl ConnectedGateway {
         Ok(())
     }
 
-    /// A text that the gateway sent in its own name has arrived, or has not.
+    /// Handles the gateway's delivery report for a plaintext message.
     pub(super) async fn on_text_status(
         &self,
         status: &plaintext::TextStatus,
@@ -243,7 +246,7 @@ impl ConnectedGateway {
             .await
     }
 
-    /// The account whose virtual node has this number.
+    /// Returns the account that owns the virtual node `number`.
     async fn node_owner(&self, number: u32) -> Result<Option<String>, ClusterError> {
         let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
         let (entity, deadline) = (nodes::node_entity(number), self.state.deadline());

@@ -1,5 +1,7 @@
-//! What was said with each radio: under `p/` and its number how much there is, and under `t/`, its number and a number
-//! that falls which messages they are, so that the newest comes first.
+//! Index of an account's messages by radio.
+//!
+//! `p/{node}` holds a conversation's message count. `t/{node}{inverted sequence number}` holds its
+//! message ids, so that scans return the newest first.
 
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
@@ -10,14 +12,14 @@ use super::{
 };
 use crate::node_set::parse_hex_number;
 
-/// Talks that are listed, the last ones: whoever has more finds the others by their radio.
+/// Maximum number of recent conversations listed. Older ones can still be fetched by node id.
 const MAX_LISTED_CONVERSATIONS: usize = 100;
 
-/// What was said with one radio.
+/// Summary of the conversation with one radio.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ConversationRow {
     message_count: u32,
-    /// The number of the newest one.
+    /// Sequence number of the newest message.
     last_seq: u64,
 }
 impl Row for ConversationRow {}
@@ -30,7 +32,7 @@ fn entry_key(node: u32, seq: u64) -> String {
     format!("t/{node:08x}{:016x}", u64::MAX - seq)
 }
 
-/// Adds a message, whose number is that of its first change.
+/// Adds a message to its conversation, indexed by its `created_seq`.
 pub(super) fn add_message(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -45,7 +47,7 @@ pub(super) fn add_message(
     Ok(())
 }
 
-/// Takes a message out.
+/// Removes a message from its conversation.
 pub(super) fn remove_message(txn: &mut Transaction<'_>, row: &MessageRow) -> Result<(), TxnError> {
     txn.delete(entry_key(row.node, row.created_seq));
     match txn.get::<ConversationRow>(conversation_key(row.node))? {
@@ -60,10 +62,10 @@ pub(super) fn remove_message(txn: &mut Transaction<'_>, row: &MessageRow) -> Res
     Ok(())
 }
 
-/// How many messages there are of a talk, and the newest, which comes with its id.
+/// A conversation's message count and its newest message with that message's id.
 pub(super) type ConversationSummary = (u32, (String, MessageRow));
 
-/// The talks with most radios, the freshest first.
+/// Returns the most recent conversations, newest first.
 pub(super) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationSummary>, TxnError> {
     let mut conversations = txn.scan::<ConversationRow>("p/", "p0", MAX_MESSAGES as usize)?;
     conversations.sort_by_key(|(_, conversation)| std::cmp::Reverse(conversation.last_seq));
@@ -77,7 +79,7 @@ pub(super) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationS
     Ok(summaries)
 }
 
-/// What was said with a radio before the message of this number, the newest first.
+/// Returns the messages exchanged with a radio before `before_seq`, newest first.
 pub(super) fn list_messages(
     txn: &mut Transaction<'_>,
     node: u32,

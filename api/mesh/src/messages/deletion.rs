@@ -1,4 +1,4 @@
-//! What is forgotten of an account: single messages, talks, and all of it when it leaves.
+//! Deletion of messages, conversations and whole accounts.
 
 use std::time::Duration;
 
@@ -18,24 +18,24 @@ use crate::{
     push, webhooks,
 };
 
-/// Messages that go at a time: each is five parts of a change.
+/// Messages deleted per transaction. Each deletion adds 5 operations to the transaction.
 const DELETE_BATCH_SIZE: usize = 150;
 
-/// What became of a message that somebody wants deleted.
+/// Result of a request to delete a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DeleteOutcome {
-    /// It is gone.
+    /// The message was deleted.
     #[serde(rename = "Done")]
     Deleted,
-    /// It waits for a gateway: if none comes it is given back.
+    /// The message is still queued. It must be kept so that it can be refunded if it fails.
     #[serde(rename = "Waits")]
     StillQueued,
-    /// There is none of this id.
+    /// No message has this id.
     #[serde(rename = "Missing")]
     NotFound,
 }
 
-/// Forgets the account with all that it has. Its messages go some at a time.
+/// Deletes the account and all of its data. Messages are deleted in batches.
 pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let account: AccountRow = txn.get("")?.unwrap_or_default();
     if let Some(node) = &account.node {
@@ -50,13 +50,13 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     webhooks::rules::remove_all(txn)?;
     txn.delete(push::SUBSCRIPTION_KEY);
     txn.cancel_timer(PLAN_EXPIRY_TIMER);
-    // Whoever comes back goes on with the numbers, and with the month.
+    // Keep the sequence number and quota usage, so that a returning user continues with both.
     let AccountRow { last_change_seq, usage, .. } = account;
     txn.put("", &AccountRow { last_change_seq, usage, ..AccountRow::default() });
     sweep_messages(txn, account.last_change_seq)
 }
 
-/// Forgets messages whose last change was up to this one.
+/// Deletes a batch of messages last changed at or before `until_seq`, and schedules the next batch.
 pub(super) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Result<(), TxnError> {
     let batch =
         txn.scan::<MessageIdRow>("c/", change_key(until_seq.saturating_add(1)), DELETE_BATCH_SIZE)?;
@@ -74,7 +74,7 @@ pub(super) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
         txn.get::<AccountRow>("")?.filter(|account| account.node.is_none())
     {
         match account.usage.period_end_ms().saturating_sub(txn.now()?) {
-            // Nobody has come back.
+            // The billing period has ended and the user has not returned.
             0 => txn.delete(""),
             remaining_ms => txn.set_timer(
                 "sweep",
@@ -86,7 +86,7 @@ pub(super) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
     Ok(())
 }
 
-/// Forgets a message.
+/// Removes a message and its index rows.
 pub(super) fn remove_message(txn: &mut Transaction<'_>, id: &str) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let Some(row) = txn.get::<MessageRow>(message_key(id))? else { return Ok(()) };
@@ -98,7 +98,7 @@ pub(super) fn remove_message(txn: &mut Transaction<'_>, id: &str) -> Result<(), 
     Ok(())
 }
 
-/// Deletes a message for whose it is.
+/// Deletes a message at the user's request, unless it is still queued.
 pub(crate) fn delete_message(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -114,7 +114,8 @@ pub(crate) fn delete_message(
     Ok(DeleteOutcome::Deleted)
 }
 
-/// Deletes what was said with a radio before the message of this number, some at a time, but for what waits.
+/// Deletes the messages exchanged with a radio before `before_seq`, in batches. Queued messages are
+/// kept.
 pub(crate) fn delete_conversation(
     txn: &mut Transaction<'_>,
     node: u32,
@@ -134,7 +135,7 @@ pub(crate) fn delete_conversation(
     Ok(())
 }
 
-/// Whether a message may still be given back to its month.
+/// Returns `true` if the message is not transmitted yet and may still be refunded.
 fn is_queued(row: &MessageRow) -> bool {
     matches!(row.state(), MessageState::Pending | MessageState::Queued)
 }

@@ -1,4 +1,4 @@
-//! An account's messages: as they change, those from radios alone, and by whom they were said with.
+//! HTTP handlers for an account's change feed, inbox and conversations.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -19,19 +19,19 @@ use crate::{
     state::MeshState,
 };
 
-/// Messages in one answer.
+/// Maximum number of messages per response.
 const PAGE_SIZE: usize = 100;
-/// The longest poll: proxies in between give up after a minute.
+/// Maximum duration of a long poll. Proxies commonly time out after 60 s.
 const MAX_WAIT_SECS: u64 = 55;
-/// Between two signs of life of a stream.
+/// Time between keep-alive comments on an idle event stream.
 const SSE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(25);
-/// How long a stream lasts: then it is asked for anew, with a token that counts.
+/// Maximum duration of an event stream. The client must then reconnect with a valid token.
 const MAX_STREAM_DURATION: Duration = Duration::from_secs(60 * 60);
 
-/// Messages, each under its id.
+/// A page of messages with their ids.
 type MessagePage = Vec<(String, MessageRow)>;
 
-/// Numbers of these names in a call's query, 0 where they are not there.
+/// Parses the named integer query parameters. Missing parameters default to 0.
 fn parse_query_numbers<const N: usize>(
     ctx: &RequestContext,
     names: [&str; N],
@@ -48,7 +48,8 @@ fn parse_query_numbers<const N: usize>(
     Ok(values)
 }
 
-/// A radio's message, also in the words that bridges have for it; `None` for one to a radio.
+/// Returns an inbound message as JSON, with the extra field names that bridges use. Returns `None`
+/// for an outbound message.
 fn inbound_message_json((id, row): &(String, MessageRow)) -> Option<Value> {
     let (rx, (_, at_ms)) = (row.rx?, row.history.first()?);
     let received_at = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(*at_ms));
@@ -61,7 +62,8 @@ fn inbound_message_json((id, row): &(String, MessageRow)) -> Option<Value> {
 }
 
 impl MeshState {
-    /// Messages that changed after this number, as soon as there are some; none once the poll is over.
+    /// Waits for messages changed after sequence number `after`. Returns an empty page if the long
+    /// poll ends first.
     async fn wait_for_changes(
         &self,
         token: &VerifiedToken,
@@ -88,7 +90,7 @@ impl MeshState {
         }
     }
 
-    /// `GET messages/changes`.
+    /// Handles `GET messages/changes`: long-polls for changed messages.
     pub(crate) async fn list_changes(
         &self,
         ctx: &mut RequestContext,
@@ -103,7 +105,8 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "after": last })))
     }
 
-    /// `GET inbox`: of the changes, what radios wrote. It is empty only where there is no more.
+    /// Handles `GET inbox`: long-polls for messages from radios. An empty response means that there
+    /// are no more.
     pub(crate) async fn list_inbox(
         &self,
         ctx: &mut RequestContext,
@@ -113,7 +116,8 @@ impl MeshState {
         let poll = &self.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
         let mut watch = self.entities.watch(&account_entity(&token.account))?;
         let mut messages = Vec::new();
-        // Each turn gets further through what the account keeps, which is bounded.
+        // The loop ends because each iteration advances through the account's bounded list of
+        // changes.
         while messages.is_empty() {
             let changed = self.wait_for_changes(&token, &mut watch, after, poll).await?;
             let Some((_, last)) = changed.last() else { break };
@@ -123,7 +127,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "after": after })))
     }
 
-    /// `GET messages/stream`: the changes as Server-Sent Events.
+    /// Handles `GET messages/stream`: streams message changes as Server-Sent Events.
     pub(crate) async fn stream_changes(
         &self,
         ctx: &mut RequestContext,
@@ -155,7 +159,7 @@ impl MeshState {
                     return None;
                 }
                 let poll = &state.drain.long_poll(SSE_KEEP_ALIVE_INTERVAL);
-                // Whoever asks again may find a node that has an answer.
+                // End the stream on error. The client reconnects and may reach a healthy node.
                 let messages =
                     state.wait_for_changes(&token, &mut watch, after, poll).await.ok()?;
                 let last = messages.last().map_or(after, |(_, row)| row.change_seq);
@@ -169,7 +173,7 @@ impl MeshState {
         })
     }
 
-    /// `GET messages/conversations`.
+    /// Handles `GET messages/conversations`: lists the most recent conversations.
     pub(crate) async fn list_conversations(
         &self,
         ctx: &mut RequestContext,
@@ -186,7 +190,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &json!({ "conversations": conversations })))
     }
 
-    /// `GET messages/conversations/{node}`.
+    /// Handles `GET messages/conversations/{node}`: returns a page of messages, newest first.
     pub(crate) async fn get_conversation(
         &self,
         ctx: &mut RequestContext,
@@ -199,14 +203,14 @@ impl MeshState {
             |txn: &mut Transaction<'_>| conversations::list_messages(txn, node, before, PAGE_SIZE);
         let messages =
             self.entities.read(&account_entity(&account_name), self.deadline(), read).await?;
-        // There may be more where as many came as fit.
+        // A full page means that older messages may exist.
         let oldest = messages.last().filter(|_| messages.len() == PAGE_SIZE);
         let before = oldest.map(|(_, row)| row.created_seq);
         let messages: Vec<_> = messages.iter().map(|(id, row)| message_json(id, row)).collect();
         Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "before": before })))
     }
 
-    /// `DELETE messages/conversations/{node}`.
+    /// Handles `DELETE messages/conversations/{node}`: deletes the conversation with a radio.
     pub(crate) async fn delete_conversation(
         &self,
         ctx: &mut RequestContext,

@@ -1,5 +1,7 @@
-//! Messages between web users and radios. A message is a row of its account; the node that it is for has its way
-//! over the air ([`crate::nodes`]), and tells the account what becomes of it.
+//! Messages between web users and radios.
+//!
+//! A message is a row of its account. The target radio's entity (see `nodes`) manages the delivery
+//! and reports state changes to the account.
 
 mod conversations;
 pub(crate) mod deletion;

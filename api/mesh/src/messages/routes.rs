@@ -1,4 +1,4 @@
-//! Web users write to radios, and see what becomes of it.
+//! HTTP handlers that send, read and delete messages.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -25,15 +25,16 @@ use crate::{
     state::MeshState,
 };
 
-/// Packets of one message: the further ones are for when the radio could not take the first.
+/// Maximum packets per message. The extra packets are fallbacks in case the radio cannot decrypt
+/// the first.
 const MAX_PACKETS_PER_MESSAGE: usize = 4;
-/// What is sealed is longer by a tag and a part of the nonce.
+/// Valid sizes of an encrypted payload. Encryption adds 12 bytes for the tag and part of the nonce.
 const ENCRYPTED_PAYLOAD_BYTES: std::ops::RangeInclusive<usize> = 13..=MAX_PAYLOAD_BYTES + 12;
-/// The longest id that a client gives a message.
+/// Maximum length of a client-supplied message id.
 const MAX_MESSAGE_ID_BYTES: usize = 64;
-/// How long the answer waits for what the radio's side says.
+/// How long a send request waits for the radio's entity to accept or reject the message.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Messages that are taken at once.
+/// Maximum number of messages in one bulk request.
 const MAX_BULK_MESSAGES: usize = 100;
 
 #[derive(Deserialize)]
@@ -60,7 +61,7 @@ struct EncryptedPacket {
 }
 
 impl MeshState {
-    /// `POST messages`.
+    /// Handles `POST messages`: sends a message to a radio.
     pub(crate) async fn send_message(
         &self,
         ctx: &mut RequestContext,
@@ -97,19 +98,21 @@ impl MeshState {
         }
     }
 
-    /// `POST messages/bulk`: all of them are taken, or none. What becomes of each is told as of any other.
+    /// Handles `POST messages/bulk`: accepts all messages or none. Each message then has its own
+    /// delivery state.
     pub(crate) async fn send_bulk(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let account_name = self.authorize(ctx).await?;
-        let BulkSendBody { messages } =
-            ctx.json("Send {\"messages\": […]}, each as for /messages.").await?;
+        let BulkSendBody { messages } = ctx
+            .json("Send {\"messages\": […]}, where each element is a request body for /messages.")
+            .await?;
         if !(1..=MAX_BULK_MESSAGES).contains(&messages.len()) {
             return Err(invalid_field(
                 "messages",
                 "out_of_range",
-                format!("must be 1 to {MAX_BULK_MESSAGES}"),
+                format!("must contain 1 to {MAX_BULK_MESSAGES} messages"),
             ));
         }
         let id = hex::encode(ctx.idempotency_key(&account_name, &self.entities)?.0);
@@ -123,7 +126,7 @@ impl MeshState {
             return Err(invalid_field(
                 "messages",
                 "invalid",
-                "must have a message_id each, or none",
+                "must not contain the same message_id twice",
             ));
         }
         self.submit_messages(&account_name, &requests, ctx).await?;
@@ -132,15 +135,18 @@ impl MeshState {
         Ok(json_response(StatusCode::ACCEPTED, &json!({ "messages": accepted })))
     }
 
-    /// The ids of messages name them: each is taken once, however often it is sent. The name of the request keeps what is
-    /// refused, for this body alone: another one under the same name meets the ids of the first.
+    /// Submits messages, deduplicated by message id.
+    ///
+    /// The idempotency key includes a hash of the body, so a stored rejection is replayed only for
+    /// the same body. A different body with the same key conflicts on the message ids instead.
     async fn submit_messages(
         &self,
         account_name: &str,
         requests: &[SendRequest],
         ctx: &RequestContext,
     ) -> Result<(), Problem> {
-        let body = serde_json::to_vec(requests).expect("they are texts, numbers and bytes");
+        let body =
+            serde_json::to_vec(requests).expect("strings, numbers and bytes always serialize");
         let idempotency_key = ctx
             .idempotency_key(&format!("{account_name} {}", blake3::hash(&body)), &self.entities)?;
         let send = |txn: &mut Transaction<'_>| {
@@ -161,7 +167,7 @@ impl MeshState {
         Ok(self.entities.read(&account_entity(account_name), self.deadline(), read).await?)
     }
 
-    /// What is to be sent, under this id where it brings none.
+    /// Validates a send request. `id` is used if the body has no `message_id`.
     fn parse_send_request(
         &self,
         account: &str,
@@ -177,19 +183,19 @@ impl MeshState {
                 format!("must be 0 to {MAX_HOPS}"),
             ));
         }
-        // Gateways transmit in the order in which messages came, and by the answer alone it is known what arrived.
+        // Gateways have no priorities, and delivery tracking depends on acknowledgments.
         if body.priority.is_some_and(|priority| priority != "normal") {
             return Err(invalid_field(
                 "priority",
                 "unknown_value",
-                "must be \"normal\": there is no other",
+                "must be \"normal\", the only supported priority",
             ));
         }
         if body.want_ack == Some(false) {
             return Err(invalid_field(
                 "want_ack",
                 "unknown_value",
-                "must be true: each message is acknowledged",
+                "must be true, because every message requires an acknowledgment",
             ));
         }
         let id = body.message_id.unwrap_or(id);
@@ -197,7 +203,9 @@ impl MeshState {
             || id.len() > MAX_MESSAGE_ID_BYTES
             || !id.bytes().all(|b| b.is_ascii_graphic())
         {
-            let detail = format!("must be 1 to {MAX_MESSAGE_ID_BYTES} letters, digits and signs");
+            let detail = format!(
+                "must be 1 to {MAX_MESSAGE_ID_BYTES} printable ASCII characters without spaces"
+            );
             return Err(invalid_field("message_id", "invalid", detail));
         }
         let contents = match body.text {
@@ -211,11 +219,12 @@ impl MeshState {
         Ok(SendRequest { id, to, contents, hops })
     }
 
-    /// What can be read is looked at: it goes over the air in the name of a gateway's owner.
+    /// Validates a plaintext message. It is filtered because it is transmitted under the gateway
+    /// owner's identity.
     fn validate_text(&self, text: &str) -> Result<(), Problem> {
-        // A line of its own could say that somebody else wrote it.
+        // A line break could be used to fake a message from another sender.
         if text.trim().is_empty() || text.contains(char::is_control) {
-            return Err(invalid_field("text", "invalid", "must be one line that says something"));
+            return Err(invalid_field("text", "invalid", "must be a single non-empty line"));
         }
         if self.config.contains_blocked_word(text) {
             Err(codes::TEXT_REFUSED.into())
@@ -224,7 +233,7 @@ impl MeshState {
         }
     }
 
-    /// `GET messages/{message}`.
+    /// Handles `GET messages/{message}`: returns one message.
     pub(crate) async fn get_message(
         &self,
         ctx: &mut RequestContext,
@@ -234,7 +243,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &message_json(&id, &row)))
     }
 
-    /// `DELETE messages/{message}`.
+    /// Handles `DELETE messages/{message}`: deletes a message unless it is still queued.
     pub(crate) async fn delete_message(
         &self,
         ctx: &mut RequestContext,
@@ -256,7 +265,8 @@ impl MeshState {
         }
     }
 
-    /// `GET accounts/{account}/messages/{message}`, for operators: where it is, and nothing of what it says.
+    /// Handles the admin route `GET accounts/{account}/messages/{message}`: returns the delivery
+    /// state without the content.
     pub(crate) async fn admin_get_message(
         &self,
         ctx: &mut RequestContext,
@@ -283,12 +293,12 @@ impl MeshState {
 }
 
 fn message_not_found() -> Problem {
-    Problem::from(codes::NOT_FOUND).detail("The account has no message of this id.")
+    Problem::from(codes::NOT_FOUND).detail("The account has no message with this id.")
 }
 
 fn decode_packets(packets: Vec<EncryptedPacket>) -> Result<Vec<PacketContent>, Problem> {
     if !(1..=MAX_PACKETS_PER_MESSAGE).contains(&packets.len()) {
-        let detail = format!("must be 1 to {MAX_PACKETS_PER_MESSAGE} packets");
+        let detail = format!("must contain 1 to {MAX_PACKETS_PER_MESSAGE} packets");
         return Err(invalid_field("sealed", "out_of_range", detail));
     }
     let contents = packets.into_iter().map(|EncryptedPacket { packet_id: packet, payload }| {
@@ -299,12 +309,13 @@ fn decode_packets(packets: Vec<EncryptedPacket>) -> Result<Vec<PacketContent>, P
     });
     contents.collect::<Option<Vec<_>>>().ok_or_else(|| {
         let detail =
-            "must be packets with their ids, sealed, in Base64: texts of at most 200 bytes fit";
+            "must contain packets with a nonzero id and a Base64 payload that encrypts at most \
+             200 bytes of text";
         invalid_field("sealed", "invalid", detail)
     })
 }
 
-/// A message without what it says.
+/// Returns a message's metadata as JSON, without its content.
 pub(crate) fn message_metadata_json(id: &str, row: &MessageRow) -> Value {
     let transition_json = |(state, at): &(MessageState, u64)| json!({ "state": state, "at": at, "evidence": state.evidence() });
     let states: Vec<_> = row.history.iter().map(transition_json).collect();
@@ -332,7 +343,7 @@ pub(crate) fn message_metadata_json(id: &str, row: &MessageRow) -> Value {
     message
 }
 
-/// A message as its account sees it.
+/// Returns a message as JSON for its owner, including the content.
 pub(super) fn message_json(id: &str, row: &MessageRow) -> Value {
     let mut message = message_metadata_json(id, row);
     match row.content.as_text() {
@@ -356,7 +367,7 @@ impl From<SendError> for Problem {
             SendError::RateLimited(wait_ms) => {
                 let seconds = u32::try_from(wait_ms.div_ceil(1000)).unwrap_or(u32::MAX);
                 Self::from(codes::RATE_LIMITED)
-                    .detail("A message every ten seconds, five at once.")
+                    .detail("The limit is 1 message every 10 seconds, with bursts of up to 5.")
                     .retry_after(seconds)
             }
             SendError::Quota(plans::QuotaError::NoPlan) => codes::PLAN_NEEDED.into(),

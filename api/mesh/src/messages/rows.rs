@@ -1,72 +1,76 @@
-//! What is kept of messages, in the rows of their account: under `m/` and a hash of its id each message, under `c/` and a number
-//! which one changed then, its last change alone.
+//! Stored rows of messages, which belong to the account's entity.
+//!
+//! `m/{hash of id}` holds each message. `c/{sequence number}` indexes the latest change of each
+//! message.
 
 use std::fmt;
 
 use heliograph_cluster_api::entities::Row;
 use serde::{Deserialize, Serialize};
 
-/// What one packet says.
+/// The id and payload of one mesh packet.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PacketContent {
-    /// The packet's id.
+    /// The Meshtastic packet id.
     #[serde(rename = "packet")]
     pub(crate) packet_id: u32,
-    /// Sealed as it goes over the air, ciphertext ‖ tag (8) ‖ nonce's random part (4), or a text in UTF-8.
+    /// UTF-8 text, or the encrypted form sent over the air: ciphertext, 8-byte tag and 4 random
+    /// nonce bytes.
     #[serde(with = "serde_bytes")]
     pub(crate) payload: Vec<u8>,
-    /// Whether nobody but the two at its ends can read it. What is in clear is sent by a gateway in its own name, and
-    /// was written to that.
+    /// Whether the payload is end-to-end encrypted. Plaintext is sent from, and addressed to, the
+    /// gateway's own node.
     #[serde(rename = "is_sealed")]
     pub(crate) is_encrypted: bool,
 }
 
 impl PacketContent {
-    /// What was sealed under this id.
+    /// Creates the content of an end-to-end encrypted packet.
     pub(crate) fn encrypted(packet_id: u32, payload: Vec<u8>) -> Self {
         Self { packet_id, payload, is_encrypted: true }
     }
 
-    /// A text in clear. Its id follows from the name of its message: radios know it again when it is sent twice.
+    /// Creates plaintext content. The packet id is derived from `message_name`, so radios can
+    /// deduplicate a repeated send.
     pub(crate) fn plaintext(message_name: &str, text: String) -> Self {
         let hash = *blake3::hash(message_name.as_bytes()).as_bytes();
         let packet_id = u32::from_le_bytes([hash[0], hash[1], hash[2], hash[3]]).max(1);
         Self { packet_id, payload: text.into_bytes(), is_encrypted: false }
     }
 
-    /// What it says, where it is in clear.
+    /// Returns the text, or `None` if the payload is encrypted.
     pub(crate) fn as_text(&self) -> Option<&str> {
         str::from_utf8(&self.payload).ok().filter(|_| !self.is_encrypted)
     }
 }
 
-/// What it says reaches no log.
+/// Omits the payload to keep message content out of logs.
 impl fmt::Debug for PacketContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Content({:08x}, …)", self.packet_id)
     }
 }
 
-/// Where a message is on its way.
+/// Delivery state of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub(crate) enum MessageState {
-    /// On disk on a majority.
+    /// The message is synced to disk on a majority of replicas.
     Pending,
-    /// The radio is known, and the message waits for its turn at a gateway.
+    /// The radio is known, and the message is queued at a gateway.
     Queued,
-    /// A gateway has taken it.
+    /// A gateway has accepted the message for transmission.
     Transmitted,
-    /// The radio has acknowledged it.
+    /// The radio has acknowledged the message.
     Delivered,
-    /// It has not arrived, as far as is known.
+    /// The message was not delivered, as far as the relay knows.
     Failed,
-    /// It came from a radio.
+    /// The message was received from a radio.
     Received,
 }
 
 impl MessageState {
-    /// Its name in the types of events.
+    /// Returns the state's name as used in webhook event types.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Pending => "pending",
@@ -78,7 +82,7 @@ impl MessageState {
         }
     }
 
-    /// By whose word it is known.
+    /// Returns which party reported the state: the relay, a gateway or the radio.
     pub(crate) fn evidence(self) -> &'static str {
         match self {
             Self::Pending | Self::Queued | Self::Failed => "relay",
@@ -88,81 +92,83 @@ impl MessageState {
     }
 }
 
-/// Why a message failed.
+/// The reason why delivery failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FailureReason {
     /// No gateway has ever heard the radio.
     UnknownNode,
-    /// Web users have written to the radio as often as they may within an hour.
+    /// The radio's hourly limit for messages from web users is reached.
     NodeBusy,
-    /// As much waits for the radio as may.
+    /// The radio has the maximum number of pending messages.
     NodeFull,
-    /// Its packet id was used for another message, which is on its way.
+    /// Another pending message uses the same packet id.
     PacketUsed,
-    /// It is in clear, and no gateway that hears the radio sends such in its own name.
+    /// The message is plaintext, but no gateway that hears the radio can send plaintext.
     #[serde(rename = "must_be_sealed")]
     EncryptionRequired,
-    /// One of the two wants nothing of the other.
+    /// The radio has blocked the sender.
     Blocked,
-    /// No gateway took it within its time.
+    /// No gateway accepted the message before it expired.
     NoGateway,
-    /// A gateway took it, and the radio never answered.
+    /// The message was transmitted, but the radio never acknowledged it.
     NoAcknowledgement,
-    /// The radio does not know the sender's key.
+    /// The radio does not have the sender's public key.
     KeyUnknown,
-    /// The radio could not read it.
+    /// The radio could not decrypt the message.
     NotReadable,
-    /// The mesh refused it.
+    /// The mesh reported another routing error.
     #[serde(rename = "refused")]
     Rejected,
 }
 
-/// How a packet was heard.
+/// Reception details of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RxMetadata {
-    /// By which gateway.
+    /// Node number of the receiving gateway.
     pub(crate) gateway: u32,
-    /// Over how many radios.
+    /// Number of radios that forwarded the packet.
     pub(crate) hops: u8,
-    /// Signal strength, in dBm; 0 where the gateway does not say.
+    /// Signal strength in dBm, or 0 if the gateway does not report it.
     pub(crate) rssi: i32,
-    /// Signal to noise, in dB.
+    /// Signal-to-noise ratio in dB.
     pub(crate) snr: f32,
 }
 
-/// A message of an account.
+/// A stored message between an account and a radio.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct MessageRow {
-    /// The radio at the other end.
+    /// Node number of the radio that sent or receives the message.
     pub(crate) node: u32,
-    /// What it went through, and when, in milliseconds since the Unix epoch. The last one is how it is.
+    /// The message's states with their times in milliseconds since the Unix epoch. The last entry
+    /// is the current state.
     pub(crate) history: Vec<(MessageState, u64)>,
-    /// Why it failed.
+    /// The reason why delivery failed.
     pub(crate) reason: Option<FailureReason>,
-    /// Whether no gateway is there for it.
+    /// Whether delivery is delayed because no gateway has accepted the message.
     pub(crate) is_delayed: bool,
-    /// What it says.
+    /// The packet id and payload of the message.
     pub(crate) content: PacketContent,
-    /// The radio's key, with which it can be read again.
+    /// The radio's public key, which the browser needs to decrypt the message later.
     pub(crate) radio_key: Option<[u8; 32]>,
-    /// How it was heard, if a radio sent it.
+    /// Reception details, if the message came from a radio.
     pub(crate) rx: Option<RxMetadata>,
-    /// The gateway that took it first, if it is for a radio; once it has arrived, the one that heard the radio say so.
+    /// For an outbound message, the gateway that first transmitted it. After delivery, the gateway
+    /// that received the acknowledgment.
     pub(crate) gateway: Option<u32>,
-    /// The month of the account's plan that it was taken from, if it was.
+    /// Start time of the billing period that the message was charged to, if any.
     pub(crate) charged_period: Option<u64>,
-    /// Whether it took a turn of the account's, which sends one message in ten seconds.
+    /// Whether the message counted against the account's send rate limit.
     pub(crate) used_rate_limit: bool,
-    /// The number of its first change, by which it is in its talk ([`super::conversations`]).
+    /// Sequence number at creation, which orders the message in its conversation.
     pub(crate) created_seq: u64,
-    /// The number of its last change.
+    /// Sequence number of the message's latest change.
     pub(crate) change_seq: u64,
 }
 impl Row for MessageRow {}
 
 impl MessageRow {
-    /// What was just written to a radio, or by one.
+    /// Creates a message to or from the radio `node`, with an empty history.
     pub(crate) fn new(node: u32, content: PacketContent) -> Self {
         Self {
             node,
@@ -180,19 +186,19 @@ impl MessageRow {
         }
     }
 
-    /// How it is.
+    /// Returns the message's current state.
     pub(crate) fn state(&self) -> MessageState {
         self.history.last().map_or(MessageState::Pending, |(state, _)| *state)
     }
 }
 
-/// When a gateway's next message for the account is due at a steady rate, under `i/` and its number: in milliseconds since the
-/// Unix epoch (GCRA).
+/// Theoretical arrival time of the inbound rate limiter (GCRA), in milliseconds since the Unix
+/// epoch. Stored under `i/{gateway number}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InboundRateRow(pub(crate) u64);
 impl Row for InboundRateRow {}
 
-/// The id of a message.
+/// An index row that holds a message id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MessageIdRow(pub(crate) String);
 impl Row for MessageIdRow {}

@@ -1,4 +1,4 @@
-//! What becomes of an account's messages.
+//! State transitions of an account's messages: sending, receiving and status updates.
 
 use std::time::Duration;
 
@@ -22,116 +22,119 @@ use crate::{
     plans::{self, PlanCatalog, PlanGrant, grants, refunds},
 };
 
-/// A web user sends one message in this time, over a long time.
+/// Sustained send rate of an account: one message per interval.
 const SEND_INTERVAL: Duration = Duration::from_secs(10);
-/// So many at once.
+/// Number of messages that an account can send in a burst.
 const SEND_BURST: u64 = 5;
-/// How long a message is kept.
+/// Retention time of a message.
 const MESSAGE_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
-/// What one account keeps.
+/// Maximum number of messages stored per account.
 pub(crate) const MAX_MESSAGES: u32 = 10_000;
-/// How many messages it has when it takes no more from radios: they cannot keep it from writing.
+/// Message count at which an account stops accepting inbound messages. The lower limit prevents
+/// radios from filling the account so that it cannot send.
 const MAX_MESSAGES_FOR_INBOUND: u32 = 8_000;
 
-/// A gateway brings one account a message in this time, over a long time, and so many before their time.
+/// Sustained inbound rate per gateway and account: one message per interval, plus a burst
+/// tolerance.
 const INBOUND_INTERVAL: Duration = Duration::from_secs(30);
 const INBOUND_BURST_TOLERANCE: u64 = 30;
-/// How often a browser is woken at most: there is one more message, or there are ten.
+/// Minimum time between push notifications. One notification covers any number of messages.
 const MIN_PUSH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The longest text that a gateway sends in its own name, with the name of who wrote it.
+/// Maximum length of a plaintext message, including the sender's name.
 const MAX_TEXT_BYTES: usize = 200;
 
-/// What an account is told.
+/// A message to an account entity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AccountMessage {
-    /// A message of this id waits for its turn. This is the radio's key.
+    /// The message with this id was queued. Carries the radio's public key.
     Queued(String, Option<[u8; 32]>),
-    /// It is in this state now, by the word of this gateway.
+    /// A message changed state. Carries its id, new state, failure reason and reporting gateway.
     #[serde(rename = "Is")]
     StateChanged(String, MessageState, Option<FailureReason>, Option<u32>),
-    /// No gateway is there for it, or one is again.
+    /// The message with this id started or stopped being delayed for lack of a gateway.
     #[serde(rename = "IsLate")]
     DelayChanged(String, bool),
-    /// The time of a message is over.
+    /// The retention time of the message with this id has passed.
     #[serde(rename = "Forget")]
     ExpireMessage(String),
-    /// The time of a challenge is over.
+    /// The used challenge with this nonce has expired.
     #[serde(rename = "SignedIn")]
     ExpireChallenge(String),
-    /// Somebody has paid for so many months of a plan.
+    /// An order was paid. Carries the plan name and the number of months.
     #[serde(rename = "Paid")]
     OrderPaid(String, u32),
-    /// They have not, after all.
+    /// An order's payment was reversed.
     #[serde(rename = "Unpaid")]
     OrderReversed,
-    /// The account's plan may be over, and another one waits.
+    /// The current plan may have expired, so a suspended plan may resume.
     #[serde(rename = "GoOn")]
     ResumePlan,
-    /// A gateway has brought nothing for so long that it may bring as much as any.
+    /// The inbound rate limit for this gateway has fully recovered, so its row can be deleted.
     #[serde(rename = "Idle")]
     ExpireInboundRate(u32),
-    /// An account has given this one a part in its plan, or taken it back.
+    /// The named account shared its plan with this account, or stopped sharing it.
     #[serde(rename = "Shared")]
     PlanShared(String, Option<PlanGrant>),
-    /// The account has left: its messages up to this change are to go.
+    /// Continues deleting a deleted account's messages up to this sequence number.
     #[serde(rename = "Sweep")]
     SweepMessages(u64),
-    /// What was said with this radio before the message of this number is to go.
+    /// Continues deleting the messages exchanged with this radio before this sequence number.
     #[serde(rename = "Empty")]
     DeleteConversation(u32, u64),
 }
 impl Row for AccountMessage {}
 
-/// What a web user wants sent.
+/// A validated request to send a message to a radio.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct SendRequest {
-    /// Its id.
+    /// The message id, unique within the account.
     pub(crate) id: String,
-    /// To which radio.
+    /// Node number of the target radio.
     pub(crate) to: u32,
-    /// What it says; the later ones for when the radio could not take the earlier.
+    /// The message's packets. Later packets are fallbacks in case the radio cannot decrypt an
+    /// earlier one.
     pub(crate) contents: Vec<PacketContent>,
-    /// Over how many radios it may go.
+    /// Maximum number of radios that may forward the packet.
     pub(crate) hops: u8,
 }
 
-/// Why a message is not taken.
+/// The reason why a send request is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum SendError {
-    /// The account has no node yet.
-    #[error("the account has no node")]
+    /// The account has no virtual node yet.
+    #[error("the account has no virtual node")]
     NoNode,
-    /// The id was used for another message.
-    #[error("the message id was used")]
+    /// A different message already has this id.
+    #[error("the message id is already in use")]
     #[serde(rename = "IdUsed")]
     DuplicateId,
-    /// Too many messages: wait so many milliseconds.
-    #[error("too many messages")]
+    /// The send rate limit is exceeded. Carries the time to wait in milliseconds.
+    #[error("send rate limit exceeded")]
     #[serde(rename = "TooFast")]
     RateLimited(u64),
-    /// A text in clear has room for so many bytes, beside the name of who wrote it.
+    /// The plaintext is too long. Carries the bytes available after the sender's name.
     #[error("the text is too long")]
     #[serde(rename = "TooLong")]
     TextTooLong(usize),
-    /// The account keeps as much as it may.
-    #[error("the account is full")]
+    /// The account stores the maximum number of messages.
+    #[error("the account's message storage is full")]
     #[serde(rename = "Full")]
     AccountFull,
-    /// One of the two wants nothing of the other.
-    #[error("one of the two wants nothing of the other")]
+    /// The account has blocked the radio.
+    #[error("the radio is blocked")]
     Blocked,
-    /// Its plan does not have it.
-    #[error("the account's plan does not have it")]
+    /// The account's plan does not allow the message.
+    #[error("the account's plan does not allow this message")]
     #[serde(rename = "Plan")]
     Quota(plans::QuotaError),
-    /// See [`Txn`].
+    /// The transaction failed.
     #[serde(skip)]
     #[error(transparent)]
     Txn(#[from] TxnError),
 }
 
-/// Keys of rows may stand on the disk as they are: a hash says nothing.
+/// Returns a message's row key. The id is hashed because row keys may be stored unencrypted.
 pub(super) fn message_key(id: &str) -> String {
     let hash = blake3::hash(id.as_bytes()).to_hex();
     format!("m/{}", &hash[..32])
@@ -141,8 +144,8 @@ pub(super) fn change_key(seq: u64) -> String {
     format!("c/{seq:016x}")
 }
 
-/// Takes messages, all or none, and has them offered to their radios. What is there already is not sent again. Together
-/// they are one turn of the account's.
+/// Accepts all messages or none, and requests their delivery. Already stored messages are not sent
+/// again. The batch counts once against the rate limit.
 pub(crate) fn send(
     txn: &mut Transaction<'_>,
     (account_name, plans): (&str, &PlanCatalog),
@@ -193,13 +196,15 @@ pub(crate) fn send(
             None => None,
         });
     }
-    // Nothing is refused any more: see [`send_idempotent`].
+    // All rejections must happen before this point, because `send_idempotent` commits them as
+    // results.
     for (index, (request, period)) in new_requests.into_iter().zip(periods).enumerate() {
         request_delivery(txn, &mut account, (account_name, &node), request);
         let row = MessageRow {
             history: vec![(MessageState::Pending, txn.wall_clock()?)],
             charged_period: period,
-            // The others cost no turn, so there is none to give back.
+            // The batch counts once against the rate limit, so only its first message can be
+            // refunded there.
             used_rate_limit: index == 0,
             ..MessageRow::new(request.to, request.contents[0].clone())
         };
@@ -209,7 +214,8 @@ pub(crate) fn send(
     Ok(())
 }
 
-/// The same for who may ask again: a refusal is an answer, and stays it, unless it says to wait.
+/// Calls [`send`] and returns permanent rejections as results, so that retries get the same
+/// response. Temporary errors abort the transaction.
 pub(crate) fn send_idempotent(
     txn: &mut Transaction<'_>,
     sender: (&str, &PlanCatalog),
@@ -223,8 +229,8 @@ pub(crate) fn send_idempotent(
     }
 }
 
-/// Takes a turn (GCRA): one comes in each `pace`, and `ahead` of them may be taken before their time. Answers when the
-/// next is due, or how long it is until this one can be had; all in milliseconds.
+/// Applies a GCRA rate limit of one event per `interval`, allowing `tolerance` early events.
+/// Returns the next due time, or the time to wait as an error, in milliseconds.
 fn check_rate_limit(
     due_ms: u64,
     now: u64,
@@ -257,30 +263,31 @@ fn request_delivery(
     txn.send_to_entity(&nodes::node_entity(request.to), &nodes::NodeMessage::Deliver(delivery));
 }
 
-/// A radio's message, as a gateway heard it.
+/// A message from a radio, as received by a gateway.
 #[derive(Clone, Debug)]
 pub(crate) struct InboundMessage {
-    /// The radio.
+    /// Node number of the sending radio.
     pub(crate) from: u32,
-    /// The radio's key.
+    /// The sending radio's public key.
     pub(crate) key: Option<[u8; 32]>,
-    /// What it says.
+    /// The packet id and payload of the message.
     pub(crate) content: PacketContent,
-    /// How it was heard.
+    /// The receiving gateway, hop count and signal quality.
     pub(crate) rx: RxMetadata,
 }
 
-/// What came of a radio's message.
+/// Result of storing a message from a radio.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReceiveOutcome {
-    /// The packet id to acknowledge it with; `None` where it is not taken: the account has another node by now, wants
-    /// nothing of the radio, is full, or has a plan with fewer.
+    /// Packet id for the acknowledgment. `None` if the message is rejected: the node changed, the
+    /// radio is blocked, or a limit is reached.
     pub(crate) ack_id: Option<u32>,
-    /// Whether to wake the account's browser.
+    /// Whether to send a push notification to the account's browser.
     pub(crate) should_push: bool,
 }
 
-/// Takes a radio's message for the node of this number, once.
+/// Stores a radio's message to the virtual node `to`. Duplicates are acknowledged but not stored
+/// again.
 pub(crate) fn receive(
     txn: &mut Transaction<'_>,
     plans: &PlanCatalog,
@@ -296,13 +303,14 @@ pub(crate) fn receive(
     let ack_id = Some(account.next_packet_id());
     let mut existing = txn.get::<MessageRow>(message_key(&id))?;
     if existing.as_ref().is_some_and(|existing| existing.content != inbound.content) {
-        // Somebody invented one of the two: the browser finds out by the key.
+        // Two different payloads share a packet id, so one is forged. Store both: only the browser
+        // can tell which one decrypts.
         let hash = blake3::hash(&inbound.content.payload).to_hex();
         id = format!("{id}-{}", &hash[..8]);
         existing = txn.get::<MessageRow>(message_key(&id))?;
     }
     if existing.is_some() {
-        // The acknowledgement got lost.
+        // The radio resent the message because the acknowledgment was lost.
         txn.put("", &account);
         return Ok(ReceiveOutcome { ack_id, should_push: false });
     }
@@ -336,7 +344,8 @@ pub(crate) fn receive(
     Ok(ReceiveOutcome { ack_id, should_push })
 }
 
-/// Whether a gateway may bring the account one more message: people type slowly, and who invents messages does not.
+/// Returns `true` if the gateway may deliver another message to the account. The limit allows human
+/// typing speed but stops floods of forged messages.
 fn check_inbound_rate(txn: &mut Transaction<'_>, gateway: u32, now: u64) -> Result<bool, TxnError> {
     let key = format!("i/{gateway:08x}");
     let due_ms = txn.get::<InboundRateRow>(&key)?.map_or(0, |InboundRateRow(due_ms)| due_ms);
@@ -353,7 +362,7 @@ fn check_inbound_rate(txn: &mut Transaction<'_>, gateway: u32, now: u64) -> Resu
     Ok(true)
 }
 
-/// Messages that changed after this number, the oldest change first.
+/// Returns the messages changed after `after_seq`, oldest change first.
 pub(crate) fn list_changes(
     txn: &mut Transaction<'_>,
     after_seq: u64,
@@ -370,12 +379,12 @@ pub(crate) fn list_changes(
     Ok(messages)
 }
 
-/// The number of the account's last change.
+/// Returns the sequence number of the account's latest change.
 pub(crate) fn last_change_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     Ok(txn.get::<AccountRow>("")?.map_or(0, |account| account.last_change_seq))
 }
 
-/// One message.
+/// Returns the message with `id`, if it exists.
 pub(crate) fn get_message(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -383,7 +392,7 @@ pub(crate) fn get_message(
     txn.get(message_key(id))
 }
 
-/// Adds a message.
+/// Stores a new message, indexes it and sets its expiry timer.
 fn insert_message(
     txn: &mut Transaction<'_>,
     account: &mut AccountRow,
@@ -398,7 +407,7 @@ fn insert_message(
     Ok(())
 }
 
-/// Writes how a message is now, as the account's last change.
+/// Stores a message with a new change sequence number.
 fn record_change(
     txn: &mut Transaction<'_>,
     account: &mut AccountRow,
@@ -461,7 +470,7 @@ fn handle_message(
     }
 }
 
-/// Changes a message that is still kept, given the time in milliseconds.
+/// Updates a message if it still exists. `update` receives the current time in milliseconds.
 fn update_message(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -479,20 +488,20 @@ fn update_message(
     Ok(())
 }
 
-/// Gives back what a message has cost that fails now.
+/// Refunds the rate limit and quota that a failed message consumed.
 fn refund(account: &mut AccountRow, row: &mut MessageRow) {
-    // What was refused has cost nothing.
+    // A message rejected before it was queued does not count against the rate limit.
     if row.state() == MessageState::Pending && std::mem::take(&mut row.used_rate_limit) {
         account.send_due_ms = account.send_due_ms.saturating_sub(SEND_INTERVAL.as_millis() as u64);
     }
-    // Neither has what was never on the air.
+    // A message that was never transmitted does not count against the quota.
     let was_transmitted = row.history.iter().any(|(state, _)| *state == MessageState::Transmitted);
     if !was_transmitted && let Some(period) = row.charged_period.take() {
         plans::quota::refund_to_period(account, period);
     }
 }
 
-/// Accounts, which are told what becomes of their messages.
+/// Handles messages sent to account entities.
 pub(crate) struct AccountHandler;
 
 impl EntityHandler for AccountHandler {

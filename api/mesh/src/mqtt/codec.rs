@@ -1,4 +1,4 @@
-//! Packets of MQTT 3.1.1 and 5 in one form. What differs between the two stays here, and in what a session may do.
+//! Encodes and decodes MQTT 3.1.1 and 5 packets, hiding most differences between the versions.
 
 use std::num::NonZeroU16;
 
@@ -19,16 +19,16 @@ use super::{
     topics::{SubscribeError, SubscriptionOptions},
 };
 
-/// The largest packet that is read. Nodes publish some 500 bytes.
+/// Maximum size of an incoming packet. Radios publish about 500 bytes.
 pub(super) const MAX_PACKET_BYTES: u32 = 4096;
-/// What an answer to a protocol says that nobody here speaks: 3.1.1 has a word for it, and it is the oldest.
+/// CONNACK for an unsupported protocol version. It uses the 3.1.1 format, the oldest supported one.
 pub(super) const CONNACK_UNSUPPORTED_PROTOCOL: [u8; 4] = [0x20, 2, 0, 1];
 
-/// What a client sends once it is connected.
+/// A packet that a client sends after CONNECT.
 #[derive(Debug)]
 pub(super) enum ClientPacket {
     Publish(Publish),
-    /// It has taken the one with this id.
+    /// Acknowledges the publish with this packet id.
     PubAck(NonZeroU16),
     Subscribe(NonZeroU16, Vec<(String, SubscriptionOptions)>),
     Unsubscribe(NonZeroU16, Vec<String>),
@@ -36,47 +36,49 @@ pub(super) enum ClientPacket {
     Disconnect,
 }
 
-/// Something that is published, in either direction.
+/// A PUBLISH packet, in either direction.
 #[derive(Clone, Debug)]
 pub(super) struct Publish {
     pub(super) topic: String,
     pub(super) payload: Bytes,
-    /// Set where it has to be acknowledged.
+    /// The packet id, present if the publish requires an acknowledgment (QoS 1).
     pub(super) packet_id: Option<NonZeroU16>,
-    /// Whether it was sent before.
+    /// Whether the publish is a retransmission.
     pub(super) dup: bool,
 }
 
-/// How a client introduces itself.
+/// The fields of a CONNECT packet.
 pub(super) struct Connect {
     pub(super) client_id: String,
     pub(super) username: String,
     pub(super) password: Zeroizing<String>,
-    /// Seconds within which it says something; 0 is never.
+    /// Keep-alive interval in seconds, or 0 for none.
     pub(super) keep_alive: u16,
-    /// What it takes at once, and how large; version 5 tells.
+    /// Maximum unacknowledged publishes that the client accepts. Only MQTT 5 clients set this and
+    /// `max_packet_bytes`.
     pub(super) receive_max: u16,
     pub(super) max_packet_bytes: u32,
 }
 
-/// What a client is told when it comes in.
+/// The fields of a successful CONNACK packet.
 pub(super) struct ConnAck {
-    /// The keep-alive, where another one counts than it asked for.
+    /// The server's keep-alive in seconds, if it differs from the requested value.
     pub(super) keep_alive: Option<u16>,
-    /// The id that it has, where it brought none.
+    /// The client id assigned to a client that sent none.
     pub(super) assigned_client_id: Option<String>,
-    /// How many packets may wait for their acknowledgement.
+    /// Maximum unacknowledged publishes that the server accepts.
     pub(super) receive_max: u16,
 }
 
-/// One of the two protocols, with what it has read of a packet.
+/// Decoder and encoder state for one MQTT version.
 pub(super) enum MqttCodec {
     V3(v3::Codec),
     V5(v5::Codec),
 }
 
 impl MqttCodec {
-    /// Finds out what the client speaks, from the first bytes of what it sends.
+    /// Detects the MQTT version from the client's first bytes. Returns `None` if more input is
+    /// needed.
     pub(super) fn detect(input: &mut BytesMut) -> Result<Option<Self>, DecodeError> {
         Ok(VersionCodec.decode(input)?.map(|version| match version {
             ProtocolVersion::MQTT3 => Self::V3(v3::Codec::new(MAX_PACKET_BYTES)),
@@ -88,7 +90,7 @@ impl MqttCodec {
         matches!(self, Self::V5(_))
     }
 
-    /// Reads the first packet.
+    /// Decodes the CONNECT packet. Returns `None` if more input is needed.
     pub(super) fn decode_connect(
         &mut self,
         input: &mut BytesMut,
@@ -112,7 +114,8 @@ impl MqttCodec {
                     if connect.auth_method.is_some() {
                         return Err(Reason::BadAuthenticationMethod);
                     }
-                    // Wills are taken and never told to anybody; but not what we could not keep to.
+                    // Will messages are accepted but never published. Reject those that require
+                    // unsupported features.
                     if let Some(will) = &connect.last_will {
                         match will.qos {
                             QoS::ExactlyOnce => return Err(Reason::QosNotSupported),
@@ -135,7 +138,7 @@ impl MqttCodec {
         Ok(Some(connect))
     }
 
-    /// Reads the next packet.
+    /// Decodes the next packet. Returns `None` if more input is needed.
     pub(super) fn decode(&mut self, input: &mut BytesMut) -> Result<Option<ClientPacket>, Reason> {
         match self {
             Self::V3(codec) => codec
@@ -151,7 +154,7 @@ impl MqttCodec {
         }
     }
 
-    /// Says yes.
+    /// Writes a CONNACK that accepts the connection.
     pub(super) fn encode_connack(&mut self, connack: ConnAck, out: &mut BytesMut) {
         let v3 = v3::ConnectAck {
             return_code: v3::ConnectAckReason::ConnectionAccepted,
@@ -159,7 +162,8 @@ impl MqttCodec {
         };
         let v5 = || v5::ConnectAck {
             session_expiry_interval_secs: Some(0),
-            receive_max: NonZeroU16::new(connack.receive_max).expect("a window has room"),
+            receive_max: NonZeroU16::new(connack.receive_max)
+                .expect("the receive maximum is nonzero"),
             max_qos: QoS::AtLeastOnce,
             max_packet_size: Some(MAX_PACKET_BYTES),
             assigned_client_id: connack.assigned_client_id.map(Into::into),
@@ -172,7 +176,8 @@ impl MqttCodec {
         self.encode(out, || v3::Packet::ConnectAck(v3), || v5::Packet::ConnectAck(Box::new(v5())));
     }
 
-    /// Says no. Phones try no more after a word about the login, so that one is for wrong logins alone.
+    /// Writes a CONNACK that rejects the login. Phones stop retrying after a credentials error, so
+    /// that code is used only for wrong credentials.
     pub(super) fn reject_login(&mut self, error: LoginError, out: &mut BytesMut) {
         use {v3::ConnectAckReason as V3, v5::ConnectAckReason as V5};
         let (v3, v5) = match error {
@@ -182,13 +187,14 @@ impl MqttCodec {
         self.encode_connack_error(v3, v5, out);
     }
 
-    /// Says that nobody can tell which node this is.
+    /// Writes a CONNACK that rejects a login without a valid node id.
     pub(super) fn reject_client_id(&mut self, out: &mut BytesMut) {
         let v3 = v3::ConnectAckReason::IdentifierRejected;
         self.encode_connack_error(v3, v5::ConnectAckReason::ClientIdentifierNotValid, out);
     }
 
-    /// Says what is wrong with the first packet; 3.1.1 has no words for it.
+    /// Writes a CONNACK for an invalid CONNECT packet. Writes nothing for MQTT 3.1.1, which has no
+    /// such codes.
     pub(super) fn reject_connect(&mut self, reason: Reason, out: &mut BytesMut) {
         let reason = v5::ConnectAckReason::try_from(u8::from(reason));
         if let (Self::V5(_), Ok(reason)) = (&self, reason) {
@@ -207,7 +213,8 @@ impl MqttCodec {
         self.encode(out, || v3::Packet::ConnectAck(v3), || v5::Packet::ConnectAck(Box::new(v5())));
     }
 
-    /// Says that a packet was taken, or in version 5 why not: 3.1.1 can only say yes, and would send it for ever.
+    /// Writes a PUBACK. MQTT 3.1.1 has no reason codes, so rejected publishes are acknowledged too,
+    /// to stop endless retries.
     pub(super) fn encode_puback(
         &mut self,
         packet_id: NonZeroU16,
@@ -219,7 +226,7 @@ impl MqttCodec {
         self.encode(out, || v3, || v5::Packet::PublishAck(ack()));
     }
 
-    /// Says what became of filters.
+    /// Writes a SUBACK with the result for each filter.
     pub(super) fn encode_suback(
         &mut self,
         packet_id: NonZeroU16,
@@ -255,7 +262,7 @@ impl MqttCodec {
         self.encode(out, v3, v5);
     }
 
-    /// Says which filters were there.
+    /// Writes an UNSUBACK that reports which filters existed.
     pub(super) fn encode_unsuback(
         &mut self,
         packet_id: NonZeroU16,
@@ -274,12 +281,12 @@ impl MqttCodec {
         self.encode(out, || v3::Packet::UnsubscribeAck { packet_id }, v5);
     }
 
-    /// Answers a ping.
+    /// Writes a PINGRESP packet.
     pub(super) fn encode_pingresp(&mut self, out: &mut BytesMut) {
         self.encode(out, || v3::Packet::PingResponse, || v5::Packet::PingResponse);
     }
 
-    /// Publishes something to the client.
+    /// Writes a PUBLISH packet for the client.
     pub(super) fn encode_publish(&mut self, publish: Publish, out: &mut BytesMut) {
         let packet = Box::new(Published {
             dup: publish.dup,
@@ -294,14 +301,17 @@ impl MqttCodec {
             Self::V3(codec) => codec.encode(v3::Packet::Publish(packet), out),
             Self::V5(codec) => codec.encode(v5::Packet::Publish(packet), out),
         }
-        .expect("what we publish is small");
+        .expect("outgoing publishes are below the MQTT size limit");
     }
 
-    /// Says why the connection ends; 3.1.1 has no words for it.
+    /// Writes a DISCONNECT with the reason. Writes nothing for MQTT 3.1.1, where servers cannot
+    /// send one.
     pub(super) fn encode_disconnect(&mut self, reason_code: Reason, out: &mut BytesMut) {
         if let Self::V5(codec) = self {
             let disconnect = v5::Disconnect { reason_code, ..v5::Disconnect::default() };
-            codec.encode(v5::Packet::Disconnect(disconnect), out).expect("it is small");
+            codec
+                .encode(v5::Packet::Disconnect(disconnect), out)
+                .expect("control packets are below the MQTT size limit");
         }
     }
 
@@ -315,13 +325,13 @@ impl MqttCodec {
             Self::V3(codec) => codec.encode(v3(), out),
             Self::V5(codec) => codec.encode(v5(), out),
         }
-        .expect("answers are small");
+        .expect("control packets are below the MQTT size limit");
     }
 }
 
-/// What a publish takes on the wire, at most.
+/// Returns an upper bound on the encoded size of a publish.
 pub(super) fn max_encoded_len(publish: &Publish) -> usize {
-    // The first byte and the length, the topic's length, an id, and version 5's empty properties.
+    // Fixed header, topic length, packet id and the empty properties of MQTT 5.
     const OVERHEAD_BYTES: usize = 4 + 2 + 2 + 1;
     publish.topic.len() + publish.payload.len() + OVERHEAD_BYTES
 }
@@ -356,7 +366,7 @@ fn convert_publish(publish: Published) -> Result<ClientPacket, Reason> {
 }
 
 fn convert_v3(packet: v3::Packet) -> Result<ClientPacket, Reason> {
-    // What a node publishes comes back to it: that is how it knows that its packet got here.
+    // Radios treat the echo of their own publish as confirmation that it arrived.
     let options = |qos| SubscriptionOptions { requires_ack: qos != QoS::AtMostOnce, echo: true };
     Ok(match packet {
         v3::Packet::Publish(publish) => convert_publish(*publish)?,
@@ -387,7 +397,8 @@ fn convert_v5(packet: v5::Packet) -> Result<ClientPacket, Reason> {
                 _ => convert_publish(*publish)?,
             }
         }
-        // One that refuses what it is to transmit begins anew: what it got is given out again then.
+        // Close the connection if the client rejects a downlink. The downlink is sent again after
+        // it reconnects.
         v5::Packet::PublishAck(ack) if u8::from(ack.reason_code) >= 0x80 => {
             return Err(Reason::UnspecifiedError);
         }

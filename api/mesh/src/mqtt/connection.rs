@@ -1,4 +1,5 @@
-//! The task that owns a gateway's socket. An idle one holds no buffers: it reads into the thread's.
+//! The task that owns a gateway's socket. It reads into a thread-local buffer, so idle connections
+//! hold no buffers.
 
 use std::{
     future::{Future, poll_fn},
@@ -27,19 +28,19 @@ use super::{
     session_registry::SessionGuard,
 };
 
-/// What is read at once: a few packets of a node.
+/// Maximum bytes per socket read, enough for a few packets from a radio.
 const READ_BUFFER_BYTES: usize = 4096;
 /// Steps that a connection takes before it yields its thread. A step handles up to 2,048 packets,
 /// and an ordinary packet takes about three steps.
 const STEPS_PER_POLL: usize = 4;
-/// From the first byte to our answer: nodes wait 15 seconds for it.
+/// Timeout for the MQTT handshake. It is shorter than the 15 s that radios wait.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(12);
-/// How long a gateway may take nothing of what is written to it.
+/// How long writes to a gateway may stall before the connection is closed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long our last words may take.
+/// Timeout for flushing the final packets and closing the socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Speaks MQTT on a connection until it ends.
+/// Serves MQTT on a connection until it closes.
 pub(crate) fn serve(
     stream: Box<dyn Io>,
     connection: &ConnectionContext,
@@ -57,7 +58,8 @@ pub(crate) fn serve(
     )
 }
 
-/// Serves a gateway until it leaves, or `called` is over. No `async fn`: that keeps room for its arguments twice.
+/// Serves a gateway until it disconnects or `drain_requested` completes. This is not an `async fn`,
+/// because that would store the arguments twice.
 pub(super) fn run_connection(
     stream: Box<dyn Io>,
     peer: Box<MqttPeer>,
@@ -73,7 +75,7 @@ pub(super) fn run_connection(
         is_write_closed: false,
     };
     async move {
-        // In a box: what it needs is needed once.
+        // Box the handshake future so that its memory is freed afterward.
         let accepted =
             Box::pin(timeout(HANDSHAKE_TIMEOUT, handshake(&mut socket, peer, &registry))).await;
         if let Ok(Ok(Some(mut gateway))) = accepted
@@ -83,19 +85,20 @@ pub(super) fn run_connection(
         {
             gateway.session.encode_disconnect(reason, &mut socket.write_buf);
         }
-        // Whoever is gone takes no last words.
+        // Ignore errors, because the client may already be gone.
         let _ = timeout(CLOSE_TIMEOUT, socket.close()).await;
     }
 }
 
-/// A gateway that was let in.
+/// The state of an authenticated gateway connection.
 struct GatewayConnection {
     session: MqttSession,
     link: Arc<dyn GatewayLink>,
     guard: SessionGuard,
 }
 
-/// Reads who it is, and lets it in or says why not.
+/// Reads CONNECT, authenticates the gateway and queues the CONNACK. Returns `None` if the client is
+/// rejected.
 async fn handshake(
     socket: &mut BufferedSocket,
     peer: Box<MqttPeer>,
@@ -110,7 +113,7 @@ async fn handshake(
                 socket.write_buf.extend_from_slice(&CONNACK_UNSUPPORTED_PROTOCOL);
                 return Ok(None);
             }
-            // No MQTT at all.
+            // The client does not speak MQTT.
             Err(_) => return Ok(None),
         }
     };
@@ -148,12 +151,13 @@ async fn handshake(
 fn send_connack(codec: &mut MqttCodec, connect: &Connect, node: NodeNum, out: &mut BytesMut) {
     let (_, keep_alive) = negotiate_keep_alive(connect.keep_alive);
     let assigned_client_id = connect.client_id.is_empty().then(|| node.to_string());
-    let receive_max = u16::try_from(MAX_PENDING_UPLINKS).expect("it is small");
+    let receive_max =
+        u16::try_from(MAX_PENDING_UPLINKS).expect("MAX_PENDING_UPLINKS fits in a u16");
     codec.encode_connack(ConnAck { keep_alive, assigned_client_id, receive_max }, out);
 }
 
-/// Moves packets between the socket, the session and the link, until one of them ends. Polled by hand: `select!` would
-/// keep 300 bytes more for each gateway.
+/// Moves packets between the socket, the session and the link until the connection ends. Polled
+/// manually, because `select!` would use 300 more bytes per gateway.
 fn drive_session<'a>(
     socket: &'a mut BufferedSocket,
     GatewayConnection { session, link, guard }: &'a mut GatewayConnection,
@@ -177,14 +181,15 @@ fn drive_session<'a>(
                 Ok(None) => {}
                 Err(end) => return Poll::Ready(Ok(end)),
             }
-            // Before it is given anything.
+            // Apply subscription changes before requesting the next downlink.
             if let Some(filters) = session.take_changed_filters() {
                 link.on_filters_changed(filters);
             }
             if reservation.try_resize(session.buffered_bytes() + socket.write_buf.len()).is_err() {
                 return Poll::Ready(Ok(CloseReason::ByServer(Reason::ServerBusy)));
             }
-            // Whoever has to go hears nothing new first.
+            // Check for drain and takeover first, so that a closing connection gets no new
+            // downlinks.
             if drain_requested.poll_unpin(cx).is_ready() {
                 return Poll::Ready(Ok(CloseReason::ByServer(Reason::UseAnotherServer)));
             }
@@ -195,7 +200,8 @@ fn drive_session<'a>(
             {
                 session.complete_event(&mut socket.write_buf);
             } else if let Poll::Ready(progress) = socket.poll(session, cx) {
-                // Before what is new: what it says may make room.
+                // Poll the socket before new downlinks, because a PUBACK may free a slot in the
+                // send window.
                 if progress == Progress::Eof {
                     session.on_client_closed();
                 }
@@ -233,13 +239,13 @@ enum Progress {
 
 struct BufferedSocket {
     stream: Box<dyn Io>,
-    /// What is to be written.
+    /// Bytes waiting to be written to the socket.
     write_buf: BytesMut,
-    /// TLS holds records back until flushed.
+    /// Whether all written bytes are flushed. TLS buffers records until a flush.
     is_flushed: bool,
-    /// Since when it takes nothing.
+    /// The time since which writes have made no progress.
     stalled_since: Option<Instant>,
-    /// The other side takes nothing more. What it said before is still read.
+    /// Whether writing has failed. Input that the client already sent is still read.
     is_write_closed: bool,
 }
 
@@ -248,7 +254,7 @@ impl BufferedSocket {
         self.stalled_since.map(|since| since + WRITE_TIMEOUT)
     }
 
-    /// Writes what there is and reads what the session takes. Ready once something moved.
+    /// Writes buffered output and reads input for the session. Returns `Ready` after any progress.
     fn poll(&mut self, session: &mut MqttSession, cx: &mut Context<'_>) -> Poll<Progress> {
         let has_written = match self.is_write_closed {
             true => false,
@@ -261,7 +267,7 @@ impl BufferedSocket {
         }
         if session.wants_input(&self.write_buf) {
             match self.poll_read(cx, |bytes| session.feed(bytes)) {
-                // How it ended is nothing to what came before.
+                // Treat a read error like EOF, so that earlier input is still processed.
                 Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Progress::Eof),
                 Poll::Ready(Ok(_)) => return Poll::Ready(Progress::Transferred),
                 Poll::Pending => {}
@@ -270,7 +276,8 @@ impl BufferedSocket {
         if has_written { Poll::Ready(Progress::Transferred) } else { Poll::Pending }
     }
 
-    /// Ready once something was written, never while there is nothing.
+    /// Writes buffered output. Returns `Pending` if nothing was written, even when the buffer is
+    /// empty.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut has_written = false;
         while !self.write_buf.is_empty() {
@@ -293,7 +300,7 @@ impl BufferedSocket {
         if has_written { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
-    /// How many bytes `take` got; none at the end.
+    /// Passes received bytes to `on_data` and returns their count, or 0 at EOF.
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -316,7 +323,8 @@ impl BufferedSocket {
         }
     }
 
-    /// Writes the last words, and reads on until the other side is gone, too: else they could be lost.
+    /// Flushes the output, then reads until the client closes. Closing earlier could discard the
+    /// final packets.
     async fn close(&mut self) -> io::Result<()> {
         while !self.write_buf.is_empty() {
             poll_fn(|cx| self.poll_write(cx)).await?;

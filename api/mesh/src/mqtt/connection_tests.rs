@@ -1,4 +1,4 @@
-//! Whole connections over a pipe, with a door behind them that notes what it is told.
+//! Tests of complete MQTT connections over an in-memory pipe, with a fake backend.
 
 use std::{
     future::pending,
@@ -28,11 +28,11 @@ use super::{
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Lets in who has no password, and notes all that is said.
+/// A backend that accepts empty passwords and records all events.
 struct FakeBackend {
     events_tx: mpsc::UnboundedSender<String>,
     downlinks: Arc<Mutex<Vec<Downlink>>>,
-    /// What is heard is safe after one of these.
+    /// Each notification completes one pending publish.
     committed: Arc<Notify>,
 }
 
@@ -84,7 +84,7 @@ struct Harness {
     registry: Arc<SessionRegistry>,
     backend: Arc<FakeBackend>,
     events: mpsc::UnboundedReceiver<String>,
-    /// The node goes away.
+    /// Signals that the cluster node is draining.
     drain: Arc<Notify>,
 }
 
@@ -139,7 +139,7 @@ async fn read_until_closed(mut client: DuplexStream) -> Vec<u8> {
 async fn stock_firmware_connects_subscribes_publishes_and_times_out() {
     let mut harness = Harness::new();
     let mut node = harness.connect();
-    // Byte after byte, as a bad line brings it.
+    // Send one byte at a time, as a poor connection might.
     for byte in NODE_CONNECT {
         node.write_all(&[*byte]).await.unwrap();
     }
@@ -153,7 +153,7 @@ async fn stock_firmware_connects_subscribes_publishes_and_times_out() {
     expect_bytes(&mut node, &publish("msh/2/e/PKI/!580e288e", b"sealed", Some(1), false)).await;
     node.write_all(&[0x40, 2, 0, 1]).await.unwrap();
     assert_eq!(harness.next_event().await, "taken 7");
-    // Acknowledged once it is safe, and not before; pings are answered meanwhile.
+    // The PUBACK must wait for the commit, while pings still get responses.
     let own_envelope = envelope(GATEWAY);
     node.write_all(&publish("msh/2/e/A/!a1b2c3d4", &own_envelope, Some(9), false)).await.unwrap();
     node.write_all(&[0xc0, 0]).await.unwrap();
@@ -161,7 +161,7 @@ async fn stock_firmware_connects_subscribes_publishes_and_times_out() {
     expect_bytes(&mut node, &[0xd0, 0]).await;
     harness.backend.committed.notify_one();
     expect_bytes(&mut node, &[0x40, 2, 0, 9]).await;
-    // It falls silent.
+    // The client goes idle until the keep-alive expires.
     let start = Instant::now();
     assert!(read_until_closed(node).await.is_empty());
     assert_eq!(start.elapsed().as_millis() / 100, 225);
@@ -191,7 +191,10 @@ async fn rejected_connect_gets_matching_connack_code() {
     }
     let start = Instant::now();
     assert!(read_until_closed(harness.connect()).await.is_empty());
-    assert!(start.elapsed() < Duration::from_secs(15), "nodes wait no longer");
+    assert!(
+        start.elapsed() < Duration::from_secs(15),
+        "the handshake should time out before a radio's 15 s limit"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -218,7 +221,7 @@ async fn client_that_never_reads_is_disconnected() {
     let mut node = harness.connect();
     node.write_all(NODE_CONNECT).await.unwrap();
     let pings = async {
-        // It takes no answer, and so it is heard no more at some time.
+        // The client never reads responses, so the server eventually stops reading too.
         let flood = [0xc0, 0].repeat(4096);
         while timeout(Duration::from_secs(1), node.write_all(&flood)).await.is_ok() {}
         let start = Instant::now();
@@ -228,7 +231,7 @@ async fn client_that_never_reads_is_disconnected() {
     assert!(pings.await <= Duration::from_secs(63));
 }
 
-/// More than a connection works off at once.
+/// More publishes than a connection can have pending at once.
 const PUBLISH_COUNT: usize = 40;
 
 impl Harness {
@@ -240,7 +243,8 @@ impl Harness {
     }
 }
 
-/// Its line broke with our answers on their way: what radios said is worth no less for it.
+/// Publishes that arrived before the connection broke must be processed, even if their PUBACKs
+/// cannot be sent.
 #[tokio::test(start_paused = true)]
 async fn publishes_sent_before_connection_loss_are_processed() {
     let mut harness = Harness::new();

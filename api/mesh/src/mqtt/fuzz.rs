@@ -1,5 +1,6 @@
-//! What fuzzers feed: any bytes as a gateway would send them. `fuzz/` runs this under libFuzzer, the test below on a kept
-//! corpus.
+//! Fuzz target that feeds arbitrary bytes to an MQTT session.
+//!
+//! `fuzz/` runs it under libFuzzer, and a unit test runs it on the saved corpus.
 
 use bytes::BytesMut;
 use heliograph_mesh_wire::NodeNum;
@@ -10,11 +11,11 @@ use super::{
     session::{CloseReason, MAX_PENDING_UPLINKS, MqttSession, SessionEvent},
 };
 
-/// How a node introduces itself, and a phone for it.
+/// CONNECT packets of a radio (MQTT 3.1.1) and of a phone proxy (MQTT 5).
 const NODE_CONNECT: &[u8] = b"\x10\x19\0\x04MQTT\x04\xc2\0\x0f\0\x09!a1b2c3d4\0\0\0\0";
 const PHONE_CONNECT: &[u8] = b"\x10\x17\0\x04MQTT\x05\x02\0\x1e\0\0\x0a-!a1b2c3d4";
 
-/// What is to be done for bytes that come in such pieces, and how it ends.
+/// Feeds `bytes` to a session in chunks. Returns the resulting events and the close reason.
 fn run_session(
     connect_packet: &[u8],
     bytes: &[u8],
@@ -23,8 +24,12 @@ fn run_session(
 ) -> (Vec<SessionEvent>, Option<CloseReason>) {
     let mut input = BytesMut::from(connect_packet);
     let codec = MqttCodec::detect(&mut input).ok().flatten();
-    let mut codec = codec.expect("it begins as MQTT does");
-    let connect = codec.decode_connect(&mut input).ok().flatten().expect("it is whole");
+    let mut codec = codec.expect("the CONNECT constant has a valid MQTT header");
+    let connect = codec
+        .decode_connect(&mut input)
+        .ok()
+        .flatten()
+        .expect("the CONNECT constant is a complete packet");
     let gateway = NodeNum(0xa1b2_c3d4);
     let mut session = MqttSession::new(codec, &connect, gateway, input, now);
     let (mut out, mut completed) = (BytesMut::new(), Vec::new());
@@ -42,7 +47,7 @@ fn run_session(
                     completed.push(work);
                     session.complete_event(&mut out);
                 }
-                // Nothing was said, so nothing waits for room.
+                // With no output pending, the session is not blocked and needs more input.
                 Ok(None) if out.is_empty() => break,
                 Ok(None) => out.clear(),
             }
@@ -51,7 +56,8 @@ fn run_session(
     (completed, None)
 }
 
-/// However packets are cut, the same is done; nothing that comes does harm.
+/// Checks that no input causes a panic and that the results do not depend on how the input is
+/// split.
 pub fn fuzz_packets(input: &[u8]) {
     let Some((chunk_size, bytes)) = input.split_first() else { return };
     let now = Instant::now();

@@ -1,9 +1,14 @@
-//! MQTT as Meshtastic nodes and the phones beside them speak it: a gateway signs in, tells what it hears, and is given
-//! what it is to transmit. No broker: nobody gets what another one publishes.
+//! The MQTT endpoint for Meshtastic radios and their phone proxies.
 //!
-//! - `codec`: packets of MQTT 3.1.1 and 5 in one form. `topics`: what is published and subscribed to.
-//! - `session`: what a connection does with packets; pure. `connection`: the task that owns the socket.
-//! - `seats`: a gateway is connected once. `websocket`: the same connection within WebSocket.
+//! A gateway logs in, publishes the packets that it hears and receives packets to transmit. This is
+//! not a broker: publishes are never forwarded to other clients.
+//!
+//! - `codec`: one packet representation for MQTT 3.1.1 and 5.
+//! - `topics`: topic parsing and subscription filters.
+//! - `session`: the protocol state machine, without I/O.
+//! - `connection`: the task that owns the socket.
+//! - `session_registry`: allows one connection per gateway.
+//! - `websocket`: MQTT over WebSocket.
 
 mod codec;
 mod connection;
@@ -32,15 +37,15 @@ pub(crate) use session_registry::SessionRegistry;
 pub(crate) use topics::SubscriptionOptions;
 pub(crate) use topics::TopicFilters;
 
-/// How a gateway signs in.
+/// Credentials from a gateway's CONNECT packet.
 pub(crate) struct Login {
-    /// The node's id, with more around it where a phone connects for it.
+    /// The MQTT client id. It is the node id, with extra text if a phone connects for the radio.
     pub(crate) client_id: String,
-    /// Empty where none was sent.
+    /// The MQTT user name, or empty if none was sent.
     pub(crate) username: String,
-    /// Empty where none was sent.
+    /// The MQTT password, or empty if none was sent.
     pub(crate) password: Zeroizing<String>,
-    /// Where it comes from.
+    /// The remote end of the connection.
     pub(crate) peer: MqttPeer,
 }
 
@@ -62,8 +67,8 @@ impl MqttPeer {
 }
 
 impl Login {
-    /// The node that signs in: its id stands in the client id or in the user name. Where both have one they must be
-    /// the same, or a password of one node would open the door for another.
+    /// Returns the node number from the client id or user name. If both contain one, they must
+    /// match, so that one node's password cannot authenticate another.
     pub(crate) fn node_number(&self) -> Option<NodeNum> {
         match (find_node_id(&self.client_id), find_node_id(&self.username)) {
             (Some(from_client_id), Some(from_username)) if from_client_id != from_username => None,
@@ -72,7 +77,7 @@ impl Login {
     }
 }
 
-/// The first node id in a text, with no digit of another number behind it.
+/// Returns the first node id in `text` that is not followed by another hex digit.
 fn find_node_id(text: &str) -> Option<NodeNum> {
     text.match_indices('!').find_map(|(index, _)| {
         let is_terminated = !text.as_bytes().get(index + 9).is_some_and(u8::is_ascii_hexdigit);
@@ -81,70 +86,70 @@ fn find_node_id(text: &str) -> Option<NodeNum> {
     })
 }
 
-/// Who it is reaches no log.
+/// Omits all fields to keep identities and credentials out of logs.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Login(…)")
     }
 }
 
-/// Why a gateway may not come in.
+/// The reason why a gateway's login is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoginError {
-    /// A wrong name or password. Phones ask their user then, and try no more by themselves.
+    /// The user name or password is wrong. Phones then prompt the user and stop retrying.
     BadCredentials,
     /// The cluster is unavailable, or too many logins have failed. Radios retry after 30 s.
     Unavailable,
 }
 
-/// Who lets gateways in.
+/// Authenticates gateways that connect over MQTT.
 pub(crate) trait Authenticator: Send + Sync + 'static {
-    /// Lets a gateway in. It waits 15 seconds for an answer.
+    /// Authenticates a gateway and returns its link. Radios wait 15 s for the response.
     fn authenticate_gateway(
         &self,
         login: Login,
     ) -> BoxFuture<'_, Result<Arc<dyn GatewayLink>, LoginError>>;
 }
 
-/// A gateway that is connected. Dropped when its connection ends.
+/// The application side of a connected gateway. Dropped when the connection closes.
 pub(crate) trait GatewayLink: Send + Sync + 'static {
-    /// Something that it published in its own name, under a topic with its own id. Answered once it is
-    /// safe; only then the gateway is told so.
+    /// Handles a publish that the gateway made under its own id. The PUBACK is sent only after the
+    /// returned future completes.
     fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, ()>;
 
-    /// What it asks for, which has changed.
+    /// Handles a change of the gateway's subscriptions.
     fn on_filters_changed(&self, filters: TopicFilters);
 
-    /// The next envelope for the radio, when it is time for it, of what it asks for. What was given out is not given out
-    /// again on this connection. Cancel-safe.
+    /// Waits for the next due envelope that matches the gateway's subscriptions. Each envelope is
+    /// returned once per connection. This method is cancel-safe.
     fn next_downlink(&self) -> BoxFuture<'_, Downlink>;
 
-    /// The gateway has taken that one.
+    /// Handles the gateway's acknowledgment of the downlink `id`.
     fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()>;
 }
 
-/// What a gateway published.
+/// A decoded publish from a gateway.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum GatewayPublish {
-    /// Something that it heard.
+    /// An encoded envelope with a packet that the gateway heard.
     Envelope(Bytes),
-    /// A text that was written to it.
+    /// A plaintext message addressed to the gateway's own node.
     Text(plaintext::InboundText),
-    /// What became of a text that it sent in its own name.
+    /// A delivery report for a plaintext message that the gateway sent.
     TextStatus(plaintext::TextStatus),
 }
 
-/// Something for a gateway.
+/// An MQTT message to send to a gateway.
 #[derive(Clone)]
 pub(crate) struct Downlink {
-    /// By which [`GatewayLink::on_downlink_acked`] names it.
+    /// The id that is passed to [`GatewayLink::on_downlink_acked`].
     pub(crate) id: u64,
-    /// `…/2/e/{channel}/{sender}`; what stands before is replaced by what the gateway has there. Texts that it sends in
-    /// its own name are under [`plaintext::OUTBOUND_TOPIC_PREFIX`].
+    /// The topic, as `…/2/e/{channel}/{sender}`. Its root is replaced by the gateway's own.
+    /// Plaintext messages use [`plaintext::OUTBOUND_TOPIC_PREFIX`] instead.
     pub(crate) topic: String,
-    /// What it is to transmit.
+    /// The envelope or JSON document to transmit.
     pub(crate) payload: Bytes,
-    /// Whether to tell when it has taken it. Without, it may get lost.
+    /// Whether to report the gateway's acknowledgment. If `false`, the message may be lost.
     pub(crate) needs_ack: bool,
 }
 
@@ -172,7 +177,7 @@ mod tests {
         assert_eq!(node("anything", "!a1b2c3d4"), Some(0xa1b2_c3d4));
         assert_eq!(node("hey! it is !a1b2c3d4", ""), Some(0xa1b2_c3d4));
         assert_eq!(node("!a1b2c3d4", "!a1b2c3d4"), Some(0xa1b2_c3d4));
-        assert_eq!(node("!a1b2c3d4", "!a1b2c3d5"), None, "whose password is it?");
+        assert_eq!(node("!a1b2c3d4", "!a1b2c3d5"), None, "conflicting node ids should be rejected");
         for invalid in
             ["", "!", "!a1b2c3d", "!a1b2c3d4e", "a1b2c3d4", "!ffffffff", "!00000003", "!é1b2c3d4"]
         {

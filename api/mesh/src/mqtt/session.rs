@@ -1,6 +1,6 @@
-//! What a connection does with packets: bytes and events in, bytes and work out. Owned by the task of the connection.
+//! The MQTT session state machine. It does no I/O and is owned by the connection's task.
 //!
-//! What a gateway publishes is worked off in its order, one after the other, and so are the acknowledgements.
+//! A gateway's publishes and acknowledgments are processed one at a time, in order.
 
 use std::{collections::VecDeque, num::NonZeroU16, time::Duration};
 
@@ -17,44 +17,45 @@ use super::{
     topics::{Topic, TopicFilters},
 };
 
-/// What a gateway may have sent and not been answered: as much as it keeps itself while it is offline.
+/// Maximum unprocessed publishes per gateway. This matches the size of a radio's offline queue.
 pub(super) const MAX_PENDING_UPLINKS: usize = 16;
-/// Envelopes on their way to a gateway, which has room for 16 packets and drops the rest in silence.
+/// Maximum unacknowledged downlinks. A radio queues 16 packets and silently drops the rest.
 const MAX_IN_FLIGHT: usize = 4;
-/// What a node takes. A larger packet is never acknowledged; phones for it take more.
+/// Largest MQTT packet that a radio accepts. It never acknowledges larger ones. Phone proxies
+/// accept more.
 const MAX_NODE_PACKET_BYTES: usize = 1024;
-/// Bytes to a gateway that wait for it: beyond, it is not listened to.
+/// Size of buffered output at which the session stops reading from the gateway.
 const MAX_WRITE_BUFFER_BYTES: usize = 16 * 1024;
-/// The longest that a gateway may be silent. Nodes say something every 15 seconds, phones every 60.
+/// Maximum keep-alive interval. Radios use 15 s and phones use 60 s.
 const MAX_KEEP_ALIVE_SECS: u16 = 1200;
-/// After which a node gets an envelope again that it has not acknowledged; it answers in milliseconds.
+/// Time to wait for a PUBACK before resending. Radios normally respond within milliseconds.
 const PUBACK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often it is waited for that.
+/// Number of PUBACK timeouts after which the connection is closed.
 const MAX_PUBLISH_ATTEMPTS: u8 = 3;
 
-/// How a connection ends from our side.
+/// The reason why an MQTT session ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CloseReason {
-    /// It said goodbye.
+    /// The client sent DISCONNECT or closed the connection.
     ByClient,
-    /// We do, with a reason that version 5 tells.
+    /// The server closes the connection. MQTT 5 clients receive the reason.
     ByServer(Reason),
 }
 
-/// What has to be done outside, before the next.
+/// Work that the caller must complete before the session returns another event.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum SessionEvent {
-    /// The gateway published this.
+    /// The gateway published a valid message.
     Publish(GatewayPublish),
-    /// The gateway has taken that one.
+    /// The gateway acknowledged the downlink with this id.
     DownlinkAcked(u64),
 }
 
-/// Something that was published, and what to do with it.
+/// A received publish that awaits processing and acknowledgment.
 struct PendingUplink {
     publish: Publish,
     ack_reason: Taken,
-    /// Where anybody wants to know it.
+    /// The decoded publish, or `None` if it is rejected or ignored.
     decoded: Option<GatewayPublish>,
 }
 
@@ -63,7 +64,7 @@ enum Task {
     DownlinkAcked(u64),
 }
 
-/// An envelope that waits for its acknowledgement.
+/// A downlink that awaits its PUBACK.
 struct InFlightPublish {
     id: u64,
     publish: Publish,
@@ -71,29 +72,30 @@ struct InFlightPublish {
     deadline: Instant,
 }
 
-/// A gateway that is signed in.
+/// The MQTT session of an authenticated gateway.
 pub(super) struct MqttSession {
     codec: MqttCodec,
     gateway: NodeNum,
     max_packet_bytes: usize,
     max_in_flight: usize,
     filters: TopicFilters,
-    /// Whether nobody knows yet what they are now.
+    /// Whether the filters changed since the caller last took them.
     filters_changed: bool,
-    /// What came and could not be read yet.
+    /// Received bytes that are not decoded yet.
     input: BytesMut,
     tasks: VecDeque<Task>,
-    /// The first of `jobs` is at work.
+    /// Whether the caller is processing the first entry of `tasks`.
     is_processing: bool,
     in_flight: VecDeque<InFlightPublish>,
     last_packet_id: u16,
     idle_timeout: Duration,
     last_received_at: Instant,
-    /// How it ends, once what was published before is worked off.
+    /// The reason to close the session once all earlier publishes are processed.
     close_reason: Option<CloseReason>,
 }
 
-/// What a keep-alive means: the seconds that count, and whether they are others than the client said.
+/// Returns the effective keep-alive in seconds, and the value for the CONNACK if it differs from
+/// `requested`.
 pub(super) fn negotiate_keep_alive(requested: u16) -> (u16, Option<u16>) {
     let effective =
         if requested == 0 { MAX_KEEP_ALIVE_SECS } else { requested.min(MAX_KEEP_ALIVE_SECS) };
@@ -101,7 +103,8 @@ pub(super) fn negotiate_keep_alive(requested: u16) -> (u16, Option<u16>) {
 }
 
 impl MqttSession {
-    /// A gateway that was let in; `input` came with its first packet.
+    /// Creates a session for an authenticated gateway. `input` holds the bytes received after
+    /// CONNECT.
     pub(super) fn new(
         codec: MqttCodec,
         connect: &Connect,
@@ -125,31 +128,31 @@ impl MqttSession {
             is_processing: false,
             in_flight: VecDeque::new(),
             last_packet_id: 0,
-            // As the protocol says.
+            // The MQTT specification allows 1.5 times the keep-alive interval.
             idle_timeout: Duration::from_secs(seconds.into()) * 3 / 2,
             last_received_at: now,
             close_reason: None,
         }
     }
 
-    /// Whether it takes more from the socket, while `out` waits to be written.
+    /// Returns `true` if the session can accept more input, given the unwritten output in `out`.
     pub(super) fn wants_input(&self, out: &BytesMut) -> bool {
         self.tasks.len() < MAX_PENDING_UPLINKS
             && out.len() < MAX_WRITE_BUFFER_BYTES
             && self.close_reason.is_none()
     }
 
-    /// Whether there is room for another envelope to the gateway.
+    /// Returns `true` if the gateway has a subscription and room for another downlink.
     pub(super) fn can_send(&self) -> bool {
         !self.filters.is_empty() && self.in_flight.len() < self.max_in_flight
     }
 
-    /// What the gateway asks for, where that has changed since.
+    /// Returns the gateway's subscriptions if they changed since the last call.
     pub(super) fn take_changed_filters(&mut self) -> Option<TopicFilters> {
         std::mem::take(&mut self.filters_changed).then(|| self.filters.clone())
     }
 
-    /// What it holds, about.
+    /// Returns the approximate number of bytes that the session buffers.
     pub(super) fn buffered_bytes(&self) -> usize {
         let uplinks = self.tasks.iter().map(|task| match task {
             Task::Uplink(uplink) => max_encoded_len(&uplink.publish),
@@ -158,17 +161,17 @@ impl MqttSession {
         uplinks.sum::<usize>() + self.input.len()
     }
 
-    /// Takes what came from the socket; [`MqttSession::next_event`] looks at it.
+    /// Buffers bytes from the socket for [`MqttSession::next_event`] to decode.
     pub(super) fn feed(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
     }
 
-    /// The gateway sends no more.
+    /// Records that the gateway will send no more input.
     pub(super) fn on_client_closed(&mut self) {
         self.close_reason.get_or_insert(CloseReason::ByClient);
     }
 
-    /// Reads what came, as far as there is room for it.
+    /// Decodes buffered input until it runs out or the session is full.
     fn decode_input(&mut self, out: &mut BytesMut, now: Instant) {
         while self.wants_input(out) {
             match self.codec.decode(&mut self.input) {
@@ -181,7 +184,7 @@ impl MqttSession {
             }
         }
         if self.input.is_empty() {
-            // An idle connection holds no buffer.
+            // Free the buffer so that an idle connection holds no memory for it.
             self.input = BytesMut::new();
         }
     }
@@ -193,7 +196,7 @@ impl MqttSession {
                 self.tasks.push_back(Task::Uplink(PendingUplink { publish, ack_reason, decoded }));
             }
             ClientPacket::PubAck(id) => {
-                // One that nobody waits for is a repeat's second.
+                // Ignore an unknown packet id. It is the second PUBACK for a retransmitted publish.
                 if let Some(index) = self
                     .in_flight
                     .iter()
@@ -222,8 +225,8 @@ impl MqttSession {
         }
     }
 
-    /// What the gateway is answered, and whether anybody wants to know what it published. It speaks for itself alone:
-    /// the topic, the envelope and the login name one node.
+    /// Returns the PUBACK reason and the decoded publish, if it should be processed. The topic,
+    /// payload and login must all name the same gateway.
     fn validate_publish(&self, publish: &Publish) -> (Taken, Option<GatewayPublish>) {
         let payload = &publish.payload;
         let parsed = match Topic::parse(&publish.topic) {
@@ -250,7 +253,8 @@ impl MqttSession {
         }
     }
 
-    /// Reads what there is room for, and says what is to be done next, one at a time: [`MqttSession::complete_event`] follows.
+    /// Decodes input and returns the next event. Call [`MqttSession::complete_event`] after
+    /// handling each event.
     pub(super) fn next_event(
         &mut self,
         out: &mut BytesMut,
@@ -280,7 +284,7 @@ impl MqttSession {
         Ok(None)
     }
 
-    /// The last work is done.
+    /// Completes the current event. For a publish, writes its PUBACK and echo.
     pub(super) fn complete_event(&mut self, out: &mut BytesMut) {
         self.is_processing = false;
         if let Some(Task::Uplink(uplink)) = self.tasks.pop_front() {
@@ -297,7 +301,8 @@ impl MqttSession {
         }
     }
 
-    /// A node takes its own packet as the word that it got here. Once is enough: nothing depends on it.
+    /// Echoes a publish, which a radio treats as confirmation of receipt. The echo uses QoS 0
+    /// because losing it is harmless.
     fn echo(&mut self, publish: Publish, out: &mut BytesMut) {
         let should_echo =
             self.filters.options_for(&publish.topic).is_some_and(|options| options.echo);
@@ -307,16 +312,17 @@ impl MqttSession {
         }
     }
 
-    /// Sends an envelope to the gateway, which asks for it: see [`MqttSession::take_changed_filters`].
+    /// Sends a downlink, which should match the gateway's current subscriptions.
     pub(super) fn send(&mut self, downlink: Downlink, out: &mut BytesMut, now: Instant) {
         let (id, needs_ack) = (downlink.id, downlink.needs_ack);
         if !self.publish_downlink(downlink, out, now) && needs_ack {
-            // Nobody will say a word about it: else it would hold its place for ever.
+            // No PUBACK will arrive, so complete the downlink now. Otherwise it would hold its slot
+            // forever.
             self.tasks.push_back(Task::DownlinkAcked(id));
         }
     }
 
-    /// Answers whether the gateway is to acknowledge it.
+    /// Writes a downlink if possible. Returns `true` if a PUBACK is expected.
     fn publish_downlink(&mut self, downlink: Downlink, out: &mut BytesMut, now: Instant) -> bool {
         let Some((topic, options)) = self.filters.resolve_topic(&downlink.topic) else {
             return false;
@@ -326,8 +332,8 @@ impl MqttSession {
         let packet_id = requires_ack.then(|| self.next_packet_id());
         let publish = Publish { topic, payload, packet_id: packet_id, dup: false };
         if max_encoded_len(&publish) > self.max_packet_bytes {
-            // Never so with what nodes and their users write.
-            tracing::warn!("an envelope is too large for its gateway");
+            // Valid messages from radios and web users never reach this size.
+            tracing::warn!("dropping envelope that exceeds the gateway's packet size limit");
             return false;
         }
         self.codec.encode_publish(publish.clone(), out);
@@ -349,13 +355,14 @@ impl MqttSession {
         }
     }
 
-    /// When [`MqttSession::on_timeout`] has something to do.
+    /// Returns the time at which to call [`MqttSession::on_timeout`].
     pub(super) fn deadline(&self) -> Instant {
         let idle_deadline = self.last_received_at + self.idle_timeout;
         self.in_flight.iter().map(|in_flight| in_flight.deadline).fold(idle_deadline, Instant::min)
     }
 
-    /// Repeats what was not acknowledged, and ends what seems dead.
+    /// Resends unacknowledged downlinks. Returns a close reason if the client is idle or
+    /// unresponsive.
     pub(super) fn on_timeout(
         &mut self,
         out: &mut BytesMut,
@@ -365,17 +372,19 @@ impl MqttSession {
             if self.wants_input(out) {
                 return Err(CloseReason::ByServer(Reason::KeepAliveTimeout));
             }
-            // It is we who did not listen.
+            // The server had paused reading, so the silence is not the client's fault.
             self.last_received_at = now;
         }
         for in_flight in self.in_flight.iter_mut().filter(|in_flight| now >= in_flight.deadline) {
             if in_flight.attempts == MAX_PUBLISH_ATTEMPTS {
-                // What is next would wait as well. All begins anew with its next connection.
+                // Later downlinks would stall too. Close the connection so that the gateway
+                // reconnects.
                 return Err(CloseReason::ByServer(Reason::UnspecifiedError));
             }
             in_flight.attempts += 1;
             in_flight.deadline = now + PUBACK_TIMEOUT;
-            // Version 5 forbids to repeat, and a socket that takes nothing has it already.
+            // MQTT 5 forbids resending on a live connection. With output still buffered, a resend
+            // would not help.
             if !self.codec.is_v5() && out.is_empty() {
                 let retransmit = Publish { dup: true, ..in_flight.publish.clone() };
                 self.codec.encode_publish(retransmit, out);
@@ -384,7 +393,7 @@ impl MqttSession {
         Ok(())
     }
 
-    /// Writes why the connection ends.
+    /// Writes a DISCONNECT packet with `reason`, for MQTT 5 clients.
     pub(super) fn encode_disconnect(&mut self, reason: Reason, out: &mut BytesMut) {
         self.codec.encode_disconnect(reason, out);
     }

@@ -1,5 +1,5 @@
-//! A gateway is connected once: with its next connection the one before ends, which may long be dead without anybody
-//! having noticed.
+//! Allows one MQTT connection per gateway. A new connection closes the previous one, which may be
+//! dead but not yet detected.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -13,26 +13,26 @@ use tokio::sync::oneshot;
 
 use super::Authenticator;
 
-/// Who lets gateways in, and which are there.
+/// The authenticator and the currently connected gateways.
 pub(crate) struct SessionRegistry {
     pub(super) authenticator: Arc<dyn Authenticator>,
-    /// As many as there are connections: the port bounds those.
+    /// One entry per connected gateway, bounded by the listener's connection limit.
     sessions: Mutex<HashMap<NodeNum, SessionEntry>>,
 }
 
 struct SessionEntry {
-    /// Dropped with the next connection, which tells this one.
+    /// Dropped when the gateway reconnects, which signals the old connection to close.
     _takeover_tx: oneshot::Sender<()>,
     generation: u64,
 }
 
 impl SessionRegistry {
-    /// The gates of one node.
+    /// Creates an empty registry for one cluster node.
     pub(crate) fn new(authenticator: Arc<dyn Authenticator>) -> Arc<Self> {
         Arc::new(Self { authenticator, sessions: Mutex::default() })
     }
 
-    /// Sits down as that gateway; whoever sat there has to go.
+    /// Registers a connection for `gateway` and signals any previous connection to close.
     pub(super) fn register(self: &Arc<Self>, gateway: NodeNum) -> SessionGuard {
         let (takeover_tx, taken_over) = oneshot::channel();
         let mut sessions = self.sessions.lock();
@@ -42,7 +42,7 @@ impl SessionRegistry {
     }
 }
 
-/// The place of a gateway that is connected.
+/// A gateway's registration in the session registry, removed on drop.
 pub(super) struct SessionGuard {
     registry: Arc<SessionRegistry>,
     gateway: NodeNum,
@@ -51,7 +51,7 @@ pub(super) struct SessionGuard {
 }
 
 impl SessionGuard {
-    /// Waits until the same gateway connects again. To be asked no more after that.
+    /// Waits until the same gateway connects again. Must not be polled after it completes.
     pub(super) fn taken_over(&mut self) -> impl Future<Output = ()> + Unpin + '_ {
         futures_util::FutureExt::map(&mut self.taken_over, |_| ())
     }
@@ -95,7 +95,11 @@ mod tests {
         let mut second = registry.register(NodeNum(7));
         assert_eq!(first.taken_over().now_or_never(), Some(()));
         drop(first);
-        assert_eq!(second.taken_over().now_or_never(), None, "the first one took its place away");
+        assert_eq!(
+            second.taken_over().now_or_never(),
+            None,
+            "dropping the old guard should not unregister the new session"
+        );
         let mut third = registry.register(NodeNum(7));
         assert_eq!(second.taken_over().now_or_never(), Some(()));
         assert_eq!(

@@ -1,5 +1,6 @@
-//! Sessions without a socket: bytes of a stock node, as its firmware sends them, and of phones. What we write is read by
-//! another library than the one that wrote it.
+//! Session tests without a socket, using the bytes that stock firmware and phones send.
+//!
+//! An independent MQTT library decodes the server's output.
 
 use std::time::Duration;
 
@@ -15,20 +16,20 @@ use super::{
 };
 
 pub(super) const GATEWAY: NodeNum = NodeNum(0xa1b2_c3d4);
-/// Level 4, clean session, an empty user and password, 15 seconds.
+/// A radio's CONNECT: MQTT 3.1.1, clean session, empty credentials, 15 s keep-alive.
 pub(super) const NODE_CONNECT: &[u8] = b"\x10\x19\0\x04MQTT\x04\xc2\0\x0f\0\x09!a1b2c3d4\0\0\0\0";
-/// Version 5, 30 seconds, no properties.
+/// A phone's CONNECT: MQTT 5, 30 s keep-alive, no properties.
 const PHONE_CONNECT: &[u8] =
     b"\x10\x30\0\x04MQTT\x05\x02\0\x1e\0\0\x23AndroidMqttProxy-!a1b2c3d4-f00dabcd";
 
-/// An envelope of `gateway` that tells the mesh something.
+/// Returns an envelope from `gateway` that contains a broadcast text.
 pub(super) fn envelope(gateway: NodeNum) -> Bytes {
     let channel = Channel::new("LongFast", &[1]).unwrap();
     let packet = PacketBuilder::new(NodeNum(7), NodeNum::BROADCAST, 8);
     packet.channel_envelope(&channel, &Data::text("hello"), gateway).to_bytes()
 }
 
-/// A PUBLISH; `id` makes it one that is to be acknowledged.
+/// Encodes a PUBLISH packet, with QoS 1 if `id` is set.
 pub(super) fn publish(topic: &str, payload: &[u8], id: Option<u16>, is_v5: bool) -> Vec<u8> {
     let mut body = u16::try_from(topic.len()).unwrap().to_be_bytes().to_vec();
     body.extend_from_slice(topic.as_bytes());
@@ -38,7 +39,7 @@ pub(super) fn publish(topic: &str, payload: &[u8], id: Option<u16>, is_v5: bool)
     packet(if id.is_some() { 0x32 } else { 0x30 }, &body)
 }
 
-/// A SUBSCRIBE with one filter, as nodes send them.
+/// Encodes a SUBSCRIBE packet with one filter, as radios send it.
 pub(super) fn subscribe(id: u16, filter: &str, options: u8, is_v5: bool) -> Vec<u8> {
     let mut body = id.to_be_bytes().to_vec();
     body.extend(is_v5.then_some(0));
@@ -73,7 +74,7 @@ impl TestSession {
         Self { session, out: BytesMut::new(), now }
     }
 
-    /// Says something, does all that is to be done, and tells what that was.
+    /// Feeds `bytes` to the session, then completes and returns all resulting events.
     fn process(&mut self, bytes: &[u8]) -> Result<Vec<SessionEvent>, CloseReason> {
         self.session.feed(bytes);
         let mut events = Vec::new();
@@ -104,7 +105,8 @@ impl TestSession {
         let (mut out, mut packets) = (self.out.split(), Vec::new());
         while !out.is_empty() {
             let packet = v5::Packet::decode(&out).unwrap().unwrap();
-            // Its header says how long it is; not all that it could say shorter is written so.
+            // Use the length from the header, because the server does not always use the shortest
+            // encoding.
             let length = usize::from(out[1]);
             assert!(length < 128);
             let _ = out.split_to(2 + length);
@@ -125,8 +127,8 @@ fn publish_is_forwarded_and_echoed_when_subscribed() {
         node.process(&sent),
         Ok(vec![SessionEvent::Publish(GatewayPublish::Envelope(own_envelope.clone()))])
     );
-    assert_eq!(node.out.split(), sent, "the same, once more");
-    // Nobody asked for that channel.
+    assert_eq!(node.out.split(), sent, "the publish should be echoed unchanged");
+    // The gateway is not subscribed to this channel, so there is no echo.
     let sent = publish("msh/EU_868/2/e/Other/!a1b2c3d4", &own_envelope, None, false);
     assert_eq!(
         node.process(&sent),
@@ -157,7 +159,7 @@ fn publish_for_another_gateway_is_not_forwarded() {
         assert_eq!(events.len(), usize::from(is_forwarded), "{topic}");
         let v5::Packet::Puback(ack) = phone.take_v5_packets().remove(0) else { panic!("{topic}") };
         assert_eq!((ack.pid.value(), ack.reason_code as u8), (9, code), "{topic}");
-        // The older protocol knows no no.
+        // MQTT 3.1.1 cannot reject a publish, so it always gets a plain PUBACK.
         let mut node = TestSession::new(NODE_CONNECT);
         node.process(&publish(topic, payload, Some(9), false)).unwrap();
         assert_eq!(&node.out.split()[..], [0x40, 2, 0, 9], "{topic}");
@@ -183,12 +185,18 @@ fn no_local_option_suppresses_echo() {
 #[test]
 fn downlink_holds_window_slot_until_puback() {
     let mut node = TestSession::new(NODE_CONNECT);
-    assert!(!node.session.can_send(), "it asks for nothing yet");
+    assert!(!node.session.can_send(), "nothing should be sent before a subscription");
     let mut accepts_encrypted_after = |filter| {
         node.process(&subscribe(2, filter, 1, false)).unwrap();
-        node.session.take_changed_filters().expect("it asks for more").accepts_encrypted("LongFast")
+        node.session
+            .take_changed_filters()
+            .expect("subscribing should change the filters")
+            .accepts_encrypted("LongFast")
     };
-    assert!(!accepts_encrypted_after("msh/EU_868/2/e/LongFast/+"), "they come one by one");
+    assert!(
+        !accepts_encrypted_after("msh/EU_868/2/e/LongFast/+"),
+        "the PKI subscription should also be required"
+    );
     assert!(accepts_encrypted_after("msh/EU_868/2/e/PKI/+"));
     assert!(node.session.take_changed_filters().is_none());
     node.out.clear();
@@ -203,10 +211,10 @@ fn downlink_holds_window_slot_until_puback() {
         assert!(node.session.can_send());
         node.send_downlink(id, "PKI");
     }
-    assert!(!node.session.can_send(), "four are on their way");
+    assert!(!node.session.can_send(), "4 unacknowledged downlinks should fill the window");
     assert_eq!(node.process(&[0x40, 2, 0, 2]), Ok(vec![SessionEvent::DownlinkAcked(71)]));
     assert!(node.session.can_send());
-    assert_eq!(node.process(&[0x40, 2, 0, 2]), Ok(vec![]), "once");
+    assert_eq!(node.process(&[0x40, 2, 0, 2]), Ok(vec![]), "a duplicate PUBACK should be ignored");
 }
 
 #[test]
@@ -217,7 +225,7 @@ fn undeliverable_downlink_completes_immediately() {
     let downlink = Downlink { id: 7, topic, payload, needs_ack: true };
     node.session.send(downlink, &mut node.out, node.now);
     assert_eq!(node.process(&[]), Ok(vec![SessionEvent::DownlinkAcked(7)]));
-    // Nor does what it has not asked for.
+    // A downlink without a matching subscription also completes immediately.
     node.send_downlink(8, "PKI");
     assert_eq!(node.process(&[]), Ok(vec![SessionEvent::DownlinkAcked(8)]));
 }
@@ -292,7 +300,7 @@ fn unsupported_features_are_rejected_with_mqtt_reason_codes() {
     assert_eq!(
         codes.collect::<Vec<_>>(),
         [0x9e, 0x8f, 0x87, 1],
-        "exactly once becomes at least once"
+        "QoS 2 should be downgraded to QoS 1"
     );
     let mut node = TestSession::new(NODE_CONNECT);
     node.process(&subscribe(2, "$share/us/msh/#", 1, false)).unwrap();
@@ -314,10 +322,14 @@ fn publish_flood_applies_backpressure() {
             processed > 2 * MAX_PENDING_UPLINKS,
             "{processed}"
         );
-        assert_eq!(node.session.next_event(&mut node.out, node.now), Ok(None), "one at a time");
+        assert_eq!(
+            node.session.next_event(&mut node.out, node.now),
+            Ok(None),
+            "only one event should be active at a time"
+        );
         node.session.complete_event(&mut node.out);
         processed += 1;
-        assert_eq!(node.out.len(), 4 * processed, "acknowledged once it is safe");
+        assert_eq!(node.out.len(), 4 * processed, "each PUBACK should follow its completed event");
     }
     assert_eq!(processed, 3 * MAX_PENDING_UPLINKS);
 }

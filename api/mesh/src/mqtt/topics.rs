@@ -1,5 +1,6 @@
-//! Topics of Meshtastic, `ROOT/2/e/CHANNEL/GATEWAY`, those of bridges whose radios send texts in their own name, and the
-//! filters by which gateways ask for them.
+//! MQTT topics and subscription filters.
+//!
+//! Covers Meshtastic topics (`ROOT/2/e/CHANNEL/GATEWAY`) and the plaintext topics that bridges use.
 
 use std::sync::Arc;
 
@@ -8,40 +9,41 @@ use heliograph_mesh_wire::{
     plaintext::{INBOUND_TOPIC, OUTBOUND_TOPIC_PREFIX, STATUS_TOPIC},
 };
 
-/// Filters of one gateway. A node has eight channels, and one filter for what is sealed.
+/// Maximum filters per gateway. A radio needs 8 for its channels and 1 for encrypted direct
+/// messages.
 const MAX_FILTERS: usize = 32;
-/// The longest filter. Nodes have at most 31 bytes before the channel.
+/// Maximum length of a filter. A radio's topic root has at most 31 bytes.
 const MAX_FILTER_BYTES: usize = 128;
-/// What stands before the channel.
+/// The part of an envelope topic between the root and the channel name.
 const ENVELOPE_INFIX: &str = "/2/e/";
-/// What nodes publish beside envelopes, today or before: the same packets as JSON, or that they are there.
+/// Topics that current or older firmware also publishes to, such as JSON copies and online status.
 const IGNORED_INFIXES: [&str; 3] = ["/2/json/", "/2/stat/", "/2/c/"];
 const MAP_SUFFIX: &str = "/2/map/";
-/// Where nodes publish that are as they came out of the box and have no region.
+/// Topic root of radios with factory settings and no region.
 const DEFAULT_ROOT: &str = "msh";
 
-/// How topics begin whose second part tells what they are, and filters for many of them.
+/// First topic levels, including wildcards, that are accepted in any filter.
 const ALLOWED_FIRST_LEVELS: [&str; 5] = ["#", "+", DEFAULT_ROOT, "mesh", "kosmo"];
-/// What is in all topics of nodes, whatever they have before it.
+/// The version level that appears in every Meshtastic topic, regardless of its root.
 const VERSION_INFIX: &str = "/2/";
 
-/// What a gateway publishes under a topic.
+/// The kind of topic that a gateway publishes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Topic {
-    /// What it heard; the topic names it.
+    /// A packet heard by the gateway that the topic names.
     Envelope(NodeNum),
-    /// What it tells a map.
+    /// A Meshtastic map report.
     Map,
-    /// A text that was written to it.
+    /// A plaintext message addressed to the gateway's own node.
     Text,
-    /// What became of a text that it sent in its own name.
+    /// A delivery report for a plaintext message that the gateway sent.
     TextStatus,
-    /// What nobody needs.
+    /// A known Meshtastic topic that the relay does not use.
     Ignored,
 }
 
 impl Topic {
-    /// Reads a topic. None: no node publishes there.
+    /// Parses a topic. Returns `None` if no radio or bridge publishes to it.
     pub(super) fn parse(topic: &str) -> Option<Self> {
         if let Some((_, rest)) = topic.split_once(ENVELOPE_INFIX) {
             let (channel, gateway) = rest.rsplit_once('/')?;
@@ -57,29 +59,29 @@ impl Topic {
     }
 }
 
-/// Why somebody cannot subscribe to a filter.
+/// The reason why a subscription is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubscribeError {
-    /// It is none.
+    /// The filter is malformed or too long.
     InvalidFilter,
-    /// It would be shared with others.
+    /// Shared subscriptions (`$share/`) are not supported.
     SharedSubscription,
-    /// Nothing is published there.
+    /// The filter cannot match any mesh topic.
     NotMeshTopic,
-    /// There are too many.
+    /// The gateway has the maximum number of filters.
     TooManyFilters,
 }
 
-/// One subscription.
+/// Options of one MQTT subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SubscriptionOptions {
-    /// Whether what is sent there is acknowledged.
+    /// Whether messages on this subscription use QoS 1.
     pub(crate) requires_ack: bool,
-    /// Whether what the gateway publishes itself comes back to it.
+    /// Whether the gateway receives its own publishes.
     pub(crate) echo: bool,
 }
 
-/// What a gateway has subscribed to. Cloning shares it.
+/// A gateway's subscriptions. Clones share the same allocation.
 #[derive(Clone, Default)]
 pub(crate) struct TopicFilters(Arc<[(Box<str>, SubscriptionOptions)]>);
 
@@ -88,7 +90,7 @@ impl TopicFilters {
         self.0.is_empty()
     }
 
-    /// Adds a filter, in place of the same one before.
+    /// Adds a filter, or updates its options if it already exists.
     pub(crate) fn add(
         &mut self,
         filter: &str,
@@ -115,7 +117,8 @@ impl TopicFilters {
         Ok(())
     }
 
-    /// Whether the gateway sends texts in its own name, to any radio. Who wants everything does not say so.
+    /// Returns `true` if the gateway subscribes to plaintext messages for all radios. A catch-all
+    /// filter such as `#` does not count.
     pub(crate) fn accepts_text(&self) -> bool {
         let wildcard = format!("{OUTBOUND_TOPIC_PREFIX}+");
         self.0.iter().any(|(filter, _)| {
@@ -123,27 +126,29 @@ impl TopicFilters {
         })
     }
 
-    /// Whether the gateway takes what is sealed, and on this channel who wrote it and what is acknowledged.
+    /// Returns `true` if the gateway subscribes to encrypted messages and to `channel`, which
+    /// carries announcements and acknowledgments.
     pub(crate) fn accepts_encrypted(&self, channel: &str) -> bool {
-        // As a sender that only a wildcard fits.
+        // Use `+` as the sender, so that only filters that accept any sender match.
         let accepts =
             |channel| self.resolve_topic(&format!("{ENVELOPE_INFIX}{channel}/+")).is_some();
         accepts(PKI_CHANNEL) && accepts(channel)
     }
 
-    /// What the gateway has before its topics, as far as it says so.
+    /// Returns the gateway's topic root, if one of its filters contains it.
     pub(crate) fn root(&self) -> Option<&str> {
         self.0.iter().find_map(|(filter, _)| Some(filter.split_once(ENVELOPE_INFIX)?.0))
     }
 
-    /// Whether it was there.
+    /// Removes a filter. Returns `true` if it existed.
     pub(super) fn remove(&mut self, filter: &str) -> bool {
         let before = self.0.len();
         self.0 = self.0.iter().filter(|(existing, _)| **existing != *filter).cloned().collect();
         self.0.len() < before
     }
 
-    /// What is wished for a topic: acknowledged where one filter asks for it, and back where one allows it.
+    /// Merges the options of all filters that match `topic`. An option is set if any filter sets
+    /// it.
     pub(super) fn options_for(&self, topic: &str) -> Option<SubscriptionOptions> {
         let matching = self.0.iter().filter(|(filter, _)| matches(filter, topic));
         matching.map(|(_, options)| *options).reduce(|merged, other| SubscriptionOptions {
@@ -152,8 +157,8 @@ impl TopicFilters {
         })
     }
 
-    /// The topic of an envelope as this gateway calls it: what it has before `/2/e/` is its own choice, and phones
-    /// look at it. None: it did not ask for that channel.
+    /// Rewrites `topic` with the gateway's own root, which phones check. Returns `None` if no
+    /// subscription matches.
     pub(super) fn resolve_topic(&self, topic: &str) -> Option<(String, SubscriptionOptions)> {
         if topic.starts_with(OUTBOUND_TOPIC_PREFIX) {
             return self.options_for(topic).map(|options| (topic.to_owned(), options));
@@ -170,7 +175,7 @@ impl TopicFilters {
     }
 }
 
-/// `+` and `#` stand for whole levels, `#` at the end alone.
+/// Returns `true` if `+` and `#` appear only as whole levels, and `#` only as the last level.
 fn is_valid_filter(filter: &str) -> bool {
     let mut levels = filter.split('/').peekable();
     let mut is_valid = !filter.is_empty() && !filter.contains('\0');
@@ -185,14 +190,14 @@ fn is_valid_filter(filter: &str) -> bool {
 }
 
 fn matches(filter: &str, topic: &str) -> bool {
-    // What is the broker's own is no answer to a wildcard.
+    // In MQTT, a leading wildcard does not match topics that start with `$`.
     if topic.starts_with('$') && filter.starts_with(['+', '#']) {
         return false;
     }
     let mut topic = topic.split('/');
     for level in filter.split('/') {
         match (level, topic.next()) {
-            // Also of the level above.
+            // `#` also matches the parent level.
             ("#", _) => return true,
             ("+", Some(_)) => {}
             (level, Some(other)) if level == other => {}
@@ -213,7 +218,11 @@ mod tests {
         let gateway = Some(Topic::Envelope(NodeNum(0x658e_a130)));
         assert_eq!(Topic::parse("msh/EU_868/2/e/LongFast/!658ea130"), gateway);
         assert_eq!(Topic::parse("my/own/root/2/e/PKI/!658EA130"), gateway);
-        assert_eq!(Topic::parse("msh/2/e/a/b/!658ea130"), gateway, "a channel may have a stroke");
+        assert_eq!(
+            Topic::parse("msh/2/e/a/b/!658ea130"),
+            gateway,
+            "a channel name may contain a slash"
+        );
         assert_eq!(Topic::parse("msh/EU_868/2/map/"), Some(Topic::Map));
         assert_eq!(Topic::parse("kosmo/mesh/inbound"), Some(Topic::Text));
         assert_eq!(Topic::parse("kosmo/mesh/status"), Some(Topic::TextStatus));
@@ -268,7 +277,11 @@ mod tests {
             assert_eq!(filters.add(&format!("msh/{number}"), OPTIONS), Ok(()));
         }
         assert_eq!(filters.add("msh/more", OPTIONS), Err(SubscribeError::TooManyFilters));
-        assert_eq!(filters.add("msh/7", OPTIONS), Ok(()), "it was there");
+        assert_eq!(
+            filters.add("msh/7", OPTIONS),
+            Ok(()),
+            "an existing filter should not count against the limit"
+        );
         assert!(filters.remove("msh/7") && !filters.remove("msh/7"));
     }
 

@@ -1,5 +1,4 @@
-//! MQTT within binary messages of WebSocket (MQTT 5, section 6): for phones and bridges behind proxies that let
-//! nothing else through.
+//! MQTT over WebSocket (MQTT 5, section 6), for phones and bridges behind HTTP-only proxies.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -8,13 +7,13 @@ use heliograph_websocket::{Protocol, Tunnel, WebSocketConfig};
 
 use super::{MqttPeer, SessionRegistry, connection::run_connection};
 
-/// The sub-protocol's name, and where it is spoken: what phones try by themselves.
+/// The WebSocket subprotocol that phones request by default, at `PATH`.
 pub(crate) const SUBPROTOCOL: &str = "mqtt";
 pub(crate) const PATH: &str = "/mqtt";
-/// The largest message: clients may put as many packets into one as they like, and none of theirs is large.
+/// Maximum WebSocket message size. One message can hold several MQTT packets, all of them small.
 const MAX_MESSAGE_BYTES: usize = 16 * 1024;
 
-/// WebSocket as MQTT needs it. Gateways that are silent for long are the session's business.
+/// Returns the WebSocket settings for MQTT. The MQTT session handles idle timeouts.
 pub(crate) fn config() -> WebSocketConfig {
     WebSocketConfig {
         max_message_bytes: MAX_MESSAGE_BYTES,
@@ -23,8 +22,8 @@ pub(crate) fn config() -> WebSocketConfig {
     }
 }
 
-/// Speaks MQTT on a WebSocket. Whoever comes so has a password, wherever it comes from: the address may be that of a
-/// proxy, which is everybody's.
+/// Serves MQTT on a WebSocket. A password is always required, because the peer address may belong
+/// to a shared proxy.
 pub(crate) fn accept(
     registry: &Arc<SessionRegistry>,
     upgrade: UpgradeRequest<'_>,
@@ -41,10 +40,10 @@ pub(super) fn tunnel(
     let mut buffer_reservation = reservation.budget().reservation();
     let peer = Box::new(peer);
     let serve = |pipe| async move {
-        // The WebSocket is told when it has to go.
+        // The WebSocket layer handles draining, so this drain future never completes.
         run_connection(Box::new(pipe), peer, registry, reservation, Box::pin(pending())).await;
     };
-    // Packets may begin and end anywhere.
+    // MQTT packets need not align with WebSocket message boundaries.
     let frame_len = |bytes: &[u8]| (!bytes.is_empty()).then_some(bytes.len());
     Tunnel::new(serve, frame_len, move |bytes| buffer_reservation.try_resize(bytes).is_ok())
         .drain_input_on_close()

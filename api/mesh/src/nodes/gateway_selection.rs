@@ -1,4 +1,4 @@
-//! Through which gateways a message goes to its radio.
+//! Selects the gateways that transmit a message to a radio.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -11,15 +11,16 @@ use super::{
 };
 use crate::{accounts::rows::SERVICE_ACCOUNT, gateways, packets::web_display_name};
 
-/// How long gateways may take until the sender is told that it takes longer, and others are asked.
+/// Time to wait for a gateway before marking the message as delayed and trying another gateway.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Who heard a radio in the same part of an hour heard the same of it: of each gateway it is noted every five minutes.
+/// Sightings within this period count as equally recent, because each gateway records a radio only
+/// every 5 minutes.
 const RECENCY_BUCKET: Duration = Duration::from_secs(10 * 60);
-/// A link is better than another that stands out of the noise by so many dB more: less changes from packet to packet.
+/// Step size for comparing signal-to-noise ratios. Smaller differences are normal variation between
+/// packets.
 const SNR_BUCKET_DB: f32 = 6.0;
 
-/// Gateways in the order in which they are asked: who heard the radio last, and of those who did so together the one with the
-/// shortest way, and then the clearest one.
+/// Ranks gateways by most recent sighting, then fewest hops, then best signal-to-noise ratio.
 fn rank_gateways(sightings: &[GatewaySighting]) -> Vec<GatewaySighting> {
     let latest_ms = sightings.iter().map(|sighting| sighting.at_ms).max().unwrap_or_default();
     let mut sightings = sightings.to_vec();
@@ -30,8 +31,8 @@ fn rank_gateways(sightings: &[GatewaySighting]) -> Vec<GatewaySighting> {
     sightings
 }
 
-/// Has one more gateway transmit the message, of those that were not asked yet: the best one, and for each repeat the next,
-/// since a gateway may hear a radio that does not hear it.
+/// Assigns the delivery to the best gateway that does not have it yet. Each retry starts with the
+/// next gateway, because a radio link may work in only one direction.
 pub(super) fn assign_next_gateway(
     txn: &mut Transaction<'_>,
     node: &NodeRow,
@@ -53,7 +54,7 @@ pub(super) fn assign_next_gateway(
     store_delivery(txn, delivery);
 }
 
-/// Has this gateway transmit it.
+/// Sends a transmit job for the delivery to `gateway`.
 pub(super) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &PendingDelivery) {
     let mut sender = delivery.request.sender.clone();
     if delivery.request.account != SERVICE_ACCOUNT {
@@ -65,7 +66,7 @@ pub(super) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &Pendi
         sender,
         content: delivery.request.contents[delivery.packet_index].clone(),
         hop_limit: delivery.request.hops,
-        // What it could not read before it may not have known the sender for.
+        // The previous packet may have failed because the radio did not have the sender's key.
         needs_announcement: delivery.packet_index > 0,
     };
     txn.send_to_entity(
@@ -90,7 +91,8 @@ mod tests {
             (vec![sighting(1, 0, 0, -15.0), sighting(2, 4, 0, 8.0)], [2, 1]),
             (vec![sighting(1, 0, 0, 6.5), sighting(2, 4, 0, 8.0)], [1, 2]),
             (vec![sighting(1, 0, 2, 8.0), sighting(2, 4, 0, -3.0)], [2, 1]),
-            // The radio may have moved on since.
+            // An old sighting ranks lower despite its better link, because the radio may have
+            // moved.
             (vec![sighting(1, 0, 2, -15.0), sighting(2, 60, 0, 8.0)], [1, 2]),
         ] {
             let order: Vec<_> =

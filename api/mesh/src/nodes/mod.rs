@@ -1,4 +1,4 @@
-//! Nodes of the mesh: radios, with what waits for them, and the numbers of web users, which nobody else may have.
+//! Mesh nodes: radios with their pending deliveries, and the node numbers reserved by web users.
 
 mod gateway_selection;
 mod opt_out;

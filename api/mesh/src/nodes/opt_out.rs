@@ -1,4 +1,4 @@
-//! What the person at a radio wants of the relay: to hear of nobody, or of somebody again.
+//! Applies the STOP and START commands with which radio users block and unblock web users.
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
@@ -11,11 +11,13 @@ use crate::{
     messages::rows::FailureReason,
 };
 
-/// What the owner of a radio said last to the relay, as far as it is remembered.
+/// Number of command packet ids remembered per radio to detect replays.
 const MAX_REMEMBERED_COMMANDS: usize = 32;
 
-/// Does what the person at the radio wants, by a packet of this id, once; `is_sure` if it was sealed, and no gateway can
-/// have made it up. Answers whether a web user can write there whom they want to hear of: everybody may be blocked as well.
+/// Applies a radio user's command once per packet id. Returns `false` if the radio now blocks all
+/// web users.
+///
+/// `is_authenticated` means that the command was encrypted, so no gateway can have forged it.
 pub(crate) fn apply_command(
     txn: &mut Transaction<'_>,
     packet_id: u32,
@@ -51,7 +53,7 @@ fn apply_block_change(
             }
         }
         Some(BlockChange::Block(number)) => {
-            // Who has had enough of so many means all.
+            // If the blocklist is full, block all web users instead.
             let number = if BLOCKED_NODES.insert(txn, number, MAX_BLOCKED_NODES - 1)? {
                 number
             } else {

@@ -1,4 +1,4 @@
-//! Whom a radio means that writes to a gateway: it cannot name a web user there.
+//! Routes plaintext replies. A radio addresses them to the gateway and cannot name a web user.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 use super::rows::{NodeRow, ReplyTarget};
 use crate::blocks::is_blocked;
 
-/// How long a radio's words to a gateway are for who wrote to it there.
+/// How long after a plaintext delivery the radio's replies go to that message's sender.
 const REPLY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Whom a radio means that writes to this gateway, and whether they are to read it: it may be long ago, or the radio's
-/// owner wants nothing more of them.
+/// Returns the web user that a radio replies to through `gateway`, and whether to deliver the
+/// reply. Replies are not delivered after the reply window or to a blocked user.
 pub(crate) fn find_reply_target(
     txn: &mut Transaction<'_>,
     gateway: u32,

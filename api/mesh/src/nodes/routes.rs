@@ -1,4 +1,4 @@
-//! To whom web users can write.
+//! HTTP handlers that list the radios that web users can send to.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,12 +17,12 @@ use super::{
 };
 use crate::{accounts::routes::invalid_field, codes, gateways, state::MeshState};
 
-/// Gateways that are asked at a time whom they hear.
+/// Maximum number of gateway neighbor lists that are read concurrently.
 const MAX_CONCURRENT_READS: usize = 8;
-/// For how long people are told the same.
+/// How long the list of radios is cached.
 const NODE_LIST_TTL: Duration = Duration::from_secs(2);
 
-/// A radio as all gateways together know it.
+/// Information about a radio, merged from all gateways that hear it.
 struct RadioSummary {
     user: NodeUser,
     last_heard_ms: u64,
@@ -32,22 +32,22 @@ struct RadioSummary {
     supports_text: bool,
 }
 
-/// A node's number as clients write it.
+/// Parses a unicast node id, such as `!a1b2c3d4`, from a request field.
 pub(crate) fn parse_node_id(field: &'static str, text: &str) -> Result<u32, Problem> {
     match text.parse::<NodeNum>() {
         Ok(number) if number.is_unicast() => Ok(number.0),
-        _ => Err(invalid_field(field, "invalid", "must be a node's id, like !a1b2c3d4")),
+        _ => Err(invalid_field(field, "invalid", "must be a node id, like !a1b2c3d4")),
     }
 }
 
 impl MeshState {
-    /// `GET nodes`.
+    /// Handles `GET nodes`: lists the public radios that gateways hear.
     pub(crate) async fn list_nodes(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         self.authorize(ctx).await?;
-        // One asks for all who come meanwhile.
+        // Hold the lock while refreshing, so that concurrent requests share one refresh.
         let mut cache = self.node_list_cache.lock().await;
         let nodes = match &*cache {
             Some((cached_at, nodes)) if cached_at.elapsed() < NODE_LIST_TTL => Arc::clone(nodes),
@@ -86,7 +86,7 @@ impl MeshState {
                     supports_text,
                 };
                 let node = nodes.entry(number).or_insert(summary);
-                // The last word on it.
+                // Prefer the position from the most recent sighting.
                 if node.position.is_none() || last_heard_ms > node.last_heard_ms {
                     node.position = neighbor.position.or(node.position);
                 }
@@ -101,7 +101,7 @@ impl MeshState {
         Ok(nodes.iter().map(|(number, summary)| radio_json(*number, summary)).collect())
     }
 
-    /// `GET nodes/{node}`.
+    /// Handles `GET nodes/{node}`: returns one public radio.
     pub(crate) async fn get_node(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         self.authorize(ctx).await?;
         let number = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;

@@ -1,149 +1,154 @@
-//! What is kept of a node of the mesh.
+//! Stored rows of mesh nodes.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
 use crate::messages::rows::{PacketContent, RxMetadata};
 
-/// A node of the mesh. Its key is its number, 8 hexadecimal digits.
+/// Entity kind of mesh nodes. The entity key is the node number as 8 hexadecimal digits.
 pub(crate) const NODE_KIND: EntityKind = EntityKind(22);
 
-/// The row of a node itself.
+/// The root row of a mesh node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct NodeRow {
-    /// The account whose virtual node it is; `None` for a radio.
+    /// The account that owns this virtual node, or `None` for a radio.
     pub(crate) account: Option<String>,
-    /// What a radio says of itself.
+    /// The names and public key that the radio broadcasts.
     pub(crate) user: Option<NodeUser>,
-    /// Who heard it, the last one first.
+    /// The gateways that heard the radio, most recent first.
     pub(crate) heard_by: Vec<GatewaySighting>,
-    /// Where it is, if it shares that.
+    /// The radio's position, if it shares one.
     pub(crate) position: Option<GeoPosition>,
-    /// Packets by which its owner told the relay something, the last one last: whoever recorded one repeats nothing.
+    /// Packet ids of the radio's recent commands, oldest first. They prevent replay of a recorded
+    /// command.
     pub(crate) command_packet_ids: Vec<u32>,
-    /// When web users wrote to it within the last hour, in milliseconds since the Unix epoch.
+    /// Times of web users' messages to this radio in the last hour, in milliseconds since the Unix
+    /// epoch.
     pub(crate) recent_sends_ms: Vec<u64>,
-    /// Whom it answers when it writes to a gateway: whose text in clear arrived there last.
+    /// The web user whose plaintext message was delivered last, and who receives the radio's
+    /// plaintext replies.
     pub(crate) reply_target: Option<ReplyTarget>,
 }
 impl Row for NodeRow {}
 
-/// A gateway that hears a node.
+/// A record that a gateway heard a radio.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct GatewaySighting {
-    /// How it did, the last time.
+    /// Reception details of the latest sighting.
     pub(crate) rx: RxMetadata,
-    /// When, in milliseconds since the Unix epoch.
+    /// Time of the sighting, in milliseconds since the Unix epoch.
     pub(crate) at_ms: u64,
-    /// Whether it sends texts in its own name.
+    /// Whether the gateway can send plaintext messages.
     pub(crate) supports_text: bool,
 }
 
-/// A web user, as a radio means them that cannot name them.
+/// The web user who receives a radio's plaintext replies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplyTarget {
-    /// The account.
+    /// The web user's account name.
     pub(crate) account: String,
-    /// The number of its node.
+    /// Node number of the web user's virtual node.
     pub(crate) number: u32,
-    /// The gateway that sent their text.
+    /// The gateway that transmitted the web user's message.
     pub(crate) gateway: u32,
-    /// When it arrived, in milliseconds since the Unix epoch.
+    /// Delivery time of the web user's message, in milliseconds since the Unix epoch.
     pub(crate) at_ms: u64,
 }
 
-/// What a radio says of itself.
+/// The names and public key that the radio broadcasts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeUser {
-    /// Its name.
+    /// The radio's display name.
     pub(crate) long_name: String,
-    /// Four bytes at most.
+    /// The radio's short name, at most 4 bytes.
     pub(crate) short_name: String,
-    /// X25519; none on old radios.
+    /// The X25519 public key. Old radios have none.
     pub(crate) key: Option<[u8; 32]>,
 }
 
 impl NodeUser {
-    /// Whether it allows that people on the Internet know of it: who does not has no name here.
+    /// Returns `true` if the radio consents to being listed. Names are stored only for such radios.
     pub(crate) fn is_public(&self) -> bool {
         !self.long_name.is_empty() || !self.short_name.is_empty()
     }
 }
 
-/// Where a radio is, in ten-millionths of degrees.
+/// A radio's position, in units of 1e-7 degrees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GeoPosition {
-    /// To the north.
+    /// Latitude, positive to the north.
     pub(crate) latitude: i32,
-    /// To the east.
+    /// Longitude, positive to the east.
     pub(crate) longitude: i32,
 }
 
-/// A web user as radios have to know it.
+/// The identity of a web user that is announced to radios.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SenderInfo {
-    /// The number of its node.
+    /// Node number of the web user's virtual node.
     pub(crate) number: u32,
-    /// Its key, X25519.
+    /// The sender's X25519 public key.
     pub(crate) key: [u8; 32],
-    /// Its name; at gateways with all that shows where it writes from.
+    /// The sender's name. In gateway jobs, it includes the web suffix.
     pub(crate) name: String,
-    /// A packet id to announce it with.
+    /// The packet id to use for the announcement.
     pub(crate) announcement_id: u32,
 }
 
-/// A message that is offered to a radio.
+/// A request to deliver a message to a radio.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DeliveryRequest {
-    /// For which radio.
+    /// Node number of the target radio.
     pub(crate) to: u32,
-    /// Whose it is.
+    /// Name of the sending account.
     pub(crate) account: String,
-    /// Its id there.
+    /// The message's id within the sending account.
     pub(crate) message_id: String,
-    /// Who writes.
+    /// Mesh identity of the sender.
     pub(crate) sender: SenderInfo,
-    /// What it says; the later ones for when the radio could not take the earlier.
+    /// The message's packets. Later packets are fallbacks in case the radio cannot decrypt an
+    /// earlier one.
     pub(crate) contents: Vec<PacketContent>,
-    /// Over how many radios it may go.
+    /// Maximum number of radios that may forward the packet.
     pub(crate) hops: u8,
 }
 
-/// Where a message to a radio is.
+/// The current phase of the delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DeliveryPhase {
-    /// It waits at gateways, if there are any.
+    /// The message waits for a gateway to transmit it.
     #[serde(rename = "Waits")]
     Queued,
-    /// A gateway has taken it, and the radio is to answer.
+    /// A gateway accepted the message, and the radio's acknowledgment is outstanding.
     #[serde(rename = "OnAir")]
     AwaitingAck,
-    /// It was given up; an answer may still come.
+    /// The delivery has failed, but a late acknowledgment is still accepted.
     #[serde(rename = "Over")]
     Abandoned,
 }
 
-/// A message on its way to a radio, under its [`DeliveryId`].
+/// A delivery in progress. Stored in the radio's entity under its [`DeliveryId`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PendingDelivery {
-    /// The message.
+    /// The message to deliver.
     pub(crate) request: DeliveryRequest,
-    /// Which of its packets is tried.
+    /// Index of the current packet in the request's `contents`.
     pub(crate) packet_index: usize,
-    /// How often that was transmitted.
+    /// Number of times that the current packet was transmitted.
     pub(crate) attempts: u32,
-    /// When any of them was on the air last, in milliseconds since the Unix epoch.
+    /// Time of the message's latest transmission, in milliseconds since the Unix epoch.
     pub(crate) transmitted_at_ms: Option<u64>,
-    /// The gateway that took it last, as long as that has not said that it failed.
+    /// The gateway that last transmitted the message. Cleared when an error is reported.
     pub(crate) last_gateway: Option<u32>,
-    /// Where it is.
+    /// The current phase of the delivery.
     pub(crate) phase: DeliveryPhase,
-    /// Gateways at which it waits: whichever is first transmits it.
+    /// Gateways that have a job for this delivery. The first one to transmit it cancels the others.
     pub(crate) assigned_gateways: Vec<u32>,
 }
 impl Row for PendingDelivery {}
 
-/// Names a message on its way to a radio: by its sender's number, its first packet id, and the radio's number.
+/// Identifies a delivery by the sender's node number, the first packet id and the radio's node
+/// number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DeliveryId(pub(crate) u32, pub(crate) u32, pub(crate) u32);
 
@@ -154,7 +159,7 @@ impl std::fmt::Display for DeliveryId {
 }
 
 impl DeliveryRequest {
-    /// Whether nobody on its way can read it.
+    /// Returns `true` if the message is end-to-end encrypted.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.contents.iter().all(|content| content.is_encrypted)
     }
@@ -165,7 +170,7 @@ impl DeliveryRequest {
     }
 }
 
-/// The entity of a node.
+/// Returns the entity id of a mesh node.
 pub(crate) fn node_entity(number: u32) -> EntityId {
-    EntityId::new(NODE_KIND, &format!("{number:08x}")).expect("digits are a key")
+    EntityId::new(NODE_KIND, &format!("{number:08x}")).expect("hex digits are a valid entity key")
 }

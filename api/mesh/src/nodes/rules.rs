@@ -1,5 +1,7 @@
-//! How a message gets to a radio: it waits at the gateways that hear the radio, the first one transmits it, and it is
-//! repeated until the radio answers.
+//! Delivery of messages to a radio.
+//!
+//! A message is queued at gateways that hear the radio. The first available gateway transmits it,
+//! and it is retried until the radio acknowledges it or the attempts run out.
 
 use std::time::Duration;
 
@@ -28,77 +30,80 @@ use crate::{
     packets::UplinkPayload,
 };
 
-/// How often all web users together may write to one radio within [`RATE_LIMIT_WINDOW`]: nobody is to be harassed.
+/// Maximum messages to one radio from all web users within [`RATE_LIMIT_WINDOW`], to prevent
+/// harassment.
 const MAX_SENDS_PER_WINDOW: usize = 10;
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(60 * 60);
-/// What may wait for one radio.
+/// Maximum number of pending deliveries per radio.
 const MAX_PENDING_DELIVERIES: usize = 50;
-/// Beyond which the relay answers nothing there: it may be somebody else who asks.
+/// Number of pending deliveries at which the service node stops replying to a radio, because the
+/// commands may be forged.
 const MAX_PENDING_FOR_SERVICE_REPLY: usize = 3;
-/// How long a message may be on its way.
+/// Time after which an undelivered message expires.
 const DELIVERY_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long a radio may take to answer: over seven others that takes half a minute.
+/// Time to wait for a radio's acknowledgment. Over 7 hops, it takes about 30 s.
 const ACK_TIMEOUT: Duration = Duration::from_secs(40);
-/// The same where the gateway's radio repeats the text itself, three times. Nobody else does then: people would read it twice.
+/// Acknowledgment timeout for plaintext, which the gateway's radio retries 3 times. The relay does
+/// not retry, because the user would see duplicates.
 const PLAINTEXT_ACK_TIMEOUT: Duration = Duration::from_secs(3 * 60);
-/// How often one packet is transmitted. Radios themselves try three times.
+/// Maximum transmissions of one packet. Radios also use 3 attempts.
 const MAX_ATTEMPTS: u32 = 3;
-/// Gateways that are remembered of a radio, and asked for one message.
+/// Maximum number of gateways remembered per radio and tried for one message.
 const MAX_GATEWAYS_PER_RADIO: usize = 4;
-/// Between two rounds of asking gateways that all were asked: one may have been full, or dead.
+/// Time between resending a job to all assigned gateways, which may have been full or offline.
 const REASSIGN_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// How long a message that was on the air waits for a gateway that repeats it.
+/// How long an already transmitted message waits for a gateway to retransmit it.
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// How long a radio is known after it was heard last, unless its owner wants nothing of somebody.
+/// How long a radio is remembered after it was last heard. Its blocklist is kept beyond that.
 const RADIO_TTL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
-/// A radio's own errors: <https://meshtastic.org> numbers them.
+/// Routing error codes, as defined by the Meshtastic protocol.
 const PKI_UNKNOWN_KEY: u32 = 35;
 const DECRYPT_ERRORS: [u32; 2] = [6, 34];
 const MAX_RETRANSMIT: u32 = 5;
 
-/// What a node is told.
+/// A message to a mesh node's entity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum NodeMessage {
-    /// A web user writes to it.
+    /// Requests delivery of a message to this radio.
     #[serde(rename = "Offer")]
     Deliver(DeliveryRequest),
-    /// This gateway has taken the packet of this id.
+    /// A gateway accepted a packet. Carries the delivery id, gateway number and packet id.
     Transmitted(DeliveryId, u32, u32),
-    /// It is time to look after a message.
+    /// A delivery's gateway timeout or acknowledgment timeout has passed.
     #[serde(rename = "Due")]
     Timeout(DeliveryId),
-    /// The time of a message is over.
+    /// A delivery has reached its maximum lifetime.
     Expired(DeliveryId),
-    /// Its account is gone.
+    /// The account that owns this virtual node was deleted.
     #[serde(rename = "Left")]
     AccountDeleted,
-    /// It was not heard for long.
+    /// The radio has not been heard for `RADIO_TTL`.
     #[serde(rename = "Silent")]
     ExpireRadio,
 }
 impl Row for NodeMessage {}
 
-/// The number is taken by another account, or by a radio.
+/// Error from claiming a node number for a virtual node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ClaimError {
-    /// See the enum.
-    #[error("the node's number is taken")]
+    /// The number belongs to another account or to a radio.
+    #[error("the node number is already in use")]
     Taken,
-    /// See [`Txn`].
+    /// The transaction failed.
     #[error(transparent)]
     Txn(#[from] TxnError),
 }
 
-/// Who wrote the packet that a radio answers to.
+/// The sender of the packet that a radio's routing status refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PacketOrigin {
-    /// The web user with this number. `through` is the gateway that heard the answer.
+    /// The web user with node `number`. `via_gateway` is the gateway that received the status.
     WebUser { number: u32, via_gateway: u32 },
-    /// This gateway, in its own name.
+    /// The gateway with this number, which sent the packet as plaintext.
     Gateway(u32),
 }
 
-/// Takes the number for an account's virtual node.
+/// Reserves this node number for an account's virtual node.
 pub(crate) fn claim_number(txn: &mut Transaction<'_>, account: &str) -> Result<(), ClaimError> {
     let mut node: NodeRow = txn.get("")?.unwrap_or_default();
     if node.account.as_deref() == Some(account) {
@@ -112,7 +117,8 @@ pub(crate) fn claim_number(txn: &mut Transaction<'_>, account: &str) -> Result<(
     Ok(())
 }
 
-/// Whether the radio wants nothing of who writes. The relay's own node only answers.
+/// Returns `true` if the radio has blocked the sender. The service node is exempt because it only
+/// sends replies.
 pub(super) fn is_sender_blocked(
     txn: &mut Transaction<'_>,
     request: &DeliveryRequest,
@@ -120,15 +126,17 @@ pub(super) fn is_sender_blocked(
     Ok(request.account != SERVICE_ACCOUNT && is_blocked(txn, request.sender.number)?)
 }
 
-/// What a radio is known by.
+/// The pinned identity of a radio.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RadioIdentity {
-    /// Its key, X25519.
+    /// The radio's X25519 public key, if known.
     pub(crate) key: Option<[u8; 32]>,
 }
 
-/// A gateway has heard the node say this. `None` where it is no radio: nobody on the mesh speaks for a web user. What a radio
-/// says of its key the first time counts: whoever has the channel's key can say anything in its name.
+/// Records that a gateway heard this node. Returns `None` for a virtual node, which no radio may
+/// impersonate.
+///
+/// The radio's first key is pinned, because anyone with the channel key can forge node info.
 pub(crate) fn record_heard(
     txn: &mut Transaction<'_>,
     payload: &UplinkPayload,
@@ -136,7 +144,7 @@ pub(crate) fn record_heard(
 ) -> Result<Option<RadioIdentity>, TxnError> {
     let existing: Option<NodeRow> = txn.get("")?;
     if existing.is_none() && !matches!(payload, UplinkPayload::NodeInfo(_)) {
-        // Nobody can write to it yet, and numbers are easily invented.
+        // Store nothing until node info arrives, because node numbers are easy to forge.
         return Ok(Some(RadioIdentity { key: None }));
     }
     let mut node = existing.unwrap_or_default();
@@ -153,7 +161,7 @@ pub(crate) fn record_heard(
     let is_gateway = node.heard_by.iter().any(is_self_report);
     let has_other_key =
         |existing: &NodeUser, user: &NodeUser| existing.key.is_some() && existing.key != user.key;
-    // Others who hear a gateway leave its name out where it does not allow it to them.
+    // Other gateways may report a gateway without its name. Such reports must not erase the name.
     let would_lose_name =
         |existing: &NodeUser, user: &NodeUser| existing.is_public() && !user.is_public();
     if let UplinkPayload::Position(position) = payload {
@@ -173,7 +181,7 @@ pub(crate) fn record_heard(
     node.heard_by.retain(|existing| existing.rx.gateway != rx.gateway);
     node.heard_by.insert(0, GatewaySighting { rx, at_ms: txn.wall_clock()?, supports_text });
     if node.heard_by.len() > MAX_GATEWAYS_PER_RADIO {
-        // That it is a gateway itself is remembered, however many others hear it.
+        // Never evict the radio's sighting of itself, which shows that it is a gateway.
         let oldest = node
             .heard_by
             .iter()
@@ -198,7 +206,7 @@ pub(crate) fn record_heard(
     Ok(Some(RadioIdentity { key: node.user.and_then(|user| user.key) }))
 }
 
-/// Forgets a radio that is gone, but not what its owner wanted.
+/// Removes an inactive radio's data but keeps its blocklist.
 fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let node: NodeRow = txn.get("")?.unwrap_or_default();
     if node.account.is_none() && list_deliveries(txn, "")?.is_empty() {
@@ -213,7 +221,8 @@ fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     Ok(())
 }
 
-/// The radio has answered to a packet: with an error, or with 0.
+/// Applies a radio's routing status for a packet. An `error` of 0 means that the packet was
+/// delivered.
 pub(crate) fn on_routing_status(
     txn: &mut Transaction<'_>,
     origin: PacketOrigin,
@@ -239,10 +248,10 @@ pub(crate) fn on_routing_status(
         return Ok(());
     };
     if error == 0 {
-        // By whose word it is known.
+        // Record which gateway reported the acknowledgment.
         delivery.last_gateway = Some(via_gateway);
         if delivery.transmitted_at_ms.is_none() && delivery.phase != DeliveryPhase::Abandoned {
-            // The radio was quicker than the gateway.
+            // The radio's acknowledgment arrived before the gateway's confirmation.
             notify_state(txn, &delivery, MessageState::Transmitted, None);
         }
         if let Some(gateway) = gateway.filter(|_| delivery.request.account != SERVICE_ACCOUNT) {
@@ -265,16 +274,17 @@ pub(crate) fn on_routing_status(
         return Ok(());
     }
     delivery.last_gateway = None;
-    // It was on the air, or the radio could not say so. A gateway that sends a text itself may have had no room for it.
+    // An error for an encrypted packet proves that it was transmitted. A plaintext error may only
+    // mean that the gateway's queue was full.
     let was_transmitted = gateway.is_none() || delivery.transmitted_at_ms.is_some();
     if was_transmitted && delivery.transmitted_at_ms.replace(txn.now()?).is_none() {
         notify_state(txn, &delivery, MessageState::Transmitted, None);
     }
-    // A radio takes an id once: what it could not read goes on under another.
+    // A radio processes each packet id only once, so retry with the next packet.
     if delivery.packet_index + 1 < delivery.request.contents.len() {
         (delivery.packet_index, delivery.attempts, delivery.phase) =
             (delivery.packet_index + 1, 0, DeliveryPhase::Queued);
-        // Also the gateway that has just transmitted it, and was not quick enough to say so.
+        // Also cancel at the gateway that just transmitted the packet but has not confirmed it yet.
         cancel_jobs(txn, &delivery, None);
         delivery.assigned_gateways.clear();
         let node: NodeRow = txn.get("")?.unwrap_or_default();
@@ -291,7 +301,8 @@ pub(crate) fn on_routing_status(
     Ok(())
 }
 
-/// The radio has written to a gateway that never says what became of texts: the last one has arrived there.
+/// Treats a radio's reply as the acknowledgment of the last plaintext message. Used for gateways
+/// that send no delivery reports.
 pub(crate) fn apply_implicit_ack(txn: &mut Transaction<'_>, gateway: u32) -> Result<(), TxnError> {
     let deliveries = list_deliveries(txn, "")?.into_iter().map(|(_, delivery)| delivery);
     let is_plaintext_via_gateway = |delivery: &PendingDelivery| {
@@ -424,7 +435,7 @@ fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
     let since_transmit =
         delivery.transmitted_at_ms.map(|at_ms| Duration::from_millis(now.saturating_sub(at_ms)));
     match delivery.phase {
-        // Nobody is there to repeat it.
+        // No gateway became available to retransmit the message.
         DeliveryPhase::Queued
             if since_transmit
                 .is_some_and(|since_transmit| since_transmit >= RETRANSMIT_TIMEOUT) =>
@@ -437,7 +448,7 @@ fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
             if since_transmit.is_none() && assigned_before <= 1 {
                 notify_account(txn, &delivery, messages::AccountMessage::DelayChanged, true);
             }
-            // All were asked, and whichever comes back has it. One may have had no room.
+            // All gateways are already assigned. Resend the job in case a queue was full.
             if delivery.assigned_gateways.len() == assigned_before {
                 for gateway in delivery.assigned_gateways.clone() {
                     send_job(txn, gateway, &delivery);
@@ -481,7 +492,7 @@ fn on_expired(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
     Ok(())
 }
 
-/// The sender is told that it failed. An answer still counts as long as the message is remembered.
+/// Marks the message as failed. A late acknowledgment is still accepted until the delivery expires.
 pub(super) fn abandon_delivery(
     txn: &mut Transaction<'_>,
     mut delivery: PendingDelivery,
@@ -503,7 +514,7 @@ fn remove_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
     txn.cancel_timer(format!("x/{delivery_id}"));
 }
 
-/// Has no gateway transmit it any more; `but` this one, which has.
+/// Cancels the delivery's jobs at all assigned gateways other than `except`.
 fn cancel_jobs(txn: &mut Transaction<'_>, delivery: &PendingDelivery, except: Option<u32>) {
     for gateway in delivery.assigned_gateways.iter().filter(|gateway| Some(**gateway) != except) {
         let message = gateways::GatewayMessage::Cancel(delivery.request.delivery_id());
@@ -515,12 +526,12 @@ pub(super) fn store_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelive
     txn.put(format!("o/{}", delivery.request.delivery_id()), delivery);
 }
 
-/// What is on its way to the radio, of senders whose number begins so.
+/// Returns the radio's deliveries whose hexadecimal sender number starts with `sender_prefix`.
 pub(super) fn list_deliveries(
     txn: &mut Transaction<'_>,
     sender_prefix: &str,
 ) -> Result<Vec<(bytes::Bytes, PendingDelivery)>, TxnError> {
-    // '~' follows all digits.
+    // '~' sorts after all hex digits, so the range covers every key with the prefix.
     txn.scan(format!("o/{sender_prefix}"), format!("o/{sender_prefix}~"), usize::MAX)
 }
 
@@ -552,7 +563,7 @@ fn notify_account(
     txn.send_to_entity(&account_entity(name), &make_message(message_id.clone(), value));
 }
 
-/// Nodes, which are told what is for them.
+/// Handles messages sent to mesh node entities.
 pub(crate) struct NodeHandler;
 
 impl EntityHandler for NodeHandler {
@@ -607,7 +618,7 @@ mod tests {
         web.transact(|txn| claim_number(txn, "alice")).unwrap();
         assert_eq!(web.transact(|txn| claim_number(txn, "bob")).unwrap_err(), ClaimError::Taken);
         let rx = RxMetadata { gateway: 9, hops: 0, rssi: 0, snr: 0.0 };
-        // Nobody on the mesh speaks for her.
+        // Packets from the mesh cannot impersonate a virtual node.
         let identity =
             web.transact(|txn| record_heard(txn, &UplinkPayload::Other, (rx, false))).unwrap().0;
         assert_eq!(identity, None);
@@ -641,7 +652,7 @@ mod tests {
         let name_after = |gateways: &[u32]| {
             let mut radio = TestEntity::new(node_entity(9));
             for gateway in gateways {
-                // Others know the key alone.
+                // The other gateways report only the key, without the name.
                 let name = if *gateway == gateways[0] { "B" } else { "" };
                 let (long_name, short_name) = (name.into(), name.into());
                 let payload =
@@ -652,11 +663,11 @@ mod tests {
             radio.get::<NodeRow>("").unwrap().unwrap().user.unwrap().long_name
         };
         assert_eq!(name_after(&[9, 1, 2, 3, 4, 5, 6]), "B");
-        // Who is none and allows it no more has none.
+        // A radio that is not a gateway loses its name when it withdraws consent.
         assert_eq!(name_after(&[8, 1]), "");
     }
 
-    /// Alice writes to a radio that one gateway hears.
+    /// Returns a world in which Alice has sent a message to a radio that one gateway hears.
     fn world_with_message(content: PacketContent) -> TestWorld {
         let mut world = TestWorld::default();
         let alice = account_entity("alice");
@@ -676,7 +687,7 @@ mod tests {
         world
     }
 
-    /// The gateway says that it took the message.
+    /// Confirms that the gateway accepted its first job.
     fn complete_first_job(world: &mut TestWorld) {
         let (key, _) = world
             .transact(&gateway_entity(9), gateways::rules::read_schedule)
@@ -688,7 +699,7 @@ mod tests {
             .unwrap();
     }
 
-    /// How the message is, and why.
+    /// Returns the message's state and failure reason.
     fn message_state(world: &mut TestWorld) -> (MessageState, Option<FailureReason>) {
         let row =
             world.transact(&account_entity("alice"), |txn| get_message(txn, "m")).unwrap().unwrap();
@@ -699,7 +710,7 @@ mod tests {
     fn unacknowledged_message_fails_within_minutes_when_gateway_disappears() {
         let mut world = world_with_message(PacketContent::encrypted(5, vec![7; 40]));
         complete_first_job(&mut world);
-        // And is never seen again.
+        // The gateway then goes offline permanently.
         world.advance(Duration::from_secs(14 * 60));
         assert_eq!(message_state(&mut world), (MessageState::Transmitted, None));
         world.advance(Duration::from_secs(2 * 60));
@@ -726,7 +737,7 @@ mod tests {
             row.history.iter().map(|(state, _)| *state).collect::<Vec<_>>()
         };
         assert_eq!(report(32), [MessageState::Pending, MessageState::Queued, MessageState::Failed]);
-        // The radio may have found some later.
+        // The gateway may still deliver the message after reporting a full queue.
         assert_eq!(report(0)[3..], [MessageState::Delivered]);
     }
 
@@ -745,7 +756,10 @@ mod tests {
         let [stop, start] =
             [BlockChange::Block(ALL_WEB_USERS), BlockChange::Unblock(ALL_WEB_USERS)];
         assert!(!is_open_after(stop, true));
-        assert!(!is_open_after(start, false), "somebody else may have said so");
+        assert!(
+            !is_open_after(start, false),
+            "a plaintext START could be forged and should be ignored"
+        );
         assert!(is_open_after(start, true));
         assert!(!is_open_after(stop, false));
         assert!(is_open_after(start, false));
@@ -761,7 +775,11 @@ mod tests {
             };
             world.transact(&node_entity(8), reply).unwrap().map(|(target, _)| target.account)
         };
-        assert_eq!(reply(&mut world, 9), None, "it was not on the air yet");
+        assert_eq!(
+            reply(&mut world, 9),
+            None,
+            "a reply should not acknowledge an untransmitted message"
+        );
         complete_first_job(&mut world);
         assert_eq!(reply(&mut world, 10), None);
         assert_eq!(reply(&mut world, 9), Some("alice".into()));

@@ -1,7 +1,7 @@
-//! How plans follow one another: what was paid for is there to be used.
+//! Granting, renewing, suspending and resuming plans without losing paid time.
 //!
-//! Whoever pays for the plan that they have has it for longer, and the first month's worth of messages at once, beside what
-//! is left. Another plan begins at once; the one before rests meanwhile, and goes on as it was.
+//! Renewing the current plan extends it and immediately adds one month's quota. A different plan
+//! starts immediately and suspends the current plan, which later resumes unchanged.
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use serde::{Deserialize, Serialize};
@@ -9,27 +9,27 @@ use serde::{Deserialize, Serialize};
 use super::{BILLING_MONTH, PlanGrant, QuotaUsage, members, quota::current_usage};
 use crate::{accounts::rows::AccountRow, messages::AccountMessage};
 
-/// The timer that rings when the account's plan is over and another one rests.
+/// Name of the timer that resumes a suspended plan when the current plan expires.
 pub(crate) const PLAN_EXPIRY_TIMER: &str = "plan";
 
-/// A plan that another one has taken the place of.
+/// A plan that is suspended while another plan is active.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SuspendedGrant {
-    /// As it was then.
+    /// The grant at the time of suspension.
     pub(crate) grant: PlanGrant,
-    /// What was spent of it.
+    /// The quota usage at the time of suspension.
     pub(super) usage: QuotaUsage,
-    /// Since when it rests, in milliseconds since the Unix epoch.
+    /// Time of suspension, in milliseconds since the Unix epoch.
     suspended_at_ms: u64,
 }
 
 impl SuspendedGrant {
-    /// How much of it is left, in milliseconds.
+    /// Returns the plan's remaining time in milliseconds.
     pub(crate) fn remaining_ms(&self) -> u64 {
         self.grant.period_ms.1.saturating_sub(self.suspended_at_ms)
     }
 
-    /// The same plan and month, later.
+    /// Returns the grant and its usage, shifted forward by the duration of the suspension.
     fn resume(self, now_ms: u64) -> (PlanGrant, QuotaUsage) {
         let Self { grant: PlanGrant { plan, period_ms: (from, until) }, usage, suspended_at_ms } =
             self;
@@ -39,17 +39,17 @@ impl SuspendedGrant {
     }
 }
 
-/// Months of a plan that an order has paid for.
+/// The part of a plan's duration that one order paid for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PaidPeriod {
-    /// The order's id.
+    /// Id of the order that paid for the period.
     order_id: String,
     plan: String,
-    /// From when until when, in milliseconds since the plan began.
+    /// Start and end of the period, in milliseconds since the plan began.
     period_ms: (u64, u64),
 }
 
-/// Gives an account a plan for so many months.
+/// Grants `plan` to the account for `months`, or extends it if the account already has it.
 pub(crate) fn grant_plan(
     txn: &mut Transaction<'_>,
     plan: &str,
@@ -83,7 +83,7 @@ pub(crate) fn grant_plan(
         }
     };
     let (from, until) = grant.period_ms;
-    // What is over nobody takes back.
+    // Drop paid periods that have ended, because they can no longer be reversed.
     account.paid_periods.retain(|entry| {
         entry.plan != plan || (now + 1..=until).contains(&(from + entry.period_ms.1))
     });
@@ -94,7 +94,7 @@ pub(crate) fn grant_plan(
     Ok(grant)
 }
 
-/// The same for an order that was paid.
+/// Grants the plan for a paid order and records the period, so that the payment can be reversed.
 pub(crate) fn apply_payment(
     txn: &mut Transaction<'_>,
     order_id: &str,
@@ -108,7 +108,7 @@ pub(crate) fn apply_payment(
     Ok(())
 }
 
-/// Takes back what is left of the months of an order that was not paid after all.
+/// Removes the unused time of an order whose payment was reversed.
 pub(crate) fn reverse_payment(txn: &mut Transaction<'_>, order_id: &str) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let now = txn.now()?;
@@ -140,14 +140,14 @@ pub(crate) fn reverse_payment(txn: &mut Transaction<'_>, order_id: &str) -> Resu
     store_account(txn, account, now)
 }
 
-/// A plan may be over.
+/// Resumes a suspended plan if the current plan has expired.
 pub(crate) fn resume_if_expired(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let account: AccountRow = txn.get("")?.unwrap_or_default();
     let now = txn.now()?;
     store_account(txn, account, now)
 }
 
-/// Keeps the account. Where its plan is over the last one goes on that rests.
+/// Stores the account. If its plan has expired, resumes the most recently suspended plan first.
 fn store_account(
     txn: &mut Transaction<'_>,
     mut account: AccountRow,
@@ -158,7 +158,7 @@ fn store_account(
     {
         let (grant, usage) = suspended.resume(now_ms);
         (account.grant, account.usage) = (Some(grant), usage);
-        // They had a part in the one that is over.
+        // Members belonged to the expired plan, so remove them.
         members::propagate_grant(txn, None)?;
     }
     if let Some(current) = account.grant.as_ref().filter(|_| !account.suspended_grants.is_empty()) {
@@ -185,7 +185,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// Alice, who has a plan for a month.
+    /// Test fixture in which Alice has a plan for one month.
     struct Fixture(TestWorld);
 
     impl Fixture {
@@ -207,7 +207,7 @@ mod tests {
                 .unwrap();
         }
 
-        /// The money for an order does not come after all.
+        /// Reverses an order's payment and returns the resulting plan status.
         fn reverse_order(&mut self, order_id: &str) -> Option<(String, u64, u32)> {
             self.0
                 .transact(&account_entity("alice"), |txn| reverse_payment(txn, order_id))
@@ -215,7 +215,8 @@ mod tests {
             self.current_status()
         }
 
-        /// Her plan, how many days it lasts, and how many messages are left of fifty a month.
+        /// Returns Alice's plan, its remaining days, and the messages left from a monthly quota of
+        /// 50.
         fn current_status(&mut self) -> Option<(String, u64, u32)> {
             let read = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
                 let account: AccountRow = txn.get("")?.unwrap_or_default();
@@ -252,7 +253,7 @@ mod tests {
         assert_eq!(alice.current_status(), status("wanderer", 20, 0));
         alice.buy("wanderer", 2);
         assert_eq!(alice.current_status(), status("wanderer", 80, 50));
-        // Each month that was paid for is there once.
+        // Each paid month provides its quota exactly once.
         alice.use_messages(50);
         alice.0.advance(49 * DAY);
         assert_eq!(alice.current_status(), status("wanderer", 31, 0));
@@ -271,7 +272,7 @@ mod tests {
         assert_eq!(alice.current_status(), status("guardian", 30, 50));
         alice.0.advance(30 * DAY);
         assert_eq!(alice.current_status(), status("wanderer", 20, 30));
-        // Also where somebody pays for it before its time.
+        // Buying a suspended plan again resumes it early.
         alice.buy("guardian", 1);
         alice.buy("wanderer", 1);
         assert_eq!(alice.current_status(), status("wanderer", 50, 80));
@@ -301,11 +302,23 @@ mod tests {
         alice.0.advance(40 * DAY);
         let mut days_after_reversal =
             |order_id| alice.reverse_order(order_id).map(|(_, days, _)| days);
-        assert_eq!(days_after_reversal("wanderer"), Some(50), "it was over");
-        assert_eq!(days_after_reversal("second"), Some(30), "the rest of it");
-        assert_eq!(days_after_reversal("second"), Some(30), "once");
+        assert_eq!(
+            days_after_reversal("wanderer"),
+            Some(50),
+            "reversing an ended period should change nothing"
+        );
+        assert_eq!(
+            days_after_reversal("second"),
+            Some(30),
+            "only the unused time should be removed"
+        );
+        assert_eq!(
+            days_after_reversal("second"),
+            Some(30),
+            "a second reversal should change nothing"
+        );
         assert_eq!(days_after_reversal("third"), None);
-        // Nor of a plan that began anew.
+        // Reversing an old order does not shorten a plan that was granted again after expiry.
         alice.buy("wanderer", 3);
         alice.0.advance(100 * DAY);
         alice.0.transact(&account_entity("alice"), |txn| grant_plan(txn, "wanderer", 1)).unwrap();

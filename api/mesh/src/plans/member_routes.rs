@@ -1,4 +1,4 @@
-//! Who has a part in an organisation's plan.
+//! HTTP handlers for the members of an organization's plan.
 
 use heliograph_cluster_api::entities::Transaction;
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
@@ -15,7 +15,7 @@ struct AddMemberRequest {
 }
 
 impl MeshState {
-    /// `GET members`.
+    /// Handles `GET members`: lists the accounts that share this account's plan.
     pub(crate) async fn list_members(
         &self,
         ctx: &mut RequestContext,
@@ -29,7 +29,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &json!({ "members": members })))
     }
 
-    /// `POST members`: gives somebody a part in the account's plan.
+    /// Handles `POST members`: shares the account's plan with another account.
     pub(crate) async fn add_member(
         &self,
         ctx: &mut RequestContext,
@@ -44,13 +44,14 @@ impl MeshState {
             .transact(&account_entity(&account_name), idempotency_key, deadline, add)
             .await?
         {
-            // Whose a node is stays between the two.
+            // Return the caller's label, so that the response does not reveal which account owns a
+            // node.
             true => Ok(json_response(StatusCode::OK, &json!({ "account": label }))),
             false => Err(codes::MEMBERS_MAX.into()),
         }
     }
 
-    /// `DELETE members/{account}`.
+    /// Handles `DELETE members/{account}`: stops sharing the plan with an account.
     pub(crate) async fn remove_member(
         &self,
         ctx: &mut RequestContext,

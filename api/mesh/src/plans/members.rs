@@ -1,4 +1,5 @@
-//! Organisations share a plan with people: each of them has what the plan has, and counts for themselves.
+//! Plans that an organization shares with its members. Each member gets the full quota, counted
+//! separately.
 
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
@@ -9,17 +10,17 @@ use crate::{
     messages::AccountMessage,
 };
 
-/// Where members are among the rows of their organisation's account: '0' follows '/'.
+/// Key range of the member rows in the owner's account. '0' is the byte after '/'.
 const MEMBER_KEY_RANGE: [&str; 2] = ["g/", "g0"];
-/// The most that a plan may have: all are told at once when it lasts longer.
+/// Upper limit on members per plan, because a renewal notifies all of them in one transaction.
 pub(crate) const MAX_MEMBERS: u32 = 200;
 
-/// Somebody who has a part in the account's plan, under their account's name: how the organisation calls them.
+/// The owner's label for a plan member. Stored under the member's account name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct MemberRow(String);
 impl Row for MemberRow {}
 
-/// All members: their accounts, and how the organisation calls them.
+/// Returns the account name and label of every member.
 pub(crate) fn list(txn: &mut Transaction<'_>) -> Result<Vec<(String, String)>, TxnError> {
     let entries = txn.scan::<MemberRow>(MEMBER_KEY_RANGE[0], MEMBER_KEY_RANGE[1], usize::MAX)?;
     let account_name =
@@ -27,7 +28,7 @@ pub(crate) fn list(txn: &mut Transaction<'_>) -> Result<Vec<(String, String)>, T
     Ok(entries.into_iter().map(|(key, MemberRow(label))| (account_name(&key), label)).collect())
 }
 
-/// Gives somebody a part in the account's plan. Answers whether that has room for them.
+/// Adds a member to the account's plan. Returns `false` if there is no active plan or it is full.
 pub(crate) fn add(
     txn: &mut Transaction<'_>,
     plans: &PlanCatalog,
@@ -47,7 +48,7 @@ pub(crate) fn add(
     Ok(has_capacity)
 }
 
-/// Takes it back.
+/// Removes a member from the account's plan.
 pub(crate) fn remove(txn: &mut Transaction<'_>, name: &str) -> Result<(), TxnError> {
     if txn.get::<MemberRow>(member_key(name))?.is_some() {
         txn.delete(member_key(name));
@@ -56,7 +57,8 @@ pub(crate) fn remove(txn: &mut Transaction<'_>, name: &str) -> Result<(), TxnErr
     Ok(())
 }
 
-/// The plan lasts longer: so it does for all. Another plan, or none, is for nobody else until they are added to it.
+/// Sends a renewed grant to all members. If `renewed` is `None`, removes all members, because they
+/// do not carry over to another plan.
 pub(super) fn propagate_grant(
     txn: &mut Transaction<'_>,
     renewed: Option<&PlanGrant>,
@@ -70,7 +72,7 @@ pub(super) fn propagate_grant(
     Ok(())
 }
 
-/// Nobody has a part in it any more.
+/// Removes all members from the account's plan.
 pub(crate) fn remove_all(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     propagate_grant(txn, None)
 }

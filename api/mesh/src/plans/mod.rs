@@ -1,4 +1,5 @@
-//! Plans: how much a web user may write, and to whom. Without a table of plans everybody may write to all.
+//! Plans, which limit how many messages a web user can send and to which radios. If no plans are
+//! configured, there are no quotas.
 
 pub(crate) mod grants;
 mod member_routes;
@@ -15,53 +16,56 @@ use crate::{accounts::rows::AccountRow, billing::Amount};
 
 pub(crate) use quota::{PlanGrant, QuotaError, QuotaUsage};
 
-/// What quotas are of: an account's own month, which begins with its plan.
+/// Length of a billing month. Each account's months start when its plan starts.
 pub(crate) const BILLING_MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// What accounts of a plan may do.
+/// The quotas, features and price of a plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Plan {
-    /// Its name. The first plan of the table is that of all who have none.
+    /// Name of the plan. The first configured plan is the default for accounts without one.
     pub name: String,
-    /// Messages to radios in a month; as many as they like when not given.
+    /// Maximum messages to radios per month. Unlimited if not set.
     #[serde(default)]
     pub messages: Option<u32>,
-    /// Messages from radios in a month, the same way.
+    /// Maximum messages from radios per month. Unlimited if not set.
     #[serde(default)]
     pub answers: Option<u32>,
-    /// How many radios they may write to, which they name before; any radio when not given.
+    /// Maximum size of the account's allowlist of radios. If not set, the account can send to any
+    /// radio.
     #[serde(default)]
     pub nodes: Option<u32>,
-    /// How many others may have a part in it, each with as much: for organisations.
+    /// Maximum number of other accounts that can share the plan, for organizations. Each member
+    /// gets the full quota.
     #[serde(default)]
     pub members: Option<u32>,
-    /// Whether programs may write with it: to many radios at once, and told by webhooks what happens.
+    /// Whether the plan includes bulk sending and webhooks.
     #[serde(default)]
     pub api: bool,
-    /// What a month costs, such as "4.99", in `mesh.billing.currency`; nobody can buy it when not given.
+    /// Monthly price in `mesh.billing.currency`, such as "4.99". If not set, the plan cannot be
+    /// bought.
     #[serde(default)]
     pub price: Option<String>,
 }
 
 impl Plan {
-    /// What a month costs, where it can be bought.
+    /// Returns the monthly price, or `None` if the plan cannot be bought.
     pub(crate) fn price(&self) -> Option<Amount> {
         self.price.as_ref()?.parse().ok().filter(|price| *price > Amount(0))
     }
 }
 
-/// The operator's table.
+/// The plans that the operator has configured.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PlanCatalog(pub(crate) Vec<Plan>);
 
 impl PlanCatalog {
-    /// The plan of this name.
+    /// Returns the plan named `name`.
     pub(crate) fn by_name(&self, name: &str) -> Option<&Plan> {
         self.0.iter().find(|plan| plan.name == name)
     }
 
-    /// What an account may do now; `None` where there are no plans.
+    /// Returns the account's current plan, or `None` if no plans are configured.
     pub(crate) fn for_account(&self, account: &AccountRow, now_ms: u64) -> Option<&Plan> {
         let grant = account.grant(now_ms);
         grant.and_then(|grant| self.by_name(&grant.plan)).or_else(|| self.0.first())

@@ -1,5 +1,7 @@
-//! What accounts have spent of their plans. What is refused costs nothing, and what never went on the air is given
-//! back to the month that it was taken from.
+//! Quota accounting for plans.
+//!
+//! Rejected messages are not charged. A message that is never transmitted is refunded to the period
+//! that it was charged to.
 
 use std::time::Duration;
 
@@ -9,77 +11,81 @@ use serde::{Deserialize, Serialize};
 use super::{BILLING_MONTH, Plan, PlanCatalog, refunds};
 use crate::{accounts::rows::AccountRow, node_set::NodeSet};
 
-/// The radios that an account has named.
+/// The account's allowlist of radios, for plans that require one.
 pub(crate) const ALLOWED_NODES: NodeSet = NodeSet("n/");
-/// The longest grant, in months.
+/// Maximum duration of one grant or order, in months.
 pub(crate) const MAX_GRANT_MONTHS: u32 = 120;
 
-/// A plan that somebody paid for, or was given.
+/// A plan that an account bought or was granted, with its validity period.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PlanGrant {
-    /// Its name.
+    /// Name of the plan.
     pub(crate) plan: String,
-    /// From when until when, in milliseconds since the Unix epoch.
+    /// Start and end of the grant, in milliseconds since the Unix epoch.
     pub(crate) period_ms: (u64, u64),
 }
 
 impl PlanGrant {
-    /// Whether its time is not over.
+    /// Returns `true` if the grant has not expired.
     pub(crate) fn is_active(&self, now_ms: u64) -> bool {
         now_ms < self.period_ms.1
     }
 }
 
-/// What was spent in a month.
+/// Quota usage in one billing period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QuotaUsage {
-    /// When the month began, in milliseconds since the Unix epoch. Messages that were taken from it know it by that.
+    /// Start of the period, in milliseconds since the Unix epoch. Charged messages use it to
+    /// identify the period.
     pub(crate) period_start_ms: u64,
-    /// For how long its plan has rested since, in milliseconds.
+    /// Total time for which the plan was suspended during the period, in milliseconds.
     pub(crate) suspended_ms: u64,
-    /// Months that were paid for while it ran, and are one with it: it lasts longer, and has as much more.
+    /// Months added by renewals during the period. Each extends the period and adds one month's
+    /// quota.
     pub(crate) extra_months: u32,
-    /// Messages to radios.
+    /// Number of messages sent to radios.
     pub(crate) sent: u32,
-    /// Messages from radios.
+    /// Number of messages received from radios.
     pub(crate) received: u32,
-    /// Radios that it has named: who names another one each time would write to all.
+    /// Number of radios added to the allowlist. It is limited so that swapping radios cannot bypass
+    /// the allowlist size.
     pub(crate) nodes_added: u32,
 }
 
 impl QuotaUsage {
-    /// When the month ends, in milliseconds since the Unix epoch.
+    /// Returns the end of the billing period, in milliseconds since the Unix epoch.
     pub(crate) fn period_end_ms(&self) -> u64 {
         self.period_start_ms
             + self.suspended_ms
             + BILLING_MONTH.as_millis() as u64 * u64::from(1 + self.extra_months)
     }
 
-    /// What there is in it of something that a plan has so often a month.
+    /// Scales a monthly limit to the number of months in this period.
     pub(crate) fn scaled_limit(&self, monthly_limit: u32) -> u32 {
         monthly_limit.saturating_mul(1 + self.extra_months)
     }
 }
 
-/// Why an account may not write.
+/// The reason why an account's plan does not allow a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum QuotaError {
-    /// Its plan has no messages.
+    /// The plan does not include any messages.
     NoPlan,
-    /// It has spent those of this month; the next begins then, in milliseconds since the Unix epoch.
+    /// The quota is exhausted. Carries the reset time in milliseconds since the Unix epoch.
     #[serde(rename = "Spent")]
     Exhausted(u64),
-    /// Its plan is for radios that it names, and this is none.
+    /// The plan requires an allowlist, and the radio is not on it.
     #[serde(rename = "NotNamed")]
     NodeNotAllowed,
-    /// Its plan is for people: one message at a time.
+    /// The plan does not include bulk sending.
     #[serde(rename = "NoApi")]
     ApiNotIncluded,
 }
 
-/// The month that an account is in. It lasts to its end, whichever plans come and go meanwhile.
+/// Returns the usage of the current billing period. A period runs to its end even if the plan
+/// changes.
 pub(crate) fn current_usage(account: &AccountRow, now_ms: u64) -> QuotaUsage {
-    // A month that begins in the future is from before the date was reset.
+    // A period that starts in the future was stored before a date reset, and counts as expired.
     let length =
         Duration::from_millis(account.usage.period_end_ms() - account.usage.period_start_ms);
     if time_until(account.usage.period_end_ms(), now_ms, length) > 0 {
@@ -93,7 +99,8 @@ pub(crate) fn current_usage(account: &AccountRow, now_ms: u64) -> QuotaUsage {
     }
 }
 
-/// Takes a message to this radio from the account's plan. Answers the month that it is taken from.
+/// Charges one outbound message to the account's quota. Returns the start time of the charged
+/// period.
 pub(crate) fn charge_outbound(
     txn: &mut Transaction<'_>,
     account: &mut AccountRow,
@@ -115,7 +122,8 @@ pub(crate) fn charge_outbound(
     Ok(Ok(usage.period_start_ms))
 }
 
-/// Gives a message back that was taken from the month that began then, also where its plan rests by now. What is over stays.
+/// Refunds one message to the period that starts at `period_start_ms`, even if its plan is
+/// suspended. Does nothing for a period that was replaced.
 pub(crate) fn refund_to_period(account: &mut AccountRow, period_start_ms: u64) {
     let suspended = account.suspended_grants.iter_mut().map(|suspended| &mut suspended.usage);
     let mut periods = std::iter::once(&mut account.usage).chain(suspended);
@@ -124,7 +132,7 @@ pub(crate) fn refund_to_period(account: &mut AccountRow, period_start_ms: u64) {
     }
 }
 
-/// Takes a radio's message from the account's plan. Answers whether there was one left.
+/// Charges one inbound message to the account's quota. Returns `false` if the quota is exhausted.
 pub(crate) fn charge_inbound(account: &mut AccountRow, plan: &Plan, now_ms: u64) -> bool {
     let mut usage = current_usage(account, now_ms);
     if plan.answers.is_some_and(|limit| usage.received >= usage.scaled_limit(limit)) {
@@ -135,7 +143,7 @@ pub(crate) fn charge_inbound(account: &mut AccountRow, plan: &Plan, now_ms: u64)
     true
 }
 
-/// Names a radio that the account wants to write to. Answers whether its plan has room for it.
+/// Adds a radio to the account's allowlist. Returns `false` if the plan's limit is reached.
 pub(crate) fn allow_node(
     txn: &mut Transaction<'_>,
     plans: &PlanCatalog,
@@ -158,10 +166,11 @@ pub(crate) fn allow_node(
     Ok(has_capacity)
 }
 
-/// Plans of others that an account has a part in.
+/// Maximum number of shared plans that one account can be a member of.
 const MAX_SHARED_GRANTS: usize = 8;
 
-/// Gives an account a part in another one's plan, or takes that back.
+/// Adds or updates the plan that `owner` shares with this account, or removes it if `grant` is
+/// `None`.
 pub(crate) fn set_shared_grant(
     txn: &mut Transaction<'_>,
     owner: String,
@@ -170,7 +179,7 @@ pub(crate) fn set_shared_grant(
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let index = account.shared_grants.iter().position(|(index, _)| *index == owner);
     match (grant, index) {
-        // It keeps its place: nobody's plan stands before the one that was there.
+        // Update in place, so that a later shared plan cannot take precedence over this one.
         (Some(grant), Some(index)) => account.shared_grants[index].1 = grant,
         (Some(grant), None) if account.shared_grants.len() < MAX_SHARED_GRANTS => {
             account.shared_grants.push((owner, grant));
@@ -182,7 +191,7 @@ pub(crate) fn set_shared_grant(
     Ok(())
 }
 
-/// Gives back messages of this month that an operator finds were spent for nothing.
+/// Refunds up to `messages` messages to the current period at an operator's request.
 pub(crate) fn refund_messages(txn: &mut Transaction<'_>, messages: u32) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let before = account.usage.sent;
@@ -222,7 +231,7 @@ mod tests {
             let mut account: AccountRow = txn.get("")?.unwrap_or_default();
             let plans = plans();
             let now = txn.now()?;
-            let plan = plans.for_account(&account, now).expect("there are plans");
+            let plan = plans.for_account(&account, now).expect("the test catalog is not empty");
             let usage = charge_outbound(txn, &mut account, (plan, node))?;
             txn.put("", &account);
             Ok::<_, TxnError>(usage)
@@ -303,7 +312,10 @@ mod tests {
         let add_member = |world: &mut TestWorld, name: &str| {
             world.transact(&club, |txn| members::add(txn, &plans, (name, name))).unwrap()
         };
-        assert!(!add_member(&mut world, "bob"), "it has no plan");
+        assert!(
+            !add_member(&mut world, "bob"),
+            "an account without a plan should not accept members"
+        );
         world.transact(&club, |txn| grant_plan(txn, "scouts", 1)).unwrap();
         let added = ["bob", "carol", "bob"].map(|name| add_member(&mut world, name));
         assert_eq!(added, [true, false, true]);
@@ -318,10 +330,10 @@ mod tests {
         assert_eq!(member_plan(&mut world), Some(("scouts".into(), 1)));
         world.transact(&club, |txn| grant_plan(txn, "scouts", 1)).unwrap();
         assert_eq!(member_plan(&mut world), Some(("scouts".into(), 2)));
-        // What the club takes next is not meant for all.
+        // Members do not carry over to the club's next plan.
         world.transact(&club, |txn| grant_plan(txn, "free", 1)).unwrap();
         assert_eq!(member_plan(&mut world), None);
-        // Nor is what goes on after the shared one, also where it is paid for once more.
+        // Members also do not carry over to a resumed plan, even if it is renewed.
         world.transact(&club, |txn| grant_plan(txn, "scouts", 1)).unwrap();
         assert!(add_member(&mut world, "bob"));
         world.advance(3 * BILLING_MONTH);
@@ -344,7 +356,7 @@ mod tests {
         let later = PlanGrant { period_ms: (now + 1, now + MONTH_MS), ..grant };
         share(&mut alice, "club", Some(&later));
         assert!(matches!(charge_one(&mut alice, 7), Err(QuotaError::Exhausted(_))));
-        // Nobody takes a part away that somebody else has given.
+        // One owner cannot displace or revoke a plan that another owner shared.
         let free = PlanGrant { plan: "free".into(), ..later.clone() };
         share(&mut alice, "mallory", Some(&free));
         share(&mut alice, "mallory", None);

@@ -1,35 +1,37 @@
-//! How many messages were given back to their months, in all: accounts tell one entity, and who oversees the mesh reads it.
+//! Cluster-wide count of refunded messages. Accounts report to one entity, which the maintenance
+//! task reads for metrics.
 
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};
 
-/// The count; one entity.
+/// Entity kind of the single refund counter.
 const REFUNDS_KIND: EntityKind = EntityKind(28);
 
-/// So many more, as a message; all of them, as the entity's row.
+/// A number of refunded messages: an increment when sent as a message, the total when stored as a
+/// row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RefundCount(u64);
 impl Row for RefundCount {}
 
-/// See the module.
+/// Returns the entity id of the refund counter.
 pub(crate) fn refunds_entity() -> EntityId {
-    EntityId::new(REFUNDS_KIND, "all").expect("a word is a key")
+    EntityId::new(REFUNDS_KIND, "all").expect("the constant is a valid entity key")
 }
 
-/// An account got so many back.
+/// Adds `messages` to the cluster-wide refund count.
 pub(crate) fn record(txn: &mut Transaction<'_>, messages: u32) {
     txn.send_to_entity(&refunds_entity(), &RefundCount(messages.into()));
 }
 
-/// All that were ever given back.
+/// Returns the total number of messages ever refunded.
 pub(crate) fn total(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     let RefundCount(count) = txn.get("")?.unwrap_or_default();
     Ok(count)
 }
 
-/// The entity that is told.
+/// Adds the refunds that accounts report to the total.
 pub(crate) struct RefundsHandler;
 
 impl EntityHandler for RefundsHandler {

@@ -1,4 +1,4 @@
-//! What web users learn of their plan, and what operators give them.
+//! HTTP handlers for plans, subscriptions and allowlists, and for operators' grants and refunds.
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::NodeNum;
@@ -46,7 +46,7 @@ pub(crate) struct NodeIdRequest {
 }
 
 impl MeshState {
-    /// `GET plans`.
+    /// Handles `GET plans`: lists the available plans.
     pub(crate) async fn list_plans(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let plans: Vec<_> = self.plans.0.iter().map(plan_json).collect();
         Ok(json_response(
@@ -55,7 +55,7 @@ impl MeshState {
         ))
     }
 
-    /// `GET billing/subscription`: the account's plan, and what is left of it.
+    /// Handles `GET billing/subscription`: returns the account's plan and remaining quota.
     pub(crate) async fn get_subscription(
         &self,
         ctx: &mut RequestContext,
@@ -84,7 +84,7 @@ impl MeshState {
             "messages_left": plan.and_then(|plan| remaining(plan.messages, usage.sent)),
             "answers_left": plan.and_then(|plan| remaining(plan.answers, usage.received)),
             "month_ends": usage.period_end_ms() / 1000,
-            // The one that goes on first is the last.
+            // Reverse the stack, so that the plan that resumes next is listed first.
             "resting": account.suspended_grants.iter().rev().map(suspended_grant_json).collect::<Vec<_>>(),
             "webhooks_off": disabled_webhooks,
             "nodes": nodes.into_iter().map(NodeNum).collect::<Vec<_>>(),
@@ -92,7 +92,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &body))
     }
 
-    /// `POST account/nodes`: names a radio that the account writes to.
+    /// Handles `POST account/nodes`: adds a radio to the account's allowlist.
     pub(crate) async fn add_allowed_node(
         &self,
         ctx: &mut RequestContext,
@@ -112,7 +112,7 @@ impl MeshState {
         }
     }
 
-    /// `DELETE account/nodes/{node}`.
+    /// Handles `DELETE account/nodes/{node}`: removes a radio from the account's allowlist.
     pub(crate) async fn remove_allowed_node(
         &self,
         ctx: &mut RequestContext,
@@ -130,7 +130,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) })))
     }
 
-    /// `POST grants`, for operators.
+    /// Handles the admin route `POST grants`: grants a plan to an account.
     pub(crate) async fn grant_plan(
         &self,
         ctx: &mut RequestContext,
@@ -141,7 +141,7 @@ impl MeshState {
         if self.plans.by_name(&plan).is_none() {
             let names: Vec<_> = self.plans.0.iter().map(|plan| plan.name.as_str()).collect();
             let detail = match names.as_slice() {
-                [] => "there are no plans: enter some in `mesh.plans`".to_owned(),
+                [] => "no plans are configured; add them to `mesh.plans`".to_owned(),
                 names => format!("must be one of {}", names.join(", ")),
             };
             return Err(invalid_field("plan", "unknown_value", detail));
@@ -154,21 +154,21 @@ impl MeshState {
             ));
         }
         let apply = |txn: &mut Transaction<'_>| grants::grant_plan(txn, &plan, months);
-        // Somebody who presses twice gives it once.
+        // The idempotency key prevents a repeated request from granting the plan twice.
         let (idempotency_key, deadline) =
             (ctx.idempotency_key("operator", &self.entities)?, self.deadline());
         let PlanGrant { plan, period_ms } = self
             .entities
             .transact(&account_entity(&account_name), idempotency_key, deadline, apply)
             .await?;
-        tracing::info!(months, "an operator gives an account a plan");
+        tracing::info!(months, "plan granted by operator");
         let body = json!({ "plan": plan, "until": period_ms.1 / 1000 });
         Ok(json_response(StatusCode::OK, &body))
     }
 }
 
 impl MeshState {
-    /// `POST refunds`, for operators: gives messages of this month back.
+    /// Handles the admin route `POST refunds`: refunds messages to an account's current period.
     pub(crate) async fn refund_messages(
         &self,
         ctx: &mut RequestContext,
@@ -182,7 +182,7 @@ impl MeshState {
         self.entities
             .transact(&account_entity(&account_name), idempotency_key, deadline, apply)
             .await?;
-        tracing::info!(messages, "an operator gives messages back");
+        tracing::info!(messages, "messages refunded by operator");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
 }

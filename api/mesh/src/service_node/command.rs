@@ -1,17 +1,17 @@
-//! What somebody at a radio writes to the relay, by thumb and from memory.
+//! Parses the commands that radio users send to the relay, tolerating case and punctuation.
 
 use heliograph_mesh_wire::NodeNum;
 
 use crate::blocks::{ALL_WEB_USERS, BlockChange};
 
-/// What they want.
+/// A command from a radio user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RadioCommand {
-    /// Nothing more of this web user, or of all of them.
+    /// Blocks the given web user, or all web users.
     Stop(Option<NodeNum>),
-    /// To be written to again.
+    /// Unblocks the given web user, or all web users.
     Start(Option<NodeNum>),
-    /// To know what there is.
+    /// Requests usage help. Any unrecognized text maps to this command.
     Help,
 }
 
@@ -28,7 +28,8 @@ impl RadioCommand {
         }
     }
 
-    /// The same where people also say other things, such as "Stop by at eight": only what has no more words is a wish.
+    /// Parses a command but allows no extra words, so that text such as "Stop by at eight" is not a
+    /// command.
     pub(super) fn parse_strict(text: &str) -> Self {
         let command = Self::parse(text);
         let expected_words = match command {
@@ -39,7 +40,7 @@ impl RadioCommand {
         if text.split_whitespace().count() == expected_words { command } else { Self::Help }
     }
 
-    /// What follows for who may write to them; nothing where they only ask.
+    /// Returns the blocklist change for the command, or `None` for `Help`.
     pub(super) fn block_change(self) -> Option<BlockChange> {
         let number = |target: Option<NodeNum>| target.map_or(ALL_WEB_USERS, |target| target.0);
         match self {
@@ -49,22 +50,34 @@ impl RadioCommand {
         }
     }
 
-    /// What they are told, in English and short: it takes the air for a second. `is_open` is whether they block not
-    /// everybody.
+    /// Returns the reply text, which is short to save airtime. `accepts_web_users` is `false` if
+    /// the radio blocks all web users.
     pub(super) fn reply_text(self, accepts_web_users: bool) -> String {
         match self {
             Self::Start(Some(_)) if !accepts_web_users => {
-                "Nobody can write to you from the web since you wrote STOP. START lets all of them.".into()
+                "All web users are blocked because you sent STOP. Send START to unblock them \
+                 all."
+                    .into()
             }
             Self::Start(None) if !accepts_web_users => {
-                "Not done: write START to \"STOP ends web messages\", where you wrote STOP.".into()
+                "Not done: send START to the node \"STOP ends web messages\", where you sent \
+                 STOP."
+                    .into()
             }
-            Self::Stop(None) => "Done: nobody writes to you from the web. START lets them.".into(),
-            Self::Stop(Some(node)) => format!("Done: {node} cannot write to you. START {node} lets them."),
-            Self::Start(None) => "Done: people on the web can write to you. STOP ends it.".into(),
-            Self::Start(Some(node)) => format!("Done: {node} can write to you. STOP {node} ends it."),
+            Self::Stop(None) => "Done: all web users are blocked. Send START to undo.".into(),
+            Self::Stop(Some(node)) => {
+                format!("Done: {node} cannot write to you. Send START {node} to undo.")
+            }
+            Self::Start(None) => {
+                "Done: web users can write to you. Send STOP to block them.".into()
+            }
+            Self::Start(Some(node)) => {
+                format!("Done: {node} can write to you. Send STOP {node} to block.")
+            }
             Self::Help => {
-                "Write STOP to get nothing from the web, STOP !a1b2c3d4 to get nothing of one node, START to undo it.".into()
+                "Send STOP to block all web users, STOP !a1b2c3d4 to block one, or START to \
+                 unblock."
+                    .into()
             }
         }
     }

@@ -1,5 +1,7 @@
-//! The relay's own node on the mesh: people at radios write to it what web users may do. It is an account like others,
-//! whose key the cluster has, and gateways announce it before the first web user.
+//! The relay's own mesh node, to which radio users send STOP and START commands.
+//!
+//! The service node has an ordinary account, but the cluster holds its key. Gateways announce it
+//! before the first web user.
 
 mod command;
 
@@ -19,24 +21,25 @@ use crate::{
     state::MeshState,
 };
 
-/// What radios call it: it says what it is for.
+/// The service node's name on radios. It doubles as a usage hint.
 const SERVICE_NODE_NAME: &str = "STOP ends web messages";
-/// Keys that are tried, until one has a number that is free.
+/// Maximum number of keys to try when looking for a free node number.
 const MAX_KEY_ATTEMPTS: u8 = 16;
-/// Ids that an answer needs: to announce its writer, and two to be sealed with.
+/// Packet ids needed for a reply: 1 for the announcement and 2 for the encrypted packets.
 const PACKET_IDS_PER_REPLY: u32 = 3;
 
-/// See the module.
+/// The private key and node number of the relay's own mesh node.
 pub(crate) struct ServiceNode {
     key: SecretKey,
     number: u32,
 }
 
 impl ServiceNode {
-    /// The cluster's, which the first node that needs it draws.
+    /// Loads the cluster's service node, generating its key if no node has done so yet.
     async fn load_or_create(state: &MeshState) -> Result<Self, ChangeError<TxnError>> {
         let (entities, deadline) = (&state.entities, state.deadline());
-        let entity = EntityId::new(SECRET_KIND, SERVICE_ACCOUNT).expect("a word is a key");
+        let entity = EntityId::new(SECRET_KIND, SERVICE_ACCOUNT)
+            .expect("the constant is a valid entity key");
         let generate = || SecretRow::generate(&state.env);
         let SecretRow(seed) = entities.get_or_init(&entity, deadline, generate).await?;
         for attempt in 0..MAX_KEY_ATTEMPTS {
@@ -76,17 +79,17 @@ impl ServiceNode {
 }
 
 impl MeshState {
-    /// The relay's own node.
+    /// Returns the service node, loading it on first use.
     async fn service_node(&self) -> Result<&ServiceNode, ChangeError<TxnError>> {
         self.service_node.get_or_try_init(|| ServiceNode::load_or_create(self)).await
     }
 
-    /// The number of the relay's own node.
+    /// Returns the service node's number.
     pub(crate) async fn service_node_number(&self) -> Result<u32, ChangeError<TxnError>> {
         Ok(self.service_node().await?.number)
     }
 
-    /// What gateways announce it by.
+    /// Returns the identity with which gateways announce the service node, with a new packet id.
     pub(crate) async fn service_announcement(&self) -> Result<SenderInfo, ChangeError<TxnError>> {
         let packet_id =
             self.allocate_service_packet_ids(self.entities.new_idempotency_key(), 1).await?[0];
@@ -104,8 +107,8 @@ impl MeshState {
             .await
     }
 
-    /// Does what somebody at a radio wants, and answers there. A packet that comes again changes nothing. Answers the
-    /// id to acknowledge it with; `None` for what cannot be read.
+    /// Executes an encrypted command from a radio and replies. A repeated packet has no further
+    /// effect. Returns the packet id for the acknowledgment, or `None` if decryption fails.
     pub(crate) async fn on_encrypted_command(
         &self,
         from: u32,
@@ -134,7 +137,8 @@ impl MeshState {
             };
             self.execute_command(RadioCommand::parse(text), (from, content), encrypt).await?;
         }
-        // Another one each time: radios take a packet for repeated whose id they remember.
+        // Use a new id for each acknowledgment, because radios drop packets whose ids they have
+        // seen.
         Ok(self
             .allocate_service_packet_ids(self.entities.new_idempotency_key(), 1)
             .await?
@@ -142,8 +146,8 @@ impl MeshState {
             .copied())
     }
 
-    /// The same for a text to a gateway: there the relay is one among others, and answers to nothing else. Answers
-    /// whether it was for the relay.
+    /// Executes a plaintext message to a gateway if it is exactly a STOP or START command. Returns
+    /// `false` for any other text.
     pub(crate) async fn on_plaintext_command(
         &self,
         from: u32,
@@ -163,8 +167,8 @@ impl MeshState {
         Ok(true)
     }
 
-    /// Does what somebody wants who wrote so in this packet, and answers in the words that `write` makes of the text
-    /// and of new packet ids.
+    /// Applies a radio user's command and queues the reply. `build_reply` makes the packets from
+    /// the reply text and new packet ids.
     async fn execute_command(
         &self,
         command: RadioCommand,

@@ -1,4 +1,4 @@
-//! Tells webhooks what happens: one node does it for all, with a task for each.
+//! Delivers webhook events. The lease holder runs one task per webhook.
 
 use std::{collections::HashMap, convert::Infallible, sync::Arc, time::Duration};
 
@@ -25,28 +25,28 @@ use crate::{
     state::MeshState,
 };
 
-/// How long a node has the turn without asking again. When it dies another one takes over after that.
+/// Duration of the dispatcher lease. If the holder dies, another node takes over after this time.
 const LEASE_TTL: Duration = Duration::from_secs(60);
-/// After something that the cluster did not answer.
+/// Delay before retrying a failed cluster request.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// What an endpoint may take.
+/// Time and size limits for a request to a webhook endpoint.
 const REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(20), max_body_bytes: 64 * 1024 };
 
 impl MeshState {
-    /// Tells webhooks what happens, for ever.
+    /// Starts and stops webhook workers as the webhook list and the lease change. Never returns.
     pub(crate) async fn run_webhook_dispatcher(self: Arc<Self>) {
-        // Whoever is dropped ends.
+        // Dropping a guard cancels its worker.
         let mut workers = HashMap::<String, DropGuard>::new();
         let mut watch = loop {
             match self.entities.watch(&webhook_list_entity()) {
                 Ok(watch) => break watch,
-                // There is no cluster yet.
+                // The cluster has not formed yet.
                 Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
         loop {
-            // At first, whenever there is another one, and to keep the turn.
+            // Wake up at startup, when the list changes, and in time to renew the lease.
             let _ = tokio::time::timeout(LEASE_TTL / 2, watch.changed()).await;
             match self.assigned_webhooks().await {
                 Ok(assigned) => {
@@ -57,12 +57,12 @@ impl MeshState {
                             .or_insert_with(|| self.spawn_webhook_worker(id, account_name));
                     }
                 }
-                Err(error) => tracing::debug!(%error, "the list of webhooks was not read"),
+                Err(error) => tracing::debug!(%error, "failed to read webhook list"),
             }
         }
     }
 
-    /// Those that this node tells: all, or none.
+    /// Returns all enabled webhooks if this node holds the lease, and an empty list otherwise.
     async fn assigned_webhooks(&self) -> Result<Vec<(String, String)>, ChangeError<TxnError>> {
         let read = |txn: &mut Transaction<'_>| rules::list_all(txn, true);
         let listed = self.entities.read(&webhook_list_entity(), self.deadline(), read).await?;
@@ -79,7 +79,7 @@ impl MeshState {
         Ok(if holds_lease { listed } else { Vec::new() })
     }
 
-    /// Begins to tell a webhook; it ends with what is answered.
+    /// Spawns the worker for one webhook. Dropping the returned guard stops it.
     fn spawn_webhook_worker(&self, id: String, account_name: String) -> DropGuard {
         let (state, cancel) = (self.to_arc(), CancellationToken::new());
         let guard = cancel.clone().drop_guard();
@@ -87,7 +87,7 @@ impl MeshState {
             let worker = async {
                 loop {
                     let Err(error) = state.run_webhook_worker(&id, &account_name).await;
-                    tracing::debug!(%error, "a webhook waits for the cluster");
+                    tracing::debug!(%error, "webhook worker cannot reach cluster, retrying");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             };
@@ -96,7 +96,8 @@ impl MeshState {
         guard
     }
 
-    /// Ends only with an error: one that is off may be told more again.
+    /// Delivers one webhook's events. Returns only on error, because a disabled webhook can be
+    /// enabled again.
     async fn run_webhook_worker(
         &self,
         id: &str,
@@ -120,7 +121,8 @@ impl MeshState {
                     let (idempotency_key, deadline) =
                         (self.entities.new_idempotency_key(), self.deadline());
                     if self.entities.transact(&entity, idempotency_key, deadline, record).await? {
-                        // Its page says so.
+                        // The webhook was just disabled. Notify the user, whose page shows the
+                        // status.
                         self.spawn_push_notification(account_name.to_owned());
                     }
                 }
@@ -151,7 +153,7 @@ impl MeshState {
         );
         let result = match request {
             Ok(request) => self.egress.send(request, REQUEST_LIMITS).await,
-            // It was looked at when it was entered.
+            // This is unexpected, because the URL was validated when the webhook was added.
             Err(_) => return DeliveryOutcome::Gone,
         };
         let (outcome, label) = match result {
@@ -162,7 +164,7 @@ impl MeshState {
             Ok(response) => {
                 let retry_after = response.headers().get(header::RETRY_AFTER);
                 let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
-                // A day at most: what says more is broken.
+                // Cap `Retry-After` at one day. A larger value indicates a broken endpoint.
                 let retry_after =
                     retry_after.map(|seconds: u64| Duration::from_secs(seconds.min(24 * 3600)));
                 (DeliveryOutcome::RetryLater(retry_after), "refused")
@@ -174,7 +176,8 @@ impl MeshState {
     }
 }
 
-/// A request as Standard Webhooks 1.0 signs it: `id.timestamp.body` under HMAC-SHA256.
+/// Builds a request signed according to Standard Webhooks 1.0: HMAC-SHA256 over
+/// `id.timestamp.body`.
 fn signed_request(
     webhook: &WebhookRow,
     id: &str,

@@ -1,9 +1,8 @@
-//! Programs of customers are told what becomes of messages: [Standard Webhooks] 1.0.
+//! Webhooks that report message changes to customers, following [Standard
+//! Webhooks](https://www.standardwebhooks.com) 1.0.
 //!
-//! A webhook follows the changes of its account, as the page does, and remembers up to which it was told: nothing is
-//! queued for it, and nothing is lost. One node tells all of them ([`dispatcher`]), whichever has the turn.
-//!
-//! [Standard Webhooks]: https://www.standardwebhooks.com
+//! Each webhook stores a cursor into its account's change feed, so it needs no queue and loses
+//! nothing. The cluster node that holds the lease delivers all webhooks.
 
 mod dispatcher;
 mod routes;

@@ -1,4 +1,4 @@
-//! Programs say where they are told.
+//! HTTP handlers that add, list, remove and replay webhooks.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::entities::{Transaction, TxnError};
@@ -20,7 +20,7 @@ use crate::{
     state::MeshState,
 };
 
-/// The longest address.
+/// Maximum length of a webhook URL.
 const MAX_URL_BYTES: usize = 2048;
 
 #[derive(Deserialize)]
@@ -35,7 +35,7 @@ struct ReplayRequest {
 }
 
 impl MeshState {
-    /// `POST webhooks`. Its secret is shown once.
+    /// Handles `POST webhooks`: creates a webhook. The response shows its secret only once.
     pub(crate) async fn add_webhook(
         &self,
         ctx: &mut RequestContext,
@@ -44,11 +44,7 @@ impl MeshState {
         let AddWebhookRequest { url } = ctx.json("Send {\"url\": \"https://…\"}.").await?;
         let uri = url.parse::<Uri>().ok().filter(|uri| uri.host().is_some());
         if url.len() > MAX_URL_BYTES || !uri.is_some_and(|uri| self.egress.is_allowed(&uri)) {
-            return Err(invalid_field(
-                "url",
-                "invalid",
-                "must be an https:// address of the Internet",
-            ));
+            return Err(invalid_field("url", "invalid", "must be a public https:// URL"));
         }
         let (mut id, mut secret) = ([0; 8], [0; 32]);
         self.env.entropy.fill(&mut id);
@@ -81,7 +77,7 @@ impl MeshState {
         }
     }
 
-    /// `GET webhooks`.
+    /// Handles `GET webhooks`: lists the account's webhooks.
     pub(crate) async fn list_webhooks(
         &self,
         ctx: &mut RequestContext,
@@ -106,7 +102,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &json!({ "webhooks": webhooks })))
     }
 
-    /// `GET webhooks`, for operators: those that do not take what they are told, or are off for that.
+    /// Handles the admin route `GET webhooks`: lists failing and disabled webhooks.
     pub(crate) async fn list_failing_webhooks(
         &self,
         _: &mut RequestContext,
@@ -130,7 +126,7 @@ impl MeshState {
                 failing.push(json!({
                     "webhook_id": id,
                     "account": owner,
-                    // The rest of an address may be a secret.
+                    // Show only the host, because the rest of the URL may contain a secret.
                     "host": webhook.url.parse::<Uri>().ok().as_ref().and_then(Uri::host),
                     "failures": webhook.failures,
                     "next": (!webhook.is_disabled).then_some(webhook.retry_at_ms / 1000),
@@ -140,7 +136,7 @@ impl MeshState {
         Ok(json_response(StatusCode::OK, &json!({ "webhooks": failing })))
     }
 
-    /// `DELETE webhooks/{webhook}`.
+    /// Handles `DELETE webhooks/{webhook}`: removes a webhook.
     pub(crate) async fn remove_webhook(
         &self,
         ctx: &mut RequestContext,
@@ -151,7 +147,8 @@ impl MeshState {
         self.update_webhook(&account_name, remove).await
     }
 
-    /// `POST webhooks/{webhook}/replay`: tells it once more what changed after a number, also where it was off.
+    /// Handles `POST webhooks/{webhook}/replay`: enables the webhook and redelivers the changes
+    /// after a sequence number.
     pub(crate) async fn replay_webhook(
         &self,
         ctx: &mut RequestContext,

@@ -1,46 +1,48 @@
-//! What is kept of webhooks.
+//! Stored rows of webhooks.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
-/// All webhooks; one entity.
+/// Entity kind of the cluster-wide webhook list.
 pub(super) const WEBHOOK_LIST_KIND: EntityKind = EntityKind(27);
 
-/// A webhook, among the rows of its account under `w/` and its id.
+/// A webhook. Stored in its account's entity under `w/{id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WebhookRow {
-    /// Where it is told.
+    /// The endpoint that receives the events.
     pub(super) url: String,
-    /// What it is signed with.
+    /// The HMAC key that signs the requests.
     #[serde(with = "serde_bytes")]
     pub(super) secret: [u8; 32],
-    /// The last change that it has taken.
+    /// Sequence number of the last change that the endpoint accepted.
     pub(super) cursor: u64,
-    /// How often the next one was tried.
+    /// Number of failed attempts to deliver the next change.
     pub(super) failures: u32,
-    /// When that is tried again, in milliseconds since the Unix epoch.
+    /// Time of the next delivery attempt, in milliseconds since the Unix epoch.
     pub(super) retry_at_ms: u64,
-    /// Whether it is told nothing more: it was away for too long, or wants no more.
+    /// Whether delivery is disabled because all retries failed or the endpoint returned 410 Gone.
     pub(super) is_disabled: bool,
 }
 impl Row for WebhookRow {}
 
-/// What an account tells the list: whether its webhook of this id is on, and nothing where it has none.
+/// Message from an account to the webhook list: the webhook id and whether it is enabled, or `None`
+/// if it was removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WebhookListUpdate(pub(super) String, pub(super) Option<bool>);
 impl Row for WebhookListUpdate {}
 
-/// Whose a webhook in the list is, under its id.
+/// The account that owns a webhook. Stored in the webhook list under the webhook's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WebhookOwnerRow(pub(super) String);
 impl Row for WebhookOwnerRow {}
 
-/// Who has the turn to tell them: beside the list, which is watched.
+/// Returns the entity id of the dispatcher lease. It is separate from the list, so that renewals do
+/// not wake the list's watchers.
 pub(super) fn webhook_lease_entity() -> EntityId {
-    EntityId::new(WEBHOOK_LIST_KIND, "turn").expect("a word is a key")
+    EntityId::new(WEBHOOK_LIST_KIND, "turn").expect("the constant is a valid entity key")
 }
 
-/// The list.
+/// Returns the entity id of the webhook list.
 pub(super) fn webhook_list_entity() -> EntityId {
-    EntityId::new(WEBHOOK_LIST_KIND, "all").expect("a word is a key")
+    EntityId::new(WEBHOOK_LIST_KIND, "all").expect("the constant is a valid entity key")
 }

@@ -1,4 +1,4 @@
-//! What becomes of webhooks.
+//! State transitions of webhooks, including retries and disabling.
 
 use std::time::Duration;
 
@@ -15,14 +15,17 @@ use crate::{
     plans::PlanCatalog,
 };
 
-/// Webhooks of one account.
+/// Maximum number of webhooks per account.
 pub(super) const MAX_WEBHOOKS_PER_ACCOUNT: usize = 5;
-/// Webhooks of the cluster that are on: beyond them nobody is told until some have gone.
+/// Maximum enabled webhooks served by the cluster. Further webhooks get no events until others are
+/// removed.
 const MAX_LISTED_WEBHOOKS: usize = 10_000;
-/// Where they are in the list, and where those that are off: these take nobody's place.
+/// Key prefixes in the webhook list. Disabled webhooks are listed separately, so they do not count
+/// against the limit.
 const ENABLED_PREFIX: &str = "on/";
 const DISABLED_PREFIX: &str = "off/";
-/// Between attempts at one that does not take it: what Standard Webhooks suggests. After the last one it is off.
+/// Delays between delivery attempts, as recommended by Standard Webhooks. If the last attempt
+/// fails, the webhook is disabled.
 const RETRY_BACKOFFS: [Duration; 9] = [
     Duration::from_secs(5),
     Duration::from_secs(5 * 60),
@@ -35,25 +38,25 @@ const RETRY_BACKOFFS: [Duration; 9] = [
     Duration::from_secs(24 * 3600),
 ];
 
-/// What a webhook made of what it was told.
+/// Result of one webhook delivery attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DeliveryOutcome {
-    /// It has it.
+    /// The endpoint accepted the event.
     Accepted,
-    /// It does not, now. It may have said for how long.
+    /// The attempt failed. Carries the endpoint's `Retry-After` delay, if any.
     RetryLater(Option<Duration>),
-    /// It wants nothing more.
+    /// The endpoint wants no further events (410 Gone).
     Gone,
 }
 
-/// What a webhook is to be told next.
+/// The next step for a webhook's worker.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum WebhookAction {
-    /// This message's last change.
+    /// Deliver the latest change of the given message.
     Deliver(WebhookRow, String, Box<MessageRow>),
-    /// The next attempt is due in so long.
+    /// Wait this long before the next attempt.
     Wait(Duration),
-    /// Nothing has changed, or it wants to know nothing.
+    /// There are no new changes, or the webhook is inactive.
     Idle,
 }
 
@@ -61,7 +64,7 @@ fn webhook_key(id: &str) -> String {
     format!("w/{id}")
 }
 
-/// All webhooks of an account, with their ids.
+/// Returns all webhooks of the account with their ids.
 pub(super) fn list_for_account(
     txn: &mut Transaction<'_>,
 ) -> Result<Vec<(String, WebhookRow)>, TxnError> {
@@ -70,7 +73,8 @@ pub(super) fn list_for_account(
     Ok(entries.into_iter().map(|(key, webhook)| (id(&key), webhook)).collect())
 }
 
-/// Adds a webhook, which is told what changes from now on. Answers whether there is room for it.
+/// Adds a webhook that receives all future changes. Returns `false` if the account's limit is
+/// reached.
 pub(super) fn add(
     txn: &mut Transaction<'_>,
     id: &str,
@@ -88,7 +92,7 @@ pub(super) fn add(
     Ok(has_capacity)
 }
 
-/// Ends a webhook. Answers whether it was there.
+/// Removes a webhook. Returns `true` if it existed.
 pub(super) fn remove(txn: &mut Transaction<'_>, id: &str) -> Result<bool, TxnError> {
     let existed = txn.get::<WebhookRow>(webhook_key(id))?.is_some();
     if existed {
@@ -98,7 +102,7 @@ pub(super) fn remove(txn: &mut Transaction<'_>, id: &str) -> Result<bool, TxnErr
     Ok(existed)
 }
 
-/// Ends all webhooks of an account.
+/// Removes all webhooks of the account.
 pub(crate) fn remove_all(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     for (id, _) in list_for_account(txn)? {
         remove(txn, &id)?;
@@ -106,7 +110,7 @@ pub(crate) fn remove_all(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     Ok(())
 }
 
-/// Tells a webhook once more all that changed after this, also one that is off. Answers whether it is there.
+/// Resets a webhook's cursor and enables the webhook. Returns `false` if it does not exist.
 pub(super) fn replay(txn: &mut Transaction<'_>, id: &str, cursor: u64) -> Result<bool, TxnError> {
     let Some(webhook) = txn.get::<WebhookRow>(webhook_key(id))? else { return Ok(false) };
     txn.put(
@@ -117,12 +121,13 @@ pub(super) fn replay(txn: &mut Transaction<'_>, id: &str, cursor: u64) -> Result
     Ok(true)
 }
 
-/// How many webhooks of an account are told nothing more, by no wish of its own.
+/// Returns the number of the account's webhooks that were disabled automatically.
 pub(crate) fn count_disabled(txn: &mut Transaction<'_>) -> Result<usize, TxnError> {
     Ok(list_for_account(txn)?.iter().filter(|(_, webhook)| webhook.is_disabled).count())
 }
 
-/// See [`WebhookAction`]. While the account's plan is for people alone it waits, and goes on from there.
+/// Returns the next step for a webhook. While the plan lacks API features, delivery pauses and
+/// later resumes from the cursor.
 pub(super) fn next_action(
     txn: &mut Transaction<'_>,
     plans: &PlanCatalog,
@@ -142,22 +147,22 @@ pub(super) fn next_action(
     else {
         return Ok(WebhookAction::Idle);
     };
-    // Twice the longest pause leaves room for the random part that is added to it.
+    // Twice the longest backoff leaves room for the added jitter.
     Ok(match time_until(webhook.retry_at_ms, now, 2 * RETRY_BACKOFFS[RETRY_BACKOFFS.len() - 1]) {
         0 => WebhookAction::Deliver(webhook, message_id, Box::new(row)),
         wait => WebhookAction::Wait(Duration::from_millis(wait)),
     })
 }
 
-/// Notes what a webhook made of a change, which it was told as the next one after `after`. Answers whether it is off
-/// since.
+/// Records an attempt to deliver the change after `cursor`. Returns `true` if the webhook is now
+/// disabled.
 pub(super) fn record_attempt(
     txn: &mut Transaction<'_>,
     id: &str,
     (cursor, change_seq): (u64, u64),
     outcome: DeliveryOutcome,
 ) -> Result<bool, TxnError> {
-    // Another node was quicker, or it is to be told everything once more.
+    // Ignore the result if another node or a replay has moved the cursor.
     let Some(mut webhook) =
         txn.get::<WebhookRow>(webhook_key(id))?.filter(|webhook| webhook.cursor == cursor)
     else {
@@ -169,7 +174,7 @@ pub(super) fn record_attempt(
             (webhook.cursor, webhook.failures, webhook.retry_at_ms) = (change_seq, 0, 0)
         }
         (DeliveryOutcome::RetryLater(retry_after), Some(backoff)) => {
-            // Up to a tenth later: those that fell together do not come back together.
+            // Add up to 10% jitter, so that webhooks that failed together do not retry together.
             let [jitter, ..] = txn.generate_id();
             let backoff = (*backoff + *backoff * u32::from(jitter) / 2560)
                 .max(retry_after.unwrap_or_default());
@@ -188,19 +193,19 @@ pub(super) fn record_attempt(
     Ok(webhook.is_disabled)
 }
 
-/// Webhooks that are on, or those that are off: their ids, and whose they are.
+/// Returns the id and owner of all enabled webhooks, or of all disabled ones.
 pub(super) fn list_all(
     txn: &mut Transaction<'_>,
     enabled: bool,
 ) -> Result<Vec<(String, String)>, TxnError> {
     let prefix = if enabled { ENABLED_PREFIX } else { DISABLED_PREFIX };
-    // '~' follows all digits.
+    // '~' sorts after all hex digits, so the range covers every key with the prefix.
     let entries = txn.scan::<WebhookOwnerRow>(prefix, format!("{prefix}~"), MAX_LISTED_WEBHOOKS)?;
     let id = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
     Ok(entries.into_iter().map(|(key, WebhookOwnerRow(account))| (id(&key), account)).collect())
 }
 
-/// The list of webhooks, which accounts tell of theirs.
+/// Maintains the cluster-wide webhook list from the updates that accounts send.
 pub(crate) struct WebhookListHandler;
 
 impl EntityHandler for WebhookListHandler {
@@ -241,7 +246,7 @@ mod tests {
         plans::{Plan, grants::grant_plan},
     };
 
-    /// An account with a webhook, and a message that it was not told.
+    /// Returns an account with a webhook and one undelivered change.
     fn account_with_pending_change() -> TestEntity {
         let mut alice = TestEntity::new(account_entity("alice"));
         let node = VirtualNode { number: 7, key: [1; 32], name: "Alice".into() };
@@ -265,13 +270,15 @@ mod tests {
     fn change_is_retried_until_accepted() {
         let mut alice = account_with_pending_change();
         let WebhookAction::Deliver(_, message, row) = peek_action(&mut alice) else {
-            panic!("it is due")
+            panic!("expected a delivery to be due")
         };
         assert_eq!((message.as_str(), row.change_seq), ("m", 1));
         let mut record =
             |outcome| alice.transact(|txn| record_attempt(txn, "1", (0, 1), outcome)).unwrap();
         record(DeliveryOutcome::RetryLater(None));
-        let WebhookAction::Wait(wait) = peek_action(&mut alice) else { panic!("it is not due") };
+        let WebhookAction::Wait(wait) = peek_action(&mut alice) else {
+            panic!("expected the webhook to wait for its backoff")
+        };
         assert!((5000..5500).contains(&wait.as_millis()), "{wait:?}");
         alice.now_ms += 5500;
         assert!(matches!(peek_action(&mut alice), WebhookAction::Deliver(..)));

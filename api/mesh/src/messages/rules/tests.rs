@@ -18,7 +18,7 @@ const RADIO: u32 = 0x55b5_52b4;
 const WEB_USER: u32 = 0x580e_288e;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A web user, and a radio that gateways may hear.
+/// Test fixture with one web user and one radio.
 struct Fixture(TestWorld, PlanCatalog);
 
 impl Fixture {
@@ -77,7 +77,7 @@ impl Fixture {
             .jobs
     }
 
-    /// Whether radios there know Alice.
+    /// Returns `true` if the gateway has announced Alice.
     fn is_alice_announced(&mut self, gateway: u32) -> bool {
         let schedule = self
             .0
@@ -86,7 +86,7 @@ impl Fixture {
         schedule.announced.contains(&WEB_USER)
     }
 
-    /// The gateway transmits what is first; answers the packet's id.
+    /// Transmits the gateway's first job and returns its packet id.
     fn transmit(&mut self, gateway: u32) -> Option<u32> {
         let (key, job) = self.jobs(gateway).into_iter().next()?;
         let complete =
@@ -95,7 +95,7 @@ impl Fixture {
         Some(job.content.packet_id)
     }
 
-    /// The radio has a text that this gateway sent in its own name.
+    /// Reports that the radio acknowledged a plaintext message from `gateway`.
     fn ack_text(&mut self, gateway: u32, packet: u32) {
         let origin = PacketOrigin::Gateway(gateway);
         let report =
@@ -120,7 +120,7 @@ fn message_moves_from_pending_to_delivered() {
     assert_eq!((mesh.state("m"), mesh.message("m").gateway), (MessageState::Transmitted, Some(9)));
     mesh.report_status(5, 0);
     let row = mesh.message("m");
-    assert_eq!(row.gateway, Some(4), "it heard the answer");
+    assert_eq!(row.gateway, Some(4), "should record the gateway that received the acknowledgment");
     let states: Vec<_> = row.history.iter().map(|(state, _)| *state).collect();
     assert_eq!(
         states,
@@ -131,7 +131,7 @@ fn message_moves_from_pending_to_delivered() {
             MessageState::Delivered
         ]
     );
-    // Nothing of it is left on the way.
+    // No leftover job or timer may change the message later.
     mesh.0.advance(Duration::from_secs(25 * 3600));
     assert_eq!((mesh.state("m"), mesh.jobs(9).len()), (MessageState::Delivered, 0));
 }
@@ -162,7 +162,7 @@ fn send_to_unknown_radio_fails_without_consuming_rate_limit() {
         assert_eq!(mesh.send("m", &[5]), Ok(MessageState::Failed));
         assert_eq!(mesh.message("m").reason, Some(FailureReason::UnknownNode));
     }
-    // And it has cost nothing.
+    // The failed sends must not have consumed the rate limit.
     mesh.hear_radio(9);
     for (packet, id) in (10..).zip(["a", "b", "c", "d", "e"]) {
         assert_eq!(mesh.send(id, &[packet]), Ok(MessageState::Queued));
@@ -195,7 +195,7 @@ fn unacknowledged_packet_fails_after_three_attempts_but_accepts_late_ack() {
         (MessageState::Failed, Some(FailureReason::NoAcknowledgement))
     );
     assert_eq!(mesh.transmit(9), None);
-    // Late, and it counts.
+    // A late acknowledgment still marks the message as delivered.
     mesh.report_status(5, 0);
     assert_eq!(mesh.state("m"), MessageState::Delivered);
 }
@@ -206,10 +206,10 @@ fn undecryptable_packet_is_retried_with_next_packet_id() {
     mesh.send("m", &[5, 6]).unwrap();
     assert_eq!(mesh.transmit(9), Some(5));
     mesh.report_status(5, 35);
-    // After it was announced once more.
+    // The sender must be announced again before the next packet.
     assert!(!mesh.is_alice_announced(9));
     assert_eq!(mesh.transmit(9), Some(6));
-    // Too late for that one.
+    // An error for the superseded packet is ignored.
     mesh.report_status(5, 35);
     mesh.report_status(6, 35);
     let row = mesh.message("m");
@@ -220,7 +220,7 @@ fn undecryptable_packet_is_retried_with_next_packet_id() {
 fn second_gateway_takes_over_after_timeout() {
     let mut mesh = Fixture::new(&[8, 9]);
     mesh.send("m", &[5]).unwrap();
-    // The one that heard the radio last.
+    // The job goes to the gateway that heard the radio most recently.
     assert_eq!((mesh.jobs(9).len(), mesh.jobs(8).len()), (1, 0));
     mesh.0.advance(61 * SECOND);
     assert!(mesh.message("m").is_delayed);
@@ -291,7 +291,7 @@ fn duplicate_inbound_message_is_stored_once() {
             .unwrap()
     };
     let first = receive(WEB_USER, inbound(9));
-    // Heard by another gateway, or repeated: acknowledged again, under another id.
+    // A duplicate from another gateway is acknowledged again, with a new packet id.
     let second = receive(WEB_USER, inbound(8));
     assert!(first.ack_id.is_some() && second.ack_id.is_some() && first.ack_id != second.ack_id);
     assert_eq!((first.should_push, second.should_push), (true, false));
@@ -315,7 +315,7 @@ fn inbound_messages_over_monthly_quota_are_not_acknowledged() {
         received.unwrap().ack_id.is_some()
     };
     for month in 0..2 {
-        // What is repeated counts once, and is acknowledged also when the month is spent.
+        // Duplicates count once and are acknowledged even after the quota is exhausted.
         let acks = [1, 1, 2, 3, 4, 5, 6, 5].map(|id| is_acknowledged(&mut mesh, 10 * month + id));
         assert_eq!(acks, [true, true, true, true, true, true, false, true], "month {month}");
         mesh.0.advance(plans::BILLING_MONTH);
@@ -365,7 +365,7 @@ fn untransmitted_message_is_refunded_to_quota() {
     let is_quota_exceeded =
         |result| matches!(result, Err(SendError::Quota(plans::QuotaError::Exhausted(_))));
     assert!(is_quota_exceeded(mesh.send("c", &[7])));
-    // Both fail within a day: one was transmitted, the other never found a gateway.
+    // Both messages fail within a day. Only the one that was never transmitted is refunded.
     mesh.0.advance(Duration::from_secs(25 * 3600));
     assert_eq!([mesh.state("a"), mesh.state("b")], [MessageState::Failed; 2]);
     assert!(mesh.send("d", &[8]).is_ok());
@@ -385,7 +385,7 @@ fn block_by_either_side_stops_messages() {
             })
             .unwrap();
     };
-    // What is on its way goes no further.
+    // A block also cancels pending deliveries.
     apply_block(&mut mesh, BlockChange::Block(ALL_WEB_USERS));
     assert_eq!((mesh.state("a"), mesh.transmit(9)), (MessageState::Failed, None));
     assert_eq!(mesh.send("b", &[6]), Ok(MessageState::Failed));
@@ -393,7 +393,7 @@ fn block_by_either_side_stops_messages() {
     apply_block(&mut mesh, BlockChange::Block(WEB_USER));
     apply_block(&mut mesh, BlockChange::Unblock(ALL_WEB_USERS));
     assert_eq!(mesh.send("c", &[7]), Ok(MessageState::Queued));
-    // The other way round.
+    // Now the web user blocks the radio.
     let alice = account_entity("alice");
     mesh.0.transact(&alice, |txn| BLOCKED_NODES.insert(txn, RADIO, 9)).unwrap();
     assert_eq!(mesh.send("d", &[8]), Err(SendError::Blocked));
@@ -421,7 +421,7 @@ fn bulk_send_is_all_or_nothing() {
         let plans = mesh.1.clone();
         mesh.0.transact(&account_entity("alice"), |txn| send(txn, ("alice", &plans), requests))
     };
-    // To radios that nobody heard: each fails by itself, and one turn is given back.
+    // Each message to an unknown radio fails separately, and the rate limit is refunded once.
     let all: Vec<_> = (0..100).map(|number| request(number, 1000 + number)).collect();
     send_all(&mut mesh, &all).unwrap();
     assert_eq!((mesh.state("m0"), mesh.state("m99")), (MessageState::Failed, MessageState::Failed));
@@ -484,7 +484,7 @@ fn queued_message_cannot_be_deleted() {
     mesh.0.transact(&account_entity("alice"), delete_conversation).unwrap();
     assert_eq!(delete(&mut mesh, "a"), deletion::DeleteOutcome::NotFound);
     assert_eq!(mesh.state("b"), MessageState::Queued);
-    // What the radio answers finds nothing.
+    // An acknowledgment for a deleted message is ignored.
     mesh.report_status(5, 0);
     let all = mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 9)).unwrap();
     assert_eq!(all.len(), 1);
@@ -502,7 +502,7 @@ fn gateway_serves_at_most_twenty_active_senders() {
             .unwrap();
     }
     assert_eq!(mesh.jobs(9), []);
-    // Until one of them has been silent for an hour.
+    // The job waits until an active sender has been idle for an hour.
     mesh.0.advance(3599 * SECOND);
     assert_eq!(mesh.jobs(9), []);
     mesh.0.advance(SECOND);
@@ -511,13 +511,13 @@ fn gateway_serves_at_most_twenty_active_senders() {
 
 #[test]
 fn new_gateway_takes_stalled_message_and_retries_rotate() {
-    // Its only gateway is gone, and another one hears the radio.
+    // The radio's only gateway goes offline, and then a new gateway hears the radio.
     let mut mesh = Fixture::new(&[9]);
     mesh.send("a", &[5]).unwrap();
     mesh.0.advance(600 * SECOND);
     mesh.hear_radio(8);
     assert_eq!((mesh.transmit(8), mesh.transmit(9)), (Some(5), None));
-    // Repeated through each of them: one may hear the radio, and not be heard.
+    // Retries rotate through gateways, because a radio link may work in only one direction.
     mesh.0.advance(60 * SECOND);
     assert_eq!((mesh.transmit(8), mesh.transmit(9)), (None, Some(5)));
 }
@@ -554,14 +554,14 @@ fn forged_inbound_messages_are_stored_separately_and_rate_limited() {
         mesh.0.transact(&account_entity("alice"), receive).unwrap().ack_id.is_some()
     };
     assert!(receive(1, 77) && receive(2, 77) && receive(2, 77));
-    // And who invents many is heard no more.
+    // A flood of forged messages hits the inbound rate limit.
     let accepted = (100..200).filter(|packet| receive(1, *packet)).count();
     assert_eq!(accepted, 29);
     let all = mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 99)).unwrap();
     assert_eq!(all.len(), 31);
 }
 
-/// A text in clear, as the gateway's radio sends it in its own name.
+/// Returns the content of a plaintext message.
 fn text(id: &str, text: &str) -> Vec<PacketContent> {
     vec![PacketContent::plaintext(id, text.into())]
 }
@@ -574,12 +574,13 @@ fn plaintext_uses_only_text_capable_gateways() {
     mesh.hear_radio_with(8, true);
     mesh.hear_radio_with(9, false);
     assert_eq!(mesh.send_contents("n", text("n", "hi")), Ok(MessageState::Queued));
-    // The same again is the same.
+    // Resending an identical message is idempotent.
     assert_eq!(mesh.send_contents("n", text("n", "hi")), Ok(MessageState::Queued));
     assert_eq!(mesh.send_contents("n", text("n", "ho")), Err(SendError::DuplicateId));
     assert_eq!((mesh.jobs(9).len(), mesh.jobs(8).len()), (0, 1));
     let packet = mesh.transmit(8).unwrap();
-    // A web user's packet of that id is another one.
+    // An acknowledgment for an encrypted packet with the same id does not match the plaintext
+    // message.
     mesh.report_status(packet, 0);
     assert_eq!(mesh.state("n"), MessageState::Transmitted);
     mesh.ack_text(8, packet);
@@ -593,7 +594,11 @@ fn plaintext_message_is_not_retransmitted() {
     mesh.send_contents("m", text("m", "hi")).unwrap();
     assert!(mesh.transmit(8).is_some());
     mesh.0.advance(Duration::from_secs(10 * 60));
-    assert_eq!(mesh.transmit(8), None, "its radio has repeated it itself");
+    assert_eq!(
+        mesh.transmit(8),
+        None,
+        "the gateway retries plaintext itself, so the relay should not"
+    );
     assert_eq!(mesh.message("m").reason, Some(FailureReason::NoAcknowledgement));
 }
 
@@ -623,11 +628,19 @@ fn delivered_plaintext_sets_reply_target() {
     };
     mesh.send_contents("m", text("m", "hi")).unwrap();
     let packet = mesh.transmit(8).unwrap();
-    assert_eq!(target(&mut mesh, 8), None, "it may never get there");
+    assert_eq!(
+        target(&mut mesh, 8),
+        None,
+        "an unacknowledged text should not set the reply target"
+    );
     mesh.ack_text(8, packet);
     assert_eq!(target(&mut mesh, 8), Some(("alice".into(), true)));
-    assert_eq!(target(&mut mesh, 9), None, "what others say they heard is no answer");
-    // Who is not wanted any more reads nothing, either.
+    assert_eq!(
+        target(&mut mesh, 9),
+        None,
+        "the reply target should apply only to the sending gateway"
+    );
+    // A blocked web user no longer receives replies.
     let stop = |txn: &mut Transaction<'_>| {
         nodes::apply_command(txn, 1, Some(BlockChange::Block(WEB_USER)), true)
     };
