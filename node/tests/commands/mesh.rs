@@ -114,7 +114,7 @@ async fn check_operator_commands(user: &MeshUser, gateway: &str, dir: &Path) {
     assert_eq!(words, ["PENDING", "QUEUED", "TRANSMITTED", "DELIVERED", "through"], "{history}");
     assert!(history.contains("says the radio") && history.contains(gateway), "{history}");
     let unknown = run_mesh(&["message", "other"], &target).unwrap_err();
-    assert!(unknown.contains("no message of this id"), "{unknown}");
+    assert!(unknown.contains("no message with this id"), "{unknown}");
 
     let request = async || user.call(Method::GET, "billing/subscription", None, None).await;
     assert_eq!(retry(request).await["messages_left"], 2);

@@ -51,7 +51,7 @@ pub enum IssuerKeys {
 
 impl fmt::Debug for ExternalIssuer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OutsideIssuer").field("issuer", &self.issuer).finish_non_exhaustive()
+        f.debug_struct("ExternalIssuer").field("issuer", &self.issuer).finish_non_exhaustive()
     }
 }
 

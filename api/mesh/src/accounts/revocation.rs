@@ -15,7 +15,7 @@ use crate::messages::AccountMessage;
 /// removes it. Release 0.2 has no other suitable timer message. Challenge keys are hexadecimal and
 /// cannot collide with it.
 const TOMBSTONE_KEY: &str = "s/deleted";
-/// How long the tombstone of an account with our own tokens is kept: twice a token's lifetime,
+/// Tombstone retention for accounts with cluster-issued tokens. It is twice a token's lifetime,
 /// which leaves a day for differences between the clocks of nodes.
 const TOMBSTONE_TTL: Duration = Duration::from_secs(2 * TOKEN_TTL_SECS);
 

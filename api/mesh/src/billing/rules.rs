@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{accounts::rows::account_entity, messages};
 
-/// How long an order is polled. BTCPay monitors an invoice for a day, and manual corrections
+/// Polling period of an order. BTCPay monitors an invoice for a day, and manual corrections
 /// usually follow soon.
 const ORDER_TRACKING_PERIOD: Duration = Duration::from_secs(3 * 24 * 60 * 60);
 /// Maximum number of open orders that are polled. Further orders wait until some are paid or

@@ -3,7 +3,7 @@
 //! Failures are counted per client address, never per gateway: otherwise anyone could lock a
 //! gateway out by guessing its password. An address over the limit is rejected before its password
 //! is checked. A gateway that logs in from the same address as last time also has an allowance of
-//! its own, so a stranger behind the same NAT cannot lock it out by trying other ids.
+//! its own, so another host behind the same NAT cannot lock it out by trying other ids.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::mqtt::LoginError;
 
-/// Units that one failure costs. With [`FAILURE_RATE`], an address may fail 20 times at once and then once
+/// Rate limit cost of a failed login. An address may fail 20 times in a burst and then once
 /// every 3 s, which is enough for several misconfigured radios that retry every 30 s.
 const FAILURE_COST: u32 = 3;
 const FAILURE_RATE: Rate = Rate { per_second: 1, burst: 20 * FAILURE_COST };

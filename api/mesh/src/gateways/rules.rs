@@ -26,14 +26,14 @@ const MAX_JOBS: usize = 300;
 const JOB_LOOKAHEAD: usize = 16;
 /// Maximum radios listed per gateway. Radios themselves remember 80 to 250 nodes.
 const MAX_NEIGHBORS: usize = 500;
-/// How long a radio stays listed after it was last heard.
+/// Time that a radio stays listed after it was last heard.
 const NEIGHBOR_TTL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// How long radios are assumed to remember an announced web user.
+/// Time for which radios are assumed to remember an announced web user.
 pub(crate) const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum web users that send through one gateway at a time. Radios remember only 80 to 250 nodes,
 /// and most of those should be real radios.
 pub(crate) const MAX_ACTIVE_SENDERS: usize = 20;
-/// How long a web user counts as an active sender after their last message through the gateway.
+/// Time a web user counts as an active sender after their last message through the gateway.
 const ACTIVE_SENDER_TTL: Duration = Duration::from_secs(60 * 60);
 /// Maximum number of entries in the gateway list.
 const MAX_GATEWAYS: usize = 1_000;

@@ -32,7 +32,7 @@ const MAX_PACKETS_PER_MESSAGE: usize = 4;
 const ENCRYPTED_PAYLOAD_BYTES: std::ops::RangeInclusive<usize> = 13..=MAX_PAYLOAD_BYTES + 12;
 /// Maximum length of a client-supplied message id.
 const MAX_MESSAGE_ID_BYTES: usize = 64;
-/// How long a send request waits for the radio's entity to accept or reject the message.
+/// Time that a send request waits for the radio's entity to accept or reject the message.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of messages in one bulk request.
 const MAX_BULK_MESSAGES: usize = 100;

@@ -35,7 +35,7 @@ const READ_BUFFER_BYTES: usize = 4096;
 const STEPS_PER_POLL: usize = 4;
 /// Timeout for the MQTT handshake. It is shorter than the 15 s that radios wait.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(12);
-/// How long writes to a gateway may stall before the connection is closed.
+/// Maximum time that writes to a gateway may stall before the connection is closed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for flushing the final packets and closing the socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 use super::rows::{NodeRow, ReplyTarget};
 use crate::blocks::is_blocked;
 
-/// How long after a plaintext delivery the radio's replies go to that message's sender.
+/// Time after a plaintext delivery in which the radio's replies go to that message's sender.
 const REPLY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Returns the web user that a radio replies to through `gateway`, and whether to deliver the

@@ -19,7 +19,7 @@ use crate::{accounts::routes::invalid_field, codes, gateways, state::MeshState};
 
 /// Maximum number of gateway neighbor lists that are read concurrently.
 const MAX_CONCURRENT_READS: usize = 8;
-/// How long the list of radios is cached.
+/// Cache lifetime of the list of radios.
 const NODE_LIST_TTL: Duration = Duration::from_secs(2);
 
 /// Information about a radio, merged from all gateways that hear it.

@@ -52,9 +52,9 @@ const MAX_ATTEMPTS: u32 = 3;
 const MAX_GATEWAYS_PER_RADIO: usize = 4;
 /// Time between resending a job to all assigned gateways, which may have been full or offline.
 const REASSIGN_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// How long an already transmitted message waits for a gateway to retransmit it.
+/// Time that an already transmitted message waits for a gateway to retransmit it.
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// How long a radio is remembered after it was last heard. Its blocklist is kept beyond that.
+/// Time that a radio is remembered after it was last heard. Its blocklist is kept beyond that.
 const RADIO_TTL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
 /// Routing error codes, as defined by the Meshtastic protocol.
 const PKI_UNKNOWN_KEY: u32 = 35;

@@ -115,7 +115,7 @@ async fn radio_ignoring_mqtt_is_reached_by_plaintext() {
             _ => {}
         }
     };
-    assert!(text.contains("Done: nobody writes"), "{text}");
+    assert!(text.contains("Done: all web users are blocked"), "{text}");
     let request = json!({ "target_node_id": target, "text": "hello?" });
     let (status, problem) = alice.user.request("POST", "messages", request).await;
     assert_eq!((status, &problem["code"]), (403, &json!("blocked")));

@@ -164,8 +164,8 @@ async fn stop_blocks_web_messages_until_start() {
     let service_node =
         service_node.expect("the service node should have announced the STOP command");
     for (command, reply, expected) in [
-        ("Stop!", "Done: nobody writes", (403, json!("blocked"))),
-        ("START", "Done: people on the web", (202, Value::Null)),
+        ("Stop!", "Done: all web users are blocked", (403, json!("blocked"))),
+        ("START", "Done: web users can write", (202, Value::Null)),
     ] {
         radio.send_text(0, service_node, command).await;
         let (from, text) = next_text(&mut radio, &mut None).await;
