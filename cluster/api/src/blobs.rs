@@ -1,9 +1,10 @@
-//! What is too large for a row: written and read in pieces, through any node.
+//! Chunked storage for data that is too large for a row, accessible through any node.
 //!
-//! A door begins an [`Upload`] and writes its pieces, in any order, perhaps at different nodes; an upload is
-//! plain data, to be kept in a row of the entity that the blob is for. Once all are there it is finished, and
-//! a change of that entity holds it: [`Rows::put_blob`](crate::entities::Rows::put_blob). From then on it is
-//! there as long as its row is.
+//! A frontend starts an [`Upload`] and writes its chunks in any order, possibly through different
+//! nodes. An upload is plain data that can be stored in a row of the owning entity. After writing
+//! all chunks, the frontend finishes the upload and attaches the blob to a row with
+//! [`Transaction::put_blob`](crate::entities::Transaction::put_blob). The blob then exists as long
+//! as that row.
 
 use std::{fmt, ops::Range};
 
@@ -17,13 +18,14 @@ use crate::{
     model::{Blob, UploadedBlob},
 };
 
-/// A blob that is being written. What nobody holds a day after it was begun is gone.
+/// A blob upload in progress. The data is deleted unless it is attached to a row within one day of
+/// the start.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upload {
-    /// The blob's name.
+    /// The blob's id.
     #[serde(with = "serde_bytes")]
     pub id: [u8; 16],
-    /// What it is sealed with.
+    /// The key with which the blob is encrypted.
     #[serde(with = "serde_bytes")]
     pub key: [u8; 32],
 }
@@ -34,47 +36,51 @@ impl fmt::Debug for Upload {
     }
 }
 
-/// Why a blob was not written or read.
+/// An error from writing or reading a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BlobError {
-    /// The disks have no room for blobs at the moment: try again later.
-    #[error("no room for blobs, try again later")]
+    /// There is currently not enough disk space for blobs. Retry later.
+    #[error("not enough disk space for blobs, try again later")]
     NoSpace,
-    /// No majority answered in time, or nobody who has it: try again.
-    #[error("too few replicas answer, try again")]
+    /// A quorum, or a replica that stores the blob, did not respond in time. Safe to retry.
+    #[error("too few replicas are reachable, try again")]
     Unavailable,
-    /// Pieces are missing, or were written with different contents: write them again, then finish again.
-    #[error("pieces are missing: write them again")]
+    /// Chunks are missing or differ between replicas. Write them again, then finish the upload
+    /// again.
+    #[error("the upload is missing chunks, upload them again")]
     Incomplete,
-    /// Nobody holds the blob any more, or its upload took more than a day.
-    #[error("the blob is gone")]
+    /// No row references the blob any more, or its upload took more than a day.
+    #[error("the blob was deleted or its upload has expired")]
     Gone,
-    /// The piece exceeds [`crate::model::PIECE_BYTES`].
-    #[error("the piece is too large")]
+    /// The chunk exceeds [`crate::model::CHUNK_BYTES`].
+    #[error("the chunk exceeds the maximum size of 1 MiB")]
     TooLarge,
-    /// The blob is still in use, but every replica has confirmed that it has no copy of the piece.
+    /// The blob is still in use, but every replica has confirmed that it has no copy of the chunk.
     #[error("every copy of the blob is lost")]
     Lost,
 }
 
 impl BlobError {
-    /// Whether the same may succeed later.
+    /// Returns `true` if retrying the same request may succeed.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::NoSpace | Self::Unavailable)
     }
 }
 
-/// The cluster's blobs. `holder` is the entity that is to hold the blob, or holds it.
+/// Blob storage. In every method, `owner` is the entity that references the blob or will reference
+/// it.
 pub trait BlobService: Send + Sync + 'static {
-    /// Begins a blob.
+    /// Starts a blob upload.
     ///
     /// # Errors
-    /// [`BlobError::Unavailable`] while the cluster knows no blobs yet.
+    /// Returns [`BlobError::Unavailable`] if the cluster does not support blobs yet.
     fn start_upload(&self, owner: &EntityId) -> Result<Upload, BlobError>;
 
-    /// Writes a piece; answers once it is on disk on a majority. All pieces but the last have
-    /// [`PIECE_BYTES`](crate::model::PIECE_BYTES). Writing one again replaces it.
+    /// Writes a chunk and waits until it is on disk on a majority of replicas.
+    ///
+    /// Every chunk except the last must have [`CHUNK_BYTES`](crate::model::CHUNK_BYTES) bytes.
+    /// Writing the same index again replaces the chunk.
     fn write_chunk<'a>(
         &'a self,
         owner: &'a EntityId,
@@ -84,7 +90,8 @@ pub trait BlobService: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<(), BlobError>>;
 
-    /// Makes sure that a majority has all pieces of a blob of so many bytes, which can be held then.
+    /// Verifies that a majority of replicas has every chunk of a blob of length `bytes`. The result
+    /// can be attached to a row.
     fn finish_upload<'a>(
         &'a self,
         owner: &'a EntityId,
@@ -93,8 +100,10 @@ pub trait BlobService: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<UploadedBlob, BlobError>>;
 
-    /// Lets go what was written of a blob that nobody holds, and certainly nobody will: not where it is unknown whether
-    /// a change held it. What this misses goes when the time of the upload is over.
+    /// Deletes the chunks of an upload that will never be attached to a row.
+    ///
+    /// Do not call this if a transaction with an unknown outcome may have attached the blob. Any
+    /// chunks that this call misses are deleted when the upload expires.
     fn abort_upload<'a>(
         &'a self,
         owner: &'a EntityId,
@@ -103,8 +112,10 @@ pub trait BlobService: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'a, ()>;
 
-    /// Reads a part of a blob, from its beginning on: at most to the end of the piece that it begins in, so
-    /// that nobody ever has much of a blob in memory. Empty at the blob's end.
+    /// Reads the start of a byte range of a blob.
+    ///
+    /// The read stops at the end of the first chunk in the range, which bounds memory use. The
+    /// result is empty at the end of the blob.
     fn read<'a>(
         &'a self,
         owner: &'a EntityId,

@@ -1,72 +1,76 @@
-//! What clients may do: the same on every node. The cluster forms with it; some of it operators change
-//! while it runs.
+//! Cluster-wide limits and permissions for clients.
+//!
+//! The policy is set when the cluster is bootstrapped. Operators can change parts of it at run
+//! time.
 
 use std::time::Duration;
 
 use crate::{Acknowledgement, RegistrationPolicy, model::DEFAULT_MAX_CONTENT_BYTES};
 
-/// What clients may do, as front doors tell and judge it.
+/// The limits and permissions that frontends report to clients and enforce.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientPolicy {
-    /// Bytes of a message's content.
+    /// Maximum size of a message's content, in bytes.
     pub max_content_bytes: usize,
-    /// How long a message waits where its sender says nothing.
+    /// Time to live (TTL) of a message whose sender does not specify one.
     pub default_ttl: Duration,
-    /// How long a sender may let it wait at most.
+    /// Maximum time to live (TTL) that a sender may request.
     pub max_ttl: Duration,
-    /// Requests and frames a second of one device at one node, over a long time.
+    /// Sustained rate limit for requests and frames, per device and node.
     pub requests_per_second: u32,
-    /// The same at once.
+    /// Burst size of the request rate limit.
     pub requests_burst: u32,
-    /// How long a message id is remembered.
+    /// Time for which a message id is remembered to detect duplicates.
     pub dedup_window: Duration,
-    /// Messages that may wait in a mailbox.
+    /// Maximum number of messages in a mailbox.
     pub max_mailbox_messages: u32,
-    /// Bytes that they may take.
+    /// Maximum total size of the messages in a mailbox, in bytes.
     pub max_mailbox_bytes: u64,
-    /// Who may register a device.
+    /// The policy for registering new devices.
     pub registration: RegistrationPolicy,
-    /// Whether files are taken.
+    /// Whether clients may upload files.
     pub files_enabled: bool,
-    /// Whether frames are carried that are never stored.
+    /// Whether ephemeral frames, which are never stored, are forwarded.
     pub ephemeral_frames_enabled: bool,
-    /// Whether devices are woken that sleep.
+    /// Whether offline devices receive push notifications.
     pub push_enabled: bool,
-    /// Bytes a second of one device at one node, each way; 0 bounds nothing.
+    /// Bandwidth limit per device, node and direction, in bytes per second. 0 means unlimited.
     pub device_rate: u64,
-    /// The same of one connection, with all devices that it carries.
+    /// Bandwidth limit per connection and direction, shared by all its devices, in bytes per
+    /// second. 0 means unlimited.
     pub link_rate: u64,
-    /// New devices an hour from one address, over a long time; 0 bounds nothing.
+    /// Sustained rate limit for new devices per IP address. 0 means unlimited.
     pub registrations_per_hour: u32,
-    /// The same at once.
+    /// Burst size of the registration rate limit.
     pub registrations_burst: u32,
-    /// Connections and unfinished requests of one address at one node; 0 bounds nothing.
+    /// Maximum number of connections and unfinished requests per IP address and node. 0 means
+    /// unlimited.
     pub max_connections_per_address: u32,
-    /// Messages of one sender that may wait for others, everywhere together; 0 bounds nothing.
+    /// Maximum number of pending messages from one sender, across all mailboxes. 0 means unlimited.
     pub max_sender_messages: u32,
-    /// What they may take; 0 bounds nothing.
+    /// Maximum total size of one sender's pending messages, in bytes. 0 means unlimited.
     pub max_sender_bytes: u64,
-    /// What files of one sender may take, everywhere together; 0 bounds nothing.
+    /// Maximum total size of one sender's files, in bytes. 0 means unlimited.
     pub max_sender_file_bytes: u64,
-    /// How far the time may be off that a client sends.
+    /// Maximum difference between a client's timestamp and the server's clock.
     pub max_timestamp_skew: Duration,
-    /// What tells that a device on WebSocket has a message.
+    /// The way in which WebSocket clients acknowledge messages.
     pub acknowledgement: Acknowledgement,
-    /// Whether some devices have others: see [`Relay::quota`](crate::Relay::quota).
+    /// Whether any device has a quota override. See [`Relay::quota`](crate::Relay::quota).
     pub has_quota_overrides: bool,
 }
 
-/// Those of a cluster whose operator says nothing.
+/// The policy that applies if the operator configures nothing.
 impl Default for ClientPolicy {
     fn default() -> Self {
         const DAY: Duration = Duration::from_secs(24 * 60 * 60);
         Self {
             max_content_bytes: DEFAULT_MAX_CONTENT_BYTES,
-            // The contract's 30 days.
+            // The MOSA specification prescribes 30 days.
             default_ttl: 30 * DAY,
             max_ttl: 90 * DAY,
-            // A phone sends below 10/s, a gateway with 100 devices behind it below 1,000/s: this stops
-            // only a client that runs wild.
+            // A phone sends under 10 requests/s, and a gateway for 100 devices under 1,000. This
+            // limit only stops runaway clients.
             requests_per_second: 2_000,
             requests_burst: 10_000,
             dedup_window: Duration::from_secs(60 * 60),
@@ -78,16 +82,17 @@ impl Default for ClientPolicy {
             push_enabled: true,
             device_rate: 0,
             link_rate: 0,
-            // A family, a few friends or a small office; a school's or a proxy's has more.
+            // This rate is enough for a family or a small office. The shared address of a school or
+            // proxy needs a higher limit.
             registrations_per_hour: 20,
             registrations_burst: 10,
-            // Two hundred people behind one address, each with a phone.
+            // This limit allows 200 people with one phone each to share an IP address.
             max_connections_per_address: 200,
             max_sender_messages: 5_000,
             max_sender_bytes: 64 * 1024 * 1024,
-            // Two of the largest.
+            // This quota holds two files of the maximum size.
             max_sender_file_bytes: 4 * 1024 * 1024 * 1024,
-            // Phones without network time are minutes off, seldom more.
+            // The clock of a phone without network time is rarely off by more than a few minutes.
             max_timestamp_skew: Duration::from_secs(300),
             acknowledgement: Acknowledgement::Pong,
             has_quota_overrides: false,

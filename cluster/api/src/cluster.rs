@@ -1,4 +1,4 @@
-//! The cluster as one value.
+//! The handle that bundles all cluster services.
 
 use std::{fmt, sync::Arc};
 
@@ -9,20 +9,20 @@ use crate::{
     entities::Entities,
 };
 
-/// All that doors see of the cluster. Cloning shares it.
+/// A handle to all cluster services that frontends use. Clones share the same services.
 #[derive(Clone)]
 pub struct Cluster {
-    /// Mailboxes.
+    /// Devices, mailboxes and message delivery.
     pub relay: Arc<dyn Relay>,
-    /// Everything else that is replicated.
+    /// Replicated application state other than mailboxes.
     pub entities: Entities,
-    /// What is too large for rows.
+    /// Storage for data that is too large for a row.
     pub blobs: Arc<dyn BlobService>,
-    /// What operators see and ask.
+    /// Cluster status and operator commands.
     pub admin: Arc<dyn ClusterAdmin>,
     /// This node's alarms.
     pub alarms: Alarms,
-    /// Clock and randomness.
+    /// The wall clock and the source of randomness.
     pub env: Env,
 }
 

@@ -4,15 +4,16 @@ use bytes::Bytes;
 
 use crate::model::DeviceId;
 
-/// A device's side of a link: the other device gets a copy of each message that this one gets. It takes both sides.
+/// One side of a link between two devices. Once both sides exist, the linked device gets a copy of
+/// each message that this device receives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceLink {
-    /// The number that both sides have. Random.
+    /// The random link id, which is the same on both sides.
     pub id: u64,
-    /// The other device.
+    /// The linked device.
     pub device: DeviceId,
-    /// What stands before the content of each copy. Short.
+    /// A short prefix that is added to the content of each copied message.
     pub content_prefix: Bytes,
-    /// What the other one told this one when they were linked. Opaque, and short.
+    /// Short, opaque data that the linked device sent when the link was created.
     pub peer_data: Bytes,
 }

@@ -1,41 +1,41 @@
-//! What comes in from outside: wall-clock time and randomness.
+//! Injectable sources of wall-clock time and randomness.
 
 use std::{fmt, sync::Arc};
 
-/// Tells wall-clock time. Correctness never depends on it.
+/// A source of wall-clock time. Correctness never depends on its accuracy.
 pub trait Clock: Send + Sync + 'static {
-    /// Milliseconds since the Unix epoch.
+    /// Returns the current time in milliseconds since the Unix epoch.
     fn wall_ms(&self) -> u64;
 }
 
-/// Gives random bytes; in production from the operating system.
+/// A source of random bytes. Production code uses the operating system's generator.
 pub trait Entropy: Send + Sync + 'static {
-    /// Fills `bytes`.
+    /// Fills `bytes` with random data.
     fn fill(&self, bytes: &mut [u8]);
 }
 
-/// Clock and randomness of a node. Cloning shares them.
+/// A node's wall clock and source of randomness. Clones share both.
 #[derive(Clone)]
 pub struct Env {
     /// The wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Randomness.
+    /// The source of randomness.
     pub entropy: Arc<dyn Entropy>,
 }
 
 impl fmt::Debug for Env {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Surroundings")
+        f.write_str("Env")
     }
 }
 
 impl Env {
-    /// The machine's own.
+    /// Returns the operating system's clock and random number generator.
     pub fn system() -> Self {
         Self { clock: Arc::new(SystemClock), entropy: Arc::new(SystemEntropy) }
     }
 
-    /// A random number.
+    /// Returns a random `u64`.
     pub fn random_u64(&self) -> u64 {
         let mut bytes = [0; 8];
         self.entropy.fill(&mut bytes);
@@ -46,7 +46,10 @@ impl Env {
 struct SystemClock;
 
 impl Clock for SystemClock {
-    #[expect(clippy::disallowed_methods, reason = "the one place that reads the wall clock")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "this is the only place that may read the wall clock"
+    )]
     fn wall_ms(&self) -> u64 {
         let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         since_epoch.map_or(0, |elapsed| u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
@@ -57,6 +60,7 @@ struct SystemEntropy;
 
 impl Entropy for SystemEntropy {
     fn fill(&self, bytes: &mut [u8]) {
-        getrandom::fill(bytes).expect("the operating system gives randomness after boot");
+        getrandom::fill(bytes)
+            .expect("the operating system's random number generator is available after boot");
     }
 }

@@ -1,30 +1,34 @@
-//! What the cluster does only once all its nodes know how: each such thing is a [`Feature`], a bit that
-//! processes announce in their handshake. Once every member announces it, it is switched on for ever.
+//! Feature flags for rolling upgrades.
+//!
+//! Each [`Feature`] is a bit that nodes announce in their handshake. A feature can be enabled only
+//! after every member announces it, and it then stays enabled permanently.
 
-/// Something that nodes of the release before do not know. Bits are never reused.
+/// A format or behavior that nodes of an earlier release do not support. Bits are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
-    /// Beats tell how far their sender has applied the registry.
+    /// Heartbeats include the sender's applied index in the metadata group.
     HeartbeatMetadataIndex,
-    /// Beats tell that their sender is short of disk space.
+    /// Heartbeats report whether the sender is low on disk space.
     HeartbeatDiskSpace,
-    /// Entities: the log tells of them.
+    /// The Raft log can contain entity commands.
     Entities,
-    /// Blobs: nodes keep pieces for each other, and the log tells who holds them.
+    /// Nodes store blob chunks, and the Raft log records references to blobs.
     Blobs,
-    /// Messages have more than a content: what doors say of it beside it.
+    /// Messages can carry frontend metadata in addition to their content.
     MessageMetadata,
-    /// Who registered without a proof of their key may do so again until they used what they got.
+    /// A device that registered without a signature can register again until it first uses an API
+    /// key.
     ReregisterUntilFirstUse,
-    /// Devices say from whom they take messages, senders have a share of a mailbox, and take messages back.
+    /// Devices can filter senders, each sender is limited to a share of a mailbox, and senders can
+    /// cancel messages.
     SenderControls,
-    /// Operators shape what clients may do while the cluster runs, down to single devices.
+    /// Operators can change client limits at run time, including for individual devices.
     RuntimeSettings,
-    /// A change of an entity tells those who follow its index several things.
+    /// One transaction can publish several entries to an index feed.
     MultipleFeedEntries,
-    /// An id that passes to a new owner keeps nothing that the one before said.
+    /// A device's preferences are reset when its id passes to a new owner.
     OwnerChangeReset,
-    /// Files for an id that nobody registered are counted together.
+    /// Files for an unregistered device id count against a combined quota.
     UnregisteredFileQuota,
     /// The sender shares of a mailbox also apply while its id is not registered.
     UnregisteredShares,
@@ -32,7 +36,7 @@ pub enum Feature {
     RetainedMessages,
     /// Anonymous Mosaic data counts against a quota and expires.
     MosaicExpiry,
-    /// Replicas tell a lost blob from a released one, and an operator can accept the loss.
+    /// Replicas distinguish lost blobs from deleted ones, and an operator can accept the loss.
     LostBlobs,
     /// Nodes store progress counters and replica histories to detect rolled-back disks.
     RollbackDetection,
@@ -41,7 +45,7 @@ pub enum Feature {
 }
 
 impl Feature {
-    /// Its bit.
+    /// Returns the feature's bit in a feature mask.
     pub const fn bit(self) -> u64 {
         match self {
             Self::HeartbeatMetadataIndex => 1,
@@ -65,7 +69,7 @@ impl Feature {
     }
 }
 
-/// All that this release knows: what its processes announce.
+/// The mask of all features that this release supports and announces to its peers.
 pub const SUPPORTED_FEATURES: u64 = Feature::HeartbeatMetadataIndex.bit()
     | Feature::HeartbeatDiskSpace.bit()
     | Feature::ClockJumps.bit()

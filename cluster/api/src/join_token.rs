@@ -1,4 +1,4 @@
-//! The one-use token with which a node joins: what an operator carries from the cluster to the node.
+//! Single-use tokens that authorize a node to join the cluster.
 
 use std::{fmt, str::FromStr};
 
@@ -7,18 +7,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::env::Entropy;
 
-/// What every join token begins with: whoever finds one knows what it is.
+/// The prefix of every join token, which makes a leaked token easy to recognize.
 const PREFIX: &str = "hgj1_";
 const SECRET_BYTES: usize = 32;
 
-/// A one-use token with which a node joins, or comes back with an empty disk. The registry keeps its
-/// hash alone. Never logged.
+/// A single-use token that lets a node join the cluster, or rejoin with an empty disk.
+///
+/// The metadata group stores only the token's hash. The token is never logged.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken(String);
 
-/// A text is no token.
+/// The text is not a valid join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is not a join token: one begins with {PREFIX} and is a line of 48 characters")]
+#[error("invalid join token: expected 48 characters starting with {PREFIX}")]
 pub struct ParseJoinTokenError;
 
 impl fmt::Debug for JoinToken {
@@ -28,19 +29,19 @@ impl fmt::Debug for JoinToken {
 }
 
 impl JoinToken {
-    /// Draws one.
+    /// Generates a random token.
     pub fn new(entropy: &dyn Entropy) -> Self {
         let mut secret = [0; SECRET_BYTES];
         entropy.fill(&mut secret);
         Self(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(secret)))
     }
 
-    /// The text, to be shown once: a secret.
+    /// Returns the secret token text. Show it to the operator only once.
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// What the registry keeps of it: BLAKE3 of the text.
+    /// Returns the BLAKE3 hash of the token text, which the metadata group stores.
     pub fn hash(&self) -> [u8; 32] {
         *blake3::hash(self.0.as_bytes()).as_bytes()
     }

@@ -1,12 +1,26 @@
-//! What doors see of the cluster, and the words that both use. Free of Raft, disks and peers, so that a door
-//! is built and tested without them.
+//! Traits and types through which frontends use the cluster.
 //!
-//! - [`Relay`]: mailboxes, and the connections that read them.
-//! - [`entities`]: rows that change together, and the code over them, for every domain but messages.
-//! - [`blobs`]: what is too large for rows.
-//! - [`admin`]: what operators see and ask.
-//! - [`model`]: identifiers, priorities, messages.
-//! - [`fakes`]: all of it in memory, for tests.
+//! This crate does not depend on Raft, storage or the peer transport, so a frontend can be built
+//! and tested without them.
+//!
+//! - [`Relay`]: devices, mailboxes and message delivery.
+//! - [`entities`]: transactional rows for all other replicated application state.
+//! - [`blobs`]: data that is too large for a row.
+//! - [`admin`]: cluster status and operator commands.
+//! - [`model`]: identifiers, priorities and messages.
+//! - [`fakes`]: in-memory implementations for tests.
+//!
+//! # Examples
+//!
+//! Decode a client's message content and check it against the cluster's size limit:
+//!
+//! ```
+//! use heliograph_cluster_api::{base64, fakes};
+//!
+//! let cluster = fakes::cluster();
+//! let content = base64::decode("aGVsbG8=").unwrap();
+//! assert!(content.len() <= cluster.relay.client_policy().max_content_bytes);
+//! ```
 
 pub mod admin;
 pub mod base64;

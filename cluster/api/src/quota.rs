@@ -1,28 +1,28 @@
-//! What an operator grants a single device.
+//! Quota overrides for individual devices.
 
 use serde::{Deserialize, Serialize};
 
-/// What a device has in place of what all have; `None` for the same.
+/// Limits that override the cluster defaults for one device. A `None` field uses the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Quota {
-    /// Messages of it that may wait for others, everywhere together; 0 bounds nothing.
+    /// Maximum number of pending messages from one sender, across all mailboxes. 0 means unlimited.
     pub stored_messages: Option<u32>,
-    /// What they may take, in bytes; 0 bounds nothing.
+    /// Maximum total size of one sender's pending messages, in bytes. 0 means unlimited.
     pub stored_bytes: Option<u64>,
-    /// Messages that may wait for it.
+    /// Maximum number of messages in the device's mailbox.
     pub mailbox_messages: Option<u32>,
-    /// What they may take, in bytes.
+    /// Maximum total size of the messages in the device's mailbox, in bytes.
     pub mailbox_bytes: Option<u64>,
-    /// Bytes a second at one node, each way; 0 bounds nothing.
+    /// Bandwidth limit per device, node and direction, in bytes per second. 0 means unlimited.
     pub rate: Option<u64>,
-    /// What files of it may take, in bytes; 0 bounds nothing.
+    /// Maximum total size of one sender's files, in bytes. 0 means unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file_bytes: Option<u64>,
 }
 
 impl Quota {
-    /// Whether the device has what all have.
+    /// Returns `true` if no limit is overridden.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -1,4 +1,4 @@
-//! Recovery codes: with one, kept on paper, a new phone takes over a device's id without the operator.
+//! Recovery codes, which let a new phone take over a device id without an operator's help.
 
 use std::fmt;
 
@@ -6,32 +6,39 @@ use serde::{Deserialize, Serialize};
 
 use crate::Env;
 
-/// Digits that a code has at least: 128 bits are beyond guessing, so that a quick hash of them says nothing.
+/// Minimum number of hex digits in a code. 128 bits cannot be guessed, so a fast hash is safe for
+/// storing codes.
 const MIN_DIGITS: usize = 32;
-/// And at most: more add nothing.
+/// Maximum number of hex digits in a code. Longer codes add no security.
 const MAX_DIGITS: usize = 128;
-/// Different ones among them. Of ten million drawn codes not one has fewer; what somebody made up often does.
+/// Minimum number of distinct digits in a code. All of 10 million random codes met this minimum,
+/// but hand-made codes often do not.
 const MIN_DISTINCT_DIGITS: usize = 8;
-/// How long a code counts after a signature put another one in its place: two weeks. Else a thief with the phone would
-/// void at once what its owner has on paper; who is on a journey is home by then, and an old paper is not good for ever.
+/// Time for which a code stays valid after a signed request replaces it (two weeks).
+///
+/// Without a grace period, a thief with the phone could immediately invalidate the owner's written
+/// code. Two weeks let a traveling owner get home, and old codes still expire.
 const REPLACED_CODE_GRACE_PERIOD_MS: u64 = 14 * 24 * 60 * 60 * 1000;
-/// Codes of a device, those that end included: nobody has more papers, and all are in the device's row.
+/// Maximum number of codes per device, including those in their grace period. Users need no more,
+/// and all codes must fit in the device's row.
 const MAX_CODES: usize = 5;
 
-/// A recovery code: at least 32 hexadecimal digits that were drawn at random. Never logged.
+/// A recovery code of at least 32 random hexadecimal digits. Never logged.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RecoveryCode(String);
 
 impl RecoveryCode {
-    /// A fresh one.
+    /// Generates a random recovery code.
     pub fn generate(env: &Env) -> Self {
         let mut random = [0; 16];
         env.entropy.fill(&mut random);
         Self(format!("{:032x}", u128::from_be_bytes(random)))
     }
 
-    /// Reads one as somebody typed it in: in capitals, in groups or not, with the letters O, I and L for digits. `None`
-    /// for what cannot have been drawn.
+    /// Parses a code that a user typed.
+    ///
+    /// Ignores case and separators, and reads O as 0, and I and L as 1. Returns `None` if the text
+    /// cannot be a randomly generated code.
     pub fn from_text(text: &str) -> Option<Self> {
         let digit = |c: char| match c.to_ascii_lowercase() {
             'o' => Some('0'),
@@ -46,12 +53,12 @@ impl RecoveryCode {
         is_valid.then_some(Self(digits))
     }
 
-    /// The digits, which are hashed.
+    /// Returns the normalized digits, which are the input to the stored hash.
     pub fn digits(&self) -> &str {
         &self.0
     }
 
-    /// The text, to be shown once to its owner: in groups of four.
+    /// Returns the code in groups of four digits. Show it to its owner only once.
     pub fn expose(&self) -> String {
         let groups: Vec<&str> = (0..self.0.len())
             .step_by(4)
@@ -67,17 +74,21 @@ impl fmt::Debug for RecoveryCode {
     }
 }
 
-/// By what right a device gets another recovery code: an API key, which somebody may have had for a moment, is none.
+/// The authorization for setting a device's recovery code. An API key is not enough, because brief
+/// access to a device can leak one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryProof {
-    /// Who asks has a code that counts. It ends.
+    /// The client presents a valid recovery code, which is then used up.
     Code(RecoveryCode),
-    /// Who asks proved to have this public key, the device's. The code before goes on to count for two weeks.
+    /// The client proved that it owns this public key, which must be the device's. The previous
+    /// code stays valid for two weeks.
     PublicKey([u8; 32]),
 }
 
-/// What a device's row keeps of its codes: their hashes, in the order in which they were set. The last one counts until
-/// another takes its place, those before it until their time is over.
+/// The hashes of a device's recovery codes, oldest first.
+///
+/// The newest code is valid until it is replaced. Older codes are valid until their grace period
+/// ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryCodes(Vec<StoredCode>);
 
@@ -85,35 +96,37 @@ pub struct RecoveryCodes(Vec<StoredCode>);
 struct StoredCode {
     #[serde(with = "serde_bytes")]
     hash: [u8; 32],
-    /// Shard time; `None` for the last one as long as it counts.
+    /// Expiry in shard time, or `None` for the current code.
     expires_ms: Option<u64>,
 }
 
-/// Why a device gets no other code.
+/// The reason why a recovery code could not be set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetCodeError {
-    /// The code that was shown does not count.
+    /// The presented recovery code is not valid.
     Unknown,
-    /// Too many were set by signatures lately.
+    /// Signed requests have set too many codes recently.
     TooMany,
 }
 
 impl RecoveryCodes {
-    /// Whether there are none.
+    /// Returns `true` if no codes are stored.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether one counts.
+    /// Returns `true` if at least one code is valid at `now_ms`.
     pub fn has_valid_code(&self, now_ms: u64) -> bool {
         self.0.iter().any(|code| code.is_valid(now_ms))
     }
 
-    /// Uses a code up, and ends all that were set after it: whoever set those may have stolen the phone. Those before it
-    /// keep their time, since whoever uses this one may be the thief. Answers whether it counted.
+    /// Uses up the code with this hash. Returns `true` if the code was valid.
+    ///
+    /// Newer codes are revoked, because a thief with the phone may have set them. Older codes keep
+    /// their grace period, because the caller may be the thief.
     pub fn redeem(&mut self, hash: &[u8; 32], now_ms: u64) -> bool {
         self.0.retain(|code| code.is_valid(now_ms));
-        // All are compared, and each in the same time.
+        // Compare every hash in constant time to avoid a timing leak.
         let matching = self.0.iter().enumerate().filter(|(_, code)| code.matches_hash(hash));
         match matching.map(|(index, _)| index).next_back() {
             Some(index) => {
@@ -124,10 +137,12 @@ impl RecoveryCodes {
         }
     }
 
-    /// Sets another code: by right of one that counts, or of a signature for `None`. Repeating it changes nothing.
+    /// Sets a new code, authorized by the `presented` code, or by a signature if that is `None`.
+    /// The call is idempotent.
     ///
     /// # Errors
-    /// See [`SetCodeError`].
+    /// Returns [`SetCodeError::Unknown`] if the presented code is invalid, and
+    /// [`SetCodeError::TooMany`] if a signed request would exceed the limit on codes.
     pub fn set(
         &mut self,
         hash: &[u8; 32],
@@ -163,7 +178,7 @@ impl StoredCode {
         self.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms)
     }
 
-    /// Takes the same time for every wrong hash.
+    /// Compares the hashes in constant time.
     fn matches_hash(&self, hash: &[u8; 32]) -> bool {
         blake3::Hash::from_bytes(self.hash) == blake3::Hash::from_bytes(*hash)
     }
@@ -209,13 +224,17 @@ mod tests {
     fn code_is_valid_until_redeemed_or_replaced() {
         let mut codes = with_owner_code();
         codes.set(&[2; 32], Some(&OWNER_CODE), 1).unwrap();
-        assert_eq!(codes.set(&[2; 32], Some(&OWNER_CODE), 1), Ok(()), "the answer was lost");
+        assert_eq!(
+            codes.set(&[2; 32], Some(&OWNER_CODE), 1),
+            Ok(()),
+            "a retry after a lost response should succeed"
+        );
         assert_eq!(codes.set(&[3; 32], Some(&OWNER_CODE), 1), Err(SetCodeError::Unknown));
         assert!(!codes.redeem(&OWNER_CODE, 2) && codes.redeem(&[2; 32], 400 * DAY_MS));
         assert!(!codes.redeem(&[2; 32], 400 * DAY_MS) && codes.is_empty());
     }
 
-    /// He has the phone, and with it the key and API keys.
+    /// A thief who has the phone also has its private key and API keys.
     #[test]
     fn stolen_key_cannot_invalidate_owner_code_for_two_weeks() {
         let is_owner_code_valid =
@@ -226,13 +245,16 @@ mod tests {
         assert_eq!(codes.set(&[6; 32], None, DAY_MS), Err(SetCodeError::TooMany));
         codes.set(&[7; 32], Some(&[5; 32]), DAY_MS).unwrap();
         assert!(is_owner_code_valid(&codes, 14 * DAY_MS));
-        // He takes the id over to a key of his own, and goes on from there.
+        // The thief moves the device id to a new key and sets more codes.
         assert!(codes.redeem(&[7; 32], 2 * DAY_MS) && is_owner_code_valid(&codes, 14 * DAY_MS));
         codes.set(&[8; 32], Some(&[2; 32]), 3 * DAY_MS).unwrap();
         assert!(codes.redeem(&[8; 32], 4 * DAY_MS) && is_owner_code_valid(&codes, 14 * DAY_MS));
         codes.set(&[9; 32], None, 5 * DAY_MS).unwrap();
-        assert!(!is_owner_code_valid(&codes, 15 * DAY_MS), "its time is over");
-        // The paper ends all that he set.
+        assert!(
+            !is_owner_code_valid(&codes, 15 * DAY_MS),
+            "the owner's code should expire after the grace period"
+        );
+        // Redeeming the owner's code revokes all codes that the thief set.
         assert!(codes.redeem(&OWNER_CODE, 6 * DAY_MS) && codes.is_empty());
     }
 }

@@ -1,49 +1,52 @@
-//! The settings that operators change while a cluster runs: the one list of them, with how people write their values.
+//! Settings that operators can change at run time, with the text format of their values.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Size, Subnet};
 
-/// Who may register a device.
+/// The policy for registering new devices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RegistrationPolicy {
-    /// Everybody; the first key of a device id holds it.
+    /// Any client may register. A device id belongs to the first public key that claims it.
     #[default]
     Open,
-    /// Everybody who proves the private key by a signature.
+    /// Any client that signs the request with its private key may register.
     Signed,
-    /// Whom an operator has invited: `heliograph devices invite`.
+    /// Only clients invited with `heliograph devices invite` may register.
     Invite,
-    /// Nobody.
+    /// Registration is disabled.
     Closed,
 }
 
-/// What tells that a device on WebSocket has a message, unless it says otherwise.
+/// The default way in which WebSocket clients acknowledge messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Acknowledgement {
-    /// The Pong to the Ping after it, or the device's own acknowledgement once it sends one.
+    /// The Pong for the Ping that follows a message acknowledges it, until the client starts to
+    /// send explicit acknowledgements.
     #[default]
     Pong,
-    /// The device's own alone. Needed behind a proxy that answers Pings itself.
+    /// Only explicit acknowledgements count. Required behind a proxy that responds to Pings itself.
     Explicit,
 }
 
-/// A setting out of its bounds.
+/// A setting's value is malformed or out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{setting}` must be {bounds}")]
 pub struct SettingError {
-    /// Which, as operators name it.
+    /// The setting's name, as operators write it.
     pub setting: &'static str,
-    /// What it may be.
+    /// A description of the allowed values.
     pub bounds: &'static str,
 }
 
-/// Makes [`Setting`] of its variants, each with its name, and the module below that reads and writes its values.
+/// Defines [`Setting`] from a list of variants, each with its name and the module that parses and
+/// formats its value.
 macro_rules! settings {
     ($($(#[doc = $about:literal])+ $variant:ident($value:ty) = $name:literal in $unit:ident;)+) => {
-        /// A setting with its new value. In JSON and in the registry it is the variant's name and the plain value.
+        /// A setting and its value. JSON and the metadata group store the variant name and the raw
+        /// value.
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         pub enum Setting {
@@ -51,18 +54,19 @@ macro_rules! settings {
         }
 
         impl Setting {
-            /// All names, each with what it is.
+            /// The name and description of every setting.
             pub const ALL: &[(&str, &str)] = &[$(($name, concat!($($about),+))),+];
 
-            /// Its name.
+            /// Returns the setting's name, as operators write it.
             pub fn name(&self) -> &'static str {
                 match self { $(Self::$variant(_) => $name,)+ }
             }
 
-            /// Reads a value as people write it; `None` for a name that is none.
+            /// Parses a value for the setting `name`. Returns `None` if the name is unknown.
             ///
             /// # Errors
-            /// Where it is no such value. Whether it is within its bounds, the cluster knows.
+            /// Returns [`SettingError`] if the text is malformed. The cluster checks the value's
+            /// range later.
             pub fn parse(name: &str, text: &str) -> Option<Result<Self, SettingError>> {
                 Some(match name {
                     $($name => $unit::read(text)
@@ -72,7 +76,7 @@ macro_rules! settings {
                 })
             }
 
-            /// Its value as people write it.
+            /// Formats the value in the syntax that [`Setting::parse`] accepts.
             pub fn text(&self) -> String {
                 match self { $(Self::$variant(value) => $unit::write(value.clone()),)+ }
             }
@@ -81,65 +85,65 @@ macro_rules! settings {
 }
 
 settings! {
-    /// The content of a message
+    /// Maximum size of a message's content
     MessageBytes(u64) = "message-size" in size;
-    /// How long a message waits where its sender says nothing
+    /// Time to live of a message whose sender does not specify one
     TtlDefaultMs(u64) = "ttl-default" in time;
-    /// How long a sender may let it wait
+    /// Maximum time to live that a sender may request
     TtlMaxMs(u64) = "ttl-max" in time;
-    /// Requests and frames a second of one device at one node, over a long time
+    /// Sustained rate limit for requests and frames, per device and node
     RequestsPerSecond(u32) = "requests-per-second" in number;
-    /// The same at once
+    /// Burst size of the request rate limit
     RequestsBurst(u32) = "requests-burst" in number;
-    /// Who may register: open, signed, invite or closed
+    /// Registration policy for new devices: open, signed, invite or closed
     Registration(RegistrationPolicy) = "registration" in admission;
-    /// Whether the gateway takes files
+    /// Allow file uploads
     Files(bool) = "files" in switch;
-    /// Whether it carries calls: live frames that are never stored
+    /// Forward audio and video call frames, which are never stored
     LiveFrames(bool) = "live-frames" in switch;
-    /// Whether it wakes devices that sleep
+    /// Send push notifications to offline devices
     Push(bool) = "push" in switch;
-    /// Bytes a second of one device at one node, each way
+    /// Bandwidth limit per device, node and direction, in bytes per second
     DeviceRate(u64) = "device-rate" in size_or_none;
-    /// Bytes a second of one connection with all devices that it carries, each way
+    /// Bandwidth limit per connection and direction, in bytes per second
     LinkRate(u64) = "link-rate" in size_or_none;
-    /// New devices an hour from one address, over a long time
+    /// Sustained rate limit for new devices per IP address, per hour
     RegistrationsPerHour(u32) = "registrations-per-hour" in number_or_none;
-    /// The same at once
+    /// Burst size of the registration rate limit
     RegistrationsBurst(u32) = "registrations-burst" in number;
-    /// Connections and unfinished requests of one address at one node
+    /// Maximum connections and unfinished requests per IP address and node
     ConnectionsByAddress(u32) = "connections-by-address" in number_or_none;
-    /// Messages that may wait in a mailbox
+    /// Maximum number of messages in a mailbox
     MailboxMessages(u32) = "mailbox-messages" in number;
-    /// What they may take together
+    /// Maximum total size of the messages in a mailbox
     MailboxBytes(u64) = "mailbox-size" in size;
-    /// How much of a mailbox one sender may fill, in hundredths
+    /// Percentage of a mailbox that one sender may fill
     SenderShare(u8) = "sender-share" in number;
-    /// How much of it all together who registered within the last day
+    /// Percentage of a mailbox that all devices under a day old may fill together
     NewcomersShare(u8) = "newcomers-share" in number;
-    /// Messages that may wait for an id that nobody registered
+    /// Maximum number of pending messages for an unregistered device id
     UnregisteredMessages(u32) = "unregistered-messages" in number;
-    /// What they may take together
+    /// Maximum total size of the pending messages for an unregistered device id
     UnregisteredBytes(u64) = "unregistered-size" in size;
-    /// Messages of one sender that may wait for others, everywhere together
+    /// Maximum number of pending messages from one sender, across all mailboxes
     SenderMessages(u32) = "sender-messages" in number_or_none;
-    /// What they may take together
+    /// Maximum total size of one sender's pending messages
     SenderBytes(u64) = "sender-size" in size_or_none;
-    /// What files of one sender may take, everywhere together
+    /// Maximum total size of one sender's files
     SenderFileBytes(u64) = "sender-files-size" in size_or_none;
-    /// How much of all disks those may fill who registered within the last day, in hundredths
+    /// Percentage of disk space that all devices under a day old may fill together
     NewcomersRoom(u8) = "newcomers-room" in number;
-    /// Networks where many people share an address: it may do a hundred times as much
+    /// Networks whose IP addresses have many users and get 100 times the usual limits
     SharedNetworks(Vec<Subnet>) = "shared-networks" in networks;
-    /// Networks from which nobody registers or connects
+    /// Networks from which clients cannot register or connect
     BannedNetworks(Vec<Subnet>) = "banned-networks" in networks;
-    /// How far the time may be off that a client sends
+    /// Maximum difference between a client's timestamp and the server's clock
     TimestampSkewMs(u64) = "timestamp-skew" in time;
-    /// What tells that a device on WebSocket has a message: pong or explicit
+    /// Acknowledgement mode for WebSocket clients: pong or explicit
     Acknowledgement(Acknowledgement) = "acknowledgement" in acknowledgement;
-    /// STUN servers, by which calls find their way
+    /// STUN servers that calls use for NAT traversal
     StunUrls(Vec<String>) = "stun-urls" in urls;
-    /// TURN servers, which carry calls where there is none
+    /// TURN servers that relay calls if no direct connection is possible
     TurnUrls(Vec<String>) = "turn-urls" in urls;
     /// Time for which REST still returns a message that only an early WebSocket Pong confirmed
     PongRetentionMs(u64) = "pong-retention" in time;
@@ -159,7 +163,7 @@ mod size {
     }
 }
 
-/// 0 bounds nothing.
+/// The text for an empty list, or for a limit of 0, which means unlimited.
 const NONE: &str = "none";
 
 mod size_or_none {
@@ -268,7 +272,7 @@ mod time {
     }
 
     pub(super) fn write(ms: u64) -> String {
-        // In days, as people write it: months have no certain length.
+        // Use days as the largest unit, because months vary in length.
         match ms / DAY_MS {
             days @ 2.. if ms.is_multiple_of(DAY_MS) => format!("{days}days"),
             _ => humantime::format_duration(Duration::from_millis(ms)).to_string().replace(' ', ""),
@@ -310,7 +314,7 @@ mod admission {
 
     pub(super) fn write(admission: RegistrationPolicy) -> String {
         let found = NAMES.iter().find(|(_, candidate)| *candidate == admission);
-        found.expect("each has its word").0.to_owned()
+        found.expect("NAMES lists every registration policy").0.to_owned()
     }
 }
 

@@ -1,30 +1,30 @@
-//! Sizes as people write them: `"64MiB"`.
+//! Byte sizes with a unit, such as `"64MiB"`.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// The units, largest first. Binary alone: a power of ten in a size of memory or disk is nearly
-/// always a mistake.
+/// The supported units, largest first. Decimal units are rejected because they are nearly always a
+/// mistake for memory or disk sizes.
 const UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
-/// A number of bytes.
+/// A size in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size(pub u64);
 
 impl Size {
-    /// So many mebibytes.
+    /// Creates a size of `count` MiB.
     pub const fn mib(count: u64) -> Self {
         Self(count << 20)
     }
 
-    /// The number of bytes.
+    /// Returns the size in bytes.
     pub const fn bytes(self) -> u64 {
         self.0
     }
 }
 
-/// Why a text is not a size.
+/// The text is not a valid size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("write a size as a whole number with a unit: \"512B\", \"64KiB\", \"64MiB\" or \"2GiB\"")]
 pub struct SizeError;

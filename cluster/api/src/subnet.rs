@@ -1,10 +1,10 @@
-//! A network of IP addresses, as operators write it: `10.0.0.0/8`, or one address.
+//! IP networks in CIDR notation, such as `10.0.0.0/8`, or single addresses.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// A network of IP addresses.
+/// An IPv4 or IPv6 network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Subnet {
@@ -12,27 +12,29 @@ pub struct Subnet {
     prefix_len: u8,
 }
 
-/// Why a text is no [`Subnet`].
+/// The text is not a valid [`Subnet`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("write a network as 10.0.0.0/8 or fd00::/8, or an address")]
+#[error("expected an IP address or a network such as 10.0.0.0/8 or fd00::/8")]
 pub struct ParseSubnetError;
 
 impl Subnet {
-    /// The loopback of IPv4 and of IPv6.
+    /// The IPv4 and IPv6 loopback networks.
     pub const LOOPBACK: [Self; 2] = [
         Self { address: IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 0)), prefix_len: 8 },
         Self { address: IpAddr::V6(std::net::Ipv6Addr::LOCALHOST), prefix_len: 128 },
     ];
 
-    /// Loopback, and what no router of the Internet knows (RFC 1918, 4193, 6598).
+    /// Returns the loopback networks and the private address ranges of RFC 1918, 4193 and 6598.
     pub fn private() -> Vec<Self> {
         let networks =
             ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"];
-        let networks = networks.map(|network| network.parse().expect("these are networks"));
+        let networks =
+            networks.map(|network| network.parse().expect("the literals are valid networks"));
         Self::LOOPBACK.into_iter().chain(networks).collect()
     }
 
-    /// Whether `address` is in it. IPv4 within IPv6 counts as IPv4.
+    /// Returns `true` if the network contains `address`. An IPv4-mapped IPv6 address counts as
+    /// IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address.to_canonical()) {
             (IpAddr::V4(network), IpAddr::V4(other)) => {
@@ -47,7 +49,7 @@ impl Subnet {
         }
     }
 
-    /// Whether `address` is in one of `subnets`.
+    /// Returns `true` if any of `subnets` contains `address`.
     pub fn any_contains(subnets: &[Self], address: IpAddr) -> bool {
         subnets.iter().any(|subnet| subnet.contains(address))
     }

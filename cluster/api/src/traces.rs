@@ -1,43 +1,47 @@
-//! What a cluster tells of single messages on their way, for whoever looks for where their time goes
-//! (`docs/adr/0018-traces.md`).
+//! Trace spans for finding out where individual messages spend their time.
+//!
+//! See `docs/adr/0018-traces.md`.
 
 use std::time::Duration;
 
-/// A part of a message's way that a node has seen the end of.
+/// A completed stage in the processing of a message.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Span {
-    /// Which message: the same on every node, and told by nothing that is known outside.
+    /// The message's trace id. All nodes derive the same id, but it cannot be derived from public
+    /// data.
     pub trace_id: u128,
-    /// Which part.
+    /// The stage that this span measures.
     pub stage: TraceStage,
-    /// How long it took.
+    /// The duration of the stage.
     pub duration: Duration,
-    /// How long ago it ended.
+    /// Time since the stage ended.
     pub ended_ago: Duration,
-    /// What else is known of it, by name.
+    /// Additional attributes, as name-value pairs.
     pub attributes: Vec<(&'static str, AttributeValue)>,
 }
 
-/// A part of a message's way.
+/// A stage in the processing of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum TraceStage {
-    /// From its sender's request to the answer, on the node that was asked.
+    /// The time from the sender's request to the response, on the node that received the request.
     Accept,
-    /// The same where the message had been accepted before.
+    /// The time to respond to a request for a message that was already accepted.
     Duplicate,
-    /// On the leader of its recipient's shard, until a majority had it on disk and it was in the mailbox.
+    /// The time until the message is committed and in the mailbox, on the leader of the recipient's
+    /// shard.
     Store,
-    /// On each replica, until it was on disk.
+    /// The time until the message is on disk, on each replica.
     Disk,
-    /// How long it waited, until it was handed to a connection or a request of its recipient.
+    /// The time that the message waited until it was passed to a connection or request of the
+    /// recipient.
     Deliver,
-    /// Its recipient has it.
+    /// The recipient acknowledged the message.
     Acknowledge,
 }
 
 impl TraceStage {
-    /// Its name in traces.
+    /// Returns the span name that exported traces use.
     pub fn name(self) -> &'static str {
         match self {
             Self::Accept => "accept",
@@ -50,17 +54,17 @@ impl TraceStage {
     }
 }
 
-/// Something that is known of a [`Span`].
+/// The value of a [`Span`] attribute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttributeValue {
-    /// A number.
+    /// An integer value.
     Number(u64),
-    /// A word of ours, or a pseudonym.
+    /// A fixed label or a pseudonym.
     Text(String),
 }
 
-/// Takes what is told. It must not block: senders wait for it.
+/// A receiver of trace spans. Implementations must not block, because they run on the send path.
 pub trait TraceSink: Send + Sync + 'static {
-    /// Takes a span.
+    /// Records a span.
     fn record(&self, span: Span);
 }

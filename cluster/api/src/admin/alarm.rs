@@ -61,7 +61,7 @@ impl AlarmKind {
         Self::NAMES.get(self as usize).unwrap_or(&"unknown")
     }
 
-    /// Returns whether a replica with this alarm cannot be relied on as a durable copy.
+    /// Returns `true` if a replica with this alarm cannot be relied on as a durable copy.
     pub fn impairs_replica(self) -> bool {
         matches!(self, Self::DiskRollback | Self::DiskStalled | Self::BlobsMissing)
     }
@@ -83,12 +83,12 @@ impl fmt::Display for AlarmKind {
 pub struct Alarm {
     /// The node that raised the alarm.
     pub node: NodeNumber,
-    /// The condition.
+    /// The condition that the alarm reports.
     pub kind: AlarmKind,
     /// The affected Raft group (0 is the metadata group, `shard + 1` a shard). `None` if the alarm
     /// is about the whole node.
     pub group: Option<u32>,
-    /// What is wrong and what the operator should do, in complete sentences.
+    /// A description of the problem and the recommended action, in complete sentences.
     pub detail: String,
 }
 

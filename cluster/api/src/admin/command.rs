@@ -1,69 +1,70 @@
-//! What operators may change.
+//! Commands with which operators change the cluster.
 
 use serde::{Deserialize, Serialize};
 
 use super::NodeNumber;
 use crate::{JoinToken, Quota, Setting, model::DeviceId};
 
-/// A change that an operator asks for.
+/// A change to the cluster, requested by an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminCommand {
-    /// Names a node that may join, and makes its one-use token.
+    /// Allows a new node to join and creates its single-use join token.
     Invite {
-        /// The node: an id that no other node had.
+        /// The new node's id. No other node may ever have used it.
         node: NodeNumber,
-        /// Where its peers will reach it, "host:port".
+        /// The `host:port` address at which peers reach the node.
         address: String,
-        /// Where it will stand; may be empty.
+        /// The node's failure domain. May be empty.
         zone: String,
     },
-    /// The node has lost its disk: it may come back with an empty one, and the token that this
-    /// makes.
+    /// Creates a join token with which a node that lost its disk can rejoin with an empty one.
     Replace {
-        /// The node.
+        /// The node to replace.
         node: NodeNumber,
     },
-    /// The node keeps its replicas and leads nothing.
+    /// Moves all leaderships off a node. The node keeps its replicas.
     Drain {
-        /// The node.
+        /// The node to drain.
         node: NodeNumber,
-        /// What ends that.
+        /// The event that ends the drain.
         until: DrainUntil,
     },
-    /// The node takes its full part again; also ends a leaving that is under way.
+    /// Returns a drained node to full service. Also cancels a removal in progress.
     Undrain {
-        /// The node.
+        /// The node to return to service.
         node: NodeNumber,
     },
-    /// Clients may do more, or less, from now on.
+    /// Changes a runtime setting.
     Set {
-        /// What, and to which value.
+        /// The setting and its new value.
         setting: Setting,
     },
-    /// A single device may do more, or less, than all others.
+    /// Overrides the default limits for one device.
     SetQuota {
-        /// The device.
+        /// The device that the quota applies to.
         device: DeviceId,
-        /// What it has from now on.
+        /// The device's new quota.
         quota: Quota,
     },
-    /// The node's replicas move away. Asked again once it holds nothing, the node is forgotten.
+    /// Moves all replicas off a node. Repeating the command once the node has no replicas removes
+    /// it from the cluster.
     Remove {
-        /// The node.
+        /// The node to remove.
         node: NodeNumber,
     },
-    /// What the release of all nodes brings is switched on, for ever: none can go back after that.
+    /// Permanently enables the features that all nodes support. Nodes cannot be downgraded
+    /// afterward.
     FinishUpgrade,
 }
 
-/// What lets a drained node take its full part again.
+/// The event that ends the drain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DrainUntil {
-    /// Its next start, or [`AdminCommand::Undrain`].
+    /// The drain ends when the node restarts, or on [`AdminCommand::Undrain`].
     #[default]
     Restart,
-    /// [`AdminCommand::Undrain`] alone.
+    /// The drain ends only on [`AdminCommand::Undrain`].
     Undrain,
 }
 
@@ -88,19 +89,20 @@ impl ClockAction {
     }
 }
 
-/// What came of an [`AdminCommand`]: a majority of the meta group has it on disk.
+/// The result of an [`AdminCommand`] that the metadata group has committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminOutcome {
-    /// Done, or so already.
+    /// The change is complete, or was already in effect.
     Done,
-    /// Begun: status tells how far it is.
+    /// The change has started. The cluster status shows its progress.
     Started,
-    /// Done; the node must bring this token. It is shown once.
+    /// The change is complete, and the node must present this join token. The token is shown only
+    /// once.
     Token(JoinToken),
 }
 
 impl AdminCommand {
-    /// The node it is about, if it is about one.
+    /// Returns the node that the command applies to, if any.
     pub fn node(&self) -> Option<NodeNumber> {
         match self {
             Self::Invite { node, .. }
@@ -112,7 +114,7 @@ impl AdminCommand {
         }
     }
 
-    /// Its name, for logs.
+    /// Returns the command's name for use in logs.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Invite { .. } => "invite",

@@ -1,7 +1,9 @@
-//! What waits for a person: plain data, the same in JSON as here. Fields are added, never renamed.
+//! Dead letters and other problems that need an operator.
 //!
-//! Of a message between entities an operator sees its kind and its number, and why it was not taken. Keys
-//! of entities are identities, and what messages say is theirs: neither is needed to decide.
+//! These types are also the admin API's JSON format, so fields may be added but never renamed.
+//!
+//! Operators see a dead letter's entity kind, id and error. Entity keys identify users and message
+//! bodies are private, so neither is shown.
 
 use std::{fmt, str::FromStr};
 
@@ -9,24 +11,24 @@ use serde::{Deserialize, Serialize};
 
 use super::NodeNumber;
 
-/// What there is: a closed set, by which `heliograph_cluster_stuck` counts.
+/// The kind of a problem that needs an operator. Also used as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum IssueKind {
-    /// A message between entities that the rules of its kind refuse.
+    /// An entity message that its handler rejects.
     #[serde(rename = "message-refused")]
     MessageRejected,
-    /// A message between entities that cannot be taken for a defect: report it.
+    /// An entity message that cannot be processed because of a bug, which should be reported.
     MessageFaulty,
-    /// A node that is short of disk space.
+    /// A node that is low on disk space.
     DiskSpace,
 }
 
 impl IssueKind {
-    /// All of them.
+    /// All issue kinds.
     pub const ALL: [Self; 3] = [Self::MessageRejected, Self::MessageFaulty, Self::DiskSpace];
 
-    /// Its name, as in JSON.
+    /// Returns the kind's name as it appears in JSON.
     pub const fn name(self) -> &'static str {
         match self {
             Self::MessageRejected => "message-refused",
@@ -42,54 +44,55 @@ impl fmt::Display for IssueKind {
     }
 }
 
-/// All that waits for a person, as far as nodes answer.
+/// The problems that need an operator, as reported by the reachable nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingIssues {
-    /// Messages between entities that failed again and again and were set aside, by shard and number.
+    /// Entity messages that were dead-lettered after repeated failures, ordered by shard and
+    /// number.
     #[serde(rename = "messages")]
     pub dead_letters: Vec<DeadLetter>,
-    /// How many more there are.
+    /// The number of additional dead letters that are not listed.
     #[serde(rename = "more")]
     pub omitted: u64,
-    /// Nodes that are short of disk space.
+    /// Nodes that are low on disk space.
     #[serde(rename = "disks")]
     pub low_disk_nodes: Vec<NodeNumber>,
-    /// Shards for which nobody answered: what waits there is not known.
+    /// Shards that did not respond, so their dead letters are unknown.
     #[serde(rename = "unheard")]
     pub unreachable_shards: Vec<u16>,
 }
 
-/// A message between entities that was set aside.
+/// An entity message that was dead-lettered after repeated failures.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetter {
-    /// What an operator calls it.
+    /// The id that operators use to retry or drop the message.
     pub id: DeadLetterId,
-    /// The kind of entity that it is for.
+    /// The kind of the destination entity.
     pub kind: u16,
-    /// Which trouble it is.
+    /// The category of the failure.
     pub reason: IssueKind,
-    /// Since when, milliseconds since the Unix epoch.
+    /// The time at which the message was dead-lettered, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// How often it was tried.
+    /// The number of delivery attempts.
     pub attempts: u32,
-    /// Why it was not taken, in the words of its kind.
+    /// The error message from the entity's handler.
     #[serde(rename = "why")]
     pub error: String,
 }
 
-/// Names a message between entities for operators: "SHARD-NUMBER".
+/// The id of a dead letter, written as `SHARD-NUMBER`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct DeadLetterId {
-    /// The shard it waits in.
+    /// The shard that stores the message.
     pub shard: u16,
-    /// Its number there.
+    /// The message's number within its shard.
     pub number: u64,
 }
 
-/// A text that names no message.
+/// The text is not a valid dead letter id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a message is named by its shard and number, such as 3-17")]
+#[error("invalid dead letter id: expected SHARD-NUMBER, such as 3-17")]
 pub struct ParseDeadLetterIdError;
 
 impl fmt::Display for DeadLetterId {
@@ -106,7 +109,7 @@ impl FromStr for DeadLetterId {
         let parsed = shard.parse().ok().zip(number.parse().ok());
         let id =
             parsed.map(|(shard, number)| Self { shard, number }).ok_or(ParseDeadLetterIdError)?;
-        // "+3-017" is none.
+        // Reject non-canonical forms such as "+3-017".
         if id.to_string() == text { Ok(id) } else { Err(ParseDeadLetterIdError) }
     }
 }
@@ -125,14 +128,14 @@ impl TryFrom<String> for DeadLetterId {
     }
 }
 
-/// What becomes of a message that was set aside.
+/// An operator's decision about a dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeadLetterAction {
-    /// It is tried again.
+    /// Delivers the message again.
     #[serde(rename = "repeat")]
     Retry,
-    /// It is forgotten: nobody will ever take it.
+    /// Deletes the message without delivering it.
     Drop,
 }
 

@@ -1,61 +1,69 @@
-//! Why the cluster did not do what its operator asked.
+//! Errors of the admin interface.
 
 use super::{DeadLetterId, NodeNumber};
 use crate::SettingError;
 
-/// Why the cluster did not do what its operator asked.
+/// An error from an administrative operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
-    /// There is no cluster yet: its first members have not found together.
+    /// The cluster is not bootstrapped yet, or this node has not joined it.
     #[error(
-        "this node knows no formed cluster yet: start all of its first members, or wait until it has joined"
+        "this node is not part of a cluster yet: start all initial members, or wait until the \
+         node has joined"
     )]
     NotBootstrapped,
-    /// Nobody leads the registry: nothing was done.
+    /// The metadata group has no leader. Nothing was changed.
     #[error(
-        "the registry has no leader, nothing was done: bring a majority of its nodes back, then repeat"
+        "the metadata group has no leader, so nothing was changed: restore a majority of its \
+         nodes, then retry"
     )]
     NoLeader,
-    /// The leader was lost on the way.
-    #[error("it is unknown whether it was done: look at the status, then repeat")]
+    /// The leader failed during the request, so the change may or may not have been committed.
+    #[error("the change may or may not have been applied: check the cluster status, then retry")]
     OutcomeUnknown,
-    /// The registry has no such node.
-    #[error("the cluster has no node {0}: see the status for those it has")]
+    /// The cluster has no node with this id.
+    #[error("the cluster has no node {0}: check the cluster status for valid node ids")]
     UnknownNode(NodeNumber),
-    /// The node has joined before.
+    /// The node has already joined the cluster.
     #[error(
-        "this node has joined already: `replace` lets it come with an empty disk, `remove` takes it out"
+        "this node has joined already: use `replace` to rejoin it with an empty disk, or \
+         `remove` to remove it"
     )]
     AlreadyMember,
-    /// Another node has the address.
-    #[error("node {0} has this address: each node needs its own")]
+    /// Another node already uses the address.
+    #[error("node {0} already uses this address: each node needs a unique address")]
     AddressTaken(NodeNumber),
-    /// Too few replicas would know what was accepted.
+    /// The change would leave a Raft group without a majority of up-to-date replicas.
     #[error(
-        "group {0} would be left without a majority that knows what was accepted: bring its other nodes back first"
+        "group {0} would be left without a majority of up-to-date replicas: restore its other \
+         nodes first"
     )]
     WouldLoseQuorum(u32),
-    /// The node holds something still.
-    #[error("the node still holds a replica of group {0}: wait until it has moved away")]
-    StillHasReplica(u32),
-    /// The node is invited and has not come.
-    #[error("the node has not joined yet: start it with its token, or `remove` it")]
-    NotJoined,
-    /// Which of its processes is to be restarted is not known.
+    /// The node still has a replica of this Raft group.
     #[error(
-        "node {0} does not answer: it leads nothing now, and takes its part once it is back; to keep it from that, drain it until `undrain`"
+        "the node still holds a replica of group {0}: wait until the replica has moved to \
+         another node"
+    )]
+    StillHasReplica(u32),
+    /// The node was invited but has not joined yet.
+    #[error("the node has not joined yet: start it with its join token, or `remove` it")]
+    NotJoined,
+    /// The node is unreachable, so a drain cannot be tied to the restart of its current process.
+    #[error(
+        "node {0} is unreachable and will return to full service when it is back: to prevent \
+         that, drain it until `undrain`"
     )]
     NodeUnreachable(NodeNumber),
-    /// Nobody led the group in time.
-    #[error("group {0} has no leader: bring a majority of its nodes back, then repeat")]
+    /// The Raft group had no leader before the deadline.
+    #[error("group {0} has no leader: restore a majority of its nodes, then retry")]
     GroupWithoutLeader(u32),
-    /// The leader's disk did not take the copy.
-    #[error("node {node} cannot write a copy: {reason}")]
+    /// The leader could not write a backup snapshot to disk.
+    #[error("node {node} cannot write a backup snapshot: {reason}")]
     SnapshotFailed {
-        /// Which.
+        /// The node that failed to write the snapshot.
         node: NodeNumber,
-        /// Why.
+        /// The cause of the failure.
         reason: std::sync::Arc<str>,
     },
     /// The node could not replay or discard its quarantined copies.
@@ -63,25 +71,33 @@ pub enum AdminError {
     SalvageFailed {
         /// The node that holds the copies.
         node: NodeNumber,
-        /// The cause, and what the operator should do.
+        /// The cause of the failure and the recommended action.
         reason: std::sync::Arc<str>,
     },
-    /// Leaders came and went, or were busy writing.
-    #[error("no moment was found at which all groups could be copied: try again")]
+    /// No consistent set of snapshots could be taken, because leaders changed or were busy writing.
+    #[error(
+        "cannot take a consistent snapshot of all groups because leaders changed or were busy: \
+         try again"
+    )]
     NoConsistentCut,
-    /// Newer ones took its place, or the node is gone.
-    #[error("node {node} does not keep that copy of group {group} any more: begin new ones")]
+    /// Newer snapshots replaced the backup snapshot, or its node is gone.
+    #[error("node {node} no longer has the backup snapshot of group {group}: start a new backup")]
     SnapshotGone {
-        /// Of which group.
+        /// The Raft group of the snapshot.
         group: u32,
-        /// Who kept it.
+        /// The node that stored the snapshot.
         node: NodeNumber,
     },
-    /// It was repeated or dropped before, or never set aside.
-    #[error("no message {0} is set aside: `heliograph cluster stuck` lists those that are")]
+    /// The dead letter does not exist. It may already have been retried or dropped.
+    #[error(
+        "dead letter {0} does not exist: list the dead letters with `heliograph cluster stuck`"
+    )]
     UnknownDeadLetter(DeadLetterId),
-    /// Nobody who has a blob of the group answers.
-    #[error("nobody answers who has a blob of group {0}: bring its other nodes back, then repeat")]
+    /// No reachable node has a copy of one of the Raft group's blobs.
+    #[error(
+        "no reachable node has a copy of a blob of group {0}: restore the group's other nodes, \
+         then retry"
+    )]
     BlobUnavailable(u32),
     /// A backup needs a blob of which every copy is lost.
     #[error(
@@ -92,46 +108,50 @@ pub enum AdminError {
     /// The operation needs a feature that is not enabled yet.
     #[error("the upgrade is not finished. Run `heliograph cluster finish-upgrade`, then retry.")]
     UpgradeUnfinished,
-    /// Something else changed at the same time, or does not fit.
-    #[error("the registry has changed meanwhile: look at the status, then repeat")]
+    /// The command conflicts with a concurrent change or with the current cluster state.
+    #[error(
+        "the cluster metadata changed during the request: check the cluster status, then retry"
+    )]
     Conflict,
     /// No majority of the nodes has the same wall clock time.
     #[error(
         "no majority of the nodes agrees on the time to within 1 minute. Synchronize their clocks, start any stopped nodes, and retry."
     )]
     ClocksDisagree,
-    /// Nodes of the release before do not know the setting.
+    /// Nodes of the previous release do not support the setting.
     #[error(
-        "nodes of an older release do not know this setting: upgrade all, run `heliograph cluster finish-upgrade`, then repeat"
+        "nodes of an older release do not support this setting: upgrade all nodes, run \
+         `heliograph cluster finish-upgrade`, then retry"
     )]
     SettingUnsupported,
-    /// Finishing the upgrade would shut a member out.
-    #[error("node {0} runs an older release than others: upgrade it, then repeat")]
+    /// Finishing the upgrade would lock out a member that runs an older release.
+    #[error("node {0} runs an older release than other nodes: upgrade it, then retry")]
     OlderRelease(NodeNumber),
-    /// Finishing the upgrade might shut a member out.
+    /// Finishing the upgrade might lock out an unreachable member whose release is unknown.
     #[error(
-        "node {0} does not answer, and may run an older release: bring it back or `remove` it, then repeat"
+        "node {0} is unreachable and may run an older release: start it or `remove` it, then \
+         retry"
     )]
     UnknownRelease(NodeNumber),
-    /// As many devices have a quota of their own as may.
-    #[error("1000 devices have a quota of their own already: give one back with --default")]
+    /// The maximum number of devices with a quota override is reached.
+    #[error("the limit of 1000 devices with a quota override is reached: reset one with --default")]
     TooManyQuotas,
-    /// A setting out of its bounds.
+    /// A setting's value is out of range.
     #[error(transparent)]
     Setting(SettingError),
-    /// Node ids begin with 1.
-    #[error("a node id is a number from 1 to 65535")]
+    /// The node id is 0, but ids start at 1.
+    #[error("a node id must be a number from 1 to 65535")]
     NodeIdZero,
-    /// Not host:port.
+    /// The address is not in the form `host:port`.
     #[error("the address must be host:port, for example relay-4.example.org:7400")]
     InvalidAddress,
-    /// Too long, or with control characters.
-    #[error("a zone is a word of at most 64 bytes")]
+    /// The zone name is too long or contains control characters.
+    #[error("a zone name must have at most 64 bytes and no control characters")]
     InvalidZone,
 }
 
 impl AdminError {
-    /// Whether the same request may succeed later.
+    /// Returns `true` if retrying the same request may succeed.
     pub fn is_retryable(&self) -> bool {
         matches!(
             self,

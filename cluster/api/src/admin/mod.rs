@@ -1,4 +1,4 @@
-//! What an operator sees of the cluster and asks of it.
+//! The admin interface: cluster status and operator commands.
 
 mod alarm;
 mod command;
@@ -20,26 +20,31 @@ pub use progress::RebalanceProgress;
 pub use salvage::{SalvageAction, SalvageReport};
 pub use status::*;
 
-/// A node, as its operator numbers it.
+/// A node id, assigned by the operator.
 pub type NodeNumber = u16;
 
-/// The cluster as its operators see it. Any node answers for the whole cluster. Every call has a
-/// deadline, passed down and never reset.
+/// Administrative operations on the cluster.
+///
+/// Any node can serve them for the whole cluster. Every call takes a deadline that also applies to
+/// all nested requests.
 pub trait ClusterAdmin: Send + Sync + 'static {
-    /// Nodes, groups and moves, as far as nodes answer: those that do not are reported as such, so
-    /// that this works without a quorum.
+    /// Returns the status of nodes, Raft groups and replica moves. Works without a quorum: nodes
+    /// that do not respond are reported as unreachable.
     fn status(&self, deadline: Instant) -> BoxFuture<'_, Result<ClusterStatus, AdminError>>;
 
-    /// Changes the registry; answers once a majority of the meta group has that on disk. Safe to
-    /// repeat, except that a repeated invitation or replacement makes another token.
+    /// Executes a command and waits until the metadata group has committed it.
+    ///
+    /// Safe to retry, but a repeated invite or replace command creates a new token.
     fn execute(
         &self,
         command: AdminCommand,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<AdminOutcome, AdminError>>;
 
-    /// Has the load evened out now, and not slowly and later: replicas and leaders. Ends by itself;
-    /// a change of the leader of meta ends it early. Safe to repeat.
+    /// Starts to rebalance replicas and leaders immediately instead of gradually.
+    ///
+    /// Rebalancing stops when it is complete or when the metadata group's leader changes. Safe to
+    /// retry.
     fn rebalance(&self, deadline: Instant) -> BoxFuture<'_, Result<(), AdminError>>;
 
     /// Sets the date of every shard that `action` applies to from the nodes' wall clocks. Returns
@@ -50,12 +55,14 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, AdminError>>;
 
-    /// What waits for a person. Works as [`ClusterAdmin::status`] does.
+    /// Lists problems that need an operator, such as dead letters. Works without a quorum, like
+    /// [`ClusterAdmin::status`].
     fn pending_issues(&self, deadline: Instant)
     -> BoxFuture<'_, Result<PendingIssues, AdminError>>;
 
-    /// Decides about a message that was set aside, or about all of them for `None`; answers how many those
-    /// were, once that is on disk on a majority. Safe to repeat.
+    /// Retries or drops one dead letter, or all of them if `id` is `None`.
+    ///
+    /// Returns the number of affected messages after the change is committed. Safe to retry.
     fn resolve_dead_letters(
         &self,
         id: Option<DeadLetterId>,
@@ -66,7 +73,7 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     /// Accepts the loss of blobs of which no replica has a copy, which clears their alarm.
     ///
     /// Handles a bounded batch per shard and returns the number of blobs. Repeat the call until it
-    /// returns 0. Recipients are still told that the content is lost.
+    /// returns 0. Recipients are still notified that the content is lost.
     fn accept_blob_loss(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, AdminError>>;
 
     /// Replays or discards the copies that `node` has saved of its diverged replicas.
@@ -79,22 +86,27 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<SalvageReport, AdminError>>;
 
-    /// Has the leaders of all groups begin copies, the registry's first: they hold all that was accepted
-    /// before, and are one cut. What entities of different shards tell each other waits meanwhile, mostly
-    /// for some ten milliseconds, and for seconds at most; messages to mailboxes do not.
+    /// Starts a backup snapshot on the leader of every Raft group, beginning with the metadata
+    /// group.
+    ///
+    /// The snapshots form a consistent cut that contains everything accepted before the call.
+    /// Entity messages between shards pause meanwhile, usually for tens of milliseconds and at most
+    /// for seconds. Mailbox messages do not pause.
     fn start_backup(
         &self,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<PendingSnapshot>, AdminError>>;
 
-    /// Waits until a copy that was begun is written. Takes as long as its leader's disk takes.
+    /// Waits until a pending snapshot is written. The duration depends on the speed of the leader's
+    /// disk.
     fn wait_for_snapshot(
         &self,
         pending: PendingSnapshot,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<BackupSnapshot, AdminError>>;
 
-    /// Reads a piece of a copy, from `offset` on; empty at its end. A copy is kept while it is read.
+    /// Reads a chunk of a snapshot, starting at `offset`. The result is empty at the end. A
+    /// snapshot is kept as long as it is being read.
     fn read_snapshot_chunk(
         &self,
         snapshot: BackupSnapshot,
@@ -102,8 +114,8 @@ pub trait ClusterAdmin: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Bytes, AdminError>>;
 
-    /// Reads a piece of a blob as it is kept: sealed, with a key that is in a row of the group. Empty where
-    /// nobody holds the blob any more.
+    /// Reads a blob chunk in its stored, encrypted form. The key is in a row of the same Raft
+    /// group. The result is empty if no row references the blob any more.
     fn read_blob_chunk(
         &self,
         chunk: BlobChunkRef,

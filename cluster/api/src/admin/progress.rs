@@ -1,24 +1,23 @@
-//! How far the cluster is with moving replicas.
+//! Progress of replica rebalancing.
 
 use serde::{Deserialize, Serialize};
 
-/// How far the cluster is with moving replicas to where they should be, as the node that leads
-/// meta sees it.
+/// The progress of replica rebalancing, as seen by the metadata group's leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebalanceProgress {
-    /// Groups that move at this moment.
+    /// The number of Raft groups whose replicas are being moved.
     #[serde(rename = "under_way")]
     pub in_progress: u32,
-    /// Moves that were completed since the cluster was last at rest (or since another node took
-    /// over deciding).
+    /// The number of moves completed since the cluster was last balanced or the metadata leader
+    /// changed.
     pub done: u32,
-    /// Moves that are still to begin, as far as can be foreseen.
+    /// The estimated number of moves that have not started yet.
     #[serde(rename = "to_do")]
     pub remaining: u32,
 }
 
 impl RebalanceProgress {
-    /// Whether every replica is where it should be.
+    /// Returns `true` if no moves are running or planned.
     pub fn is_idle(&self) -> bool {
         self.in_progress == 0 && self.remaining == 0
     }

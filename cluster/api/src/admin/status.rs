@@ -1,4 +1,6 @@
-//! What status tells: plain data, the same in JSON as here. Fields are added, never renamed.
+//! Cluster status and backup types.
+//!
+//! These types are also the admin API's JSON format, so fields may be added but never renamed.
 
 use std::fmt;
 
@@ -7,53 +9,54 @@ use serde::{Deserialize, Serialize};
 use super::{Alarm, NodeNumber, RebalanceProgress};
 use crate::Setting;
 
-/// The cluster.
+/// The status of the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// 32 hexadecimal digits.
+    /// The cluster id, as 32 hexadecimal digits.
     pub cluster_id: String,
-    /// Counts changes of the registry and the shard map.
+    /// A counter that increases with every change to the cluster metadata or the shard map.
     pub topology_version: u64,
-    /// The node that answers.
+    /// The node that produced this status.
     #[serde(rename = "answered_by")]
     pub reported_by: NodeNumber,
-    /// The worst of what follows.
+    /// The overall health, determined by the worst node, group or alarm.
     pub health: ClusterHealth,
-    /// The registered nodes, by id.
+    /// The registered nodes, ordered by id.
     pub nodes: Vec<NodeStatus>,
-    /// Meta first, then the shards.
+    /// All Raft groups: the metadata group first, then the shards.
     pub groups: Vec<GroupStatus>,
-    /// Replicas on their way to another node.
+    /// Replica moves in progress.
     pub moves: Vec<MoveStatus>,
-    /// How far the cluster is with moving replicas to where they should be; none while nobody
-    /// decides that.
+    /// The progress of rebalancing, or `None` while no node coordinates it.
     #[serde(default)]
     pub progress: Option<RebalanceProgress>,
-    /// What operators may change while it runs, as it is.
+    /// The current values of the runtime settings.
     #[serde(default)]
     pub settings: Vec<Setting>,
-    /// None unless a node knows features that the cluster has not switched on.
+    /// The unfinished upgrade, if a node supports features that the cluster has not enabled.
     #[serde(default)]
     pub upgrade: Option<UpgradeStatus>,
     /// The active alarms of all nodes that responded.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
-    /// Why the cluster is not healthy, one cause per entry. Empty if it is healthy.
+    /// The reasons why the cluster is not healthy. Empty if it is healthy.
     #[serde(default)]
     pub reasons: Vec<String>,
 }
 
-/// An upgrade that its operator has not declared finished: nodes may go back to the release before.
+/// An upgrade that the operator has not finished yet. Nodes can still be downgraded to the previous
+/// release.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeStatus {
-    /// Members that run an older release than others.
+    /// Members that run an older release than other members.
     pub older: Vec<NodeNumber>,
-    /// Members that do not answer, and so may. Without either it can be finished.
+    /// Unreachable members, whose release is unknown. The upgrade can be finished when this list
+    /// and `older` are empty.
     #[serde(rename = "silent")]
     pub unreachable: Vec<NodeNumber>,
 }
 
-/// How the cluster does as a whole.
+/// The overall health of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClusterHealth {
@@ -61,7 +64,7 @@ pub enum ClusterHealth {
     Healthy,
     /// Every group has a leader, but a replica or node is missing or an alarm is active.
     Degraded,
-    /// Some group has no leader: its mailboxes take nothing.
+    /// At least one group has no leader, so its mailboxes cannot accept messages.
     Unavailable,
 }
 
@@ -75,64 +78,65 @@ impl fmt::Display for ClusterHealth {
     }
 }
 
-/// One registered node.
+/// The status of a registered node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its id.
+    /// The node's id.
     pub id: NodeNumber,
-    /// Where its peers reach it.
+    /// The address at which peers reach the node.
     pub address: String,
-    /// The failure domain it stands in; empty where none was given.
+    /// The node's failure domain. Empty if none is configured.
     pub zone: String,
-    /// What the registry says of it.
+    /// The node's state in the cluster metadata.
     pub state: NodeState,
-    /// Whether it answers.
+    /// The reachability of a node.
     pub liveness: Liveness,
-    /// For how long the answering node has heard nothing of it, in milliseconds; none while it
-    /// is live, or when it was never heard.
+    /// Time since the reporting node last heard from this node, in milliseconds. `None` if the node
+    /// is live or has never been heard from.
     pub silent_ms: Option<u64>,
-    /// The release it runs; none when it does not answer.
+    /// The node's software version, or `None` if the node is unreachable.
     pub version: Option<String>,
-    /// Whether it serves clients.
+    /// Whether the node is ready to serve clients.
     pub ready: bool,
-    /// Why it does not; none when it does.
+    /// The reason why the node is not ready, or `None` if it is ready.
     pub reason: Option<String>,
-    /// How many groups it leads.
+    /// The number of Raft groups that the node leads.
     #[serde(rename = "leads")]
     pub leader_count: u32,
-    /// How many groups it holds a replica of.
+    /// The number of replicas on the node.
     #[serde(rename = "holds")]
     pub replica_count: u32,
-    /// Bytes free on its data directory's file system.
+    /// Free space on the data directory's file system, in bytes.
     pub disk_free_bytes: Option<u64>,
-    /// Bytes of its log on disk.
+    /// Size of the node's log files, in bytes.
     pub log_bytes: Option<u64>,
-    /// What it serves with; none when it does not answer.
+    /// The node's certificates. Empty if the node is unreachable.
     #[serde(default)]
     pub certificates: Vec<CertificateExpiry>,
 }
 
-/// Until when one of a node's certificates is good.
+/// The expiry time of one of a node's certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateExpiry {
-    /// Which.
+    /// The certificate's purpose.
     pub kind: CertificateKind,
-    /// In seconds since the Unix epoch.
+    /// The expiry time, in seconds since the Unix epoch.
     #[serde(rename = "end")]
     pub not_after: u64,
 }
 
-/// What a certificate is for, and with that who renews it.
+/// The purpose of a certificate, which also determines how it is renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CertificateKind {
-    /// It proves the node to its peers.
+    /// The certificate that authenticates the node to its peers.
     Peer,
-    /// That of the peers' authority; of several the first to end.
+    /// The certificate of the peer certificate authority. If there are several, the first to expire
+    /// is reported.
     Ca,
-    /// It proves the node to clients, and is read from a file.
+    /// The certificate that the node presents to clients, loaded from a file.
     Client,
-    /// It proves the node to clients, and the cluster gets it by ACME.
+    /// The certificate that the node presents to clients, obtained through ACME.
     Acme,
 }
 
@@ -147,19 +151,19 @@ impl fmt::Display for CertificateKind {
     }
 }
 
-/// What the registry says of a node.
+/// A node's lifecycle state in the cluster metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeState {
-    /// It may join and has not yet.
+    /// The node is invited but has not joined yet.
     Invited,
-    /// It takes its part.
+    /// The node is in full service.
     Active,
-    /// It leads nothing and keeps its replicas.
+    /// The node keeps its replicas but leads no groups.
     Draining,
-    /// Its replicas move away; then it is removed.
+    /// The node's replicas are moving to other nodes so that it can be removed.
     Leaving,
-    /// It leads nothing and keeps its replicas until it is restarted.
+    /// The node keeps its replicas but leads no groups until it restarts.
     Restarting,
 }
 
@@ -175,15 +179,15 @@ impl fmt::Display for NodeState {
     }
 }
 
-/// Whether a node answers.
+/// The reachability of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Liveness {
-    /// It answered this question.
+    /// The node responded to this status request.
     Live,
-    /// It did not, and was heard not long ago.
+    /// The node did not respond to this status request, but was heard from recently.
     Suspected,
-    /// It has been silent for a while, or was never heard by the answering node.
+    /// The reporting node has not heard from the node for some time, or ever.
     Gone,
 }
 
@@ -197,35 +201,35 @@ impl fmt::Display for Liveness {
     }
 }
 
-/// One Raft group.
+/// The status of a Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupStatus {
-    /// 0 is meta, `shard + 1` a shard.
+    /// The Raft group id: 0 for the metadata group, `shard + 1` for a shard.
     pub id: u32,
-    /// `"meta"` or `"shard 3"`.
+    /// The group's display name, such as `"meta"` or `"shard 3"`.
     pub name: String,
-    /// The node that leads and acts; none while there is none.
+    /// The group's active leader, if it has one.
     pub leader: Option<NodeNumber>,
-    /// The term in which that node acts.
+    /// The term of the active leader.
     #[serde(default)]
     pub acting_term: Option<u64>,
-    /// The highest term heard of.
+    /// The highest term that any replica reported.
     pub term: u64,
-    /// Where the replicas should be, the preferred leader first.
+    /// The desired placement of the replicas, with the preferred leader first.
     pub target: Vec<ReplicaStatus>,
-    /// Where the voters are, as last committed and reported.
+    /// The voters in the last reported committed membership.
     #[serde(rename = "held")]
     pub voters: Vec<ReplicaStatus>,
-    /// The voters beside the leader, as it sees them; none without one.
+    /// The replication lag of the other voters, as seen by the leader. Empty if there is no leader.
     #[serde(default)]
     pub followers: Vec<ReplicaLag>,
-    /// Replicas that catch up and do not vote yet.
+    /// Replicas that are catching up and do not vote yet.
     pub learners: Vec<ReplicaLag>,
-    /// The index up to which the group's log is committed, as far as anybody answers.
+    /// The highest commit index that a reachable replica reported.
     pub commit_index: Option<u64>,
-    /// Voters that answered.
+    /// Voters that responded to the status request.
     pub live: Vec<NodeNumber>,
-    /// Voters whose replica is damaged: they have no say until it has begun anew.
+    /// Voters whose replica is corrupt. They cannot vote until the replica is re-seeded.
     #[serde(default)]
     #[serde(rename = "damaged")]
     pub corrupt: Vec<NodeNumber>,
@@ -241,7 +245,7 @@ pub struct GroupStatus {
 impl GroupStatus {
     /// Returns the nodes whose voting replica is healthy.
     pub fn healthy(&self) -> impl Iterator<Item = NodeNumber> {
-        // Release 0.2 reports only `live` and `damaged`.
+        // Release 0.2 reports only `live` and `corrupt`, so `unhealthy` alone is not enough.
         self.live.iter().copied().filter(|node| {
             !self.corrupt.contains(node) && self.unhealthy.iter().all(|other| other.node != *node)
         })
@@ -257,45 +261,45 @@ pub struct UnhealthyReplica {
     pub reason: String,
 }
 
-/// One replica.
+/// The identity of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReplicaStatus {
-    /// Its node.
+    /// The node that holds the replica.
     pub node: NodeNumber,
-    /// Counts how often it began anew.
+    /// A counter that increases each time the replica is re-seeded.
     pub incarnation: u32,
 }
 
-/// How far a replica is behind its leader.
+/// A replica's replication lag behind its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaLag {
-    /// Which.
+    /// The replica whose lag is reported.
     pub replica: ReplicaStatus,
-    /// How many entries it lacks; none before it has answered its leader.
+    /// The number of log entries that the replica lacks, or `None` until it responds to the leader.
     pub behind_entries: Option<u64>,
 }
 
-/// A group whose replicas are not where they should be.
+/// A Raft group whose replicas are moving to their desired placement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveStatus {
-    /// The group.
+    /// The Raft group id.
     pub group: u32,
-    /// Replicas it is to get.
+    /// Replicas that are being added.
     pub adding: Vec<ReplicaStatus>,
-    /// Replicas it is to lose.
+    /// Replicas that are being removed.
     pub removing: Vec<ReplicaStatus>,
-    /// The most entries that one of the new replicas lacks; none before it has answered.
+    /// The largest lag of a new replica, in log entries. `None` until the replica responds.
     pub behind_entries: Option<u64>,
 }
 
-/// What a process tells of its disk.
+/// A node's disk usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskUsage {
-    /// Bytes free on the data directory's file system.
+    /// Free space on the data directory's file system, in bytes.
     pub free_bytes: u64,
-    /// Bytes of the log's files.
+    /// Size of the node's log files, in bytes.
     pub log_bytes: u64,
-    /// Bytes of that file system; 0 where that is not known.
+    /// Total size of the data directory's file system, in bytes. 0 if unknown.
     #[serde(default)]
     pub total_bytes: u64,
 }
@@ -305,15 +309,15 @@ pub struct DiskUsage {
 pub const NO_CLIENT_CERTIFICATE: &str =
     "waiting for a client certificate from the ACME certificate authority";
 
-/// What a node's process knows of itself and of the machine it is on.
+/// Information about a node's process and the machine that it runs on.
 pub trait Host: fmt::Debug + Send + Sync + 'static {
-    /// The release that runs.
+    /// Returns the running software version.
     fn version(&self) -> &str;
 
-    /// How the disk does; none when that cannot be told. Blocks for a few system calls.
+    /// Returns the disk usage, or `None` if it cannot be determined. Blocks for a few system calls.
     fn disk_usage(&self) -> Option<DiskUsage>;
 
-    /// The certificates that the process serves with.
+    /// Returns the expiry times of the certificates in use.
     fn certificates(&self) -> Vec<CertificateExpiry> {
         Vec::new()
     }
@@ -324,7 +328,7 @@ pub trait Host: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// The host of nodes without a process of their own: in simulations and tests.
+/// A [`Host`] for simulations and tests, in which nodes do not have their own process.
 #[derive(Debug)]
 pub struct NullHost;
 
@@ -338,46 +342,46 @@ impl Host for NullHost {
     }
 }
 
-/// A copy of a group that its leader has begun for a backup.
+/// A backup snapshot that a Raft group's leader has started to write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingSnapshot {
-    /// 0 is meta, `shard + 1` a shard.
+    /// The Raft group id: 0 for the metadata group, `shard + 1` for a shard.
     pub group: u32,
-    /// Who writes it.
+    /// The node that writes the snapshot.
     pub node: NodeNumber,
-    /// Log position and membership that it has, hexadecimal.
+    /// The snapshot's log position and membership, hex-encoded.
     pub applied: String,
 }
 
-/// A piece of a blob that a group holds.
+/// A reference to one chunk of a blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BlobChunkRef {
-    /// `shard + 1`.
+    /// The id of the Raft group that stores the blob (`shard + 1`).
     pub group: u32,
-    /// The blob's name in the group, hexadecimal.
+    /// The blob's id, hex-encoded.
     pub blob: String,
-    /// Which piece, from 0.
+    /// The zero-based chunk index.
     #[serde(rename = "piece")]
     pub chunk: u32,
 }
 
-/// A snapshot that its group's leader keeps to be read: everything that was accepted before it was
-/// asked for is in it.
+/// A backup snapshot that is ready to be read from the Raft group's leader. It contains everything
+/// that was accepted before the backup started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupSnapshot {
-    /// 0 is meta, `shard + 1` a shard.
+    /// The Raft group id: 0 for the metadata group, `shard + 1` for a shard.
     pub group: u32,
-    /// Who keeps it.
+    /// The node that stores the snapshot.
     pub node: NodeNumber,
-    /// Its number there.
+    /// The snapshot's id on the node that stores it.
     pub id: u64,
-    /// The term of the last entry of the group's log that is in it.
+    /// The term of the last log entry in the snapshot.
     pub term: u64,
-    /// The index of that entry.
+    /// The index of the last log entry in the snapshot.
     pub index: u64,
-    /// Log position and membership as the snapshot has them, hexadecimal.
+    /// The snapshot's log position and membership, hex-encoded.
     pub applied: String,
-    /// Its length.
+    /// The snapshot's size in bytes.
     pub bytes: u64,
 }

@@ -1,4 +1,4 @@
-//! What lies beneath [`super::Entities`]: the cluster, or in tests what stands in for it.
+//! The interface between [`super::Entities`] and the cluster, or an in-memory fake in tests.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -7,76 +7,81 @@ use tokio::time::Instant;
 
 use super::{ChangeCause, ChangeSet, EntityId, EntityView, EntityWatch, IdempotencyKey, RowRange};
 
-/// What is to become of an entity.
+/// A proposed change to an entity.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EntityProposal {
-    /// What it happens for.
+    /// The request or message that caused the change.
     pub cause: ChangeCause,
-    /// What is to be done. Nothing, where only the version that was read is asked about.
+    /// The changes to apply. Empty if the proposal only validates the version that was read.
     pub change: ChangeSet,
-    /// What whoever asked is to be answered, also if it asks again; `None` where nothing is done.
+    /// The encoded result for the caller, stored so that retries return it too. `None` if nothing
+    /// is changed.
     pub response: Option<Bytes>,
 }
 
-/// What became of a [`EntityProposal`].
+/// The outcome of an [`EntityProposal`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommitOutcome {
-    /// It is done; where there was nothing to be done, the version that was read still stood.
+    /// The change was applied. For an empty change, the version that was read is still current.
     #[serde(rename = "Done")]
     Applied,
-    /// Its cause is known: it was done before, and this was the answer. `None` if that was
-    /// [`CommitOutcome::OutOfBounds`].
+    /// The proposal is a duplicate. Contains the original response, or `None` if the original
+    /// outcome was [`CommitOutcome::OutOfBounds`].
     #[serde(rename = "Known")]
     Duplicate(Option<Bytes>),
-    /// The entity has changed since it was read: nothing is done.
+    /// The entity has changed since it was read. Nothing was applied.
     #[serde(rename = "Stale")]
     Conflict,
-    /// A sum would leave its bounds: nothing is done.
+    /// An increment would move a counter out of its bounds. Nothing was applied.
     OutOfBounds,
-    /// It exceeds the bounds of a change: nothing is done.
+    /// The change exceeds a size limit. Nothing was applied.
     TooLarge,
-    /// A blob cannot be held: nothing is done.
+    /// A blob could not be attached to its row. Nothing was applied.
     NotUploaded,
 }
 
-/// Why the cluster did not answer for an entity.
+/// An error from reading or changing an entity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EntityError {
-    /// Too much is queued, or too many ids are remembered: nothing was done, try again later.
-    #[error("overloaded, try again later")]
+    /// Too many requests are queued or too many idempotency keys are stored. Nothing was changed.
+    /// Retry later.
+    #[error("the node is overloaded, try again later")]
     Overloaded,
-    /// No quorum answered in time: nothing was done, or it is *unknown* whether it was done. Try again
-    /// with the same id.
-    #[error("no quorum in time, try again with the same id")]
+    /// No quorum responded in time, so the change may or may not have been applied. Retry with the
+    /// same idempotency key.
+    #[error("timed out waiting for a quorum, retry with the same idempotency key")]
     Unavailable,
-    /// A sum would leave its bounds.
-    #[error("a sum would leave its bounds")]
+    /// An increment would move a counter out of its bounds.
+    #[error("an increment would move a counter out of its bounds")]
     OutOfBounds,
-    /// The change, or its answer, or what it reads, is larger than a change may be.
-    #[error("the change is too large")]
+    /// The transaction's writes, reads or response exceed a size limit.
+    #[error("the transaction exceeds a size limit")]
     TooLarge,
-    /// A blob cannot be held: other replicas vote now, its time is over, or it is held already. Finish it
-    /// again.
-    #[error("a blob is not on a majority, or no more: finish it again")]
+    /// A blob cannot be attached because the voters changed, the upload expired, or the blob is
+    /// already attached. Finish the upload again.
+    #[error("the blob is not stored on a majority of replicas, finish the upload again")]
     NotUploaded,
-    /// The code could not be run: see [`super::TxnError`].
+    /// The transaction was aborted with a [`super::TxnError`].
     #[error(transparent)]
     Txn(#[from] super::TxnError),
 }
 
 impl EntityError {
-    /// Whether the same may succeed later.
+    /// Returns `true` if retrying the same request may succeed.
     pub fn is_retryable(&self) -> bool {
         use super::TxnError::{FeatureDisabled, TooNew};
         matches!(self, Self::Overloaded | Self::Unavailable | Self::Txn(FeatureDisabled | TooNew))
     }
 }
 
-/// Reaches the leaders of entities. All may be repeated: a known cause is not done again.
+/// Routes entity reads and proposals to shard leaders. All calls are safe to retry, because
+/// proposals are deduplicated by their cause.
 pub trait EntityBackend: Send + Sync + 'static {
-    /// Reads rows of an entity. With a `turn` the answer may wait until those who read it before have
-    /// proposed something, or took too long.
+    /// Reads rows of an entity.
+    ///
+    /// With `lock_for`, the call may wait until earlier writers have proposed their change or timed
+    /// out.
     fn read<'a>(
         &'a self,
         entity: &'a EntityId,
@@ -85,7 +90,7 @@ pub trait EntityBackend: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<EntityView, EntityError>>;
 
-    /// Has something done to an entity; answers once that is on disk on a majority.
+    /// Proposes a change to an entity and waits until it is committed.
     fn propose<'a>(
         &'a self,
         entity: &'a EntityId,
@@ -93,28 +98,28 @@ pub trait EntityBackend: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>>;
 
-    /// See [`super::Entities::watch`].
+    /// Subscribes to changes of an entity. See [`super::Entities::watch`].
     ///
     /// # Errors
-    /// When this node watches too much, or knows no cluster yet.
+    /// Fails if this node has too many watches or is not part of a cluster yet.
     fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError>;
 
-    /// How many shards there are.
+    /// Returns the number of shards.
     ///
     /// # Errors
-    /// [`EntityError::Unavailable`] while there is no cluster yet.
+    /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
     fn shard_count(&self) -> Result<u16, EntityError>;
 
-    /// The [`crate::Feature`]s that are on: what all nodes of the cluster know.
+    /// Returns the mask of enabled [`crate::Feature`]s.
     fn features(&self) -> u64;
 
-    /// An id that nobody had before.
+    /// Generates a unique idempotency key.
     fn new_idempotency_key(&self) -> IdempotencyKey;
 
-    /// The id of what `who` calls `name`: see [`IdempotencyKey::derive`].
+    /// Derives an idempotency key from `owner` and `name`. See [`IdempotencyKey::derive`].
     ///
     /// # Errors
-    /// [`EntityError::Unavailable`] while there is no cluster yet.
+    /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
     fn derive_idempotency_key(
         &self,
         owner: &str,

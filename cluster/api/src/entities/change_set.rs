@@ -1,4 +1,4 @@
-//! What a run of a domain's code wants done: all of it, or nothing.
+//! The writes of a transaction, and their size limits.
 
 use std::time::Duration;
 
@@ -8,87 +8,89 @@ use serde::{Deserialize, Serialize};
 use super::{EntityId, index::IndexUpdate};
 use crate::model::{DeviceId, MessageId, Priority, UploadedBlob};
 
-/// The longest key of a row within its entity, and of a timer, in bytes.
+/// Maximum length of a row key or timer name, in bytes.
 pub const MAX_ROW_KEY_BYTES: usize = 255;
-/// The largest value of a row, and the largest message: with what stands around it, it is a row of the
-/// shard (64 KiB).
+/// Maximum size of a row value or entity message, in bytes. With its header, the value must fit in
+/// a 64 KiB shard row.
 pub const MAX_ROW_BYTES: usize = 60 * 1024;
-/// Rows, sums, timers and messages of one change. Applying them takes some milliseconds on each replica.
+/// Maximum number of operations in a change set. Applying this many takes a few milliseconds on
+/// each replica.
 pub const MAX_CHANGE_OPS: usize = 1_000;
-/// Bytes of one change: half of a log entry.
+/// Maximum size of a change set, in bytes. This is half the maximum size of a log entry.
 pub const MAX_CHANGE_BYTES: usize = 512 * 1024;
-/// The largest answer of a change, in bytes: it is kept for a day.
+/// Maximum size of a transaction's response, in bytes. The limit is small because responses are
+/// stored for a day.
 pub const MAX_RESPONSE_BYTES: usize = 1024;
 
-/// See the module.
+/// The writes of one transaction, which are applied atomically.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ChangeSet {
-    /// The version of the entity that the code has read; `None` where it read nothing.
+    /// The entity version that the transaction read, or `None` if it read nothing.
     pub read_version: Option<u64>,
-    /// Rows to be put, and to be deleted for `None`. Before the sums.
+    /// Rows to write, or to delete if the value is `None`. Applied before the increments.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
-    /// Blobs to be held, each as long as the row with this key is there, or until that holds another.
+    /// Blobs to attach, by row key. A blob is kept until its row is deleted or gets another blob.
     pub blobs: Vec<(Bytes, UploadedBlob)>,
-    /// What is added to rows.
+    /// Increments to apply to counter rows.
     pub increments: Vec<Increment>,
-    /// Timers to be set or taken back.
+    /// Timers to set or cancel.
     pub timers: Vec<TimerUpdate>,
-    /// Messages, in order.
+    /// Messages to send, in order.
     pub outbox: Vec<OutboxMessage>,
-    /// By what the entity is found.
+    /// Changes to the entity's secondary index.
     pub index: IndexUpdate,
 }
 
-/// Adds to the number in a row, which is 0 where there is none, within bounds.
+/// A bounded increment of a counter row. A missing row counts as 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Increment {
-    /// The row.
+    /// The key of the counter row.
     pub key: Bytes,
-    /// How much.
+    /// The amount to add.
     pub delta: i64,
-    /// The least it may be then.
+    /// The minimum allowed result.
     pub min: i64,
-    /// The most it may be then.
+    /// The maximum allowed result.
     pub max: i64,
 }
 
-/// A message to the entity itself, later.
+/// A change to a timer, which is a delayed message from an entity to itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimerUpdate {
-    /// Names it within the entity: setting it again takes the earlier one's place.
+    /// The timer's name within its entity. Setting a timer replaces any timer with the same name.
     pub name: Bytes,
-    /// How long from now, in milliseconds of shard time, and the message; `None` takes it back.
+    /// The delay in milliseconds of shard time, and the message. `None` cancels the timer.
     pub schedule: Option<(u64, Bytes)>,
 }
 
-/// A message to somebody else.
+/// A message that a transaction sends.
 #[derive(Clone, Debug, PartialEq)]
 pub enum OutboxMessage {
-    /// To an entity, whose domain receives it.
+    /// A message to an entity, processed by the entity's handler.
     Entity(EntityId, Bytes),
-    /// Into a mailbox.
+    /// A message to a device's mailbox.
     Mailbox(MailboxMessage),
 }
 
-/// A message into a mailbox.
+/// A message from an entity to a device's mailbox.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MailboxMessage {
-    /// Whose mailbox.
+    /// The recipient device.
     pub recipient: DeviceId,
-    /// Who sends, as the recipient sees it.
+    /// The sender id that the recipient sees.
     pub sender: DeviceId,
-    /// Names it; see [`super::Rows::generate_id`].
+    /// The message id. Use [`super::Transaction::generate_id`] to create one.
     pub message_id: MessageId,
-    /// The priority.
+    /// The message's priority.
     pub priority: Priority,
-    /// How long it may wait; the cluster's default for `None`.
+    /// The message's time to live, or `None` for the cluster's default.
     pub ttl: Option<Duration>,
-    /// The ciphertext.
+    /// The encrypted content.
     pub content: Bytes,
 }
 
 impl ChangeSet {
-    /// Whether there is nothing to be done.
+    /// Returns `true` if the change set contains no operations.
     pub fn is_empty(&self) -> bool {
         self.op_count() == 0
     }
@@ -99,7 +101,7 @@ impl ChangeSet {
         rows.len() + blobs.len() + increments.len() + timers.len() + outbox.len() + indexed
     }
 
-    /// Whether it keeps the bounds of this module.
+    /// Returns `true` if the change set is within all size and operation limits.
     pub fn is_within_limits(&self) -> bool {
         let rows = self.rows.iter().map(|(key, value)| (key.len(), value.as_ref()));
         let increments = self.increments.iter().map(|increment| (increment.key.len(), None));
@@ -112,7 +114,7 @@ impl ChangeSet {
             OutboxMessage::Mailbox(message) => (0, Some(&message.content)),
         });
         let indexed = self.index.keys.iter().map(|(key, _)| key).chain(self.index.feed_payloads());
-        // Behind a letter of the index.
+        // Index keys are stored with a one-byte prefix.
         let indexed = indexed.map(|key| (1 + key.len(), None));
         let mut bytes = 0;
         let all_fit = rows.chain(increments).chain(timers).chain(outbox).chain(indexed).all(

@@ -1,4 +1,4 @@
-//! The one way in which entities change.
+//! The client that runs transactions on entities.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -18,16 +18,17 @@ use super::{
 };
 use crate::Feature;
 
-/// What one run may read, in bytes: a change is about what belongs together, not about everything.
+/// Maximum number of bytes that one transaction may read. A transaction should only touch closely
+/// related rows.
 const MAX_READ_BYTES: usize = 4 * 1024 * 1024;
 
-/// Why a change was not done.
+/// An error from running a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError<E> {
-    /// The code refused, on what the entity's rows say: nothing was done.
-    #[error("refused")]
+    /// The transaction body returned an error. Nothing was changed.
+    #[error("the transaction was rejected")]
     Rejected(E),
-    /// It did not come to that.
+    /// The transaction could not be run or committed.
     #[error(transparent)]
     Failed(#[from] EntityError),
 }
@@ -38,13 +39,13 @@ impl<E> From<TxnError> for ChangeError<E> {
     }
 }
 
-/// What became of a cause.
+/// The result of a transaction: newly applied, or a duplicate with its stored response.
 enum Outcome<T> {
     Applied(T),
     Duplicate(Option<Bytes>),
 }
 
-/// All entities of the cluster. Cloning shares the way to them.
+/// A client for reading and changing the cluster's entities. Clones share the same backend.
 #[derive(Clone)]
 pub struct Entities {
     backend: Arc<dyn EntityBackend>,
@@ -58,38 +59,44 @@ impl std::fmt::Debug for Entities {
 }
 
 impl Entities {
-    /// The entities that `port` reaches.
+    /// Creates a client that uses `backend`.
     pub fn new(backend: Arc<dyn EntityBackend>) -> Self {
         Self { backend, is_large: false }
     }
 
-    /// The same for entities of thousands of rows: code gets what it reads. Of others it gets at first what fits into an
-    /// answer, which mostly is all. What [`Entities::read`] tells of them may be of several versions, or whoever reads much
-    /// of one that is in demand would never be done.
+    /// Returns a client for entities with thousands of rows, which fetches only the rows that a
+    /// transaction reads.
+    ///
+    /// The default client first fetches as many rows as fit in one response, which is usually all
+    /// of them.
+    ///
+    /// With this client, [`Entities::read`] may see rows of different versions. Otherwise a long
+    /// read of a busy entity might never finish.
     #[must_use]
     pub fn for_large_entities(&self) -> Self {
         Self { is_large: true, ..self.clone() }
     }
 
-    /// The same, but every third answer is lost on the way: for tests.
+    /// Returns a test client that simulates a lost response for every third proposal.
     pub fn with_flaky_backend(&self) -> Self {
         Self { backend: Arc::new(FlakyBackend::new(Arc::clone(&self.backend))), ..*self }
     }
 
-    /// Whether all nodes know this: only then may it be used.
+    /// Returns `true` if the feature is enabled in the cluster and may be used.
     pub fn has_feature(&self, feature: Feature) -> bool {
         self.backend.features() & feature.bit() != 0
     }
 
-    /// An id for something that nobody will ask for again.
+    /// Generates a unique idempotency key, for a request that has no key from its client.
     pub fn new_idempotency_key(&self) -> IdempotencyKey {
         self.backend.new_idempotency_key()
     }
 
-    /// The id of what `who` calls `name`, such as the `Idempotency-Key` of a request: the same at every node.
+    /// Derives an idempotency key from a client-chosen `name`, such as an `Idempotency-Key` header.
+    /// The key is scoped to `owner` and is the same on every node.
     ///
     /// # Errors
-    /// [`EntityError::Unavailable`] while there is no cluster yet.
+    /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
     pub fn derive_idempotency_key(
         &self,
         owner: &str,
@@ -98,14 +105,16 @@ impl Entities {
         self.backend.derive_idempotency_key(owner, name)
     }
 
-    /// Runs `code` over the entity's rows and has done what it wants: once, however often it is asked for
-    /// under the same `once` within a day, with the same answer each time (at most
-    /// [`MAX_RESPONSE_BYTES`]). The code runs as often as it takes: see [`Transaction`].
+    /// Runs `body` as a transaction on the entity and commits its writes.
+    ///
+    /// The writes are applied at most once per `key` within a day. Retries return the original
+    /// response, which is limited to [`MAX_RESPONSE_BYTES`]. `body` may run several times and must
+    /// be deterministic. See [`Transaction`].
     ///
     /// # Errors
-    /// [`ChangeError::Rejected`] with what the code answers, once it is certain that this is what it says
-    /// to the entity as it is. After [`EntityError::Unavailable`] the change may be done or not: ask again
-    /// with the same `once`.
+    /// Returns [`ChangeError::Rejected`] if `body` fails on the entity's current version. After
+    /// [`EntityError::Unavailable`], the change may or may not have been applied. Retry with the
+    /// same `key`.
     pub async fn transact<T, E>(
         &self,
         entity: &EntityId,
@@ -125,17 +134,23 @@ impl Entities {
         }
     }
 
-    /// [`Entities::transact`] for code that sees by the rows whether its work is done, such as keeping something under
-    /// its hash. Nothing has to be remembered of it, and where it wants nothing it costs no more than
-    /// [`Entities::read`]. After a lost answer it runs over what it did itself, and what it says then is answered.
+    /// Runs an idempotent transaction, whose `body` can see from the rows whether its work is
+    /// already done.
     ///
-    /// Not for entities that may lose their last row: they look as they did before their first.
+    /// An example is storing a value under its hash. Unlike [`Entities::transact`], this stores no
+    /// idempotency key, and a run without writes costs no more than [`Entities::read`]. After a
+    /// lost response, `body` runs again on its own writes, and that result is returned.
+    ///
+    /// Do not use this for entities that can lose their last row, because they look the same as new
+    /// entities.
     ///
     /// # Errors
-    /// See [`Entities::transact`].
+    /// Returns [`ChangeError::Rejected`] if `body` fails, and [`ChangeError::Failed`] if the
+    /// transaction cannot be run or committed.
     ///
     /// # Panics
-    /// Where the code wants something without reading a row and writing one: that could be done twice.
+    /// Panics if `body` makes changes without both reading and writing a row, because such changes
+    /// could be applied twice.
     pub async fn ensure<T: Serialize, E>(
         &self,
         entity: &EntityId,
@@ -156,19 +171,22 @@ impl Entities {
         }
     }
 
-    /// The [indexes](index) of a kind, one a shard.
+    /// Returns the ids of an entity kind's [indexes](index), one per shard.
     ///
     /// # Errors
-    /// [`EntityError::Unavailable`] while there is no cluster yet.
+    /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
     pub fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
         Ok((0..self.backend.shard_count()?).map(|shard| index::entity_id(kind, shard)).collect())
     }
 
-    /// Runs `code` over the entity's rows and answers what it does. Nothing is changed. What it reads is as
-    /// fresh as what a mailbox's readers see: from a leader whom a quorum has answered within a second.
+    /// Runs `body` as a read-only transaction and returns its result.
+    ///
+    /// As with mailbox reads, the rows come from a leader that a quorum has confirmed within the
+    /// last second.
     ///
     /// # Errors
-    /// See [`Entities::transact`].
+    /// Returns [`ChangeError::Rejected`] if `body` fails, and [`ChangeError::Failed`] if the rows
+    /// cannot be fetched or decoded.
     pub async fn read<T, E>(
         &self,
         entity: &EntityId,
@@ -189,11 +207,11 @@ impl Entities {
         }
     }
 
-    /// What the cluster has drawn once and keeps, such as a secret: the row of an entity that has no other. The first
-    /// node that asks for it draws it.
+    /// Returns a cluster-wide value, such as a secret, that is stored as the entity's only row. The
+    /// first caller creates the value with `init`.
     ///
     /// # Errors
-    /// See [`Entities::transact`].
+    /// Fails if the row cannot be read or written. Safe to retry.
     pub async fn get_or_init<T: Row + Clone>(
         &self,
         entity: &EntityId,
@@ -215,19 +233,23 @@ impl Entities {
         self.transact(entity, self.new_idempotency_key(), deadline, insert_if_absent).await
     }
 
-    /// Watches an entity: for pages, feeds and subscriptions, which read it whenever [`EntityWatch::changed`]
-    /// answers. Costs no entry of the log, and ends when it is dropped.
+    /// Subscribes to changes of an entity. Read the entity each time [`EntityWatch::changed`]
+    /// returns.
+    ///
+    /// A watch writes nothing to the Raft log and ends when it is dropped.
     ///
     /// # Errors
-    /// When this node watches too much already, or knows no cluster yet.
+    /// Fails if this node has too many watches or is not part of a cluster yet.
     pub fn watch(&self, entity: &EntityId) -> Result<EntityWatch, EntityError> {
         self.backend.watch(entity)
     }
 
-    /// Has `domain` receive a message of the entity's inbox: for those who bring messages.
+    /// Runs `handler` on a message from the entity's inbox and commits the result.
     ///
     /// # Errors
-    /// See [`Entities::transact`]. The message is still there.
+    /// Returns [`ChangeError::Rejected`] if the handler fails or panics, and
+    /// [`ChangeError::Failed`] if the transaction cannot be run or committed. The message stays in
+    /// the inbox.
     pub async fn deliver_message(
         &self,
         entity: &EntityId,
@@ -236,7 +258,7 @@ impl Entities {
         handler: &dyn EntityHandler,
         deadline: Instant,
     ) -> Result<(), ChangeError<HandlerError>> {
-        // A domain's mistake is felt by its message alone.
+        // Catch panics so that a bug in a handler affects only this message.
         let body = |txn: &mut Transaction<'_>| {
             let result = AssertUnwindSafe(|| handler.on_message(txn, message));
             catch_unwind(result).unwrap_or_else(|_| Err(HandlerPanicked.into()))
@@ -245,7 +267,7 @@ impl Entities {
         let result =
             entities.run_transaction(entity, ChangeCause::Message(number), deadline, body).await;
         match (result, message.decode_error()) {
-            // It was no refusal, whatever the domain made of it.
+            // Report a decoding failure as such, even if the handler turned it into a rejection.
             (Err(ChangeError::Rejected(_)), Some(error)) => Err(error.into()),
             (result, _) => result.map(drop),
         }
@@ -264,14 +286,15 @@ impl Entities {
             let (result, proposal) =
                 match run(entity, cause, &read_set, self.backend.features(), &mut body) {
                     RunOutcome::NeedsRows(ranges) => {
-                        // Who may find nothing to do holds nobody up by a first look.
+                        // The first read of `ensure` takes no lock, because it often finds nothing
+                        // to write.
                         let lock_for = (!is_ensured || fetches > 0).then_some(cause);
                         self.fetch(entity, ranges, lock_for, deadline, &mut read_set).await?;
                         fetches += 1;
                         continue;
                     }
                     RunOutcome::Aborted(error) => return Err(error.into()),
-                    // It would refuse whatever the rows say.
+                    // The body failed without reading any rows, so there is no version to validate.
                     RunOutcome::Rejected(rejection, None) => {
                         return Err(ChangeError::Rejected(rejection));
                     }
@@ -283,12 +306,16 @@ impl Entities {
                         if fetches <= 1 {
                             return Ok(Outcome::Applied(value));
                         }
-                        // That ends its turn.
+                        // Propose the empty change to release the entity's write lock.
                         (Ok(value), EntityProposal { cause, change, response: None })
                     }
                     RunOutcome::Completed(value, change) => {
                         let is_versioned = change.read_version.is_some() && !change.rows.is_empty();
-                        assert!(is_versioned || !is_ensured, "it could be done twice");
+                        assert!(
+                            is_versioned || !is_ensured,
+                            "`ensure` must read and write a row, or its change could be applied \
+                             twice"
+                        );
                         let response = Some(encode_response(&value)?);
                         (Ok(value), EntityProposal { cause, change, response })
                     }
@@ -329,6 +356,7 @@ impl Entities {
 }
 
 fn encode_response(response: &impl Serialize) -> Result<Bytes, EntityError> {
-    let bytes = rmp_serde::to_vec(response).expect("answers are plain data and memory takes them");
+    let bytes =
+        rmp_serde::to_vec(response).expect("encoding a plain response into memory cannot fail");
     if bytes.len() > MAX_RESPONSE_BYTES { Err(EntityError::TooLarge) } else { Ok(bytes.into()) }
 }

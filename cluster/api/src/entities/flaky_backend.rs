@@ -1,4 +1,4 @@
-//! A port that loses answers, for tests: every third thing that is done has to be asked for again.
+//! A test backend that simulates lost responses.
 
 use std::sync::{
     Arc,
@@ -13,14 +13,15 @@ use super::{
     EntityWatch, IdempotencyKey, RowRange,
 };
 
-/// See the module.
+/// An [`EntityBackend`] for tests that submits every third proposal twice, as if the first response
+/// was lost.
 pub struct FlakyBackend {
     inner: Arc<dyn EntityBackend>,
     proposals: AtomicU64,
 }
 
 impl FlakyBackend {
-    /// Stands before `port`.
+    /// Wraps the backend `inner`.
     pub fn new(inner: Arc<dyn EntityBackend>) -> Self {
         Self { inner, proposals: AtomicU64::new(0) }
     }
@@ -48,7 +49,7 @@ impl EntityBackend for FlakyBackend {
             return self.inner.propose(entity, proposal, deadline);
         }
         Box::pin(async move {
-            // It arrives, and nobody learns what became of it.
+            // Discard the first response to simulate its loss.
             let _ = self.inner.propose(entity, proposal.clone(), deadline).await;
             self.inner.propose(entity, proposal, deadline).await
         })

@@ -1,4 +1,4 @@
-//! Who receives what entities are told.
+//! Handlers for entity messages and timers.
 
 use std::{
     collections::BTreeMap,
@@ -10,39 +10,39 @@ use bytes::Bytes;
 
 use super::{EntityId, EntityKind, Row, Transaction, TxnError, row};
 
-/// Why a domain did not take a message: shown to operators if it stays so. It names nobody, and says nothing
-/// of what the message says.
+/// An error from an entity handler. Operators see it if the message is dead-lettered, so it must
+/// not contain identities or message contents.
 pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The domain panicked over a message.
+/// An entity handler panicked while processing a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("its code panicked")]
+#[error("the entity handler panicked")]
 pub struct HandlerPanicked;
 
-/// A message that an entity was sent: by another one, or by itself, as a timer.
+/// A message from another entity, or from one of the entity's own timers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntityMessage {
-    /// Who sent it.
+    /// The entity that sent the message.
     pub from: EntityId,
-    /// What it says.
+    /// The encoded message.
     pub body: Bytes,
-    /// Why it could not be read.
+    /// The first error from decoding the body, if any.
     decode_error: OnceLock<TxnError>,
 }
 
 impl EntityMessage {
-    /// A message of `from`.
+    /// Creates a message sent by the entity `from`.
     pub fn new(from: EntityId, body: Bytes) -> Self {
         Self { from, body, decode_error: OnceLock::new() }
     }
 
-    /// What it says.
+    /// Decodes the message body.
     ///
     /// # Errors
-    /// When it is of another type, or a newer format.
+    /// Fails if the body has a different type or a newer format.
     pub fn decode<T: Row>(&self) -> Result<T, TxnError> {
         row::decode(&self.body).inspect_err(|error| {
-            // The first reason stays.
+            // Keep only the first error.
             let _ = self.decode_error.set(*error);
         })
     }
@@ -52,21 +52,25 @@ impl EntityMessage {
     }
 }
 
-/// The rules of a kind of entity for what its entities are told.
+/// Processes the messages and timers of one entity kind.
 pub trait EntityHandler: Send + Sync + 'static {
-    /// Which kind.
+    /// Returns the entity kind that this handler serves.
     fn kind(&self) -> EntityKind;
 
-    /// Whether its entities have thousands of rows: see [`Entities::for_large_entities`](super::Entities::for_large_entities).
+    /// Returns `true` if entities of this kind can have thousands of rows. See
+    /// [`Entities::for_large_entities`](super::Entities::for_large_entities).
     fn is_large(&self) -> bool {
         false
     }
 
-    /// Takes a message. What this does to `rows` and that the message is taken are one change: it is done
-    /// once, whatever dies. The next message for the entity waits for it.
+    /// Processes a message.
+    ///
+    /// The writes to `txn` and the removal of the message commit atomically, so each message takes
+    /// effect exactly once, even after a crash. An entity processes one message at a time.
     ///
     /// # Errors
-    /// When it cannot be taken: it is tried some times more and then set aside, for an operator to see.
+    /// If the handler returns an error, the message is retried several times and then
+    /// dead-lettered.
     fn on_message(
         &self,
         txn: &mut Transaction<'_>,
@@ -74,7 +78,7 @@ pub trait EntityHandler: Send + Sync + 'static {
     ) -> Result<(), HandlerError>;
 }
 
-/// The domain of a kind whose entities nobody tells anything.
+/// The handler for an entity kind that receives no messages. It rejects every message.
 #[derive(Clone, Copy, Debug)]
 pub struct NoopHandler(pub EntityKind);
 
@@ -84,24 +88,24 @@ impl EntityHandler for NoopHandler {
     }
 
     fn on_message(&self, _: &mut Transaction<'_>, _: &EntityMessage) -> Result<(), HandlerError> {
-        Err("nothing is told to it".into())
+        Err("this entity kind does not accept messages".into())
     }
 }
 
-/// The domains of a node. Cloning shares them.
+/// A node's entity handlers, by kind. Clones share the same handlers.
 #[derive(Clone, Default)]
 pub struct HandlerRegistry(Arc<BTreeMap<EntityKind, Arc<dyn EntityHandler>>>);
 
-/// Two domains declare one kind of entity.
+/// Two handlers were registered for the same entity kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("two domains declare entities of kind {}", .0.0)]
+#[error("two handlers are registered for entity kind {}", .0.0)]
 pub struct DuplicateKindError(pub EntityKind);
 
 impl HandlerRegistry {
-    /// These domains.
+    /// Creates a registry from the given handlers.
     ///
     /// # Errors
-    /// When two declare the same kind.
+    /// Returns [`DuplicateKindError`] if two handlers serve the same kind.
     pub fn new(
         handlers: impl IntoIterator<Item = Arc<dyn EntityHandler>>,
     ) -> Result<Self, DuplicateKindError> {
@@ -115,7 +119,7 @@ impl HandlerRegistry {
         Ok(Self(Arc::new(by_kind)))
     }
 
-    /// The domain of a kind.
+    /// Returns the handler for an entity kind.
     pub fn get(&self, kind: EntityKind) -> Option<&dyn EntityHandler> {
         self.0.get(&kind).map(AsRef::as_ref)
     }

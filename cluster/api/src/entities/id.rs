@@ -1,4 +1,4 @@
-//! What names an entity, and what a change happens for.
+//! Entity ids and idempotency keys.
 
 use std::fmt;
 
@@ -6,49 +6,51 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{DeviceId, EntityKey, IdError};
 
-/// A domain's kind of entity. Numbers are never reused: they are in rows.
+/// The type of an entity. Kind numbers are stored in rows and must never be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct EntityKind(pub u16);
 
-/// An entity: a kind, and a key that is unique within it.
+/// The id of an entity: a kind, and a key that is unique within that kind.
 ///
-/// Where it lives follows from the key alone, hashed as device ids are: entities of any kind whose key is
-/// a device's id stand beside the device's mailbox.
+/// Only the key determines the shard, and it is hashed like a device id. An entity whose key is a
+/// device id is therefore on the same shard as that device's mailbox.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EntityId {
-    /// The kind.
+    /// The entity's kind.
     pub kind: EntityKind,
-    /// The key.
+    /// The entity's key, unique within its kind.
     pub key: EntityKey,
 }
 
 impl EntityId {
-    /// The entity of this kind under `key`.
+    /// Creates an entity id from a kind and a key.
     ///
     /// # Errors
-    /// When the key is empty, longer than [`crate::model::MAX_ENTITY_KEY_BYTES`], or has control characters.
+    /// Fails if the key is empty, is longer than [`crate::model::MAX_ENTITY_KEY_BYTES`], or
+    /// contains control characters.
     pub fn new(kind: EntityKind, key: &str) -> Result<Self, IdError> {
         Ok(Self { kind, key: EntityKey::new(key)? })
     }
 
-    /// The entity of this kind that belongs to a device.
+    /// Returns the id of a device's entity of the given kind.
     pub fn for_device(kind: EntityKind, device: &DeviceId) -> Self {
         Self { kind, key: device.into() }
     }
 }
 
-/// Names one thing that somebody wants done, however often it is asked for: drawn before the first
-/// attempt, or made of what a client calls it.
+/// Identifies a request across retries. The key is generated before the first attempt or derived
+/// from a client-chosen name.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IdempotencyKey(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
 impl IdempotencyKey {
-    /// The id of what `who` calls `name`, such as the `Idempotency-Key` of a request. `key` is a secret of
-    /// the cluster, so that nobody can name what another one does.
+    /// Derives a key from `owner` and a client-chosen `name`, such as an `Idempotency-Key` header.
+    ///
+    /// The hash is keyed with a cluster `secret`, so a client cannot produce another client's key.
     pub fn derive(secret: &[u8; 32], owner: &str, name: &str) -> Self {
         let mut hasher = blake3::Hasher::new_keyed(secret);
-        // With its length: no end of one part passes for the beginning of the next.
+        // The length prefix makes the boundary between `owner` and `name` unambiguous.
         hasher.update(&(owner.len() as u64).to_le_bytes());
         hasher.update(owner.as_bytes());
         hasher.update(name.as_bytes());
@@ -58,31 +60,32 @@ impl IdempotencyKey {
 
 impl fmt::Debug for IdempotencyKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Once")
+        f.write_str("IdempotencyKey")
     }
 }
 
-/// What a change happens for: a known one is not done again.
+/// The request or message that caused a change. Changes are deduplicated by their cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ChangeCause {
-    /// Somebody asked.
+    /// A request with this idempotency key.
     #[serde(rename = "Once")]
     Request(IdempotencyKey),
-    /// The entity's message of this number, which the change takes out of its inbox.
+    /// The inbox message with this number. The change removes it from the inbox.
     Message(u64),
-    /// Somebody wants rows to be a certain way ([`super::Entities::ensure`]). It is not remembered: the version that
-    /// was read keeps a copy from being done again.
+    /// A call to [`super::Entities::ensure`]. The key is not stored, because the version check
+    /// prevents a duplicate from being applied.
     #[serde(rename = "Ensured")]
     Ensure(IdempotencyKey),
 }
 
 impl ChangeCause {
-    /// The `number`th id drawn by a change: the same in every run, and no other change's.
+    /// Derives the `number`th id that a transaction generates. The id is globally unique and is the
+    /// same in every rerun.
     pub(super) fn derive_id(self, entity: &EntityId, number: u32) -> [u8; 16] {
         let mut hasher = blake3::Hasher::new();
         match self {
             Self::Request(key) | Self::Ensure(key) => hasher.update(&key.0),
-            // Numbers count for each shard alone.
+            // Message numbers are unique only within a shard, so hash the entity key too.
             Self::Message(number) => {
                 hasher.update(&number.to_le_bytes()).update(entity.key.as_str().as_bytes())
             }
@@ -93,7 +96,7 @@ impl ChangeCause {
 }
 
 fn truncate_hash(hash: &blake3::Hash) -> [u8; 16] {
-    let (prefix, _) = hash.as_bytes().split_first_chunk().expect("a hash is 32 bytes");
+    let (prefix, _) = hash.as_bytes().split_first_chunk().expect("a BLAKE3 hash has 32 bytes");
     *prefix
 }
 

@@ -1,14 +1,16 @@
-//! Local secondary indexes: how entities of a kind are found by something else than their key.
+//! Shard-local secondary indexes, for finding entities by something other than their key.
 //!
-//! Each shard has one index for each kind. A change writes to that of its own shard ([`Transaction::index`],
-//! [`Transaction::publish`]), in the same command as its rows and without reading it: changes of different entities never
-//! meet there. Whoever looks for something asks all ([`super::Entities::indexes`]) and merges. An index is read and
-//! watched as an entity is, with the functions here, and has these rows:
+//! Each shard has one index per entity kind. A transaction updates its own shard's index with
+//! [`Transaction::index`] and [`Transaction::publish`], atomically with its rows. It does not read
+//! the index, so transactions on different entities never conflict there.
+//!
+//! A query reads the index of every shard ([`super::Entities::indexes`]) and merges the results. An
+//! index is read and watched like an entity, and has these rows:
 //!
 //! ```text
-//! (nothing)        the number of the next news: i64
-//! e  key           Entry
-//! n  number (8)    News
+//! (empty key)         next feed sequence number: i64
+//! e  key              IndexEntry
+//! n  seq (8 bytes)    FeedEntry
 //! ```
 
 use bytes::Bytes;
@@ -17,60 +19,65 @@ use serde::{Deserialize, Serialize};
 use super::{EntityId, EntityKind, Row, RowRange, Transaction, TxnError, encode};
 use crate::model::EntityKey;
 
-/// The kind of indexes; no domain has it.
+/// The entity kind that is reserved for indexes.
 pub const INDEX_KIND: EntityKind = EntityKind(0);
-/// The row that says which number the next news has.
+/// The key of the row that stores the next feed sequence number.
 pub const NEXT_SEQ_KEY: &[u8] = b"";
-/// News that an index keeps: 15 MB, and a minute of the busiest shard.
+/// The number of feed entries that an index retains. This is about 15 MB, or one minute of traffic
+/// on the busiest shard.
 pub const MAX_FEED_ENTRIES: u64 = 100_000;
 
-/// What a change does to the index of its entity's kind.
+/// A transaction's changes to the index of its entity kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexUpdate {
-    /// Keys by which the entity is found from now on, or for `false` no more; the later one counts.
+    /// Index keys to add (`true`) or remove (`false`). The last update of a key wins.
     pub keys: Vec<(Bytes, bool)>,
-    /// What those are told who follow the index.
+    /// The first payload to append to the index's feed.
     pub feed_payload: Option<Bytes>,
-    /// What they are told behind that: [`Feature::MultipleFeedEntries`](crate::Feature::MultipleFeedEntries).
+    /// Further payloads to append to the feed. Requires
+    /// [`Feature::MultipleFeedEntries`](crate::Feature::MultipleFeedEntries).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub extra_feed_payloads: Vec<Bytes>,
 }
 
-/// What is found under a key.
+/// The value that an index stores under a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexEntry {
-    /// The number of the first news that came with it, or next after it.
+    /// The sequence number of the first feed entry that was published with or after this index
+    /// entry.
     pub seq: u64,
-    /// The entity.
+    /// The key of the indexed entity.
     pub entity: EntityKey,
 }
 impl Row for IndexEntry {}
 
-/// What an entity announced.
+/// An entry that an entity published to an index's feed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedEntry {
-    /// Counts them in their index, from 0 and without gaps.
+    /// The entry's sequence number in its feed. Numbers start at 0 and have no gaps.
     pub seq: u64,
-    /// The entity.
+    /// The key of the entity that published the entry.
     pub entity: EntityKey,
-    /// What it said.
+    /// The published data.
     pub payload: Bytes,
 }
 impl Row for FeedEntry {}
 
 impl IndexUpdate {
-    /// Whether it does nothing.
+    /// Returns `true` if the update changes nothing.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.feed_payloads().next().is_none()
     }
 
-    /// All its news, in their order.
+    /// Returns all feed payloads in the order of publication.
     pub fn feed_payloads(&self) -> impl Iterator<Item = &Bytes> {
         self.feed_payload.iter().chain(&self.extra_feed_payloads)
     }
 
-    /// The rows that it puts and deletes in an index whose row [`NEXT_SEQ_KEY`] says `number`. Replicas run this: what it
-    /// answers is a format.
+    /// Returns the index rows to write and delete, given the next feed sequence number `seq`.
+    ///
+    /// Every replica runs this function, so its output is part of the stored format and must not
+    /// change.
     pub fn rows(&self, entity: &EntityKey, seq: u64) -> Vec<(Bytes, Option<Bytes>)> {
         let entry = encode(&IndexEntry { seq, entity: entity.clone() });
         let keys = self.keys.iter();
@@ -93,21 +100,23 @@ impl IndexUpdate {
     }
 }
 
-/// The index of a kind in a shard.
+/// Returns the entity id of the index for `kind` on `shard`.
 pub fn entity_id(kind: EntityKind, shard: u16) -> EntityId {
-    EntityId::new(INDEX_KIND, &format!("{}/{shard}", kind.0)).expect("two numbers are a key")
+    EntityId::new(INDEX_KIND, &format!("{}/{shard}", kind.0))
+        .expect("two numbers and a slash form a valid entity key")
 }
 
-/// Whose shard's index that is; `None` where it is none.
+/// Returns the shard of an index, or `None` if the id does not belong to an index.
 pub fn shard(index: &EntityId) -> Option<u16> {
     let key = (index.kind == INDEX_KIND).then(|| index.key.as_str())?;
     key.split_once('/')?.1.parse().ok()
 }
 
-/// The entries in these ranges of keys, range by range and ascending in each.
+/// Returns the index entries in the given key ranges, range by range and in ascending order within
+/// each.
 ///
 /// # Errors
-/// See [`TxnError`].
+/// Returns a [`TxnError`] if the rows are not fetched yet or cannot be decoded.
 pub fn entries(
     txn: &mut Transaction<'_>,
     ranges: &[RowRange],
@@ -122,18 +131,19 @@ pub fn entries(
     Ok(found.into_iter().map(|(key, entry)| (key.slice(1..), entry)).collect())
 }
 
-/// The number that the next news has.
+/// Returns the sequence number of the next feed entry.
 ///
 /// # Errors
-/// See [`TxnError`].
+/// Returns a [`TxnError`] if the row is not fetched yet or cannot be decoded.
 pub fn next_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
     Ok(txn.get::<i64>(NEXT_SEQ_KEY)?.unwrap_or_default().cast_unsigned())
 }
 
-/// At most so many news from number `from` on; `None` where that one is no more among the last [`MAX_FEED_ENTRIES`].
+/// Returns up to `limit` feed entries, starting at sequence number `from`. Returns `None` if that
+/// entry is no longer among the last [`MAX_FEED_ENTRIES`].
 ///
 /// # Errors
-/// See [`TxnError`].
+/// Returns a [`TxnError`] if the rows are not fetched yet or cannot be decoded.
 pub fn feed(
     txn: &mut Transaction<'_>,
     from: u64,

@@ -1,11 +1,14 @@
-//! Entities: named sets of rows that change together, and the way domains work with them (design
-//! decision 25). Everything here is free of cluster, wire and disk.
+//! Entities: named sets of rows that change together in one transaction.
 //!
-//! A domain's rules are plain functions over [`Transaction`], tested [`TestEntity`]. [`Entities::transact`] runs them on
-//! whichever node a request came to: it fetches what they read, has done what they want, and runs them
-//! again where the entity changed meanwhile. What they want is a [`ChangeSet`], and it is done wholly or not
-//! at all; replicas put rows and never run a domain's code. What an entity is told by messages and timers
-//! its [`EntityHandler`] receives.
+//! Application logic is written as plain functions over a [`Transaction`] and can be tested with
+//! [`TestEntity`]. [`Entities::transact`] runs such a function on the node that received the
+//! request. It fetches the rows that the function reads, commits the writes, and reruns the
+//! function after a conflict.
+//!
+//! The writes form a [`ChangeSet`], which is applied atomically. Replicas only apply change sets
+//! and never run application code. An [`EntityHandler`] processes an entity's messages and timers.
+//!
+//! This module does not depend on Raft, the network or storage.
 
 mod backend;
 mod change_set;

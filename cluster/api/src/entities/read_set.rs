@@ -1,4 +1,4 @@
-//! What the one who runs a change knows of its entity: ranges of rows, all as of one version.
+//! The row ranges that a transaction has fetched from its entity.
 
 use std::collections::BTreeMap;
 
@@ -7,38 +7,39 @@ use serde::{Deserialize, Serialize};
 
 use super::ClockOffsets;
 
-/// Behind every key of a row: longer than any.
+/// A key that sorts after every valid row key.
 pub(super) const KEY_SPACE_END: Bytes = Bytes::from_static(&[0xff; super::MAX_ROW_KEY_BYTES + 1]);
 
-/// Rows that a run asked for: those at `from <= key < to`.
+/// A range of rows with `from <= key < to`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowRange {
-    /// The first key.
+    /// The inclusive start key.
     pub from: Bytes,
-    /// The first key that is not wanted.
+    /// The exclusive end key.
     pub to: Bytes,
-    /// The first so many of them will do.
+    /// The maximum number of rows to return.
     pub limit: u16,
 }
 
 impl RowRange {
-    /// All of an entity's rows.
+    /// Returns the range that covers all rows of an entity.
     pub fn all() -> Self {
         Self { from: Bytes::new(), to: KEY_SPACE_END, limit: u16::MAX }
     }
 
-    /// The row at `key`.
+    /// Returns the range that covers only `key`.
     pub fn single(key: impl AsRef<[u8]>) -> Self {
         let to = Bytes::from([key.as_ref(), &[0]].concat());
         Self { from: to.slice(..to.len() - 1), to, limit: 1 }
     }
 
-    /// At most so many rows with `from <= key < to`, and no more than 65,535.
+    /// Creates a range of up to `limit` rows with `from <= key < to`. The limit is capped at
+    /// 65,535.
     pub fn new(from: impl Into<Bytes>, to: impl Into<Bytes>, limit: usize) -> Self {
         Self { from: from.into(), to: to.into(), limit: u16::try_from(limit).unwrap_or(u16::MAX) }
     }
 
-    /// At most so many rows whose keys begin so.
+    /// Creates a range of up to `limit` rows whose keys start with `prefix`.
     pub fn with_prefix(prefix: &[u8], limit: usize) -> Self {
         let to = match prefix.iter().rposition(|byte| *byte < 0xff) {
             Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
@@ -47,46 +48,47 @@ impl RowRange {
         Self::new(prefix.to_vec(), to, limit)
     }
 
-    /// Whether there is room for no other key than the first.
+    /// Returns `true` if the range covers exactly one key.
     pub fn is_single(&self) -> bool {
         self.to.split_last() == Some((&0, &self.from))
     }
 
-    /// The same up to this key, with it.
+    /// Returns a copy of the range that ends at the key `last`, inclusive.
     #[must_use]
     pub fn up_to(&self, last: &[u8]) -> Self {
         Self { to: [last, &[0]].concat().into(), ..self.clone() }
     }
 }
 
-/// What an entity's leader tells of its rows.
+/// A shard leader's response to a read of an entity's rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntityView {
-    /// Which change of the entity's shard was its last; 0 where it has no rows.
+    /// The entity's version: the shard's change number at its last change, or 0 if it has no rows.
     pub version: u64,
-    /// Shard time, milliseconds since the Unix epoch.
+    /// Shard time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// The ranges that are told, at least the beginning of the first that was wanted: there are no other rows in them.
+    /// The ranges that this response covers completely. They include at least the start of the
+    /// first requested range.
     pub ranges: Vec<RowRange>,
-    /// Their rows.
+    /// The rows in the covered ranges.
     pub rows: Vec<(Bytes, Bytes)>,
     /// Converts `now_ms` to dates. Zero, and omitted, until [`crate::Feature::ClockJumps`] is on.
     #[serde(default, skip_serializing_if = "ClockOffsets::is_zero")]
     pub offsets: ClockOffsets,
 }
 
-/// See the module.
+/// The rows that a transaction has fetched, normally all from one version of the entity.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReadSet {
     version: u64,
-    /// Nothing is known before this is.
+    /// Shard time of the last fetch, or `None` before the first fetch.
     pub(super) now_ms: Option<u64>,
     pub(super) offsets: ClockOffsets,
-    /// Whether the entity is too large to be asked for as a whole.
+    /// Whether the entity is too large to fetch completely.
     pub(super) is_large: bool,
-    /// Whether rows of several versions will do.
+    /// Whether rows from different versions of the entity may be combined.
     allows_mixed_versions: bool,
-    /// Ascending, without touching each other.
+    /// The fetched ranges, sorted and neither overlapping nor adjacent.
     ranges: Vec<RowRange>,
     rows: BTreeMap<Bytes, Bytes>,
 }
@@ -96,7 +98,7 @@ impl ReadSet {
         Self { is_large, ..Self::default() }
     }
 
-    /// For whoever changes nothing.
+    /// Creates a read set for a read-only transaction.
     pub(super) fn read_only(is_large: bool) -> Self {
         Self { allows_mixed_versions: is_large, ..Self::new(is_large) }
     }
@@ -105,7 +107,8 @@ impl ReadSet {
         self.version
     }
 
-    /// Takes in what was told; what was known of another version is void.
+    /// Adds fetched rows. Discards the rows of a different version, unless mixed versions are
+    /// allowed.
     pub(super) fn merge(&mut self, view: EntityView) {
         if self.version != view.version && !self.allows_mixed_versions {
             *self = Self::new(self.is_large);
@@ -125,18 +128,19 @@ impl ReadSet {
         });
     }
 
-    /// Bytes of the rows that are known.
+    /// Returns the total size of the fetched rows, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.rows.iter().map(|(key, value)| key.len() + value.len()).sum()
     }
 
-    /// Up to where all rows from `key` on are known; `None` where `key` itself is not.
+    /// Returns the end of the fetched range that contains `key`, or `None` if `key` has not been
+    /// fetched.
     pub(super) fn covered_until(&self, key: &[u8]) -> Option<&Bytes> {
         let range = self.ranges.iter().find(|range| &range.from[..] <= key && key < &range.to[..]);
         range.map(|range| &range.to)
     }
 
-    /// What is not known yet of these rows.
+    /// Returns the part of `range` that still has to be fetched.
     pub(super) fn missing_range(&self, range: RowRange) -> Option<RowRange> {
         let from = self.covered_until(&range.from).unwrap_or(&range.from);
         if *from >= range.to {
@@ -147,12 +151,12 @@ impl ReadSet {
         (remaining > 0).then(|| RowRange::new(from.clone(), range.to.clone(), remaining))
     }
 
-    /// A row that is known.
+    /// Returns the fetched row at `key`.
     pub(super) fn get(&self, key: &[u8]) -> Option<&Bytes> {
         self.rows.get(key)
     }
 
-    /// The rows that are known at `from <= key < to`.
+    /// Returns the fetched rows with `from <= key < to`.
     pub(super) fn range(&self, from: &[u8], to: &[u8]) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         let after = self
             .rows

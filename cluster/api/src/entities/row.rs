@@ -1,43 +1,46 @@
-//! How a domain's values become bytes: how much one must know to read them, and positional MessagePack.
+//! Row encoding: a schema version byte followed by positional MessagePack.
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{TxnError, schema_version::SchemaVersion};
 
-/// What a domain keeps in rows and says in messages: a struct or an enum of plain data.
+/// A plain struct or enum that can be stored in a row or sent as an entity message.
 ///
-/// A later release adds fields at the end, each with `#[serde(default)]`, or variants at the end, and says so
-/// in [`Row::ADDITIONS`]; a released row does not change otherwise. Neither do the types within it: what they
-/// lack becomes a field of the row. While some node of the cluster is older, rows are written as it reads
-/// them; what cannot be said so waits until all are upgraded ([`TxnError::FeatureDisabled`]). Whoever meets what it does
-/// not know says [`TxnError::TooNew`], and takes nothing for damaged.
+/// # Compatibility
+/// A later release may only append variants, or fields with `#[serde(default)]`. It must list them
+/// in [`Row::ADDITIONS`]. Nested types must not change, so add a field to the row instead.
+///
+/// While the cluster has older nodes, rows are written in the older format. A value that does not
+/// fit that format fails with [`TxnError::FeatureDisabled`]. A node that reads a newer format
+/// reports [`TxnError::TooNew`] and does not treat the row as corrupt.
 pub trait Row: Serialize + DeserializeOwned {
-    /// What later releases added, oldest first.
+    /// The fields or variants that later releases added, oldest first.
     const ADDITIONS: &'static [Since] = &[];
 }
 
 /// Fields or variants that a later release added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Since {
-    /// How many there were before.
+    /// The number of fields or variants before the addition.
     pub previous_count: usize,
-    /// The bit of the [`crate::Feature`], new in the same release, that is on once all nodes read them.
+    /// The bit of the [`crate::Feature`] that was introduced with the addition and allows writing
+    /// it.
     pub feature: u64,
 }
 
-/// A sum, as [`super::Rows::increment`] keeps it.
+/// A counter, as stored by [`super::Transaction::increment`].
 impl Row for i64 {}
 
-/// A row that is nothing but a blob.
+/// A row that contains only a blob reference.
 impl Row for crate::model::Blob {}
 
-/// Writes a domain's value as nodes of this release read it.
+/// Encodes a value in this release's format.
 pub fn encode<T: Row>(value: &T) -> Bytes {
-    encode_for(value, u64::MAX).expect("with all features on nothing is too early")
+    encode_for(value, u64::MAX).expect("encoding cannot fail with all features enabled")
 }
 
-/// Writes a domain's value as all nodes of a cluster read it that has these features on.
+/// Encodes a value in a format that every node of a cluster with these `features` can read.
 pub(super) fn encode_for<T: Row>(value: &T, features: u64) -> Result<Bytes, TxnError> {
     let body = to_msgpack(value);
     let schema = SchemaVersion::of::<T>();
@@ -48,7 +51,7 @@ pub(super) fn encode_for<T: Row>(value: &T, features: u64) -> Result<Bytes, TxnE
     else {
         return Ok(with_version_prefix(version, &body));
     };
-    // What is new may say nothing: then nothing is lost without it.
+    // The new fields can be omitted without loss if they have their default values.
     let truncated = schema.truncate_fields(&body, *previous_count).filter(|truncated| {
         let decoded = rmp_serde::from_slice::<T>(truncated);
         decoded.is_ok_and(|decoded| to_msgpack(&decoded) == body)
@@ -58,10 +61,11 @@ pub(super) fn encode_for<T: Row>(value: &T, features: u64) -> Result<Bytes, TxnE
         .ok_or(TxnError::FeatureDisabled)
 }
 
-/// Reads a domain's value.
+/// Decodes a row or entity message.
 ///
 /// # Errors
-/// [`TxnError::TooNew`] where a newer release wrote it, [`TxnError::Malformed`] for anything else that is not one.
+/// Returns [`TxnError::TooNew`] if a newer release wrote the value, and [`TxnError::Malformed`] for
+/// any other invalid input.
 pub fn decode<T: Row>(bytes: &[u8]) -> Result<T, TxnError> {
     match bytes.split_first() {
         Some((&version, _)) if usize::from(version) > SchemaVersion::of::<T>().latest() => {
@@ -74,7 +78,8 @@ pub fn decode<T: Row>(bytes: &[u8]) -> Result<T, TxnError> {
     }
 }
 
-/// Also within a row there may be more than this release knows.
+/// Maps a decoding error to a [`TxnError`]. Unknown fields or variants in a nested type indicate a
+/// newer release.
 fn classify_decode_error(error: &rmp_serde::decode::Error) -> TxnError {
     let has_more = matches!(error, rmp_serde::decode::Error::LengthMismatch(_));
     match has_more || error.to_string().contains("unknown variant") {
@@ -84,10 +89,11 @@ fn classify_decode_error(error: &rmp_serde::decode::Error) -> TxnError {
 }
 
 fn to_msgpack(value: &impl Serialize) -> Vec<u8> {
-    /// What most rows fit into.
+    /// A buffer size that is enough for most rows.
     const INITIAL_CAPACITY: usize = 512;
     let mut body = Vec::with_capacity(INITIAL_CAPACITY);
-    rmp_serde::encode::write(&mut body, value).expect("rows are plain data and memory takes them");
+    rmp_serde::encode::write(&mut body, value)
+        .expect("encoding a plain row into memory cannot fail");
     body
 }
 

@@ -1,4 +1,4 @@
-//! How many fields or variants a type has: what its readers know.
+//! Derives a row type's schema version from its number of fields or variants.
 
 use serde::{
     Deserialize, Deserializer,
@@ -6,27 +6,27 @@ use serde::{
     forward_to_deserialize_any,
 };
 
-/// What can be added to a type, and how much of it there is.
+/// The fields or variants of a type, whose number is its schema version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SchemaVersion {
-    /// Nothing: it is a number, a text, a list.
+    /// A type that cannot be extended, such as a number, string or list.
     Opaque,
-    /// Fields.
+    /// A struct with this number of fields.
     Fields(usize),
-    /// Variants, by name.
+    /// An enum with these variant names.
     Variants(&'static [&'static str]),
 }
 
 impl SchemaVersion {
-    /// The shape of `T`, as it asks a deserializer for it.
+    /// Returns the schema of `T` by inspecting its `Deserialize` implementation.
     pub(super) fn of<T: DeserializeOwned>() -> Self {
         let mut schema = Self::Opaque;
-        // It always fails: there is nothing to be read.
+        // The probe supplies no data, so deserialization always fails.
         let _ = T::deserialize(SchemaProbe(&mut schema));
         schema
     }
 
-    /// How much of it one must know to read everything of the type.
+    /// Returns the schema version that is needed to decode every value of the type.
     pub(super) fn latest(self) -> usize {
         match self {
             Self::Opaque => 1,
@@ -35,10 +35,11 @@ impl SchemaVersion {
         }
     }
 
-    /// How much of it one must know to read this value, which is MessagePack.
+    /// Returns the schema version that is needed to decode this MessagePack value.
     pub(super) fn required_for(self, value: &[u8]) -> usize {
         let Self::Variants(names) = self else { return self.latest() };
-        /// A map of one entry, which is how a variant with something in it begins.
+        /// The MessagePack marker for a map with one entry, which starts an enum variant that has
+        /// data.
         const MAP_OF_ONE: u8 = 0x81;
         let name = value.strip_prefix(&[MAP_OF_ONE]).unwrap_or(value);
         let name = String::deserialize(&mut rmp_serde::Deserializer::new(name));
@@ -46,12 +47,12 @@ impl SchemaVersion {
         index.map_or(names.len(), |index| index + 1)
     }
 
-    /// The value, which is MessagePack, without all fields but the first ones.
+    /// Truncates a MessagePack struct to its first `fields` fields.
     pub(super) fn truncate_fields(self, value: &[u8], fields: usize) -> Option<Vec<u8>> {
         let Self::Fields(_) = self else { return None };
         let (header, elements) = match value.split_first()? {
             (0x90..=0x9f, elements) => (vec![0x90 | u8::try_from(fields).ok()?], elements),
-            // More than 15.
+            // Arrays with more than 15 elements have a 16-bit length.
             (0xdc, tail) => {
                 let [high, low] = u16::try_from(fields).ok()?.to_be_bytes();
                 (vec![0xdc, high, low], tail.get(2..)?)
@@ -67,7 +68,7 @@ impl SchemaVersion {
     }
 }
 
-/// Notes what a type asks for, and gives it nothing.
+/// A deserializer that records a type's fields or variants and then fails.
 struct SchemaProbe<'a>(&'a mut SchemaVersion);
 
 impl<'de> Deserializer<'de> for SchemaProbe<'_> {

@@ -1,4 +1,4 @@
-//! An entity on a map: what tests of a domain's rules run on, without a cluster.
+//! An in-memory entity for testing transactions without a cluster.
 
 use std::collections::BTreeMap;
 
@@ -12,36 +12,38 @@ use super::{
     transaction::{RunOutcome, run},
 };
 
-/// See the module. It tells as little as it can, so that code is run again for every row that it reads.
+/// An in-memory entity for tests. It fetches as few rows as possible, so a transaction is rerun for
+/// every row that it reads.
 #[derive(Clone, Debug)]
 pub struct TestEntity {
     entity: EntityId,
-    /// Shard time.
+    /// The simulated shard time, in milliseconds.
     pub now_ms: u64,
-    /// The clock jumps to simulate. None at first.
+    /// The simulated clock offsets. Zero by default.
     pub offsets: ClockOffsets,
-    /// The [`crate::Feature`]s of the cluster that it stands for; all of them at first.
+    /// The mask of enabled [`crate::Feature`]s. All are enabled by default.
     pub features: u64,
     rows: BTreeMap<Bytes, Bytes>,
     version: u64,
 }
 
 impl TestEntity {
-    /// An entity without rows.
+    /// Creates an entity with no rows.
     pub fn new(entity: EntityId) -> Self {
         let (now_ms, features) = (1_800_000_000_000, u64::MAX);
         let offsets = ClockOffsets::default();
         Self { entity, now_ms, offsets, features, rows: BTreeMap::new(), version: 0 }
     }
 
-    /// Runs `code`, does what it wants to its rows, and answers that too: for a look at timers and
-    /// messages.
+    /// Runs `body` and applies its writes. Also returns the change set, so tests can inspect timers
+    /// and messages.
     ///
     /// # Errors
-    /// What the code answers. Then nothing is done.
+    /// Returns the error from `body`. Nothing is changed in that case.
     ///
     /// # Panics
-    /// Where a row is not read as what it was written as, or a sum leaves its bounds.
+    /// Panics if a row is read as the wrong type, the change is too large, or a counter leaves its
+    /// bounds.
     pub fn transact<T, E>(
         &mut self,
         mut body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
@@ -57,33 +59,36 @@ impl TestEntity {
                 RunOutcome::Aborted(error) => panic!("{error}"),
                 RunOutcome::Rejected(rejection, _) => return Err(rejection),
                 RunOutcome::Completed(value, change) => {
-                    assert!(change.is_within_limits(), "the change is too large");
-                    assert!(self.apply(&change), "a sum leaves its bounds");
+                    assert!(
+                        change.is_within_limits(),
+                        "the change set should be within the size limits"
+                    );
+                    assert!(self.apply(&change), "increments should stay within their bounds");
                     return Ok((value, change));
                 }
             }
         }
     }
 
-    /// Whether it has no rows.
+    /// Returns `true` if the entity has no rows.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// The row at `key`.
+    /// Returns the row at `key`.
     ///
     /// # Errors
-    /// When it is of another type or a newer format.
+    /// Fails if the row has a different type or a newer format.
     pub fn get<T: Row>(&self, key: impl AsRef<[u8]>) -> Result<Option<T>, TxnError> {
         self.rows.get(key.as_ref()).map(|value| row::decode(value)).transpose()
     }
 
-    /// Its version, which each change is a new one of.
+    /// Returns the entity's version, which increases with every change.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
 
-    /// What its leader would tell of these rows.
+    /// Returns the response that a shard leader would give to a read of these ranges.
     pub(crate) fn view(&self, ranges: &[RowRange]) -> EntityView {
         let (mut covered, mut rows) = (Vec::new(), Vec::new());
         for range in ranges {
@@ -102,8 +107,10 @@ impl TestEntity {
         }
     }
 
-    /// Does what a change wants, as the cluster does: rows first, then sums. Nothing, and answers that, where a
-    /// sum would leave its bounds or is none.
+    /// Applies a change set in the same order as the cluster: rows first, then increments.
+    ///
+    /// Returns `false` and changes nothing if an incremented row is not a counter or would leave
+    /// its bounds.
     pub(crate) fn apply(&mut self, change: &ChangeSet) -> bool {
         let mut after = self.clone();
         after.version += 1;
@@ -128,7 +135,7 @@ impl TestEntity {
 
 #[cfg(test)]
 mod tests {
-    //! A small domain, written as domains are.
+    //! Tests that use a small account entity, written like production code.
 
     use std::time::Duration;
 
@@ -160,7 +167,7 @@ mod tests {
 
     #[derive(Debug, PartialEq, thiserror::Error)]
     enum ReserveError {
-        #[error("too little")]
+        #[error("insufficient balance")]
         InsufficientBalance,
         #[error(transparent)]
         Txn(#[from] TxnError),

@@ -1,8 +1,11 @@
-//! An entity's rows as a domain's code sees them: plain and synchronous, over what is known of them.
+//! Synchronous transactions over the fetched rows of an entity.
 //!
-//! Code that reads what is not known yet ends early, by `?`; whoever runs it fetches that, and runs the
-//! code again from the start. So it must do the same whenever it reads the same: nothing random but
-//! [`Transaction::generate_id`], no clock but [`Transaction::now`], and nothing that is felt outside.
+//! If a transaction body reads a row that is not fetched yet, the read fails and the body returns
+//! early with `?`. The caller then fetches the row and reruns the body from the start.
+//!
+//! The body must therefore be deterministic and free of side effects. Use
+//! [`Transaction::generate_id`] instead of random numbers, and [`Transaction::now`] instead of the
+//! system clock.
 
 use std::{
     collections::BTreeMap,
@@ -23,25 +26,30 @@ use crate::{
     model::{Blob, UploadedBlob},
 };
 
-/// Why a run of code cannot go on. Domains pass it on by `?`: their own errors have a variant for it.
+/// An error that aborts a run of a transaction body. Bodies propagate it with `?`, so their error
+/// types need a variant for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TxnError {
-    /// Rows have to be fetched; the code is run again. Nobody but the code itself ever sees this.
-    #[error("rows have to be fetched first")]
+    /// Rows must be fetched before the body is rerun. This error never reaches the transaction's
+    /// caller.
+    #[error("the rows have not been fetched yet")]
     NotFetched,
-    /// A newer release wrote the row or message: this node has to be upgraded.
-    #[error("only a newer release reads this: upgrade the node")]
+    /// A newer release wrote the row or message. This node must be upgraded.
+    #[error("the data was written by a newer release: upgrade this node")]
     TooNew,
-    /// A row or message would say what older nodes of the cluster do not read: see [`Row::ADDITIONS`].
-    #[error("not all nodes read this yet: upgrade them")]
+    /// The row or message uses a field or variant that older nodes cannot read. See
+    /// [`Row::ADDITIONS`].
+    #[error("not all nodes support this data format yet: upgrade them")]
     FeatureDisabled,
-    /// The row or message is of another type than the code reads it as.
-    #[error("a row is not of the type that it is read as")]
+    /// The row or message does not have the expected type.
+    #[error("a row does not have the expected type")]
     Malformed,
 }
 
-/// See the module.
+/// A transaction on one entity, which reads fetched rows and buffers writes.
+///
+/// A transaction body may run several times, so it must be deterministic and free of side effects.
 #[derive(Debug)]
 pub struct Transaction<'a> {
     entity: &'a EntityId,
@@ -61,25 +69,25 @@ pub struct Transaction<'a> {
 }
 
 impl Transaction<'_> {
-    /// The entity whose rows they are.
+    /// Returns the id of the transaction's entity.
     pub fn entity(&self) -> &EntityId {
         self.entity
     }
 
-    /// The row at `key`.
+    /// Returns the row at `key`.
     ///
     /// # Errors
-    /// See [`TxnError`].
+    /// Returns a [`TxnError`] if the row is not fetched yet or cannot be decoded.
     pub fn get<T: Row>(&mut self, key: impl AsRef<[u8]>) -> Result<Option<T>, TxnError> {
         let value = self.get_raw(key.as_ref());
         let value = value.and_then(|value| value.as_deref().map(row::decode).transpose());
         value.map_err(|error| self.abort(error))
     }
 
-    /// At most `limit` rows with `from <= key < to`, ascending.
+    /// Returns up to `limit` rows with `from <= key < to`, in ascending order.
     ///
     /// # Errors
-    /// See [`TxnError`].
+    /// Returns a [`TxnError`] if the rows are not fetched yet or cannot be decoded.
     pub fn scan<T: Row>(
         &mut self,
         from: impl AsRef<[u8]>,
@@ -91,10 +99,10 @@ impl Transaction<'_> {
         decoded.collect::<Result<_, _>>().map_err(|error| self.abort(error))
     }
 
-    /// The rows of several ranges, one range after the other: fetched together.
+    /// Returns the rows of several ranges, range by range. The ranges are fetched together.
     ///
     /// # Errors
-    /// See [`TxnError`].
+    /// Returns a [`TxnError`] if the rows are not fetched yet or cannot be decoded.
     pub fn scan_ranges<T: Row>(
         &mut self,
         ranges: &[RowRange],
@@ -107,29 +115,30 @@ impl Transaction<'_> {
         Ok(rows)
     }
 
-    /// Says what is about to be read, so that the leader is asked once for all of it. Of use with
+    /// Fetches several ranges with one request to the leader. Useful for
     /// [large](super::Entities::for_large_entities) entities.
     ///
     /// # Errors
-    /// See [`TxnError`].
+    /// Returns [`TxnError::NotFetched`] if any of the rows still has to be fetched.
     pub fn prefetch(&mut self, ranges: impl IntoIterator<Item = RowRange>) -> Result<(), TxnError> {
         let missing: Vec<_> =
             ranges.into_iter().filter_map(|range| self.read_set.missing_range(range)).collect();
         if missing.is_empty() { Ok(()) } else { Err(self.request_fetch(missing)) }
     }
 
-    /// Has the entity be found under `key` (254 bytes at most) in the [index](super::index) of its kind. No other
-    /// entity may use the same key.
+    /// Adds the entity to its kind's [index](super::index) under `key`. The key has at most 254
+    /// bytes, and no other entity may use it.
     pub fn index(&mut self, key: impl Into<Bytes>) {
         self.index.keys.push((key.into(), true));
     }
 
-    /// Has it be found there no more.
+    /// Removes `key` from the index of the entity's kind.
     pub fn unindex(&mut self, key: impl Into<Bytes>) {
         self.index.keys.push((key.into(), false));
     }
 
-    /// Tells those who follow the index: 254 bytes at most. Several things in one change need [`Feature::MultipleFeedEntries`].
+    /// Appends a payload of at most 254 bytes to the index's feed. Publishing more than once per
+    /// transaction requires [`Feature::MultipleFeedEntries`].
     pub fn publish(&mut self, payload: impl Into<Bytes>) {
         if self.index.feed_payload.is_none() {
             self.index.feed_payload = Some(payload.into());
@@ -140,14 +149,15 @@ impl Transaction<'_> {
         }
     }
 
-    /// Sets the row at `key`.
+    /// Writes the row at `key`.
     pub fn put<T: Row>(&mut self, key: impl AsRef<[u8]>, value: &T) {
         let value = self.encode(value);
         self.write(key.as_ref(), Some(value));
     }
 
-    /// Sets the row at `key` to what `row` makes of a blob, which is there as long as the row is: putting the
-    /// row anew keeps it, putting it with another blob or deleting it lets it go.
+    /// Writes the value that `row` builds from the blob, and attaches the blob to the row at `key`.
+    ///
+    /// Overwriting the row keeps the blob. Deleting the row or attaching another blob releases it.
     pub fn put_blob<T: Row>(
         &mut self,
         key: impl AsRef<[u8]>,
@@ -158,14 +168,16 @@ impl Transaction<'_> {
         self.blobs.insert(Bytes::copy_from_slice(key.as_ref()), uploaded.clone());
     }
 
-    /// Deletes the row at `key`, and lets its blob go.
+    /// Deletes the row at `key` and releases its blob, if any.
     pub fn delete(&mut self, key: impl AsRef<[u8]>) {
         self.blobs.remove(key.as_ref());
         self.write(key.as_ref(), None);
     }
 
-    /// Adds to the `i64` at `key`, 0 where there is none: within `bounds`, or the whole change is not
-    /// done. Needs no read, so that changes that do nothing else never have to be run again.
+    /// Adds `delta` to the `i64` counter at `key`. A missing row counts as 0.
+    ///
+    /// The whole transaction fails if the result is outside `bounds`. An increment needs no read,
+    /// so a transaction that only increments never conflicts.
     pub fn increment(&mut self, key: impl AsRef<[u8]>, delta: i64, bounds: RangeInclusive<i64>) {
         let (min, max) = bounds.into_inner();
         self.increments.push(Increment {
@@ -183,7 +195,7 @@ impl Transaction<'_> {
     /// in the future. [`time_until`](super::time_until) protects short deadlines from that.
     ///
     /// # Errors
-    /// See [`TxnError`].
+    /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn now(&mut self) -> Result<u64, TxnError> {
         Ok(self.shard_time()?.saturating_add_signed(self.read_set.offsets.confirmed_ms))
     }
@@ -194,18 +206,18 @@ impl Transaction<'_> {
     /// decide whether data is deleted.
     ///
     /// # Errors
-    /// See [`TxnError`].
+    /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn wall_clock(&mut self) -> Result<u64, TxnError> {
         Ok(self.now()?.saturating_add_signed(self.read_set.offsets.jump_ms))
     }
 
     /// Returns the later of [`Transaction::now`] and [`Transaction::wall_clock`].
     ///
-    /// An end date that is counted from here does not arrive early, whichever of the two turns out
-    /// to be correct.
+    /// An expiry time that is computed from this date is never too early, whichever clock is
+    /// correct.
     ///
     /// # Errors
-    /// See [`TxnError`].
+    /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn latest_date(&mut self) -> Result<u64, TxnError> {
         Ok(self.now()?.max(self.wall_clock()?))
     }
@@ -216,42 +228,43 @@ impl Transaction<'_> {
     /// to clients or compare it with the time of another shard.
     ///
     /// # Errors
-    /// See [`TxnError`].
+    /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn shard_time(&mut self) -> Result<u64, TxnError> {
         self.read_set.now_ms.ok_or_else(|| self.request_fetch(vec![RowRange::single([])]))
     }
 
-    /// An id that nothing else has, the same in every run of this change. Not a secret.
+    /// Generates a unique id that is the same in every rerun of this transaction. Do not use it as
+    /// a secret.
     pub fn generate_id(&mut self) -> [u8; 16] {
         self.generated_ids += 1;
         self.cause.derive_id(self.entity, self.generated_ids)
     }
 
-    /// Sends a message to an entity, whose domain receives it once. Messages from one entity to another
-    /// arrive in order.
+    /// Sends a message to an entity, whose handler processes it exactly once. Messages from one
+    /// entity to another arrive in order.
     pub fn send_to_entity<T: Row>(&mut self, to: &EntityId, message: &T) {
         let message = self.encode(message);
         self.outbox.push(OutboxMessage::Entity(to.clone(), message));
     }
 
-    /// Sends a message into a mailbox.
+    /// Sends a message to a device's mailbox.
     pub fn send_to_mailbox(&mut self, message: MailboxMessage) {
         self.outbox.push(OutboxMessage::Mailbox(message));
     }
 
-    /// Sends a message to the entity itself, `after` so long. A timer of the same name is replaced.
+    /// Schedules a message to this entity after `delay`. Replaces any timer with the same name.
     pub fn set_timer<T: Row>(&mut self, name: impl AsRef<[u8]>, delay: Duration, message: &T) {
         let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
         let schedule = Some((delay_ms, self.encode(message)));
         self.timers.insert(Bytes::copy_from_slice(name.as_ref()), schedule);
     }
 
-    /// Takes a timer back, if there is one of this name.
+    /// Cancels the timer with this name, if it exists.
     pub fn cancel_timer(&mut self, name: impl AsRef<[u8]>) {
         self.timers.insert(Bytes::copy_from_slice(name.as_ref()), None);
     }
 
-    /// What cannot be said yet ends the run: nothing of it is done.
+    /// Encodes a value, or aborts the transaction if the value needs a disabled feature.
     fn encode<T: Row>(&mut self, value: &T) -> Bytes {
         row::encode_for(value, self.features).unwrap_or_else(|error| {
             self.abort(error);
@@ -310,7 +323,7 @@ impl Transaction<'_> {
         }
         self.has_read = true;
         if rows.len() < limit && covered_until < to {
-            // Of a small entity what lies behind is mostly read next.
+            // For a small entity, fetch the rest of the range too, because it is usually read next.
             let fetch_limit = if self.read_set.is_large { limit - rows.len() } else { usize::MAX };
             return Err(self.request_fetch(vec![RowRange::new(
                 covered_until.to_vec(),
@@ -321,7 +334,7 @@ impl Transaction<'_> {
         Ok(rows)
     }
 
-    /// The value with what this run has added to it.
+    /// Returns `value` with this transaction's pending increments for `key` applied.
     fn apply_increments(
         &mut self,
         key: &[u8],
@@ -337,7 +350,7 @@ impl Transaction<'_> {
     }
 
     fn request_fetch(&mut self, missing: Vec<RowRange>) -> TxnError {
-        // Whoever knows nothing asks for all: most entities are small.
+        // The first fetch requests all rows, because most entities are small.
         let fetch_all = self.read_set.now_ms.is_none() && !self.read_set.is_large;
         if self.error.is_none() {
             self.missing = if fetch_all { vec![RowRange::all()] } else { missing };
@@ -345,7 +358,8 @@ impl Transaction<'_> {
         self.abort(TxnError::NotFetched)
     }
 
-    /// The first reason stays, whatever the code makes of it.
+    /// Aborts the transaction and returns its first error, which stays in effect even if the body
+    /// ignores it.
     fn abort(&mut self, error: TxnError) -> TxnError {
         *self.error.get_or_insert(error)
     }
@@ -367,20 +381,20 @@ impl Transaction<'_> {
     }
 }
 
-/// What a run of code came to.
+/// The result of one run of a transaction body.
 pub(super) enum RunOutcome<T, E> {
-    /// It needs these rows.
+    /// These rows must be fetched before the body is rerun.
     NeedsRows(Vec<RowRange>),
-    /// It cannot be run here.
+    /// The run was aborted, for example because a row could not be decoded.
     Aborted(TxnError),
-    /// It wants this done.
+    /// The body succeeded and produced this change set.
     Completed(T, ChangeSet),
-    /// It refuses, having read this version, or nothing.
+    /// The body returned an error. Includes the entity version that it read, if any.
     Rejected(E, Option<u64>),
 }
 
-/// Runs `code` over what is known, in a cluster with these features. In builds for tests it runs twice: what does not do the same then
-/// would do harm in production.
+/// Runs `body` on the fetched rows, with the given features enabled. Debug builds run it twice to
+/// detect nondeterminism.
 pub(super) fn run<T, E>(
     entity: &EntityId,
     cause: ChangeCause,
@@ -388,14 +402,14 @@ pub(super) fn run<T, E>(
     features: u64,
     body: &mut impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
 ) -> RunOutcome<T, E> {
-    // All but this is compiled once, not for each piece of code.
+    // Keep the generic part small so that `run_checked` is compiled only once.
     let mut result = None;
     let mut capture_result = |txn: &mut Transaction<'_>| {
         result.get_or_insert(body(txn));
     };
     let (error, missing, change) =
         run_checked(entity, cause, read_set, features, &mut capture_result);
-    match (error, result.expect("the code has run")) {
+    match (error, result.expect("run_checked calls the body at least once")) {
         _ if !missing.is_empty() => RunOutcome::NeedsRows(missing),
         (Some(error), _) => RunOutcome::Aborted(error),
         (None, Ok(value)) => RunOutcome::Completed(value, change),
@@ -403,7 +417,7 @@ pub(super) fn run<T, E>(
     }
 }
 
-/// What a run of `code` met, lacked and wants done.
+/// Runs `body` and returns its abort error, the ranges to fetch, and its change set.
 fn run_checked(
     entity: &EntityId,
     cause: ChangeCause,
@@ -433,7 +447,7 @@ fn run_checked(
     };
     let first = run_once();
     if cfg!(debug_assertions) {
-        assert_eq!(run_once().2, first.2, "code over rows must do the same in every run");
+        assert_eq!(run_once().2, first.2, "a transaction body must behave the same in every run");
     }
     first
 }

@@ -1,29 +1,32 @@
-//! Tells those who show an entity that it changed.
+//! Change notifications for entities.
 
 use std::fmt;
 
 use futures_util::{StreamExt, stream::BoxStream};
 
-/// Somebody's eye on an entity: see [`super::Entities::watch`]. Ends when it is dropped.
+/// A subscription to an entity's changes, created by [`super::Entities::watch`]. Dropping it
+/// unsubscribes.
 pub struct EntityWatch(BoxStream<'static, ()>);
 
 impl fmt::Debug for EntityWatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Watch")
+        f.write_str("EntityWatch")
     }
 }
 
 impl EntityWatch {
-    /// A watch that is told of changes by `changes`, which never ends.
+    /// Creates a watch from an endless stream of change notifications.
     pub fn new(changes: BoxStream<'static, ()>) -> Self {
         Self(changes)
     }
 
-    /// Waits until the entity has changed since this last answered. The first time it answers as soon as
-    /// changes are told from then on; once more whenever another node leads the entity's shard, since
-    /// something may have been missed. So who reads the entity after each answer has seen its last change.
+    /// Waits until the entity has changed since the previous call returned.
     ///
-    /// May be dropped at any time: no change is missed.
+    /// The first call returns as soon as the subscription is active. The method also returns when
+    /// the shard's leader changes, because notifications may have been missed. A caller that reads
+    /// the entity after every return therefore sees its latest state.
+    ///
+    /// This method is cancel safe.
     pub async fn changed(&mut self) {
         if self.0.next().await.is_none() {
             std::future::pending().await

@@ -1,4 +1,4 @@
-//! A cluster that nobody administers.
+//! A stub of the admin interface.
 
 use std::future::ready;
 
@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// It is not formed yet, whatever is asked.
+/// A [`ClusterAdmin`] whose calls all fail with [`AdminError::NotBootstrapped`].
 #[derive(Clone, Copy, Debug)]
 pub struct StubAdmin;
 

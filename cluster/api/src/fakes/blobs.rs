@@ -1,4 +1,4 @@
-//! Blobs in memory.
+//! An in-memory fake of blob storage.
 
 use std::{collections::BTreeMap, future::ready, ops::Range};
 
@@ -13,16 +13,16 @@ use crate::{
     model::{Blob, CHUNK_BYTES, UploadedBlob, chunk_count},
 };
 
-/// Pieces in memory. What was written stays, whether or not it is held, unless it is abandoned.
+/// An in-memory [`BlobService`]. Chunks are deleted only when their upload is aborted.
 #[derive(Default)]
 pub struct InMemoryBlobs {
     state: Mutex<State>,
-    /// While set, writes wait: for tests with several under way.
+    /// A lock that tests hold for writing to pause chunk writes.
     pub write_gate: RwLock<()>,
 }
 
 impl InMemoryBlobs {
-    /// Bytes of all pieces.
+    /// Returns the total size of all stored chunks, in bytes.
     pub fn total_bytes(&self) -> usize {
         self.state.lock().chunks.values().map(Bytes::len).sum()
     }
@@ -38,7 +38,7 @@ impl BlobService for InMemoryBlobs {
     fn start_upload(&self, _: &EntityId) -> Result<Upload, BlobError> {
         let mut state = self.state.lock();
         state.uploads_started += 1;
-        // As in the cluster, the id begins with the deadline of the upload.
+        // Start the id with the upload's deadline, as the real blob service does.
         let now_ms = crate::Env::system().clock.wall_ms();
         let deadline_ms = u128::from(now_ms) + Blob::UPLOAD_LEASE.as_millis();
         Ok(Upload { id: (deadline_ms << 64 | state.uploads_started).to_be_bytes(), key: [7; 32] })

@@ -1,4 +1,4 @@
-//! Entities in memory.
+//! An in-memory fake of the entity backend.
 
 use std::{collections::BTreeMap, future::ready};
 
@@ -17,30 +17,33 @@ use crate::{
     },
 };
 
-/// More than one, so that whoever reads indexes has to merge them.
+/// The number of simulated shards. With more than one, tests exercise the merging of indexes.
 const SHARDS: u16 = 3;
 
-/// Entities whose rows are in memory. What they tell each other is received at once, what they send into mailboxes
-/// never, and timers do not ring.
+/// An in-memory [`EntityBackend`]. Entity messages are delivered immediately, mailbox messages are
+/// dropped, and timers never fire.
 pub struct InMemoryEntities {
     state: Mutex<State>,
     handlers: HandlerRegistry,
 }
 
 impl InMemoryEntities {
-    /// Entities of these domains.
+    /// Creates an empty backend with the given entity handlers.
     pub fn new(handlers: HandlerRegistry) -> Self {
         Self { state: Mutex::default(), handlers }
     }
 
-    /// Has everybody told what an entity tells, and what they tell in their turn.
+    /// Delivers an entity's outgoing messages, and recursively the messages that their handlers
+    /// send.
     fn deliver(&self, state: &mut State, from: &EntityId, outbox: Vec<OutboxMessage>) {
         for entry in outbox {
             let OutboxMessage::Entity(to, body) = entry else { continue };
             let Some(handler) = self.handlers.get(to.kind) else { continue };
             let message = EntityMessage::new(from.clone(), body);
             let result = state.entity(&to).transact(|txn| handler.on_message(txn, &message));
-            let ((), change) = result.expect("in memory nothing is set aside");
+            let ((), change) = result.expect(
+                "handlers must not fail, because the in-memory backend has no dead-letter queue",
+            );
             state.update_index(&to, &change.index);
             self.deliver(state, &to, change.outbox);
         }
@@ -50,10 +53,10 @@ impl InMemoryEntities {
 #[derive(Default)]
 struct State {
     entities: BTreeMap<EntityId, TestEntity>,
-    /// What was done, and what was answered.
+    /// The responses of applied changes, for deduplication.
     responses: BTreeMap<(EntityId, ChangeCause), Option<Bytes>>,
     keys_generated: u128,
-    /// Changes with any entity: who watches one may be told too often.
+    /// Signals a change to any entity, so watchers may get spurious notifications.
     changes: watch::Sender<()>,
 }
 
@@ -70,7 +73,8 @@ impl State {
         }
         let shard = entity.key.as_str().bytes().map(u16::from).sum::<u16>() % SHARDS;
         let index = self.entity(&index::entity_id(entity.kind, shard));
-        let (next, _) = index.transact(index::next_seq).expect("it is a number");
+        let (next, _) =
+            index.transact(index::next_seq).expect("the index's sequence row is an integer");
         index.apply(&ChangeSet { rows: update.rows(&entity.key, next), ..ChangeSet::default() });
     }
 

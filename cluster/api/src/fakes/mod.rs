@@ -1,5 +1,5 @@
-//! The cluster in memory, for tests of doors: it keeps no promise but to behave like one, and fails where it is
-//! asked to.
+//! In-memory fakes of the cluster services for frontend tests, with fault injection and no
+//! durability.
 
 mod admin;
 mod blobs;
@@ -19,12 +19,13 @@ pub use blobs::InMemoryBlobs;
 pub use entities::InMemoryEntities;
 pub use relay::{FakeSession, InMemoryRelay, PANIC_MESSAGE_ID};
 
-/// A cluster of its own. Every third answer of its entities is lost on the way.
+/// Creates an in-memory cluster. Every third entity proposal is repeated to simulate a lost
+/// response.
 pub fn cluster() -> Cluster {
     cluster_with(Arc::default(), HandlerRegistry::default())
 }
 
-/// The same with this relay, and these domains to receive what entities are told.
+/// Creates an in-memory cluster with the given relay and entity handlers.
 pub fn cluster_with(relay: Arc<InMemoryRelay>, handlers: HandlerRegistry) -> Cluster {
     Cluster {
         relay,

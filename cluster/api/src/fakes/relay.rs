@@ -1,4 +1,4 @@
-//! A relay in memory: one mailbox a device, one session a connection, faults on demand.
+//! An in-memory fake of the relay, with fault injection.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -26,12 +26,12 @@ use crate::{
 };
 
 mod linked {
-    //! Linked devices of the relay in memory.
+    //! Device links for the in-memory relay.
 
     use super::{Arc, DeviceId, FakeSession, InMemoryRelay, Message, RelayError, State};
     use crate::DeviceLink;
 
-    /// Links of a device.
+    /// Maximum number of links per device.
     const MAX_LINKS: usize = 8;
 
     impl InMemoryRelay {
@@ -56,7 +56,8 @@ mod linked {
     }
 
     impl State {
-        /// Stores copies of a message for the devices that are linked with its recipient; answers who is to be offered them.
+        /// Stores a copy of a message for each device that is linked to its recipient. Returns the
+        /// sessions to push each copy to.
         pub(super) fn store_linked_copies(
             &mut self,
             recipient: &DeviceId,
@@ -89,7 +90,7 @@ mod linked {
     }
 }
 mod recovery {
-    //! Recovery codes of the relay in memory.
+    //! Recovery codes for the in-memory relay.
 
     use std::future::ready;
 
@@ -181,16 +182,17 @@ mod recovery {
     }
 }
 
-/// How long anything in a test may take.
+/// Maximum time that a test waits for a condition.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// The id of a message at which the relay panics.
+/// A message id that makes the fake relay panic on send.
 pub const PANIC_MESSAGE_ID: &str = "panic";
 
 #[derive(Default)]
 struct State {
     devices: HashMap<DeviceId, [u8; 32]>,
-    /// Devices whose public key nobody proved, and those of them whose API keys nobody used.
+    /// Devices that have never proved their public key with a signature.
     unproven: HashSet<DeviceId>,
+    /// Unproven devices that have never used an API key.
     unused: HashSet<DeviceId>,
     banned: HashSet<DeviceId>,
     recovery_codes: HashMap<DeviceId, RecoveryCodes>,
@@ -209,11 +211,11 @@ struct State {
     banned_networks: Vec<Subnet>,
     ice_server_urls: [Vec<String>; 2],
     resume_url: Option<String>,
-    /// Each is taken once.
+    /// Resume tickets. The value becomes `None` when the ticket is redeemed.
     tickets: HashMap<String, Option<Principal>>,
     sent_order: Vec<MessageId>,
     devices_to_wake: VecDeque<DeviceId>,
-    /// Which key ends when one is first used.
+    /// Maps a new API key to the id of the old key that its first use revokes.
     revoke_on_first_use: HashMap<String, u64>,
 }
 
@@ -227,12 +229,12 @@ struct Mailbox {
     contacts: HashMap<DeviceId, ContactState>,
     cancelled: HashSet<u64>,
     is_push_enabled: bool,
-    /// By the messages' places.
+    /// Receipts to send on acknowledgement, by the position of the original message.
     receipts: HashMap<(Priority, u64), NewMessage>,
 }
 
 impl Mailbox {
-    /// Takes out what is acknowledged; answers how many that were, and what their senders get.
+    /// Removes the acknowledged messages. Returns their number and the receipts for their senders.
     fn acknowledge(
         &mut self,
         is_acknowledged: impl Fn(&Message) -> bool,
@@ -253,22 +255,22 @@ impl Mailbox {
     }
 }
 
-/// See the module.
+/// An in-memory [`Relay`] for tests, with one mailbox per device and one session per connection.
 #[derive(Clone, Default)]
 pub struct InMemoryRelay {
     state: Arc<Mutex<State>>,
     changed: Arc<Notify>,
-    /// While set, sends wait: for tests with several in flight.
+    /// A lock that tests hold for writing to pause sends.
     pub send_gate: Arc<tokio::sync::RwLock<()>>,
-    /// While set, keys behind tickets are not confirmed.
+    /// A lock that tests hold for writing to pause [`Relay::verify_principal`].
     pub verify_gate: Arc<tokio::sync::RwLock<()>>,
-    /// How many messages were sent to it.
+    /// The number of sends that have started.
     pub sends_started: Arc<AtomicUsize>,
-    /// How often mailboxes were read.
+    /// The number of mailbox reads that have started.
     pub polls_started: Arc<AtomicUsize>,
 }
 
-/// A connection's subscription.
+/// A connection's subscription to a mailbox of the fake relay.
 pub struct FakeSession {
     relay: InMemoryRelay,
     device: DeviceId,
@@ -276,9 +278,9 @@ pub struct FakeSession {
     state: Arc<Mutex<State>>,
     changed: Arc<Notify>,
     offered: Mutex<Vec<(Priority, u64)>>,
-    /// What the connection has written.
+    /// The positions of the messages that the connection has marked as delivered.
     pub delivered: Mutex<Vec<(Priority, u64)>>,
-    /// What the connection had no room for.
+    /// Pushes that are waiting because the connection's queue was full.
     pub deferred: Mutex<VecDeque<Push>>,
 }
 
@@ -343,12 +345,12 @@ fn matches_ack(items: &[AckItem], message: &Message) -> bool {
 }
 
 impl InMemoryRelay {
-    /// The next calls fail with these.
+    /// Makes the next calls fail with these errors, in order.
     pub fn fail_next(&self, errors: impl IntoIterator<Item = RelayError>) {
         self.state.lock().fail_next.extend(errors);
     }
 
-    /// Has the node be ready, or not, and why.
+    /// Marks the node as not ready for the given reason, or as ready if `reason` is `None`.
     pub fn set_not_ready(&self, reason: Option<&'static str>) {
         self.state.lock().not_ready_reason = reason;
     }
@@ -358,14 +360,14 @@ impl InMemoryRelay {
         self.state.lock().disk_used_percent = percent;
     }
 
-    /// Where connections are told to go on.
+    /// Sets the URL that resume hints point to.
     pub fn set_resume_url(&self, url: &str) {
         self.state.lock().resume_url = Some(url.to_owned());
     }
 
-    /// Makes a device with a key, without registering.
+    /// Creates a device without a registration request and returns its API key.
     pub fn device(&self, name: &str) -> ApiKey {
-        let device = DeviceId::new(name).expect("tests name devices well");
+        let device = DeviceId::new(name).expect("tests use valid device ids");
         let mut state = self.state.lock();
         state.devices.entry(device.clone()).or_insert([0; 32]);
         state.issue_key(&device)
@@ -373,13 +375,13 @@ impl InMemoryRelay {
 
     /// Returns the number of a device's retained messages.
     pub fn retained(&self, name: &str) -> usize {
-        let device = DeviceId::new(name).expect("tests name devices well");
+        let device = DeviceId::new(name).expect("tests use valid device ids");
         self.state.lock().mailboxes.get(&device).map_or(0, |mailbox| mailbox.retained.len())
     }
 
     /// Returns the number of messages that wait for a device, without the retained ones.
     pub fn pending(&self, name: &str) -> usize {
-        let device = DeviceId::new(name).expect("tests name devices well");
+        let device = DeviceId::new(name).expect("tests use valid device ids");
         self.state
             .lock()
             .mailboxes
@@ -387,29 +389,29 @@ impl InMemoryRelay {
             .map_or(0, |mailbox| mailbox.pending.len() - mailbox.retained.len())
     }
 
-    /// Whether a device wants to be woken.
+    /// Returns `true` if the device has enabled push notifications.
     pub fn is_push_enabled(&self, name: &str) -> bool {
-        let device = DeviceId::new(name).expect("tests name devices well");
+        let device = DeviceId::new(name).expect("tests use valid device ids");
         self.state.lock().mailboxes.get(&device).is_some_and(|mailbox| mailbox.is_push_enabled)
     }
 
-    /// Message ids in the order in which sends were begun.
+    /// Returns the message ids in the order in which their sends started.
     pub fn sent_order(&self) -> Vec<String> {
         self.state.lock().sent_order.iter().map(|id| id.as_str().to_owned()).collect()
     }
 
-    /// The live subscriptions of a device.
+    /// Returns the open sessions of a device.
     pub fn sessions(&self, name: &str) -> Vec<Arc<FakeSession>> {
         self.state.lock().active_sessions(name)
     }
 
-    /// Pushes to all connections of a device; answers how many took it.
+    /// Sends a push to all connections of a device. Returns the number that accepted it.
     pub fn push(&self, name: &str, push: &Push) -> usize {
         let sessions = self.sessions(name);
         sessions.iter().filter(|session| session.sink.push(push.clone()).is_ok()).count()
     }
 
-    /// Waits until `done` holds; woken by each change.
+    /// Waits until `condition` returns `true`, checking it after every change to the relay.
     pub async fn wait_until(&self, mut condition: impl FnMut(&Self) -> bool) {
         let wait = async {
             loop {
@@ -422,7 +424,9 @@ impl InMemoryRelay {
                 changed.await;
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the relay gets there");
+        tokio::time::timeout(TEST_TIMEOUT, wait)
+            .await
+            .expect("the relay should meet the condition before the timeout");
     }
 
     fn take_injected_error(&self) -> Result<(), RelayError> {
@@ -508,7 +512,10 @@ impl FakeSession {
         let push = Push::Messages(messages);
         let pushed = if deferred.is_empty() { self.sink.push(push) } else { Err(push) };
         if let Err(push) = pushed {
-            assert!(self.sink.supports_backpressure(), "within the window");
+            assert!(
+                self.sink.supports_backpressure(),
+                "a sink without backpressure should accept every push"
+            );
             deferred.push_back(push);
         }
     }
@@ -551,14 +558,15 @@ impl State {
         }
     }
 
-    /// Forgets what the owner before said.
+    /// Resets the accept policy, contacts and push setting of the device's previous owner.
     fn reset_preferences(&mut self, device: &DeviceId) {
         if let Some(mailbox) = self.mailboxes.get_mut(device) {
             (mailbox.accept_policy, mailbox.contacts, mailbox.is_push_enabled) = Default::default();
         }
     }
 
-    /// Of an id that is nobody's it knows no more than the default bound.
+    /// Checks a file against the recipient's limits. Unregistered recipients always get the default
+    /// limits.
     fn check_quota(&self, request: &QuotaCheck) -> Result<Duration, RelayError> {
         let Some(recipient) = &request.recipient else { return Ok(self.client_policy.max_ttl) };
         let mailbox = self.mailboxes.get(recipient);
@@ -572,7 +580,7 @@ impl State {
         }
     }
 
-    /// What became of a message. Nobody is told whether it was delivered.
+    /// Returns a message's status. Only retained messages are reported as delivered.
     fn message_status(&self, message: &MessageRef) -> Option<MessageStatus> {
         let MessageRef { sender, recipient, message_id } = message;
         let id = (sender.clone(), recipient.clone(), message_id.clone());
@@ -750,7 +758,11 @@ impl Relay for InMemoryRelay {
 
     fn send(&self, message: NewMessage, _: Instant) -> BoxFuture<'_, Result<Accepted, RelayError>> {
         Box::pin(async move {
-            assert_ne!(message.message_id.as_str(), PANIC_MESSAGE_ID, "as it was asked to");
+            assert_ne!(
+                message.message_id.as_str(),
+                PANIC_MESSAGE_ID,
+                "panic requested by the test"
+            );
             self.state.lock().sent_order.push(message.message_id.clone());
             self.sends_started.fetch_add(1, Ordering::SeqCst);
             self.changed.notify_waiters();
@@ -1131,23 +1143,23 @@ impl Relay for InMemoryRelay {
 }
 
 impl InMemoryRelay {
-    /// Grants a single device something else.
+    /// Sets a quota override for a device.
     pub fn set_quota(&self, device: &str, quota: Quota) {
-        let device = DeviceId::new(device).expect("tests name devices well");
+        let device = DeviceId::new(device).expect("tests use valid device ids");
         self.state.lock().quotas.insert(device, quota);
     }
 
-    /// Names the networks where many people share an address.
+    /// Sets the networks whose IP addresses are shared by many users.
     pub fn set_shared_networks(&self, networks: Vec<Subnet>) {
         self.state.lock().shared_networks = networks;
     }
 
-    /// Names the networks from which nobody gets in.
+    /// Sets the networks from which clients are banned.
     pub fn set_banned_networks(&self, networks: Vec<Subnet>) {
         self.state.lock().banned_networks = networks;
     }
 
-    /// Changes what clients may do.
+    /// Modifies the client policy.
     pub fn update_client_policy(&self, update: impl FnOnce(&mut ClientPolicy)) {
         update(&mut self.state.lock().client_policy);
     }

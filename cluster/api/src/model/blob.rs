@@ -1,22 +1,24 @@
-//! What is too large for a row.
+//! References to blobs, which store data that is too large for a row.
 
 use std::{fmt, ops::Range, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// Bytes of each piece of a blob but the last.
+/// The size of every chunk of a blob except the last, in bytes.
 pub const CHUNK_BYTES: usize = 1024 * 1024;
 
-/// A blob, as the row that holds it names it. Who has this can read it.
+/// A reference to a blob, as stored in a row. It includes the encryption key, so it grants read
+/// access.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
-    /// Its name in its shard: shard time until which it may be taken (u64, big-endian), and 8 random bytes.
+    /// The blob's id within its shard: the upload deadline in shard time (big-endian `u64`),
+    /// followed by 8 random bytes.
     #[serde(with = "serde_bytes")]
     pub id: [u8; 16],
-    /// What it is sealed with.
+    /// The key with which the blob is encrypted.
     #[serde(with = "serde_bytes")]
     pub key: [u8; 32],
-    /// Its length.
+    /// The blob's length in bytes.
     pub bytes: u64,
 }
 
@@ -26,17 +28,17 @@ impl Blob {
 
     /// Returns the shard time at which a frontend began to upload the blob, in milliseconds.
     pub fn upload_started_ms(&self) -> u64 {
-        let deadline = self.id.first_chunk().expect("an id has 16 bytes");
+        let deadline = self.id.first_chunk().expect("a blob id has 16 bytes");
         u64::from_be_bytes(*deadline).saturating_sub(Self::UPLOAD_LEASE.as_secs() * 1000)
     }
 
-    /// How many pieces it has.
+    /// Returns the number of chunks in the blob.
     pub fn chunk_count(&self) -> u32 {
         chunk_count(self.bytes)
     }
 
-    /// Where the beginning of a range is: in which piece, and there from where to where, at most to its end.
-    /// `None` where nothing of it is in the blob.
+    /// Returns the index of the first chunk that overlaps `range`, and the overlapping bytes within
+    /// that chunk. Returns `None` if the range contains no bytes of the blob.
     pub fn locate(&self, range: &Range<u64>) -> Option<(u32, Range<usize>)> {
         const CHUNK: u64 = CHUNK_BYTES as u64;
         let end = range.end.min(self.bytes);
@@ -50,24 +52,26 @@ impl Blob {
     }
 }
 
-/// A blob that was written and that nobody holds yet. It can be held only as long as the replicas that have it
-/// are a majority of those that vote, before its time is over, and once.
+/// A fully uploaded blob that is not attached to a row yet.
+///
+/// It can be attached only once, before the upload expires, and while its replicas are still a
+/// majority of the voters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadedBlob {
-    /// The blob.
+    /// The reference to the uploaded blob.
     pub blob: Blob,
-    /// What its pieces are: a hash over their checksums.
+    /// A hash over the checksums of all chunks.
     #[serde(with = "serde_bytes")]
     pub root: [u8; 32],
-    /// The replicas that have it on disk, by their numbers in the shard's group.
+    /// The Raft ids of the replicas that have the blob on disk.
     pub replicas: Vec<u64>,
-    /// Whether a row that holds it counts for those who registered within a day. Only where all nodes know
+    /// Whether the blob counts against the quota for devices under a day old. Requires
     /// [`Feature::RuntimeSettings`](crate::Feature::RuntimeSettings).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_new_device: bool,
 }
 
-/// How many pieces a blob of so many bytes has.
+/// Returns the number of chunks in a blob of length `bytes`.
 pub fn chunk_count(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
 }

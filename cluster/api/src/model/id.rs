@@ -4,18 +4,19 @@ use std::{fmt, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// The longest device id, in bytes. MOSA ids are hashes or names; 128 bytes hold any of them.
+/// Maximum length of a device id, in bytes. This is enough for the hashes and names that MOSA uses
+/// as ids.
 pub const MAX_DEVICE_ID_BYTES: usize = 128;
-/// The longest message id, in bytes. UUIDs take 36.
+/// Maximum length of a message id, in bytes. A UUID needs 36.
 pub const MAX_MESSAGE_ID_BYTES: usize = 128;
 
-/// Bytes of a mark: `~` and 16 digits.
+/// Length of a message id suffix, which is `~` followed by 16 hex digits.
 const SUFFIX_BYTES: usize = 17;
 
-/// The longest key of an entity, in bytes: any device's id is one.
+/// Maximum length of an entity key, in bytes. Every device id is a valid entity key.
 pub const MAX_ENTITY_KEY_BYTES: usize = MAX_DEVICE_ID_BYTES;
 
-/// Why a text is not an identifier.
+/// The reason why a text is not a valid identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum IdError {
     /// The text is empty.
@@ -24,10 +25,10 @@ pub enum IdError {
     /// The text is too long.
     #[error("must be at most {max_bytes} bytes")]
     TooLong {
-        /// The limit.
+        /// The maximum length in bytes.
         max_bytes: usize,
     },
-    /// The text has a control character or white space at an end.
+    /// The text contains a control character.
     #[error("must not contain control characters")]
     ControlCharacter,
 }
@@ -39,7 +40,7 @@ fn validate(text: &str, max_bytes: usize) -> Result<(), IdError> {
     if text.len() > max_bytes {
         return Err(IdError::TooLong { max_bytes });
     }
-    // Most ids are plain, and each replica checks each.
+    // Use a fast path for ASCII, because every replica validates every id.
     let is_printable_ascii = text.bytes().all(|byte| (b' '..0x7F).contains(&byte));
     if !is_printable_ascii && text.chars().any(char::is_control) {
         return Err(IdError::ControlCharacter);
@@ -54,16 +55,16 @@ macro_rules! id {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// Checks `text`.
+            /// Validates `text` and creates an identifier from it.
             ///
             /// # Errors
-            /// When it is empty, too long, or has control characters.
+            /// Fails if the text is empty, is too long, or contains control characters.
             pub fn new(text: &str) -> Result<Self, IdError> {
                 validate(text, $bytes_max)?;
                 Ok(Self(Arc::from(text)))
             }
 
-            /// The text.
+            /// Returns the identifier as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -91,7 +92,7 @@ macro_rules! id {
             }
         }
 
-        /// Identities never reach a log: only the length shows.
+        /// Prints only the length, so that identifiers never appear in logs.
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 write!(f, concat!(stringify!($name), "({} bytes)"), self.0.len())
@@ -101,56 +102,63 @@ macro_rules! id {
 }
 
 id!(
-    /// A device: a phone, a gateway, later a mesh node. It has one mailbox.
+    /// The id of a device, such as a phone or a gateway. Each device has one mailbox.
     DeviceId, MAX_DEVICE_ID_BYTES
 );
 id!(
-    /// A message's id, chosen by its sender; unique per (sender, recipient). In a mailbox where another sender used it
-    /// before, it bears a mark ([`MessageId::with_sender_suffix`]).
+    /// A message id, chosen by the sender and unique per sender and recipient.
+    ///
+    /// If another sender has already used the id in the same mailbox, the id gets a suffix
+    /// ([`MessageId::with_sender_suffix`]).
     MessageId, MAX_MESSAGE_ID_BYTES + SUFFIX_BYTES
 );
 id!(
-    /// What names an entity within its kind.
+    /// The key that identifies an entity within its kind.
     EntityKey, MAX_ENTITY_KEY_BYTES
 );
 
 impl MessageId {
-    /// One that nobody had before: 128 random bits.
+    /// Generates a unique id from 128 random bits.
     ///
     /// # Panics
-    /// When the operating system has no randomness.
+    /// Panics if the operating system's random number generator fails.
     pub fn random() -> Self {
         let mut bytes = [0; 16];
-        getrandom::fill(&mut bytes).expect("the operating system has randomness");
-        Self::new(&format!("{:032x}", u128::from_be_bytes(bytes))).expect("32 digits are an id")
+        getrandom::fill(&mut bytes)
+            .expect("the operating system's random number generator is available");
+        Self::new(&format!("{:032x}", u128::from_be_bytes(bytes)))
+            .expect("32 hex digits are a valid message id")
     }
 }
 
-/// Recipients tell messages apart, and acknowledge them, by their ids alone. Where two senders use one id while the first
-/// is remembered, the later message is shown with a mark of its sender, which nobody else can have put there: an id that
-/// looks marked is marked again.
+/// Suffixes that keep message ids unique within a mailbox.
+///
+/// Recipients identify and acknowledge messages only by id. If two senders use the same id within
+/// the deduplication window, the later message gets a suffix derived from its sender. A suffix
+/// cannot be forged, because an id that already appears to have one gets a second one.
 impl MessageId {
-    /// The id with the mark of `sender`: `~` and the first 8 bytes of the BLAKE3 of its id, in hex.
+    /// Returns the id with a suffix for `sender`: `~` and the first 8 bytes of the BLAKE3 hash of
+    /// the sender's id, in hex.
     pub fn with_sender_suffix(&self, sender: &DeviceId) -> Self {
         let hash = blake3::hash(sender.as_str().as_bytes()).to_hex();
         let suffixed = format!("{}~{}", self.0, &hash[..SUFFIX_BYTES - 1]);
-        // Senders' ids leave room for a mark.
+        // The length limit for client-chosen ids leaves space for a suffix.
         Self::new(&suffixed).unwrap_or_else(|_| self.clone())
     }
 
-    /// The id with another mark of the same form: a number of its own.
+    /// Returns the id followed by `~` and `suffix` as 16 hex digits.
     #[must_use]
     pub fn with_suffix(&self, suffix: u64) -> Self {
         Self::new(&format!("{}~{suffix:016x}", self.0)).unwrap_or_else(|_| self.clone())
     }
 
-    /// The number that its mark is. None where it has no mark.
+    /// Returns the numeric value of the id's suffix, or `None` if it has no suffix.
     pub fn suffix(&self) -> Option<u64> {
         self.without_suffix()?;
         u64::from_str_radix(self.0.rsplit_once('~')?.1, 16).ok()
     }
 
-    /// The id without its mark: what its sender calls the message. None where it has no mark.
+    /// Returns the id that the sender chose, or `None` if this id has no suffix.
     pub fn without_suffix(&self) -> Option<Self> {
         let (id, suffix) = self.0.rsplit_once('~')?;
         let is_suffix = suffix.len() == SUFFIX_BYTES - 1
@@ -184,7 +192,7 @@ mod tests {
         assert_eq!(
             already_suffixed.with_sender_suffix(&sender).without_suffix(),
             Some(already_suffixed),
-            "it looks marked already"
+            "an id that already has a suffix should get a second one"
         );
         assert_eq!(MessageId::new("~0123456789abcdef").unwrap().without_suffix(), None);
     }

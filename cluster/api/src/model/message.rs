@@ -1,38 +1,41 @@
-//! A stored message.
+//! Stored messages and their size limits.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Blob, CHUNK_BYTES, DeviceId, MessageId, Priority};
 
-/// The largest content, in bytes after Base64 is decoded: one piece of a blob. Larger things are files.
+/// Maximum size of a message's content after Base64 decoding, in bytes. This is one blob chunk.
+/// Larger data must be sent as a file.
 pub const MAX_CONTENT_BYTES: usize = CHUNK_BYTES;
 
-/// The largest content unless operators say otherwise. In Base64 with all around it, it fits a frame of
-/// 1 MiB, which is what clients take that were not told of more (`URLSessionWebSocketTask`, Python's
-/// `websockets`).
+/// The default limit for a message's content, in bytes.
+///
+/// With Base64 encoding and its envelope, such a message fits in a 1 MiB WebSocket frame. That is
+/// the default limit of clients such as `URLSessionWebSocketTask` and Python's `websockets`.
 pub const DEFAULT_MAX_CONTENT_BYTES: usize = 720 * 1024;
 
-/// The largest content that stands in the message's row; a larger one is a blob. 60 KiB: with its header a
-/// message fits one row (≤ 64 KiB, design decision 9).
+/// Maximum size of content that is stored inline, in bytes. With its header, the message must fit
+/// in a 64 KiB row. Larger content is stored as a blob.
 pub const MAX_INLINE_CONTENT_BYTES: usize = 60 * 1024;
 
-/// A message as its mailbox holds it. `content` is sealed by the sender's device.
+/// A message as stored in a mailbox. The sender's device encrypts the content.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// Its number: counts per (mailbox, priority) from 1, without gaps.
+    /// The sequence number, which starts at 1 and has no gaps within one mailbox and priority.
     pub seq: u64,
-    /// Its priority.
+    /// The message's priority.
     pub priority: Priority,
-    /// Who sent it.
+    /// The device that sent the message.
     pub sender: DeviceId,
-    /// Its id in this mailbox: its sender's, marked where another sender had used that.
+    /// The id that the sender chose, with a suffix if another sender already used it in this
+    /// mailbox.
     pub message_id: MessageId,
-    /// When it was accepted: shard time, milliseconds since the Unix epoch.
+    /// The time of acceptance in shard time, in milliseconds since the Unix epoch.
     pub accepted_ms: u64,
-    /// When it expires: shard time, milliseconds since the Unix epoch.
+    /// The expiry time in shard time, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
-    /// The ciphertext.
+    /// The encrypted content.
     pub content: Bytes,
     /// The blob that stores a large content. The cluster fetches the blob before it gives the
     /// message to a frontend, so frontends see `None` unless the content is lost.
@@ -41,18 +44,18 @@ pub struct Message {
 }
 
 impl Message {
-    /// Its place in the mailbox.
+    /// Returns the message's position in its mailbox: its priority and sequence number.
     pub fn position(&self) -> (Priority, u64) {
         (self.priority, self.seq)
     }
 
-    /// Returns whether every copy of the content is lost, for a message that a frontend received
-    /// from the cluster. The frontend must tell the recipient.
+    /// Returns `true` if every copy of the content is lost. Valid only for a message that a
+    /// frontend received from the cluster. The frontend must notify the recipient.
     pub fn is_content_lost(&self) -> bool {
         self.blob.is_some()
     }
 
-    /// Bytes of its content, wherever that is.
+    /// Returns the size of the content in bytes, whether it is stored inline or in a blob.
     pub fn content_bytes(&self) -> usize {
         let blob_bytes = self.blob.as_ref().map_or(0, |blob| blob.bytes);
         self.content.len() + usize::try_from(blob_bytes).unwrap_or(usize::MAX)

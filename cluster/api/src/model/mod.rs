@@ -1,4 +1,4 @@
-//! The words of the relay: identifiers, priorities, messages.
+//! Core data types: identifiers, priorities, messages and blob references.
 
 mod blob;
 mod id;

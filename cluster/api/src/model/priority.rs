@@ -2,36 +2,36 @@
 
 use serde::{Deserialize, Serialize};
 
-/// How many priorities there are.
+/// The number of priority levels.
 pub const PRIORITY_COUNT: usize = 4;
 
-/// A message's priority; the higher is delivered first.
+/// A message's priority. Higher priorities are delivered first.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(try_from = "u8", into = "u8")]
 pub enum Priority {
-    /// 0.
+    /// Priority level 0, the lowest.
     Low,
-    /// 1, where the sender says nothing.
+    /// Priority level 1, the default.
     #[default]
     Normal,
-    /// 2.
+    /// Priority level 2.
     High,
-    /// 3.
+    /// Priority level 3, the highest.
     Urgent,
 }
 
 impl Priority {
-    /// All, the highest first.
+    /// All priorities, highest first.
     pub const ALL: [Self; PRIORITY_COUNT] = [Self::Urgent, Self::High, Self::Normal, Self::Low];
 
-    /// 0 (low) to 3 (urgent).
+    /// Returns the numeric level, from 0 (low) to 3 (urgent).
     pub fn level(self) -> u8 {
         self.into()
     }
 
-    /// The word used on the wire.
+    /// Returns the priority's name in the client protocol.
     pub fn name(self) -> &'static str {
         match self {
             Self::Low => "low",

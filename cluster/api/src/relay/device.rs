@@ -1,4 +1,4 @@
-//! Devices: how they show who they are, and what the cluster knows of them.
+//! Device credentials, registration and contact lists.
 
 use std::time::Duration;
 
@@ -6,18 +6,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::DeviceId;
 
-/// An API key as a client holds it: `hg1_` and 56 characters of unpadded base64url over
-/// slot (u16 BE) ‖ key id (u64 BE) ‖ secret (32 bytes). Never logged.
+/// A client's API key. Never logged.
+///
+/// The format is `hg1_` followed by 56 characters of unpadded base64url. They encode the slot
+/// (big-endian `u16`), the key id (big-endian `u64`) and a 32-byte secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ApiKey(String);
 
 impl ApiKey {
-    /// The text, to be shown once to its owner.
+    /// Returns the secret key text. Show it to its owner only once.
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// Takes any text; what is not a key of this cluster fails to authenticate.
+    /// Wraps `text` without validating it. An invalid key fails later, during authentication.
     pub fn from_text(text: &str) -> Self {
         Self(text.to_owned())
     }
@@ -29,17 +31,18 @@ impl std::fmt::Debug for ApiKey {
     }
 }
 
-/// A one-use ticket: taken once, by the node it is for, in place of an API key. Never logged.
+/// A single-use ticket that replaces the API key when a client resumes its connection on a specific
+/// node. Never logged.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ResumeTicket(String);
 
 impl ResumeTicket {
-    /// The text, to be sent to its bearer.
+    /// Returns the secret ticket text to send to the client.
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// Takes any text; what is no ticket is refused where it is used.
+    /// Wraps `text` without validating it. An invalid ticket is rejected when it is redeemed.
     pub fn from_text(text: &str) -> Self {
         Self(text.to_owned())
     }
@@ -51,165 +54,170 @@ impl std::fmt::Debug for ResumeTicket {
     }
 }
 
-/// Where a connection may go on when its node goes away.
+/// Instructions for resuming a connection on another node when this node shuts down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResumeHint {
-    /// The WebSocket address of a node that serves.
+    /// The WebSocket URL of a ready node.
     pub url: String,
-    /// Takes the place of the API key there, once.
+    /// A single-use ticket that replaces the API key at `url`.
     pub ticket: ResumeTicket,
-    /// How long the ticket may be used.
+    /// Time until the ticket expires.
     pub expires_in: Duration,
 }
 
-/// A device that proved its API key.
+/// A device that has authenticated with an API key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
-    /// The device.
+    /// The authenticated device.
     pub device: DeviceId,
-    /// Which of its keys it used.
+    /// The id of the API key that the device used.
     pub key_id: u64,
-    /// When it registered, milliseconds since the Unix epoch; 0 where that is not known.
+    /// The device's registration time, in milliseconds since the Unix epoch. 0 if unknown.
     pub registered_ms: u64,
-    /// Whether whom it writes to may write to it from then on: see [`AcceptPolicy::Contacted`].
+    /// Whether sending a message approves its recipient as a contact. See
+    /// [`crate::AcceptPolicy::Contacted`].
     pub auto_approves_contacts: bool,
 }
 
 impl Principal {
-    /// Whether it registered within the last day, as of `now_ms`: newcomers together may fill half of a mailbox.
+    /// Returns `true` if the device registered less than a day before `now_ms`. By default, all new
+    /// devices together may fill only half of a mailbox.
     pub fn is_new_device(&self, now_ms: u64) -> bool {
         is_new_device(self.registered_ms, now_ms)
     }
 }
 
-/// See [`Principal::is_new_device`].
+/// Returns `true` if a device that registered at `registered_ms` is less than a day old.
 pub fn is_new_device(registered_ms: u64, now_ms: u64) -> bool {
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
     now_ms.saturating_sub(registered_ms) < DAY_MS
 }
 
-/// From whom a device takes messages and calls, beside those it approved. Whom it blocked never gets through.
+/// The senders from which a device accepts messages and calls. Approved contacts are always
+/// accepted, and blocked contacts never are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AcceptPolicy {
-    /// From everybody.
+    /// Accepts all senders that are not blocked.
     #[default]
     #[serde(rename = "everybody")]
     Everyone,
-    /// From whom it has written to since it said so.
+    /// Accepts senders that the device has sent a message to since it chose this policy.
     #[serde(rename = "known")]
     Contacted,
-    /// From nobody else.
+    /// Accepts only approved contacts.
     Listed,
 }
 
-/// What a device says of another one.
+/// A device's decision to approve or block another device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ContactState {
-    /// Its messages and calls come through, and it may know whether somebody listens.
+    /// The contact's messages and calls are accepted, and the contact may learn whether the device
+    /// is online.
     Approved,
-    /// Nothing of it comes through.
+    /// The contact's messages and calls are rejected.
     Blocked,
 }
 
-/// A change to whom a device takes messages from.
+/// A change to a device's contacts or delivery preferences.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ContactChange {
-    /// From whom in general.
+    /// Sets the policy for senders that are neither approved nor blocked.
     SetPolicy(AcceptPolicy),
-    /// What it says of another device; nothing any more for `None`.
+    /// Approves or blocks a contact, or removes the entry if the state is `None`.
     Set(DeviceId, Option<ContactState>),
-    /// It writes to another device: approved, unless it said something of it before.
+    /// Approves the recipient of an outgoing message, unless it is already approved or blocked.
     AutoApprove(DeviceId),
-    /// Whether it wants to be woken when something waits for it: see [`crate::Relay::next_device_to_wake`].
+    /// Enables or disables push notifications. See [`crate::Relay::next_device_to_wake`].
     SetPushEnabled(bool),
 }
 
-/// What operators may know of a device.
+/// The information about a device that operators can see.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceInfo {
-    /// The device.
+    /// The device's id.
     pub device: DeviceId,
-    /// A name for it that says nothing: the same for ever.
+    /// A stable pseudonym that does not reveal the device's id.
     pub pseudonym: String,
-    /// When it registered, milliseconds since the Unix epoch.
+    /// The registration time, in milliseconds since the Unix epoch.
     pub registered_ms: u64,
-    /// How many API keys it has.
+    /// The number of API keys that the device has.
     pub api_keys: u32,
-    /// Whether nobody used one of them yet.
+    /// Whether the device has never used any of its API keys.
     pub is_unused: bool,
-    /// Whether it is banned.
+    /// Whether the device is banned.
     pub is_banned: bool,
-    /// Whether a connection of it is open.
+    /// Whether the device has an open connection.
     pub is_connected: bool,
-    /// Messages that wait for it.
+    /// The number of messages in the device's mailbox.
     pub messages: u32,
-    /// What they take, in bytes.
+    /// The total size of the messages in the device's mailbox, in bytes.
     pub bytes: u64,
-    /// Whether it is woken when something waits; told once [`crate::Feature::OwnerChangeReset`] is on.
+    /// Whether push notifications are enabled. Reported only if
+    /// [`crate::Feature::OwnerChangeReset`] is enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_push_enabled: bool,
 }
 
-/// What a device has stored for others, in their mailboxes.
+/// The storage that a sender's pending messages use across all mailboxes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SenderUsage {
-    /// Messages.
+    /// The number of pending messages.
     pub messages: u32,
-    /// What they take, in bytes.
+    /// The total size of the pending messages, in bytes.
     pub bytes: u64,
 }
 
-/// Devices, in an order of their own.
+/// A page of the device list, in unspecified order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DevicePage {
-    /// Some of them.
+    /// The devices on this page.
     pub devices: Vec<DeviceInfo>,
-    /// Where the next page begins; `None` at the end.
+    /// The cursor for the next page, or `None` on the last page.
     pub next: Option<DeviceCursor>,
 }
 
-/// Where a page of devices begins. Opaque.
+/// An opaque position in the device list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeviceCursor(pub [u8; 16]);
 
-/// A request to register.
+/// A request to register a device.
 #[derive(Clone, Debug)]
 pub struct Registration {
-    /// The device.
+    /// The device id to register.
     pub device: DeviceId,
-    /// What tells its public key from others: the key itself, or a hash.
+    /// The device's public key, or a hash of it.
     pub public_key: [u8; 32],
-    /// What shows that the device itself asks.
+    /// The proof that a registration request comes from the device itself.
     pub proof: RegistrationProof,
 }
 
-/// What shows that a device itself asks to register.
+/// The proof that a registration request comes from the device itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegistrationProof {
-    /// Nothing: public keys are public.
+    /// No proof. Knowing the public key proves nothing.
     None,
     /// An API key of the device.
     ApiKey,
-    /// A signature by its public key.
+    /// A signature made with the device's private key.
     Signature,
-    /// A signature and an API key: who proves the public key is who has had the device.
+    /// Both a signature and an API key, which proves that the signer is the device's existing user.
     Both,
 }
 
 impl RegistrationProof {
-    /// Whether it shows that the device's private key is there.
+    /// Returns `true` if the proof includes a signature.
     pub fn is_signed(self) -> bool {
         matches!(self, Self::Signature | Self::Both)
     }
 }
 
-/// Which keys [`crate::Relay::revoke_keys`] takes.
+/// The API keys that [`crate::Relay::revoke_keys`] revokes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RevokeScope {
-    /// The one that was used.
+    /// Only the API key that authenticated the request.
     ThisKey,
-    /// All of the device's.
+    /// All API keys of the device.
     AllKeys,
 }

@@ -1,4 +1,4 @@
-//! Messages as doors hand them in and ask about them.
+//! Request and response types for sending and receiving messages.
 
 use std::time::Duration;
 
@@ -7,131 +7,135 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{DeviceId, MessageId, Priority};
 
-/// What became of a message, as its sender may know.
+/// The status of a message, as reported to its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MessageStatus {
-    /// It waits.
+    /// The message is waiting in the recipient's mailbox.
     Queued,
-    /// It was written to a connection of the recipient, and waits to be acknowledged. Where that connection is lost it
-    /// waits as before.
+    /// The message was written to a connection of the recipient but is not acknowledged. It is
+    /// queued again if that connection is lost.
     Delivered,
-    /// The recipient has it.
+    /// The recipient has acknowledged the message.
     Acknowledged,
-    /// Its time ran out.
+    /// The message expired before it was acknowledged.
     Expired,
-    /// Its sender took it back.
+    /// The sender canceled the message.
     Cancelled,
 }
 
-/// Names a message by who sent it to whom.
+/// Identifies a message by its sender, recipient and id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MessageRef {
-    /// Who sent it; authenticated.
+    /// The authenticated sender.
     pub sender: DeviceId,
-    /// To whom.
+    /// The recipient device.
     pub recipient: DeviceId,
-    /// The sender's id for it.
+    /// The message id that the sender chose.
     pub message_id: MessageId,
 }
 
 /// A message to be stored.
 #[derive(Clone, Debug)]
 pub struct NewMessage {
-    /// Who sends; authenticated.
+    /// The authenticated sender.
     pub sender: DeviceId,
-    /// See [`crate::Principal::is_new_device`].
+    /// Whether the sender registered less than a day ago. See [`crate::Principal::is_new_device`].
     pub is_new_device: bool,
-    /// See [`crate::Principal`].
+    /// Whether sending a message approves its recipient as a contact. See
+    /// [`crate::AcceptPolicy::Contacted`].
     pub auto_approves_contacts: bool,
-    /// To whom.
+    /// The recipient device.
     pub recipient: DeviceId,
-    /// The sender's id for it.
+    /// The message id that the sender chose.
     pub message_id: MessageId,
-    /// The priority.
+    /// The message's priority.
     pub priority: Priority,
-    /// How long it may wait; the cluster's default for `None`.
+    /// The message's time to live, or `None` for the cluster's default.
     pub ttl: Option<Duration>,
-    /// The ciphertext, at most [`crate::model::MAX_CONTENT_BYTES`].
+    /// The encrypted content, at most [`crate::model::MAX_CONTENT_BYTES`] long.
     pub content: Bytes,
-    /// So many bytes at its beginning say something beside it: a message that differs in them alone is the same.
+    /// The number of metadata bytes at the start of `content`. Duplicate detection ignores these
+    /// bytes.
     pub metadata_bytes: u32,
-    /// What the sender gets once it left the recipient's mailbox, if it wants to know.
+    /// The receipt to send when the message leaves the recipient's mailbox, if the sender requested
+    /// one.
     pub receipt: Option<Box<Receipt>>,
 }
 
-/// What a device wants kept for another one beside that one's mailbox: a file.
+/// A request to check whether a sender may store a file for a recipient.
 #[derive(Clone, Debug)]
 pub struct QuotaCheck {
-    /// Who sends; authenticated.
+    /// The authenticated sender.
     pub sender: DeviceId,
-    /// See [`crate::Principal::is_new_device`].
+    /// Whether the sender registered less than a day ago. See [`crate::Principal::is_new_device`].
     pub is_new_device: bool,
-    /// For whom, where that is known.
+    /// The file's recipient, if known.
     pub recipient: Option<DeviceId>,
-    /// What all of it takes.
+    /// The file's total size in bytes.
     pub bytes: u64,
 }
 
-/// Contents of a message from the recipient to the sender that tells what became of another one. For one that the sender
-/// took back there is none.
+/// The possible contents of a delivery receipt, which is a message from the recipient to the
+/// sender. Canceled messages produce no receipt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// It was acknowledged.
+    /// The receipt's content if the message is acknowledged.
     pub acknowledged: Bytes,
-    /// Its time was over.
+    /// The receipt's content if the message expires.
     pub expired: Bytes,
 }
 
-/// The promise: on disk on a majority.
+/// Confirmation that a message is on disk on a majority of replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Accepted {
-    /// The message's number in (mailbox, priority).
+    /// The message's sequence number within its mailbox and priority.
     pub seq: u64,
-    /// Shard time of acceptance, milliseconds since the Unix epoch.
+    /// The time of acceptance in shard time, in milliseconds since the Unix epoch.
     pub accepted_ms: u64,
-    /// Whether it was accepted by an earlier request.
+    /// Whether an earlier request had already stored the message.
     pub duplicate: bool,
 }
 
-/// What to read from a mailbox.
+/// Options for reading messages from a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FetchOptions {
-    /// At most so many messages (1 to 1,000).
+    /// Maximum number of messages to return (1 to 1,000).
     pub limit: usize,
-    /// How long to wait for a first message (at most 60 s); zero answers at once.
+    /// Maximum time to wait for the first message (up to 60 s). Zero returns immediately.
     pub wait: Duration,
-    /// Only what comes after this (priority, seq) in the order of delivery.
+    /// Returns only messages after this priority and sequence number in delivery order.
     pub after: Option<(Priority, u64)>,
 }
 
-/// Names a message in an acknowledgement.
+/// Identifies a message to acknowledge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AckItem {
-    /// By its sender's id: the copy offered to this device.
+    /// Selects the message by the id under which it was offered to this device.
     Id(MessageId),
-    /// By its number.
+    /// Selects the message by its priority and sequence number.
     Seq(Priority, u64),
 }
 
-/// A frame that is never stored: `audio_stream`, `video_signal`.
+/// A frame that is forwarded but never stored, such as `audio_stream` or `video_signal`.
 #[derive(Clone, Debug)]
 pub struct EphemeralFrame {
-    /// Who sends; authenticated.
+    /// The authenticated sender.
     pub sender: DeviceId,
-    /// To whom.
+    /// The recipient device.
     pub recipient: DeviceId,
-    /// The front door's encoding of the frame, opaque here.
+    /// The frame as encoded by the frontend. The cluster does not interpret it.
     pub payload: Bytes,
 }
 
-/// Whether anybody listened to a live frame.
+/// The result of forwarding an ephemeral frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EphemeralOutcome {
-    /// It was handed to at least one connection's node.
+    /// The frame was sent to at least one node to which the recipient is connected.
     Forwarded,
-    /// The recipient has no connection.
+    /// The recipient has no open connection.
     Unavailable,
-    /// It was not, and the sender is not to know why: the recipient has not approved it.
+    /// The frame was not forwarded. The reason is hidden because the recipient has not approved the
+    /// sender.
     Undisclosed,
 }

@@ -1,4 +1,4 @@
-//! What a front door sees of the cluster.
+//! The relay interface, through which frontends manage devices and send and receive messages.
 
 mod device;
 mod message;
@@ -19,7 +19,7 @@ use crate::{
     recovery_codes::{RecoveryCode, RecoveryProof},
 };
 
-/// Why the cluster did not do what a front door asked.
+/// An error from a [`Relay`] operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RelayError {
@@ -29,54 +29,54 @@ pub enum RelayError {
     /// An operator has banned the device.
     #[error("the device is banned")]
     Banned,
-    /// The device id belongs to another public key, or a known device must sign.
+    /// The device id belongs to another public key, or the existing device must sign the request.
     #[error("the device id is taken")]
     DeviceTaken,
-    /// The recovery code is not one of the device's, or does not count any more.
-    #[error("the recovery code does not fit")]
+    /// The recovery code does not belong to the device or is no longer valid.
+    #[error("the recovery code is not valid")]
     InvalidRecoveryCode,
-    /// Signatures have set as many recovery codes as they may within two weeks.
-    #[error("too many recovery codes were set lately")]
+    /// Signed requests have set the maximum number of recovery codes within two weeks.
+    #[error("too many recovery codes were set recently")]
     TooManyRecoveryCodes,
-    /// The device is linked with as many others as it may be.
+    /// The device has the maximum number of linked devices.
     #[error("too many linked devices")]
     TooManyLinks,
-    /// The same message id came before with another content.
-    #[error("this message id was used for another content")]
+    /// The message id was already used with different content.
+    #[error("this message id was already used with different content")]
     MessageConflict,
     /// The content exceeds [`crate::model::MAX_CONTENT_BYTES`].
     #[error("the content is too large")]
     TooLarge,
-    /// The disks have no room for so much at the moment, or none for devices that are new; for small messages of others they
-    /// have. Nothing was done.
-    #[error("no room for large content, nor for new devices, try again later")]
+    /// Disk space is too low for large content or for new devices. Small messages from established
+    /// devices are still accepted. Nothing was stored.
+    #[error("not enough disk space for large content or new devices, try again later")]
     NoSpace,
-    /// The recipient's mailbox is at its limit, or the sender has its share of it.
+    /// The recipient's mailbox is full, or the sender has used up its share of the mailbox.
     #[error("the recipient's mailbox is full")]
     MailboxFull,
-    /// As much of the sender waits for others as may, everywhere together. Nothing was done.
-    #[error("too much of the sender waits to be read")]
+    /// The sender has reached its cluster-wide quota of pending messages. Nothing was stored.
+    #[error("the sender's quota for pending messages is exceeded")]
     SenderQuotaExceeded,
-    /// The recipient takes no messages from this sender.
+    /// The recipient does not accept messages from this sender.
     #[error("the recipient does not accept the message")]
     NotAccepted,
-    /// The device names as many others as it may.
+    /// The device has the maximum number of contacts.
     #[error("too many contacts")]
     TooManyContacts,
-    /// Too much is queued on this node: nothing was done, try again later.
-    #[error("overloaded, try again later")]
+    /// Too many requests are queued on this node. Nothing was changed. Retry later.
+    #[error("the node is overloaded, try again later")]
     Overloaded,
-    /// No quorum answered in time: nothing was done, or it is *unknown* whether it was done.
-    /// Try again with the same message id.
-    #[error("no quorum in time, try again with the same message id")]
+    /// No quorum responded in time, so the request may or may not have been applied. Retry with the
+    /// same message id.
+    #[error("timed out waiting for a quorum, retry with the same message id")]
     Unavailable,
-    /// A disk failed under the request: it is *unknown* whether it was done.
+    /// A disk failed during the request, so the request may or may not have been applied.
     #[error("a node's storage failed, try again with the same message id")]
     Storage,
 }
 
 impl RelayError {
-    /// Whether the same request may succeed later.
+    /// Returns `true` if retrying the same request may succeed.
     pub fn is_retryable(&self) -> bool {
         matches!(
             self,
@@ -90,63 +90,67 @@ impl RelayError {
     }
 }
 
-/// What the cluster pushes to a connection.
+/// An event that the cluster pushes to a client connection.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Push {
-    /// Messages, in the order of delivery. Each takes one from the connection's window until the
-    /// connection says [`Session::mark_delivered`].
+    /// Messages in delivery order. Each counts against the connection's delivery window until the
+    /// connection calls [`Session::mark_delivered`].
     Messages(Vec<Arc<Message>>),
-    /// Numbers that will never come, in one range.
+    /// A range of sequence numbers that will never be delivered.
     Skipped {
-        /// The priority.
+        /// The priority of the skipped messages.
         priority: Priority,
-        /// First number.
+        /// The first skipped sequence number.
         from: u64,
-        /// Last number.
+        /// The last skipped sequence number.
         to: u64,
-        /// Why: `"expired"` or `"cancelled"`.
+        /// The reason for the gap: `"expired"` or `"cancelled"`.
         reason: &'static str,
     },
-    /// A live frame, in the sender's front door's encoding.
+    /// An ephemeral frame, encoded by the sender's frontend.
     Ephemeral(Bytes),
-    /// Close the connection.
+    /// A request to close the connection.
     Close(CloseReason),
 }
 
-/// Why the cluster closes a connection.
+/// The reason why the cluster closes a client connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CloseReason {
-    /// Its API key was revoked.
+    /// The connection's API key was revoked.
     KeyRevoked,
-    /// It reads too slowly.
+    /// The client reads too slowly.
     SlowReader,
-    /// The node goes away: reconnect to any other.
+    /// The node is shutting down. The client should reconnect to another node.
     NodeRestarting,
-    /// The cluster cannot serve it now.
+    /// The cluster cannot serve the connection at the moment.
     TryAgainLater,
 }
 
-/// Where a connection's pushes go: a bounded queue owned by the connection.
+/// A connection's bounded queue for pushes from the cluster.
 pub trait PushSink: Send + Sync + 'static {
-    /// Takes a push without waiting, or hands it back when the connection's queue is full or gone.
+    /// Enqueues a push without blocking. Returns the push as an error if the queue is full or
+    /// closed.
     fn push(&self, push: Push) -> Result<(), Push>;
 
-    /// Whether what is handed back is to come again after [`Session::resume_after`]. Else the connection is told to close.
+    /// Returns `true` if a rejected push should be retried after [`Session::resume_after`].
+    /// Otherwise a full queue closes the connection.
     fn supports_backpressure(&self) -> bool {
         false
     }
 }
 
-/// A connection's side of its mailbox. Dropping it ends the subscription.
+/// A connection's subscription to a mailbox. Dropping it unsubscribes.
 pub trait Session: Send + Sync + 'static {
-    /// The connection has written these messages to its socket (*delivered*): frees its window.
+    /// Reports that the connection has written these messages to its socket, which frees space in
+    /// its delivery window.
     fn mark_delivered(&self, items: &[(Priority, u64)]);
 
-    /// The device has these messages. Returns at once; the session repeats the acknowledgement
-    /// until a majority has it. What was not offered to this connection is ignored. The answer is
-    /// how many were taken up.
+    /// Acknowledges messages and returns the number of acknowledgements that were accepted.
+    ///
+    /// Messages that were not offered to this connection are ignored. The call returns immediately,
+    /// and the session retries until the acknowledgement is committed.
     fn acknowledge(&self, items: &[AckItem]) -> u32;
 
     /// Reports that the device's WebSocket library has these messages, although the application
@@ -160,13 +164,14 @@ pub trait Session: Send + Sync + 'static {
     /// Returns at once. The session retries until the change is committed.
     fn retain(&self, items: &[(Priority, u64)]);
 
-    /// After so long the connection has room for what it handed back, and for what follows.
+    /// Retries the rejected pushes and resumes delivery after `delay`.
     fn resume_after(&self, delay: Duration);
 
-    /// Stores a message as [`Relay::send`] does, and keeps order: what a connection sends to one
-    /// recipient in one priority is accepted in the order in which these futures were first polled,
-    /// whatever dies meanwhile. All of it is under way at once; behind a message that nobody knows the
-    /// outcome of nothing is accepted until that is settled.
+    /// Stores a message like [`Relay::send`], but preserves the connection's send order.
+    ///
+    /// Messages with the same recipient and priority are accepted in the order in which their
+    /// futures were first polled, even if nodes crash. Sends are pipelined. If the outcome of one
+    /// message is unknown, later messages are not accepted until it is resolved.
     fn send(
         self: Arc<Self>,
         message: NewMessage,
@@ -174,42 +179,48 @@ pub trait Session: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Accepted, RelayError>>;
 }
 
-/// How a node's cluster side does.
+/// The health of the relay, as seen by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RelayHealth {
-    /// Every shard has a leader that a quorum follows, as far as this node knows.
+    /// Every shard has a leader with a quorum, as far as this node knows.
     Online,
-    /// Some shard has none, or this node's disk failed.
+    /// A shard has no leader with a quorum, or this node's disk has failed.
     Degraded,
-    /// This node is going away.
+    /// This node is shutting down.
     Draining,
 }
 
-/// What `status` tells.
+/// The result of [`Relay::status`].
 #[derive(Clone, Debug)]
 pub struct RelayStatus {
-    /// See [`RelayHealth`].
+    /// The health of the relay, as seen by this node.
     pub health: RelayHealth,
-    /// Shards without a leader that a quorum follows.
+    /// The number of shards that have no leader with a quorum.
     pub shards_without_leader: u32,
-    /// Why this node is not ready to serve, in words for an operator; `None` when it is.
+    /// The reason why this node is not ready, written for an operator. `None` if the node is ready.
     pub not_ready_reason: Option<&'static str>,
 }
 
-/// The cluster as a front door sees it. Every call has a deadline, passed down and never reset.
+/// Device and mailbox operations for frontends. A call's deadline also applies to all nested
+/// requests.
 pub trait Relay: Send + Sync + 'static {
-    /// Creates a device or gives a known one a fresh key. Who comes without a proof gets one only as long as no key of
-    /// the device was ever used; an id whose key nobody used for a week is anybody's again. The first signature ends
-    /// what others got before.
+    /// Registers a device, or issues a new API key to an existing one.
+    ///
+    /// A request without proof succeeds only until one of the device's API keys has been used. If
+    /// no key is used within a week, the id becomes available again. The first signed registration
+    /// revokes the keys issued before it.
     fn register(
         &self,
         request: Registration,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>>;
 
-    /// Lets whoever has this public key register the device, whosever it was. All its keys end. Nothing happens where
-    /// it was registered since `since_ms` (Unix epoch), when that was asked for.
+    /// Assigns a device id to a new public key, regardless of its current owner, and revokes all
+    /// its API keys.
+    ///
+    /// Does nothing if the device was registered after `since_ms`, the time of the request in
+    /// milliseconds since the Unix epoch.
     fn reassign_device(
         &self,
         device: &DeviceId,
@@ -218,9 +229,11 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 
-    /// Has a phone with a public key of its own take a device over by a recovery code: what waits there and what the
-    /// device says of others stays, its keys, connections and the code end everywhere. Where it has the device already
-    /// the code does nothing, and it is let in as [`Relay::register`] would.
+    /// Transfers a device to a new public key with a recovery code.
+    ///
+    /// Pending messages and contacts are kept. The old API keys, open connections and the code are
+    /// revoked. If the public key already owns the device, the code is ignored and the call behaves
+    /// like [`Relay::register`].
     fn recover_device(
         &self,
         request: Registration,
@@ -228,7 +241,7 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>>;
 
-    /// Sets a device's recovery code. Safe to repeat.
+    /// Sets a device's recovery code. Safe to retry.
     fn set_recovery_code(
         &self,
         device: &DeviceId,
@@ -237,11 +250,12 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 
-    /// Keeps an id for whoever has this public key, where nobody has it; it does not lapse. Answers whether it was free,
-    /// and not kept for them already.
+    /// Reserves a free device id for a public key. The reservation does not expire.
+    ///
+    /// Returns `true` if the id was free, and `false` if it already belonged to this key.
     ///
     /// # Errors
-    /// [`RelayError::DeviceTaken`] where somebody else has it.
+    /// Returns [`RelayError::DeviceTaken`] if the id belongs to another key.
     fn reserve_device(
         &self,
         device: &DeviceId,
@@ -249,45 +263,52 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<bool, RelayError>>;
 
-    /// Who holds this key. The first use of one ends all others, if nobody signed before.
+    /// Returns the device that owns an API key. If the device has never signed a registration, the
+    /// first use of a key revokes its other keys.
     fn authenticate(
         &self,
         key: &ApiKey,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Principal, RelayError>>;
 
-    /// Where a connection of `principal` goes on when this node goes away; `None` where no other
-    /// node is known to serve, or has an address of its own: then to any other, with its key.
+    /// Returns the node at which a client should resume its connection when this node shuts down.
+    ///
+    /// Returns `None` if no other ready node has its own address. The client then reconnects to any
+    /// node with its API key.
     fn resume_hint(&self, principal: &Principal) -> Option<ResumeHint>;
 
-    /// The WebSocket addresses of nodes that serve, as their operators gave them; this one's first.
+    /// Returns the configured WebSocket URLs of all ready nodes, starting with this node.
     fn websocket_urls(&self) -> Vec<String>;
 
-    /// Takes a ticket, at once and without asking anybody. What the answer names may be shown its
-    /// mailbox by [`Relay::connect`], which checks the key; before anything is done in its name
-    /// [`Relay::verify_principal`] must have succeeded.
+    /// Redeems a resume ticket locally, without contacting other nodes.
+    ///
+    /// The returned principal may be passed to [`Relay::connect`], which checks its API key. Any
+    /// other action requires a successful [`Relay::verify_principal`] first.
     ///
     /// # Errors
-    /// [`RelayError::Unauthenticated`] for a ticket that is not for this node, expired, used or
-    /// forged; [`RelayError::Unavailable`] where this node is in no cluster yet.
+    /// Returns [`RelayError::Unauthenticated`] if the ticket is expired, used, forged or for
+    /// another node. Returns [`RelayError::Unavailable`] if this node is not part of a cluster yet.
     fn redeem_ticket(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError>;
 
-    /// Checks that the key behind a ticket still is one, as [`Relay::authenticate`] would.
+    /// Checks that the API key for which a resume ticket was issued is still valid.
     fn verify_principal(
         &self,
         principal: &Principal,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 
-    /// Another API key for that of `principal`, which counts until the new one is used.
+    /// Issues a replacement for the principal's API key. The old key stays valid until the new key
+    /// is first used.
     fn rotate_key(
         &self,
         principal: &Principal,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>>;
 
-    /// Revokes the key of `principal` (all of the device's keys for [`RevokeScope::AllKeys`]), and answers once
-    /// no node honours it any more. Live sockets get [`CloseReason::KeyRevoked`].
+    /// Revokes the principal's API key, or all of the device's keys for [`RevokeScope::AllKeys`].
+    ///
+    /// Returns when no node accepts the keys any more. Open connections are closed with
+    /// [`CloseReason::KeyRevoked`].
     fn revoke_keys(
         &self,
         principal: &Principal,
@@ -295,18 +316,19 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 
-    /// Stores a message; answers once it is on disk on a majority.
+    /// Stores a message and waits until it is on disk on a majority of replicas.
     fn send(
         &self,
         message: NewMessage,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Accepted, RelayError>>;
 
-    /// Whether something may be kept, by the rules for messages: asked before anything of it is. Answers how long at
-    /// most.
+    /// Checks whether the recipient would accept a file of this size, before any of it is uploaded.
+    /// Returns the longest allowed retention time.
     ///
     /// # Errors
-    /// Those of [`Relay::send`].
+    /// Fails for the same reasons as [`Relay::send`], such as [`RelayError::MailboxFull`] or
+    /// [`RelayError::NotAccepted`].
     fn check_quota(
         &self,
         request: QuotaCheck,
@@ -319,7 +341,7 @@ pub trait Relay: Send + Sync + 'static {
     /// if the usage is unknown, or if the operator has turned off limits based on disk usage.
     fn disk_used_percent(&self) -> u8;
 
-    /// Reads pending messages, the highest priority first, then the oldest; removes nothing.
+    /// Returns pending messages without removing them, ordered by highest priority and then by age.
     fn receive(
         &self,
         device: &DeviceId,
@@ -327,7 +349,8 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Message>, RelayError>>;
 
-    /// Forgets messages the device has; answers how many after a majority has that on disk.
+    /// Deletes messages that the device has received. Returns their number after the deletion is
+    /// committed.
     fn acknowledge(
         &self,
         device: &DeviceId,
@@ -335,8 +358,11 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u32, RelayError>>;
 
-    /// Changes whom a device takes messages and calls from. With `key_id` only while that API key is the device's, else
-    /// [`RelayError::Unauthenticated`]: the id may have passed to another owner since the key was shown.
+    /// Changes which senders a device accepts messages and calls from.
+    ///
+    /// If `key_id` is set and that API key is no longer valid, the call fails with
+    /// [`RelayError::Unauthenticated`]. This protects a new owner who took over the id after the
+    /// request was authenticated.
     fn update_contacts(
         &self,
         device: &DeviceId,
@@ -345,7 +371,7 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 
-    /// From whom a device takes messages in general, and what it says of one of them.
+    /// Returns a device's accept policy, and whether it has approved or blocked `contact`.
     fn contact(
         &self,
         device: &DeviceId,
@@ -353,8 +379,8 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(AcceptPolicy, Option<ContactState>), RelayError>>;
 
-    /// Gives a device one side of a link; `public_key` is what it has proven. In place of another one to that device.
-    /// Safe to repeat.
+    /// Stores one side of a device link, replacing any link to the same device. The caller must
+    /// have verified `public_key`. Safe to retry.
     fn link(
         &self,
         device: &DeviceId,
@@ -363,7 +389,7 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 
-    /// Takes a device's side of a link away, by the link's number, if it has it.
+    /// Removes the device's side of the link with this id, if it exists.
     fn unlink(
         &self,
         device: &DeviceId,
@@ -371,56 +397,61 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 
-    /// A device's sides of links.
+    /// Returns a device's links to other devices.
     fn links(
         &self,
         device: &DeviceId,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<DeviceLink>, RelayError>>;
 
-    /// What became of a message; `None` where nobody remembers it: it was never accepted, or left its mailbox longer
-    /// ago than ids are remembered.
+    /// Returns a message's status. Returns `None` if the message was never accepted, or left its
+    /// mailbox longer ago than the deduplication window.
     fn message_status(
         &self,
         message: MessageRef,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>>;
 
-    /// Takes a message back that was not delivered yet. The answer is what has become of it, as [`Relay::message_status`] says:
-    /// [`MessageStatus::Cancelled`] where that was in time.
+    /// Cancels a message that has not been delivered yet. Returns the resulting status, which is
+    /// [`MessageStatus::Cancelled`] on success.
     fn cancel(
         &self,
         message: MessageRef,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>>;
 
-    /// The next device that wants to be woken: something waits for it, and no connection of it is open. Each is told on
-    /// one node, once until it has come or ten minutes have passed.
+    /// Waits for the next device that needs a push notification because it has pending messages and
+    /// no open connection.
+    ///
+    /// Each device is reported on only one node, and not again until it connects or 10 minutes have
+    /// passed.
     fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId>;
 
-    /// Lists registered devices, some hundred at a time, from a cursor on.
+    /// Returns a page of registered devices (up to a few hundred), starting at `cursor`.
     fn list_devices(
         &self,
         cursor: DeviceCursor,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<DevicePage, RelayError>>;
 
-    /// What there is to know of a device; `None` where it is not registered.
+    /// Returns information about a device, or `None` if it is not registered.
     fn device(
         &self,
         device: &DeviceId,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Option<DeviceInfo>, RelayError>>;
 
-    /// What each of these devices has stored for others.
+    /// Returns the number and size of the pending messages that each device has sent.
     fn sender_usage(
         &self,
         devices: &[DeviceId],
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<SenderUsage>, RelayError>>;
 
-    /// Ends all keys of a device and takes its registrations no more, or again. What waits of a banned one for others is
-    /// dropped; the answer is how many messages that were.
+    /// Bans or unbans a device, and revokes all its API keys.
+    ///
+    /// A banned device cannot register, and the pending messages that it sent are deleted. Returns
+    /// the number of deleted messages.
     fn set_banned(
         &self,
         device: &DeviceId,
@@ -428,11 +459,15 @@ pub trait Relay: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, RelayError>>;
 
-    /// Subscribes a connection to its device's mailbox: the backlog, then what arrives. `principal`
-    /// comes from [`Relay::authenticate`]: the shard checks its key with every subscription, and a
-    /// connection of an unregistered device is told [`CloseReason::KeyRevoked`]. `received` is what
-    /// the device got over an earlier connection and did not see acknowledged: it is not pushed
-    /// again, and may be acknowledged over this one.
+    /// Subscribes a connection to its device's mailbox. The backlog is pushed first, then new
+    /// messages.
+    ///
+    /// `principal` comes from [`Relay::authenticate`]. The shard checks its API key on every
+    /// subscription, and closes the connection of an unregistered device with
+    /// [`CloseReason::KeyRevoked`].
+    ///
+    /// `received` lists unacknowledged messages that the device got on an earlier connection. They
+    /// are not pushed again and can be acknowledged on this connection.
     fn connect(
         &self,
         principal: &Principal,
@@ -441,37 +476,38 @@ pub trait Relay: Send + Sync + 'static {
         sink: Arc<dyn PushSink>,
     ) -> Arc<dyn Session>;
 
-    /// Forwards a frame to the recipient's live connections, if there are any.
+    /// Forwards an ephemeral frame to the recipient's open connections, if any.
     fn send_ephemeral(
         &self,
         frame: EphemeralFrame,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>>;
 
-    /// How this node does.
+    /// Returns this node's health and readiness.
     fn status(&self) -> RelayStatus;
 
-    /// What clients may do. Asked for every request: it costs next to nothing.
+    /// Returns the current client policy. The call is cheap enough to make for every request.
     fn client_policy(&self) -> ClientPolicy;
 
-    /// What a device has in place of that.
+    /// Returns a device's overrides of the default limits.
     fn quota(&self, device: &DeviceId) -> Quota;
 
-    /// Whether many people share this address, by what operators say: limits by address are higher for it.
+    /// Returns `true` if the operator has marked this IP address as shared by many users, which
+    /// raises its limits.
     fn is_shared_address(&self, address: IpAddr) -> bool;
 
-    /// By which servers calls get through home routers: those of STUN, and those of TURN.
+    /// Returns the STUN server URLs and the TURN server URLs that calls use for NAT traversal.
     fn ice_server_urls(&self) -> [Vec<String>; 2];
 
-    /// Whether operators let nobody in from this address.
+    /// Returns `true` if the operator has banned this IP address.
     fn is_banned_address(&self, address: IpAddr) -> bool;
 }
 
-/// How much may be pushed to a connection and not yet be written by it.
+/// The limit on messages that have been pushed to a connection but not yet written to its socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryWindow {
-    /// Messages.
+    /// Maximum number of messages in the window.
     pub messages: u32,
-    /// Bytes of content.
+    /// Maximum total content size in the window, in bytes.
     pub bytes: u32,
 }

@@ -60,7 +60,7 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     assert_eq!(retried["count"], 0);
     let dropped = run_cluster(dir.path(), &["stuck", "--drop", "0-17"]);
     assert_eq!(dropped.status.code(), Some(8));
-    assert!(utf8(&dropped.stderr).contains("no message 0-17 is set aside"));
+    assert!(utf8(&dropped.stderr).contains("dead letter 0-17 does not exist"));
 
     // A wrong token, by the command and by hand.
     let manifest: Value =
@@ -170,7 +170,7 @@ fn join_drain_and_remove_change_node_state() {
     let used_address = node_status(dir.path(), 1)["address"].as_str().unwrap().to_owned();
     assert!(
         run_rejected(&["join", "5", "--address", &used_address])
-            .contains("node 1 has this address")
+            .contains("node 1 already uses this address")
     );
 
     // A drained node leads nothing and takes its part again.
@@ -222,7 +222,7 @@ fn documented_upgrade_needs_only_drain_and_restart() {
     dev.wait_for_line("node 2 has ended");
     let premature = run_cluster(dir.path(), &["finish-upgrade"]);
     let printed = utf8(&premature.stderr);
-    assert!(!premature.status.success() && printed.contains("node 2 does not answer"), "{printed}");
+    assert!(!premature.status.success() && printed.contains("node 2 is unreachable"), "{printed}");
     dev.restart_exited_nodes();
     let restarted = HttpClient::new(&nodes[1].url);
     support::eventually(90, || match restarted.get("/readyz", "") {

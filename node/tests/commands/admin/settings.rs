@@ -62,7 +62,7 @@ fn cluster_settings_take_effect_at_runtime() {
     assert_eq!((&output["files"], &output["mailbox-messages"]), (&json!("off"), &json!("100")));
     assert_eq!(output["shared-networks"], "203.0.113.0/24,198.51.100.7/32");
     let human_output = utf8(&run_cluster(dir.path(), &["settings"]).stdout);
-    assert!(human_output.contains("Whether the gateway takes files"), "{human_output}");
+    assert!(human_output.contains("Allow file uploads"), "{human_output}");
     for (name, value, expected) in [
         ("files", "perhaps", "`files` must be on or off"),
         ("mailbox-messages", "3", "`mailbox-messages` must be from 100 to 100000"),
