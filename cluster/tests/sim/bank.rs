@@ -1,7 +1,8 @@
-//! What entities of different shards give each other: it must add up, whatever goes wrong.
+//! A bank workload that checks that transfers between entities on different shards conserve money.
 //!
-//! A purse gives by taking from its balance and telling the other one; that one puts it in when it is told.
-//! Each gift is noted until a timer takes the note away, and each arrival is told to a witness by mail.
+//! A transfer debits one account and sends a message that credits another. The sender keeps a
+//! record of the transfer until a timer deletes it. Each credit also sends a notification to an
+//! auditor's mailbox.
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,30 +25,30 @@ use tokio::time::{Instant, timeout};
 
 const ACCOUNT: EntityKind = EntityKind(1);
 pub(crate) const ACCOUNTS: usize = 6;
-/// What each begins with.
+/// The initial balance of each account.
 const OPENING_BALANCE: u64 = 100;
-/// How long one attempt may take.
+/// Timeout for one attempt of a request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a gift is noted.
+/// Time after which a timer deletes a transfer's record.
 const RECORD_TTL: Duration = Duration::from_millis(700);
 
-/// The nodes' entities, and which life of the node it is; none where a node is down.
+/// The boot id and entity client of each node, or `None` if the node is down.
 pub(crate) type EntityClients = Rc<RefCell<Vec<Option<(u64, Entities)>>>>;
-/// What those who watch saw last, by purse.
+/// The last balance that each account's watcher observed.
 pub(crate) type ObservedBalances = Rc<RefCell<BTreeMap<usize, Balance>>>;
 
-/// What was answered to those who gave.
+/// The outcomes of transfers, as reported to clients.
 #[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct TransferStats {
-    /// By purse, how often it gave.
+    /// The number of committed transfers per source account.
     committed: BTreeMap<usize, u64>,
     rejected: u64,
-    /// Gifts of which nobody knows yet what became.
+    /// The number of transfers whose outcome is not known yet.
     in_flight: usize,
 }
 
 impl TransferStats {
-    /// Somebody learnt whether a gift from this purse was given.
+    /// Records the outcome of a transfer from the account `from`.
     fn record_outcome(&mut self, from: usize, is_committed: bool) {
         self.in_flight -= 1;
         match is_committed {
@@ -62,7 +63,7 @@ pub(crate) type SharedTransferStats = Rc<RefCell<TransferStats>>;
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Balance {
     amount: u64,
-    /// How often it gave and was given.
+    /// The number of outgoing transfers.
     #[serde(rename = "given")]
     sent: u64,
     #[serde(rename = "taken")]
@@ -72,12 +73,12 @@ impl Row for Balance {}
 
 const INITIAL_BALANCE: Balance = Balance { amount: OPENING_BALANCE, sent: 0, received: 0 };
 
-/// What a purse is told.
+/// A message to an account entity.
 #[derive(Debug, Serialize, Deserialize)]
 enum AccountMessage {
     #[serde(rename = "Gift")]
     Credit(u64),
-    /// The note of this gift is to go.
+    /// Deletes the record of the transfer with this id.
     #[serde(rename = "Forget")]
     ExpireRecord([u8; 16]),
 }
@@ -85,7 +86,7 @@ impl Row for AccountMessage {}
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 enum TransferError {
-    #[error("too little")]
+    #[error("insufficient funds")]
     InsufficientFunds,
     #[error(transparent)]
     Txn(#[from] TxnError),
@@ -115,7 +116,7 @@ fn transfer(
     Ok(transfer_id)
 }
 
-/// The purses' rules for what they are told.
+/// The message handler for account entities.
 pub(crate) struct AccountHandler;
 
 impl EntityHandler for AccountHandler {
@@ -156,7 +157,8 @@ fn random_client(clients: &EntityClients, rng: &mut SmallRng) -> Option<(u64, En
     (!available.is_empty()).then(|| available[rng.random_range(0..available.len())].clone())
 }
 
-/// Gives from random purses to others until `ends`; each gift is asked for until its outcome is known.
+/// Transfers money between random accounts until `stop` is set. Retries each transfer until its
+/// outcome is known.
 pub(crate) async fn run_transfers(
     clients: EntityClients,
     transfers: SharedTransferStats,
@@ -194,21 +196,22 @@ pub(crate) async fn run_transfers(
     }
 }
 
-/// Looks at a purse whenever it is said to have changed, through one node as long as that lives.
+/// Watches an account and reads it after every change notification. Stays on one node until that
+/// node stops.
 pub(crate) async fn run_watcher(
     clients: EntityClients,
     observed: ObservedBalances,
     index: usize,
     mut rng: SmallRng,
 ) {
-    /// How often it is looked whether the node still lives.
+    /// Interval between checks that the node is still running.
     const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
     let is_running =
         |boot_id: u64| clients.borrow().iter().flatten().any(|(current, _)| *current == boot_id);
     loop {
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..300))).await;
         let Some((boot_id, entities)) = random_client(&clients, &mut rng) else { continue };
-        // There may be no cluster yet.
+        // The watch fails if the node has not joined the cluster yet.
         let Ok(mut watch) = entities.watch(&account(index)) else { continue };
         let mut is_changed = false;
         while is_running(boot_id) {
@@ -228,7 +231,7 @@ pub(crate) async fn run_watcher(
     }
 }
 
-/// Waits until everybody who watches has seen the last change.
+/// Waits until every watcher has observed its account's final balance.
 pub(crate) async fn wait_for_watchers(
     clients: &EntityClients,
     observed: &ObservedBalances,
@@ -237,23 +240,27 @@ pub(crate) async fn wait_for_watchers(
     let deadline = Instant::now() + max_wait;
     loop {
         let client = clients.borrow().iter().flatten().next().cloned();
-        let (_, entities) = client.expect("a node is up");
+        let (_, entities) = client.expect("at least one node should be running");
         let accounts = read_accounts(&entities).await.into_iter().map(|(balance, _)| balance);
         let accounts = accounts.enumerate().collect::<BTreeMap<_, _>>();
         if *observed.borrow() == accounts {
             return;
         }
-        assert!(Instant::now() < deadline, "{:?} was seen of {accounts:?}", observed.borrow());
+        assert!(
+            Instant::now() < deadline,
+            "watchers observed {:?}, expected {accounts:?}",
+            observed.borrow()
+        );
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-/// Whether somebody still waits for an answer.
+/// Returns `true` if the outcome of any transfer is still unknown.
 pub(crate) fn has_pending_transfers(transfers: &SharedTransferStats) -> bool {
     transfers.borrow().in_flight > 0
 }
 
-/// What a purse says, and how many rows it has.
+/// Returns an account's balance and its number of transfer records.
 async fn read_account(entities: &Entities, index: usize) -> (Balance, usize) {
     let read = |txn: &mut Transaction<'_>| {
         let balance = txn.get("")?.unwrap_or(INITIAL_BALANCE);
@@ -271,7 +278,7 @@ async fn read_accounts(entities: &Entities) -> Vec<(Balance, usize)> {
     accounts
 }
 
-/// Waits until all that was given has arrived, and checks that it adds up.
+/// Waits until all transfers are credited, and checks that the total balance is unchanged.
 pub(crate) async fn check_balances(entities: &Entities, max_wait: Duration) {
     let deadline = Instant::now() + max_wait;
     loop {
@@ -284,55 +291,71 @@ pub(crate) async fn check_balances(entities: &Entities, max_wait: Duration) {
             sum(|balance| balance.received),
         );
         let records: usize = accounts.iter().map(|(_, records)| records).sum();
-        assert!(received <= sent, "{received} gifts arrived of {sent}");
+        assert!(received <= sent, "{received} transfers were credited, but only {sent} were sent");
         if (received, records) == (sent, 0) {
-            assert!(sent > 0, "nobody gave anything");
-            assert_eq!(total, OPENING_BALANCE * ACCOUNTS as u64, "what all purses have");
+            assert!(sent > 0, "at least one transfer should have been committed");
+            assert_eq!(
+                total,
+                OPENING_BALANCE * ACCOUNTS as u64,
+                "the total balance of all accounts should be unchanged"
+            );
             return;
         }
-        assert!(Instant::now() < deadline, "{received} arrived of {sent}, {records} notes left");
+        assert!(
+            Instant::now() < deadline,
+            "timed out with {received} of {sent} transfers credited and {records} records left"
+        );
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-/// Waits until all that was given has arrived, and checks that nothing was lost, nothing came twice, and
-/// everybody was told the truth.
+/// Waits until all transfers are credited. Checks that none was lost or duplicated, and that
+/// clients got the correct outcomes.
 pub(crate) async fn check(
     entities: &Entities,
     relay: &dyn Relay,
     transfers: &TransferStats,
     max_wait: Duration,
 ) {
-    assert_eq!(transfers.in_flight, 0, "somebody still waits for an answer");
+    assert_eq!(transfers.in_flight, 0, "every transfer should have a known outcome");
     let sent: u64 = transfers.committed.values().sum();
-    assert!(sent > 0, "nobody gave anything");
+    assert!(sent > 0, "at least one transfer should have been committed");
     let deadline = Instant::now() + max_wait;
     loop {
-        // Before the purses: what they say is never older.
+        // Read the notifications first, so that the account balances are at least as recent.
         let fetch = FetchOptions { limit: 1000, wait: Duration::ZERO, after: None };
         let notifications =
             relay.receive(&auditor(), fetch, Instant::now() + max_wait).await.unwrap().len();
         let accounts = read_accounts(entities).await;
         for (index, (balance, _)) in accounts.iter().enumerate() {
             let expected = transfers.committed.get(&index).copied().unwrap_or_default();
-            assert_eq!(balance.sent, expected, "purse {index} gave as often as was answered");
+            assert_eq!(
+                balance.sent, expected,
+                "account {index} should have sent exactly the transfers that were reported as \
+                 committed"
+            );
         }
         let sum =
             |field: fn(&Balance) -> u64| accounts.iter().map(|(balance, _)| field(balance)).sum();
         let (total, received): (u64, u64) =
             (sum(|balance| balance.amount), sum(|balance| balance.received));
-        assert!(received <= sent, "{received} gifts arrived of {sent}");
+        assert!(received <= sent, "{received} transfers were credited, but only {sent} were sent");
         let records: usize = accounts.iter().map(|(_, records)| records).sum();
         assert!(
             notifications as u64 <= received,
-            "{notifications} arrivals were told of {received}"
+            "the auditor got {notifications} notifications for only {received} credits"
         );
         if (received, records, notifications as u64) == (sent, 0, sent.min(1000)) {
-            assert_eq!(total, OPENING_BALANCE * ACCOUNTS as u64, "what all purses have");
+            assert_eq!(
+                total,
+                OPENING_BALANCE * ACCOUNTS as u64,
+                "the total balance of all accounts should be unchanged"
+            );
             return;
         }
         let summary = format!(
-            "{received} arrived and {notifications} were told of {sent}, {records} notes left"
+            "timed out with {received} credits and {notifications} notifications for {sent} \
+             transfers, and {records} records left"
         );
         assert!(Instant::now() < deadline, "{summary}");
         tokio::time::sleep(Duration::from_millis(200)).await;

@@ -1,36 +1,37 @@
-//! What clients were promised and what they got: the checker's input. Pure.
+//! Checks the delivery guarantees against the history that clients observed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use heliograph_cluster_api::model::Priority;
 
-/// A message as the ledger names it: who it is for, and its number there.
+/// A message's priority and sequence number in its mailbox.
 pub(crate) type QueuePosition = (Priority, u64);
 
-/// What happened to one mailbox.
+/// The observed history of one mailbox.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct MailboxHistory {
-    /// Accepted messages: id → number.
+    /// The positions of accepted messages, by message id.
     accepted: BTreeMap<String, QueuePosition>,
-    /// Messages whose outcome the sender never learned.
+    /// The ids of all messages that a sender tried to send.
     attempted: BTreeSet<String>,
-    /// First deliveries, in order.
+    /// The first delivery of each message, in order.
     delivered: Vec<(String, QueuePosition)>,
     seen: BTreeSet<String>,
-    /// Messages whose acknowledgement was answered.
+    /// The ids of messages whose acknowledgement the relay confirmed.
     acknowledged: BTreeSet<String>,
 }
 
-/// All mailboxes.
+/// Records the history of all mailboxes and checks the delivery guarantees.
 #[derive(Debug, Default, Hash)]
 pub(crate) struct DeliveryChecker {
     mailboxes: BTreeMap<usize, MailboxHistory>,
-    /// Whether contents that are too large for a row may be refused for good: while some nodes are older.
+    /// Whether messages that need a blob may be rejected permanently, as they are while some nodes
+    /// run the older release.
     pub(crate) may_reject_large: bool,
 }
 
 impl DeliveryChecker {
-    /// The relay said "accepted".
+    /// Records that the relay accepted a message.
     pub(crate) fn record_accepted(&mut self, mailbox: usize, id: &str, position: QueuePosition) {
         let mailbox = self.mailboxes.entry(mailbox).or_default();
         let previous = mailbox.accepted.insert(id.to_owned(), position);
@@ -40,29 +41,29 @@ impl DeliveryChecker {
         );
     }
 
-    /// The sender gave up without an answer.
+    /// Records a send attempt, whose outcome may stay unknown.
     pub(crate) fn record_attempt(&mut self, mailbox: usize, id: &str) {
         self.mailboxes.entry(mailbox).or_default().attempted.insert(id.to_owned());
     }
 
-    /// A message reached its recipient.
+    /// Records that a message reached its recipient.
     pub(crate) fn record_delivered(&mut self, mailbox: usize, id: &str, position: QueuePosition) {
         let mailbox = self.mailboxes.entry(mailbox).or_default();
         assert!(
             !mailbox.acknowledged.contains(id),
-            "{id} was delivered after its acknowledgement was answered"
+            "{id} was delivered after its acknowledgement was confirmed"
         );
         if mailbox.seen.insert(id.to_owned()) {
             mailbox.delivered.push((id.to_owned(), position));
         }
     }
 
-    /// The relay answered the acknowledgement.
+    /// Records that the relay confirmed an acknowledgement.
     pub(crate) fn record_acknowledged(&mut self, mailbox: usize, id: &str) {
         self.mailboxes.entry(mailbox).or_default().acknowledged.insert(id.to_owned());
     }
 
-    /// Accepted messages that did not reach their recipient yet.
+    /// Returns the number of accepted messages that have not been delivered yet.
     pub(crate) fn outstanding(&self) -> usize {
         let missing = |mailbox: &MailboxHistory| {
             mailbox.accepted.keys().filter(|id| !mailbox.seen.contains(*id)).count()
@@ -70,16 +71,16 @@ impl DeliveryChecker {
         self.mailboxes.values().map(missing).sum()
     }
 
-    /// How many messages of a kind were accepted.
+    /// Returns the number of accepted messages whose id matches `is_selected`.
     pub(crate) fn accepted_count(&self, is_selected: impl Fn(&str) -> bool) -> usize {
         let accepted = self.mailboxes.values().flat_map(|mailbox| mailbox.accepted.keys());
         accepted.filter(|id| is_selected(id)).count()
     }
 
-    /// Checks the promises.
+    /// Checks the delivery guarantees for all mailboxes.
     ///
     /// # Errors
-    /// Names the first one broken.
+    /// Returns a description of the first violation.
     pub(crate) fn check(&self) -> Result<(), String> {
         self.mailboxes.iter().try_for_each(|(name, mailbox)| {
             mailbox.check().map_err(|violation| format!("mailbox {name}: {violation}"))
@@ -101,24 +102,30 @@ impl MailboxHistory {
         let mut positions: BTreeMap<QueuePosition, &str> = BTreeMap::new();
         for (id, position) in &self.delivered {
             if !self.accepted.contains_key(id) && !self.attempted.contains(id) {
-                return Err(format!("{id} was delivered and never sent"));
+                return Err(format!("{id} was delivered but never sent"));
             }
             if self.accepted.get(id).is_some_and(|accepted| accepted != position) {
-                return Err(format!("{id} was accepted under another number than {position:?}"));
+                return Err(format!(
+                    "{id} was delivered at {position:?} but accepted at a different position"
+                ));
             }
             if let Some(other) = positions.insert(*position, id) {
-                return Err(format!("{position:?} is both {other} and {id}"));
+                return Err(format!("position {position:?} was used for both {other} and {id}"));
             }
             let highest = highest.entry(position.0).or_default();
             if *highest > position.1 {
-                return Err(format!("{id} ({position:?}) came after number {highest}"));
+                return Err(format!(
+                    "{id} ({position:?}) was delivered after sequence number {highest}"
+                ));
             }
             *highest = position.1;
         }
         for (priority, highest) in highest {
             let missing = (1..=highest).find(|seq| !positions.contains_key(&(priority, *seq)));
             if let Some(missing) = missing {
-                return Err(format!("number {missing} of {priority:?} never came"));
+                return Err(format!(
+                    "sequence number {missing} of priority {priority:?} was never delivered"
+                ));
             }
         }
         Ok(())
@@ -152,10 +159,22 @@ mod tests {
     #[test]
     fn invalid_histories_are_rejected() {
         let accepted = [("a", 1), ("b", 2)];
-        assert!(checker(&accepted, &[("a", 1)]).check().is_err(), "lost");
-        assert!(checker(&accepted, &[("b", 2), ("a", 1)]).check().is_err(), "reordered");
-        assert!(checker(&accepted[..1], &[("a", 1), ("b", 2)]).check().is_err(), "unexpected");
-        assert!(checker(&accepted, &[("a", 1), ("b", 1)]).check().is_err(), "one number twice");
+        assert!(
+            checker(&accepted, &[("a", 1)]).check().is_err(),
+            "a lost message should be detected"
+        );
+        assert!(
+            checker(&accepted, &[("b", 2), ("a", 1)]).check().is_err(),
+            "reordered messages should be detected"
+        );
+        assert!(
+            checker(&accepted[..1], &[("a", 1), ("b", 2)]).check().is_err(),
+            "a message that was never sent should be detected"
+        );
+        assert!(
+            checker(&accepted, &[("a", 1), ("b", 1)]).check().is_err(),
+            "a reused sequence number should be detected"
+        );
         assert!(checker(&[("b", 2)], &[("b", 2)]).check().is_err(), "gap");
     }
 

@@ -1,4 +1,5 @@
-//! Senders and recipients that change nodes, retry, and write down what they were promised.
+//! Simulated senders and recipients that switch nodes, retry, and record their history in the
+//! checker.
 
 use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
 
@@ -13,14 +14,14 @@ use tokio::{sync::mpsc, time::Instant};
 
 use crate::checker::DeliveryChecker;
 
-/// The nodes' relays; none where a node is down.
+/// The relay of each node, or `None` if the node is down.
 pub(crate) type Relays = Rc<RefCell<Vec<Option<Arc<dyn Relay>>>>>;
 pub(crate) type SharedChecker = Rc<RefCell<DeliveryChecker>>;
 
-/// How long one attempt may take.
+/// Timeout for one attempt of a request.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The device of a mailbox.
+/// Returns the id of the device that owns a mailbox.
 pub(crate) fn device(mailbox: usize) -> DeviceId {
     DeviceId::new(&format!("device-{mailbox}")).unwrap()
 }
@@ -43,8 +44,8 @@ fn random_relay(relays: &Relays, rng: &mut SmallRng) -> Option<Arc<dyn Relay>> {
     (!live.is_empty()).then(|| Arc::clone(live[rng.random_range(0..live.len())]))
 }
 
-/// Sends messages one after another to random mailboxes until `end`, each until it is accepted or
-/// a few attempts failed.
+/// Sends messages to random mailboxes, one at a time, until `end`. Each message gets up to four
+/// attempts.
 pub(crate) async fn run_sender(
     sender_index: usize,
     mailboxes: usize,
@@ -92,27 +93,30 @@ pub(crate) async fn run_sender(
     }
 }
 
-/// Every sixth content is too large for a row, from the first one of a sender on.
+/// Every sixth message of a sender, starting with the first, is large enough to need a blob.
 const LARGE_MESSAGE_PERIOD: usize = 6;
-/// Of those.
+/// The approximate size of a large message, in bytes.
 const LARGE_BYTES: usize = 70_000;
 
-/// Whether a message is too large for a row.
+/// Returns `true` if the message with this id is too large for a row.
 pub(crate) fn is_large(id: &str) -> bool {
     let number = id.rsplit('-').next().and_then(|number| number.parse::<usize>().ok());
     number.is_some_and(|number| number % LARGE_MESSAGE_PERIOD == 1)
 }
 
-/// What a message says, by its id alone.
+/// Returns a message's content, which is derived from its id.
 pub(crate) fn content(id: &str) -> Bytes {
     let repeats = if is_large(id) { LARGE_BYTES / id.len() } else { 1 };
     id.repeat(repeats).into()
 }
 
-/// Notes a delivery. What came must be what was sent, whole.
+/// Checks that a delivered message has the content that was sent, and records the delivery.
 fn record_delivery(checker: &SharedChecker, mailbox: usize, message: &Message) {
     let id = message.message_id.as_str();
-    assert!(message.blob.is_none() && message.content == content(id), "{id}: another content");
+    assert!(
+        message.blob.is_none() && message.content == content(id),
+        "{id} should have the content that was sent"
+    );
     checker.borrow_mut().record_delivered(mailbox, id, (message.priority, message.seq));
 }
 
@@ -124,7 +128,7 @@ impl PushSink for ChannelSink {
     }
 }
 
-/// Listens to one mailbox over connections to changing nodes, acknowledging explicitly, until
+/// Subscribes to a mailbox through random nodes and acknowledges each message explicitly, until
 /// `end`.
 pub(crate) async fn run_subscriber(
     mailbox: usize,
@@ -141,14 +145,14 @@ pub(crate) async fn run_subscriber(
         };
         let (sink, mut pushes) = mpsc::channel(64);
         let window = DeliveryWindow { messages: 32, bytes: 1024 * 1024 };
-        tracing::debug!(mailbox, "a client connects");
+        tracing::debug!(mailbox, "client connecting");
         let session = relay.connect(&principal, &[], window, Arc::new(ChannelSink(sink)));
         let disconnect_at = Instant::now() + Duration::from_millis(rng.random_range(500..6000));
         let mut highest = std::collections::BTreeMap::new();
         while let Ok(Some(push)) =
             tokio::time::timeout_at(disconnect_at.min(end), pushes.recv()).await
         {
-            tracing::debug!(mailbox, ?push, "a client hears");
+            tracing::debug!(mailbox, ?push, "client received push");
             match push {
                 Push::Messages(messages) => {
                     for message in messages {
@@ -156,7 +160,7 @@ pub(crate) async fn run_subscriber(
                         let last = highest.entry(message.priority).or_insert(0);
                         assert!(
                             *last < message.seq,
-                            "{position:?} twice or late on one connection"
+                            "{position:?} was duplicated or out of order on one connection"
                         );
                         *last = message.seq;
                         record_delivery(&checker, mailbox, &message);
@@ -165,7 +169,7 @@ pub(crate) async fn run_subscriber(
                     }
                 }
                 Push::Close(_) => {
-                    // As any client should before it comes again.
+                    // Back off before reconnecting, as a real client should.
                     tokio::time::sleep(Duration::from_millis(rng.random_range(50..200))).await;
                     break;
                 }
@@ -175,7 +179,7 @@ pub(crate) async fn run_subscriber(
     }
 }
 
-/// Polls one mailbox at changing nodes and acknowledges by id, until `end`.
+/// Polls a mailbox through random nodes and acknowledges messages by id, until `end`.
 pub(crate) async fn run_poller(
     mailbox: usize,
     relays: Relays,
@@ -196,7 +200,7 @@ pub(crate) async fn run_poller(
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        tracing::debug!(mailbox, ?messages, "a client receives");
+        tracing::debug!(mailbox, ?messages, "client fetched messages");
         for message in &messages {
             record_delivery(&checker, mailbox, message);
         }
@@ -207,7 +211,7 @@ pub(crate) async fn run_poller(
         }
         let Some(relay) = random_relay(&relays, &mut rng) else { continue };
         let response = relay.acknowledge(&device, items, Instant::now() + ATTEMPT_TIMEOUT).await;
-        tracing::debug!(mailbox, ?response, "a client has acknowledged");
+        tracing::debug!(mailbox, ?response, "client acknowledged messages");
         if response.is_ok() {
             for message in &messages {
                 checker.borrow_mut().record_acknowledged(mailbox, message.message_id.as_str());

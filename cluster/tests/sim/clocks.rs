@@ -1,4 +1,4 @@
-//! All wall clocks jump at once, as they do when a shared time server is wrong.
+//! Tests in which all wall clocks jump at once, as they do when a shared time server is wrong.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -35,7 +35,8 @@ async fn wait_for_first_entries(world: World) -> World {
     world
 }
 
-/// Sends a message that is large enough to need a blob, and checks that the wall clock dates it.
+/// Sends a message that needs a blob, if blobs are enabled, and checks that its timestamp matches
+/// the wall clock.
 async fn send(world: &World, id: &str, ttl: Duration) -> u64 {
     let message = NewMessage {
         sender: device(1),
@@ -180,7 +181,8 @@ fn sim_clock_jump_is_confirmed_after_persisting_across_restart() {
     });
 }
 
-/// Otherwise the next leader of an idle shard would mistake the idle time for a clock jump.
+/// An idle shard must record its time, or its next leader would mistake the idle period for a clock
+/// jump.
 #[test]
 fn sim_idle_shards_record_their_time() {
     simulate(5, |seed| async move {

@@ -1,4 +1,4 @@
-//! What goes wrong in a simulation.
+//! Fault injection for the simulation.
 
 use std::time::Duration;
 
@@ -6,26 +6,26 @@ use rand::{Rng, rngs::SmallRng};
 
 use crate::world::{World, node_id};
 
-/// One thing that goes wrong, or is mended.
+/// A fault to inject, or a recovery from one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fault {
-    /// Two nodes do not hear each other.
+    /// Blocks traffic between two nodes in both directions.
     Partition(usize, usize),
-    /// One node does not hear another.
+    /// Blocks traffic between two nodes in one direction.
     OneWayPartition(usize, usize),
-    /// A node hears nobody.
+    /// Cuts a node off from all other nodes.
     Isolate(usize),
-    /// All partitions end.
+    /// Removes all network partitions.
     Heal,
-    /// A node dies and loses what it did not sync.
+    /// Crashes a node, which may lose its unsynced writes.
     Crash(usize),
-    /// A node's disk completes no sync for this long, or until the node crashes.
+    /// Blocks all syncs on a node's disk for this duration, or until the node crashes.
     StallDisk(usize, Duration),
-    /// A node is asked to stop, and does.
+    /// Shuts a node down gracefully.
     Stop(usize),
-    /// All nodes die at once.
+    /// Crashes all nodes at once, then restarts them.
     CrashAll,
-    /// A dead node comes back on its disk.
+    /// Restarts a stopped node with its existing disk.
     Start(usize),
 }
 
@@ -46,9 +46,9 @@ impl Fault {
     }
 }
 
-/// Installs `fault`; one that makes no sense now (a crash of a dead node) does nothing.
+/// Injects `fault`. A fault that does not apply, such as crashing a stopped node, is ignored.
 pub(crate) async fn inject(world: &mut World, fault: Fault) {
-    tracing::debug!(?fault, "a fault is installed");
+    tracing::debug!(?fault, "injecting fault");
     match fault {
         Fault::Partition(a, b) => world.fabric.partition(node_id(a), node_id(b)),
         Fault::OneWayPartition(a, b) => world.fabric.partition_one_way(node_id(a), node_id(b)),

@@ -1,4 +1,4 @@
-//! Stalled disks, and the check that status says `healthy` only when that is true.
+//! Tests for stalled disks and for the accuracy of the `healthy` cluster status.
 
 use std::{ops::Range, time::Duration};
 
@@ -15,9 +15,11 @@ use crate::{
     world::{NODES, World, node_id},
 };
 
-/// The time that status has to notice a stalled disk or a partition. A crash must show at once.
+/// Maximum time until the status must show a stalled disk or a partition. A crash must show
+/// immediately.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(4);
-/// The watchdog's probe interval and timeout, plus time for the elections.
+/// Maximum time for a stalled leader to step down: the disk watchdog's probe interval and timeout,
+/// plus the elections.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// An injected fault and the time during which it was certainly in force.
@@ -27,7 +29,7 @@ pub(crate) struct Outage {
     pub(crate) period: Range<Duration>,
 }
 
-/// One response to a status request.
+/// The result of one status request.
 #[derive(Debug)]
 pub(crate) struct Observation {
     period: Range<Duration>,
@@ -45,7 +47,8 @@ impl Observation {
         Self { period, is_healthy, voters: voters.collect() }
     }
 
-    /// Returns whether status said `healthy` although losing one node would have stopped a group.
+    /// Returns `true` if the status was `healthy` although losing one node would have stopped a
+    /// Raft group.
     fn is_falsely_healthy(&self, outages: &[Outage]) -> bool {
         let active = outages.iter().filter(|Outage { fault, period }| {
             let grace =
@@ -98,15 +101,27 @@ fn checker_rejects_healthy_status_without_redundancy() {
     let stall = Fault::StallDisk(0, secs(20));
     for fault in [stall, Fault::Crash(0), Fault::Isolate(1), Fault::OneWayPartition(1, 2)] {
         assert!(is_falsely_healthy(fault, 20, &[0, 1, 2]), "{fault:?}");
-        assert!(!is_falsely_healthy(fault, 20, &[0, 1, 2, 3, 4]), "five voters tolerate {fault:?}");
+        assert!(
+            !is_falsely_healthy(fault, 20, &[0, 1, 2, 3, 4]),
+            "five voters should tolerate {fault:?}"
+        );
         assert!(
             !is_falsely_healthy(fault, 5, &[0, 1, 2]) && !is_falsely_healthy(fault, 30, &[0, 1, 2]),
             "{fault:?}"
         );
     }
-    assert!(!is_falsely_healthy(stall, 11, &[0, 1, 2]), "a stall takes time to detect");
-    assert!(is_falsely_healthy(Fault::Crash(0), 11, &[0, 1, 2]), "a crash does not");
-    assert!(is_falsely_healthy(Fault::Heal, 5, &[0, 1]), "two voters tolerate no loss");
+    assert!(
+        !is_falsely_healthy(stall, 11, &[0, 1, 2]),
+        "a disk stall should get a grace period for detection"
+    );
+    assert!(
+        is_falsely_healthy(Fault::Crash(0), 11, &[0, 1, 2]),
+        "a crash should get no grace period"
+    );
+    assert!(
+        is_falsely_healthy(Fault::Heal, 5, &[0, 1]),
+        "two voters should not count as redundant"
+    );
 }
 
 #[test]
@@ -124,10 +139,13 @@ fn sim_status_is_healthy_only_if_any_one_node_can_be_lost() {
             let (outages, observations) = world.observe_faults(&faults, duration).await;
             let violation =
                 observations.iter().find(|observation| observation.is_falsely_healthy(&outages));
-            assert!(violation.is_none(), "seed {seed}: {violation:?} during {outages:?}");
+            assert!(
+                violation.is_none(),
+                "seed {seed}: status was falsely healthy in {violation:?} during {outages:?}"
+            );
             assert!(
                 observations.iter().any(|observation| observation.is_healthy),
-                "seed {seed}: never healthy"
+                "seed {seed}: the status should be healthy at least once"
             );
             world.heal_and_settle().await;
             world.check().await;
@@ -170,7 +188,10 @@ fn sim_stalled_metadata_leader_still_serves_operators() {
         let drain = AdminCommand::Drain { node: leader, until: DrainUntil::Undrain };
         let admin = world.node(stalled).admin();
         let change = admin.execute(drain, Instant::now() + STEP_DOWN_TIMEOUT);
-        timeout(STEP_DOWN_TIMEOUT, change).await.expect("the request does not hang").unwrap();
+        timeout(STEP_DOWN_TIMEOUT, change)
+            .await
+            .expect("the admin request should not hang")
+            .unwrap();
         world
             .wait_for_status(stalled, |status| status.nodes[stalled].state == NodeState::Draining)
             .await;

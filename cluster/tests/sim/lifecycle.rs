@@ -1,4 +1,4 @@
-//! The life of a cluster: nodes come and go, lose their disks, and find damage on them.
+//! Tests for adding and removing nodes, lost disks, corruption and backups.
 
 use std::time::Duration;
 
@@ -6,10 +6,12 @@ use heliograph_cluster::{NodeFailure, model::ShardId};
 
 use crate::{for_each_seed, seeds::seeds_or, simulate, world::World};
 
-/// Few: each moves every group while nodes crash. `.ci/night` runs more of them.
+/// The default seeds. There are few because each run moves every Raft group while nodes crash. The
+/// nightly CI job runs more.
 const SEEDS: std::ops::Range<u64> = 0..3;
 
-/// Each shows another moment of a backup. Without the hold on messages between shards, 22 finds a gift given twice.
+/// Seeds that take the backup at different moments. Seed 22 finds a duplicated transfer if messages
+/// between shards are not paused.
 const BACKUP_SEEDS: std::ops::Range<u64> = 21..24;
 
 #[test]
@@ -28,8 +30,8 @@ fn sim_new_node_joins_and_replaces_leaving_node() {
     });
 }
 
-/// A zone's only other node takes all replicas, two at a time: of 256 shards, each second that a move waits for
-/// somebody's next look makes two minutes.
+/// Replica moves must not wait for a periodic check. A node receives two replicas at a time, so
+/// with 256 shards each second of delay per move adds two minutes.
 #[test]
 fn sim_small_replicas_move_within_seconds() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -43,7 +45,7 @@ fn sim_small_replicas_move_within_seconds() {
                 let elapsed = start.elapsed();
                 assert!(
                     elapsed < Duration::from_secs(4),
-                    "seed {seed}: five moves take {elapsed:?}"
+                    "seed {seed}: five moves should take under 4 s, took {elapsed:?}"
                 );
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -51,7 +53,7 @@ fn sim_small_replicas_move_within_seconds() {
     });
 }
 
-/// The node loses its disk: empty, it is refused; replaced, it takes its place again.
+/// Wipes a node's disk and checks that the node is rejected until the operator replaces it.
 async fn assert_rejected_until_replaced(world: &mut World, index: usize, seed: u64) {
     world.crash(index);
     world.wipe_disk(index);
@@ -79,7 +81,7 @@ fn sim_node_with_lost_disk_is_rejected_until_replaced() {
     });
 }
 
-/// Its replicas were to begin anew there, and never will.
+/// The node's replicas are waiting to be re-seeded, which never happens. Removal must still finish.
 #[test]
 fn sim_node_awaiting_replacement_can_be_removed() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -98,7 +100,8 @@ fn sim_node_awaiting_replacement_can_be_removed() {
     });
 }
 
-/// Whoever lost its disk knows the first members alone, and not a leader that came later.
+/// A node with an empty disk has only the list of initial members, which may not include the
+/// current leader.
 #[test]
 fn sim_node_with_lost_disk_is_rejected_after_membership_change() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -116,7 +119,7 @@ fn sim_node_with_lost_disk_is_rejected_after_membership_change() {
     });
 }
 
-/// Node 2 loses what its log held of shard 0, and is ready again.
+/// Restarts node 2 without its log for shard 0, and waits until it is ready.
 async fn restart_without_log(world: &mut World) {
     world.crash(2);
     world.delete_shard_log(2, ShardId(0));
@@ -129,7 +132,7 @@ fn sim_corrupt_replica_is_reseeded() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            // Long enough for checkpoints.
+            // Run long enough for checkpoints to be written.
             world.run_with_faults(Duration::from_secs(6)).await;
             world.heal_and_settle().await;
             restart_without_log(&mut world).await;
@@ -140,7 +143,8 @@ fn sim_corrupt_replica_is_reseeded() {
     });
 }
 
-/// Whoever meets the damage says so, and often: what has begun anew meanwhile is not meant.
+/// Corruption is reported repeatedly. A stale report must not affect a replica that was already
+/// re-seeded.
 #[test]
 fn sim_repeated_corruption_on_running_node_is_repaired() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -159,7 +163,8 @@ fn sim_repeated_corruption_on_running_node_is_repaired() {
     });
 }
 
-/// Ready means that the cluster can do without another node: not before the new replica has a vote.
+/// A ready node implies that the cluster can lose another node. The node must therefore not be
+/// ready until its re-seeded replica is a voter.
 #[test]
 fn sim_node_is_ready_only_after_reseeded_replica_votes() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -176,8 +181,9 @@ fn sim_node_is_ready_only_after_reseeded_replica_votes() {
     });
 }
 
-/// Two nodes accept while the third is away; both die, and one of them loses the end of its log. Whoever
-/// comes back first, nothing accepted is lost: the others wait for the one that has it.
+/// Two nodes accept messages while the third is down. Both crash, and one loses the end of its log.
+/// The other nodes must wait for the node with the complete log, so that no accepted message is
+/// lost.
 #[test]
 fn sim_replica_with_truncated_log_does_not_vote() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -199,7 +205,8 @@ fn sim_replica_with_truncated_log_does_not_vote() {
     });
 }
 
-/// A disk that lied about its syncs: the node finds nothing wrong, but its leaders know what it had.
+/// A disk loses writes that it reported as synced. The node cannot detect this, but the leader has
+/// recorded the replica's earlier progress.
 #[test]
 fn sim_replica_that_lost_acknowledged_entries_is_reseeded() {
     for_each_seed(seeds_or(SEEDS), |seed| {
@@ -207,7 +214,7 @@ fn sim_replica_that_lost_acknowledged_entries_is_reseeded() {
             let mut world = World::start(seed).await;
             world.run(Duration::from_secs(3)).await;
             world.wait_until_balanced().await;
-            // Who leads goes on leading.
+            // Crash a follower so that the leader stays the same.
             let follower = (world.leader_of(ShardId(0)) + 1) % world.node_count();
             world.crash(follower);
             world.truncate_log_silently(follower, ShardId(0), 2);
@@ -220,8 +227,8 @@ fn sim_replica_that_lost_acknowledged_entries_is_reseeded() {
     });
 }
 
-/// What entities of different shards tell each other while a backup is taken is in it once: as told, or as
-/// still to be told. A cluster that is made of it goes on from there.
+/// A backup must contain each message between shards exactly once, either as delivered or as
+/// pending. A restored cluster must continue from that state.
 #[test]
 fn sim_backup_is_consistent_across_shards() {
     for_each_seed(seeds_or(BACKUP_SEEDS), |seed| {

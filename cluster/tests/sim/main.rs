@@ -1,10 +1,12 @@
-//! Deterministic simulation: three to five nodes in one single-threaded runtime with paused time, over a
-//! simulated network and simulated disks. One seed decides everything and is printed on failure.
+//! Deterministic simulation tests.
 //!
-//! `SIM_SEEDS=500..1000` runs other seeds than CI's; `SIM_LOG=heliograph_cluster=debug` shows what
-//! the nodes log.
+//! Three to five nodes run in one single-threaded runtime with paused time, a simulated network and
+//! simulated disks. A seed determines the whole run and is printed on failure.
+//!
+//! Set `SIM_SEEDS=500..1000` to run other seeds, and `SIM_LOG=heliograph_cluster=debug` to show the
+//! nodes' logs.
 
-#![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
+#![allow(clippy::unwrap_used, reason = "a panic is the intended way to fail a test")]
 
 mod bank;
 mod checker;
@@ -30,18 +32,21 @@ use tracing_subscriber::{
 };
 use world::{Release, World};
 
-/// Of the first hundred seeds a few that find most in their time: every two kinds of events (lines of the nodes' logs, by
-/// `SIM_LOG`) that come together in any of the hundred do so in 5, 46, 72 or 102. `.ci/night` runs more than a thousand.
+/// The default seeds, chosen from about the first 100 for their coverage.
+///
+/// Every pair of log events that occurs together in any of those seeds also occurs in seed 5, 46,
+/// 72 or 102. The nightly CI job runs more than 1,000 seeds.
 const SEEDS: [u64; 12] = [5, 13, 20, 25, 32, 46, 50, 61, 72, 85, 97, 102];
 
-/// What is run twice and once more in another process, each time with the same history.
+/// Seeds for the determinism test, which runs each one twice in this process and once in a child
+/// process.
 const REPEATED_SEEDS: [u64; 1] = [1000];
 
-/// Simulated time since a scenario began, as the time of log lines.
+/// A log timestamp that shows the simulated time since the scenario started.
 struct SimulatedTime;
 
 thread_local! {
-    /// Each scenario runs on a thread of its own at a time.
+    /// The start time of the scenario on this thread. A thread runs one scenario at a time.
     static START_TIME: std::cell::Cell<Option<tokio::time::Instant>> = const { std::cell::Cell::new(None) };
 }
 
@@ -57,17 +62,17 @@ impl tracing_subscriber::fmt::time::FormatTime for SimulatedTime {
     }
 }
 
-/// Shows the nodes' logs where `SIM_LOG` asks for them.
+/// Enables the nodes' log output if `SIM_LOG` is set.
 fn init_logging() {
     if let Ok(filter) = std::env::var("SIM_LOG") {
-        let filter: Targets = filter.parse().expect("SIM_LOG is a filter");
+        let filter: Targets = filter.parse().expect("SIM_LOG should be a valid tracing filter");
         let layer = tracing_subscriber::fmt::layer().with_timer(SimulatedTime);
-        // A second scenario of the same process finds it set up.
+        // Ignore the error if an earlier scenario in this process already installed the subscriber.
         let _ = tracing_subscriber::registry().with(layer.with_filter(filter)).try_init();
     }
 }
 
-/// Runs `scenario` for `seed` in a runtime of its own.
+/// Runs `scenario` with `seed` in a new runtime.
 fn simulate<F: Future<Output = T>, T>(seed: u64, scenario: impl FnOnce(u64) -> F) -> T {
     init_logging();
     heliograph_cluster::simulation::seed_raft(seed);
@@ -84,7 +89,7 @@ fn simulate<F: Future<Output = T>, T>(seed: u64, scenario: impl FnOnce(u64) -> F
     })
 }
 
-/// Spreads `seeds` over the processors; a failing seed is named.
+/// Runs the seeds in parallel on all CPUs and prints any seed that fails.
 fn for_each_seed(seeds: impl IntoIterator<Item = u64>, run: impl Fn(u64) + Sync) {
     let seeds = parking_lot::Mutex::new(seeds.into_iter().collect::<VecDeque<_>>());
     let workers = std::thread::available_parallelism().map_or(2, usize::from);
@@ -97,7 +102,10 @@ fn for_each_seed(seeds: impl IntoIterator<Item = u64>, run: impl Fn(u64) + Sync)
                     let result =
                         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(seed)));
                     if let Err(panic) = result {
-                        eprintln!("seed {seed} failed: SIM_SEEDS={seed}..{} repeats it", seed + 1);
+                        eprintln!(
+                            "seed {seed} failed, reproduce it with SIM_SEEDS={seed}..{}",
+                            seed + 1
+                        );
                         std::panic::resume_unwind(panic);
                     }
                 }
@@ -135,7 +143,7 @@ fn sim_deleted_blobs_are_repaired_during_partitions_and_crashes() {
     });
 }
 
-/// What happened in a run of `seed`, as a number.
+/// Runs the simulation with `seed` and returns a hash of its history.
 fn run_and_hash_history(seed: u64) -> u64 {
     simulate(seed, |seed| async move {
         let mut world = World::start(seed).await;
@@ -146,7 +154,7 @@ fn run_and_hash_history(seed: u64) -> u64 {
     })
 }
 
-/// The name under which this process starts itself to run one seed.
+/// The environment variable that passes a seed to the child process of the determinism test.
 const HISTORY_SEED_ENV: &str = "SIM_HISTORY_OF";
 
 #[test]
@@ -157,7 +165,11 @@ fn sim_same_seed_gives_same_history() {
     }
     for_each_seed(seeds_or(REPEATED_SEEDS), |seed| {
         let first = run_and_hash_history(seed);
-        assert_eq!(run_and_hash_history(seed), first, "seed {seed}: twice in one process");
+        assert_eq!(
+            run_and_hash_history(seed),
+            first,
+            "seed {seed}: two runs in one process should have the same history"
+        );
         let exe = std::env::current_exe().unwrap();
         let output = std::process::Command::new(exe)
             .args(["--exact", "sim_same_seed_gives_same_history", "--nocapture"])
@@ -168,7 +180,7 @@ fn sim_same_seed_gives_same_history() {
         let expected = format!("history {first:016x}");
         assert!(
             stdout.contains(&expected),
-            "seed {seed}: not {expected} in another process, but {stdout}"
+            "seed {seed}: expected {expected} from the child process, got {stdout}"
         );
     });
 }
@@ -182,7 +194,10 @@ fn sim_shards_of_crashed_leader_fail_over_within_one_second() {
             for index in 0..world::NODES {
                 world.crash(index);
                 let gap = world.wait_for_leaders().await;
-                assert!(gap < Duration::from_secs(1), "seed {seed}: {gap:?} without a leader");
+                assert!(
+                    gap < Duration::from_secs(1),
+                    "seed {seed}: failover should take under 1 s, took {gap:?}"
+                );
                 world.start_node(index).await;
                 world.wait_until_ready().await;
                 world.wait_until_balanced().await;
@@ -191,8 +206,8 @@ fn sim_shards_of_crashed_leader_fail_over_within_one_second() {
     });
 }
 
-/// Delivery of one mailbox is never in two hands: a leader that nobody answers any more has lost its
-/// licence before another one gets it, though it still takes itself for the leader.
+/// Two nodes must never deliver from the same mailbox at once. An isolated leader must lose its
+/// lease before its successor gains one, even if it still considers itself the leader.
 #[test]
 fn sim_isolated_leader_loses_lease_before_successor_gains_it() {
     for_each_seed(0..10, |seed| {
@@ -201,7 +216,7 @@ fn sim_isolated_leader_loses_lease_before_successor_gains_it() {
             world.wait_until_balanced().await;
             world.fabric.isolate(world::node_id(0));
             world.check_leases_exclusive(Duration::from_secs(8)).await;
-            // The others did take over: there was something to be seen.
+            // Confirm that the other nodes took over, so the lease check covered a real failover.
             world.wait_for_leaders().await;
             world.check_one_leader_per_term();
         });
@@ -220,16 +235,19 @@ fn sim_cluster_recovers_from_crash_of_all_nodes() {
                 world.start_node(index).await;
             }
             let gap = world.wait_for_leaders().await;
-            // Twice the pause after a start: first for meta, which tells what shards there are.
-            // Raft's own timeouts would take twice 2 to 4 s.
-            assert!(gap < Duration::from_secs(3), "seed {seed}: {gap:?} without leaders");
+            // Expect two startup delays: one for the metadata group, which lists the shards, and
+            // one for the shards. Raft's election timeouts would take 2 to 4 s each time.
+            assert!(
+                gap < Duration::from_secs(3),
+                "seed {seed}: electing leaders should take under 3 s, took {gap:?}"
+            );
             world.wait_until_ready().await;
         });
     });
 }
 
-/// What nodes know when they start may be older than what they had told clients: nothing is refused for good by
-/// that.
+/// A restarted node's state can be older than its earlier responses to clients. This must not cause
+/// permanent errors.
 #[test]
 fn sim_restarted_cluster_returns_no_permanent_errors() {
     for_each_seed(seeds_or(0..5), |seed| {
@@ -250,7 +268,7 @@ fn sim_restarted_cluster_returns_no_permanent_errors() {
 
 #[test]
 fn sim_mixed_release_cluster_activates_features_after_last_upgrade() {
-    // Each node is the older one once.
+    // With three seeds, each node runs the older release once.
     for_each_seed(seeds_or(0..3), |seed| {
         simulate(seed, |seed| async move {
             let older = (seed % 3) as usize;
@@ -258,13 +276,17 @@ fn sim_mixed_release_cluster_activates_features_after_last_upgrade() {
             world.run_with_faults(Duration::from_secs(8)).await;
             world.heal_and_settle().await;
             world.check().await;
-            assert_eq!(world.features(), [0; 3], "seed {seed}: not all know them");
+            assert_eq!(
+                world.features(),
+                [0; 3],
+                "seed {seed}: features should stay disabled while a node runs the older release"
+            );
             world.crash(older);
             world.set_release(older, Release::Current);
             world.start_node(older).await;
             world.wait_until_ready().await;
             world.wait_for_features().await;
-            // There is no way back: who does not know what is on cannot take part.
+            // A downgrade must fail, because a node that lacks an enabled feature cannot take part.
             world.crash(older);
             world.set_release(older, Release::Previous);
             world.start_node(older).await;

@@ -1,4 +1,4 @@
-//! Replicas that move: nodes that are lost for good.
+//! Tests for re-creating the replicas of permanently lost nodes.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use crate::{
     world::{ClusterSpec, World},
 };
 
-/// Five nodes cost more than three: few seeds in CI, others with `SIM_SEEDS`.
+/// The default seeds. Five nodes are slow to simulate, so CI runs only a few. Set `SIM_SEEDS` for
+/// more.
 const SEEDS: std::ops::Range<u64> = 0..3;
 
 #[test]
@@ -18,7 +19,8 @@ fn sim_replicas_of_lost_node_are_recreated_elsewhere() {
         simulate(seed, |seed| async move {
             let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
             let lost = usize::try_from(seed).unwrap() % world.node_count();
-            // What a lost node has not said it knows stays off until it is replaced.
+            // Wait for the features first, because a lost node that never announced them would keep
+            // them disabled.
             world.wait_for_features().await;
             world.kill_permanently(lost);
             world.run_with_faults(Duration::from_secs(20)).await;

@@ -1,4 +1,4 @@
-//! Disks that are restored from a snapshot, and replicas that diverge.
+//! Tests for disks that are restored from a snapshot, and for replicas that diverge.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::{for_each_seed, seeds::seeds_or, simulate, world::World};
 
-/// The seeds that CI runs. `.ci/night` runs more.
+/// The default seeds. The nightly CI job runs more.
 const SEEDS: std::ops::Range<u64> = 0..2;
 
 fn numbers(count: usize) -> Vec<usize> {
@@ -37,7 +37,7 @@ async fn start_forked_cluster(seed: u64) -> World {
     world.start_node(1).await;
     world.send_all(0, 3..30).await;
     if seed.is_multiple_of(3) {
-        // The messages reach a checkpoint instead of being only in the log.
+        // Wait for a checkpoint, so that the messages are not only in the log.
         sleep(Duration::from_secs(3)).await;
     }
     world.crash(0);
@@ -135,7 +135,7 @@ fn sim_messages_of_diverged_replica_are_salvaged() {
         simulate(seed, |seed| async move {
             let mut world = start_forked_cluster(seed).await;
             rejoin_diverged_node(&mut world).await;
-            // The copy and its alarm survive a restart.
+            // The quarantined copy and its alarm must survive a restart.
             world.crash(0);
             rejoin_diverged_node(&mut world).await;
             let premature = world.salvage(0, Discard).await;
@@ -187,7 +187,7 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start(seed).await;
-            // Every replica has synced its first entries by then.
+            // Wait until every replica has synced its first entries.
             sleep(Duration::from_secs(1)).await;
             let snapshots = [1, 2].map(|index| (index, world.snapshot_disk(index)));
             world.send_all(0, 0..10).await;
@@ -256,7 +256,7 @@ fn sim_rollback_of_one_node_under_traffic_and_faults_loses_nothing() {
             let mut world = World::start(seed).await;
             let index = world.rng.random_range(0..world.node_count());
             let snapshot = world.snapshot_disk(index);
-            // The peers see the counter grow before any fault can cut them off.
+            // Let the peers observe the node's progress counter before a fault can cut them off.
             sleep(Duration::from_secs(1)).await;
             world.run_with_faults(Duration::from_secs(6)).await;
             world.crash(index);

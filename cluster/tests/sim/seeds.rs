@@ -1,8 +1,9 @@
-//! Which histories a simulation lives through.
+//! Seed selection for simulation tests.
 
 use std::ops::Range;
 
-/// The seeds that `SIM_SEEDS` asks for, as `0..200`; else the usual ones.
+/// Returns the seed range in `SIM_SEEDS`, such as `0..200`, or `default` if the variable is not
+/// set.
 pub(crate) fn seeds_or(default: impl IntoIterator<Item = u64>) -> Vec<u64> {
     let Ok(text) = std::env::var("SIM_SEEDS") else { return default.into_iter().collect() };
     let range: Option<Range<u64>> =

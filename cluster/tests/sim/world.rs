@@ -1,5 +1,6 @@
-//! The simulated cluster: nodes, their disks, their clocks, and the clients around them. What
-//! changes who its members are is in `life`, clients at work are in `work`.
+//! The simulated cluster: its nodes, disks, clocks and clients.
+//!
+//! Membership changes are in `lifecycle`, and client traffic is in `workload`.
 
 mod backup;
 mod blobs;
@@ -45,26 +46,27 @@ use crate::{
     clients::{self, Relays, SharedChecker},
 };
 
-/// Nodes of a simulated cluster, where its shape says nothing else.
+/// The default number of nodes in a simulated cluster.
 pub(crate) const NODES: usize = 3;
-/// Shards: several leaders on each node, and still quick to simulate.
+/// The number of shards. Four shards give a node more than one leadership and are still quick to
+/// simulate.
 const SHARDS: u16 = 4;
-/// Replicas of each shard.
+/// The number of replicas per shard.
 const REPLICAS: usize = 3;
-/// Mailboxes; each is listened to or polled by one client.
+/// The number of mailboxes. One client subscribes to or polls each mailbox.
 const MAILBOXES: usize = 5;
 const SENDERS: usize = 3;
-/// Those who let entities give each other something.
+/// The number of clients that transfer money between account entities.
 const TRANSFER_CLIENTS: usize = 2;
-/// How long a healed cluster may take to answer everybody, in simulated time.
+/// Maximum simulated time for a healed cluster to complete all outstanding requests.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What a simulated cluster is formed of.
+/// The layout of a simulated cluster.
 #[derive(Clone, Copy)]
 pub(crate) struct ClusterSpec {
-    /// The nodes' zones.
+    /// The zone of each node.
     pub(crate) zones: &'static [&'static str],
-    /// How long a node may be silent before its replicas are made anew.
+    /// Time after which an unreachable node's replicas are re-created on other nodes.
     pub(crate) replace_after: Duration,
 }
 
@@ -72,19 +74,19 @@ impl ClusterSpec {
     /// Three nodes whose replicas never move.
     pub(crate) const THREE_NODES: Self =
         Self { zones: &["", "", ""], replace_after: Duration::from_secs(600) };
-    /// Five nodes in three zones, of which each can be lost.
+    /// Five nodes in three zones. The cluster can replace any one of them.
     pub(crate) const FIVE_NODES: Self =
         Self { zones: &["a", "b", "c", "a", "b"], replace_after: Duration::from_secs(10) };
 }
 
-/// Which release a node runs.
+/// The software release that a node runs.
 #[derive(Clone, Copy)]
 pub(crate) enum Release {
     Previous,
     Current,
 }
 
-/// What survives a node's death.
+/// A node's persistent storage, which survives a crash.
 struct Disk {
     log: Arc<MemoryLogDisk>,
     state: MemoryStateDisk,
@@ -128,15 +130,14 @@ impl Entropy for SimEntropy {
     }
 }
 
-/// The simulated cluster.
+/// The simulated cluster, with its network, disks and clients.
 pub(crate) struct World {
     seed: u64,
-    /// The cluster's.
     cluster_id: [u8; 16],
     spec: ClusterSpec,
-    /// Nodes that were asked to go.
+    /// Nodes whose removal has been requested.
     leaving: BTreeSet<usize>,
-    /// Nodes that never come back.
+    /// Nodes that are permanently down.
     lost: BTreeSet<usize>,
     pub(crate) rng: SmallRng,
     origin: Instant,
@@ -152,18 +153,18 @@ pub(crate) struct World {
     transfers: SharedTransferStats,
     observed_balances: ObservedBalances,
     clients: LocalSet,
-    /// How many senders are at work.
+    /// The number of sender clients that are still running.
     active_senders: Rc<Cell<usize>>,
-    /// The device of each mailbox, registered.
+    /// The registered device of each mailbox.
     principals: Vec<Principal>,
     boot_count: u64,
-    /// Nodes that run the release before: it announces nothing and knows no features.
+    /// Nodes that run the previous release, which announces no features.
     old_release_nodes: BTreeSet<usize>,
-    /// What nodes were given to join with.
+    /// The join token issued to each node.
     join_tokens: BTreeMap<usize, JoinToken>,
 }
 
-/// An empty disk.
+/// Creates an empty disk.
 fn empty_disk() -> Disk {
     Disk {
         log: MemoryLogDisk::new(),
@@ -179,17 +180,17 @@ pub(crate) fn node_id(index: usize) -> NodeId {
 }
 
 impl World {
-    /// A cluster of three nodes that is ready.
+    /// Starts a three-node cluster and waits until it is ready.
     pub(crate) async fn start(seed: u64) -> Self {
         Self::start_with_spec(seed, ClusterSpec::THREE_NODES).await
     }
 
-    /// A cluster of this shape that is ready.
+    /// Starts a cluster with the given layout and waits until it is ready.
     pub(crate) async fn start_with_spec(seed: u64, spec: ClusterSpec) -> Self {
         Self::start_with(seed, spec, BTreeSet::new()).await
     }
 
-    /// A cluster of three nodes of which some run the release before.
+    /// Starts a three-node cluster in which the given nodes run the previous release.
     pub(crate) async fn start_with_old_nodes(
         seed: u64,
         old_release_nodes: BTreeSet<usize>,
@@ -197,7 +198,7 @@ impl World {
         Self::start_with(seed, ClusterSpec::THREE_NODES, old_release_nodes).await
     }
 
-    /// Nodes that never ran.
+    /// Creates a cluster whose nodes have empty disks and are not started.
     fn new(seed: u64, spec: ClusterSpec, cluster_id: [u8; 16]) -> Self {
         let node_count = spec.zones.len();
         Self {
@@ -255,7 +256,7 @@ impl World {
         self.lost.contains(&index)
     }
 
-    /// Ends the node for good.
+    /// Crashes a node and never restarts it.
     pub(crate) fn kill_permanently(&mut self, index: usize) {
         self.crash(index);
         self.lost.insert(index);
@@ -274,16 +275,16 @@ impl World {
         config.shards = SHARDS;
         config.replace_after = self.spec.replace_after;
         config.join_token = self.join_tokens.get(&index).cloned();
-        // Small bounds bring checkpoints, snapshots and purges into every run.
+        // Short intervals make every run include checkpoints, snapshots and log purges.
         config.checkpoint.max_age = Duration::from_secs(2);
         config.checkpoint.max_snapshot_age = Duration::from_secs(7);
-        // Short, so that keys end in the middle of trouble.
+        // A short interval makes storage keys rotate while faults are active.
         config.key_epoch = Duration::from_secs(6);
         config.clock_jump_confirm_delay = crate::clocks::JUMP_HOLD;
         config
     }
 
-    /// Starts the node on its disk.
+    /// Starts a node with its existing disk.
     pub(crate) async fn start_node(&mut self, index: usize) {
         self.boot_count += 1;
         let skew_ms = self.rng.random_range(0..2000);
@@ -326,15 +327,15 @@ impl World {
             HandlerRegistry::new([Arc::new(AccountHandler) as Arc<dyn EntityHandler>]).unwrap();
         let network = self.fabric.start_node_with(node_id(index), announcement);
         let started = Node::start(config, storages, network, env).await;
-        let node = started.unwrap_or_else(|error| panic!("node {index}: {error}"));
+        let node = started.unwrap_or_else(|error| panic!("node {index} failed to start: {error}"));
         self.relays.borrow_mut()[index] = Some(node.relay());
         self.entity_clients.borrow_mut()[index] = Some((self.boot_count, node.entities()));
         self.running[index] =
             Some(RunningNode { node, log, state, snapshots, blobs, sync_task, stalled_until });
     }
 
-    /// Ends the node as `kill -9` and a power cut would: what was not synced is lost, but for a
-    /// random part that the disk happened to write.
+    /// Crashes a node as a power failure would. Unsynced writes are lost, except for a random
+    /// prefix of the log writes.
     pub(crate) fn crash(&mut self, index: usize) {
         let Some(running) = self.running[index].take() else { return };
         self.relays.borrow_mut()[index] = None;
@@ -347,11 +348,11 @@ impl World {
         running.blobs.crash();
         self.disks[index].keys = self.disks[index].keys.detach();
         running.sync_task.abort();
-        // The tasks of the dead end; network and disks take nothing from them any more.
+        // Stop the crashed node's tasks. The network and disks already ignore them.
         self.shutdown_tasks.push(tokio::spawn(running.node.shutdown(Duration::ZERO)));
     }
 
-    /// Puts another release on a node that is down.
+    /// Changes the release of a stopped node.
     pub(crate) fn set_release(&mut self, index: usize, release: Release) {
         assert!(!self.is_up(index));
         match release {
@@ -360,26 +361,33 @@ impl World {
         };
     }
 
-    /// What each running node has switched on, as far as it has heard.
+    /// Returns the enabled features as seen by each running node.
     pub(crate) fn features(&self) -> Vec<u64> {
         let topologies =
             self.running.iter().flatten().filter_map(|running| running.node.topology());
         topologies.map(|topology| topology.features).collect()
     }
 
-    /// Waits until all that this release knows is on, on every running node.
+    /// Waits until every running node sees all supported features as enabled.
     pub(crate) async fn wait_for_features(&self) {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         while self.features().iter().any(|features| *features != SUPPORTED_FEATURES) {
-            assert!(Instant::now() < deadline, "seed {}: {:?}", self.seed, self.features());
+            assert!(
+                Instant::now() < deadline,
+                "seed {}: timed out waiting for all features, enabled: {:?}",
+                self.seed,
+                self.features()
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// Waits until a node gives up, and answers why.
+    /// Waits until a node fails, and returns the reason.
     pub(crate) async fn wait_for_failure(&self, index: usize) -> NodeFailure {
         let running = self.running[index].as_ref().unwrap();
-        tokio::time::timeout(SETTLE_TIMEOUT, running.node.failed()).await.expect("it fails")
+        tokio::time::timeout(SETTLE_TIMEOUT, running.node.failed())
+            .await
+            .expect("the node should fail")
     }
 
     pub(crate) async fn wait_until_ready(&mut self) {
@@ -407,19 +415,23 @@ impl World {
             if leader_counts.iter().sum::<usize>() == usize::from(SHARDS) && max - min <= 1 {
                 return;
             }
-            assert!(Instant::now() < deadline, "seed {}: leaders {leader_counts:?}", self.seed);
+            assert!(
+                Instant::now() < deadline,
+                "seed {}: leaders are not balanced, leaders per node: {leader_counts:?}",
+                self.seed
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// The node that leads and acts; there must be one.
+    /// Returns the node that holds the shard's leader lease. Panics if there is none.
     pub(crate) fn leader_of(&self, shard: ShardId) -> usize {
         let has_lease = |running: &RunningNode| {
             running.node.shards().get(shard).is_some_and(|s| s.fence().is_some())
         };
         let leader =
             self.running.iter().position(|running| running.as_ref().is_some_and(has_lease));
-        leader.expect("somebody leads")
+        leader.expect("the shard should have a leader")
     }
 
     fn leader_count(&self, index: usize) -> usize {
@@ -428,22 +440,26 @@ impl World {
         shards.iter().filter(|shard| shard.fence().is_some()).count()
     }
 
-    /// Waits until every shard has a leader that may act; answers how long that took.
+    /// Waits until every shard has a leader with a lease, and returns the elapsed time.
     pub(crate) async fn wait_for_leaders(&self) -> Duration {
         let start = Instant::now();
         while (0..self.node_count()).map(|index| self.leader_count(index)).sum::<usize>()
             < usize::from(SHARDS)
         {
-            assert!(start.elapsed() < SETTLE_TIMEOUT, "seed {}: no leaders", self.seed);
+            assert!(
+                start.elapsed() < SETTLE_TIMEOUT,
+                "seed {}: timed out waiting for shard leaders",
+                self.seed
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         start.elapsed()
     }
 
-    /// A number that two runs share if the same happened in them: the same frames at the same
-    /// times, the same promises to the same clients.
+    /// Returns a hash of the run's network frames, timing and client results. Identical runs have
+    /// the same hash.
     pub(crate) fn history_hash(&self) -> u64 {
-        // Its keys are fixed, unlike those of `RandomState`.
+        // `DefaultHasher::new` uses fixed keys, unlike `RandomState`.
         let mut hasher = std::hash::DefaultHasher::new();
         self.fabric.trace_hash().hash(&mut hasher);
         self.origin.elapsed().hash(&mut hasher);
@@ -452,11 +468,17 @@ impl World {
         hasher.finish()
     }
 
-    /// Checks the promises to clients and the equality of replicas.
+    /// Checks the guarantees to clients, and that the replicas of each shard are identical.
     pub(crate) async fn check(&mut self) {
         self.check_deliveries();
         if self.supports_entities() {
-            let node = &self.running.iter().flatten().next().expect("a node is up").node;
+            let node = &self
+                .running
+                .iter()
+                .flatten()
+                .next()
+                .expect("at least one node should be running")
+                .node;
             let transfers = self.transfers.borrow().clone();
             bank::check(&node.entities(), node.relay().as_ref(), &transfers, SETTLE_TIMEOUT).await;
         }
@@ -465,7 +487,7 @@ impl World {
         }
     }
 
-    /// Whether all nodes do: the release before does not.
+    /// Returns `true` if all nodes support entities. The previous release does not.
     fn supports_entities(&self) -> bool {
         self.old_release_nodes.is_empty()
     }
@@ -473,11 +495,15 @@ impl World {
     fn check_deliveries(&self) {
         let checker = self.checker.borrow();
         checker.check().unwrap_or_else(|violation| panic!("seed {}: {violation}", self.seed));
-        assert!(checker.accepted_count(|_| true) > 0, "seed {}: nothing was accepted", self.seed);
+        assert!(
+            checker.accepted_count(|_| true) > 0,
+            "seed {}: at least one message should have been accepted",
+            self.seed
+        );
         let large = checker.accepted_count(clients::is_large);
         assert!(
             large > 0 || !self.old_release_nodes.is_empty(),
-            "seed {}: nothing large was",
+            "seed {}: at least one large message should have been accepted",
             self.seed
         );
     }
@@ -490,11 +516,12 @@ impl World {
             .collect()
     }
 
-    /// Replicas that have applied the same entries hold the same rows.
+    /// Waits until a shard's replicas have applied the same entries, and checks that their rows are
+    /// identical.
     async fn check_replicas(&self, shard: ShardId) {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            // A node that just lost its replica may still be letting go of it.
+            // A node may still be dropping a replica that has just moved away.
             let replicas = self.replicas(shard);
             let applied: Vec<u64> = replicas.iter().map(ShardHandle::applied_index).collect();
             if replicas.len() == REPLICAS && applied.iter().all(|index| *index == applied[0]) {
@@ -510,14 +537,14 @@ impl World {
             }
             assert!(
                 Instant::now() < deadline,
-                "seed {}: {shard:?} is applied up to {applied:?}",
+                "seed {}: replicas of {shard:?} did not converge, applied indexes: {applied:?}",
                 self.seed
             );
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 
-    /// For `span`, at no moment have two nodes the licence to act for one shard.
+    /// Checks for `duration` that no two nodes hold the leader lease of the same shard at once.
     pub(crate) async fn check_leases_exclusive(&self, duration: Duration) {
         let end = Instant::now() + duration;
         while Instant::now() < end {
@@ -527,7 +554,7 @@ impl World {
                     replicas.iter().filter(|replica| replica.fence().is_some()).count();
                 assert!(
                     lease_holders <= 1,
-                    "seed {}: {lease_holders} act for {shard:?}",
+                    "seed {}: {lease_holders} nodes hold the leader lease of {shard:?}",
                     self.seed
                 );
             }
@@ -535,7 +562,7 @@ impl World {
         }
     }
 
-    /// At most one node acts for a shard in a term.
+    /// Checks that each shard has at most one leader per term.
     pub(crate) fn check_one_leader_per_term(&self) {
         for shard in (0..SHARDS).map(ShardId) {
             let mut leaders = std::collections::BTreeMap::new();
@@ -548,7 +575,11 @@ impl World {
                 let leadership = *handle.leadership().borrow();
                 if leadership.role == Role::Leader {
                     let other = leaders.insert(leadership.term, index);
-                    assert_eq!(other, None, "two leaders of {shard:?} in {}", leadership.term);
+                    assert_eq!(
+                        other, None,
+                        "{shard:?} has two leaders in term {}",
+                        leadership.term
+                    );
                 }
             }
         }
@@ -558,12 +589,16 @@ impl World {
 impl Drop for World {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("seed {}: the history until then is {:016x}", self.seed, self.history_hash());
+            eprintln!(
+                "seed {}: history hash at the time of the failure: {:016x}",
+                self.seed,
+                self.history_hash()
+            );
         }
     }
 }
 
-/// The disk: syncs what is queued after a while, now and then after a long while.
+/// Simulates a disk that syncs queued log writes after a random, occasionally long delay.
 async fn run_disk_sync(
     log: Arc<MemoryLog>,
     queued: Arc<Notify>,

@@ -1,5 +1,4 @@
-//! Backups of the simulated cluster, taken while entities give each other something, and clusters made of
-//! them.
+//! Backup and restore of the simulated cluster while transfers are running.
 
 use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 
@@ -21,26 +20,27 @@ use tokio::time::Instant;
 use super::{ClusterSpec, SETTLE_TIMEOUT, SimEntropy, World, node_id};
 use crate::bank;
 
-/// Those who give while a backup is taken: enough for something to be on its way at any time.
+/// The number of transfer clients during a backup. With this many, some transfer is always in
+/// flight.
 const TRANSFER_CLIENTS: usize = 12;
 
-/// The cluster that is made of a backup.
+/// The id of the cluster that is restored from a backup.
 const RESTORED_CLUSTER_ID: [u8; 16] = [8; 16];
 
-/// A backup, as `heliograph backup` makes one.
+/// An in-memory equivalent of the output of `heliograph backup`.
 pub(crate) struct Backup {
     manifest: Manifest,
     groups: MemorySnapshots,
 }
 
 impl World {
-    /// Lets entities give each other something for `span`.
+    /// Runs transfers between accounts for `duration`.
     pub(crate) async fn run_transfers(&mut self, duration: Duration) {
         self.with_transfers(tokio::time::sleep(duration)).await;
     }
 
-    /// Takes a backup in the middle of gifts, while nodes lose sight of each other and some answers are slow:
-    /// what is asked of all shards at once happens at different times.
+    /// Takes a backup during transfers, partitions and latency spikes, so that the shards receive
+    /// the backup request at different times.
     pub(crate) async fn back_up(&mut self) -> Backup {
         let mut rng = SmallRng::seed_from_u64(self.rng.random());
         let fabric = self.fabric.clone();
@@ -63,7 +63,7 @@ impl World {
             };
             tokio::time::sleep(Duration::from_secs(2)).await;
             tokio::select! {
-                biased; // the backup ends it
+                biased; // Check for a finished backup first.
                 backup = take_backup(&admins) => {
                     fabric.heal();
                     fabric.reconfigure(|network| *network = SimConfig::default());
@@ -83,7 +83,10 @@ impl World {
             stop.set(true);
             let deadline = Instant::now() + SETTLE_TIMEOUT;
             while bank::has_pending_transfers(&transfers) {
-                assert!(Instant::now() < deadline, "a gift is not answered");
+                assert!(
+                    Instant::now() < deadline,
+                    "timed out waiting for the outcome of a transfer"
+                );
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             output
@@ -91,7 +94,7 @@ impl World {
         self.clients.run_until(run).await
     }
 
-    /// Another cluster, made of a backup.
+    /// Restores a new cluster from a backup and starts it.
     pub(crate) async fn from_backup(seed: u64, backup: &Backup) -> Self {
         let mut world = Self::new(seed, ClusterSpec::THREE_NODES, RESTORED_CLUSTER_ID);
         for index in 0..world.node_count() {
@@ -104,7 +107,7 @@ impl World {
         world
     }
 
-    /// Makes a node's stores.
+    /// Restores one node's storage from the backup.
     async fn restore(&mut self, index: usize, backup: &Backup) {
         let disk = &self.disks[index];
         let log = Arc::new(MemoryLog::new(Arc::clone(&disk.log), Box::new(|| ())));
@@ -121,7 +124,7 @@ impl World {
         let mut restoring = pin!(restore(manifest, groups, None, &config, &storages, |_| ()));
         loop {
             tokio::select! {
-                biased; // the end first
+                biased; // Check for completion first.
                 result = &mut restoring => {
                     result.unwrap();
                     break;
@@ -134,14 +137,20 @@ impl World {
         self.disks[index].keys = self.disks[index].keys.detach();
     }
 
-    /// Waits until all gifts have arrived, and checks that they add up.
+    /// Waits until all transfers are credited, and checks that the total balance is unchanged.
     pub(crate) async fn check_balances(&self) {
-        let node = &self.running.iter().flatten().next().expect("a node is up").node;
+        let node = &self
+            .running
+            .iter()
+            .flatten()
+            .next()
+            .expect("at least one node should be running")
+            .node;
         bank::check_balances(&node.entities(), SETTLE_TIMEOUT).await;
     }
 }
 
-/// Takes a backup, by whichever node answers, and begins anew where a copy is lost.
+/// Takes a backup through any available node, and starts over if a snapshot cannot be downloaded.
 async fn take_backup(admins: &[Arc<dyn ClusterAdmin>]) -> Backup {
     let deadline = Instant::now() + SETTLE_TIMEOUT;
     for admin in admins.iter().cycle() {
@@ -161,10 +170,10 @@ async fn take_backup(admins: &[Arc<dyn ClusterAdmin>]) -> Backup {
             };
             return Backup { manifest, groups };
         }
-        assert!(Instant::now() < deadline, "no backup could be taken");
+        assert!(Instant::now() < deadline, "timed out trying to take a backup");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    unreachable!("there are nodes")
+    unreachable!("cycling over a non-empty list of nodes never ends")
 }
 
 async fn download_snapshots(

@@ -14,9 +14,10 @@ use tokio::time::Instant;
 use super::{MAILBOXES, REPLICAS, SETTLE_TIMEOUT, World};
 use crate::clients;
 
-/// Large messages that no client reads, so that only a replica's own audit can repair them.
+/// The number of large messages that no client reads, so that only a replica's own audit can repair
+/// them.
 const UNREAD_MESSAGES: u8 = 4;
-/// Their size, which is too large for a row.
+/// The size of each unread message in bytes, which is too large for a row.
 const UNREAD_BYTES: usize = 70_000;
 
 impl World {
@@ -41,10 +42,10 @@ impl World {
         }
     }
 
-    /// For `span`, deletes the blob files of random nodes but never the last copy of a file.
+    /// Deletes blob files of random nodes for `duration`, but never the last copy of a file.
     ///
-    /// The last copy is often on a node that is down or partitioned. Clients fail the test if they
-    /// are told that a content is lost.
+    /// The last copy is often on a node that is down or partitioned. The test fails if a client
+    /// receives a message whose content is reported as lost.
     pub(crate) fn delete_blobs_for(&mut self, duration: Duration) {
         let disks: Vec<_> = self.disks.iter().map(|disk| disk.blobs.clone()).collect();
         let (mut rng, end) =
@@ -75,7 +76,12 @@ impl World {
         };
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         while has_alarm() || copies() < usize::from(UNREAD_MESSAGES) * REPLICAS {
-            assert!(Instant::now() < deadline, "seed {}: {} copies", self.seed, copies());
+            assert!(
+                Instant::now() < deadline,
+                "seed {}: timed out waiting for blob repair with {} copies",
+                self.seed,
+                copies()
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let relay = self.running.iter().flatten().next().unwrap().node.relay();
@@ -87,7 +93,7 @@ impl World {
         assert!(messages.iter().map(|message| message.content.to_vec()).eq(expected));
     }
 
-    /// Returns the blob of each file on each disk.
+    /// Returns the blob id of every chunk file on every disk.
     pub(crate) fn blob_ids(&self) -> Vec<BlobId> {
         let files = self.disks.iter().flat_map(|disk| disk.blobs.files().into_keys());
         files.map(|(_, blob, _)| blob).collect()

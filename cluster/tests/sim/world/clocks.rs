@@ -17,7 +17,7 @@ const JUMPS_MS: [i64; 5] = [0, 2 * DAY_MS, 365 * DAY_MS, -2 * DAY_MS, -365 * DAY
 impl World {
     /// Returns a running node.
     pub(crate) fn running_node(&self, index: usize) -> &Node {
-        &self.running[index].as_ref().expect("the node is running").node
+        &self.running[index].as_ref().expect("the node should be running").node
     }
 
     /// Sets the wall clocks of all nodes, running or not, to `offset_ms` from the correct time.
@@ -30,7 +30,8 @@ impl World {
         SimClock { origin: self.origin, skew_ms: 0, jump_ms: self.clock_jump_ms.clone() }.wall_ms()
     }
 
-    /// Makes all wall clocks jump at random for `span`, in the background, and then corrects them.
+    /// Makes all wall clocks jump at random for `duration`, in the background, and then corrects
+    /// them.
     pub(crate) fn jump_clocks_for(&self, duration: Duration) {
         let (jump_ms, mut rng) = (self.clock_jump_ms.clone(), SmallRng::seed_from_u64(self.seed));
         let end = Instant::now() + duration;
@@ -54,10 +55,14 @@ impl World {
     pub(crate) async fn wait_for_clock_alarms(&self, are_raised: bool) {
         let (deadline, expected) = (Instant::now() + SETTLE_TIMEOUT, usize::from(SHARDS));
         while self.clock_alarms() != if are_raised { expected } else { 0 } {
-            assert!(Instant::now() < deadline, "{} clock alarms", self.clock_alarms());
+            assert!(
+                Instant::now() < deadline,
+                "timed out with {} active clock alarms",
+                self.clock_alarms()
+            );
             sleep(Duration::from_millis(100)).await;
         }
-        // The leaders record the change with their next entry.
+        // Wait until the leaders have recorded the clock change in their next log entry.
         sleep(Duration::from_secs(2)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Stalled disks, and what operators see of the simulated cluster's health.
+//! Disk stalls and status checks in the simulated cluster.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl World {
-    /// Keeps the node's disk from completing any sync for `span`.
+    /// Blocks all syncs on the node's disk for `duration`.
     pub(crate) fn stall_disk(&self, index: usize, duration: Duration) {
         if let Some(running) = &self.running[index] {
             *running.stalled_until.lock() = Instant::now() + duration;
@@ -21,7 +21,7 @@ impl World {
     }
 
     pub(crate) fn node(&self, index: usize) -> &Node {
-        &self.running[index].as_ref().expect("the node is up").node
+        &self.running[index].as_ref().expect("the node should be running").node
     }
 
     /// Returns the cluster's status as the given node reports it.
@@ -46,7 +46,7 @@ impl World {
         }
     }
 
-    /// Injects each fault for `hold` under traffic, and polls the status of all running nodes.
+    /// Injects each fault for `duration` under traffic, and polls the status of all running nodes.
     pub(crate) async fn observe_faults(
         &mut self,
         faults: &[Fault],

@@ -1,4 +1,4 @@
-//! What operators do to the simulated cluster's members, and what comes of it.
+//! Membership operations and disk faults in the simulated cluster.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -11,17 +11,25 @@ use super::{REPLICAS, RunningNode, SETTLE_TIMEOUT, World, empty_disk, node_id};
 
 impl World {
     pub(super) fn admin(&self) -> Arc<dyn ClusterAdmin> {
-        self.running.iter().flatten().next().expect("a node is up").node.admin()
+        self.running
+            .iter()
+            .flatten()
+            .next()
+            .expect("at least one node should be running")
+            .node
+            .admin()
     }
 
-    /// The newest registry that a living node has.
+    /// Returns the newest topology that any running node has.
     fn topology(&self) -> Arc<Topology> {
         let topologies =
             self.running.iter().flatten().filter_map(|running| running.node.topology());
-        topologies.max_by_key(|topology| topology.version).expect("a node is up")
+        topologies
+            .max_by_key(|topology| topology.version)
+            .expect("at least one node should be running")
     }
 
-    /// Does what an operator would: asks again where the answer says so.
+    /// Executes an admin command and retries it after temporary errors, as an operator would.
     async fn run_admin_command(&self, command: AdminCommand) -> AdminOutcome {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
@@ -38,12 +46,12 @@ impl World {
 
     async fn issue_join_token(&mut self, index: usize, command: AdminCommand) {
         let AdminOutcome::Token(token) = self.run_admin_command(command).await else {
-            panic!("seed {}: no token", self.seed)
+            panic!("seed {}: the command should return a join token", self.seed)
         };
         self.join_tokens.insert(index, token);
     }
 
-    /// Invites one more node and starts it with its token; answers its index.
+    /// Invites a new node, starts it with its join token, and returns its index.
     pub(crate) async fn add_node(&mut self) -> usize {
         let index = self.node_count();
         let address = format!("node-{index}:1");
@@ -58,13 +66,13 @@ impl World {
         index
     }
 
-    /// Asks the node's replicas away.
+    /// Starts to move all replicas off a node.
     pub(crate) async fn start_removal(&mut self, index: usize) {
         self.leaving.insert(index);
         self.run_admin_command(AdminCommand::Remove { node: node_id(index).0 }).await;
     }
 
-    /// Whether the node has a part in some group, or is to have one.
+    /// Returns `true` if the node has a replica or is scheduled to get one.
     pub(crate) fn has_replicas(&self, index: usize) -> bool {
         let topology = self.topology();
         topology
@@ -74,19 +82,24 @@ impl World {
             .any(|group| group.involves(node_id(index)))
     }
 
-    /// Waits until the node holds nothing, and has the registry forget it; its process ends.
+    /// Waits until the node has no replicas, removes it from the cluster, and stops it.
     pub(crate) async fn finish_removal(&mut self, index: usize) {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         while self.topology().member(node_id(index)).is_some() {
-            assert!(Instant::now() < deadline, "seed {}: {:?}", self.seed, self.topology());
+            assert!(
+                Instant::now() < deadline,
+                "seed {}: timed out removing the node: {:?}",
+                self.seed,
+                self.topology()
+            );
             self.run_admin_command(AdminCommand::Remove { node: node_id(index).0 }).await;
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
         self.kill_permanently(index);
     }
 
-    /// Waits until every group has all its replicas on nodes that are up, in different zones, and
-    /// the registry knows that.
+    /// Waits until the topology shows all replicas of every Raft group on running nodes in
+    /// different zones.
     pub(crate) async fn wait_until_replicated(&self) {
         let deadline = Instant::now() + SETTLE_TIMEOUT * 3;
         loop {
@@ -98,7 +111,7 @@ impl World {
             }
             assert!(
                 Instant::now() < deadline,
-                "seed {}: shard {under_replicated:?} is not whole: {topology:?}",
+                "seed {}: shard {under_replicated:?} is under-replicated: {topology:?}",
                 self.seed,
             );
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -120,7 +133,7 @@ impl World {
             && zones.len() == remaining_zones.len().min(REPLICAS)
     }
 
-    /// Waits until the node's replica of `shard` is another one than it was formed with.
+    /// Waits until the node's original replica of `shard` has been re-seeded or removed.
     pub(crate) async fn wait_for_reseed(&self, shard: ShardId, index: usize) {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         let is_original = || {
@@ -128,23 +141,30 @@ impl World {
             replica.is_some_and(|replica| replica.incarnation == 0)
         };
         while is_original() {
-            assert!(Instant::now() < deadline, "seed {}: it does not begin anew", self.seed);
+            assert!(
+                Instant::now() < deadline,
+                "seed {}: timed out waiting for the replica to be re-seeded",
+                self.seed
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// Ends the node as SIGTERM does.
+    /// Shuts a node down gracefully, as on SIGTERM.
     pub(crate) async fn stop(&mut self, index: usize) {
         let Some(running) = self.running[index].take() else { return };
         self.relays.borrow_mut()[index] = None;
         self.entity_clients.borrow_mut()[index] = None;
         let stopping = running.node.shutdown(Duration::from_secs(1));
-        tokio::time::timeout(SETTLE_TIMEOUT, stopping).await.expect("a node stops in time");
+        tokio::time::timeout(SETTLE_TIMEOUT, stopping)
+            .await
+            .expect("the node should stop before the timeout");
         running.sync_task.abort();
         self.fabric.crash(node_id(index));
     }
 
-    /// The disks were sound: no replica was taken for a damaged one and began anew.
+    /// Asserts that no replica was re-seeded. With healthy disks, no replica may be mistaken for a
+    /// corrupt one.
     pub(crate) fn assert_no_reseeds(&self) {
         let topology = self.topology();
         for placement in topology.shards.iter().chain([&topology.metadata]) {
@@ -153,34 +173,34 @@ impl World {
         }
     }
 
-    /// Takes the node's disk away; it must be down.
+    /// Replaces the disk of a stopped node with an empty one.
     pub(crate) fn wipe_disk(&mut self, index: usize) {
         assert!(!self.is_up(index));
         self.disks[index] = empty_disk();
     }
 
-    /// Tells the registry that the node's disk is lost; it comes back with the token.
+    /// Reports the node's disk as lost and stores the join token for its next start.
     pub(crate) async fn replace_node(&mut self, index: usize) {
         self.issue_join_token(index, AdminCommand::Replace { node: node_id(index).0 }).await;
     }
 
-    /// The end of the node's log is lost, and a start finds that; the node must be down.
+    /// Corrupts the end of a stopped node's log. The node detects this at its next start.
     pub(crate) fn corrupt_log_tail(&self, index: usize) {
         assert!(!self.is_up(index));
         self.disks[index].log.corrupt_tail();
     }
 
-    /// The log of the running node turns out to be damaged.
+    /// Makes a running node detect corruption in its log.
     pub(crate) fn inject_log_corruption(&self, index: usize) {
-        self.running[index].as_ref().expect("the node is up").log.inject_corruption();
+        self.running[index].as_ref().expect("the node should be running").log.inject_corruption();
     }
 
-    /// The last entries that the node's log holds of a shard are lost, and nothing tells; the node must be
-    /// down.
+    /// Removes the last `entries` of a shard's log from a stopped node, without leaving any sign of
+    /// corruption.
     pub(crate) fn truncate_log_silently(&self, index: usize, shard: ShardId, entries: u64) {
         assert!(!self.is_up(index));
         let (log, group) = (self.open_log(index), GroupId(u32::from(shard.0) + 1));
-        let last = log.group(group).last.expect("it holds some").index;
+        let last = log.group(group).last.expect("the shard's log should not be empty").index;
         let last_retained = Some(last.saturating_sub(entries));
         log.truncate_after(group, last_retained, Box::new(|result| result.unwrap()));
         log.sync();
@@ -190,13 +210,13 @@ impl World {
         MemoryLog::new(Arc::clone(&self.disks[index].log), Box::new(|| ()))
     }
 
-    /// For `span` no shard has a leader, and every node that is up says that it does not serve.
+    /// Asserts for `duration` that no shard has a leader and no running node is ready.
     pub(crate) async fn assert_unavailable_for(&self, duration: Duration) {
         let end = Instant::now() + duration;
         while Instant::now() < end {
             let leaders =
                 (0..self.node_count()).map(|index| self.leader_count(index)).sum::<usize>();
-            assert_eq!(leaders, 0, "seed {}: somebody leads", self.seed);
+            assert_eq!(leaders, 0, "seed {}: no shard should have a leader", self.seed);
             let ready = |running: &&RunningNode| running.node.not_ready_reason().is_none();
             assert_eq!(
                 self.running.iter().flatten().filter(ready).count(),
@@ -208,7 +228,7 @@ impl World {
         }
     }
 
-    /// Takes what the node's log holds of a shard away; it must be down.
+    /// Deletes a shard's log from a stopped node.
     pub(crate) fn delete_shard_log(&self, index: usize, shard: ShardId) {
         assert!(!self.is_up(index));
         let log = self.open_log(index);

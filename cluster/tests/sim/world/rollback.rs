@@ -1,4 +1,4 @@
-//! Disk snapshots in the simulated cluster, and the operator's view of their consequences.
+//! Disk rollbacks in the simulated cluster, and helpers for checking alarms and salvaging messages.
 
 use std::{sync::Arc, time::Duration};
 
@@ -55,7 +55,7 @@ impl World {
         self.disks[index] = snapshot.0;
     }
 
-    /// Runs `cluster recover` with one stopped node as the only survivor.
+    /// Runs quorum recovery with one stopped node as the only survivor.
     pub(crate) async fn recover_from(&self, index: usize) {
         let (disk, node) = (&self.disks[index], node_id(index));
         let queued = Arc::new(Notify::new());
@@ -131,7 +131,10 @@ impl World {
             let messages = relay.receive(&device, fetch, deadline()).await.unwrap();
             for message in &messages {
                 let id = message.message_id.as_str();
-                assert!(message.content == clients::content(id), "{id} has another content");
+                assert!(
+                    message.content == clients::content(id),
+                    "{id} should have the content that was sent"
+                );
                 numbers.push(id["m-".len()..].parse().unwrap());
                 let item = AckItem::Id(message.message_id.clone());
                 relay.acknowledge(&device, vec![item], deadline()).await.unwrap();

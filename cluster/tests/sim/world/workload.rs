@@ -1,4 +1,4 @@
-//! Clients at work in the simulated cluster, while faults come and go and until all has arrived.
+//! Client traffic in the simulated cluster, with and without faults.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::{
 };
 
 impl World {
-    /// Lets clients work for `span` while faults come and go.
+    /// Runs client traffic for `duration` while injecting random faults.
     pub(crate) async fn run_with_faults(&mut self, duration: Duration) {
         let end = Instant::now() + duration;
         self.start_clients(end);
@@ -31,7 +31,7 @@ impl World {
         self.clients = clients;
     }
 
-    /// Lets clients work for `span`, and nothing goes wrong.
+    /// Runs client traffic for `duration` without faults.
     pub(crate) async fn run(&mut self, duration: Duration) {
         let end = Instant::now() + duration;
         self.start_clients(end);
@@ -87,7 +87,7 @@ impl World {
         }
     }
 
-    /// Has entities give each other something until told that it ends.
+    /// Starts `count` transfer clients. Setting the returned flag stops them.
     pub(super) fn start_transfer_clients(&mut self, count: usize) -> Rc<Cell<bool>> {
         let stop = Rc::new(Cell::new(false));
         for _ in 0..count {
@@ -104,10 +104,11 @@ impl World {
         stop
     }
 
-    /// Mends everything, starts every node, and waits until every accepted message has arrived.
+    /// Heals all partitions, restarts stopped nodes, and waits until every accepted message is
+    /// delivered.
     pub(crate) async fn heal_and_settle(&mut self) {
         self.fabric.heal();
-        tracing::debug!("all is mended");
+        tracing::debug!("healed all partitions");
         for index in 0..self.node_count() {
             if !self.is_up(index) && !self.is_lost(index) {
                 self.start_node(index).await;
@@ -118,7 +119,7 @@ impl World {
             .run_until(async {
                 self.wait_until_ready().await;
                 let deadline = Instant::now() + SETTLE_TIMEOUT / 2;
-                // What a sender is still trying may be accepted at its last attempt.
+                // Wait for the senders too, because their last attempt may still be accepted.
                 let is_busy = || {
                     let has_undelivered = self.checker.borrow().outstanding() > 0;
                     self.active_senders.get() > 0
@@ -128,7 +129,7 @@ impl World {
                 while is_busy() && Instant::now() < deadline {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
-                // Clients that are in the middle of something end it.
+                // Give clients time to finish their requests in flight.
                 tokio::time::sleep(Duration::from_secs(4)).await;
                 if self.supports_entities() && !self.observed_balances.borrow().is_empty() {
                     bank::wait_for_watchers(
