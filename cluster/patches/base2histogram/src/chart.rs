@@ -1,20 +1,20 @@
-//! Histograms as text.
+//! Text rendering of histograms.
 
 use std::fmt;
 
 use crate::Histogram;
 
-/// Characters of the longest bar.
+/// Width of the longest bar, in characters.
 const MAX_BAR_WIDTH: u64 = 40;
 
-/// Named histograms, to be shown below each other.
+/// A chart that shows named histograms one below the other.
 #[derive(Debug, Clone, Default)]
 pub struct AsciiChart {
     series: Vec<(String, Histogram)>,
 }
 
 impl AsciiChart {
-    /// One without histograms.
+    /// Creates an empty chart.
     pub fn new() -> Self {
         Self::default()
     }
@@ -26,13 +26,13 @@ impl AsciiChart {
         self
     }
 
-    /// A bar for each counter.
+    /// Returns a displayable chart with one bar per non-empty bucket.
     pub fn detailed(&self) -> Bars<'_> {
         Bars(self)
     }
 }
 
-/// See [`AsciiChart::detailed`].
+/// A displayable bar chart, created by [`AsciiChart::detailed`].
 #[derive(Debug)]
 pub struct Bars<'a>(&'a AsciiChart);
 

@@ -1,16 +1,17 @@
-//! Counts of values by magnitude.
+//! A histogram with logarithmic buckets.
 
 use std::marker::PhantomData;
 
 use crate::PercentileStats;
 
-/// A magnitude (the position of a value's highest bit) has so many counters: a percentile is at most
-/// a quarter too low.
+/// The number of buckets per power of two. With 4, a reported percentile is at most 25% too low.
 const SUB_BUCKETS: usize = 4;
 const SUB_BUCKET_BITS: u32 = SUB_BUCKETS.trailing_zeros();
 
-/// Counts of values by magnitude, as many counters as the greatest value so far needs: at most 252.
-/// `T` is of the interface alone.
+/// A histogram with logarithmic buckets. It allocates only the buckets up to the largest recorded
+/// value, at most 252.
+///
+/// `T` exists only for compatibility with the original crate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: Vec<u64>,
@@ -25,17 +26,17 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// One without values.
+    /// Creates an empty histogram.
     pub fn new() -> Self {
         Self { counts: Vec::new(), samples: 0, marker: PhantomData }
     }
 
-    /// Counts `value`.
+    /// Records one occurrence of `value`.
     pub fn record(&mut self, value: u64) {
         self.record_n(value, 1);
     }
 
-    /// Counts `value` so many times.
+    /// Records `count` occurrences of `value`.
     pub fn record_n(&mut self, value: u64, count: u64) {
         let bucket = bucket_index(value);
         if bucket >= self.counts.len() {
@@ -45,13 +46,13 @@ impl<T> Histogram<T> {
         self.samples = self.samples.saturating_add(count);
     }
 
-    /// How many values were counted.
+    /// Returns the number of recorded values.
     pub fn total(&self) -> u64 {
         self.samples
     }
 
-    /// The value that `permille` of a thousand values do not exceed, rounded down to its counter's
-    /// least; 0 without values.
+    /// Returns the quantile `permille / 1000`, rounded down to its bucket's lower bound. Returns 0
+    /// if the histogram is empty.
     pub fn permille(&self, permille: u64) -> u64 {
         let rank = (u128::from(self.samples) * u128::from(permille)).div_ceil(1000).max(1);
         let mut cumulative = 0_u128;
@@ -64,7 +65,7 @@ impl<T> Histogram<T> {
         0
     }
 
-    /// The usual percentiles.
+    /// Returns common percentiles of the recorded values.
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
             samples: self.samples,
@@ -79,15 +80,15 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// The least value of each counter that is not 0, and the count.
+    /// Returns the lower bound and count of each non-empty bucket.
     pub(crate) fn buckets(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let counts = self.counts.iter().enumerate().filter(|(_, count)| **count > 0);
         counts.map(|(bucket, count)| (bucket_lower_bound(bucket), *count))
     }
 }
 
-/// The counter of a value: values below [`SUB_BUCKETS`] have their own, then each magnitude has
-/// [`SUB_BUCKETS`], told apart by the bits after the highest.
+/// Returns the bucket for a value. Values below [`SUB_BUCKETS`] have one bucket each. For larger
+/// values, the bits after the highest set bit select a bucket within the power of two.
 fn bucket_index(value: u64) -> usize {
     let Some(shift) = value.checked_ilog2().and_then(|high| high.checked_sub(SUB_BUCKET_BITS))
     else {
@@ -97,7 +98,7 @@ fn bucket_index(value: u64) -> usize {
     (shift as usize + 1) * SUB_BUCKETS + sub_bucket
 }
 
-/// The least value of a counter: the inverse of [`bucket_index`].
+/// Returns the smallest value in a bucket. This is the inverse of [`bucket_index`].
 fn bucket_lower_bound(bucket: usize) -> u64 {
     match bucket / SUB_BUCKETS {
         0 => bucket as u64,
@@ -119,7 +120,10 @@ mod tests {
                 bucket == 0 || value > last && bucket_index(value - 1) == bucket - 1,
                 "{value}"
             );
-            assert!(value < 8 || (value - last) * 4 <= value, "at most a quarter too low");
+            assert!(
+                value < 8 || (value - last) * 4 <= value,
+                "a bucket's lower bound should be within 25% of its values"
+            );
             last = value;
         }
         assert_eq!(bucket_index(u64::MAX), 251);

@@ -1,11 +1,12 @@
-//! What openraft needs of a histogram, without tables.
+//! A small replacement for the `base2histogram` crate, which openraft uses for batch statistics.
 //!
-//! openraft counts its batches with a crate of this name, which makes lookup tables of sixteen
-//! precisions when the first group starts: 26 MiB of every node, of which 4 KiB are ever read. This
-//! one, written for Heliograph alone and with the same interface as far as openraft uses it, takes
-//! some bytes for each magnitude that occurred. `Cargo.toml` of the workspace puts it in place of
-//! the other (`[patch.crates-io]`); an openraft that needs more of it does not compile, and a test
-//! of the workspace fails when the other is back. Nothing of Heliograph uses it itself.
+//! The original crate builds lookup tables for 16 precisions when the first Raft group starts. They
+//! take 26 MiB per node, of which only 4 KiB are ever read. This replacement implements only the
+//! API that openraft uses and needs a few bytes per recorded magnitude.
+//!
+//! The workspace's `Cargo.toml` selects it with `[patch.crates-io]`. An openraft version that needs
+//! more of the API fails to compile, and a workspace test fails if the original crate returns.
+//! Heliograph does not use this crate directly.
 
 mod chart;
 mod histogram;

@@ -1,27 +1,27 @@
-//! Percentiles as values.
+//! Percentile summaries of a histogram.
 
 use std::fmt;
 
-/// Values that some share of all values do not exceed.
+/// Common percentiles of a histogram's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PercentileStats {
-    /// How many values there are.
+    /// The number of recorded values.
     pub samples: u64,
-    /// One in a thousand.
+    /// The 0.1th percentile.
     pub p0_1: u64,
-    /// One in a hundred.
+    /// The 1st percentile.
     pub p1: u64,
-    /// Five in a hundred.
+    /// The 5th percentile.
     pub p5: u64,
-    /// One in ten.
+    /// The 10th percentile.
     pub p10: u64,
-    /// Half of them.
+    /// The median.
     pub p50: u64,
-    /// Nine in ten.
+    /// The 90th percentile.
     pub p90: u64,
-    /// All but one in a hundred.
+    /// The 99th percentile.
     pub p99: u64,
-    /// All but one in a thousand.
+    /// The 99.9th percentile.
     pub p99_9: u64,
 }
 
