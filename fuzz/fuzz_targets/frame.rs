@@ -1,4 +1,4 @@
-//! Feeds `heliograph_transport::fuzz::frame`.
+//! Fuzz target for `heliograph_transport::fuzz::frame`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| heliograph_transport::fuzz::frame(input));

@@ -1,7 +1,8 @@
-//! Feeds `heliograph_storage::fuzz::log_reader`, in a directory of its own each time.
+//! Fuzz target for `heliograph_storage::fuzz::log_reader`. Each input gets a new temporary
+//! directory.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
-    let dir = tempfile::TempDir::new().expect("a directory");
+    let dir = tempfile::TempDir::new().expect("a temporary directory can be created");
     heliograph_storage::fuzz::log_reader(dir.path(), input);
 });

@@ -1,4 +1,4 @@
-//! Feeds `heliograph_mosa::fuzz::request`.
+//! Fuzz target for `heliograph_mosa::fuzz::request`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| heliograph_mosa::fuzz::request(input));

@@ -1,4 +1,4 @@
-//! Feeds `heliograph_mesh::fuzz::mqtt`.
+//! Fuzz target for `heliograph_mesh::fuzz::mqtt`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| heliograph_mesh::fuzz::mqtt(input));

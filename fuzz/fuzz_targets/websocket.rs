@@ -1,4 +1,4 @@
-//! Feeds `heliograph_websocket::fuzz::frames`.
+//! Fuzz target for `heliograph_websocket::fuzz::frames`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| heliograph_websocket::fuzz::frames(input));
