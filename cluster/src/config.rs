@@ -1,4 +1,4 @@
-//! What a node of the cluster is told at its start.
+//! Startup configuration of a cluster node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,70 +16,72 @@ use crate::{
     raft::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL},
 };
 
-/// Longer than an upgrade of a node takes with its restart, and far shorter than it takes on
-/// average for a second disk to die.
+/// Default for `replace_after`. 10 minutes is longer than a node upgrade and restart, and far
+/// shorter than the mean time until a second disk fails.
 const DEFAULT_REPLACE_AFTER: Duration = Duration::from_secs(10 * 60);
-/// Shorter, restarts alone would move replicas.
+/// Minimum for `replace_after`. With a shorter time, an ordinary restart would move replicas.
 const MIN_REPLACE_AFTER: Duration = Duration::from_secs(10);
 
-/// A node that the cluster is formed of.
+/// A node that takes part in bootstrapping the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMember {
-    /// The node.
+    /// The node's id.
     pub id: NodeId,
-    /// Where its peers reach it, "host:port".
+    /// The address at which peers reach the node, as `host:port`.
     pub address: String,
-    /// Where it stands: replicas are spread over zones. May be empty.
+    /// The node's availability zone, which may be empty. Replicas are spread across zones.
     pub zone: String,
 }
 
 impl InitialMember {
-    /// A first member without a zone.
+    /// Creates an initial member without a zone.
     pub fn new(id: NodeId, address: String) -> Self {
         Self { id, address, zone: String::new() }
     }
 }
 
-/// When checkpoints and snapshots are written.
+/// Thresholds for writing checkpoints and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckpointConfig {
-    /// A group with changes is checkpointed after this long at the latest.
+    /// Maximum time between checkpoints of a Raft group that has changes.
     pub max_age: Duration,
-    /// A group whose changes take this many bytes is checkpointed now.
+    /// Memtable size in bytes above which a Raft group is checkpointed immediately.
     pub max_memtable_bytes: usize,
-    /// Snapshots are written while the log behind them, of all groups together, exceeds this and
-    /// twice the state's size: that of all groups' last snapshots. As much as this, in equal shares, is
-    /// kept for followers that are a little behind.
+    /// Log size in bytes that triggers a snapshot, summed over all groups since their last
+    /// snapshots.
+    ///
+    /// The log must also exceed twice the total size of those snapshots. After a snapshot, each
+    /// group keeps up to an equal share of this many bytes for followers that lag slightly.
     pub snapshot_log_bytes: u64,
-    /// A snapshot of a group is written once its log holds this many entries more than the last
-    /// one, however small they are.
+    /// Number of log entries since a group's last snapshot that triggers a new one, regardless of
+    /// their size.
     pub snapshot_entries: u64,
-    /// A snapshot of a changed group is written after this long at the latest.
+    /// Maximum time between snapshots of a Raft group that has changes.
     pub max_snapshot_age: Duration,
 }
 
 impl Default for CheckpointConfig {
     fn default() -> Self {
         Self {
-            // A crash replays at most this much of the log.
+            // Crash recovery replays at most 30 s of the log.
             max_age: Duration::from_secs(30),
-            // 16 shards of it stay far below the memory bar of a node.
+            // With 16 shards, the memtables stay far below a node's memory budget.
             max_memtable_bytes: 8 * 1024 * 1024,
-            // Design decision 8.
+            // Each snapshot rewrites a group's whole state, so snapshots should be rare.
             snapshot_log_bytes: 256 * 1024 * 1024,
-            // The log keeps some 50 bytes of memory for each: 10 MiB a group.
+            // The log uses about 50 bytes of memory per entry, so this allows 10 MiB per group.
             snapshot_entries: 200_000,
             max_snapshot_age: Duration::from_secs(60 * 60),
         }
     }
 }
 
-/// How everything on disk is read again and again, to find damage early.
+/// Settings for the scrubber, which periodically reads all stored data to detect corruption early.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScrubConfig {
-    /// From the begin of one pass to that of the next.
+    /// Time between the starts of two scrub passes.
     pub interval: Duration,
-    /// How fast it reads.
+    /// Maximum read rate of the scrubber, in bytes per second.
     pub bytes_per_second: u64,
 }
 
@@ -87,25 +89,25 @@ impl Default for ScrubConfig {
     fn default() -> Self {
         Self {
             interval: Duration::from_secs(24 * 60 * 60),
-            // 340 GiB a day; a hundredth of what a disk gives.
+            // This rate covers 340 GiB per day and uses about 1% of a disk's bandwidth.
             bytes_per_second: 4 * 1024 * 1024,
         }
     }
 }
 
-/// Raft's timings (design decision 2).
+/// Raft timeouts and limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftConfig {
-    /// How often a leader without traffic shows that it lives; at least 500 ms, and in whole quarters
-    /// of a second.
+    /// Interval between heartbeats from an idle leader. Must be at least 500 ms and should be a
+    /// multiple of 250 ms.
     pub heartbeat_interval: Duration,
-    /// The shortest silence after which a follower runs for leader by itself. The failure detector
-    /// is quicker; this is the net below it.
+    /// Lower bound of the Raft election timeout. This timeout is a fallback, because the failure
+    /// detector normally starts an election sooner.
     pub election_timeout_min: Duration,
-    /// The longest such silence.
+    /// Upper bound of the Raft election timeout.
     pub election_timeout_max: Duration,
-    /// How many snapshots this node sends to peers at a time, of all groups it leads; the others
-    /// wait their turn.
+    /// Maximum number of snapshots that this node sends concurrently, across all groups. Further
+    /// transfers are queued.
     pub max_concurrent_snapshots: usize,
 }
 
@@ -115,70 +117,72 @@ impl Default for RaftConfig {
             heartbeat_interval: Duration::from_millis(500),
             election_timeout_min: Duration::from_secs(2),
             election_timeout_max: Duration::from_secs(4),
-            // One keeps a link busy; a second one goes on where the first one's peer is slow.
+            // One transfer can saturate a link. A second one makes progress if the first peer is
+            // slow.
             max_concurrent_snapshots: 2,
         }
     }
 }
 
-/// A day: what waits is written anew that often.
+/// Default storage key rotation interval. Each rotation re-encrypts all pending messages.
 const DEFAULT_KEY_EPOCH: Duration = Duration::from_secs(24 * 60 * 60);
-/// One day gives the operator time to see the alarm and to correct a wrong clock.
+/// Default time before a clock jump is confirmed. One day lets the operator see the alarm and
+/// correct a wrong clock.
 const CLOCK_JUMP_CONFIRM_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Below this a node would do nothing but seal anew.
+/// Minimum storage key rotation interval. Below it, a node would re-encrypt data continuously.
 const MIN_KEY_EPOCH: Duration = Duration::from_secs(1);
 
-/// What a node is told at its start.
+/// Startup configuration of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// The cluster: chosen once, the same on every node.
+    /// The cluster's id, which is chosen once and is the same on every node.
     pub cluster_id: [u8; 16],
-    /// The nodes the cluster is formed of. A node that is not among them joins them: they tell it
-    /// where the cluster is.
+    /// The initial members of the cluster. A node that is not in this list contacts them to join.
     pub members: Vec<InitialMember>,
-    /// How many shards the cluster is formed with (1 to 256).
+    /// Number of shards to create at bootstrap (1 to 256).
     pub shards: u16,
-    /// How many replicas a shard has (1, 3 or 5).
+    /// Number of replicas per shard (1, 3 or 5).
     pub replicas: u8,
-    /// Settings the cluster is formed with; the keys are drawn anew.
+    /// Initial cluster settings. Bootstrap replaces the keys in them with random ones.
     pub settings: ClusterSettings,
-    /// How long a node may be silent before its replicas are made anew on others.
+    /// Time that a node may be unreachable before its replicas are recreated on other nodes.
     pub replace_after: Duration,
-    /// The one-use token with which a node joins that is not one of `members`, or comes back after
-    /// its disk was lost.
+    /// Single-use token for joining as a node that is not in `members`, or for rejoining after a
+    /// disk loss.
     pub join_token: Option<JoinToken>,
-    /// See [`RaftConfig`].
+    /// Raft timeouts and limits.
     pub raft: RaftConfig,
-    /// See [`CheckpointConfig`].
+    /// Thresholds for writing checkpoints and snapshots.
     pub checkpoint: CheckpointConfig,
-    /// See [`ScrubConfig`].
+    /// Interval and rate of background scrubbing.
     pub scrub: ScrubConfig,
-    /// With fewer free bytes than this the node takes no new messages and leads nothing; 0 for no
-    /// bound.
+    /// Minimum free disk space in bytes. Below it, the node rejects new messages and gives up its
+    /// leaderships. 0 disables the check.
     pub min_free_disk_bytes: u64,
-    /// How long a storage key seals before it is replaced. What was acknowledged is unreadable on
-    /// this node's disk after this and the time it takes to seal anew what lives.
+    /// Storage key rotation interval. Acknowledged messages become unreadable on this node's disk
+    /// after this interval plus the time needed to re-encrypt live data.
     pub key_epoch: Duration,
     /// The time for which a forward jump of the wall clock must last to be confirmed automatically.
     /// Only simulations change this value.
     pub clock_jump_confirm_delay: Duration,
-    /// What the process knows of itself, for operators.
+    /// Source of the process information that is shown to operators.
     pub host: Arc<dyn Host>,
-    /// Who receives what entities are told, by their kind. The same on every node of a release.
+    /// Handlers for messages to entities, by entity kind. They are the same on every node of a
+    /// release.
     pub entity_handlers: HandlerRegistry,
-    /// The WebSocket address of this very node, for clients of a node that goes away.
+    /// This node's own WebSocket URL. Draining peers redirect their clients to it.
     pub client_url: Option<String>,
-    /// Follows messages on their way, if somebody wants to know.
+    /// Optional tracer that records the progress of individual messages.
     pub tracer: Option<Tracer>,
-    /// The features this process knows and announces: [`SUPPORTED_FEATURES`]. Less only in tests, to
-    /// be of the release before.
+    /// Bit set of the features that this process announces, normally [`SUPPORTED_FEATURES`]. Tests
+    /// use fewer to imitate the previous release.
     pub features: u64,
 }
 
 impl Config {
-    /// The defaults for `node` of a cluster formed of `members`.
+    /// Creates the default configuration for `node` in a cluster with the given initial members.
     pub fn new(node: NodeId, cluster_id: [u8; 16], members: Vec<InitialMember>) -> Self {
         Self {
             node,
@@ -208,33 +212,32 @@ impl Config {
         let config = openraft::Config {
             cluster_name: "heliograph".to_owned(),
             heartbeat_interval: millis(self.raft.heartbeat_interval - HEARTBEAT_LEAD_TIME),
-            // Under traffic replication itself shows that the leader lives.
+            // Under load, replication traffic makes separate heartbeats unnecessary.
             heartbeat_min_interval: Some(millis(self.raft.heartbeat_interval / 2)),
             election_timeout_min: millis(self.raft.election_timeout_min),
             election_timeout_max: millis(self.raft.election_timeout_max),
             snapshot_policy: openraft::SnapshotPolicy::Never,
-            // A follower that missed a little is better served from the log than by a snapshot.
+            // A follower that lags slightly catches up faster from the log than from a snapshot.
             max_in_snapshot_log_to_keep: 1000,
             purge_batch_size: 256,
-            // Only a follower behind the purged log needs a snapshot.
+            // Send a snapshot only if the entries that a follower needs have been purged.
             replication_lag_threshold: u64::MAX,
             max_payload_entries: 64,
             install_snapshot_timeout: 20_000,
             enable_pre_vote: Some(true),
             enable_leader_restore: Some(false),
             allow_log_reversion: Some(false),
-            // A follower that is back may be the one that a quorum needs: its leaders must not let
-            // it wait for long.
+            // Keep the backoff short, because a returning follower may be needed for a quorum.
             backoff: "20ms 40ms 80ms ..160ms".to_owned(),
             ..openraft::Config::default()
         };
         Arc::new(config.validate().expect("Config::validate checked the timings"))
     }
 
-    /// Checks what can be wrong.
+    /// Validates the configuration.
     ///
     /// # Errors
-    /// Names the first thing that is.
+    /// Returns a [`ConfigError`] for the first invalid value.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let ids: std::collections::BTreeSet<_> =
             self.members.iter().map(|member| member.id).collect();
@@ -267,58 +270,59 @@ impl Config {
     }
 }
 
-/// What is wrong with a [`Config`].
+/// The reason why a [`Config`] is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// Nobody to form a cluster with, nobody to join.
-    #[error("members must list the nodes the cluster is formed of")]
+    /// The list of initial members is empty.
+    #[error("members must list the initial nodes of the cluster")]
     NoMembers,
-    /// A node id stands twice.
+    /// The list of initial members contains a node id twice.
     #[error("members lists a node id twice")]
     DuplicateMember,
-    /// Too few or too many shards.
+    /// The shard count is not between 1 and 256.
     #[error("shards must be 1 to 256, not {shards}")]
     InvalidShardCount {
-        /// What was given.
+        /// The configured number of shards.
         shards: u16,
     },
-    /// An unusable number of replicas.
+    /// The replica count is not 1, 3 or 5.
     #[error("replicas must be 1, 3 or 5, not {replicas}")]
     InvalidReplicaCount {
-        /// What was given.
+        /// The configured number of replicas.
         replicas: u8,
     },
-    /// Nodes would be replaced while they restart.
-    #[error("replace-after must be at least 10s: a restart takes some seconds")]
+    /// `replace_after` is so short that restarting nodes would be replaced.
+    #[error("replace-after must be at least 10s, so that restarting nodes are not replaced")]
     ReplaceAfterTooShort,
-    /// Storage keys would be replaced all the time.
-    #[error("the key epoch must be a second at least")]
+    /// The storage key rotation interval is shorter than 1 second.
+    #[error("the storage key rotation interval must be at least 1s")]
     KeyEpochTooShort,
-    /// The timings contradict each other.
+    /// The Raft heartbeat interval is too short or is inconsistent with the election timeouts.
     #[error(
         "raft timings must satisfy 500 ms <= heartbeat-interval and 2 x heartbeat-interval < election-timeout-min < election-timeout-max"
     )]
     InvalidRaftTimings,
 }
 
-/// A node's stores.
+/// The storage backends of a node.
 #[derive(Clone)]
 pub struct Stores {
-    /// The log of all groups.
+    /// The Raft log of all groups.
     pub log: Arc<dyn LogStore>,
-    /// The rows of all groups.
+    /// The state store, which holds the rows of all groups.
     pub state: Arc<dyn StateStore>,
     /// The snapshot files of all groups.
     pub snapshots: Arc<dyn SnapshotStore>,
-    /// Pieces of blobs of all groups.
+    /// The blob chunks of all groups.
     pub blobs: Arc<dyn BlobStore>,
-    /// What all but the last seal with.
+    /// The encryption keys for the log, state and snapshot stores.
     pub keys: Keyring,
 }
 
 impl Stores {
-    /// Why one of them takes no more writes; `None` while all do.
+    /// Returns the error of the first store that has stopped accepting writes, or `None` if all
+    /// stores are healthy.
     pub(crate) fn failure(&self) -> Option<Arc<str>> {
         let healths =
             [self.log.health(), self.state.health(), self.snapshots.health(), self.blobs.health()];

@@ -1,5 +1,7 @@
-//! What fuzzers feed: each function takes any bytes as a peer or a disk would give them, and panics where a
-//! promise is broken. `fuzz/` runs them under libFuzzer, the tests below on a kept corpus.
+//! Fuzz targets for data received from peers or read from disk.
+//!
+//! Each function accepts arbitrary bytes and panics if an invariant is violated. The `fuzz/`
+//! directory runs the targets under libFuzzer, and the tests below run them on a saved corpus.
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
@@ -15,7 +17,7 @@ use crate::{
     },
 };
 
-/// What decodes must encode to bytes that say the same.
+/// Asserts that a successfully decoded message survives another encode and decode unchanged.
 fn assert_round_trip<T: Serialize + DeserializeOwned>(
     input: &[u8],
     decode: impl Fn(&[u8]) -> Option<T>,
@@ -23,11 +25,11 @@ fn assert_round_trip<T: Serialize + DeserializeOwned>(
 ) {
     let Some(message) = decode(input) else { return };
     let encoded = encode(&message);
-    let decoded = decode(&encoded).expect("what was encoded decodes");
-    assert_eq!(encode(&decoded), encoded, "and says the same");
+    let decoded = decode(&encoded).expect("an encoded message must be decodable");
+    assert_eq!(encode(&decoded), encoded, "the round trip must not change the message");
 }
 
-/// Reads the input as what node actors say to each other.
+/// Fuzzes the decoders for node requests, node responses and heartbeats.
 pub fn node_wire(input: &[u8]) {
     let encode = |message: Bytes| message.slice(1..);
     assert_round_trip(input, node_wire::decode::<NodeRequest>, |message| {
@@ -41,7 +43,7 @@ pub fn node_wire(input: &[u8]) {
     });
 }
 
-/// Reads the input as what delivery says between nodes.
+/// Fuzzes the decoders for relay requests, notices and responses.
 pub fn delivery_wire(input: &[u8]) {
     let body = |message: Bytes| message.slice(1..);
     assert_round_trip(input, wire::decode::<RelayRequest>, |m| body(wire::encode_outgoing(m, 0)));
@@ -49,7 +51,7 @@ pub fn delivery_wire(input: &[u8]) {
     assert_round_trip(input, wire::decode::<RelayResponse>, wire::encode_response);
 }
 
-/// Reads the input as a call of Raft, envelope first, and as its answers.
+/// Fuzzes the decoders for Raft RPC requests and responses. The input starts with a service tag.
 pub fn rpc(input: &[u8]) {
     let Some((tag, body)) = service_tag::split(Bytes::copy_from_slice(input)) else { return };
     if tag == service_tag::RAFT {
@@ -57,7 +59,7 @@ pub fn rpc(input: &[u8]) {
     }
 }
 
-/// Reads the input as what the log holds: a batch, a change of meta, a payload of Raft.
+/// Fuzzes the decoders for log contents: command batches, metadata commands and Raft payloads.
 pub fn log_payload(input: &[u8]) {
     assert_round_trip(input, |bytes| CommandBatch::decode(bytes).ok(), CommandBatch::encode);
     assert_round_trip(input, MetadataCommand::decode, MetadataCommand::encode);

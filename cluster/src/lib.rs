@@ -1,16 +1,26 @@
-//! Sharded, replicated mailboxes.
+//! Sharded, Raft-replicated mailboxes and entities.
 //!
-//! `cluster` knows what a relay is. Front doors see `heliograph_cluster_api`, nothing else: this crate keeps
-//! its promises.
+//! This crate implements the traits of `heliograph_cluster_api`, which is all that frontends depend
+//! on. Start with [`Node`] and [`Config`].
 //!
-//! - `machine`: pure state machines, functions of (rows, command); `meta`: the meta group's.
-//! - `raft`: openraft over our log, rows and network.
-//! - `placement`, `detector`, `formation`: which node holds what, who seems dead, how it began.
-//! - `actors`: shard, checkpointer, pulse, mailbox, and the node that supervises them.
-//! - `admin`: how operators are answered.
+//! - `node`: startup, supervision, readiness and draining of one node.
+//! - `metadata`: state machine of the metadata group (members, placement and settings).
+//! - `membership`: bootstrap, failure detection, elections and Raft membership changes.
+//! - `placement`: the planner that assigns replicas to nodes.
+//! - `raft`: openraft on top of our log, state store and network.
+//! - `rpc`: dispatch of requests between nodes.
+//! - `shard`: batching of commands into Raft proposals.
+//! - [`machine`]: the deterministic state machine of a shard.
+//! - [`model`]: keys and other basic types.
+//! - `relay` and `mailbox`: routing, sessions and message delivery.
+//! - `entities`: entity transactions, outboxes and watches.
+//! - `blobs`: replication of large data outside the Raft log.
+//! - `maintenance`: checkpoints, scrubbing and storage key rotation.
 //! - `integrity`: detection of rolled-back disks and diverged replicas, and salvage.
-//! - [`quorum_recovery`]: new quorums out of what is left, offline.
-//! - `delivery`: router, subscriptions, live frames, key leases.
+//! - `admin`: handlers for operator requests.
+//! - [`backup`]: backup and restore.
+//! - [`quorum_recovery`]: offline recovery after a group has lost its quorum.
+//! - [`metrics`]: metric names and descriptions.
 
 mod admin;
 pub mod backup;
@@ -61,10 +71,10 @@ pub use shard::handle::{
     Fence, Leadership, ProposeError, Role, ShardBackend, ShardHandle, ShardObserver, ShardUsage,
 };
 
-/// What deterministic simulations need beyond a node's public face.
+/// Hooks for deterministic simulation tests.
 pub mod simulation {
-    /// Makes all randomness that Raft draws on this thread follow from `seed`. Only for
-    /// simulations on a single-threaded runtime.
+    /// Seeds the random number generator that Raft uses on this thread. Use it only in simulations
+    /// on a single-threaded runtime.
     pub fn seed_raft(seed: u64) {
         crate::raft::seed_thread_rng(seed);
     }

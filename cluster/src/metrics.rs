@@ -1,228 +1,246 @@
-//! The names of what this crate measures, and handles of what is counted for each message.
+//! Names and descriptions of this crate's metrics, and cached handles for the hot path.
 
 use std::sync::LazyLock;
 
 use heliograph_cluster_api::admin::AlarmKind;
 use metrics::{Counter, Gauge, Histogram};
 
-/// Commands in one Raft entry.
+/// Number of commands per Raft entry.
 pub(crate) const ENTRY_COMMANDS: &str = "heliograph_cluster_entry_commands";
-/// Shards this node leads.
+/// Number of shards that this node leads.
 pub(crate) const SHARDS_LED: &str = "heliograph_cluster_shards_led";
 pub(crate) const SHARDS_WITHOUT_LEADER: &str = "heliograph_cluster_shards_without_leader";
 pub(crate) const READY: &str = "heliograph_cluster_ready";
 /// Active alarms on this node, by kind.
 pub(crate) const ALARMS: &str = "heliograph_cluster_alarms";
-/// Elections this node began after a peer was condemned.
+/// Elections that this node started because a leader was dead or missing.
 pub(crate) const ELECTIONS_TOTAL: &str = "heliograph_cluster_elections_total";
-/// Peers newly suspected.
+/// Number of times that this node began to suspect a peer of having failed.
 pub(crate) const SUSPICIONS_TOTAL: &str = "heliograph_cluster_suspicions_total";
-/// Log entries applied, all groups: equal on replicas of the same groups that are caught up.
+/// Applied log entries, summed over all groups on this node.
 pub(crate) const APPLIED_ENTRIES: &str = "heliograph_cluster_applied_entries";
-/// 1 after this node's disk failed.
+/// Set to 1 after this node's disk has failed.
 pub(crate) const FAIL_SAFE: &str = "heliograph_cluster_fail_safe";
-/// Bytes free on the file system of the data directory.
+/// Free bytes on the file system of the data directory.
 pub(crate) const DISK_FREE_BYTES: &str = "heliograph_cluster_disk_free_bytes";
-/// Changes of the registry that some peer has applied and this node has not.
+/// Metadata changes that a peer has applied but this node has not.
 pub(crate) const METADATA_LAG: &str = "heliograph_cluster_registry_lag_changes";
-/// Bytes the scrub has read.
+/// Bytes read by the scrubber.
 pub(crate) const SCRUB_BYTES_TOTAL: &str = "heliograph_cluster_scrub_bytes_total";
-/// Damaged places the scrub has found.
+/// Corruptions found by the scrubber.
 pub(crate) const SCRUB_CORRUPTIONS_TOTAL: &str = "heliograph_cluster_scrub_damages_total";
-/// Seconds since the scrub last ended a pass, or since the start.
+/// Seconds since the last scrub pass finished, or since startup.
 pub(crate) const SCRUB_PASS_AGE_SECONDS: &str = "heliograph_cluster_scrub_pass_age_seconds";
-/// Replicas that were found damaged.
+/// Local replicas that were found to be corrupt.
 pub(crate) const CORRUPT_REPLICAS_TOTAL: &str = "heliograph_cluster_damaged_replicas_total";
 /// Rollbacks of this node's disk that peers have reported.
 pub(crate) const DISK_ROLLBACKS_TOTAL: &str = "heliograph_cluster_disk_rollbacks_total";
-/// Seconds a checkpoint took.
+/// Duration of a checkpoint, in seconds.
 pub(crate) const CHECKPOINT_SECONDS: &str = "heliograph_cluster_checkpoint_duration_seconds";
-/// Seconds from the end of a key epoch to the end of its keys.
+/// Seconds from a key rotation until the old storage keys are destroyed.
 pub(crate) const KEY_RETIREMENT_SECONDS: &str =
     "heliograph_cluster_key_retirement_duration_seconds";
-/// Bytes of changes not yet checkpointed, all groups.
+/// Bytes of changes that await a checkpoint, summed over all groups.
 pub(crate) const MEMTABLE_BYTES: &str = "heliograph_cluster_overlay_bytes";
-/// Groups whose replicas are moving; 0 where this node does not decide.
+/// Groups whose replicas are moving. Only the metadata leader reports a value other than 0.
 pub(crate) const GROUPS_MOVING: &str = "heliograph_cluster_groups_moving";
-/// Nodes silent for so long that their replicas are made anew; 0 where this node does not decide.
+/// Nodes whose replicas are being replaced after a long outage. Only the metadata leader reports a
+/// value other than 0.
 pub(crate) const NODES_LOST: &str = "heliograph_cluster_nodes_gone";
-/// Targets written, by reason.
+/// Placement changes made by this node, by reason.
 pub(crate) const PLACEMENT_CHANGES_TOTAL: &str = "heliograph_cluster_targets_total";
-/// Blobs that replicas of this node lack.
+/// Blobs that are missing from this node's replicas.
 pub(crate) const BLOBS_MISSING: &str = "heliograph_cluster_missing_blobs";
 /// Blobs fetched from other replicas.
 pub(crate) const BLOBS_FETCHED_TOTAL: &str = "heliograph_cluster_fetched_blobs_total";
 /// Reads that found every copy of a blob lost.
 pub(crate) const LOST_BLOB_READS_TOTAL: &str = "heliograph_cluster_lost_blob_reads_total";
 
-// Delivery.
+// Message delivery metrics.
 
-/// Mailbox actors that run on this node.
+/// Mailbox actors running on this node.
 pub(crate) const MAILBOX_ACTORS: &str = "heliograph_cluster_mailbox_actors";
-/// Mailboxes led by this node that somebody listens to, or asked for lately: actors, and at rest.
+/// Subscribed or recently used mailboxes led by this node, including passivated ones.
 pub(crate) const MAILBOXES: &str = "heliograph_cluster_mailboxes";
-/// Connections whose mailboxes are subscribed from this node.
+/// Client connections on this node that are subscribed to a mailbox.
 pub(crate) const SESSIONS: &str = "heliograph_cluster_sessions";
-/// Messages handed to connections of this node.
+/// Messages pushed to client connections on this node.
 pub(crate) const PUSHED_TOTAL: &str = "heliograph_cluster_pushed_messages_total";
-/// Subscriptions asked for, first ones and those made again.
+/// Mailbox subscription requests, including resubscriptions.
 pub(crate) const SUBSCRIPTIONS_TOTAL: &str = "heliograph_cluster_subscriptions_total";
-/// Deliveries noticed as lost on the way to this node.
+/// Deliveries that were lost between a shard leader and this node.
 pub(crate) const DELIVERY_GAPS_TOTAL: &str = "heliograph_cluster_lost_deliveries_total";
-/// Connections closed because their queue was full.
+/// Client connections closed because their send queue was full.
 pub(crate) const SLOW_READERS_TOTAL: &str = "heliograph_cluster_slow_readers_total";
-/// Connections closed because work for them panicked.
+/// Client connections closed because of a panic.
 pub(crate) const SESSION_PANICS_TOTAL: &str = "heliograph_cluster_session_panics_total";
-/// Requests under way from this node to shard leaders.
+/// Requests in flight from this node to shard leaders.
 pub(crate) const REQUESTS_IN_FLIGHT: &str = "heliograph_cluster_requests_in_flight";
-/// Requests refused because too many were under way.
+/// Requests rejected because too many were in flight.
 pub(crate) const REQUESTS_SHED_TOTAL: &str = "heliograph_cluster_shed_requests_total";
-/// Requests asked again at another node, or of the same one after a pause.
+/// Requests retried on another node, or on the same node after a backoff.
 pub(crate) const REQUESTS_REROUTED_TOTAL: &str = "heliograph_cluster_rerouted_requests_total";
-/// Live frames sent to a node that holds the recipient's connection.
+/// Ephemeral frames forwarded to the node that holds the recipient's connection.
 pub(crate) const EPHEMERAL_FORWARDED_TOTAL: &str = "heliograph_cluster_live_forwarded_frames_total";
-/// Live frames dropped because a queue on their way was full.
+/// Ephemeral frames dropped because a queue was full.
 pub(crate) const EPHEMERAL_DROPPED_TOTAL: &str = "heliograph_cluster_live_dropped_frames_total";
-/// API keys told from a lease, without asking their shard.
+/// API key lookups served from a cached lease.
 pub(crate) const KEY_HITS_TOTAL: &str = "heliograph_cluster_key_lease_hits_total";
-/// API keys asked of their shard.
+/// API key lookups that required a request to the shard.
 pub(crate) const KEY_MISSES_TOTAL: &str = "heliograph_cluster_key_lease_misses_total";
-/// Tickets written for connections of this node, which goes away.
+/// Resume tickets issued to clients while this node was draining.
 pub(crate) const TICKETS_ISSUED_TOTAL: &str = "heliograph_cluster_tickets_issued_total";
-/// Tickets presented to this node, by outcome.
+/// Resume tickets presented to this node, by outcome.
 pub(crate) const TICKETS_TOTAL: &str = "heliograph_cluster_tickets_total";
 
-/// Changes of entities that this node had done, by outcome.
+/// Entity transactions requested by this node, by outcome.
 pub(crate) const ENTITY_CHANGES_TOTAL: &str = "heliograph_cluster_entity_changes_total";
-/// Messages that wait for entities of shards led by this node.
+/// Messages waiting in entity inboxes, in shards led by this node.
 pub(crate) const ENTITY_INBOX: &str = "heliograph_cluster_entity_inbox_messages";
-/// Messages of entities that wait in shards led by this node to be sent to others.
+/// Messages waiting in entity outboxes, in shards led by this node.
 pub(crate) const ENTITY_OUTBOX: &str = "heliograph_cluster_entity_outbox_messages";
-/// Changes that shards led by this node remember, so as not to do them twice.
+/// Idempotency keys of entity transactions, in shards led by this node.
 pub(crate) const ENTITY_IDEMPOTENCY_KEYS: &str = "heliograph_cluster_entity_remembered_changes";
-/// Entities watched from this node.
+/// Active entity watches on this node.
 pub(crate) const ENTITY_WATCHES: &str = "heliograph_cluster_entity_watches";
-/// What waits for a person, by reason.
+/// Issues that need an operator, by reason.
 pub(crate) const PENDING_ISSUES: &str = "heliograph_cluster_stuck";
 
-// Resolved once, at the recorder installed by then: a look-up for each message would be one of the
-// larger costs of counting it.
+// These handles are resolved on first use, against the recorder installed at that time. A lookup
+// for every message would be a large part of the cost of counting it.
 
-/// [`ENTRY_COMMANDS`].
+/// Cached handle for [`ENTRY_COMMANDS`].
 pub(crate) static ENTRY_COMMANDS_HISTOGRAM: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!(ENTRY_COMMANDS));
-/// [`REQUESTS_IN_FLIGHT`].
+/// Cached handle for [`REQUESTS_IN_FLIGHT`].
 pub(crate) static IN_FLIGHT_GAUGE: LazyLock<Gauge> =
     LazyLock::new(|| metrics::gauge!(REQUESTS_IN_FLIGHT));
-/// [`PUSHED_TOTAL`].
+/// Cached handle for [`PUSHED_TOTAL`].
 pub(crate) static PUSHED_COUNTER: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!(PUSHED_TOTAL));
 
-// Each of them is there from the start.
+// Every metric listed below is exported from startup.
 
-/// Counters and what they mean.
+/// Names and descriptions of all counters.
 pub const COUNTERS: &[(&str, &str)] = &[
-    (ELECTIONS_TOTAL, "Elections this node began after a peer was condemned"),
-    (SUSPICIONS_TOTAL, "Peers newly suspected"),
-    (SCRUB_BYTES_TOTAL, "Bytes the scrub has read"),
-    (SCRUB_CORRUPTIONS_TOTAL, "Damaged places the scrub has found"),
+    (ELECTIONS_TOTAL, "Elections that this node started because a leader was dead or missing"),
+    (SUSPICIONS_TOTAL, "Times that this node began to suspect a peer of having failed"),
+    (SCRUB_BYTES_TOTAL, "Bytes read by the scrubber"),
+    (SCRUB_CORRUPTIONS_TOTAL, "Corruptions found by the scrubber"),
     (DISK_ROLLBACKS_TOTAL, "Rollbacks of this node's disk that peers have reported"),
-    (
-        CORRUPT_REPLICAS_TOTAL,
-        "Replicas of this node that were found damaged, each to be seeded anew",
-    ),
+    (CORRUPT_REPLICAS_TOTAL, "Replicas on this node that were found corrupt and must be re-seeded"),
     (
         PLACEMENT_CHANGES_TOTAL,
-        "New places decided for a group's replicas by this node, by reason (replace, evacuate, grow, shrink, zones, balance, leaders)",
+        "Replica placement changes made by this node, by reason (replace, evacuate, grow, \
+         shrink, zones, balance, leaders)",
     ),
-    (
-        BLOBS_FETCHED_TOTAL,
-        "Blobs that a replica of this node lacked and has fetched from another one",
-    ),
+    (BLOBS_FETCHED_TOTAL, "Missing blobs that this node fetched from another replica"),
     (
         LOST_BLOB_READS_TOTAL,
-        "Reads that found every copy of a blob lost, unless the loss was accepted",
+        "Reads that found every copy of a blob lost, excluding losses that an operator has \
+         accepted",
     ),
-    (PUSHED_TOTAL, "Messages handed to connections of this node"),
-    (SUBSCRIPTIONS_TOTAL, "Subscriptions asked for, first ones and those made again"),
-    (DELIVERY_GAPS_TOTAL, "Deliveries noticed as lost on the way to this node"),
-    (SESSION_PANICS_TOTAL, "Connections closed because work for them panicked; each is a defect"),
-    (SLOW_READERS_TOTAL, "Connections closed because their queue was full"),
-    (REQUESTS_SHED_TOTAL, "Requests refused because too many were under way"),
+    (PUSHED_TOTAL, "Messages pushed to client connections on this node"),
+    (SUBSCRIPTIONS_TOTAL, "Mailbox subscription requests, including resubscriptions"),
+    (DELIVERY_GAPS_TOTAL, "Deliveries that were lost between a shard leader and this node"),
+    (
+        SESSION_PANICS_TOTAL,
+        "Client connections closed because of a panic, which always indicates a bug",
+    ),
+    (SLOW_READERS_TOTAL, "Client connections closed because their send queue was full"),
+    (REQUESTS_SHED_TOTAL, "Requests rejected because too many were in flight"),
     (
         REQUESTS_REROUTED_TOTAL,
-        "Requests asked again at another node, or of the same one after a pause",
+        "Requests retried on another node, or on the same node after a backoff",
     ),
-    (EPHEMERAL_FORWARDED_TOTAL, "Live frames sent to a node that holds the recipient's connection"),
-    (EPHEMERAL_DROPPED_TOTAL, "Live frames dropped because a queue on their way was full"),
-    (KEY_HITS_TOTAL, "API keys told from a lease, without asking their shard"),
-    (KEY_MISSES_TOTAL, "API keys asked of their shard"),
-    (TICKETS_ISSUED_TOTAL, "Tickets written for connections of this node, which goes away"),
-    (TICKETS_TOTAL, "Tickets presented to this node; outcome is taken or refused"),
+    (
+        EPHEMERAL_FORWARDED_TOTAL,
+        "Ephemeral frames forwarded to the node that holds the recipient's connection",
+    ),
+    (EPHEMERAL_DROPPED_TOTAL, "Ephemeral frames dropped because a queue was full"),
+    (KEY_HITS_TOTAL, "API key lookups served from a cached lease"),
+    (KEY_MISSES_TOTAL, "API key lookups that required a request to the shard"),
+    (TICKETS_ISSUED_TOTAL, "Resume tickets issued to clients while this node was draining"),
+    (TICKETS_TOTAL, "Resume tickets presented to this node, by outcome (taken or refused)"),
     (
         ENTITY_CHANGES_TOTAL,
-        "Changes of entities asked for by this node, by outcome: done, known (it was done before), stale (the entity had changed meanwhile, and the code ran again), refused, overloaded, unavailable",
+        "Entity transactions requested by this node, by outcome: done, known (duplicate), stale \
+         (retried after a conflict), refused, overloaded, unavailable",
     ),
 ];
-/// Gauges and what they mean.
+/// Names and descriptions of all gauges.
 pub const GAUGES: &[(&str, &str)] = &[
     (ALARMS, "Active alarms on this node, by kind; `heliograph cluster status` lists them"),
-    (SHARDS_LED, "Shards this node leads"),
-    (SHARDS_WITHOUT_LEADER, "Shards of the cluster of which this node knows no leader"),
-    (READY, "1 while this node is ready for clients, as /readyz tells"),
+    (SHARDS_LED, "Shards led by this node"),
+    (SHARDS_WITHOUT_LEADER, "Shards in the cluster whose leader is unknown to this node"),
+    (READY, "1 while this node is ready for clients, as reported by /readyz"),
     (
         METADATA_LAG,
-        "Changes of the registry that some peer has applied and this node has not; above 0 for more than seconds: it does not hear of changes",
+        "Metadata changes that a peer has applied but this node has not. A value above 0 for \
+         more than a few seconds means that this node is not receiving them",
     ),
     (
         APPLIED_ENTRIES,
-        "Log entries applied, all groups; equal on nodes that hold the same groups and are caught up",
+        "Applied log entries, summed over all groups. Equal on nodes that host the same groups \
+         and are caught up",
     ),
-    (FAIL_SAFE, "1 after this node's disk failed: its replicas have stopped"),
-    (DISK_FREE_BYTES, "Free space for the data directory, where storage.disk-free-min is set"),
-    (MEMTABLE_BYTES, "Changes not yet checkpointed, all groups"),
-    (SCRUB_PASS_AGE_SECONDS, "Seconds since the scrub last read everything, or since the start"),
-    (GROUPS_MOVING, "Groups whose replicas are moving; 0 on nodes that do not lead meta"),
+    (FAIL_SAFE, "1 if this node's disk has failed and its replicas have stopped"),
+    (
+        DISK_FREE_BYTES,
+        "Free bytes for the data directory. Reported only if storage.disk-free-min is set",
+    ),
+    (MEMTABLE_BYTES, "Bytes of changes that await a checkpoint, summed over all groups"),
+    (SCRUB_PASS_AGE_SECONDS, "Seconds since the last scrub pass finished, or since startup"),
+    (
+        GROUPS_MOVING,
+        "Raft groups whose replicas are moving. Always 0 except on the metadata leader",
+    ),
     (
         NODES_LOST,
-        "Nodes silent for so long that their replicas are made anew; 0 on nodes that do not lead meta",
+        "Nodes that have been unreachable for so long that their replicas are being replaced. \
+         Always 0 except on the metadata leader",
     ),
     (
         BLOBS_MISSING,
-        "Blobs that replicas of this node lack and could not fetch yet; above 0 for minutes: see its log",
+        "Blobs missing from this node's replicas. Check the node's log if the value stays above \
+         0 for minutes",
     ),
-    (MAILBOX_ACTORS, "Mailbox actors that run on this node"),
+    (MAILBOX_ACTORS, "Mailbox actors running on this node"),
     (
         MAILBOXES,
-        "Mailboxes led by this node that somebody listens to, or asked for lately: those with an actor and those at rest; at most 200,000",
+        "Subscribed or recently used mailboxes led by this node, including passivated ones (at \
+         most 200,000)",
     ),
-    (SESSIONS, "Connections whose mailboxes are subscribed from this node"),
-    (REQUESTS_IN_FLIGHT, "Requests under way from this node to shard leaders"),
+    (SESSIONS, "Client connections on this node that are subscribed to a mailbox"),
+    (REQUESTS_IN_FLIGHT, "Requests in flight from this node to shard leaders"),
     (
         ENTITY_INBOX,
-        "Messages that wait for entities, in shards led by this node; a shard takes in no more from others at 100,000",
+        "Messages waiting in entity inboxes, in shards led by this node. At 100,000, a shard \
+         stops accepting messages from other shards",
     ),
     (
         ENTITY_OUTBOX,
-        "Messages of entities that wait to be sent to other shards, in shards led by this node",
+        "Entity messages waiting to be sent to other shards, in shards led by this node",
     ),
     (
         ENTITY_IDEMPOTENCY_KEYS,
-        "Changes of entities that are remembered for a day, in shards led by this node; a shard refuses further ones at 5 million",
+        "Idempotency keys of entity transactions (kept for 1 day), in shards led by this node. \
+         At 5 million, a shard rejects new ones",
     ),
-    (ENTITY_WATCHES, "Watches of entities on this node; at most 100,000"),
+    (ENTITY_WATCHES, "Active entity watches on this node (at most 100,000)"),
     (
         PENDING_ISSUES,
-        "What waits for a person, in shards led by this node and on it, by reason: message-refused, message-faulty, disk-space; `heliograph cluster stuck` lists it",
+        "Issues that need an operator, on this node or in shards that it leads, by reason: \
+         message-refused, message-faulty, disk-space. `heliograph cluster stuck` lists them",
     ),
 ];
-/// Histograms and what they mean.
+/// Names and descriptions of all histograms.
 pub const HISTOGRAMS: &[(&str, &str)] = &[
-    (ENTRY_COMMANDS, "Commands in one Raft entry"),
-    (CHECKPOINT_SECONDS, "Time of a checkpoint"),
-    (KEY_RETIREMENT_SECONDS, "From the end of a key epoch to the destruction of its storage keys"),
+    (ENTRY_COMMANDS, "Commands per Raft entry"),
+    (CHECKPOINT_SECONDS, "Duration of a checkpoint"),
+    (KEY_RETIREMENT_SECONDS, "Time from a key rotation until the old storage keys are destroyed"),
 ];
-/// The labels of metrics that have some, with values that are there from the start.
+/// Labeled metrics, each with its label name and the label values that are exported from startup.
 pub const LABELS: &[(&str, &str, &[&str])] = &[
     (
         PLACEMENT_CHANGES_TOTAL,

@@ -1,8 +1,10 @@
-//! A value that many watch change. What `tokio::sync::watch` is, but those who wait are woken in the
-//! order in which they came: tokio's draws the order from randomness that nothing can seed, and no
-//! simulation could be repeated.
+//! A deterministic replacement for `tokio::sync::watch`.
 //!
-//! Nothing waits for a slow watcher: it sees the newest value, not each.
+//! Waiters are woken in FIFO order. Tokio's channel uses randomness that cannot be seeded, which
+//! would make simulations unrepeatable.
+//!
+//! Senders never wait for a slow receiver. A receiver sees the latest value and may skip earlier
+//! ones.
 
 use std::{
     ops::Deref,
@@ -15,15 +17,15 @@ use std::{
 use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
 use tokio::{sync::Notify, task::coop};
 
-/// All senders are gone: no change will come.
+/// Error returned when all senders of a watch channel have been dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("nobody will change the watched value any more")]
+#[error("watch channel closed")]
 pub struct Closed;
 
 #[derive(Debug)]
 struct State<T> {
     value: T,
-    /// How often it was changed.
+    /// Number of times that the value has changed.
     version: u64,
     senders: usize,
 }
@@ -35,21 +37,21 @@ struct Shared<T> {
     changed: Notify,
 }
 
-/// Changes the value.
+/// The sending half of a watch channel.
 #[derive(Debug)]
 pub struct Sender<T> {
     shared: Arc<Shared<T>>,
 }
 
-/// Sees the value, and waits for changes.
+/// The receiving half of a watch channel.
 #[derive(Debug)]
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
-    /// Up to which change it has seen the value.
+    /// The last version of the value that this receiver has seen.
     seen_version: u64,
 }
 
-/// The value, which cannot change while this lives: never keep it across an `.await`.
+/// A read guard for the watched value. It blocks senders, so never hold it across an `.await`.
 pub struct Ref<'a, T>(MappedRwLockReadGuard<'a, T>);
 
 impl<T> Deref for Ref<'_, T> {
@@ -61,39 +63,39 @@ impl<T> Deref for Ref<'_, T> {
 }
 
 impl<T> Shared<T> {
-    /// Recursive: who has a look at the value may take another one, though somebody waits to change
-    /// it. A fair lock would let that one go first, and both would wait for ever.
+    /// Borrows the value with a recursive read lock. With a fair lock, a nested borrow would
+    /// deadlock behind a waiting writer.
     fn value(&self) -> Ref<'_, T> {
         Ref(RwLockReadGuard::map(self.state.read_recursive(), |state| &state.value))
     }
 }
 
 impl<T> Sender<T> {
-    /// The first value.
+    /// Creates a watch channel with an initial value.
     pub fn new(value: T) -> Self {
         let state = RwLock::new(State { value, version: 0, senders: 1 });
         let receivers = AtomicUsize::new(0);
         Self { shared: Arc::new(Shared { state, receivers, changed: Notify::new() }) }
     }
 
-    /// A watcher that has seen the value as it is.
+    /// Creates a receiver that treats the current value as seen.
     pub fn subscribe(&self) -> Receiver<T> {
         self.shared.receivers.fetch_add(1, Ordering::Relaxed);
         let seen_version = self.shared.state.read_recursive().version;
         Receiver { shared: Arc::clone(&self.shared), seen_version }
     }
 
-    /// The value as it is.
+    /// Borrows the current value.
     pub fn borrow(&self) -> Ref<'_, T> {
         self.shared.value()
     }
 
-    /// Whether somebody watches.
+    /// Returns `true` if at least one receiver exists.
     pub fn has_receivers(&self) -> bool {
         self.shared.receivers.load(Ordering::Relaxed) > 0
     }
 
-    /// Changes the value where `change` says that it did; then all who wait are woken.
+    /// Calls `modify` on the value and notifies the receivers if it returns `true`.
     pub fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         let modified = {
             let mut state = self.shared.state.write();
@@ -107,7 +109,7 @@ impl<T> Sender<T> {
         modified
     }
 
-    /// Changes the value.
+    /// Modifies the value and notifies the receivers.
     pub fn send_modify(&self, modify: impl FnOnce(&mut T)) {
         self.send_if_modified(|value| {
             modify(value);
@@ -115,7 +117,7 @@ impl<T> Sender<T> {
         });
     }
 
-    /// Puts another value in the place of this one, which is handed back.
+    /// Replaces the value, notifies the receivers and returns the previous value.
     pub fn send_replace(&self, mut value: T) -> T {
         self.send_modify(|current| std::mem::swap(current, &mut value));
         value
@@ -143,25 +145,26 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// The value as it is.
+    /// Borrows the current value without marking it as seen.
     pub fn borrow(&self) -> Ref<'_, T> {
         self.shared.value()
     }
 
-    /// The value as it is, which counts as seen.
+    /// Borrows the current value and marks it as seen.
     pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
         let state = self.shared.state.read_recursive();
         self.seen_version = state.version;
         Ref(RwLockReadGuard::map(state, |state| &state.value))
     }
 
-    /// Waits until the value is another than seen; it counts as seen then. May be dropped at any
-    /// time: no change is missed.
+    /// Waits for an unseen change and marks it as seen. This method is cancel safe.
     pub async fn changed(&mut self) -> Result<(), Closed> {
-        // As tokio's: a task whose watched value changes all the time must yield, too.
+        // Use the cooperative budget like Tokio does, so that a task yields even if the value
+        // changes constantly.
         coop::consume_budget().await;
         loop {
-            // Counts from here on, so that no change slips between the look and the wait.
+            // Register for notification before checking the version, so that no change is missed in
+            // between.
             let changed = self.shared.changed.notified();
             {
                 let state = self.shared.state.read_recursive();
@@ -177,7 +180,7 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Waits until the value is as `wanted`.
+    /// Waits until the value satisfies `predicate`.
     pub async fn wait_for(
         &mut self,
         mut predicate: impl FnMut(&T) -> bool,
@@ -227,7 +230,11 @@ mod tests {
         assert_eq!(seen, 2);
         sender.send_replace(3);
         drop(sender);
-        assert_eq!(receiver.changed().await, Ok(()), "the last change is not swallowed by the end");
+        assert_eq!(
+            receiver.changed().await,
+            Ok(()),
+            "the last change must be seen before the channel closes"
+        );
         assert_eq!(receiver.changed().await, Err(Closed));
         assert_eq!(*receiver.borrow(), 3);
     }
@@ -241,14 +248,14 @@ mod tests {
             let first_borrow = reader.borrow();
             let writer = Arc::clone(&reader);
             std::thread::spawn(move || writer.send_replace(2));
-            // A lock that somebody waits for to write gives no fair look any more.
+            // `try_read` starts to fail once the writer is waiting for the lock.
             while reader.shared.state.try_read().is_some() {
                 std::thread::yield_now();
             }
             result_tx.send((*first_borrow, *reader.borrow())).unwrap();
         });
         let values = result_rx.recv_timeout(std::time::Duration::from_secs(20));
-        assert_eq!(values, Ok((1, 1)), "it waits for ever");
+        assert_eq!(values, Ok((1, 1)), "a nested borrow must not deadlock");
     }
 
     #[tokio::test]
@@ -282,7 +289,8 @@ mod tests {
         let sender = Sender::new(0);
         let woken = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = Vec::new();
-        // Fewer than tokio runs before it comes back to this task: all wait when it does.
+        // Tokio runs more than 32 tasks before it resumes this one, so all receivers are waiting by
+        // then.
         for number in 0..32 {
             let (mut receiver, woken) = (sender.subscribe(), Arc::clone(&woken));
             tasks.push(tokio::spawn(async move {

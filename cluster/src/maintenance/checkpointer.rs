@@ -1,5 +1,8 @@
-//! The checkpointer: brings changes from memory to disk and keeps the log short (design decisions
-//! 8 to 10).
+//! Writes checkpoints and snapshots, and compacts the Raft log.
+//!
+//! Applied changes collect in a memtable, and a checkpoint writes only their net effect to the
+//! state store. The log is purged only up to the latest snapshot, so the state store can always be
+//! rebuilt from the snapshot and the log.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -9,37 +12,38 @@ use tokio::time::Instant;
 
 use crate::{metrics, node::context::Context, raft::RaftGroup};
 
-/// How often the checkpointer looks. A shard at full load fills its overlay in seconds.
+/// Interval between checks for due checkpoints. A shard at full load fills its memtable in seconds.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long the log may be for each byte of the state: a snapshot of all of it is written once for as
-/// much log. A start reads outlines of all but the end.
+/// Maximum log size as a multiple of the state size. This spreads the cost of a full snapshot over
+/// that much log. A long log does not slow startup much, because only its tail is read in full.
 const MAX_LOG_TO_STATE_RATIO: u64 = 2;
 
-/// What the checkpointer is told.
+/// Messages for the checkpointer actor.
 pub(crate) enum CheckpointerMessage {
-    /// Look at all groups.
+    /// Checks all groups for due checkpoints and snapshots.
     Tick,
 }
 
-/// The checkpointer. Owned and supervised by the node actor.
+/// Actor that writes checkpoints and snapshots. The node actor supervises it.
 pub(crate) struct CheckpointerActor;
 
-/// What was last done for a group.
+/// The time and log position of a group's last checkpoint, snapshot and compaction.
 struct GroupProgress {
     checkpoint_at: Instant,
     snapshot_index: u64,
     snapshot_at: Instant,
-    /// How much had been appended when the last snapshot was written.
+    /// Total bytes appended to the log at the time of the last snapshot.
     snapshot_log_bytes: u64,
-    /// What the log held at the start and no snapshot covers yet: restarts must not make it grow.
+    /// Log bytes that no snapshot covered at startup. Counting them prevents repeated restarts from
+    /// growing the log without bound.
     startup_log_bytes: u64,
-    /// The end of the snapshot file behind which the log was last shortened.
+    /// Last log index of the snapshot that was used for the latest log compaction.
     compacted_index: u64,
 }
 
 impl GroupProgress {
-    /// What the log holds of `group` behind its last snapshot.
+    /// Returns the number of log bytes after the group's last snapshot.
     fn bytes_since_snapshot(&self, group: &RaftGroup) -> u64 {
         let appended = group.log.appended_bytes().saturating_sub(self.snapshot_log_bytes);
         self.startup_log_bytes + appended
@@ -72,7 +76,7 @@ impl Actor for CheckpointerActor {
         state: &mut CheckpointerState,
     ) -> Result<(), ActorProcessingErr> {
         state.tick().await;
-        // The next look starts after this one has ended: at most one message is under way.
+        // Schedule the next tick only after this one has finished, so that ticks never queue up.
         myself.send_after(TICK_INTERVAL, || CheckpointerMessage::Tick);
         Ok(())
     }
@@ -127,7 +131,8 @@ impl CheckpointerState {
         let now = Instant::now();
         let index = group.state.applied().index();
         let config = self.context.config.checkpoint.clone();
-        // Of a new replica nothing but its log tells yet: if that is lost, nobody could say that it was there.
+        // Checkpoint a new replica immediately. Until then the log is the only evidence that the
+        // replica exists, so losing the log would go undetected.
         let is_first = group.state.store().durable_applied().is_none() && index > 0;
         let progress = self.progress(group);
         let is_large = group.state.store().memtable_bytes() > config.max_memtable_bytes;
@@ -143,16 +148,19 @@ impl CheckpointerState {
             tracing::error!(
                 group = group.id.0,
                 %error,
-                "a checkpoint failed: the node is fail-safe until it restarts on a sound disk"
+                "checkpoint failed, node stays in fail-safe mode until it restarts on a healthy \
+                 disk"
             );
         }
         let seconds = (Instant::now() - now).as_secs_f64();
         ::metrics::histogram!(metrics::CHECKPOINT_SECONDS).record(seconds);
     }
 
-    /// The group to write a snapshot of: one that is old or has many entries, or, where the log of
-    /// all groups together has grown too long, the one with the largest part in it. One at a time
-    /// keeps the disk free for the log.
+    /// Selects the next group to snapshot, if any is due.
+    ///
+    /// A group is due if its snapshot is old or it has many new entries. If the combined log is too
+    /// large, the group with the largest share is selected. Writing one snapshot at a time leaves
+    /// disk bandwidth for the log.
     fn next_snapshot_group<'a>(
         &mut self,
         groups: &'a [Arc<RaftGroup>],
@@ -189,9 +197,11 @@ impl CheckpointerState {
         group.trigger_snapshot().await;
     }
 
-    /// Purges what new snapshots cover. A part of each log stays for followers that are a little
-    /// behind: Raft keeps a number of entries, which may be of a MiB each, and this its share of
-    /// the bytes.
+    /// Purges log entries that new snapshots cover.
+    ///
+    /// The tail of each log is kept for followers that lag slightly. openraft limits that tail only
+    /// by entry count, and an entry can be 1 MiB. This function also limits it to the group's share
+    /// of the byte budget.
     async fn compact_logs(&mut self, groups: &[Arc<RaftGroup>]) {
         let share = self.context.config.checkpoint.snapshot_log_bytes / groups.len().max(1) as u64;
         for group in groups {

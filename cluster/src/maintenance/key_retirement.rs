@@ -1,5 +1,7 @@
-//! One end of storage keys, step by step: first everything acknowledged is dropped from snapshots,
-//! log and rows, then what is left is sealed anew, then the keys are destroyed.
+//! Retires old storage keys after a rotation.
+//!
+//! Retirement first removes acknowledged messages from snapshots, the log and the state store. It
+//! then re-encrypts the remaining data and finally destroys the old keys.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,32 +13,34 @@ use crate::{
     raft::{RaftGroup, spawn_blocking},
 };
 
-/// Groups that write a snapshot at a time: the disk is the log's first of all.
+/// Maximum number of groups that write a snapshot concurrently. The limit leaves disk bandwidth for
+/// the log.
 const MAX_CONCURRENT_SNAPSHOTS: usize = 2;
-/// How often Raft is asked again for a snapshot or a purge that it put off.
+/// Interval for triggering a snapshot or purge again after Raft has postponed it.
 const TRIGGER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for a snapshot, a purge, or the log's writer.
+/// Polling interval while waiting for a snapshot, a purge or the log writer.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The least time that snapshots and purges get, and the part of the epoch they get.
+/// Lower bound of the timeout for snapshots and purges, which is otherwise half the key rotation
+/// interval.
 const MIN_PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PURGE_TIMEOUT_EPOCH_DIVISOR: u32 = 2;
-/// After a step of sealing rows anew the disk rests this many times as long.
+/// Delay after a re-encryption step, as a multiple of the time that the step took.
 const THROTTLE_FACTOR: u32 = 3;
-/// The least pause, so that others come in between.
+/// Minimum delay between retirement steps, so that other tasks can run.
 const MIN_STEP_DELAY: Duration = Duration::from_millis(1);
 
-/// Keys on their way out.
+/// State of a key retirement in progress.
 pub(crate) struct KeyRetirement {
     started_at: Instant,
     stage: Stage,
 }
 
-/// What a step says.
+/// The result of one key retirement step.
 #[derive(Debug)]
 pub(crate) enum RetirementStep {
-    /// Go on after this long.
+    /// The next step should run after this delay.
     ContinueAfter(Duration),
-    /// The keys are destroyed; so long it took.
+    /// The old keys are destroyed. Contains the total duration of the retirement.
     Complete(Duration),
 }
 
@@ -48,9 +52,9 @@ enum Stage {
 
 /// A group whose log is to be purged.
 struct PendingPurge {
-    /// Up to what was applied when the epoch ended.
+    /// Log index to purge up to: the group's applied index when the keys were rotated.
     up_to: u64,
-    /// What Raft was last asked for, and when.
+    /// The action last triggered in Raft, and the time of the trigger.
     last_trigger: Option<(Trigger, Instant)>,
 }
 
@@ -61,7 +65,7 @@ enum Trigger {
 }
 
 impl KeyRetirement {
-    /// Begins: what the groups have applied by now is to be dropped from their logs.
+    /// Starts a retirement that purges each group's log up to its current applied index.
     pub(crate) fn new(context: &Context) -> KeyRetirement {
         let purge = |group: Arc<RaftGroup>| {
             let up_to = group.state.applied().log_id?.index;
@@ -71,7 +75,7 @@ impl KeyRetirement {
         KeyRetirement { started_at: Instant::now(), stage: Stage::Purging(groups) }
     }
 
-    /// Takes one step.
+    /// Runs the next step of the retirement.
     pub(crate) async fn step(&mut self, context: &Context) -> Result<RetirementStep, Error> {
         match &mut self.stage {
             Stage::Purging(groups) => {
@@ -84,7 +88,8 @@ impl KeyRetirement {
                 for group in groups.keys() {
                     tracing::warn!(
                         group = group.0,
-                        "a log could not be purged: what it holds is forgotten an epoch later"
+                        "log purge timed out, acknowledged messages stay readable until the \
+                         next key rotation"
                     );
                 }
                 let groups = context.all_groups();
@@ -123,7 +128,8 @@ fn throttle(started: Instant) -> RetirementStep {
     RetirementStep::ContinueAfter((started.elapsed() * THROTTLE_FACTOR).max(MIN_STEP_DELAY))
 }
 
-/// Brings each group nearer to a log without what was applied; forgets those that are there.
+/// Triggers the next snapshot or log purge for each group, and removes finished groups from
+/// `groups`.
 async fn purge_groups(context: &Context, groups: &mut BTreeMap<GroupId, PendingPurge>) {
     let mut snapshots = 0;
     let mut done = Vec::new();
@@ -155,7 +161,7 @@ async fn purge_groups(context: &Context, groups: &mut BTreeMap<GroupId, PendingP
             Trigger::Snapshot => trigger.snapshot().await,
         };
         if let Err(error) = triggered {
-            tracing::warn!(group = id.0, %error, "raft is gone");
+            tracing::warn!(group = id.0, %error, "failed to trigger snapshot or log purge, Raft has stopped");
             done.push(*id);
         }
     }

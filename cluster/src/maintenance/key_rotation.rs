@@ -1,5 +1,7 @@
-//! The keys actor: ends key epochs, and sees to it that what lives moves on and old storage keys go
-//! (ADR 3).
+//! Periodic storage key rotation.
+//!
+//! At the end of each key epoch, the actor creates a new key, re-encrypts live data and destroys
+//! the old keys. This makes acknowledged messages unreadable on disk (ADR 3).
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,21 +16,21 @@ use crate::{
     raft::spawn_blocking,
 };
 
-/// A key epoch is looked at so often, within the two bounds.
+/// Number of rotation checks per key epoch. The resulting interval is clamped to the bounds below.
 const TICKS_PER_EPOCH: u32 = 50;
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_TICK_INTERVAL: Duration = Duration::from_secs(5);
-/// A node that starts with keys to retire waits so long for its shards to open: only with them can
-/// it drop what was acknowledged, rather than carry it on.
+/// Maximum time that key retirement waits for shards to open after startup. Only open shards can
+/// drop acknowledged messages instead of re-encrypting them.
 const SHARD_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What the keys actor is told.
+/// Messages for the key rotation actor.
 pub(crate) enum KeyRotationMessage {
-    /// Do what is due.
+    /// Rotates the keys if due, or continues a retirement.
     Tick,
 }
 
-/// The keys actor. Owned and supervised by the node actor.
+/// Actor that rotates and retires storage keys. The node actor supervises it.
 pub(crate) struct KeyRotationActor;
 
 pub(crate) struct KeyRotationState {
@@ -39,7 +41,8 @@ pub(crate) struct KeyRotationState {
     retirement: Option<KeyRetirement>,
 }
 
-/// How old the key epoch is. The wall clock counts only for what was before this process.
+/// Age of the current key epoch. The wall clock is used only for the time before this process
+/// started.
 struct EpochAge {
     since: Instant,
     initial_age: Duration,
@@ -66,7 +69,7 @@ impl Actor for KeyRotationActor {
         state: &mut KeyRotationState,
     ) -> Result<(), ActorProcessingErr> {
         let delay = state.tick().await;
-        // The next look starts after this one has ended: at most one message is under way.
+        // Schedule the next tick only after this one has finished, so that ticks never queue up.
         myself.send_after(delay, || KeyRotationMessage::Tick);
         Ok(())
     }
@@ -77,13 +80,14 @@ impl KeyRotationState {
         let keys = context.stores.keys.clone();
         let (since, now_ms) = (Instant::now(), context.env.clock.wall_ms());
         let epoch_start_ms = keys.status().map_or(now_ms, |status| status.epoch_start_ms);
-        // A clock that was set back makes the epoch longer, never endless.
+        // If the wall clock was set back, the age starts at 0. The epoch then lasts longer but
+        // still ends.
         let initial_age = Duration::from_millis(now_ms.saturating_sub(epoch_start_ms));
         let epoch = EpochAge { since, initial_age };
         KeyRotationState { context, keys, started_at: since, epoch, retirement: None }
     }
 
-    /// Does what is due; answers when to look again.
+    /// Rotates the keys if due and runs one retirement step. Returns the delay until the next tick.
     async fn tick(&mut self) -> Duration {
         let epoch_length = self.context.config.key_epoch;
         let delay = (epoch_length / TICKS_PER_EPOCH).clamp(MIN_TICK_INTERVAL, MAX_TICK_INTERVAL);
@@ -100,11 +104,11 @@ impl KeyRotationState {
             }
             let keys = self.keys.clone();
             if let Err(error) = spawn_blocking(move || keys.rotate(now_ms)).await {
-                tracing::error!(%error, "no storage key can be made: the old one seals on");
+                tracing::error!(%error, "failed to create storage key, continuing with the old key");
                 return MAX_TICK_INTERVAL;
             }
             self.epoch = EpochAge { since: Instant::now(), initial_age: Duration::ZERO };
-            // What is to be dropped now is not what was to be dropped then.
+            // Restart any retirement in progress, because its purge targets predate this rotation.
             self.retirement = None;
         }
         let context = &self.context;
@@ -121,14 +125,15 @@ impl KeyRotationState {
             Err(error) => {
                 tracing::error!(
                     %error,
-                    "storage keys cannot be retired: what was acknowledged stays readable here"
+                    "failed to retire storage keys, acknowledged messages stay readable on this \
+                     disk"
                 );
                 MAX_TICK_INTERVAL
             }
         }
     }
 
-    /// Whether the shards are open, or it makes no sense to wait for them.
+    /// Returns `true` if the shards are open or the wait for them has timed out.
     fn should_proceed(&self) -> bool {
         self.context.has_opened_shards() || self.started_at.elapsed() > SHARD_OPEN_TIMEOUT
     }

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Background storage maintenance: checkpoints, snapshots, scrubbing and storage key rotation.
 
 pub(crate) mod checkpointer;
 mod key_retirement;

@@ -1,10 +1,13 @@
-//! The scrubber: reads everything this node keeps, slowly and again and again, so that damage is
-//! found before the bytes are needed (design decision 11). It also takes note of damage to the log
-//! that others ran into, and lets the log write its outlines.
+//! Background scrubbing, which detects corruption before the data is needed.
 //!
-//! What is damaged takes no further part: a replica whose log lost something begins anew, a damaged
-//! snapshot is written again from its rows, and damaged rows end the database's service, so that the
-//! node's process begins anew and rebuilds them.
+//! The scrubber slowly and repeatedly reads everything that this node stores. It also handles log
+//! corruption found by other readers, and builds the indexes of log segments.
+//!
+//! Recovery depends on the corrupt data:
+//!
+//! - Log: the replica is re-seeded.
+//! - Snapshot: a new snapshot is written from the state store.
+//! - State store: the store stops serving, and the process restarts to rebuild it.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -20,44 +23,47 @@ use crate::{
     raft::spawn_blocking,
 };
 
-/// How often the scrubber looks whether somebody ran into damage, or a pass is due.
+/// Interval for checking whether log corruption was reported or a scrub pass is due.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// The first pass leaves the node this long to start. Opening has read of log and rows only what was
-/// written last.
+/// Delay before the first scrub pass, which lets the node finish starting. Startup itself verifies
+/// only the most recently written data.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
-/// Bytes of log or snapshot a step reads: some milliseconds of a disk, a multiple of a block.
+/// Bytes of log or snapshot to read per step. This is a multiple of the block size and takes a few
+/// milliseconds.
 const STEP_BYTES: usize = 256 * 1024;
-/// Rows a step reads, at most 4 MiB of them. The group's checkpoints wait meanwhile.
+/// Rows to read per step, at most 4 MiB in total. A step blocks the group's checkpoints.
 const STEP_ROWS: usize = 64;
-/// The scrub pauses so many times as long as a step took: it takes a twentieth of a core at most, since
-/// small rows cost time rather than bytes. For [`TICK_INTERVAL`] at most: a step may have waited for a
+/// Delay after a scrub step, as a multiple of the step's duration.
+///
+/// This limits scrubbing to 5% of a core, which matters because small rows cost CPU rather than
+/// bytes. The delay is capped at [`TICK_INTERVAL`], because a step may have waited for a
 /// checkpoint.
 const THROTTLE_FACTOR: u32 = 19;
-/// The least pause between two steps, so that empty groups take no time from others.
+/// Minimum delay between scrub steps, so that empty groups do not starve other tasks.
 const MIN_STEP_DELAY: Duration = Duration::from_millis(1);
 
-/// What the scrubber is told.
+/// Messages for the scrubber actor.
 pub(crate) enum ScrubberMessage {
-    /// Do the next step, or look whether one is due.
+    /// Runs the next scrub step, or starts a pass if one is due.
     Step,
 }
 
-/// The scrubber. Owned and supervised by the node actor.
+/// Actor that verifies stored data in the background. The node actor supervises it.
 pub(crate) struct ScrubberActor;
 
-/// A part of a pass.
+/// A unit of work in a scrub pass.
 enum ScrubTask {
     Log,
     Rows(GroupId),
-    /// With how far it is read.
+    /// Scrubs a group's snapshot, continuing at the given byte offset.
     Snapshot(GroupId, Option<(SnapshotInfo, u64)>),
-    /// With the next piece.
+    /// Scrubs a group's blobs, continuing at the given blob and chunk index.
     Blobs(GroupId, BlobId, u32),
 }
 
 pub(crate) struct ScrubberState {
     context: Arc<Context>,
-    /// What of the pass is left; empty between passes.
+    /// Remaining tasks of the current pass. The queue is empty between passes.
     tasks: VecDeque<ScrubTask>,
     next_pass: Instant,
     last_pass_end: Instant,
@@ -87,14 +93,15 @@ impl Actor for ScrubberActor {
     ) -> Result<(), ActorProcessingErr> {
         state.reseed_corrupt_replicas();
         let delay = state.step().await;
-        // The next step starts after this one has ended: at most one message is under way.
+        // Schedule the next step only after this one has finished, so that steps never queue up.
         myself.send_after(delay, || ScrubberMessage::Step);
         Ok(())
     }
 }
 
 impl ScrubberState {
-    /// Damage to the log that reads, compaction or the scrub ran into.
+    /// Re-seeds every replica in whose log a read, a compaction or the scrubber has found
+    /// corruption.
     fn reseed_corrupt_replicas(&self) {
         for group in self.context.all_groups() {
             if self.context.stores.log.corruption(group.id).is_some() {
@@ -103,12 +110,13 @@ impl ScrubberState {
         }
     }
 
-    /// Does the next step; answers how long to pause after it.
+    /// Runs the next scrub step and returns the delay until the following one.
     async fn step(&mut self) -> Duration {
         let age = Instant::now() - self.last_pass_end;
         ::metrics::gauge!(metrics::SCRUB_PASS_AGE_SECONDS).set(age.as_secs_f64());
         if self.context.disk_health.has_failed() {
-            // Its process begins anew, and reads everything then.
+            // After a disk failure the process restarts and reads all data again, so abandon this
+            // pass.
             self.tasks.clear();
             return TICK_INTERVAL;
         }
@@ -133,7 +141,7 @@ impl ScrubberState {
             self.tasks.push_front(remaining);
         } else if self.tasks.is_empty() {
             self.last_pass_end = Instant::now();
-            tracing::debug!("everything on disk was read and compared");
+            tracing::debug!("scrub pass completed");
         }
         ::metrics::counter!(metrics::SCRUB_BYTES_TOTAL).increment(bytes);
         let rate = self.context.config.scrub.bytes_per_second.max(1);
@@ -153,14 +161,15 @@ impl ScrubberState {
         }
     }
 
-    /// Reads a part of what the log has written last, so that the next start need not; `false` where
-    /// nothing is left to do.
+    /// Indexes part of the recently written log, so that the next startup need not read it. Returns
+    /// `false` if no progress was made.
     async fn build_segment_index(&self) -> bool {
         let log = Arc::clone(&self.context.stores.log);
         match spawn_blocking(move || log.build_indexes(STEP_BYTES)).await {
             Ok(bytes) => bytes > 0,
             Err(error) => {
-                tracing::warn!(%error, "a part of the log has to be read at the next start: check this disk");
+                tracing::warn!(%error, "failed to index log segment, next startup must read it in full; check the \
+                     disk");
                 false
             }
         }
@@ -174,22 +183,23 @@ impl ScrubberState {
                 (step.bytes, (!step.is_last).then_some(ScrubTask::Log))
             }
             Err(error) => {
-                tracing::error!(%error, "the log cannot be read: check this disk");
+                tracing::error!(%error, "failed to read the log while scrubbing; check the disk");
                 (0, None)
             }
         }
     }
 
     async fn scrub_rows(&self, id: GroupId) -> (u64, Option<ScrubTask>) {
-        // A replica that went meanwhile has nothing to scrub.
+        // The replica may have been removed since the pass started.
         let Some(group) = self.context.group(id) else { return (0, None) };
         let state = group.state.store().clone();
         match spawn_blocking(move || state.scrub(STEP_ROWS)).await {
             Ok(step) => (step.bytes, (!step.is_last).then_some(ScrubTask::Rows(id))),
             Err(error) => {
                 count_corruptions(1);
-                tracing::error!(group = id.0, %error, "rows are damaged: check this disk");
-                // The database has given up, and the node with it until it is rebuilt.
+                tracing::error!(group = id.0, %error, "state store is corrupt; check the disk");
+                // The state store has stopped serving, so the node enters fail-safe mode until the
+                // store is rebuilt.
                 fail_safe::check_stores(&self.context);
                 (0, None)
             }
@@ -212,12 +222,13 @@ impl ScrubberState {
             Ok(step) => {
                 (step.bytes, Some(ScrubTask::Snapshot(id, Some((info, offset + step.bytes)))))
             }
-            // A newer one was written: it is as good as new.
+            // A newer snapshot has just replaced this one and does not need scrubbing yet.
             Err(Error::SnapshotSuperseded) => (0, None),
             Err(error) => {
                 count_corruptions(1);
-                tracing::error!(group = id.0, %error, "a snapshot is damaged: writing another");
-                // From the rows, which are compared with their digest on the way.
+                tracing::error!(group = id.0, %error, "snapshot is corrupt, writing a new one");
+                // The new snapshot is built from the state store, whose digest is verified in the
+                // process.
                 group.trigger_snapshot().await;
                 (0, None)
             }
@@ -226,7 +237,7 @@ impl ScrubberState {
 }
 
 impl ScrubberState {
-    /// Reads a piece of a blob. One that is damaged is fetched again from another replica.
+    /// Verifies one blob chunk. A corrupt chunk is fetched again from another replica.
     async fn scrub_blobs(&self, id: GroupId, blob: BlobId, index: u32) -> (u64, Option<ScrubTask>) {
         let Some(group) = self.context.group(id) else { return (0, None) };
         let Some(read) = blobs::scrub(&self.context, &group, (blob, index)).await else {

@@ -1,4 +1,4 @@
-//! How a node takes its place: forming a cluster, or finding its own again (design decision 15).
+//! Bootstraps a new cluster, or joins or rejoins an existing one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,18 +27,19 @@ use crate::{
     shard::handle::Role,
 };
 
-/// After how many rounds without news of meta its leader is asked: a little longer than a new leader
-/// usually takes.
+/// Number of retry rounds to wait for the metadata replica to catch up before sending a join
+/// request. This is slightly longer than a typical leader election.
 const REJOIN_AFTER_ROUNDS: u32 = 30;
-/// How long taking a place may take in one round.
+/// Timeout for one probe or join attempt.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between two rounds, before jitter.
+/// Delay between bootstrap attempts, before jitter.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Works until this node has its place in a formed cluster.
+/// Retries until this node is an admitted member of a bootstrapped cluster.
 ///
 /// # Errors
-/// When it can never have one.
+/// Returns a [`NodeFailure`] if the cluster permanently rejects the node, for example after a disk
+/// loss or for a wrong token.
 pub(crate) async fn run(context: &Arc<Context>) -> Result<(), NodeFailure> {
     let mut rng = SmallRng::seed_from_u64(context.env.random_u64());
     let mut topology = context.topology.subscribe();
@@ -51,12 +52,14 @@ pub(crate) async fn run(context: &Arc<Context>) -> Result<(), NodeFailure> {
                         context.clear_discovered_peers();
                         return Ok(());
                     }
-                    // Nobody speaks to this replica of meta: perhaps it is no more.
+                    // No leader contacts the local metadata replica, which may have been replaced.
+                    // Join again to learn the current incarnation.
                     if rounds % REJOIN_AFTER_ROUNDS == REJOIN_AFTER_ROUNDS - 1 {
                         join(context).await?;
                     }
                 }
-                // Or the registry as it was before this node came: its log is still arriving.
+                // The node is not admitted yet, or its metadata replica has not received the
+                // admission yet.
                 Some(_) => join(context).await?,
                 None => {}
             },
@@ -68,28 +71,31 @@ pub(crate) async fn run(context: &Arc<Context>) -> Result<(), NodeFailure> {
         rounds += 1;
         if rounds.is_multiple_of(50) {
             match context.is_initial_member() {
-                true => tracing::info!(
-                    "still waiting for the other first members or for a quorum of them"
-                ),
+                true => {
+                    tracing::info!("waiting for the other initial members, or for a quorum of them")
+                }
                 false => tracing::info!(
-                    "still waiting to join: no member of the cluster takes this node; was it invited there, under this id?"
+                    "waiting to join, no member has accepted this node; check that it was \
+                     invited with this node id"
                 ),
             }
         }
         let delay = RETRY_INTERVAL.mul_f64(rng.random_range(0.5..1.5));
         tokio::select! {
-            biased; // news first, so that a round sees it
+            biased; // Prefer topology changes, so that the next round sees them.
             changed = topology.changed() => if changed.is_err() { return Ok(()) },
             () = tokio::time::sleep(delay) => {}
         }
     }
 }
 
-/// With an empty disk: asks all first members what they hold. Where one knows a formed cluster, this
-/// node joins it. The cluster forms only when all are empty, and by the member with the lowest id.
+/// Probes all initial members to decide whether a node with an empty disk bootstraps or joins.
 ///
-/// Before that is known no replica of meta runs here: a first member that has lost its disk would
-/// be taken for the voter it was, and vote again on what it has forgotten.
+/// If any member reports an existing cluster, this node joins it. If all members are empty, the one
+/// with the lowest id bootstraps the cluster.
+///
+/// The metadata replica does not start before the probes complete. Otherwise, a member that lost
+/// its disk would act as its former voter and could vote twice in one term.
 async fn bootstrap_or_join(
     context: &Arc<Context>,
     metadata: Option<&RaftGroup>,
@@ -104,7 +110,8 @@ async fn bootstrap_or_join(
         }
         let deadline = Instant::now() + JOIN_TIMEOUT;
         match metadata_client::call(context, member.id, &NodeRequest::Probe, deadline).await {
-            // With another disk it is refused; with this one it lost no more than this group.
+            // Joining fails if the node has a different disk. With the same disk, it has lost only
+            // its metadata replica.
             Ok(NodeResponse::Probe(ProbeResult::CallerAdmitted | ProbeResult::Formed)) => {
                 return join(context).await;
             }
@@ -120,21 +127,21 @@ async fn bootstrap_or_join(
         return Ok(());
     };
     let lowest = context.config.members.iter().map(|member| member.id).min();
-    // Something may have arrived while the others were asked.
+    // Check the log again, because entries may have arrived during the probes.
     if !all_empty || lowest != Some(context.local_id()) || !metadata.log.is_uninitialized() {
         return Ok(());
     }
-    tracing::info!("all first members are empty: forming the cluster");
+    tracing::info!("all initial members are empty, bootstrapping the cluster");
     let voters = context.config.members.iter().map(|member| raft_id(member.id, 0));
     initialize(metadata, voters.collect()).await;
     Ok(())
 }
 
-/// Gives a pristine group its first membership.
+/// Sets the initial Raft membership of an uninitialized group.
 pub(crate) async fn initialize(group: &RaftGroup, voters: std::collections::BTreeSet<u64>) {
     if let Err(error) = group.raft.initialize(voters).await {
-        // Another membership was there first: as good.
-        tracing::debug!(group = group.id.0, %error, "the group has a membership already");
+        // The group was initialized in the meantime, which is harmless.
+        tracing::debug!(group = group.id.0, %error, "Raft group is already initialized");
     }
 }
 
@@ -144,9 +151,9 @@ async fn bootstrap_if_leader(context: &Arc<Context>, metadata: &RaftGroup) {
     }
     let command = MetadataCommand::Bootstrap(Box::new(initial_topology(context)));
     match metadata.propose(command.encode()).await {
-        Ok(EntryResponse::Meta(MetadataOutcome::Done)) => tracing::info!("the cluster is formed"),
+        Ok(EntryResponse::Meta(MetadataOutcome::Done)) => tracing::info!("cluster bootstrapped"),
         Ok(_) => {}
-        Err(error) => tracing::warn!(%error, "forming the cluster failed, trying again"),
+        Err(error) => tracing::warn!(%error, "failed to bootstrap the cluster, retrying"),
     }
 }
 
@@ -174,7 +181,8 @@ fn initial_topology(context: &Context) -> Topology {
     }
 }
 
-/// Takes this node's place in the registry and finds out which replica of meta it is.
+/// Sends a join request and starts the metadata replica with the incarnation that the leader
+/// returns.
 async fn join(context: &Arc<Context>) -> Result<(), NodeFailure> {
     let config = &context.config;
     let request =
@@ -184,7 +192,8 @@ async fn join(context: &Arc<Context>) -> Result<(), NodeFailure> {
             start_metadata_replica(context, metadata_incarnation);
             Ok(())
         }
-        // A member of old, of whose disk the registry has no mark.
+        // Members admitted by older releases have no storage id on record, so accept the mismatch
+        // if a metadata log exists.
         Ok(NodeResponse::Outcome(MetadataOutcome::StorageIdMismatch))
             if has_metadata_log(context) =>
         {
@@ -200,7 +209,7 @@ async fn join(context: &Arc<Context>) -> Result<(), NodeFailure> {
 
 fn start_metadata_replica(context: &Context, incarnation: u32) {
     if let Some(actor) = context.node_actor.get() {
-        // The actor is gone only when the node stops.
+        // The send fails only if the node is shutting down.
         let _ = actor.cast(NodeMessage::StartMetadata(incarnation));
     }
 }
@@ -222,14 +231,14 @@ fn join_failure(config: &Config, outcome: &MetadataOutcome) -> Option<NodeFailur
     }))
 }
 
-/// Finds out which replica of meta this node is by now, and starts it.
+/// Requests this node's current metadata incarnation from the leader and starts that replica.
 pub(crate) async fn rejoin_metadata_group(context: &Arc<Context>) {
     if let Err(failure) = join(context).await {
         context.fail(failure);
     }
 }
 
-/// Answers a peer's question.
+/// Handles a probe, join or propose request from a peer.
 pub(crate) async fn handle_request(
     context: &Arc<Context>,
     from: NodeId,

@@ -1,10 +1,11 @@
-//! The controller: decides where replicas should be (design decision 23). It runs on every node and
-//! acts only on the one that leads meta, under that leader's licence; what it decides are targets
-//! in the registry, which each group's leader then brings about. The decisions themselves are
-//! pure: see `placement`.
+//! The placement controller, which decides where replicas should be.
 //!
-//! A target is written for the count of changes it was decided on: of two nodes that both believe
-//! to lead, one is refused.
+//! The controller runs on every node but acts only while that node holds the metadata leader's
+//! lease. It writes the decisions of the `placement` planner as targets to the metadata group. Each
+//! group's leader then moves its replicas to the target.
+//!
+//! Each write carries the placement version that it was planned for. If two nodes both act as
+//! leader, one of the writes is rejected.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -24,46 +25,47 @@ use crate::{
     raft::{EntryResponse, RaftGroup, spawn_blocking},
 };
 
-/// How often the controller looks.
+/// Interval between planning runs while no replicas are moving.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often it looks while replicas move: this is what a finished move waits for the next. A plan for 4,096 groups
-/// takes a tenth of it.
+/// Interval between planning runs while replicas are moving, which bounds the gap between two
+/// moves. Planning for 4,096 groups takes about 20 ms.
 const MOVING_TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// Evening out begins only when nodes have neither come nor gone for so long: a restart of several
-/// nodes, or several that join, are seen as one change.
+/// Time for which the set of nodes must be stable before balancing starts. Several restarts or
+/// joins in a row then count as one change.
 const STABILIZATION_DELAY: Duration = Duration::from_secs(10);
-/// How long a decision may take to be on disk on a majority of meta. After that it is unknown, and
-/// looked at again.
+/// Timeout for committing a placement target. After a timeout the outcome is unknown, and the next
+/// tick plans again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the controller is told.
+/// Messages for the controller actor.
 pub(crate) enum ControllerMessage {
-    /// Look whether something should move.
+    /// Checks whether any replicas should move.
     Tick,
 }
 
-/// The controller actor. Owned and supervised by the node actor.
+/// Actor that plans replica placement. The node actor supervises it.
 pub(crate) struct ControllerActor;
 
 pub(crate) struct ControllerState {
     context: Arc<Context>,
-    /// Nodes that were never heard are silent since then.
+    /// Start time of the controller. Nodes that never sent a heartbeat count as silent since then.
     started_at: Instant,
     leader_state: Option<LeaderState>,
 }
 
-/// What this node knows while it leads meta.
+/// Controller state that exists only while this node leads the metadata group.
 struct LeaderState {
     term: u64,
-    /// What nodes were when they last changed, and when that was.
+    /// The status and liveness of each node, which have not changed since `stable_since`.
     node_statuses: Vec<(NodeId, PlacementStatus, bool)>,
     stable_since: Instant,
-    /// Groups that moved at the last look.
+    /// Groups that were moving at the last tick.
     moving: BTreeSet<GroupId>,
     completed: u32,
-    /// Whether somebody asked for the load to be evened out now.
+    /// Whether an operator has requested an immediate rebalance.
     rebalance_requested: bool,
-    /// The topology at which there was nothing to do, under limits that have not grown since.
+    /// The topology version at which the planner last found no work, and whether balancing was
+    /// allowed then.
     idle_at: Option<(u64, bool)>,
 }
 
@@ -111,7 +113,7 @@ impl ControllerState {
         let view = self.observe(&topology);
         let now = Instant::now();
         if self.leader_state.as_ref().is_none_or(|leader_state| leader_state.term != term) {
-            tracing::info!(term, "this node decides about placement");
+            tracing::info!(term, "placement controller is now active on this node");
             self.leader_state = Some(LeaderState::new(term, now));
         }
         let Some(leader_state) = &mut self.leader_state else { return };
@@ -170,7 +172,7 @@ impl LeaderState {
         }
     }
 
-    /// Notes what has changed since the last look.
+    /// Records node status changes and completed moves since the last tick.
     fn update(&mut self, view: &ClusterView, now: Instant) {
         let node_statuses: Vec<_> =
             view.nodes.iter().map(|node| (node.id, node.status, node.is_live)).collect();
@@ -181,7 +183,7 @@ impl LeaderState {
             };
             let (lost, leaving) =
                 (nodes_with(PlacementStatus::Lost), nodes_with(PlacementStatus::Leaving));
-            tracing::info!(?lost, ?leaving, "nodes to hold replicas have changed");
+            tracing::info!(?lost, ?leaving, "placement status of nodes changed");
             ::metrics::gauge!(metrics::NODES_LOST).set(lost.len() as f64);
             self.node_statuses = node_statuses;
             self.stable_since = now;
@@ -218,7 +220,7 @@ impl LeaderState {
     }
 }
 
-/// The next steps, and how many moves there are to do with them.
+/// Returns the next placement steps and the number of remaining moves, including those steps.
 async fn plan_steps(view: ClusterView, limits: PlannerLimits) -> (Vec<PlacementStep>, usize) {
     spawn_blocking(move || {
         let steps = placement::plan(&view, limits);
@@ -244,7 +246,8 @@ async fn safe_steps(
     steps.into_iter().zip(results).filter_map(|(step, is_safe)| is_safe.then_some(step)).collect()
 }
 
-/// Writes what was decided, as long as this node may; answers how many moves have begun.
+/// Proposes the planned targets while this node holds the leader lease. Returns the number of moves
+/// started.
 async fn propose_steps(
     context: &Context,
     metadata: &RaftGroup,
@@ -270,7 +273,7 @@ async fn propose_steps(
                     group = step.group.0,
                     target = ?step.target.iter().map(|node| node.0).collect::<Vec<_>>(),
                     reason = ?step.reason,
-                    "a group's replicas are to be elsewhere"
+                    "placement target changed"
                 );
                 let reason = step.reason.name();
                 ::metrics::counter!(metrics::PLACEMENT_CHANGES_TOTAL, "reason" => reason)
@@ -278,13 +281,22 @@ async fn propose_steps(
                 started += usize::from(step.reason.moves_replicas());
             }
             Ok(Ok(EntryResponse::Meta(MetadataOutcome::VersionConflict(changes)))) => {
-                tracing::info!(group = step.group.0, changes, "a decision came too late");
+                tracing::info!(
+                    group = step.group.0,
+                    changes,
+                    "placement changed concurrently, discarding planned target"
+                );
                 break;
             }
             Ok(Ok(result)) => {
-                tracing::warn!(group = step.group.0, ?result, "the registry refused a target");
+                tracing::warn!(
+                    group = step.group.0,
+                    ?result,
+                    "metadata group rejected placement target"
+                );
             }
-            // Unknown or not done: the next look sees which.
+            // The proposal failed or its outcome is unknown. The next tick plans from the actual
+            // state.
             Ok(_) | Err(_) => break,
         }
     }
@@ -298,7 +310,7 @@ mod tests {
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-    /// One shard that moves, or does not.
+    /// Returns a view of two groups, of which those in `unsettled` are moving.
     fn view(status: PlacementStatus, unsettled: &[u32]) -> ClusterView {
         let node = |id: NodeId| NodeView { id, zone: String::new(), status, is_live: true };
         let group = |group: u32| GroupView {

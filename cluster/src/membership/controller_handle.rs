@@ -1,4 +1,4 @@
-//! What the rest of the node asks of the controller, and learns from it.
+//! State shared between the placement controller and the rest of the node.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use heliograph_cluster_api::admin::RebalanceProgress;
 
-/// See the module.
+/// Handle for requesting a rebalance and reading its progress.
 #[derive(Debug, Default)]
 pub(crate) struct ControllerHandle {
     progress: Mutex<Option<RebalanceProgress>>,
@@ -14,23 +14,23 @@ pub(crate) struct ControllerHandle {
 }
 
 impl ControllerHandle {
-    /// How far the cluster is; only the node that leads meta knows.
+    /// Returns the rebalance progress, or `None` if this node is not the metadata leader.
     pub(crate) fn progress(&self) -> Option<RebalanceProgress> {
         *self.progress.lock()
     }
 
-    /// Lets the load be evened out now, and not slowly and later. Ends once there is nothing left
-    /// to even out. To be asked of the node that leads meta.
+    /// Requests an immediate rebalance instead of slow background balancing. The request ends once
+    /// the cluster is balanced. Call this on the metadata leader.
     pub(crate) fn rebalance(&self) {
         self.rebalance.store(true, Ordering::Relaxed);
     }
 
-    /// Tells how far the cluster is; nothing where another node knows.
+    /// Publishes the rebalance progress, or `None` if this node is not the metadata leader.
     pub(crate) fn publish(&self, progress: Option<RebalanceProgress>) {
         *self.progress.lock() = progress;
     }
 
-    /// Whether somebody asked for the load to be evened out since the last call.
+    /// Returns `true` if a rebalance was requested since the last call.
     pub(crate) fn take_rebalance_request(&self) -> bool {
         self.rebalance.swap(false, Ordering::Relaxed)
     }

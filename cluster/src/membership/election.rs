@@ -1,5 +1,7 @@
-//! Who leads: elections after a death and after a start, and the handing over of leadership (design
-//! decision 3).
+//! Fast leader elections after a failure or restart, and leadership transfers.
+//!
+//! When a leader dies, its followers expire its lease and campaign one after another in rank order.
+//! This is faster than Raft's election timeout and avoids split votes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,30 +17,32 @@ use crate::{
     shard::handle::Role,
 };
 
-/// The first-ranked follower runs after this: its peers have heard of the death as well by then.
+/// Delay before the first-ranked follower campaigns. By then, its peers have also detected the
+/// leader's failure.
 const FIRST_CAMPAIGN_DELAY: Duration = Duration::from_millis(15);
-/// Each further rank waits this much longer (design decision 3).
+/// Additional campaign delay for each further rank, which avoids split votes.
 const DELAY_PER_RANK: Duration = Duration::from_millis(150);
-/// How often a follower runs before it leaves the matter to Raft's own timeouts.
+/// Maximum number of campaigns before a follower falls back to Raft's election timeout.
 const MAX_CAMPAIGNS: u32 = 4;
-/// After a start, followers wait this long for a living leader to be heard before they run. Longer
-/// than a leader's licence (`LEADER_LEASE_TTL`, a second) lasts on what this node may have answered
-/// before it went down, and twice as long as heartbeats are apart.
+/// Time that followers wait after startup for an existing leader before they campaign.
+///
+/// It exceeds `LEADER_LEASE_TTL` (1 s), so any lease that this node confirmed before restarting has
+/// expired. It also covers two heartbeat intervals.
 const STARTUP_DELAY: Duration = Duration::from_millis(1100);
-/// A preferred leader this many entries behind is not ready yet.
+/// Maximum number of entries that a replica may lag and still receive a leadership transfer.
 const MAX_TRANSFER_LAG: u64 = 64;
-/// A transfer that has not arrived after this is begun anew. It takes a round trip and an election:
-/// some milliseconds.
+/// Timeout after which a leadership transfer is retried. A transfer needs one round trip and an
+/// election, normally a few milliseconds.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// Ends a dead leader's lease on this follower and runs for leader when its turn comes.
+/// Expires a dead leader's lease on this follower, then campaigns after a delay based on its rank.
 pub(crate) async fn replace_leader(context: Arc<Context>, group: Arc<RaftGroup>, dead: NodeId) {
     if context.stopping.is_cancelled() {
         return;
     }
     group.expire_leader_lease().await;
     if context.disk_health.is_degraded() {
-        return; // it votes for others, where it can
+        return; // A node with a degraded disk may vote but must not lead.
     }
     let Some(rank) = rank(&context, &group, Some(dead)) else { return };
     let mut delay = FIRST_CAMPAIGN_DELAY + DELAY_PER_RANK * rank;
@@ -57,8 +61,10 @@ pub(crate) async fn replace_leader(context: Arc<Context>, group: Arc<RaftGroup>,
     }
 }
 
-/// After a start of all nodes nobody leads, and Raft's own timeouts would take seconds to find out:
-/// the first in rank runs once it hears a majority. Where a leader lives the others refuse.
+/// Campaigns shortly after startup if the group has no leader.
+///
+/// After a restart of all nodes, Raft's election timeout would take several seconds. If a leader
+/// does exist, the other voters reject the campaign.
 pub(crate) async fn campaign_after_start(context: Arc<Context>, group: Arc<RaftGroup>) {
     let mut delay = STARTUP_DELAY;
     for _ in 0..MAX_CAMPAIGNS {
@@ -71,7 +77,7 @@ pub(crate) async fn campaign_after_start(context: Arc<Context>, group: Arc<RaftG
         }
         group.expire_leader_lease().await;
         let Some(rank) = rank(&context, &group, None) else { return };
-        // Nodes do not start at the same moment: the first in rank gives the others a step, too.
+        // Nodes do not start simultaneously, so even the first-ranked node waits one step.
         tokio::time::sleep(DELAY_PER_RANK * (rank + 1)).await;
         if group.current_leadership() == leadership {
             group.trigger_election().await;
@@ -80,8 +86,10 @@ pub(crate) async fn campaign_after_start(context: Arc<Context>, group: Arc<RaftG
     }
 }
 
-/// Runs for a group that nobody leads, when this node's turn comes. Who knows of no leader has voted
-/// for another since the last one, so there is no promise left that a vote could break.
+/// Campaigns for a leaderless group after a delay based on this node's rank.
+///
+/// A node without a known leader has voted for another candidate since the last leader. Its vote
+/// therefore cannot violate a leader lease.
 pub(crate) async fn campaign_if_leaderless(context: Arc<Context>, group: Arc<RaftGroup>) {
     let leadership = group.current_leadership();
     let is_stopping = group.is_stopped() || context.stopping.is_cancelled();
@@ -100,8 +108,10 @@ pub(crate) async fn campaign_if_leaderless(context: Arc<Context>, group: Arc<Raf
     }
 }
 
-/// This node's place among the live voters of the group; `None` for a node that does not vote. The
-/// order begins at the preferred leaders, so that a dead node's shards fall to all others alike.
+/// Returns this node's campaign rank among the group's live voters, or `None` if it is not a voter.
+///
+/// Ranks follow the group's leader preference, so a dead node's shards are spread evenly over the
+/// other nodes.
 fn rank(context: &Context, group: &RaftGroup, dead: Option<NodeId>) -> Option<u32> {
     let voters: Vec<NodeId> = group.raft.voter_ids().map(node_of).collect();
     let mut order: Vec<NodeId> = Vec::new();
@@ -127,8 +137,8 @@ fn rank(context: &Context, group: &RaftGroup, dead: Option<NodeId>) -> Option<u3
     None
 }
 
-/// Hands leadership to the preferred replica where that one is ready for it. A node that is to lead
-/// nothing hands it to any that may.
+/// Transfers each leadership to the group's preferred leader if that replica is ready. A node that
+/// must not lead transfers to any eligible voter.
 pub(crate) async fn balance_leaders(context: &Context) {
     let Some(topology) = context.topology() else { return };
     if context.is_draining() || context.disk_health.is_degraded() {
@@ -145,7 +155,7 @@ pub(crate) async fn balance_leaders(context: &Context) {
     }
 }
 
-/// To whom `local`, if it leads, should hand the group. Pure.
+/// Returns the node to which the leader `local` should transfer the group, if any.
 fn choose_transferee(
     topology: &Topology,
     placement: &Placement,
@@ -155,17 +165,17 @@ fn choose_transferee(
     let can_lead = |node: NodeId| topology.member(node).is_some_and(Member::can_lead);
     let mut eligible = placement.target.iter().filter(|replica| can_lead(replica.node));
     if can_lead(local) {
-        // While replicas move the leader stays what it is: it looks after the move.
+        // Keep the leader while replicas are moving, because the leader drives the move.
         let preferred = eligible.next()?.node;
         let should_transfer = placement.is_settled() && preferred != local;
         return (should_transfer && is_ready(preferred)).then_some(preferred);
     }
-    // Only a replica that is in place has a vote, and what it takes to lead.
+    // Only current voters can take over the leadership.
     let mut ready = eligible.filter(|replica| placement.voters.contains(replica));
     ready.find(|replica| is_ready(replica.node)).map(|replica| replica.node)
 }
 
-/// Hands leadership to `heir` if this node leads and `heir` lives, votes and is caught up.
+/// Transfers the leadership if this node is the leader and `transferee` is a live, caught-up voter.
 pub(crate) async fn transfer_if_ready(context: &Context, group: &RaftGroup, transferee: NodeId) {
     let leadership = group.current_leadership();
     if leadership.role != Role::Leader
@@ -174,13 +184,13 @@ pub(crate) async fn transfer_if_ready(context: &Context, group: &RaftGroup, tran
     {
         return;
     }
-    // Only a voter can take over.
+    // `is_caught_up` also checks that the transferee is a voter.
     if is_caught_up(group, transferee) {
         transfer(context, group, transferee, leadership.term).await;
     }
 }
 
-/// Whether `node`'s replica lacks little of what this leader has.
+/// Returns `true` if `node` is a voter that lags this leader by at most `MAX_TRANSFER_LAG` entries.
 pub(crate) fn is_caught_up(group: &RaftGroup, node: NodeId) -> bool {
     let Some(raft_id) = group.voter_id(node) else { return false };
     let metrics = group.raft.data_metrics();
@@ -192,18 +202,19 @@ pub(crate) fn is_caught_up(group: &RaftGroup, node: NodeId) -> bool {
 
 async fn transfer(context: &Context, group: &RaftGroup, transferee: NodeId, term: u64) {
     let Some(raft_id) = group.voter_id(transferee) else { return };
-    // The heir may lead at once: from here on this node acts no more.
+    // Release the lease first, because the transferee may become leader immediately.
     group.release_lease(term);
     let in_flight = LeaderTransfer { transferee, term, started_at: Instant::now() };
     context.transfers.lock().insert(group.id, in_flight);
     if let Err(error) = group.raft.trigger().transfer_leader(raft_id).await {
-        tracing::warn!(group = group.id.0, %error, "raft is gone");
+        tracing::warn!(group = group.id.0, %error, "failed to transfer leadership, Raft has stopped");
     }
 }
 
-/// Looks after leaderships on their way: one whose heir died or does not take it goes to another
-/// live voter, or once more to the same where there is no other. Otherwise the leader would take no
-/// proposals until its followers' timeouts end.
+/// Retries leadership transfers whose target died or did not take over in time.
+///
+/// The retry goes to another live voter, or to the same one if there is no other. Without it, the
+/// group would accept no proposals until a follower's election timeout.
 pub(crate) async fn retry_transfers(context: &Context) {
     let pending = context.transfers.lock().clone();
     for (id, in_flight) in pending {
@@ -211,7 +222,7 @@ pub(crate) async fn retry_transfers(context: &Context) {
         let leadership = group.current_leadership();
         match leadership.leader {
             Some(leader) if leader == context.local_id() && leadership.term == in_flight.term => {}
-            // The heir is being elected, or takes over.
+            // The transferee is still being elected or taking over.
             _ if !group.has_active_leader() => continue,
             _ => {
                 context.transfers.lock().remove(&id);
@@ -223,7 +234,7 @@ pub(crate) async fn retry_transfers(context: &Context) {
             let detector = context.detector.lock();
             voters.filter(|node| detector.is_live(*node)).collect()
         };
-        // Those that stay first.
+        // Prefer nodes that are not draining.
         candidates.sort_by_key(|node| context.peer_table.is_draining(*node));
         if candidates.contains(&in_flight.transferee)
             && in_flight.started_at.elapsed() < TRANSFER_TIMEOUT
@@ -247,7 +258,7 @@ mod tests {
     const C: NodeId = NodeId(3);
     const D: NodeId = NodeId(4);
 
-    /// One shard on A, B and C, of which these are in another state than active.
+    /// Returns a topology with one shard on A, B and C. Nodes not listed in `states` are active.
     fn topology(states: &[(NodeId, MemberState)]) -> Topology {
         let member = |id: NodeId| {
             let state = states.iter().find(|(node, _)| *node == id);
@@ -285,7 +296,7 @@ mod tests {
             let topology = topology(&[(A, state)]);
             assert_eq!(transferee_of(&topology, C, &[]), Some(B));
             assert_eq!(transferee_of(&topology, A, &[]), Some(B));
-            assert_eq!(transferee_of(&topology, A, &[B]), Some(C), "it waits for nobody dead");
+            assert_eq!(transferee_of(&topology, A, &[B]), Some(C), "a dead node must be skipped");
             assert_eq!(transferee_of(&topology, A, &[B, C]), None);
         }
     }

@@ -1,9 +1,11 @@
-//! Who seems dead. Pure: functions of (what was heard, when).
+//! Failure detector based on heartbeats and tripwire connections. It performs no I/O.
 //!
-//! A node is *suspected* by one peer when its tripwire broke or its beats stayed away, and
-//! *condemned* when at least two live nodes suspect it: only then do elections begin (design
-//! decision 3). In a cluster of two there is no majority without the other anyway. A node that names
-//! itself, because its disk failed or is full, is condemned by that alone: it must not lead.
+//! A node *suspects* a peer when the peer's tripwire breaks or its heartbeats stop. The peer is
+//! *dead* once at least two live nodes suspect it, and only then do elections start. A two-node
+//! cluster never has a second observer, but it has no majority without the peer anyway.
+//!
+//! A node whose disk is failed or full reports itself as a suspect. That alone marks it dead,
+//! because it must not lead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,57 +15,60 @@ use std::{
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
-/// How often beats go out. The design's least: faster beats would not find more, since the
-/// tripwire finds dead processes at once.
+/// Interval between node heartbeats. A shorter interval would gain little, because the tripwire
+/// detects crashed processes immediately.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// How often silence is looked at: what this adds to the time it takes to find it.
+/// Interval between checks for missed heartbeats. It adds to the failure detection time.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A look so long after the one before says that this node stood still, not its peers. A busy machine
-/// has a task wait for some tens of milliseconds.
+/// Gap between checks above which this node assumes that it was paused itself. On a busy machine,
+/// scheduling delays reach tens of milliseconds.
 const LOCAL_PAUSE_THRESHOLD: Duration = Duration::from_millis(250);
-/// Silence shorter than this is never suspicious. Two beats in a row may be late or lost; the third
-/// may not, or an election could not follow within two seconds of a partition. Longer than a cut-off
-/// leader's licence (`LEADER_LEASE_TTL`, a second).
+/// Minimum silence before a peer is suspected.
+///
+/// This tolerates two late or lost heartbeats. Tolerating a third would delay elections beyond 2 s
+/// after a partition. The timeout must exceed an isolated leader's lease (`LEADER_LEASE_TTL`, 1 s).
 const MIN_SUSPICION_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Silence longer than this many usual intervals is suspicious.
+/// Number of average heartbeat intervals that a peer may be silent before it is suspected.
 const MAX_MISSED_INTERVALS: u32 = 3;
-/// Weight of the newest interval in the usual one: one eighth, as TCP does for round trips.
+/// The newest heartbeat interval has a weight of 1/8 in the moving average, as in TCP's RTT
+/// estimate.
 const SMOOTHING_DIVISOR: u32 = 8;
-/// How long another node's suspicion counts after its last beat.
+/// Time for which the suspicions in a peer's last heartbeat remain valid.
 const SUSPICION_TTL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 struct Peer {
     last_heartbeat: Instant,
-    /// How much of the silence since then does not count: nobody here could have heard.
+    /// Time since the last heartbeat during which this node was paused. It does not count as
+    /// silence.
     local_pause: Duration,
     smoothed_interval: Duration,
     tripwire_broken: bool,
     is_suspected: bool,
     is_dead: bool,
-    /// What this peer says of others, and when it said so.
+    /// The nodes that this peer reported as suspects in its last heartbeat.
     suspects: BTreeSet<NodeId>,
 }
 
-/// What changed.
+/// Changes in peer liveness found by the failure detector.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LivenessChanges {
-    /// Nodes newly suspected by this node: tell the others now.
+    /// Newly suspected nodes. The caller should report them to its peers immediately.
     pub(crate) suspected: Vec<NodeId>,
-    /// Nodes newly condemned: begin elections.
+    /// Nodes newly declared dead. The caller should start elections for their groups.
     pub(crate) dead: Vec<NodeId>,
-    /// Nodes heard of again.
+    /// Nodes that are no longer suspected.
     pub(crate) recovered: Vec<NodeId>,
 }
 
 impl LivenessChanges {
-    /// Whether nothing changed.
+    /// Returns `true` if no peer's liveness changed.
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// What one node believes of its peers.
+/// One node's view of the liveness of its peers.
 #[derive(Debug, Default)]
 pub(crate) struct FailureDetector {
     peers: BTreeMap<NodeId, Peer>,
@@ -71,7 +76,7 @@ pub(crate) struct FailureDetector {
 }
 
 impl FailureDetector {
-    /// Notes a beat of `from`, with whom `from` suspects.
+    /// Records a heartbeat from a peer, including the nodes that the peer suspects.
     pub(crate) fn on_heartbeat(
         &mut self,
         from: NodeId,
@@ -89,7 +94,8 @@ impl FailureDetector {
             suspects: BTreeSet::new(),
         });
         let interval = now.saturating_duration_since(peer.last_heartbeat);
-        // Extra beats (news of a suspicion) do not make the usual interval shorter.
+        // Ignore the extra heartbeats that announce a suspicion, because they would lower the
+        // average interval.
         if interval >= HEARTBEAT_INTERVAL / 2 && interval < MIN_SUSPICION_TIMEOUT {
             peer.smoothed_interval =
                 (peer.smoothed_interval * (SMOOTHING_DIVISOR - 1) + interval) / SMOOTHING_DIVISOR;
@@ -101,7 +107,7 @@ impl FailureDetector {
         self.evaluate(now)
     }
 
-    /// Notes that `node`'s process ended.
+    /// Records that the tripwire to `node` broke, which means that its process exited.
     pub(crate) fn on_tripwire_broken(&mut self, node: NodeId, now: Instant) -> LivenessChanges {
         self.discount_local_pause(now);
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -110,13 +116,14 @@ impl FailureDetector {
         self.evaluate(now)
     }
 
-    /// Looks at the time: to be called every [`CHECK_INTERVAL`].
+    /// Checks for silent peers. Call this every [`CHECK_INTERVAL`].
     pub(crate) fn tick(&mut self, now: Instant) -> LivenessChanges {
         self.discount_local_pause(now);
         self.evaluate(now)
     }
 
-    /// Who comes late to look was itself stopped or starved, and its peers' beats wait to be read.
+    /// Excludes local pauses from the peers' silence. A late check means that this node was stopped
+    /// or starved of CPU, so heartbeats may be waiting unread.
     fn discount_local_pause(&mut self, now: Instant) {
         let Some(last_check) = self.last_check.replace(now) else { return };
         let elapsed = now.saturating_duration_since(last_check);
@@ -127,18 +134,18 @@ impl FailureDetector {
         }
     }
 
-    /// Whom this node suspects.
+    /// Returns the peers that this node suspects.
     pub(crate) fn suspects(&self) -> BTreeSet<NodeId> {
         let suspected = self.peers.iter().filter(|(_, peer)| peer.is_suspected);
         suspected.map(|(node, _)| *node).collect()
     }
 
-    /// Whether `node` was heard and is not suspected.
+    /// Returns `true` if `node` has sent a heartbeat and is not suspected.
     pub(crate) fn is_live(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| !peer.is_suspected)
     }
 
-    /// For how long `node` has been silent; none when it was never heard.
+    /// Returns the time since the last heartbeat from `node`, or `None` if there was none.
     pub(crate) fn silent_for(&self, node: NodeId, now: Instant) -> Option<Duration> {
         let peer = self.peers.get(&node)?;
         Some(now.saturating_duration_since(peer.last_heartbeat))
@@ -171,14 +178,14 @@ impl FailureDetector {
             .map(|(node, peer)| (*node, peer.suspects.clone()))
             .collect();
         for (node, peer) in &mut self.peers {
-            // Asked of suspects alone: all peers' voices on all peers, with each beat, would cost a
-            // core at a thousand nodes.
+            // Evaluate this only for suspects. Checking all reports for all peers on every
+            // heartbeat would use a full core at 1,000 nodes.
             let is_confirmed = || {
                 reports
                     .iter()
                     .any(|(reporter, suspects)| reporter != node && suspects.contains(node))
             };
-            // Nobody knows better than the node itself.
+            // A node that reports itself as a suspect needs no second observer.
             let suspects_itself = peer.suspects.contains(node);
             let is_dead = peer.is_suspected && (suspects_itself || is_confirmed());
             if is_dead && !peer.is_dead {
@@ -197,7 +204,7 @@ mod tests {
     const A: NodeId = NodeId(2);
     const B: NodeId = NodeId(3);
 
-    /// Looks as often as one should until `time` has passed; what was found, one after the other.
+    /// Ticks the detector for `duration` and returns the end time and the accumulated changes.
     fn tick_for(
         detector: &mut FailureDetector,
         from: Instant,
@@ -230,7 +237,10 @@ mod tests {
         let changes = detector.on_heartbeat(A, BTreeSet::from([A]), now);
         assert_eq!((changes.suspected, changes.dead), (vec![A], vec![A]));
         assert!(!detector.is_live(A) && detector.is_live(B));
-        assert!(detector.on_heartbeat(A, BTreeSet::from([A]), now).is_empty(), "once is enough");
+        assert!(
+            detector.on_heartbeat(A, BTreeSet::from([A]), now).is_empty(),
+            "a repeated report must change nothing"
+        );
         let changes = detector.on_heartbeat(A, BTreeSet::new(), now);
         assert_eq!(changes.recovered, [A]);
         assert!(detector.is_live(A));
@@ -276,7 +286,7 @@ mod tests {
         let mut detector = FailureDetector::default();
         let now = run_heartbeats(&mut detector, Instant::now(), 3);
         let (now, detected) = tick_for(&mut detector, now, MIN_SUSPICION_TIMEOUT);
-        assert!(detected.is_empty(), "two beats may be missing");
+        assert!(detected.is_empty(), "two missed heartbeats must be tolerated");
         let (now, detected) = tick_for(&mut detector, now, CHECK_INTERVAL);
         assert_eq!(detected.suspected, [A, B]);
         assert!(!detector.is_live(A));
@@ -302,9 +312,9 @@ mod tests {
         let resumed_at = now + Duration::from_secs(30);
         assert!(detector.tick(resumed_at).is_empty());
         assert_eq!(detector.silent_for(A, resumed_at), Some(Duration::from_secs(30)));
-        // The first that is read then is no reason to suspect the others either.
+        // The first heartbeat after the pause must not cause other peers to be suspected.
         assert!(detector.on_heartbeat(A, BTreeSet::new(), resumed_at).is_empty());
-        // Who stays silent is suspected as soon as somebody can know.
+        // Peers that stay silent after the pause are suspected after the normal timeout.
         let (_, detected) =
             tick_for(&mut detector, resumed_at, MIN_SUSPICION_TIMEOUT + CHECK_INTERVAL);
         assert_eq!(detected.suspected, [B, A]);

@@ -1,4 +1,4 @@
-//! Beats: what a node says of itself to its peers.
+//! Builds this node's heartbeat and sends it to all peers.
 
 use heliograph_transport::Lane;
 
@@ -10,7 +10,7 @@ use crate::{
     shard::handle::Role,
 };
 
-/// Says what operators look at first.
+/// Updates the leadership and readiness gauges.
 fn update_gauges(context: &Context, led_shards: usize) {
     ::metrics::gauge!(metrics::SHARDS_LED).set(led_shards as f64);
     let leaderless = context.shards_without_leader();
@@ -19,7 +19,7 @@ fn update_gauges(context: &Context, led_shards: usize) {
     ::metrics::gauge!(metrics::READY).set(f64::from(u8::from(is_ready)));
 }
 
-/// Tells all peers that this node lives, what it leads and whom it suspects.
+/// Sends all peers a heartbeat with the shards that this node leads and the peers that it suspects.
 pub(crate) fn send(context: &Context) {
     let mut led_shards = Vec::new();
     let is_disk_operational = context.disk_health.is_operational();
@@ -31,9 +31,11 @@ pub(crate) fn send(context: &Context) {
     }
     let mut suspects = context.detector.lock().suspects();
     update_gauges(context, led_shards.len());
-    // Only who leads nothing may say so: the others elect at once, and two would act.
+    // A node may report itself as a suspect only if it leads no group. Peers hold an election
+    // immediately, so two leaders would otherwise be active.
     let holds_no_lease = context.all_groups().iter().all(|group| !group.is_leader());
-    // A node short of space would be as good as dead by that: it says what it is where it can.
+    // Self-suspicion marks the node dead, so report low disk space through the heartbeat status
+    // instead if peers support that.
     let is_degraded = !is_disk_operational
         || (context.disk_health.is_low_on_space() && !context.reports_low_space());
     if is_degraded && holds_no_lease {
@@ -51,7 +53,7 @@ pub(crate) fn send(context: &Context) {
     };
     let heartbeat = node_wire::encode(&heartbeat);
     for (peer, _) in context.peers() {
-        // A peer that is away hears the next one.
+        // Ignore send errors, because an unreachable peer gets a later heartbeat.
         let _ = context.network.notify(peer, Lane::Urgent, heartbeat.clone());
     }
 }

@@ -1,4 +1,4 @@
-//! The pulse: beats to the peers, and what their silence means (design decision 3).
+//! Actor that sends heartbeats, runs the failure detector and starts elections when peers fail.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -21,33 +21,34 @@ use crate::{
     shard::handle::Role,
 };
 
-/// How often leaders are compared with the preferred ones. A transfer costs a few milliseconds of
-/// silence, so it need not be quick.
+/// Number of ticks between leader balancing runs. Balancing is not urgent, and each transfer pauses
+/// a group for a few milliseconds.
 const LEADER_BALANCE_TICKS: u32 = 10;
-/// How often free space is looked at. Two seconds: at 200 MB/s the disk takes 400 MB meanwhile,
-/// which the default minimum leaves room for.
+/// Number of ticks between free disk space checks (2 s). At 200 MB/s, 400 MB can be written in that
+/// time, which the default minimum free space allows for.
 const SPACE_CHECK_TICKS: u32 = 4;
-/// What the pulse is told.
+/// Messages for the heartbeat actor.
 pub(crate) enum HeartbeatMessage {
-    /// Half a second has passed.
+    /// The heartbeat interval has elapsed.
     Tick,
 }
 
-/// The pulse actor. Owned and supervised by the node actor.
+/// Actor that sends node heartbeats. The node actor supervises it.
 pub(crate) struct HeartbeatActor;
 
 pub(crate) struct HeartbeatState {
     context: Arc<Context>,
     ticks: u32,
-    /// Looks for silence by itself: what the actor does may take a while. Ends with the actor.
+    /// Runs the failure detector in its own task, so that a slow tick cannot delay detection. The
+    /// task is aborted when the actor stops.
     _detector_task: JoinSet<()>,
-    /// The groups without a leader at the last beat.
+    /// Groups that had no leader at the previous tick.
     leaderless: BTreeSet<GroupId>,
 }
 
 impl HeartbeatState {
-    /// Runs for groups that had no leader a beat ago and have none now: an election that failed
-    /// for a lost vote would be repeated after seconds only.
+    /// Campaigns for groups that have been leaderless for two consecutive ticks. Raft alone would
+    /// take seconds to repeat an election that failed because of a lost vote.
     fn campaign_for_leaderless_groups(&mut self) {
         let mut leaderless = self.context.all_groups();
         leaderless.retain(|group| group.current_leadership().leader.is_none());
@@ -101,7 +102,7 @@ impl Actor for HeartbeatActor {
         election::retry_transfers(&state.context).await;
         state.campaign_for_leaderless_groups();
         if state.context.is_draining() {
-            // One may have come by an election.
+            // A draining node may have won an election since the last tick.
             drain::transfer_leaderships(&state.context, Instant::now()).await;
         }
         state.ticks += 1;
@@ -113,7 +114,7 @@ impl Actor for HeartbeatActor {
     }
 }
 
-/// Looks again and again who has been silent for too long.
+/// Periodically checks for silent peers and handles the resulting liveness changes.
 async fn run_failure_detector(context: Arc<Context>) {
     let mut ticker = interval(CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -124,7 +125,7 @@ async fn run_failure_detector(context: Arc<Context>) {
     }
 }
 
-/// Takes a peer's beat.
+/// Handles a heartbeat from a peer.
 pub(crate) fn on_heartbeat(context: &Arc<Context>, from: NodeId, heartbeat: Heartbeat) {
     let now = Instant::now();
     context.peer_clocks.lock().insert(from, (heartbeat.wall_ms, now));
@@ -139,7 +140,7 @@ pub(crate) fn on_heartbeat(context: &Arc<Context>, from: NodeId, heartbeat: Hear
     on_liveness_changes(context, changes);
 }
 
-/// A peer has applied the registry up to this version.
+/// Records the metadata version that a peer has applied and updates the metadata lag gauge.
 fn record_metadata_version(context: &Context, from: NodeId, version: u64) {
     let mut versions = context.peer_metadata_versions.lock();
     versions.insert(from, version);
@@ -148,7 +149,7 @@ fn record_metadata_version(context: &Context, from: NodeId, version: u64) {
     ::metrics::gauge!(metrics::METADATA_LAG).set(newest.saturating_sub(local) as f64);
 }
 
-/// Takes a change of a peer's connections.
+/// Handles a change in the connection to a peer.
 pub(crate) fn on_peer_event(context: &Arc<Context>, event: PeerEvent) {
     match event {
         PeerEvent::Connected(node) => {
@@ -159,13 +160,13 @@ pub(crate) fn on_peer_event(context: &Arc<Context>, event: PeerEvent) {
                     let members = group.raft.voter_ids().chain(group.raft.learner_ids());
                     let peer_replicas: Vec<u64> =
                         members.filter(|id| node_of(*id) == node).collect();
-                    // Replication to the node pauses no longer than it has to.
+                    // Resume replication to the reconnected node without waiting for the backoff.
                     let _ = group.raft.trigger().reset_backoff(peer_replicas).await;
                 }
             });
         }
         PeerEvent::Disconnected(node) => {
-            tracing::info!(peer = %node, "the connection to a peer is gone");
+            tracing::info!(peer = %node, "peer disconnected");
         }
         PeerEvent::TripwireBroken(node) => {
             let changes = context.detector.lock().on_tripwire_broken(node, Instant::now());
@@ -174,7 +175,7 @@ pub(crate) fn on_peer_event(context: &Arc<Context>, event: PeerEvent) {
     }
 }
 
-/// Acts on what the detector found.
+/// Announces new suspicions and starts elections for groups whose leader is dead.
 fn on_liveness_changes(context: &Arc<Context>, changes: LivenessChanges) {
     if changes.is_empty() {
         return;
@@ -183,27 +184,29 @@ fn on_liveness_changes(context: &Arc<Context>, changes: LivenessChanges) {
         suspected = ?changes.suspected,
         condemned = ?changes.dead,
         recovered = ?changes.recovered,
-        "peers changed"
+        "peer liveness changed"
     );
     if !changes.suspected.is_empty() {
         ::metrics::counter!(metrics::SUSPICIONS_TOTAL).increment(changes.suspected.len() as u64);
-        // The others need this voice now, not in half a second.
+        // Announce the suspicion now instead of in 500 ms, because peers need it to declare the
+        // node dead.
         heartbeat::send(context);
     }
     for node in changes.dead {
         for group in context.all_groups() {
-            // Or one whose new leader needs votes that the dead took along.
+            // Include leaderless groups, whose election may have depended on the dead node's vote.
             if group.current_leadership().leader.is_none_or(|leader| leader == node) {
                 tokio::spawn(election::replace_leader(Arc::clone(context), group, node));
             }
         }
         let context = Arc::clone(context);
-        // What was on its way to the dead goes to somebody else.
+        // Redirect leadership transfers that targeted the dead node.
         tokio::spawn(async move { election::retry_transfers(&context).await });
     }
 }
 
-/// On the meta leader of a cluster that forms: switches on what every member knows.
+/// Enables the features that all members support, if this node is the metadata leader of a new
+/// cluster.
 async fn enable_initial_features(context: &Arc<Context>) {
     let (Some(metadata), Some(topology)) = (context.group(METADATA_GROUP), context.topology())
     else {
@@ -221,9 +224,9 @@ async fn enable_initial_features(context: &Arc<Context>) {
     if features == 0 {
         return;
     }
-    tracing::info!(features, "all members know these features: switching them on");
+    tracing::info!(features, "enabling features supported by all members");
     let command = MetadataCommand::ActivateFeatures { features };
     if let Err(error) = metadata.propose(command.encode()).await {
-        tracing::warn!(%error, "switching features on failed, trying again");
+        tracing::warn!(%error, "failed to enable features, retrying");
     }
 }

@@ -1,4 +1,4 @@
-//! The way to the registry: commands go to whoever leads the meta group, from any node.
+//! Client and server for requests to the metadata leader, which any node can send.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,23 +14,23 @@ use crate::{
     rpc::node_wire::{self, NodeRequest, NodeResponse},
 };
 
-/// How long one question to a peer may take.
+/// Timeout for one request to a peer.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many nodes are asked for the leader in one try: the members of a meta group, and one more.
+/// Maximum number of nodes to try when looking for the leader: the largest metadata group plus one.
 const MAX_ATTEMPTS: usize = 8;
 
-/// What came of a command.
+/// The result of proposing a metadata command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProposeResult {
-    /// It is applied, with this outcome.
+    /// The command was applied with this outcome.
     Applied(MetadataOutcome),
-    /// Certainly nothing was done: nobody leads.
+    /// The command was not applied, because no leader could be reached.
     NotApplied,
-    /// It may or may not be done.
+    /// The command may or may not have been applied.
     Unknown,
 }
 
-/// Brings `command` to the leader of meta. Commands may be repeated.
+/// Sends `command` to the metadata leader. Retries may apply the command more than once.
 pub(crate) async fn propose(
     context: &Arc<Context>,
     command: &MetadataCommand,
@@ -44,16 +44,16 @@ pub(crate) async fn propose(
     }
 }
 
-/// Why a question has no answer.
+/// The reason why a request to a node got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeCallError {
-    /// It reached nobody who would do something about it.
+    /// No node processed the request.
     NotSent,
-    /// Perhaps it was heard.
+    /// The request may have been processed.
     Unknown,
 }
 
-/// Asks a peer's node.
+/// Sends a request to a peer and returns its response.
 pub(crate) async fn call(
     context: &Context,
     node: NodeId,
@@ -70,7 +70,7 @@ pub(crate) async fn call(
     node_wire::decode(&response.map_err(classify)?).ok_or(NodeCallError::Unknown)
 }
 
-/// Asks whoever leads the meta group, here or elsewhere.
+/// Sends a request to the metadata leader, which may be this node, and follows redirects.
 pub(crate) async fn call_leader(
     context: &Arc<Context>,
     request: NodeRequest,
@@ -95,7 +95,7 @@ pub(crate) async fn call_leader(
             }
             Ok(response) => return Ok(response),
             Err(NodeCallError::NotSent) => {}
-            // Whoever asks may be told twice: nothing that is said here may not be repeated.
+            // Trying another node is safe, because all of these requests are idempotent.
             Err(NodeCallError::Unknown) => last_error = NodeCallError::Unknown,
         }
         if Instant::now() >= deadline {
@@ -105,7 +105,7 @@ pub(crate) async fn call_leader(
     Err(last_error)
 }
 
-/// Answers what is asked of the leader of meta.
+/// Handles a join or propose request that is addressed to the metadata leader.
 pub(crate) async fn serve(
     context: &Arc<Context>,
     from: NodeId,
@@ -117,12 +117,12 @@ pub(crate) async fn serve(
             handle_join(context, from, storage_id, token).await
         }
         NodeRequest::Propose { command } => {
-            // Bytes that are no command never enter the log.
+            // Decode the command first, so that invalid bytes never enter the log.
             let command = MetadataCommand::decode(&command)?;
             let topology = context.topology();
             let member = topology.as_ref().and_then(|topology| topology.member(from));
             if topology.is_some() && !member.is_some_and(|member| member.admitted) {
-                // Who was only invited has no say yet.
+                // A node that is invited but not yet admitted may not propose commands.
                 return Some(NodeResponse::Outcome(MetadataOutcome::NotAdmitted(from)));
             }
             propose_locally(context, &command).await
@@ -136,7 +136,7 @@ async fn handle_join(
     storage_id: [u8; 16],
     token: Option<JoinToken>,
 ) -> Option<NodeResponse> {
-    // This node's registry may be older than the leader's: then the command is refused.
+    // If the local metadata is stale, the state machine rejects the outdated incarnation.
     let Some(topology) = context.topology() else { return Some(NodeResponse::NotLeader(None)) };
     let incarnation = topology.member(node).map_or(0, |member| member.incarnation);
     let token_hash = token.map(|token| token.hash());
@@ -151,7 +151,7 @@ async fn handle_join(
     Some(NodeResponse::Joined { metadata_incarnation: replica.incarnation })
 }
 
-/// Where the leader is, as far as the registry here tells.
+/// Builds a redirect to the leader, including its address if the local topology has it.
 fn leader_redirect(topology: &Topology, leader: NodeId) -> NodeResponse {
     match topology.member(leader) {
         Some(member) => NodeResponse::LeaderAt { node: leader, address: member.address.clone() },
@@ -159,7 +159,7 @@ fn leader_redirect(topology: &Topology, leader: NodeId) -> NodeResponse {
     }
 }
 
-/// Proposes as the leader of meta; `None` when it is unknown what came of it.
+/// Proposes a command on the local metadata replica. Returns `None` if the outcome is unknown.
 async fn propose_locally(context: &Context, command: &MetadataCommand) -> Option<NodeResponse> {
     let Some(metadata) = context.group(METADATA_GROUP) else {
         return Some(NodeResponse::NotLeader(None));

@@ -1,4 +1,7 @@
-//! TODO: describe this module.
+//! Cluster membership: bootstrap, heartbeats, failure detection, elections and replica moves.
+//!
+//! The controller on the metadata leader decides where replicas should be. The reconciler on each
+//! group's leader then changes the Raft membership to match.
 
 pub(crate) mod bootstrap;
 pub(crate) mod controller;

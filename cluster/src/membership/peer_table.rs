@@ -1,5 +1,4 @@
-//! What peers said of themselves in their last beats: where clients reach them, and whether they
-//! stay.
+//! The client URL and serving status that each peer reported in its last heartbeat.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,48 +7,51 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// What a peer said longer ago than this is not sent to clients: it may be gone. Five beats:
-/// longer than silence stays unsuspicious.
+/// Maximum age of a peer's heartbeat for redirecting clients to that peer. Five heartbeat intervals
+/// is longer than the normal suspicion timeout.
 const PEER_INFO_TTL: Duration = Duration::from_millis(2500);
-/// Bytes of a client URL in a beat; longer ones are not taken.
+/// Maximum length in bytes of a client URL in a heartbeat. Longer URLs are ignored.
 const MAX_URL_BYTES: usize = 512;
 
-/// Whether a node takes clients and leaderships.
+/// A node's readiness to serve clients and lead groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PeerStatus {
-    /// Not yet: it starts, or something is missing.
+    /// The node is starting or is otherwise not ready for clients.
     #[default]
     #[serde(rename = "Unready")]
     NotReady,
-    /// It serves.
+    /// The node serves clients and may lead groups.
     Ready,
-    /// It goes away: it shall lead nothing, and clients shall go elsewhere.
+    /// The node is draining. It must not lead, and clients should connect to other nodes.
     Draining,
-    /// It is short of disk space: it shall lead nothing, and serves clients. Told only once
-    /// `Feature::HeartbeatDiskSpace` is on: the release before does not read it.
+    /// The node is low on disk space. It serves clients but must not lead.
+    ///
+    /// This status is sent only after `Feature::HeartbeatDiskSpace` is enabled, because the
+    /// previous release cannot decode it.
     #[serde(rename = "Short")]
     LowSpace,
 }
 
-/// What a node says of itself in each beat.
+/// Status that a node reports about itself in each heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HeartbeatInfo {
-    /// A random number of its process.
+    /// Random id of the node's current process.
     pub(crate) boot_id: u64,
-    /// How long the process runs: the clock by which tickets to it expire.
+    /// Process uptime in milliseconds. Resume tickets for the node expire by this clock.
     pub(crate) uptime_ms: u64,
-    /// Whether it takes clients and leaderships.
+    /// The node's readiness to serve clients and lead groups.
     pub(crate) status: PeerStatus,
-    /// The WebSocket address of this very node, where its operator gave one.
+    /// The node's own WebSocket URL, if configured.
     pub(crate) client_url: Option<String>,
 }
 
-/// A node that a client may be sent to.
+/// A node to which a client can be redirected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RedirectTarget {
     pub(crate) node: NodeId,
     pub(crate) boot_id: u64,
-    /// Its uptime now, as far as its last beat tells: never ahead of its own clock.
+    /// The node's uptime in milliseconds, estimated from its last heartbeat. The estimate never
+    /// exceeds the real uptime.
     pub(crate) uptime_ms: u64,
     pub(crate) url: Option<String>,
 }
@@ -57,41 +59,43 @@ pub(crate) struct RedirectTarget {
 #[derive(Debug, Default)]
 struct State {
     peers: BTreeMap<NodeId, (HeartbeatInfo, Instant)>,
-    /// Who was named to a client last: they are named in turn.
+    /// The most recent redirect target, used for round-robin selection.
     last_redirect: Option<NodeId>,
 }
 
-/// See the module. Bounded by the registry: beats come from its nodes alone.
+/// The last heartbeat of each peer. The table is bounded, because only cluster members send
+/// heartbeats.
 #[derive(Debug, Default)]
 pub(crate) struct PeerTable(Mutex<State>);
 
 impl PeerTable {
-    /// Takes a beat.
+    /// Records the status from a peer's heartbeat.
     pub(crate) fn on_heartbeat(&self, from: NodeId, mut info: HeartbeatInfo, now: Instant) {
         info.client_url = info.client_url.filter(|url| url.len() <= MAX_URL_BYTES);
         self.0.lock().peers.insert(from, (info, now));
     }
 
-    /// Where clients reach those that serve, as far as their operators said.
+    /// Returns the configured client URLs of all serving peers.
     pub(crate) fn client_urls(&self, now: Instant) -> Vec<String> {
         let state = self.0.lock();
         let serving = state.peers.values().filter(|entry| is_serving(entry, now));
         serving.filter_map(|(info, _)| info.client_url.clone()).collect()
     }
 
-    /// Whether `node` said that it goes away. A node that comes back says otherwise at once.
+    /// Returns `true` if `node` last reported that it is draining. Its first heartbeat after a
+    /// restart clears that status.
     pub(crate) fn is_draining(&self, node: NodeId) -> bool {
         let state = self.0.lock();
         state.peers.get(&node).is_some_and(|(info, _)| info.status == PeerStatus::Draining)
     }
 
-    /// Whether `node` said that it is short of disk space.
+    /// Returns `true` if `node` last reported low disk space.
     pub(crate) fn is_low_on_space(&self, node: NodeId) -> bool {
         let state = self.0.lock();
         state.peers.get(&node).is_some_and(|(info, _)| info.status == PeerStatus::LowSpace)
     }
 
-    /// The next node to send a client to: those that serve, in turn.
+    /// Returns the next serving peer to redirect a client to, in round-robin order.
     pub(crate) fn next_redirect_target(&self, now: Instant) -> Option<RedirectTarget> {
         let mut state = self.0.lock();
         let ready = state.peers.iter().filter(|(_, entry)| is_serving(entry, now));
@@ -110,7 +114,7 @@ impl PeerTable {
     }
 }
 
-/// Whether a peer said lately that it takes clients.
+/// Returns `true` if the peer recently reported that it accepts clients.
 fn is_serving((info, received_at): &(HeartbeatInfo, Instant), now: Instant) -> bool {
     matches!(info.status, PeerStatus::Ready | PeerStatus::LowSpace)
         && now.saturating_duration_since(*received_at) < PEER_INFO_TTL

@@ -1,5 +1,7 @@
-//! How a leader brings its group's Raft membership to where the registry wants it: one step at a
-//! time, each decided from what is the case alone, so that any leader can go on at any point. Pure.
+//! Computes the next Raft membership change that moves a group toward its placement target.
+//!
+//! Each step depends only on the current state, so a new leader can continue a move at any point.
+//! This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,40 +10,40 @@ use crate::{
     raft::{incarnation_of, node_of, raft_id},
 };
 
-/// A learner at most this many entries behind becomes a voter.
+/// Maximum number of entries that a learner may lag and still be promoted to voter.
 const MAX_PROMOTION_LAG: u64 = 64;
 
-/// A group's membership and the state of its replication, as its leader has it.
+/// A group's Raft membership and replication progress, as seen by its leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ObservedMembership {
-    /// The voters; two sets while it is on its way from the one to the other.
+    /// The voter sets. There are two during joint consensus, and one otherwise.
     pub(crate) voters: Vec<BTreeSet<u64>>,
-    /// Who receives the log without a vote.
+    /// Raft ids of the learners.
     pub(crate) learners: BTreeSet<u64>,
-    /// Whether it is committed.
+    /// Whether this membership is committed.
     pub(crate) is_committed: bool,
-    /// Up to which index each member has the log.
+    /// The matched log index of each member, by Raft id.
     pub(crate) matched: BTreeMap<u64, u64>,
-    /// The leader's last index.
+    /// The leader's last log index.
     pub(crate) last_index: u64,
 }
 
-/// What the leader does next.
+/// The next action that a leader takes to reach its group's placement target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReconcileStep {
-    /// Nothing: it is where it should be, or something is under way.
+    /// Do nothing, because the group is at its target or a change is in progress.
     Wait,
-    /// Learners catch up.
+    /// Wait for learners to catch up.
     CatchUp,
-    /// Let these receive the log.
+    /// Add these replicas as learners.
     AddLearners(BTreeSet<u64>),
-    /// Let these receive nothing any more.
+    /// Remove these learners from the group.
     RemoveLearners(BTreeSet<u64>),
-    /// End a change of voters that was begun.
+    /// Complete a voter change by leaving joint consensus.
     LeaveJoint,
-    /// Make these the voters.
+    /// Replace the voters with this set.
     ChangeVoters(BTreeSet<u64>),
-    /// Tell the registry that it is done.
+    /// Report to the metadata group that the target has been reached.
     ReportSettled,
 }
 
@@ -55,7 +57,7 @@ fn raft_ids(replicas: &[Replica]) -> BTreeSet<u64> {
     replicas.iter().map(|replica| raft_id(replica.node, replica.incarnation)).collect()
 }
 
-/// Decides.
+/// Returns the next step from the observed membership toward the desired placement.
 pub(crate) fn next_step(desired: &Placement, observed: &ObservedMembership) -> ReconcileStep {
     let [voters] = &observed.voters[..] else {
         return if observed.is_committed && observed.voters.len() > 1 {
@@ -67,7 +69,8 @@ pub(crate) fn next_step(desired: &Placement, observed: &ObservedMembership) -> R
     let members = || voters.union(&observed.learners).copied();
     let is_newer = |id: u64| u64::from(incarnation_of(id)) > desired.version;
     if !observed.is_committed || members().any(is_newer) {
-        // The second: this node's registry is older than what the membership follows.
+        // A member with a newer incarnation than the placement version means that the local
+        // metadata is stale.
         return ReconcileStep::Wait;
     }
     let (target, learners) = (raft_ids(&desired.target), raft_ids(&desired.learners));
@@ -99,7 +102,7 @@ pub(crate) fn next_step(desired: &Placement, observed: &ObservedMembership) -> R
     if incoming.iter().all(|id| observed.is_caught_up(*id)) {
         return ReconcileStep::ChangeVoters(target);
     }
-    // One that began anew takes the place of its dead former self without waiting for others.
+    // A re-seeded replica replaces its previous incarnation without waiting for other learners.
     let mut next_voters = voters.clone();
     for id in incoming.iter().filter(|id| observed.is_caught_up(**id)) {
         if let Some(previous) = voters.iter().find(|voter| node_of(**voter) == node_of(*id)) {
@@ -138,7 +141,7 @@ mod tests {
         }
     }
 
-    /// Does what a leader would do, everybody catching up at once; answers the steps.
+    /// Simulates a leader whose learners catch up instantly, and returns the steps that it takes.
     fn run_to_completion(
         desired: &mut Placement,
         observed: &mut ObservedMembership,
@@ -164,7 +167,7 @@ mod tests {
                 ReconcileStep::ReportSettled => desired.settle(),
             }
             steps.push(step);
-            assert!(steps.len() < 20, "it does not end: {steps:?}");
+            assert!(steps.len() < 20, "reconciliation did not converge: {steps:?}");
         }
     }
 

@@ -1,6 +1,7 @@
-//! The reconciler: brings the memberships of the groups this node leads to where the registry wants
-//! them. It keeps nothing in mind: each look decides from Raft and the registry alone, so that after
-//! a change of leader the next one goes on.
+//! Changes the Raft membership of locally led groups to match their placement targets.
+//!
+//! Each tick decides from the Raft state and the metadata alone, so a new leader can continue an
+//! unfinished move.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -26,30 +27,33 @@ use crate::{
     shard::handle::Role,
 };
 
-/// How often the reconciler looks, and how long a step that is not seen to be done waits until it is repeated.
+/// Interval between ticks while no replicas are moving. It is also the delay before an unconfirmed
+/// step is retried.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often it looks while replicas move. Each move has three steps, and a node that leaves has a hundred moves.
+/// Interval between ticks while replicas are moving. It is short because each move takes three
+/// steps, and removing a node can take 100 moves.
 const MOVING_TICK_INTERVAL: Duration = Duration::from_millis(50);
-/// How many groups led here let new replicas catch up at a time: each reads this node's disk and
-/// fills its network (design: a slow one must not stall the rest).
+/// Maximum number of locally led groups whose new replicas catch up concurrently. Each catch-up
+/// loads this node's disk and network. Allowing two keeps one slow replica from stalling the rest.
 const MAX_CONCURRENT_CATCH_UPS: usize = 2;
-/// How long one change may take before the next look decides anew. It goes on by itself.
+/// Maximum time to wait for a membership change before planning again. Raft continues the change
+/// after the timeout.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the reconciler is told.
+/// Messages for the reconciler actor.
 pub(crate) enum ReconcilerMessage {
-    /// Look at all groups.
+    /// Reconciles all groups that this node leads.
     Tick,
 }
 
-/// The reconciler. Owned and supervised by the node actor.
+/// Actor that carries out Raft membership changes. The node actor supervises it.
 pub(crate) struct ReconcilerActor;
 
 pub(crate) struct ReconcilerState {
     context: Arc<Context>,
-    /// Groups whose change is under way.
+    /// Groups with a membership change in progress.
     in_flight: Arc<Mutex<BTreeSet<GroupId>>>,
-    /// Replicas, by Raft id, that the registry was told to void.
+    /// Replicas for which a re-seed has been requested, by group and Raft id.
     reseed_requested: Arc<Mutex<BTreeSet<(GroupId, u64)>>>,
 }
 
@@ -96,7 +100,8 @@ impl ReconcilerState {
             }
             let Some(desired) = topology.placement_of(group.id) else { continue };
             let step = reconcile::next_step(desired, &observe_membership(&group));
-            // What is under way counts first: groups come in order, and so do their turns.
+            // Catch-ups in progress count toward the limit. Groups are visited in a fixed order, so
+            // earlier groups get the slots first.
             let is_catching_up =
                 matches!(step, ReconcileStep::CatchUp | ReconcileStep::AddLearners(_));
             if is_catching_up && group.id != METADATA_GROUP {
@@ -111,8 +116,8 @@ impl ReconcilerState {
         }
     }
 
-    /// Has the registry make a replica begin anew that lacks what it had confirmed. Until it has, the
-    /// replica is found again and again.
+    /// Requests a re-seed of a replica that has lost acknowledged log entries. The replica is
+    /// reported repeatedly until then, so duplicate requests are skipped.
     fn request_reseed(&self, group: GroupId, replica: u64) {
         if !self.reseed_requested.lock().insert((group, replica)) {
             return;
@@ -128,7 +133,8 @@ impl ReconcilerState {
                 group = group.0,
                 node = node.0,
                 ?result,
-                "a replica lacks entries that it had confirmed and is to begin anew: check that node's disk"
+                "replica lost acknowledged entries, requested re-seed; check the disk of that \
+                 node"
             );
             if result != ProposeResult::Applied(MetadataOutcome::Done) {
                 tokio::time::sleep(CHANGE_TIMEOUT).await;
@@ -137,9 +143,9 @@ impl ReconcilerState {
         });
     }
 
-    /// Takes one step, off the actor: it may wait for a majority.
+    /// Runs one step in its own task, because the step may block waiting for a quorum.
     fn spawn_step(&self, group: Arc<RaftGroup>, desired: Placement, step: ReconcileStep) {
-        tracing::info!(group = group.id.0, ?step, "moving replicas");
+        tracing::info!(group = group.id.0, ?step, "starting membership change step");
         self.in_flight.lock().insert(group.id);
         let (context, in_flight) = (Arc::clone(&self.context), Arc::clone(&self.in_flight));
         tokio::spawn(async move {
@@ -148,7 +154,10 @@ impl ReconcilerState {
                 Ok(true) => {}
                 Ok(false) => tokio::time::sleep(TICK_INTERVAL).await,
                 Err(_) => {
-                    tracing::warn!(group = group.id.0, "a change of replicas waits for a majority");
+                    tracing::warn!(
+                        group = group.id.0,
+                        "membership change timed out waiting for a quorum"
+                    );
                 }
             }
             in_flight.lock().remove(&group.id);
@@ -156,7 +165,10 @@ impl ReconcilerState {
     }
 }
 
-/// Answers whether the next look sees that it is done: of a report this node's registry hears later.
+/// Executes a step and returns `true` if the next tick will see its effect.
+///
+/// Returns `false` after a failure, and after `ReportSettled`, which reaches the local metadata
+/// replica with a delay.
 async fn execute_step(
     context: &Arc<Context>,
     group: &Arc<RaftGroup>,
@@ -170,7 +182,7 @@ async fn execute_step(
             let settled = MetadataCommand::Settled { group: group.id, version: desired.version };
             let result =
                 metadata_client::propose(context, &settled, Instant::now() + CHANGE_TIMEOUT).await;
-            tracing::info!(group = group.id.0, ?result, "the replicas are where they should be");
+            tracing::info!(group = group.id.0, ?result, "replicas reached their placement target");
             return false;
         }
         ReconcileStep::AddLearners(ids) => ChangeMembers::AddNodes(nodes(ids)),
@@ -190,18 +202,21 @@ async fn execute_step(
     let _blob_guard = match &change {
         ChangeMembers::ReplaceAllVoters(voters) if must_check_blobs => {
             let Some(guard) = blobs::prepare_voter_change(context, group, voters).await else {
-                tracing::debug!(group = group.id.0, "voters-to-be lack blobs");
+                tracing::debug!(
+                    group = group.id.0,
+                    "postponing voter change, new voters are missing blobs"
+                );
                 return false;
             };
             Some(guard)
         }
         _ => None,
     };
-    // Whoever loses its vote in meta goes on learning from it; elsewhere it is let go.
+    // A demoted voter of the metadata group stays as a learner. In a shard it is removed.
     let retain_as_learner = group.id == METADATA_GROUP;
     let changed = group.raft.change_membership(change, retain_as_learner).await;
     if let Err(error) = &changed {
-        tracing::info!(group = group.id.0, %error, "a change of replicas did not go through");
+        tracing::info!(group = group.id.0, %error, "membership change failed");
     }
     changed.is_ok()
 }

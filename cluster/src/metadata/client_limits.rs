@@ -1,5 +1,6 @@
-//! What clients may do: the same on every node. The cluster forms with it; some of it operators change
-//! while it runs.
+//! Cluster-wide limits for clients, and validation of cluster settings.
+//!
+//! The limits are set at bootstrap, and operators can change some of them at run time.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{metadata::topology::ClusterSettings, model::MAX_CONTENT_BYTES};
 
-/// Shards tell of nobody who has less.
+/// Smallest allowed sender quota, as (messages, bytes). Shards do not report senders that use less.
 pub(crate) const MIN_SENDER_QUOTA: (u64, u64) = (100, 1024 * 1024);
 pub(crate) const SENDER_MESSAGES: (&str, &str) = ("sender-messages", "from 100, or none");
 pub(crate) const SENDER_SIZE: (&str, &str) = ("sender-size", "from 1MiB, or none");
@@ -58,17 +59,17 @@ impl From<&ClusterSettings> for ClientPolicy {
     }
 }
 
-/// The most that front doors let a client do. Replicas do not go by it, so that it can change at any
-/// time.
+/// Limits that frontends enforce on clients. Shard state machines do not depend on them, so they
+/// can change at any time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientLimits {
-    /// Bytes of a message's content.
+    /// Maximum size of a message's content, in bytes.
     pub max_message_bytes: u64,
-    /// How long a message may wait, in milliseconds.
+    /// Maximum retention time of a message, in milliseconds.
     pub max_ttl_ms: u64,
-    /// Requests and frames a second of one device at one node, over a long time.
+    /// Sustained rate limit for requests and frames, per second, for one device on one node.
     pub requests_per_second: u32,
-    /// The same at once.
+    /// Burst limit for requests and frames, for one device on one node.
     pub requests_burst: u32,
 }
 
@@ -85,10 +86,10 @@ impl Default for ClientLimits {
 }
 
 impl ClusterSettings {
-    /// Checks what operators set.
+    /// Validates the settings that operators can change.
     ///
     /// # Errors
-    /// Names the first that is out of its bounds.
+    /// Returns a [`SettingError`] for the first setting that is out of range.
     pub fn validate(&self) -> Result<(), SettingError> {
         const MINUTE_MS: u64 = 60_000;
         const KIB: u64 = 1024;
@@ -96,7 +97,7 @@ impl ClusterSettings {
         let (client_limits, limits, runtime) =
             (&self.client_limits, &self.shard_config, &self.runtime);
         let bounds = self.shard_quotas();
-        // Where 0 bounds nothing it is as good as the most.
+        // A value of 0 means unlimited, so validate it as the maximum.
         let zero_as_unlimited = |bytes: u64| if bytes == 0 { u64::MAX } else { bytes };
         let checks: [((&str, &str), u64, u64, u64); 27] = [
             (MESSAGE_SIZE, client_limits.max_message_bytes, KIB, MAX_CONTENT_BYTES as u64),
@@ -179,7 +180,7 @@ impl ClusterSettings {
                 1,
                 100,
             ),
-            // Each request looks through them.
+            // The network lists are limited because every request scans them.
             (SHARED_NETWORKS, runtime.shared_networks.len() as u64, 0, 100),
             (BANNED_NETWORKS, runtime.banned_networks.len() as u64, 0, 1_000),
             (TIMESTAMP_SKEW, runtime.timestamp_skew_ms(), 1000, 24 * 60 * MINUTE_MS),
@@ -196,7 +197,7 @@ impl ClusterSettings {
                 0,
                 0,
             ),
-            // More are more than a port has.
+            // No listener accepts more than 1,000,000 connections.
             (
                 ("connections-by-address", "up to 1000000, or none"),
                 runtime.connections_by_address.into(),
@@ -211,7 +212,7 @@ impl ClusterSettings {
     }
 }
 
-/// How many of them are no addresses of servers for calls.
+/// Returns the number of STUN or TURN URLs that lack a host or one of the given schemes.
 fn count_invalid_urls(urls: Option<&[String]>, schemes: [&str; 2]) -> u64 {
     let is_invalid = |url: &&String| {
         let host = schemes.iter().find_map(|scheme| url.strip_prefix(scheme));
@@ -247,7 +248,7 @@ mod tests {
         assert_eq!(
             validate_with(Setting::TtlMaxMs(86_400_000)),
             Err("ttl-default"),
-            "the default first"
+            "ttl-default must be lowered before ttl-max"
         );
         assert_eq!(validate_with(Setting::RequestsPerSecond(0)), Err("requests-per-second"));
         assert_eq!(validate_with(Setting::RequestsBurst(0)), Err("requests-burst"));

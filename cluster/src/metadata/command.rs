@@ -1,4 +1,4 @@
-//! What the meta group's log says.
+//! Commands in the metadata group's log, and their outcomes.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use heliograph_cluster_api::{Quota, Setting};
@@ -12,195 +12,201 @@ use crate::{
     model::MailboxKey,
 };
 
-/// Leads every encoded command; below 0x80, which marks memberships.
+/// Format version in the first byte of an encoded command. It must stay below 0x80, which marks
+/// membership entries.
 const VERSION: u8 = 2;
 
-/// A change to the meta group. New variants go at the end.
+/// A change to the cluster metadata. Append new variants at the end.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum MetadataCommand {
-    /// Forms the cluster. Does nothing in a formed one.
+    /// Creates the initial topology. Has no effect if the cluster is already bootstrapped.
     Bootstrap(Box<Topology>),
-    /// Names a node that may join. Naming one again that has not come yet replaces its token.
+    /// Allows a node to join. Inviting it again before it has joined replaces its token.
     Invite {
-        /// The node.
+        /// The node's id.
         node: NodeId,
-        /// Where its peers will reach it.
+        /// The address at which peers will reach the node.
         address: String,
-        /// Where it will stand.
+        /// The node's availability zone.
         zone: String,
-        /// BLAKE3 of the token it must bring; none where the cluster's CA vouches for it.
+        /// BLAKE3 hash of the required join token, or `None` if a certificate from the cluster's CA
+        /// is sufficient.
         #[serde(with = "serde_bytes")]
         token_hash: Option<[u8; 32]>,
     },
-    /// The node has taken its place: from now on it must bring its disk. Repeating it changes
-    /// nothing.
+    /// Admits a node as a member. From then on, the node must present the same storage id. The
+    /// command is idempotent.
     Admit {
-        /// The node.
+        /// The node's id.
         node: NodeId,
-        /// Its incarnation.
+        /// The node's expected incarnation.
         incarnation: u32,
-        /// The mark of its disk.
+        /// The random id of the node's data directory.
         #[serde(with = "serde_bytes")]
         storage_id: Option<[u8; 16]>,
-        /// BLAKE3 of the token it brought.
+        /// BLAKE3 hash of the join token that the node presented.
         #[serde(with = "serde_bytes")]
         token_hash: Option<[u8; 32]>,
     },
-    /// Sets where a group's replicas should be; the registry numbers the new ones.
+    /// Sets the nodes that should host a group. The state machine assigns incarnations to new
+    /// replicas.
     SetTarget {
-        /// The group.
+        /// The Raft group's id.
         group: GroupId,
-        /// The nodes, the preferred leader first.
+        /// The target nodes, with the preferred leader first.
         target: Vec<NodeId>,
-        /// The placement's count of changes when this was decided.
+        /// The placement version that the target was planned for.
         expected_version: u64,
     },
-    /// The group's membership is the target of this count of changes.
+    /// Reports that a group's Raft membership has reached its placement target.
     Settled {
-        /// The group.
+        /// The Raft group's id.
         group: GroupId,
-        /// The placement's count of changes.
+        /// The placement version whose target was reached.
         version: u64,
     },
-    /// A replica is damaged and begins anew, with a vote once it has caught up.
+    /// Re-seeds a corrupt replica. The new replica votes once it has caught up.
     Reseed {
-        /// Whose.
+        /// The node that hosts the corrupt replica.
         node: NodeId,
-        /// Of which group.
+        /// The Raft group's id.
         group: GroupId,
-        /// The damaged replica's incarnation.
+        /// The corrupt replica's incarnation.
         incarnation: u32,
     },
-    /// The node has lost its disk: all its replicas begin anew once it comes with an empty one.
+    /// Records that a node lost its disk. All its replicas are re-seeded when it rejoins with an
+    /// empty one.
     Replace {
-        /// The node.
+        /// The node's id.
         node: NodeId,
-        /// BLAKE3 of the token it must bring.
+        /// BLAKE3 hash of the join token that the node must present.
         #[serde(with = "serde_bytes")]
         token_hash: Option<[u8; 32]>,
     },
-    /// Changes where an admitted node stands in its life.
+    /// Changes the lifecycle state of an admitted node.
     SetState {
-        /// The node.
+        /// The node's id.
         node: NodeId,
-        /// Any but `InviteResponse`.
+        /// The new state, which must not be `Invited`.
         state: MemberState,
     },
-    /// Forgets a node that holds nothing any more.
+    /// Removes a node that no longer hosts any replicas.
     Remove {
-        /// The node.
+        /// The node's id.
         node: NodeId,
     },
-    /// The node moved.
+    /// Changes a node's peer address.
     SetAddress {
-        /// The node.
+        /// The node's id.
         node: NodeId,
-        /// Where its peers reach it now.
+        /// The new address at which peers reach the node.
         address: String,
     },
-    /// The node stands elsewhere.
+    /// Changes a node's availability zone.
     SetZone {
-        /// The node.
+        /// The node's id.
         node: NodeId,
-        /// Its zone.
+        /// The node's new zone.
         zone: String,
     },
-    /// An operator has formed new quorums out of what was left. Only ever written by
-    /// [`crate::quorum_recovery`], offline.
+    /// Forces new voter sets after a loss of quorum. Only the offline [`crate::quorum_recovery`]
+    /// writes this command.
     Recover {
-        /// The nodes that never come back.
+        /// The nodes that are permanently lost.
         removed: Vec<NodeId>,
-        /// The groups that had lost their quorum, with the replicas that vote now.
+        /// The groups that lost their quorum, each with its new voters.
         groups: Vec<(GroupId, Vec<Replica>)>,
     },
-    /// All members know these features: they are on from now on, for ever.
+    /// Permanently enables features that all members support.
     ActivateFeatures {
-        /// Their bits.
+        /// Bit set of the features to enable.
         features: u64,
     },
-    /// A node that was drained for its restart is back: it takes its full part again. Changes nothing
-    /// where it drains for another reason, or another restart.
+    /// Reactivates a node that was drained for a restart. Has no effect if the node is draining for
+    /// another reason or another restart.
     Restarted {
-        /// The node.
+        /// The node's id.
         node: NodeId,
-        /// The process that was drained.
+        /// The boot id of the process that was drained.
         boot_id: u64,
     },
-    /// An operator changes what clients may do.
+    /// Changes a cluster setting.
     Set {
-        /// What, and to which value.
+        /// The setting and its new value.
         setting: Setting,
     },
-    /// An operator grants a single device something else than all have.
+    /// Overrides the default quotas for one device.
     #[serde(rename = "Grant")]
     SetQuota {
         /// The device's mailbox.
         mailbox: MailboxKey,
-        /// What it has from now on.
+        /// The device's new quota.
         quota: Quota,
     },
 }
 
-/// What applying a [`MetadataCommand`] answers. New variants go at the end.
+/// The result of applying a [`MetadataCommand`]. Append new variants at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MetadataOutcome {
-    /// Done, or was so already.
+    /// The command succeeded or had already taken effect.
     Done,
-    /// The cluster was formed before.
+    /// The cluster is already bootstrapped.
     AlreadyFormed,
-    /// There is no cluster yet.
+    /// The cluster is not bootstrapped yet.
     NotFormed,
-    /// The registry has no such node.
+    /// The node is neither a member nor invited.
     UnknownNode(NodeId),
-    /// There is no such group.
+    /// The Raft group does not exist.
     UnknownGroup(GroupId),
-    /// The node is a member already.
+    /// The node is already a member.
     AlreadyMember,
-    /// The node has not taken its place (yet).
+    /// The node has not been admitted to the cluster.
     NotAdmitted(NodeId),
-    /// Another node has this address.
+    /// The given node already uses the requested address.
     AddressTaken(NodeId),
-    /// The node must bring a token and brought none.
+    /// The node did not present the required join token.
     TokenMissing,
-    /// The token is not the one the registry waits for.
+    /// The join token does not match the invitation.
     #[serde(rename = "TokenWrong")]
     TokenMismatch,
-    /// The node was admitted with another disk: its token is used, or its disk is lost.
+    /// The node was admitted with a different storage id. Either its join token is already used or
+    /// it lost its disk.
     #[serde(rename = "OtherDisk")]
     StorageIdMismatch,
-    /// The registry waits for this incarnation of the node.
+    /// The node's incarnation is wrong. Contains the expected incarnation.
     #[serde(rename = "Incarnation")]
     IncarnationMismatch(u32),
-    /// The placement changed since this was decided; it has this count of changes now.
+    /// The placement changed after the command was planned. Contains the current version.
     #[serde(rename = "Changed")]
     VersionConflict(u64),
-    /// A target must name one to seven nodes, each once.
+    /// The placement target does not consist of 1 to 7 distinct nodes.
     BadTarget,
     /// No new replica may be placed on this node.
     NotPlaceable(NodeId),
-    /// The replica is not (or no longer) to run: there is nothing to begin anew.
+    /// The replica cannot be re-seeded, because it is not part of the placement target.
     NotTargeted,
-    /// Too few sound replicas of this group would be left.
+    /// The change would leave this group without a majority of healthy replicas.
     WouldLoseMajority(GroupId),
-    /// The node still holds, or is to hold, a replica of this group.
+    /// The node still hosts, or is assigned, a replica of this group.
     #[serde(rename = "StillHolds")]
     StillHostsReplica(GroupId),
-    /// The node cannot have that state.
+    /// The node cannot change to the requested state.
     BadState,
-    /// The setting cannot have that value.
+    /// The value is not valid for the setting.
     BadSetting,
 }
 
 impl MetadataCommand {
-    /// The command as a log entry's bytes.
+    /// Encodes the command as the payload of a log entry.
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::new().writer();
         bytes.get_mut().put_u8(VERSION);
-        rmp_serde::encode::write(&mut bytes, self).expect("plain data encodes into memory");
+        rmp_serde::encode::write(&mut bytes, self)
+            .expect("encoding plain data into memory cannot fail");
         bytes.into_inner().freeze()
     }
 
-    /// Reads a log entry's bytes; `None` for bytes this build does not know.
+    /// Decodes the payload of a log entry. Returns `None` if this build does not recognize it.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes.split_first()? {
             (1, body) => v1::decode_command(body),

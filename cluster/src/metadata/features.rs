@@ -1,7 +1,8 @@
-//! When features of the cluster ([`Feature`]) are switched on, and who can take part then. In a cluster
-//! that forms the meta leader switches on what every member announces; later ones wait until the
-//! operator finishes the upgrade. None is ever switched off, and a process that does not know one
-//! cannot take part any more.
+//! Rules for enabling a cluster [`Feature`].
+//!
+//! In a new cluster, the metadata leader enables the features that all members announce. Later
+//! features are enabled when the operator finishes an upgrade. A feature is never disabled, and a
+//! process that does not support an enabled feature cannot join.
 
 pub use heliograph_cluster_api::{Feature, SUPPORTED_FEATURES};
 use heliograph_transport::NodeId;
@@ -11,20 +12,21 @@ use crate::{
     node::failure::NodeFailure,
 };
 
-/// Whether the cluster has yet to get its first features: every release knows some.
+/// Returns `true` if the cluster has not enabled its first features yet. Every release supports at
+/// least one.
 pub(crate) fn is_bootstrapping(topology: &Topology) -> bool {
     topology.features == 0
 }
 
-/// Who must know a feature before it is on. A node that was only invited yet has no say: it is
-/// refused when it comes and does not know what is on.
+/// Returns the nodes that must support a feature before it is enabled. Invited nodes are excluded,
+/// because their features are checked when they join.
 pub(crate) fn required_nodes(topology: &Topology) -> impl Iterator<Item = NodeId> {
     let joined = topology.members.iter().filter(|member| member.state != MemberState::Invited);
     joined.map(|member| member.id)
 }
 
-/// What is switched on without an operator: what all members of a cluster that forms announce.
-/// `announced` answers nothing for a node that nothing is known of at the moment.
+/// Returns the features to enable automatically: those that all members of a new cluster announce.
+/// `announced` must return 0 for a node whose features are unknown.
 pub(crate) fn auto_enabled(topology: &Topology, announced: impl Fn(NodeId) -> u64) -> u64 {
     match is_bootstrapping(topology) {
         true => required_nodes(topology).fold(u64::MAX, |bits, node| bits & announced(node)),
@@ -32,7 +34,7 @@ pub(crate) fn auto_enabled(topology: &Topology, announced: impl Fn(NodeId) -> u6
     }
 }
 
-/// Whether this process may take part: it knows all that is switched on.
+/// Checks that this process supports all enabled features.
 pub(crate) fn check_supported(supported: u64, topology: &Topology) -> Result<(), NodeFailure> {
     match topology.features & !supported {
         0 => Ok(()),
@@ -61,7 +63,11 @@ mod tests {
     #[test]
     fn only_common_features_are_auto_enabled_at_bootstrap() {
         assert_eq!(auto_enabled(&topology(0), |_| 0b11), 0b11);
-        assert_eq!(auto_enabled(&topology(0b01), |_| 0b11), 0, "that is for the operator");
+        assert_eq!(
+            auto_enabled(&topology(0b01), |_| 0b11),
+            0,
+            "only an operator may enable later features"
+        );
         assert_eq!(
             auto_enabled(&topology(0), |node| u64::from(node.0)),
             0,

@@ -1,4 +1,4 @@
-//! Which Raft group is whose: 0 is the registry's, the shards' follow.
+//! Assignment of group ids. Group 0 is the metadata group, and shard `n` is group `n + 1`.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use heliograph_storage::GroupId;
 
 use crate::model::ShardId;
 
-/// The meta group.
+/// The id of the metadata group.
 pub(crate) const METADATA_GROUP: GroupId = GroupId(0);
 
 /// The log groups that hold copies of diverged replicas: enough for four copies of every group.
@@ -21,12 +21,12 @@ pub(crate) fn is_reserved(group: GroupId) -> bool {
     group.0 >= QUARANTINE_GROUPS.start
 }
 
-/// The group of a shard.
+/// Returns the id of a shard's Raft group.
 pub(crate) fn group_of(shard: ShardId) -> GroupId {
     GroupId(u32::from(shard.0) + 1)
 }
 
-/// The shard of a group; none for what is no shard's.
+/// Returns the shard that a Raft group stores, or `None` if the group is not a shard.
 pub(crate) fn shard_of(group: GroupId) -> Option<ShardId> {
     u16::try_from(group.0.checked_sub(1)?).ok().map(ShardId)
 }

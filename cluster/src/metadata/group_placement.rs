@@ -1,61 +1,64 @@
-//! Where the replicas of a group are and where they should be. Pure.
+//! The current and desired location of a Raft group's replicas.
 
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// One replica of one group.
+/// A node's copy of a Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Replica {
-    /// The node that runs it.
+    /// The node that hosts the replica.
     pub node: NodeId,
-    /// Which change of the group's placement made it; 0 as formed. Part of its Raft id: a replica
-    /// that begins anew on the same node has another one, and what it voted before binds nobody.
+    /// The placement version that created this replica, or 0 for an initial replica.
+    ///
+    /// The incarnation is part of the Raft id. A re-seeded replica therefore has a new id and is
+    /// never mistaken for the old voter.
     pub incarnation: u32,
 }
 
-/// The replicas of one group.
+/// The current and desired replicas of one Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// Where replicas should be, the preferred leader first.
+    /// The desired replicas, with the preferred leader first.
     pub target: Vec<Replica>,
-    /// The voters of the Raft membership that was last reported as in place.
+    /// The voters of the last Raft membership that was reported as settled.
     pub voters: Vec<Replica>,
-    /// Replicas of targets that were given up before they were in place: until the next report
-    /// they may be voters.
+    /// Replicas of earlier targets that were replaced before they settled. They may be voters until
+    /// the group next settles.
     pub abandoned: Vec<Replica>,
-    /// Replicas without a vote (only of the meta group: all other nodes).
+    /// Non-voting replicas. Only the metadata group has them, one on every node that is not a
+    /// voter.
     pub learners: Vec<Replica>,
-    /// Nodes whose replica began anew since the last report.
+    /// Nodes whose replica was re-seeded since the group last settled.
     pub reseeding: Vec<NodeId>,
-    /// Counts changes of the target. 0 is as formed: only then may a pristine group be initialised.
+    /// Number of changes to the target. An empty group may be initialized only at version 0.
     pub version: u64,
 }
 
-/// Why a replica may not begin anew.
+/// The reason why a replica cannot be re-seeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReseedError {
-    /// Too few sound replicas would be left to tell what was accepted.
+    /// Too few healthy replicas would remain to preserve all committed entries.
     WouldLoseMajority,
-    /// The node is to hold no replica.
+    /// The node is not assigned a replica of the group.
     NotTargeted,
 }
 
 impl Placement {
-    /// A group as it is formed, on `nodes`, the preferred leader first.
+    /// Creates the initial placement on `nodes`, of which the first is the preferred leader.
     pub fn initial(nodes: &[NodeId]) -> Self {
         let initial_replica = |node: &NodeId| Replica { node: *node, incarnation: 0 };
         let target: Vec<_> = nodes.iter().map(initial_replica).collect();
         Self { voters: target.clone(), target, ..Self::default() }
     }
 
-    /// The replica that `node` is to run, if any.
+    /// Returns the replica that `node` should run, if any.
     pub fn replica_of(&self, node: NodeId) -> Option<Replica> {
         let all =
             self.target.iter().chain(&self.learners).chain(&self.abandoned).chain(&self.voters);
         all.copied().find(|replica| replica.node == node)
     }
 
-    /// The nodes that hold the group's data, the preferred leader first.
+    /// Returns the nodes of the current voters, with the preferred leader first.
     pub fn voter_nodes(&self) -> Vec<NodeId> {
         let is_voter = |node: &NodeId| self.voters.iter().any(|voter| voter.node == *node);
         let mut voter_nodes: Vec<_> = nodes(&self.target).filter(is_voter).collect();
@@ -65,12 +68,12 @@ impl Placement {
         voter_nodes
     }
 
-    /// The nodes that are to hold the group, the preferred leader first.
+    /// Returns the nodes that should host the group, with the preferred leader first.
     pub fn target_nodes(&self) -> Vec<NodeId> {
         nodes(&self.target).collect()
     }
 
-    /// Whether the membership was reported to be the target.
+    /// Returns `true` if the group's Raft membership was reported to match the target.
     pub fn is_settled(&self) -> bool {
         let sorted = |replicas: &[Replica]| {
             let mut replicas = replicas.to_vec();
@@ -87,15 +90,16 @@ impl Placement {
         contains_node(&self.voters, node)
     }
 
-    /// Whether `node` votes, should vote, or may still be a voter.
+    /// Returns `true` if `node` is a voter, is in the target, or may still be a voter from an
+    /// abandoned target.
     pub fn involves(&self, node: NodeId) -> bool {
         [&self.target, &self.voters, &self.abandoned]
             .into_iter()
             .any(|list| contains_node(list, node))
     }
 
-    /// Sets where the replicas should be. One that runs already keeps its incarnation; others get
-    /// one that no replica of this group ever had.
+    /// Sets the target nodes. Existing replicas keep their incarnation, and new replicas get one
+    /// that the group has never used.
     pub(crate) fn retarget(&mut self, target_nodes: &[NodeId]) {
         self.version += 1;
         let incarnation = self.next_incarnation();
@@ -112,8 +116,8 @@ impl Placement {
         self.reseeding.retain(|node| contains_node(target, *node));
     }
 
-    /// As [`Placement::retarget`], of a group that all nodes follow: who loses its vote stays as a
-    /// learner.
+    /// Sets the target nodes like [`Placement::retarget`], but keeps demoted voters as learners.
+    /// The metadata group needs this because every node replicates it.
     pub(crate) fn retarget_voters(&mut self, target_nodes: &[NodeId]) {
         self.retarget(target_nodes);
         let leaving = [&self.voters[..], &self.abandoned[..]].concat();
@@ -127,7 +131,7 @@ impl Placement {
         self.abandoned.clear();
     }
 
-    /// Adds a replica without a vote.
+    /// Adds a learner on `node`, unless the node already has a replica.
     pub(crate) fn add_learner(&mut self, node: NodeId) {
         if self.replica_of(node).is_none() {
             self.version += 1;
@@ -135,13 +139,14 @@ impl Placement {
         }
     }
 
-    /// Lets the replica on `node` begin anew, with nothing of what it held.
+    /// Replaces the replica on `node` with an empty one that has a new incarnation.
     pub(crate) fn reseed(&mut self, node: NodeId) -> Result<Replica, ReseedError> {
         if !contains_node(&self.target, node) && !contains_node(&self.learners, node) {
             return Err(ReseedError::NotTargeted);
         }
         if self.involves(node) {
-            // The membership in place may be the one that was reported or already the target.
+            // The actual membership may be the last reported one or already the target, so both
+            // need a healthy majority.
             for config in [&self.voters, &self.target] {
                 let is_healthy = |voter: &NodeId| *voter != node && !self.reseeding.contains(voter);
                 let healthy = nodes(config).filter(is_healthy).count();
@@ -161,14 +166,14 @@ impl Placement {
         Ok(reseeded)
     }
 
-    /// Notes that the membership is the target.
+    /// Records that the Raft membership matches the target.
     pub(crate) fn settle(&mut self) {
         self.voters.clone_from(&self.target);
         self.abandoned.clear();
         self.reseeding.clear();
     }
 
-    /// Makes `voters` all there is, whatever was agreed before: see [`crate::quorum_recovery`].
+    /// Overwrites the voters and the target without consensus. Used by [`crate::quorum_recovery`].
     pub(crate) fn force_voters(&mut self, voters: Vec<Replica>) {
         self.version += 1;
         self.abandoned.clear();
@@ -178,7 +183,7 @@ impl Placement {
         self.voters = voters;
     }
 
-    /// Forgets a learner; whether there was one.
+    /// Removes the learner on `node`, if there is one.
     pub(crate) fn remove_learner(&mut self, node: NodeId) {
         if contains_node(&self.learners, node) {
             self.version += 1;
@@ -187,7 +192,7 @@ impl Placement {
     }
 
     fn next_incarnation(&self) -> u32 {
-        u32::try_from(self.version).expect("a group's replicas move less than 2^32 times")
+        u32::try_from(self.version).expect("a group's placement changes fewer than 2^32 times")
     }
 }
 
@@ -254,7 +259,10 @@ mod tests {
         assert_eq!(placement.abandoned, [replica(D, 1)]);
         assert!(placement.involves(D));
         placement.retarget(&[A, B, C]);
-        assert!(!placement.is_settled(), "the membership may be any of the three");
+        assert!(
+            !placement.is_settled(),
+            "the group must not be settled while any of the three targets may be in effect"
+        );
         placement.settle();
         assert!(placement.is_settled());
         assert_eq!((placement.replica_of(D), placement.replica_of(E)), (None, None));
@@ -266,7 +274,11 @@ mod tests {
         assert_eq!(placement.reseed(B), Ok(replica(B, 1)));
         assert_eq!(placement.replica_of(B), Some(replica(B, 1)));
         assert_eq!(placement.reseed(C), Err(ReseedError::WouldLoseMajority));
-        assert_eq!(placement.reseed(B), Ok(replica(B, 2)), "it was damaged again");
+        assert_eq!(
+            placement.reseed(B),
+            Ok(replica(B, 2)),
+            "a replica can be re-seeded a second time"
+        );
         placement.settle();
         assert_eq!(placement.voters, [replica(A, 0), replica(B, 2), replica(C, 0)]);
         assert_eq!(placement.reseed(C), Ok(replica(C, 3)));
@@ -280,7 +292,8 @@ mod tests {
         placement.retarget(&[B, C, D]);
         assert_eq!(placement.reseed(A), Err(ReseedError::NotTargeted));
         assert!(placement.reseed(D).is_ok());
-        // B, C, D may be in place already: with B there would be C alone.
+        // B, C and D may already be the voters. Re-seeding B as well as D would leave only C
+        // healthy.
         assert_eq!(placement.reseed(B), Err(ReseedError::WouldLoseMajority));
     }
 

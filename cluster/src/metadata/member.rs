@@ -1,53 +1,53 @@
-//! A node of the cluster, as the registry has it.
+//! Cluster members and their lifecycle states.
 
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Where a node stands in its life as a member.
+/// The lifecycle state of a cluster member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberState {
-    /// The operator has named it; it has not come yet.
+    /// The node is invited but has not joined yet.
     Invited,
-    /// It holds replicas and leads shards.
+    /// The node hosts replicas and leads shards.
     Active,
-    /// It keeps its replicas and leads nothing.
+    /// The node keeps its replicas but leads no groups.
     Draining,
-    /// Its replicas move to other nodes; then it can be removed.
+    /// The node's replicas are moving to other nodes, after which it can be removed.
     Leaving,
-    /// As `Draining`, until another process of it comes.
+    /// The node is draining until its process restarts.
     Restarting {
-        /// The random number of the process that is to end.
+        /// The boot id of the process that is being restarted.
         boot_id: u64,
     },
 }
 
-/// A node of the cluster, as the registry has it.
+/// A node's record in the metadata group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The node.
+    /// The node's id.
     pub id: NodeId,
-    /// Where its peers reach it, "host:port": QUIC on UDP, the tripwire on TCP.
+    /// The peer address as `host:port`. QUIC uses the UDP port, and the tripwire uses the TCP port.
     pub address: String,
-    /// Counts the disks this node has lost: 0 for its first one.
+    /// Number of times that the node's disk has been replaced.
     pub incarnation: u32,
-    /// Whether the node has taken its place with the disk of this incarnation: from then on it
-    /// must bring that disk.
+    /// Whether the node has joined in its current incarnation. Once admitted, it must present the
+    /// same storage id.
     pub admitted: bool,
-    /// Where the node stands, in the operator's words; replicas are spread over zones. May be
-    /// empty.
+    /// The node's availability zone, which may be empty. Replicas are spread across zones.
     pub zone: String,
-    /// Where it stands in its life.
+    /// The node's lifecycle state.
     pub state: MemberState,
-    /// BLAKE3 of the one-use token that the node must bring to be admitted.
+    /// BLAKE3 hash of the single-use token that the node must present to be admitted.
     #[serde(with = "serde_bytes")]
     pub token_hash: Option<[u8; 32]>,
-    /// The mark of the disk with which it was admitted; unknown for members of old.
+    /// The id of the data directory with which the node was admitted. It is `None` for members
+    /// admitted by older releases.
     #[serde(with = "serde_bytes")]
     pub storage_id: Option<[u8; 16]>,
 }
 
 impl Member {
-    /// One of the nodes the cluster is formed of.
+    /// Creates the record of an initial cluster member.
     pub fn initial(id: NodeId, address: String, zone: String) -> Self {
         Self {
             id,
@@ -61,7 +61,7 @@ impl Member {
         }
     }
 
-    /// A node that the operator has named and that has not come yet.
+    /// Creates the record of a node that is invited but has not joined yet.
     pub fn invited(
         id: NodeId,
         address: String,
@@ -71,12 +71,12 @@ impl Member {
         Self { state: MemberState::Invited, token_hash, ..Self::initial(id, address, zone) }
     }
 
-    /// Whether it may lead groups.
+    /// Returns `true` if the node may lead groups.
     pub fn can_lead(&self) -> bool {
         self.state == MemberState::Active
     }
 
-    /// Whether new replicas may be placed on it.
+    /// Returns `true` if new replicas may be placed on the node.
     pub fn can_host_replicas(&self) -> bool {
         self.admitted && self.state == MemberState::Active
     }

@@ -1,4 +1,4 @@
-//! The meta group: node registry, shard map, settings. One more Raft group, group 0.
+//! The metadata group (Raft group 0), which stores members, shard placement and cluster settings.
 
 pub(crate) mod client_limits;
 mod command;

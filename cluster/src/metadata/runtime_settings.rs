@@ -1,4 +1,4 @@
-//! What operators shape while the cluster runs, beyond the sizes and times that it had from the first.
+//! Cluster settings that operators can change at run time.
 
 use std::collections::BTreeMap;
 
@@ -17,58 +17,68 @@ use crate::{
     model::{MailboxKey, ShardId},
 };
 
-/// Devices with a quota of their own: each takes some 40 bytes of the registry, which all nodes hold.
+/// Maximum number of devices with a quota override. Each one adds about 40 bytes to the metadata on
+/// every node.
 pub(crate) const MAX_DEVICE_QUOTAS: usize = 1_000;
 /// The default of `pong-retention`: 24 hours, in which most users open the app again.
 const DEFAULT_PONG_RETENTION_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// See the module. New fields go at the end; what is missing in a registry is as here by default.
+/// Runtime settings, stored in the metadata group.
+///
+/// The encoding is positional, so append new fields at the end. Missing fields take their default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RuntimeSettings {
-    /// Who may register. `None` in a cluster that formed before this was a setting of it: until somebody sets it, each
-    /// node goes by its file.
+    /// The policy for device registration. It is `None` in clusters that predate this setting,
+    /// where each node uses its configuration file until an operator sets it.
     pub registration: Option<RegistrationPolicy>,
-    /// Whether files are taken.
+    /// Whether file uploads are enabled.
     pub files: bool,
-    /// Whether frames are carried that are never stored.
+    /// Whether ephemeral frames, which are never stored, are relayed.
     pub live_frames: bool,
-    /// Whether devices are woken that sleep.
+    /// Whether push notifications to offline devices are enabled.
     pub push: bool,
-    /// See [`ClientPolicy::device_rate`].
+    /// Bandwidth limit of one device on one node, in bytes per second in each direction. 0 means no
+    /// limit.
     pub device_rate: u64,
-    /// See [`ClientPolicy::link_rate`].
+    /// Bandwidth limit of one connection, in bytes per second in each direction. 0 means no limit.
     pub link_rate: u64,
-    /// See [`ClientPolicy::registrations_per_hour`].
+    /// Hourly rate limit for registrations. See [`ClientPolicy::registrations_per_hour`].
     pub registrations_per_hour: u32,
-    /// See [`ClientPolicy::registrations_burst`].
+    /// Burst limit for registrations. See [`ClientPolicy::registrations_burst`].
     pub registrations_burst: u32,
-    /// See [`ClientPolicy::max_connections_per_address`].
+    /// Connection limit per client address. See [`ClientPolicy::max_connections_per_address`].
     pub connections_by_address: u32,
-    /// What shards are to go by; `None` for what the cluster formed with.
+    /// Mailbox quotas that shards enforce, or `None` to use the values from bootstrap.
     pub shard_quotas: Option<ShardQuotas>,
-    /// See [`ClientPolicy::max_sender_messages`].
+    /// Maximum number of pending messages per sender. See [`ClientPolicy::max_sender_messages`].
     pub sender_messages: u32,
-    /// See [`ClientPolicy::max_sender_bytes`].
+    /// Maximum bytes of pending messages per sender. See [`ClientPolicy::max_sender_bytes`].
     pub sender_bytes: u64,
-    /// How much of the cluster's room newcomers may fill, in hundredths; 100 bounds nothing.
+    /// Percentage of the cluster's capacity that new devices may use together. 100 means no limit.
     pub new_device_capacity_percent: u8,
-    /// What single devices have, by their mailboxes.
+    /// Quota overrides for individual devices, by mailbox.
     pub quotas: BTreeMap<MailboxKey, Quota>,
-    /// See [`Relay::is_shared_address`](heliograph_cluster_api::Relay::is_shared_address).
+    /// Networks whose addresses are shared by many clients. See
+    /// [`Relay::is_shared_address`](heliograph_cluster_api::Relay::is_shared_address).
     pub shared_networks: Vec<Subnet>,
-    /// See [`ClientPolicy::max_sender_file_bytes`].
+    /// Maximum bytes of stored files per sender. See [`ClientPolicy::max_sender_file_bytes`].
     pub sender_file_bytes: u64,
-    /// See [`Relay::is_banned_address`](heliograph_cluster_api::Relay::is_banned_address).
+    /// Networks whose clients are rejected. See
+    /// [`Relay::is_banned_address`](heliograph_cluster_api::Relay::is_banned_address).
     pub banned_networks: Vec<Subnet>,
-    /// See [`ClientPolicy::max_timestamp_skew`]. This and what follows as `registration`: each node goes by its file until somebody
-    /// sets it.
+    /// Allowed client clock skew in milliseconds ([`ClientPolicy::max_timestamp_skew`]). If `None`,
+    /// each node uses its configuration file.
     pub timestamp_skew_ms: Option<u64>,
-    /// See [`ClientPolicy::acknowledgement`].
+    /// The message acknowledgment mode ([`ClientPolicy::acknowledgement`]). If `None`, each node
+    /// uses its configuration file.
     pub acknowledgement: Option<Acknowledgement>,
-    /// See [`Relay::ice_server_urls`](heliograph_cluster_api::Relay::ice_server_urls).
+    /// STUN server URLs for
+    /// [`Relay::ice_server_urls`](heliograph_cluster_api::Relay::ice_server_urls). If `None`, each
+    /// node uses its configuration file.
     pub stun_urls: Option<Vec<String>>,
-    /// The same.
+    /// TURN server URLs that are offered to clients. If `None`, each node uses its configuration
+    /// file.
     pub turn_urls: Option<Vec<String>>,
     /// The retention time of messages after an early Pong. The field is omitted until an operator
     /// sets it, because release 0.2 cannot read it.
@@ -107,7 +117,8 @@ impl Default for RuntimeSettings {
 }
 
 impl RuntimeSettings {
-    /// Whether it says nothing: then the release before reads the registry.
+    /// Returns `true` if all settings have their defaults. They are then omitted from the encoding,
+    /// so that the previous release can read the metadata.
     pub(crate) fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -117,7 +128,7 @@ impl RuntimeSettings {
         self.pong_retention_ms.unwrap_or(DEFAULT_PONG_RETENTION_MS)
     }
 
-    /// How far the time may be off that a client sends.
+    /// Returns the maximum allowed skew of client timestamps, in milliseconds.
     pub(crate) fn timestamp_skew_ms(&self) -> u64 {
         let default = || u64::try_from(ClientPolicy::default().max_timestamp_skew.as_millis());
         self.timestamp_skew_ms.unwrap_or_else(|| default().unwrap_or(u64::MAX))
@@ -125,18 +136,18 @@ impl RuntimeSettings {
 }
 
 impl ClusterSettings {
-    /// What may wait in mailboxes.
+    /// Returns the mailbox quotas that shards enforce.
     pub fn shard_quotas(&self) -> ShardQuotas {
         self.runtime.shard_quotas.unwrap_or_else(|| ShardQuotas::from_config(&self.shard_config))
     }
 
-    /// The same, to be changed.
+    /// Returns a mutable reference to the mailbox quotas that shards enforce.
     pub fn shard_quotas_mut(&mut self) -> &mut ShardQuotas {
         let shard_quotas = self.shard_quotas();
         self.runtime.shard_quotas.insert(shard_quotas)
     }
 
-    /// Changes one of them.
+    /// Changes one setting without validating it.
     pub(crate) fn set(&mut self, setting: Setting) {
         let (client_limits, runtime) = (&mut self.client_limits, &mut self.runtime);
         match setting {
@@ -180,7 +191,7 @@ impl ClusterSettings {
         }
     }
 
-    /// All of them as they are, for operators.
+    /// Returns all settings with their current values.
     pub fn all(&self) -> Vec<Setting> {
         let (client_limits, runtime, shard_quotas) =
             (&self.client_limits, &self.runtime, self.shard_quotas());
@@ -220,10 +231,10 @@ impl ClusterSettings {
     }
 }
 
-/// Whether a device may have this.
+/// Validates a device's quota override.
 ///
 /// # Errors
-/// Names what is out of its bounds.
+/// Returns a [`SettingError`] for the first value that is out of range.
 pub(crate) fn validate_quota(quota: &Quota) -> Result<(), SettingError> {
     const MIB: u64 = 1024 * 1024;
     let (messages, bytes) = (quota.stored_messages.map(u64::from), quota.stored_bytes);
@@ -265,7 +276,7 @@ impl Topology {
         all
     }
 
-    /// The mailboxes of a shard that have a size of their own.
+    /// Returns the quota overrides for the mailboxes in `shard`.
     pub(crate) fn quota_overrides(&self, shard: ShardId) -> QuotaOverrides {
         let shard_quotas = self.settings.shard_quotas();
         let quotas = self.settings.runtime.quotas.iter();
@@ -281,7 +292,7 @@ impl Topology {
     }
 }
 
-/// Whether nodes of the release before know the setting.
+/// Returns `true` if the setting is available without `Feature::RuntimeSettings`.
 fn is_baseline_setting(setting: &Setting) -> bool {
     matches!(
         setting,
@@ -302,7 +313,7 @@ mod tests {
         let mut settings = ClusterSettings::default();
         let listed = settings.all();
         assert!(listed.iter().map(Setting::name).eq(Setting::ALL.iter().map(|(name, _)| *name)));
-        // What it is already changes nothing, and nothing else.
+        // Setting each value to its current value must change nothing.
         for setting in &listed {
             settings.set(setting.clone());
         }

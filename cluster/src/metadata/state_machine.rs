@@ -1,4 +1,6 @@
-//! The meta group's state machine. The topology is one row; that of hundreds of nodes goes on in further ones.
+//! State machine of the metadata group.
+//!
+//! The topology is stored in one row. With hundreds of nodes, it continues in further rows.
 
 use bytes::Bytes;
 use heliograph_storage::{Error, GroupId, MAX_VALUE_BYTES, RowsRead, RowsWrite};
@@ -13,20 +15,22 @@ use crate::metadata::{
     topology::Topology,
 };
 
-/// The first row: version byte, then the topology as MessagePack. Those it goes on in have its key and their number (u8).
+/// Key of the first topology row, which holds a version byte followed by MessagePack. Continuation
+/// rows append their number (`u8`) to this key.
 pub(super) const TOPOLOGY_KEY: &[u8] = b"\xFF\xFFtopology";
 const TOPOLOGY_VERSION: u8 = 2;
-/// The most replicas of a group. Seven survive three failures; more only make each write slower.
+/// Maximum number of replicas per group. Seven tolerate three failures, and more would only slow
+/// down writes.
 const MAX_REPLICAS: usize = 7;
 
-/// The meta group's state machine; holds the topology decoded.
+/// The metadata group's state machine, which keeps the decoded topology in memory.
 #[derive(Debug, Default)]
 pub(crate) struct MetadataStateMachine {
     topology: Option<Topology>,
 }
 
 impl MetadataStateMachine {
-    /// Rebuilds it from rows.
+    /// Loads the state machine from stored rows.
     pub(crate) fn load(rows: &impl RowsRead) -> Result<Self, Error> {
         let parts = rows.scan(TOPOLOGY_KEY, &[TOPOLOGY_KEY, &[u8::MAX]].concat(), usize::MAX)?;
         let bytes: Vec<u8> = parts.iter().flat_map(|(_, part)| part.iter().copied()).collect();
@@ -38,17 +42,17 @@ impl MetadataStateMachine {
         Ok(Self { topology })
     }
 
-    /// The topology, once the cluster is formed.
+    /// Returns the topology, or `None` before the cluster is bootstrapped.
     pub(crate) fn topology(&self) -> Option<&Topology> {
         self.topology.as_ref()
     }
 
-    /// Writes the registry of a restored cluster in place of the one of the backup.
+    /// Replaces the topology from a backup with the topology of the restored cluster.
     pub(crate) fn overwrite(rows: &mut impl RowsWrite, topology: &Topology) {
         write_topology(rows, topology);
     }
 
-    /// Applies one command.
+    /// Applies one command. A rejected command leaves the topology unchanged.
     pub(crate) fn apply(
         &mut self,
         rows: &mut impl RowsWrite,
@@ -137,10 +141,10 @@ fn write_topology(rows: &mut impl RowsWrite, topology: &Topology) {
     let parts = bytes.len().div_ceil(MAX_VALUE_BYTES);
     for part in 0..parts {
         let end = bytes.len().min((part + 1) * MAX_VALUE_BYTES);
-        let number = u8::try_from(part).expect("a registry has less than 16 MB");
+        let number = u8::try_from(part).expect("the encoded topology is smaller than 16 MB");
         rows.put(&key(number), bytes.slice(part * MAX_VALUE_BYTES..end));
     }
-    // It may have been larger.
+    // Delete continuation rows left over from a larger topology.
     let mut stale_keys = (parts..).map_while(|part| u8::try_from(part).ok()).map(key);
     while let Some(key) = stale_keys.next()
         && matches!(rows.get(&key), Ok(Some(_)))
@@ -151,11 +155,13 @@ fn write_topology(rows: &mut impl RowsWrite, topology: &Topology) {
 
 fn encode(topology: &Topology) -> Bytes {
     let mut value = vec![TOPOLOGY_VERSION];
-    rmp_serde::encode::write(&mut value, topology).expect("plain data encodes into memory");
+    rmp_serde::encode::write(&mut value, topology)
+        .expect("encoding plain data into memory cannot fail");
     value.into()
 }
 
-/// How commands change the registry. An error leaves it in pieces: the machine puts it back.
+/// Command handlers. They may leave the topology partly changed on error, so the state machine
+/// restores it.
 impl Topology {
     fn member_mut(&mut self, node: NodeId) -> Result<&mut Member, MetadataOutcome> {
         let member = self.members.iter_mut().find(|member| member.id == node);
@@ -199,7 +205,7 @@ impl Topology {
             return Err(MetadataOutcome::IncarnationMismatch(member.incarnation));
         }
         if member.admitted {
-            // Whoever was admitted brings its disk: an empty one is none.
+            // An admitted node must present the same storage id, which an empty disk does not have.
             if storage_id != member.storage_id {
                 return Err(MetadataOutcome::StorageIdMismatch);
             }
@@ -218,7 +224,7 @@ impl Topology {
         if member.state == MemberState::Invited {
             member.state = MemberState::Active;
         }
-        // Whoever has no vote in the meta group learns from it.
+        // Every member that is not a voter of the metadata group is a learner.
         self.metadata.add_learner(node);
         Ok(())
     }
@@ -243,7 +249,8 @@ impl Topology {
             return Err(MetadataOutcome::VersionConflict(placement.version));
         }
         let is_duplicate = |(index, node): (usize, &NodeId)| target[..index].contains(node);
-        // A cluster may have been formed with more voters of meta; their number may sink.
+        // A cluster may have been bootstrapped with more metadata voters than the limit. Allow that
+        // number to shrink.
         let max = MAX_REPLICAS.max(placement.target.len());
         if !(1..=max).contains(&target.len()) || target.iter().enumerate().any(is_duplicate) {
             return Err(MetadataOutcome::BadTarget);
@@ -281,7 +288,7 @@ impl Topology {
     ) -> Result<(), MetadataOutcome> {
         let placement = self.placement_mut(group)?;
         match placement.replica_of(node) {
-            // A later one was made since: this is a repetition.
+            // The replica already has a newer incarnation, so this command is a duplicate.
             Some(replica) if replica.incarnation > incarnation => return Ok(()),
             Some(replica) if replica.incarnation == incarnation => {}
             _ => return Err(MetadataOutcome::NotTargeted),
@@ -297,7 +304,7 @@ impl Topology {
         let member = self.member_mut(node)?;
         member.token_hash = token_hash;
         if !member.admitted {
-            // It has not come in this life: a new token for the same one.
+            // The node has not joined in this incarnation yet, so only the token changes.
             return Ok(());
         }
         member.incarnation += 1;
@@ -331,8 +338,8 @@ impl Topology {
         Ok(())
     }
 
-    /// Lost nodes are struck out; one that is to hold something still is first moved away from, and
-    /// never comes back with the disk it had.
+    /// Forces new voter sets and removes the lost nodes. A lost node that is still assigned
+    /// replicas is marked as leaving, and can never rejoin with its old disk.
     fn recover(
         &mut self,
         removed: &[NodeId],
@@ -350,7 +357,7 @@ impl Topology {
                     member.incarnation += 1;
                     member.admitted = false;
                     member.storage_id = None;
-                    // No token has this hash: nobody is admitted under it.
+                    // No token hashes to all zeros, so the node cannot be admitted again.
                     member.token_hash = Some([0; 32]);
                 }
             }

@@ -1,4 +1,4 @@
-//! The registry: what its commands do, what they refuse, and that old bytes are read.
+//! Tests for metadata commands and for decoding older formats.
 
 use heliograph_cluster_api::Setting;
 use heliograph_storage::{GroupId, MemoryRows, RowsRead, RowsWrite};
@@ -39,7 +39,7 @@ fn topology() -> Topology {
         settings: ClusterSettings {
             routing_key: [0xAA; 32],
             secret_key: [0xBB; 32],
-            // As the first clusters were formed.
+            // The version 1 fixtures were written with a maximum TTL of 90 days.
             shard_config: ShardConfig { max_ttl_ms: 90 * 86_400_000, ..ShardConfig::default() },
             ..ClusterSettings::default()
         },
@@ -61,7 +61,7 @@ impl Harness {
         harness
     }
 
-    /// With D, which came by token.
+    /// Creates a harness in which node D has joined with a token.
     fn with_node_d() -> Self {
         let mut harness = Self::new();
         assert_eq!(harness.apply(invite(D)), O::Done);
@@ -69,7 +69,8 @@ impl Harness {
         harness
     }
 
-    /// Applies what the log would say, after a reload from rows half of the time.
+    /// Encodes, decodes and applies a command, then checks that the stored rows match the in-memory
+    /// topology.
     fn apply(&mut self, command: C) -> O {
         let command = C::decode(&command.encode()).unwrap();
         let outcome = self.machine.apply(&mut self.rows, command);
@@ -153,7 +154,7 @@ fn features_accumulate_and_are_encoded_only_once_enabled() {
     assert_eq!((harness.topology().features, harness.topology().version), (0b11, version));
     let row = harness.rows.get(TOPOLOGY_KEY).unwrap().unwrap();
     let fixture = include_str!("../../fixtures/topology-v2.hex").trim();
-    // The same array, now of six fields.
+    // Enabling a feature grows the MessagePack array from five fields to six.
     assert!(hex(&row).starts_with("0296") && fixture.starts_with("0295"));
     assert_eq!(
         MetadataStateMachine::load(&harness.rows).unwrap().topology(),
@@ -186,8 +187,12 @@ fn invited_node_is_admitted_once_with_its_token() {
     assert!(!harness.topology().member(D).unwrap().admitted);
     assert_eq!(harness.apply(admit(D, 0, TOKEN)), O::Done);
     let version = harness.topology().version;
-    assert_eq!(harness.apply(admit(D, 0, TOKEN)), O::Done, "asked again");
-    assert_eq!(harness.topology().version, version, "and nothing changed");
+    assert_eq!(harness.apply(admit(D, 0, TOKEN)), O::Done, "a repeated admission must succeed");
+    assert_eq!(
+        harness.topology().version,
+        version,
+        "a repeated admission must not change the topology"
+    );
     let other = C::Admit { node: D, incarnation: 0, storage_id: Some([8; 16]), token_hash: TOKEN };
     assert_eq!(harness.apply(other), O::StorageIdMismatch);
     let member = harness.topology().member(D).unwrap();
@@ -244,7 +249,7 @@ fn corrupt_replica_reseeds_unless_majority_would_be_lost() {
     assert_eq!(harness.apply(reseed(B, 0)), O::Done);
     assert_eq!(harness.shard().replica_of(B), Some(Replica { node: B, incarnation: 1 }));
     let version = harness.topology().version;
-    assert_eq!(harness.apply(reseed(B, 0)), O::Done, "asked again");
+    assert_eq!(harness.apply(reseed(B, 0)), O::Done, "a repeated re-seed command must succeed");
     assert_eq!(harness.topology().version, version);
     assert_eq!(harness.apply(reseed(A, 0)), O::WouldLoseMajority(SHARD));
     harness.apply(C::Settled { group: SHARD, version: 1 });
@@ -262,14 +267,17 @@ fn replacing_node_reseeds_all_its_replicas() {
     assert_eq!(topology.shards[1].replica_of(B), Some(Replica { node: B, incarnation: 1 }));
     let version = topology.version;
     let replace_again = C::Replace { node: B, token_hash: Some([5; 32]) };
-    assert_eq!(harness.apply(replace_again), O::Done, "a new token for the same life");
+    assert_eq!(harness.apply(replace_again), O::Done, "replacing again must only change the token");
     assert_eq!(harness.topology().member(B).unwrap().incarnation, 1);
     assert_eq!(harness.topology().version, version + 1);
     assert_eq!(
         harness.apply(C::Replace { node: A, token_hash: TOKEN }),
         O::WouldLoseMajority(METADATA_GROUP)
     );
-    assert!(harness.topology().member(A).unwrap().admitted, "a refusal changes nothing");
+    assert!(
+        harness.topology().member(A).unwrap().admitted,
+        "a rejected command must change nothing"
+    );
     assert_eq!(harness.apply(admit(B, 0, TOKEN)), O::IncarnationMismatch(1));
     assert_eq!(harness.apply(admit(B, 1, Some([5; 32]))), O::Done);
 }
@@ -307,7 +315,11 @@ fn restart_drain_ends_only_with_matching_boot_id() {
     let drain = |state| C::SetState { node: A, state };
     let restarted = |boot_id| C::Restarted { node: A, boot_id };
     assert_eq!(harness.apply(drain(MemberState::Restarting { boot_id: 2 })), O::Done);
-    assert_eq!(harness.apply(restarted(1)), O::Done, "one before: told late");
+    assert_eq!(
+        harness.apply(restarted(1)),
+        O::Done,
+        "a late report of an earlier restart must succeed"
+    );
     assert!(!harness.topology().member(A).unwrap().can_lead());
     assert_eq!(harness.apply(restarted(2)), O::Done);
     assert!(harness.topology().member(A).unwrap().can_lead());

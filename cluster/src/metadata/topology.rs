@@ -1,4 +1,4 @@
-//! Who holds what: the shard map, and who leads at this moment.
+//! The cluster topology (members, shard map and settings), and this node's view of shard leaders.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -22,27 +22,27 @@ use crate::{
     watch,
 };
 
-/// What the cluster agreed on at its start. Replicated; the same on every node.
+/// Cluster-wide settings, replicated to every node through the metadata group.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {
-    /// The key under which device ids are hashed to mailboxes.
+    /// The key for hashing device ids to mailbox keys.
     #[serde(with = "serde_bytes")]
     pub routing_key: [u8; 32],
-    /// The key under which API keys are hashed and messages are fingerprinted.
+    /// The key for hashing API keys and fingerprinting messages.
     #[serde(with = "serde_bytes")]
     pub secret_key: [u8; 32],
-    /// How long a message waits where its sender says nothing, in milliseconds.
+    /// Retention time in milliseconds for messages whose sender specifies none.
     pub default_ttl_ms: u64,
-    /// The bounds of shards and mailboxes.
+    /// Limits for shards and mailboxes.
     pub shard_config: ShardConfig,
-    /// How many replicas a shard has where there are nodes enough; 0 in clusters of old, whose
-    /// nodes go by their configuration.
+    /// Desired number of replicas per shard. It is 0 in clusters created by older releases, where
+    /// each node uses its configured value.
     #[serde(default)]
     pub replicas: u8,
-    /// What front doors let clients do.
+    /// Limits that frontends enforce on clients.
     #[serde(default)]
     pub client_limits: ClientLimits,
-    /// What else operators shape.
+    /// Further settings that operators can change at run time.
     #[serde(default, skip_serializing_if = "RuntimeSettings::is_default")]
     pub runtime: RuntimeSettings,
 }
@@ -53,7 +53,7 @@ impl Default for ClusterSettings {
         Self {
             routing_key: [0; 32],
             secret_key: [0; 32],
-            // The contract's 30 days.
+            // 30 days is the default that the relay API promises to clients.
             default_ttl_ms: 30 * DAY_MS,
             shard_config: ShardConfig::default(),
             replicas: 0,
@@ -75,21 +75,21 @@ impl fmt::Debug for ClusterSettings {
     }
 }
 
-/// Nodes, shards and settings: the meta group's state as one value.
+/// The complete state of the metadata group: members, placement and settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
-    /// Counts changes.
+    /// Version number, incremented on every change.
     pub version: u64,
-    /// The nodes.
+    /// All member and invited nodes.
     pub members: Vec<Member>,
-    /// The replicas of the meta group. Nodes without a vote in it learn from it.
+    /// Placement of the metadata group. Members that are not voters are learners.
     pub metadata: Placement,
-    /// The replicas of each shard; index = shard.
+    /// Placement of each shard, indexed by shard id.
     pub shards: Vec<Placement>,
-    /// See [`ClusterSettings`].
+    /// Cluster-wide settings.
     pub settings: ClusterSettings,
-    /// The features that are switched on, a bit each. Written only once there is one: until then
-    /// the release before reads it.
+    /// Bit set of the enabled features. It is omitted from the encoding while 0, so that the
+    /// previous release can read the topology.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub features: u64,
 }
@@ -99,7 +99,7 @@ fn is_zero(features: &u64) -> bool {
 }
 
 impl Topology {
-    /// Whether some group's replicas are on their way.
+    /// Returns `true` if any group has not reached its placement target.
     pub(crate) fn is_moving(&self) -> bool {
         !self.shards.iter().chain([&self.metadata]).all(Placement::is_settled)
     }
@@ -110,30 +110,30 @@ impl Topology {
         std::iter::once((METADATA_GROUP, &self.metadata)).chain(shards)
     }
 
-    /// Whether the cluster has switched a feature on.
+    /// Returns `true` if the feature is enabled in the cluster.
     pub(crate) fn has_feature(&self, feature: Feature) -> bool {
         self.features & feature.bit() != 0
     }
 
-    /// Which shard holds `slot`: slots are spread in contiguous ranges of nearly equal size.
+    /// Returns the shard that owns `slot`. Shards own contiguous slot ranges of nearly equal size.
     pub fn shard_of(&self, slot: Slot) -> ShardId {
         let shards = self.shards.len() as u32;
         let shard = u32::from(slot.0) * shards / u32::from(SLOT_COUNT);
-        ShardId(u16::try_from(shard).expect("slot < SLOTS, so shard < shards ≤ 256"))
+        ShardId(u16::try_from(shard).expect("slot < SLOT_COUNT, so shard < shards ≤ 256"))
     }
 
-    /// The lowest slot that [`Self::shard_of`] gives to a shard.
+    /// Returns the lowest slot that [`Self::shard_of`] maps to `shard`.
     pub(crate) fn first_slot(&self, shard: ShardId) -> Slot {
         let slot = (usize::from(shard.0) * usize::from(SLOT_COUNT)).div_ceil(self.shards.len());
-        Slot(u16::try_from(slot).expect("shard < shards, so slot < SLOTS"))
+        Slot(u16::try_from(slot).expect("shard < shards, so slot < SLOT_COUNT"))
     }
 
-    /// The replicas of `shard`; `None` for an unknown shard.
+    /// Returns the placement of `shard`, or `None` if the shard does not exist.
     pub fn placement(&self, shard: ShardId) -> Option<&Placement> {
         self.shards.get(usize::from(shard.0))
     }
 
-    /// The replicas of a Raft group: meta's or a shard's.
+    /// Returns the placement of the metadata group or of a shard's Raft group.
     pub(crate) fn placement_of(&self, group: GroupId) -> Option<&Placement> {
         match group {
             METADATA_GROUP => Some(&self.metadata),
@@ -141,17 +141,18 @@ impl Topology {
         }
     }
 
-    /// The nodes that hold `shard`, the preferred leader first; empty for an unknown shard.
+    /// Returns the voter nodes of `shard`, with the preferred leader first. The list is empty for
+    /// an unknown shard.
     pub fn replicas(&self, shard: ShardId) -> Vec<NodeId> {
         self.placement(shard).map(Placement::voter_nodes).unwrap_or_default()
     }
 
-    /// Who should lead `shard`: the first replica in order whose node may lead.
+    /// Returns the preferred leader of `shard`: the first node in its target that may lead.
     pub fn preferred_leader(&self, shard: ShardId) -> Option<NodeId> {
         self.first_eligible_leader(self.placement(shard)?)
     }
 
-    /// Who should lead the meta group.
+    /// Returns the preferred leader of the metadata group.
     pub fn preferred_metadata_leader(&self) -> Option<NodeId> {
         self.first_eligible_leader(&self.metadata)
     }
@@ -161,34 +162,35 @@ impl Topology {
         nodes.find(|node| self.member(*node).is_some_and(Member::can_lead))
     }
 
-    /// The replica of `shard` that `node` is to run, if any.
+    /// Returns the replica of `shard` that `node` should run, if any.
     pub fn replica_of(&self, node: NodeId, shard: ShardId) -> Option<Replica> {
         self.placement(shard)?.replica_of(node)
     }
 
-    /// The shards of which `node` is to run a replica.
+    /// Returns the shards of which `node` should run a replica.
     pub fn shards_of(&self, node: NodeId) -> impl Iterator<Item = ShardId> {
         self.shards().filter(move |shard| self.replica_of(node, *shard).is_some())
     }
 
-    /// All shards.
+    /// Returns the ids of all shards.
     pub fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
         (0..u16::try_from(self.shards.len()).unwrap_or(u16::MAX)).map(ShardId)
     }
 
-    /// A member.
+    /// Returns the member with the given id, if there is one.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == node)
     }
 
-    /// Hashes device ids to mailboxes.
+    /// Returns the hasher that maps device ids to mailbox keys.
     pub fn key_hasher(&self) -> RoutingHasher {
         RoutingHasher::new(self.settings.routing_key)
     }
 }
 
-/// Who leads each shard, as far as this node has heard: from its own replicas, from beats, from
-/// answers. A hint for routing, never a licence.
+/// The last known leader of each shard, learned from local replicas, heartbeats and responses.
+///
+/// Entries are only routing hints. They do not prove that a node holds the leader lease.
 #[derive(Debug)]
 pub struct LeaderTable {
     leaders: RwLock<BTreeMap<ShardId, (u64, Option<NodeId>)>>,
@@ -202,13 +204,13 @@ impl Default for LeaderTable {
 }
 
 impl LeaderTable {
-    /// The leader of `shard` and its term.
+    /// Returns the last known leader of `shard` and its term.
     pub fn leader(&self, shard: ShardId) -> Option<(NodeId, u64)> {
         let leaders = self.leaders.read();
         leaders.get(&shard).and_then(|(term, node)| node.map(|node| (node, *term)))
     }
 
-    /// Notes that `node` leads `shard` in `term`; older terms are ignored.
+    /// Records that `node` leads `shard` in `term`. Older terms are ignored.
     pub fn update(&self, shard: ShardId, term: u64, node: NodeId) {
         let mut leaders = self.leaders.write();
         let entry = leaders.entry(shard).or_default();
@@ -220,7 +222,7 @@ impl LeaderTable {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Notes that `node` does not lead `shard` (any more).
+    /// Clears the leader of `shard` if it is recorded as `node`.
     pub fn invalidate(&self, shard: ShardId, node: NodeId) {
         let mut leaders = self.leaders.write();
         let Some(entry) = leaders.get_mut(&shard) else { return };
@@ -231,40 +233,40 @@ impl LeaderTable {
         }
     }
 
-    /// Wakes whenever a leader is learned or forgotten.
+    /// Returns a receiver that is notified whenever a leader is recorded or cleared.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 }
 
-/// The replicas on this node.
+/// Handles to the shard replicas that run on this node.
 #[derive(Debug, Default)]
 pub struct LocalShards {
     shards: RwLock<BTreeMap<ShardId, ShardHandle>>,
 }
 
 impl LocalShards {
-    /// The local replica of `shard`, if this node holds one.
+    /// Returns the local replica of `shard`, if this node hosts one.
     pub fn get(&self, shard: ShardId) -> Option<ShardHandle> {
         self.shards.read().get(&shard).cloned()
     }
 
-    /// All local replicas.
+    /// Returns all local shard replicas.
     pub fn all(&self) -> Vec<ShardHandle> {
         self.shards.read().values().cloned().collect()
     }
 
-    /// Adds a replica.
+    /// Registers a local shard replica.
     pub fn insert(&self, shard: ShardHandle) {
         self.shards.write().insert(shard.id(), shard);
     }
 
-    /// Removes a replica.
+    /// Unregisters a local shard replica.
     pub(crate) fn remove(&self, shard: ShardId) {
         self.shards.write().remove(&shard);
     }
 
-    /// Removes all, at shutdown.
+    /// Unregisters all replicas during shutdown.
     pub fn clear(&self) {
         self.shards.write().clear();
     }

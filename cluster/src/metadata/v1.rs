@@ -1,5 +1,6 @@
-//! What version 1 wrote: one incarnation a node, no zones, and replicas as bare nodes. Read for
-//! ever, written no more.
+//! Decoding of metadata format version 1, which must stay readable but is no longer written.
+//!
+//! Version 1 has one incarnation per node and no zones, and stores replicas as plain node ids.
 
 use heliograph_transport::NodeId;
 use serde::Deserialize;
@@ -34,12 +35,12 @@ enum CommandV1 {
     Join(MemberV1),
 }
 
-/// Reads a topology row behind its version byte.
+/// Decodes a version 1 topology, given the bytes after the version byte.
 pub(super) fn decode_topology(bytes: &[u8]) -> Option<Topology> {
     rmp_serde::from_slice::<TopologyV1>(bytes).ok().map(upgrade)
 }
 
-/// Reads a command behind its version byte.
+/// Decodes a version 1 command, given the bytes after the version byte.
 pub(super) fn decode_command(bytes: &[u8]) -> Option<MetadataCommand> {
     Some(match rmp_serde::from_slice(bytes).ok()? {
         CommandV1::Bootstrap(topology) => MetadataCommand::Bootstrap(Box::new(upgrade(*topology))),
@@ -62,7 +63,8 @@ fn upgrade(old: TopologyV1) -> Topology {
     Topology {
         version: old.version,
         members: old.members.into_iter().map(member).collect(),
-        // The first members were its voters, and nobody ever joined.
+        // In version 1, the initial members were the metadata voters, and no other node ever
+        // joined.
         metadata: Placement::initial(&nodes),
         shards: old.shards.iter().map(|nodes| Placement::initial(nodes)).collect(),
         settings: old.settings,

@@ -1,6 +1,7 @@
-//! The node actor: starts, stops and supervises replicas, and with them checkpointer, keys, pulse,
-//! controller, reconciler and scrubber. When one of those dies the node ends: its Raft state cannot be
-//! trusted beside a dead actor.
+//! The node actor, which starts and stops local replicas and supervises the background actors.
+//!
+//! If a supervised actor dies, the whole node fails, because its Raft state can no longer be
+//! trusted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,22 +51,21 @@ use crate::{
     },
 };
 
-/// How often the node compares its replicas with the registry without being told: what could not be
-/// done before is done then.
+/// Interval for reconciling local replicas without a topology change, which retries actions that
+/// were not possible earlier.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How many replicas are opened at a time: enough to keep a disk busy that answers one read in a
-/// millisecond.
+/// Maximum number of replicas to open concurrently. Four keep a disk with 1 ms read latency busy.
 const MAX_CONCURRENT_OPENS: usize = 4;
 
-/// Whom it supervises.
+/// The kinds of supervised actors, for use in failure messages.
 const CHILD_ACTOR_NAMES: &str =
-    "shard, pulse, controller, reconciler, checkpointer, scrubber or keys";
+    "shard, heartbeat, controller, reconciler, checkpointer, scrubber or key rotation";
 
-/// The node actor.
+/// Actor that manages local replicas and supervises the node's other actors.
 pub(crate) struct NodeActor;
 
-/// What the node actor starts with.
+/// Startup arguments of the node actor.
 pub(crate) struct NodeArguments {
     pub(crate) context: Arc<Context>,
     pub(crate) observer: Arc<dyn ShardObserver>,
@@ -114,7 +114,7 @@ impl Actor for NodeActor {
             NodeMessage::Tick => state.reconcile_replicas(&myself).await,
             NodeMessage::OpenMetadata(incarnation, reply) => {
                 let started = state.open_metadata_replica(incarnation).await;
-                // Who does not wait any more has given the node up.
+                // The receiver is gone only if the caller abandoned the startup.
                 drop(reply.send(started));
                 Ok(())
             }
@@ -155,7 +155,7 @@ impl Actor for NodeActor {
     ) -> Result<(), ActorProcessingErr> {
         let name = match &event {
             SupervisionEvent::ActorFailed(_, error) => {
-                tracing::error!(%error, "an actor died");
+                tracing::error!(%error, "supervised actor failed");
                 CHILD_ACTOR_NAMES
             }
             SupervisionEvent::ActorTerminated(..) => CHILD_ACTOR_NAMES,
@@ -167,14 +167,15 @@ impl Actor for NodeActor {
 }
 
 impl NodeState {
-    /// Brings this node's replicas to where the registry wants them.
+    /// Starts and drops local replicas to match the placement in the metadata.
     async fn reconcile_replicas(
         &mut self,
         myself: &ActorRef<NodeMessage>,
     ) -> Result<(), NodeFailure> {
         let Some(topology) = self.context.topology() else { return Ok(()) };
         if !topology.member(self.context.local_id()).is_some_and(|member| member.admitted) {
-            // Its disk is not known: what it says today it may have forgotten tomorrow.
+            // Run no replicas before admission. Until the storage id is recorded, a disk loss could
+            // erase votes undetected.
             return Ok(());
         }
         let is_current =
@@ -200,8 +201,8 @@ impl NodeState {
         self.start_shards(myself, &topology, starts).await
     }
 
-    /// Starts replicas of these shards, with their incarnations. Each reads what it keeps in memory,
-    /// one row after another: some at a time wait for the disk together.
+    /// Starts the given shard replicas. Each replica loads its rows sequentially, so several are
+    /// opened concurrently to overlap disk waits.
     async fn start_shards(
         &mut self,
         myself: &ActorRef<NodeMessage>,
@@ -261,7 +262,7 @@ impl NodeState {
         if stored.is_some_and(|stored| stored >= incarnation) {
             return Ok(());
         }
-        // The registry says that what is here is no replica of meta any more.
+        // The local metadata replica has been superseded by a newer incarnation.
         self.stop_replica(myself, METADATA_GROUP).await;
         if stored.is_some() && !self.drop_data(METADATA_GROUP).await {
             return Ok(());
@@ -269,7 +270,7 @@ impl NodeState {
         self.open_metadata_replica(incarnation).await
     }
 
-    /// Opens the replica of the meta group on what is here.
+    /// Opens the local replica of the metadata group from the data on disk.
     async fn open_metadata_replica(&self, incarnation: u32) -> Result<(), NodeFailure> {
         let context = &self.context;
         let kind = GroupKind::Meta(context.topology.clone());
@@ -288,17 +289,17 @@ impl NodeState {
         Ok(())
     }
 
-    /// Stops the replica of `group`, if one runs.
+    /// Stops the local replica of `group` if it is running.
     async fn stop_replica(&mut self, myself: &ActorRef<NodeMessage>, group: GroupId) {
         let Some(running) = self.context.groups.write().remove(&group) else { return };
-        tracing::info!(group = group.0, incarnation = running.incarnation(), "stopping a replica");
+        tracing::info!(group = group.0, incarnation = running.incarnation(), "stopping replica");
         let shard = shard_of(group);
         if let Some(shard) = shard {
             self.context.shards.remove(shard);
         }
         running.stop().await;
         if let Some(actor) = shard.and_then(|shard| self.shards.remove(&shard)) {
-            // It ends because it should: that is no failure of the node.
+            // Unlink the actor first, so that this intentional stop does not fail the node.
             actor.get_cell().unlink(myself.get_cell());
             actor.stop(None);
         }
@@ -336,7 +337,7 @@ impl NodeState {
         });
     }
 
-    /// Drops what the disk holds of a stopped replica; whether that worked.
+    /// Deletes a stopped replica's data. Returns `true` on success.
     async fn drop_data(&mut self, group: GroupId) -> bool {
         if self.context.integrity.copying.lock().contains(&group) {
             return false;
@@ -344,20 +345,20 @@ impl NodeState {
         match self.context.drop_group(group).await {
             Ok(()) => {
                 self.context.corrupt_replicas.lock().remove(&group);
-                tracing::info!(group = group.0, "dropped what this node held of a group");
+                tracing::info!(group = group.0, "deleted local replica data");
                 true
             }
             Err(error) => {
-                tracing::error!(group = group.0, %error, "cannot drop a group, trying again");
+                tracing::error!(group = group.0, %error, "failed to delete replica data, retrying");
                 false
             }
         }
     }
 
-    /// Asks the registry for leave to begin anew, until it is known: what is here of this replica, which does
-    /// not run, is damaged.
+    /// Marks a stopped replica as corrupt and requests a re-seed from the metadata group in the
+    /// background.
     fn reseed(&self, group: GroupId, incarnation: u32, reason: &str) {
-        tracing::error!(group = group.0, reason, "a replica is damaged: it begins anew");
+        tracing::error!(group = group.0, reason, "replica is corrupt, requesting re-seed");
         let context = &self.context;
         if context.corrupt_replicas.lock().insert(group, incarnation).is_none() {
             ::metrics::counter!(metrics::CORRUPT_REPLICAS_TOTAL).increment(1);
@@ -366,7 +367,8 @@ impl NodeState {
         }
     }
 
-    /// Gives a replica that was opened its actor, and its part in the cluster.
+    /// Spawns the actor of an opened shard replica, registers its handle, and initializes the group
+    /// if it is new.
     async fn run_shard(
         &mut self,
         myself: &ActorRef<NodeMessage>,
@@ -402,7 +404,8 @@ impl NodeState {
             && placement.target.first().map(|first| first.node) == Some(context.local_id())
             && group.log.is_uninitialized()
         {
-            // As formed. Once replicas have moved, an empty one waits for its leader instead.
+            // Only the initial placement may initialize a group. After any move, an empty replica
+            // waits for its leader instead.
             let voters = placement.target.iter();
             let voters = voters.map(|replica| raft_id(replica.node, replica.incarnation));
             bootstrap::initialize(&group, voters.collect::<BTreeSet<_>>()).await;
@@ -414,11 +417,12 @@ impl NodeState {
     }
 }
 
-/// Asks until the registry has answered: a damaged replica begins anew only with its leave.
+/// Requests a re-seed until the corrupt replica is replaced. A re-seed needs the approval of the
+/// metadata group.
 async fn request_reseed(context: &Arc<Context>, group: GroupId, incarnation: u32) {
-    /// The pause between two questions.
+    /// Delay between re-seed requests.
     const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-    /// How long one question may take.
+    /// Timeout for one re-seed request.
     const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
     let node = context.local_id();
     let mut has_warned = false;
@@ -432,25 +436,28 @@ async fn request_reseed(context: &Arc<Context>, group: GroupId, incarnation: u32
             }
             ProposeResult::Applied(MetadataOutcome::WouldLoseMajority(_)) => tracing::error!(
                 group = group.0,
-                "a damaged replica cannot begin anew: too few sound ones are left; repair those first"
+                "cannot re-seed corrupt replica, too few healthy replicas remain; repair the \
+                 other replicas first"
             ),
             ProposeResult::NotApplied if !std::mem::replace(&mut has_warned, true) => {
                 tracing::warn!(
                     group = group.0,
-                    "a damaged replica waits for the others to have a leader: start the nodes that are missing"
+                    "cannot re-seed corrupt replica until the metadata group has a leader; \
+                     start the missing nodes"
                 )
             }
             _ => {}
         }
         tokio::select! {
-            biased; // a stopping node asks nothing
+            biased; // Stop retrying during shutdown.
             () = context.stopping.cancelled() => return,
             () = tokio::time::sleep(RETRY_INTERVAL) => {}
         }
     }
 }
 
-/// Tells the leader table and the observer who leads `group`, until its Raft stops.
+/// Forwards leadership changes of `group` to the leader table and the observer until its Raft
+/// instance stops.
 pub(crate) async fn watch_group(
     context: Arc<Context>,
     group: Arc<RaftGroup>,
@@ -479,12 +486,12 @@ pub(crate) async fn watch_group(
         return;
     }
     if context.stores.log.corruption(group.id).is_some() {
-        // Raft met it; the node's other replicas go on.
+        // Raft stopped on a corrupt log. Re-seed this replica and keep the others running.
         context.reseed(&group);
         return;
     }
-    // Raft stops by itself only on a fatal error. After a disk's error the node stays, red, and
-    // routes its clients to others; anything else is a broken invariant.
+    // Raft stops by itself only on a fatal error. After a disk error, the node stays up in
+    // fail-safe mode and routes requests to other nodes. Any other error is a bug.
     if !fail_safe::check_stores(&context) {
         context.fail(NodeFailure::RaftStopped(group.id.0));
     }

@@ -1,4 +1,4 @@
-//! What the parts of one node share.
+//! State shared by all components of a node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,18 +45,18 @@ use crate::{
     watch,
 };
 
-/// A leadership on its way to another node. Until it arrives the leader takes no proposals.
+/// A leadership transfer in progress. The leader accepts no proposals until it completes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaderTransfer {
-    /// Who is to lead.
+    /// The node that should become leader.
     pub(crate) transferee: NodeId,
-    /// The term that is to end.
+    /// The term in which the transfer started.
     pub(crate) term: u64,
-    /// When it was begun.
+    /// Start time of the transfer.
     pub(crate) started_at: Instant,
 }
 
-/// What the parts of one node share.
+/// State shared by all components of a node.
 pub(crate) struct Context {
     pub(crate) config: Config,
     pub(crate) stores: Stores,
@@ -68,53 +68,54 @@ pub(crate) struct Context {
     pub(crate) leaders: Arc<LeaderTable>,
     pub(crate) topology: watch::Sender<Option<Arc<Topology>>>,
     pub(crate) detector: Mutex<FailureDetector>,
-    /// Peers' wall clocks (milliseconds since the Unix epoch) as their last beats told, and when.
+    /// Each peer's wall clock from its last heartbeat (Unix milliseconds), with the time of
+    /// receipt.
     pub(crate) peer_clocks: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
-    /// What the controller of this node is asked, and what it tells.
+    /// Handle to this node's placement controller.
     pub(crate) controller: ControllerHandle,
-    /// What peers said of themselves.
+    /// The status that each peer reported in its last heartbeat.
     pub(crate) peer_table: PeerTable,
-    /// A random number of this process.
+    /// Random id of this process.
     pub(crate) boot_id: u64,
-    /// When this process began.
+    /// Start time of this process.
     pub(crate) started_at: Instant,
-    /// How far peers have applied the registry, as their last beats told.
+    /// The metadata version that each peer reported in its last heartbeat.
     pub(crate) peer_metadata_versions: Mutex<BTreeMap<NodeId, u64>>,
-    /// Where peers are that this node was told of while it takes its place: its own registry, if it
-    /// has one, may be older than they.
+    /// Peer addresses learned from redirects while joining. The local metadata may be too old to
+    /// contain these peers.
     pub(crate) discovered_peers: Mutex<BTreeMap<NodeId, String>>,
-    /// Leaderships this node is handing over.
+    /// Leadership transfers that this node has started.
     pub(crate) transfers: Mutex<BTreeMap<GroupId, LeaderTransfer>>,
     /// Groups whose change of voters waits for a healthy majority. The wait is logged once.
     pub(crate) postponed_voter_changes: Mutex<BTreeSet<GroupId>>,
-    /// How many snapshots may be on their way to peers.
+    /// Limits the number of snapshots that are sent to peers concurrently.
     pub(crate) snapshot_permits: Arc<Semaphore>,
-    /// Copies for backups that leaders of this node write.
+    /// Snapshots that this node's leaders write for backups.
     pub(crate) backup_snapshots: BackupSnapshots,
-    /// Shards whose messages to others wait for a backup.
+    /// Pauses shard outboxes while a backup is taken.
     pub(crate) backup_barrier: Arc<BackupBarrier>,
-    /// Peers' replicas that lost a part of their logs unnoticed.
+    /// Replicas on peers that have lost acknowledged log entries.
     pub(crate) reverted_replicas: Arc<RevertedReplicas>,
-    /// What is applied and not yet written.
+    /// Throttles the application of entries when checkpoints fall behind.
     pub(crate) write_stall: Arc<WriteStall>,
     pub(crate) failure: watch::Sender<Option<NodeFailure>>,
-    /// Whether the disk lets this node lead.
+    /// Failure, stall and free space status of the local disk.
     pub(crate) disk_health: DiskHealth,
     /// Conditions on this node that operators must know about.
     pub(crate) alarms: Alarms,
     pub(crate) stopping: CancellationToken,
     pub(crate) is_draining: AtomicBool,
-    /// Whether every replica has caught up with its leader since this process began.
+    /// Whether every replica has caught up with its leader since this process started.
     pub(crate) has_caught_up: watch::Sender<bool>,
-    /// Looks after the blobs of this node's replicas.
+    /// Fetches missing blobs and deletes unreferenced ones for local replicas.
     pub(crate) blob_repairer: BlobRepairer,
-    /// The mark of this node's disk.
+    /// Random id of this node's data directory.
     pub(crate) storage_id: [u8; 16],
-    /// Damaged replicas, by incarnation, that wait for the registry's leave to begin anew.
+    /// The incarnation of each corrupt replica that is waiting to be re-seeded.
     pub(crate) corrupt_replicas: Mutex<BTreeMap<GroupId, u32>>,
     /// The checks for rolled-back disks and diverged replicas.
     pub(crate) integrity: IntegrityState,
-    /// Starts and stops replicas.
+    /// The actor that starts and stops local replicas.
     pub(crate) node_actor: OnceLock<ActorRef<NodeMessage>>,
 }
 
@@ -135,12 +136,13 @@ impl Context {
         self.topology.borrow().clone()
     }
 
-    /// Whether the cluster has switched a feature on.
+    /// Returns `true` if the feature is enabled in the cluster.
     pub(crate) fn is_feature_enabled(&self, feature: Feature) -> bool {
         self.topology().is_some_and(|topology| topology.has_feature(feature))
     }
 
-    /// All peers: the registry's, the configured ones, and those that this node was told of.
+    /// Returns all peers and their addresses, from the configuration, the topology and join
+    /// redirects.
     pub(crate) fn peers(&self) -> Vec<(NodeId, String)> {
         let mut peers: BTreeMap<NodeId, String> =
             self.config.members.iter().map(|member| (member.id, member.address.clone())).collect();
@@ -156,8 +158,8 @@ impl Context {
         peers.into_iter().collect()
     }
 
-    /// Connects to a peer that this node was told of. Whom it knows already it need not meet, and
-    /// must not keep once the registry forgets them.
+    /// Connects to a peer learned from a redirect. Known peers are not added, so that removing them
+    /// from the topology also disconnects them.
     pub(crate) fn add_discovered_peer(&self, node: NodeId, address: String) {
         let is_discovered = self.discovered_peers.lock().contains_key(&node);
         if !is_discovered && self.peers().iter().any(|(peer, _)| *peer == node) {
@@ -167,14 +169,14 @@ impl Context {
         self.network.set_peers(self.peers());
     }
 
-    /// Forgets whom it was told of: its registry knows them by now, or they are gone.
+    /// Forgets the peers learned from redirects. By now they are either in the topology or removed.
     pub(crate) fn clear_discovered_peers(&self) {
         if !std::mem::take(&mut *self.discovered_peers.lock()).is_empty() {
             self.network.set_peers(self.peers());
         }
     }
 
-    /// Whether the cluster was formed with this node, as far as its configuration tells.
+    /// Returns `true` if the configuration lists this node as an initial member.
     pub(crate) fn is_initial_member(&self) -> bool {
         self.config.members.iter().any(|member| member.id == self.local_id())
     }
@@ -187,7 +189,7 @@ impl Context {
         }
     }
 
-    /// How many nodes the cluster has.
+    /// Returns the number of nodes in the cluster.
     pub(crate) fn node_count(&self) -> usize {
         match self.topology() {
             Some(topology) => topology.members.len(),
@@ -195,12 +197,13 @@ impl Context {
         }
     }
 
-    /// Whether this node's disks still take writes.
+    /// Returns `true` if all stores still accept writes.
     pub(crate) fn is_storage_healthy(&self) -> bool {
         self.stores.failure().is_none()
     }
 
-    /// Ends the node; the first reason stays.
+    /// Records a fatal node failure. Only the first failure is kept, and failures during shutdown
+    /// are ignored.
     pub(crate) fn fail(&self, failure: NodeFailure) {
         if self.stopping.is_cancelled() {
             return;
@@ -209,7 +212,7 @@ impl Context {
             if current.is_some() {
                 return false;
             }
-            tracing::error!(%failure, "the node cannot go on");
+            tracing::error!(%failure, "fatal node failure");
             *current = Some(failure);
             true
         });
@@ -219,12 +222,12 @@ impl Context {
         self.is_draining.load(Ordering::Relaxed) || self.is_drain_requested(self.local_id())
     }
 
-    /// How long this process runs.
+    /// Returns the process uptime in milliseconds.
     pub(crate) fn uptime_ms(&self) -> u64 {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// What this node says of itself in a beat.
+    /// Returns the status that this node reports in its heartbeats.
     pub(crate) fn heartbeat_info(&self) -> HeartbeatInfo {
         let status = match self.not_ready_reason() {
             _ if self.is_draining() => PeerStatus::Draining,
@@ -240,32 +243,35 @@ impl Context {
         }
     }
 
-    /// Whether this node is short of space and its peers understand when it says so.
+    /// Returns `true` if this node is low on disk space and its peers support that heartbeat
+    /// status.
     pub(crate) fn reports_low_space(&self) -> bool {
         self.disk_health.is_low_on_space() && self.is_feature_enabled(Feature::HeartbeatDiskSpace)
     }
 
-    /// Whether the registry wants `node` to lead nothing and serve nobody.
+    /// Returns `true` if the metadata requires `node` to give up its leaderships and clients.
     pub(crate) fn is_drain_requested(&self, node: NodeId) -> bool {
         let topology = self.topology();
         let member = topology.as_ref().and_then(|topology| topology.member(node));
         member.is_some_and(|member| match member.state {
             MemberState::Invited | MemberState::Active => false,
             MemberState::Draining | MemberState::Leaving => true,
-            // The process that was to end has ended: the registry hears of it.
+            // A different boot id means that this node has already restarted, although the metadata
+            // does not show it yet.
             MemberState::Restarting { boot_id } => {
                 node != self.local_id() || boot_id == self.boot_id
             }
         })
     }
 
-    /// Whether `node` may be handed a leadership: it lives, stays and has space.
+    /// Returns `true` if `node` can take over a leadership: it is live, is not draining and has
+    /// disk space.
     pub(crate) fn can_lead(&self, node: NodeId) -> bool {
         let is_staying = !self.peer_table.is_draining(node) && !self.is_drain_requested(node);
         is_staying && !self.peer_table.is_low_on_space(node) && self.detector.lock().is_live(node)
     }
 
-    /// Opens a group's state and starts its Raft, on its data or empty.
+    /// Opens a group's stored state, which may be empty, and starts its Raft instance.
     pub(crate) async fn start_group(
         self: &Arc<Self>,
         id: GroupId,
@@ -275,7 +281,11 @@ impl Context {
         let opened = self.open_group(id, kind, incarnation).await;
         let group = opened.map_err(|error| self.classify_open_error(id, &error))?;
         let previous = self.groups.write().insert(id, Arc::clone(&group));
-        assert!(previous.is_none(), "two replicas of group {} would write into one log", id.0);
+        assert!(
+            previous.is_none(),
+            "group {} is already running, and two replicas must not share a log",
+            id.0
+        );
         Ok(group)
     }
 
@@ -293,7 +303,8 @@ impl Context {
         let log = log.with_tracer(self.config.tracer.as_ref());
         let log = log.with_history_flag(&self.integrity.is_enabled);
         let rows = Arc::clone(&self.stores.state);
-        // Rows are read, which may take a second or, where a snapshot is installed, far longer.
+        // Opening reads rows from disk. That can take a second, or much longer if a snapshot is
+        // installed.
         let state =
             spawn_blocking(move || GroupState::open(rows, id)).await.map_err(io::Error::other)?;
         let write_stall = Arc::clone(&self.write_stall);
@@ -306,8 +317,8 @@ impl Context {
         }
         let replica_state = Arc::new(replica_state);
         if integrity == ReplicaIntegrity::SnapshotMissing {
-            tracing::error!(group = id.0, "its snapshot is damaged or gone: writing another");
-            // Raft takes it for granted that there is one of what was purged.
+            tracing::error!(group = id.0, "snapshot is corrupt or missing, writing a new one");
+            // Raft assumes that a snapshot covers all purged log entries.
             replica_state.write_snapshot().await?;
         }
         let network = GroupNetworkFactory {
@@ -326,7 +337,8 @@ impl Context {
         Ok(group)
     }
 
-    /// A replica that cannot be opened on disks that work is damaged.
+    /// Classifies a failure to open a replica: as corruption if the stores are healthy, and as
+    /// fatal otherwise.
     fn classify_open_error(&self, id: GroupId, error: &io::Error) -> OpenError {
         let reason: Arc<str> = error.to_string().into();
         match self.is_storage_healthy() {
@@ -335,8 +347,8 @@ impl Context {
         }
     }
 
-    /// Drops what this node holds of `group`; nothing of it runs any more. The log goes last: as
-    /// long as it knows the group, the next start goes on with this.
+    /// Deletes all local data of a stopped group. The log is deleted last, so that a restart can
+    /// resume an interrupted deletion.
     pub(crate) async fn drop_group(&self, group: GroupId) -> Result<(), StorageError> {
         let Stores { state, snapshots, blobs, .. } = self.stores.clone();
         spawn_blocking(move || {
@@ -349,8 +361,10 @@ impl Context {
         write_durably(self.stores.log.as_ref(), |log, done| log.drop_group(group, done)).await
     }
 
-    /// Lets a running replica begin anew: it is damaged. It stops at once, and begins empty as soon as the
-    /// registry has given leave, which it does not where too few sound replicas would be left.
+    /// Stops a corrupt replica and requests a re-seed.
+    ///
+    /// The replica restarts empty once the metadata group approves. Approval is denied if too few
+    /// healthy replicas would remain.
     pub(crate) fn reseed(&self, replica: &RaftGroup) {
         self.notify_actor(NodeMessage::Reseed(replica.id, replica.incarnation()));
     }
@@ -358,7 +372,7 @@ impl Context {
     /// Sends a message to the node actor.
     pub(crate) fn notify_actor(&self, message: NodeMessage) {
         if let Some(actor) = self.node_actor.get() {
-            // The actor is gone only when the node stops.
+            // The send fails only if the node is shutting down.
             let _ = actor.cast(message);
         }
     }

@@ -1,4 +1,4 @@
-//! Whether a node's disks let it lead and take messages.
+//! Disk health, which determines whether a node may lead groups and accept messages.
 
 use std::sync::{
     Arc,
@@ -7,23 +7,24 @@ use std::sync::{
 
 use crate::watch;
 
-/// Once short, a node has enough space again with this many parts in a hundred more than the
-/// minimum: else it would hand leaderships to and fro at the edge.
+/// Free space needed to leave the low-space state, as a percentage of the minimum. This hysteresis
+/// prevents leaderships from moving back and forth.
 const RECOVERY_THRESHOLD_PERCENT: u64 = 110;
 
-/// Blobs need so many times the free space that messages need: they are refused long before.
+/// Free space required for new blobs, as a multiple of the minimum. Blobs are therefore rejected
+/// long before messages.
 const BLOB_HEADROOM_FACTOR: u64 = 3;
 
-/// Whether this node may lead and take messages.
+/// Failure, stall and free space status of this node's disk.
 #[derive(Debug)]
 pub(crate) struct DiskHealth {
-    /// Why the disk failed.
+    /// The reason for the disk failure, if the disk has failed.
     failed: watch::Sender<Option<Arc<str>>>,
     /// Whether a sync is overdue. Shared with the Raft groups, which pause while it is set.
     stalled: Arc<AtomicBool>,
     is_low_on_space: AtomicBool,
     is_low_on_blob_space: AtomicBool,
-    /// Bytes that are free, and all that there are; 0 where nobody knows.
+    /// Free and total bytes of the disk, or 0 if unknown.
     space: [AtomicU64; 2],
 }
 
@@ -40,7 +41,7 @@ impl Default for DiskHealth {
 }
 
 impl DiskHealth {
-    /// Whether this node's disk failed.
+    /// Returns `true` if the disk has failed.
     pub(crate) fn has_failed(&self) -> bool {
         self.failed.borrow().is_some()
     }
@@ -65,22 +66,22 @@ impl DiskHealth {
         Arc::clone(&self.stalled)
     }
 
-    /// Whether this node is short of space.
+    /// Returns `true` if the node is low on disk space.
     pub(crate) fn is_low_on_space(&self) -> bool {
         self.is_low_on_space.load(Ordering::Relaxed)
     }
 
-    /// Whether this node has too little space for new blobs.
+    /// Returns `true` if the node has too little disk space for new blobs.
     pub(crate) fn is_low_on_blob_space(&self) -> bool {
         self.is_low_on_blob_space.load(Ordering::Relaxed)
     }
 
-    /// Whether this node should lead nothing.
+    /// Returns `true` if the disk is failed, stalled or low on space, so the node should not lead.
     pub(crate) fn is_degraded(&self) -> bool {
         !self.is_operational() || self.is_low_on_space()
     }
 
-    /// Notes that the disk failed; answers whether that is news. The first reason stays.
+    /// Records a disk failure and returns `true` if it is the first. Only the first reason is kept.
     pub(crate) fn record_failure(&self, reason: &Arc<str>) -> bool {
         self.failed.send_if_modified(|current| {
             let is_first = current.is_none();
@@ -89,19 +90,20 @@ impl DiskHealth {
         })
     }
 
-    /// Notes how much is free of how much.
+    /// Records the free and total bytes of the disk.
     pub(crate) fn record_space(&self, free: u64, total: u64) {
         self.space[0].store(free, Ordering::Relaxed);
         self.space[1].store(total, Ordering::Relaxed);
     }
 
-    /// How much is free of how much; both 0 where nobody knows.
+    /// Returns the free and total bytes of the disk, or zeros if unknown.
     pub(crate) fn space(&self) -> (u64, u64) {
         let [free, total] = &self.space;
         (free.load(Ordering::Relaxed), total.load(Ordering::Relaxed))
     }
 
-    /// Notes the free space; answers whether the node was short before, and is now.
+    /// Updates the low-space flags. Returns whether the node was low on space before, and whether
+    /// it is now.
     pub(crate) fn update_low_space(&self, free: u64, min_free: u64) -> (bool, bool) {
         let was_low = self.is_low_on_space();
         let is_low = is_low_on_space(free, min_free, was_low);
@@ -113,7 +115,7 @@ impl DiskHealth {
         (was_low, is_low)
     }
 
-    /// Waits until the disk has failed, and says why.
+    /// Waits until the disk fails and returns the reason.
     pub(crate) async fn wait_for_failure(&self) -> Arc<str> {
         let mut failed = self.failed.subscribe();
         let reason = failed.wait_for(Option::is_some).await;

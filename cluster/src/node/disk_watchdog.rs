@@ -25,8 +25,8 @@ use crate::{
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A sync that takes this long is a stall. Overloaded disks take up to about a second.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout runs in this many steps. A pause of the whole process then uses up one step, and is
-/// not mistaken for a stall of the disk.
+/// Number of steps into which the stall timeout is split. A pause of the whole process then uses up
+/// only one step and is not mistaken for a disk stall.
 const TIMEOUT_STEPS: u32 = 10;
 /// The time that a status report waits for the disk. The requester waits 2 s for the report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -1,4 +1,4 @@
-//! Going away: no leadership comes to a draining node, and those it has go to nodes that stay.
+//! Draining, which moves a node's leaderships to other nodes and keeps new ones away.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -15,28 +15,30 @@ use crate::{
     raft::{RaftGroup, node_of},
 };
 
-/// How often to look whether the heirs have taken over.
+/// Interval for checking whether leadership transfers have completed.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A leadership that has not moved after this is offered anew, to another heir where there is
-/// one. A transfer takes a round trip, a flush and an election: some milliseconds; meanwhile the
-/// shard takes no proposals, so this is a part of the second that a request may wait.
+/// Timeout after which a leadership transfer is retried, with another node if possible.
+///
+/// A transfer normally takes a few milliseconds. The shard accepts no proposals meanwhile, so this
+/// must be well below the 1 s that a request may wait.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How long the registry's leader may take to hear that a drained node is back.
+/// Timeout for reporting to the metadata leader that a drained node has restarted.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before it is told again: what it noted is here by then.
+/// Delay before the restart is reported again. The local metadata replica normally applies the
+/// change within this time.
 const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// From here on this node is not ready, and its peers know that it goes away.
+/// Marks this node as draining and not ready, and notifies its peers.
 pub(crate) fn start(context: &Context) {
     if !context.is_draining.swap(true, Ordering::Relaxed) {
-        tracing::info!("draining: leaderships and clients move to other nodes");
+        tracing::info!("draining, moving leaderships and clients to other nodes");
         crate::node::health_monitor::warn_if_stop_loses_quorum(context);
         heartbeat::send(context);
     }
 }
 
-/// Has this node take its full part again once it was drained for the restart that brought it here.
+/// Reactivates this node if its previous process was drained for a restart.
 pub(crate) async fn undrain_after_restart(context: Arc<Context>) {
     let mut topology = context.topology.subscribe();
     let drained_boot_id = |current: &Option<Arc<Topology>>| {
@@ -50,7 +52,7 @@ pub(crate) async fn undrain_after_restart(context: Arc<Context>) {
         while topology.wait_for(|current| drained_boot_id(current).is_some()).await.is_ok() {
             let Some(boot_id) = drained_boot_id(&context.topology()) else { continue };
             let command = MetadataCommand::Restarted { node: context.local_id(), boot_id };
-            // Told again until the registry here says so: repeating changes nothing.
+            // The command is idempotent, so repeat it until the local metadata shows its effect.
             metadata_client::propose(&context, &command, Instant::now() + PROPOSE_TIMEOUT).await;
             tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
         }
@@ -58,8 +60,10 @@ pub(crate) async fn undrain_after_restart(context: Arc<Context>) {
     context.stopping.run_until_cancelled(work).await;
 }
 
-/// Moves all leaderships away; answers how many are left when none is or the deadline has come. One
-/// that nobody has taken yet is left: who goes before its heir is elected takes a vote along.
+/// Transfers all leaderships to other nodes and returns how many remain at the deadline.
+///
+/// A transfer counts as remaining until the new leader is active, because its election may need
+/// this node's vote.
 pub(crate) async fn transfer_leaderships(context: &Arc<Context>, deadline: Instant) -> usize {
     let mut round = 0;
     loop {
@@ -72,21 +76,22 @@ pub(crate) async fn transfer_leaderships(context: &Arc<Context>, deadline: Insta
     }
 }
 
-/// Offers each leadership of this node to an heir, unless that is under way; answers how many this
-/// node has, or had and nobody has yet.
+/// Starts a transfer for each local leadership that has none in progress. Returns the number of
+/// leaderships that no other node has taken over yet.
 async fn start_transfers(context: &Context, round: usize) -> usize {
     let mut remaining = 0;
     for group in context.all_groups() {
         let leadership = group.current_leadership();
         let candidates = transfer_candidates(context, &group);
         if candidates.is_empty() {
-            // Nobody else could lead: what this node leads ends with it.
+            // No other node can lead this group, so there is no transfer to wait for.
             continue;
         }
         let pending = context.transfers.lock().get(&group.id).copied();
         match leadership.leader {
             Some(leader) if leader == context.local_id() => remaining += 1,
-            // Its entry of the new term may need this node's disk for a majority.
+            // The new leader may need this node for a majority to commit the first entry of its
+            // term.
             _ if pending.is_some() && !group.has_active_leader() => {
                 remaining += 1;
                 continue;
@@ -112,9 +117,11 @@ async fn start_transfers(context: &Context, round: usize) -> usize {
     remaining
 }
 
-/// The voters that live, stay and have space. A node that goes away takes whoever lives where there
-/// is none such; one that is short of space stays what it is: the others are as short as itself, and
-/// it would go round and round.
+/// Returns the voters that can take over the leadership: live, not draining and with enough disk
+/// space.
+///
+/// If there are none, a draining node falls back to any live voter. A node that is only low on
+/// space keeps the leadership, which would otherwise circulate among full nodes.
 fn transfer_candidates(context: &Context, group: &RaftGroup) -> Vec<NodeId> {
     let voters = group.raft.voter_ids().map(node_of);
     let others: Vec<NodeId> = voters.filter(|node| *node != context.local_id()).collect();

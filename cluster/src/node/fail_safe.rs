@@ -1,17 +1,15 @@
-//! What a node does when its disk fails, or fills up.
+//! Fail-safe behavior for a failed or full disk.
 //!
-//! **Failed**: a write or sync of the log, the rows or a snapshot failed. What the disk holds is
-//! unknown from then on, so the node's replicas stop: they lead no more, vote no more and take
-//! nothing more. The node lives: it routes its clients' requests to the leaders on other nodes, and
-//! is not ready. Its process restarts it once the disk is well; opening the stores writes anew what
-//! may not be on disk.
+//! **Failed disk.** After a write or sync error, the disk's contents are unknown, so all local
+//! replicas stop. The node stays up but is not ready, and routes client requests to leaders on
+//! other nodes. It reports itself as a suspect in its heartbeats, so peers elect new leaders
+//! immediately. The process restarts once the disk is healthy, and opening the stores rewrites any
+//! data that may not be durable.
 //!
-//! **Short**: there is less free space than the configured minimum. The node hands its leaderships
-//! to nodes that have space, and takes no new messages where it cannot. It keeps following, and takes
-//! what makes room: acknowledgements, expiry, checkpoints, snapshots.
-//!
-//! Its beats say so. One whose disk failed names itself as suspected: peers elect others at once. One
-//! that is short says that, and keeps the leaderships that nobody with space can take.
+//! **Low disk space.** Below the configured minimum, the node reports low space in its heartbeats
+//! and transfers its leaderships to nodes that have space. Shards that it cannot hand over reject
+//! new messages. The node still follows other leaders and processes work that frees space:
+//! acknowledgments, expiry, checkpoints and snapshots.
 
 use std::sync::Arc;
 
@@ -21,7 +19,7 @@ use crate::{
     node::{context::Context, disk_watchdog},
 };
 
-/// Looks at the stores; the first failure stops every replica. Answers whether there is one.
+/// Returns `true` if a store has failed. The first failure stops all local replicas.
 pub(crate) fn check_stores(context: &Arc<Context>) -> bool {
     let Some(reason) = context.stores.failure() else { return false };
     if !context.disk_health.record_failure(&reason) {
@@ -29,11 +27,11 @@ pub(crate) fn check_stores(context: &Arc<Context>) -> bool {
     }
     tracing::error!(
         %reason,
-        "this node's disk failed: it leads nothing and stores nothing until it is well again"
+        "disk failed, stopping all local replicas until the disk is healthy"
     );
     ::metrics::gauge!(metrics::FAIL_SAFE).set(1.0);
     let groups = context.all_groups();
-    // The licences end before anybody else may lead.
+    // Give up the leader leases before the heartbeat lets other nodes take over.
     for group in &groups {
         group.retire();
     }
@@ -41,14 +39,14 @@ pub(crate) fn check_stores(context: &Arc<Context>) -> bool {
     for group in groups {
         tokio::spawn(async move {
             if let Err(error) = group.raft.shutdown().await {
-                tracing::debug!(group = group.id.0, %error, "raft had stopped before");
+                tracing::debug!(group = group.id.0, %error, "Raft had already stopped");
             }
         });
     }
     true
 }
 
-/// Looks at the free space.
+/// Measures the free disk space and updates the low-space state.
 pub(crate) async fn check_free_space(context: &Arc<Context>) {
     let Some(disk) = disk_watchdog::disk_usage(context).await else { return };
     ::metrics::gauge!(metrics::DISK_FREE_BYTES).set(disk.free_bytes as f64);
@@ -62,12 +60,17 @@ pub(crate) async fn check_free_space(context: &Arc<Context>) {
             tracing::error!(
                 free_bytes = disk.free_bytes,
                 min_free,
-                "short of disk space: this node takes no new messages and leads nothing; free some"
+                "low disk space, rejecting new messages and giving up leaderships; free some \
+                 disk space"
             );
-            // Ahead of its leaderships, which its peers would else hand back.
+            // Announce the status before transferring leaderships, or peers would transfer them
+            // back.
             heartbeat::send(context);
         }
-        (true, false) => tracing::info!(free_bytes = disk.free_bytes, "enough disk space again"),
+        (true, false) => tracing::info!(
+            free_bytes = disk.free_bytes,
+            "free disk space is above the minimum again"
+        ),
         _ => {}
     }
 }

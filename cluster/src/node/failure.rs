@@ -1,76 +1,79 @@
-//! Why a node, or one of its groups, does not go on.
+//! Errors that stop a node or prevent a group from opening.
 
 use std::sync::Arc;
 
-/// Why a node may not join.
+/// The reason why the cluster rejected a join request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinRejection {
-    /// The registry does not name it.
-    #[error("it was not invited; invite it and give it the token")]
+    /// The node has not been invited to the cluster.
+    #[error("the node was not invited; invite it and give it the join token")]
     NotInvited,
-    /// It brought no token.
-    #[error("it needs the one-use token of its invitation (`node.join-token-file`)")]
+    /// The node did not present a join token.
+    #[error("the node needs the single-use token from its invitation (`node.join-token-file`)")]
     TokenMissing,
-    /// It brought another token.
-    #[error("its token is not that of its last invitation")]
+    /// The join token does not match the latest invitation.
+    #[error("the join token does not match the node's latest invitation")]
     TokenMismatch,
-    /// The token was used with another disk.
+    /// The join token was already used with another data directory.
     #[error(
-        "its token is used: the cluster knows the node with another data directory; bring that back, or tell the cluster to replace the node"
+        "the join token was already used with another data directory; restore that directory, \
+         or tell the cluster to replace the node"
     )]
     TokenUsed,
 }
 
-/// Why a node cannot go on.
+/// A fatal error that stops a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeFailure {
-    /// An actor died on a broken invariant.
+    /// An actor exited because an invariant was violated.
     #[error("the {0} actor died")]
     ActorDied(&'static str),
-    /// A Raft group stopped.
+    /// A Raft group stopped unexpectedly.
     #[error("raft group {0} stopped")]
     RaftStopped(u32),
-    /// A shard could not be opened.
+    /// A Raft group could not be opened.
     #[error("group {group} could not be opened: {reason}")]
     GroupUnusable {
-        /// The group.
+        /// The Raft group's id.
         group: u32,
-        /// Why.
+        /// The underlying error message.
         reason: Arc<str>,
     },
-    /// The disk is empty, but the registry has this node: it lost its disk.
+    /// The node is a member of the cluster, but its data directory is empty.
     #[error(
-        "this node's disk is empty, but the cluster knows the node: bring its data directory back, or tell the cluster to replace it"
+        "this node's disk is empty, but it is already a cluster member: restore its data \
+         directory, or tell the cluster to replace the node"
     )]
     DiskLost,
-    /// The cluster does things that this process does not know: it is of an older release.
+    /// The cluster has enabled features that this older release does not support.
     #[error(
-        "the cluster has switched on features {missing:#x}, which this release does not know: start the release that the other nodes run, or a newer one"
+        "the cluster has enabled features {missing:#x}, which this release does not support: \
+         run the same release as the other nodes, or a newer one"
     )]
     FeaturesMissing {
-        /// The features' bits.
+        /// Bit set of the unsupported features.
         missing: u64,
     },
-    /// The log takes no writes.
-    #[error("the log takes no writes: {reason}")]
+    /// The log cannot be written.
+    #[error("cannot write to the log: {reason}")]
     DiskUnusable {
-        /// Why.
+        /// The underlying error message.
         reason: Arc<str>,
     },
-    /// The cluster does not let this node join.
-    #[error("the cluster refuses this node: {0}")]
+    /// The cluster rejected this node's join request.
+    #[error("cannot join the cluster: {0}")]
     JoinRejected(JoinRejection),
 }
 
-/// Why a group did not start.
+/// The reason why a local replica could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum OpenError {
-    /// What the disk holds of it is damaged.
-    #[error("the replica is damaged: {0}")]
+    /// The replica's data on disk is corrupt.
+    #[error("the replica is corrupt: {0}")]
     Corrupt(Arc<str>),
-    /// The node cannot go on.
+    /// The error is fatal for the whole node.
     #[error(transparent)]
     Fatal(#[from] NodeFailure),
 }

@@ -18,7 +18,7 @@ const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 struct QuorumStatus {
     /// Voters that are silent or whose disk does not work.
     unavailable: BTreeSet<u16>,
-    /// The number of groups in which the remaining voters are no majority.
+    /// The number of groups whose available voters do not form a majority.
     groups_lost: usize,
 }
 
@@ -46,7 +46,8 @@ impl QuorumStatus {
 /// The state that was last logged.
 #[derive(Debug, Default)]
 struct HealthMonitor {
-    /// Until the node has been ready once, the process reports on its startup.
+    /// Whether the node has been ready at least once. Before that, the startup code logs its
+    /// progress.
     was_ready: bool,
     not_ready_reason: Option<&'static str>,
     unavailable: BTreeSet<u16>,
@@ -84,7 +85,7 @@ impl HealthMonitor {
         }
     }
 
-    /// An election normally ends within one tick, so only a second tick without a leader is logged.
+    /// Logs shards that have had no leader for two ticks. A normal election ends within one tick.
     fn check_leaders(&mut self, context: &Context) {
         let shards = context.shards_without_leader();
         if shards > 0 {

@@ -1,41 +1,42 @@
-//! What a node does about its replica of one group: pure.
+//! Decides whether a node starts, keeps or drops its replica of a group. This module performs no
+//! I/O.
 //!
-//! The registry a node has applied may be older than the data on its disk. Incarnations tell: they
-//! count the changes of the group's placement, so a registry that has seen fewer changes than the
-//! replica's incarnation knows nothing of it, and decides nothing about it.
+//! A node's metadata may be older than the replica on its disk. An incarnation is the placement
+//! version that created the replica. Metadata with a lower placement version therefore predates the
+//! replica and must not cause its deletion.
 
 use crate::metadata::group_placement::Replica;
 
-/// What is known of one group on this node.
+/// The desired and actual state of this node's replica of one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LocalReplicaState {
-    /// The replica that the registry gives this node.
+    /// The replica that the metadata assigns to this node.
     pub(crate) desired: Option<Replica>,
-    /// The changes of the group's placement that the registry has seen.
+    /// The group's placement version in the local metadata.
     pub(crate) placement_version: u64,
-    /// Whether the registry is known to be the newest: nothing begins or ends on an old one.
+    /// Whether the local metadata is up to date. Stale metadata never creates or drops a replica.
     pub(crate) is_metadata_current: bool,
-    /// The incarnation of the replica that runs.
+    /// The incarnation of the running replica.
     pub(crate) running: Option<u32>,
-    /// The incarnation of the replica whose data lies on the disk.
+    /// The incarnation of the replica that is stored on disk.
     pub(crate) stored: Option<u32>,
-    /// Whether that data is damaged.
+    /// Whether the stored replica is corrupt.
     pub(crate) is_corrupt: bool,
 }
 
-/// What to do next.
+/// The next action for a local replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaAction {
-    /// Nothing (for now).
+    /// Leave the replica as it is for now.
     Wait,
-    /// Start the replica of this incarnation: on its data, or, where there is none, empty.
+    /// Start the replica with this incarnation, from its stored data or empty.
     Start(u32),
-    /// Stop what runs and drop its data.
+    /// Stop the replica and delete its data.
     Drop,
 }
 
 impl LocalReplicaState {
-    /// Decides.
+    /// Returns the action that moves the local replica toward its desired state.
     pub(crate) fn next_action(&self) -> ReplicaAction {
         let desired = self.desired.map(|replica| replica.incarnation);
         match self.running.or(self.stored) {
@@ -120,7 +121,7 @@ mod tests {
         assert_eq!(
             LocalReplicaState { running: None, ..removed }.next_action(),
             ReplicaAction::Drop,
-            "after a restart"
+            "a removed replica must also be dropped after a restart"
         );
     }
 
@@ -133,7 +134,7 @@ mod tests {
             LocalReplicaState { stored: None, is_corrupt: false, ..reseeded }.next_action(),
             ReplicaAction::Start(5)
         );
-        // An old registry that still names an earlier replica.
+        // Stale metadata that still lists an earlier incarnation must not drop the replica.
         let stale = LocalReplicaState { stored: Some(5), ..with_metadata(Some(3), 4) };
         assert_eq!(stale.next_action(), ReplicaAction::Wait);
     }

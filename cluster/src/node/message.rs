@@ -1,23 +1,23 @@
-//! What the node actor is told, by whoever finds out that a replica has to start, stop or begin anew.
+//! Messages that make the node actor start, stop or re-seed replicas.
 
 use heliograph_storage::GroupId;
 use tokio::sync::oneshot;
 
 use crate::node::failure::NodeFailure;
 
-/// What the node actor is told.
+/// Messages for the node actor.
 pub(crate) enum NodeMessage {
-    /// Compare the replicas with the registry.
+    /// Reconciles the local replicas with the metadata.
     Tick,
-    /// Start the replica of the meta group, of this incarnation, whose data is here, and tell how
-    /// that went. Replicas are started and stopped by this actor alone: two Rafts of one replica
-    /// would answer for each other, and write into one log.
+    /// Opens the stored metadata replica with this incarnation and replies with the result.
+    ///
+    /// Only the node actor starts and stops replicas. Two Raft instances of one replica would share
+    /// an identity and a log.
     OpenMetadata(u32, oneshot::Sender<Result<(), NodeFailure>>),
-    /// Start the meta group as the replica of this incarnation; an empty one that runs under
-    /// another is replaced.
+    /// Starts the metadata replica with this incarnation, replacing any older incarnation.
     StartMetadata(u32),
-    /// The running replica of this group, with its incarnation, is damaged. Whoever meets that says so: by the
-    /// time it is heard, another one may have begun anew.
+    /// Re-seeds the corrupt replica of this group and incarnation. The incarnation keeps a late
+    /// report from affecting a replica that was already re-seeded.
     Reseed(GroupId, u32),
     /// Stop the running replica of this group and incarnation, and have it re-seeded.
     Quarantine(GroupId, u32, QuarantineReason),

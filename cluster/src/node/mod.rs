@@ -1,4 +1,5 @@
-//! One node of the cluster: composes log, state, network, Raft groups, actors and delivery.
+//! A cluster node, which ties together storage, networking, Raft groups, actors and message
+//! delivery.
 
 pub(crate) mod actor;
 pub(crate) mod context;
@@ -64,14 +65,14 @@ const ACTOR_DIED: NodeFailure = NodeFailure::ActorDied("node");
 /// The interval at which [`Node::ready`] polls replica health, which has no change notification.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Why a node did not start.
+/// The reason why a node failed to start.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// Its configuration is wrong.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// It cannot work.
+    /// The node hit a fatal error during startup.
     #[error(transparent)]
     Failure(#[from] NodeFailure),
 }
@@ -91,19 +92,20 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// Starts a node over its stores and its network. It takes its place in the background: see
-    /// [`Node::ready`].
+    /// Starts a node on the given stores and network. The node joins the cluster in the background,
+    /// and [`Node::ready`] waits for that.
     ///
     /// # Errors
-    /// When the configuration is wrong or a store is unusable.
+    /// Returns [`StartError::Config`] for an invalid configuration, and [`StartError::Failure`] if
+    /// a store is unusable.
     pub fn start(
         config: Config,
         stores: Stores,
         network: Arc<dyn Network>,
         env: Env,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        // An `async fn` is compiled where it is awaited, with all that it spawns: Raft and the actors
-        // would be compiled anew for each program and each test that starts a node.
+        // Box the future to reduce build times. An `async fn` is compiled where it is awaited, so
+        // Raft and the actors would be recompiled for every binary that starts a node.
         Box::pin(Self::start_inner(config, stores, network, env))
     }
 
@@ -144,7 +146,7 @@ impl Node {
         let bootstrap_context = Arc::clone(&context);
         tasks.spawn(async move {
             tokio::select! {
-                biased; // a stopping node takes no place
+                biased; // Do not bootstrap or join during shutdown.
                 () = bootstrap_context.stopping.cancelled() => {}
                 result = bootstrap::run(&bootstrap_context) => {
                     if let Err(failure) = result {
@@ -156,22 +158,22 @@ impl Node {
         Ok(Self { context, relay_service, actor, tasks })
     }
 
-    /// The node as front doors see it.
+    /// Returns the messaging API for frontends.
     pub fn relay(&self) -> Arc<dyn Relay> {
         self.relay_service.relay()
     }
 
-    /// The cluster's entities, as domains see them.
+    /// Returns the API for the cluster's entities.
     pub fn entities(&self) -> Entities {
         self.relay_service.entities()
     }
 
-    /// What is too large for rows, as doors see it.
+    /// Returns the API for blobs, which hold data that is too large for the Raft log.
     pub fn blobs(&self) -> Arc<dyn BlobService> {
         Arc::new(ClusterBlobs(Arc::clone(&self.context)))
     }
 
-    /// The cluster as its operators see it.
+    /// Returns the cluster administration API.
     pub fn admin(&self) -> Arc<dyn ClusterAdmin> {
         Arc::new(AdminService::new(&self.context, &self.relay_service))
     }
@@ -181,21 +183,21 @@ impl Node {
         self.context.alarms.clone()
     }
 
-    /// Nodes, shards and settings, once the cluster is formed.
+    /// Returns the current topology, or `None` before the cluster is bootstrapped.
     pub fn topology(&self) -> Option<Arc<Topology>> {
         self.context.topology()
     }
 
-    /// The replicas on this node.
+    /// Returns the shard replicas that run on this node.
     pub fn shards(&self) -> Arc<LocalShards> {
         Arc::clone(&self.context.shards)
     }
 
-    /// Waits until this node has its place, its replicas run and have caught up, and it knows a
-    /// leader of every shard; or until it fails.
+    /// Waits until this node has joined the cluster, its replicas have caught up, and every shard
+    /// has a known leader.
     ///
     /// # Errors
-    /// What [`Node::failed`] answers.
+    /// Returns the [`NodeFailure`] if the node fails before it becomes ready.
     pub async fn ready(&self) -> Result<(), NodeFailure> {
         let mut topology = self.context.topology.subscribe();
         let mut leaders = self.context.leaders.changes();
@@ -209,7 +211,7 @@ impl Node {
                 return Ok(());
             }
             let changed = tokio::select! {
-                biased; // a failure first
+                biased; // Check for a failure first.
                 changed = failure.changed() => changed,
                 changed = topology.changed() => changed,
                 changed = leaders.changed() => changed,
@@ -222,30 +224,32 @@ impl Node {
         }
     }
 
-    /// Why this node does not serve; `None` when it does.
+    /// Returns the reason why this node is not ready, or `None` if it is ready.
     pub fn not_ready_reason(&self) -> Option<&'static str> {
         self.context.not_ready_reason()
     }
 
-    /// Waits until the node cannot go on; the process should exit then.
+    /// Waits for a fatal node failure, after which the process should exit.
     pub async fn failed(&self) -> NodeFailure {
         let mut failure = self.context.failure.subscribe();
         let failed = failure.wait_for(Option::is_some).await;
         failed.ok().and_then(|failure| failure.clone()).unwrap_or(ACTOR_DIED)
     }
 
-    /// Waits until this node's disk has failed, and says why. The node then serves what needs no disk
-    /// here, and the process should be started anew once the disk is well.
+    /// Waits until this node's disk fails and returns the reason.
+    ///
+    /// The node keeps serving requests that need no local disk. Restart the process once the disk
+    /// is healthy.
     pub async fn disk_failed(&self) -> Arc<str> {
         self.context.disk_health.wait_for_failure().await
     }
 
-    /// Waits until an operator has asked this node to drain.
+    /// Waits until an operator requests that this node drains.
     pub async fn drain_requested(&self) {
         self.wait_for_topology(|context| context.is_drain_requested(context.local_id())).await;
     }
 
-    /// Waits until no operator asks this node to drain any more.
+    /// Waits until no drain is requested for this node.
     pub async fn drain_canceled(&self) {
         self.wait_for_topology(|context| !context.is_drain_requested(context.local_id())).await;
     }
@@ -259,41 +263,46 @@ impl Node {
         }
     }
 
-    /// Begins to go away: the node is not ready any more, nobody hands it a leadership, and those
-    /// it has move to nodes that stay. Answers when they have, or `patience` is over. Clients are
-    /// still served, and connections stay.
+    /// Marks the node as not ready and transfers its leaderships to other nodes.
+    ///
+    /// Returns when all leaderships have moved or `timeout` expires. The node keeps serving its
+    /// existing client connections.
     pub async fn drain(&self, timeout: Duration) {
         drain::start(&self.context);
         self.transfer_leaderships(timeout).await;
     }
 
-    /// Moves all leaderships to nodes that stay; answers when they have moved, or `patience` is
-    /// over.
+    /// Transfers all leaderships to other nodes. Returns when they have moved or `timeout` expires.
     pub async fn transfer_leaderships(&self, timeout: Duration) {
         let remaining = drain::transfer_leaderships(&self.context, Instant::now() + timeout).await;
         if remaining > 0 {
-            tracing::warn!(remaining, "leaderships did not move in time: the others will elect");
+            tracing::warn!(
+                remaining,
+                "leadership transfers timed out, remaining groups will hold elections"
+            );
         }
     }
 
-    /// Drains what is not drained yet and stops: connections' last words, Raft, actors, network,
-    /// then the log. Takes `patience` at most for the leaderships and as long for the last words,
-    /// and a little more for the rest.
+    /// Drains the node and shuts it down.
+    ///
+    /// The node flushes pending acknowledgments, then stops Raft, the actors, the network and the
+    /// log. `timeout` applies separately to the leadership transfers and to the flush. The
+    /// remaining steps take a little extra time.
     pub async fn shutdown(self, timeout: Duration) {
         let context = &self.context;
         self.drain(timeout).await;
         self.relay_service.drain(timeout).await;
         context.stopping.cancel();
         for group in context.all_groups() {
-            // A failed disk takes no checkpoint.
+            // A failed disk cannot store a checkpoint.
             if context.disk_health.has_failed() {
                 continue;
             }
             if let Err(error) = group.state.checkpoint().await {
-                tracing::warn!(group = group.id.0, %error, "the last checkpoint failed; the log has everything");
+                tracing::warn!(group = group.id.0, %error, "final checkpoint failed, state will be recovered from the log");
             }
             if let Err(error) = group.raft.shutdown().await {
-                tracing::warn!(group = group.id.0, %error, "raft did not stop cleanly");
+                tracing::warn!(group = group.id.0, %error, "Raft did not shut down cleanly");
             }
         }
         self.relay_service.stop().await;
@@ -354,7 +363,7 @@ fn new_context(
     })
 }
 
-/// Spawns the node actor; the node cannot go on without it.
+/// Spawns the node actor. If the actor exits unexpectedly, the node fails.
 async fn spawn_actor(
     context: &Arc<Context>,
     observer: Arc<dyn ShardObserver>,
@@ -366,22 +375,22 @@ async fn spawn_actor(
     context.node_actor.get_or_init(|| actor.clone());
     let context = Arc::clone(context);
     tasks.spawn(async move {
-        // However it ended. Of a node that stops it is no failure.
+        // Any exit of the actor is fatal, except during shutdown, when `fail` does nothing.
         drop(join_handle.await);
         context.fail(ACTOR_DIED);
     });
     Ok(actor)
 }
 
-/// Which replica of meta to start with: the one whose data is here. Others have to ask first: see
-/// [`bootstrap`].
+/// Returns the incarnation of the metadata replica on disk. If there is none, [`bootstrap`] gets
+/// the incarnation from the cluster.
 fn stored_metadata_incarnation(context: &Context) -> Option<u32> {
     let stored = GroupLog::stored_incarnation(context.stores.log.as_ref(), METADATA_GROUP);
-    // What cannot be read turns out when the group is opened.
+    // A read error surfaces later, when the group is opened.
     stored.unwrap_or(Some(0))
 }
 
-/// Connects to the nodes of each new topology and starts its shards.
+/// Updates the peer list and reconciles local replicas after each topology change.
 async fn watch_topology(context: Arc<Context>, actor: ActorRef<NodeMessage>) {
     let mut topology = context.topology.subscribe();
     loop {
@@ -396,7 +405,7 @@ async fn watch_topology(context: Arc<Context>, actor: ActorRef<NodeMessage>) {
             }
         }
         tokio::select! {
-            biased; // a stopping node starts nothing
+            biased; // Do not start replicas during shutdown.
             () = context.stopping.cancelled() => return,
             changed = topology.changed() => if changed.is_err() { return },
         }

@@ -1,5 +1,7 @@
-//! When a node is ready: who restarts nodes in turn goes on to the next once this one is, so ready
-//! means that the cluster can do without another node again.
+//! Node readiness.
+//!
+//! A rolling restart moves on to the next node once this one is ready. Ready therefore means that
+//! the cluster can again tolerate the loss of another node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,16 +21,17 @@ use crate::{
     node::{context::Context, replica_health::HealthProblem},
 };
 
-/// How often a node that has just started looks whether it has caught up.
+/// Interval for checking whether the node has caught up after startup.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const NO_LEADERS: &str =
-    "waiting for leaders of all shards: `heliograph cluster status` tells which nodes they lack";
-/// Whoever was silent for so long is not there: to elect another leader takes less.
+const NO_LEADERS: &str = "waiting for leaders of all shards: `heliograph cluster status` shows which nodes are \
+     missing";
+/// Silence after which a node counts as unreachable. Electing a new leader takes less time than
+/// this.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Context {
-    /// How many shards have no leader that this node knows of, or hears: who is cut off from most others serves
-    /// nobody.
+    /// Returns the number of shards without a known, reachable leader. A node that is cut off from
+    /// the majority cannot serve those shards.
     pub(crate) fn shards_without_leader(&self) -> usize {
         let Some(topology) = self.topology() else { return 0 };
         let (detector, now) = (self.detector.lock(), Instant::now());
@@ -42,7 +45,7 @@ impl Context {
             if leader != self.local_id() {
                 return is_reachable(&leader);
             }
-            // Whatever it leads, it decides nothing without the others.
+            // A local leader counts only if it can reach a majority of the voters.
             topology.placement(*shard).is_some_and(|Placement { voters, .. }| {
                 voters.iter().filter(|replica| is_reachable(&replica.node)).count()
                     > voters.len() / 2
@@ -51,19 +54,19 @@ impl Context {
         topology.shards().filter(|shard| !has_leader(shard)).count()
     }
 
-    /// Whether all shards this node holds are open.
+    /// Returns `true` if all shard replicas assigned to this node are open.
     pub(crate) fn has_opened_shards(&self) -> bool {
         let Some(topology) = self.topology() else { return false };
         topology.shards_of(self.local_id()).count() == self.shards.all().len()
     }
 
-    /// Whether this node has just started. What it knows of the cluster may be older than what it had told
-    /// clients: it refuses nobody for good by that.
+    /// Returns `true` until this node has caught up after startup. Until then its state may be
+    /// stale, so it must not permanently reject clients based on that state.
     pub(crate) fn is_catching_up(&self) -> bool {
         !*self.has_caught_up.borrow()
     }
 
-    /// Why this node does not serve; `None` when it does.
+    /// Returns the reason why this node is not ready, or `None` if it is ready.
     pub(crate) fn not_ready_reason(&self) -> Option<&'static str> {
         let catching_up = || self.is_catching_up().then_some("catching up with the leaders");
         let stalled =
@@ -78,8 +81,10 @@ impl Context {
         self.config.host.lacks_client_certificate().then_some(NO_CLIENT_CERTIFICATE)
     }
 
-    /// Why clients had better go to another node. Past its start that is no lack of a few leaders: all nodes lack them, and
-    /// serve all other shards.
+    /// Returns the reason why clients should use another node, if there is one.
+    ///
+    /// After startup, a few leaderless shards are not such a reason. They affect all nodes equally,
+    /// and the other shards remain available.
     pub(crate) fn redirect_reason(&self) -> Option<&'static str> {
         let reason = self.not_ready_reason()?;
         let shards = self.topology().map_or(0, |topology| topology.shards().count());
@@ -95,31 +100,35 @@ impl Context {
             .or_else(|| self.certificate_reason())
     }
 
-    /// As [`Self::not_ready_reason`], but for catching up.
+    /// Runs the checks of [`Self::not_ready_reason`] that do not depend on replicas having caught
+    /// up.
     fn base_not_ready_reason(&self) -> Option<&'static str> {
-        // First: without its replica of the registry a node knows nothing of the rest.
+        // Check this first, because the other checks need a working metadata replica.
         if !self.corrupt_replicas.lock().is_empty() {
             return Some(
                 "a corrupt, rolled-back or diverged replica will be re-seeded when its group has a leader: see the log",
             );
         }
         let Some(topology) = self.topology() else {
-            return Some("waiting for a quorum of the first members");
+            return Some("waiting for a quorum of the initial members");
         };
         if !self.is_storage_healthy() {
-            return Some("this node's disk failed: it restarts by itself once the disk is well");
+            return Some(
+                "this node's disk failed: the node restarts automatically once the disk is \
+                 healthy",
+            );
         }
         if let Some(reason) = self.drain_reason(&topology) {
             return Some(reason);
         }
         if !topology.member(self.local_id()).is_some_and(|member| member.admitted) {
-            return Some("waiting for the registry to note this node");
+            return Some("waiting to be admitted to the cluster");
         }
         if !self.has_opened_shards() {
             return Some("opening the shards");
         }
         if self.has_reseeding_voter(&topology) {
-            return Some("a replica that began anew has no vote yet: it is catching up");
+            return Some("a re-seeded replica is catching up and is not a voter yet");
         }
         if self.shards_without_leader() > 0 {
             return Some(NO_LEADERS);
@@ -127,7 +136,7 @@ impl Context {
         None
     }
 
-    /// Why this node sends clients and leaderships away, if it does.
+    /// Returns the reason why this node is draining, or `None` if it is not.
     fn drain_reason(&self, topology: &Topology) -> Option<&'static str> {
         if !self.is_draining() {
             return None;
@@ -135,13 +144,13 @@ impl Context {
         Some(match topology.member(self.local_id()).map(|member| member.state) {
             Some(MemberState::Restarting { .. }) => "drained by an operator until it is restarted",
             Some(MemberState::Draining) => "drained by an operator until `undrain`",
-            Some(MemberState::Leaving) => "an operator removes it",
-            _ => "the node is going away",
+            Some(MemberState::Leaving) => "an operator is removing the node",
+            _ => "the node is shutting down",
         })
     }
 
-    /// Whether a replica here began anew and does not vote yet: until then its group can do without no
-    /// other.
+    /// Returns `true` if a re-seeded local replica is not a voter yet. Until it is, its group
+    /// cannot afford to lose another replica.
     fn has_reseeding_voter(&self, topology: &Topology) -> bool {
         let local = self.local_id();
         let is_reseeded = |group: &GroupId| {
@@ -154,20 +163,22 @@ impl Context {
         groups.filter(is_reseeded).any(|group| !is_voter(group))
     }
 
-    /// Whether every replica here has heard from its leader and applied what that had committed.
+    /// Returns `true` if every local replica has contacted its leader and applied the leader's
+    /// committed entries.
     fn all_replicas_current(&self) -> bool {
         self.base_not_ready_reason().is_none()
             && self.all_groups().iter().all(|group| group.is_up_to_date())
     }
 }
 
-/// Notes when this node has caught up after its start. What it lags by later is the work of the
-/// moment: only a start leaves it behind by all that was accepted meanwhile, with nobody to count
-/// on it.
+/// Sets `has_caught_up` once all replicas have caught up after startup.
+///
+/// Only a restart leaves a node behind by everything accepted during its downtime. Later lag is
+/// ordinary replication delay and is not tracked here.
 pub(crate) async fn track_initial_catch_up(context: Arc<Context>) {
     while !context.all_replicas_current() {
         tokio::select! {
-            biased; // a stopping node catches up no more
+            biased; // Stop waiting during shutdown.
             () = context.stopping.cancelled() => return,
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }

@@ -1,15 +1,16 @@
 //! The definition of a healthy replica.
 //!
-//! Readiness, the cluster's status, `drain --wait` and changes of placement all use
-//! [`ReplicaCondition::problem`]. Readiness applies it to the node's own state. The others apply it to
-//! the reports of the nodes, and add what a node cannot know about itself (see `admin::voters`).
+//! Readiness, the cluster status, `drain --wait` and placement changes all use
+//! [`ReplicaCondition::problem`]. Readiness applies it to the node's own state. The others apply it
+//! to node reports and add problems that a node cannot detect itself (see `admin::voter_health`).
 
 use heliograph_cluster_api::admin::{Alarm, AlarmKind};
 use heliograph_storage::GroupId;
 
 use crate::node::context::Context;
 
-/// Why a replica does not count toward a healthy majority. The most serious problem is the lowest.
+/// The reason why a replica does not count toward a healthy majority, ordered from most to least
+/// serious.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum HealthProblem {
     Unreachable,
@@ -43,7 +44,7 @@ impl HealthProblem {
     }
 }
 
-/// A node's condition, as the node itself knows it.
+/// A node's condition, as observed by the node itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeCondition<'a> {
     pub(crate) disk_failed: bool,
@@ -65,13 +66,13 @@ impl NodeCondition<'_> {
     }
 }
 
-/// A replica's condition, as its node knows it.
+/// A replica's condition, as observed by its node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplicaCondition<'a> {
     pub(crate) node: NodeCondition<'a>,
     pub(crate) group: GroupId,
     pub(crate) is_corrupt: bool,
-    /// `None` if the replica is not running.
+    /// Whether the replica has caught up, or `None` if it is not running.
     pub(crate) has_caught_up: Option<bool>,
 }
 

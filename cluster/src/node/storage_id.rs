@@ -1,18 +1,22 @@
-//! The mark of a disk: drawn once and kept in the log itself, so that a node without its log cannot
-//! bring it. The registry notes it when it admits the node.
+//! The storage id, a random id that identifies a node's data directory.
 //!
-//! It is kept twice: a group of the log whose records are damaged takes no writes until it is
-//! dropped, and the mark must outlive that.
+//! The id is stored in the log, so a node that loses its log also loses the id. The metadata group
+//! records the id when it admits the node.
+//!
+//! The log holds two copies. A log group with corrupt records must be dropped before it accepts
+//! writes again, and the id must survive that.
 
 use heliograph_cluster_api::Env;
 use heliograph_storage::{Error, GroupId};
 
 use crate::{config::Stores, raft::write_durably};
 
-/// The groups under whose votes the log keeps the mark: the last of 20 bits, far above any shard.
+/// The log groups whose vote records hold the storage id. They are the highest 20-bit ids, far
+/// above any shard.
 pub(crate) const STORAGE_ID_GROUPS: [GroupId; 2] = [GroupId(0xF_FFFF), GroupId(0xF_FFFE)];
 
-/// Reads the mark of this disk; a new disk gets one, durable before this returns.
+/// Loads the storage id, or generates one for a new disk. The id is durable when this function
+/// returns.
 pub(crate) async fn load_or_create(stores: &Stores, env: &Env) -> Result<[u8; 16], Error> {
     let read_id = |group| {
         let vote = stores.log.group(group).vote;
@@ -24,7 +28,7 @@ pub(crate) async fn load_or_create(stores: &Stores, env: &Env) -> Result<[u8; 16
         id
     });
     let log = stores.log.as_ref();
-    // One after the other, so that one of them is there at any time.
+    // Repair the copies one at a time, so that at least one always exists.
     for group in STORAGE_ID_GROUPS {
         if stores.log.corruption(group).is_some() {
             write_durably(log, |log, done| log.drop_group(group, done)).await?;
@@ -73,7 +77,7 @@ mod tests {
         let id = load_or_create(&first, &env).await.unwrap();
         assert_eq!(load_or_create(&first, &env).await.unwrap(), id);
         drop(first);
-        // Both lost records, as after damage to the last segment.
+        // Make both groups appear to have lost records, as after corruption of the last segment.
         let mut expectations = LogExpectations::default();
         expectations.min_records.extend(STORAGE_ID_GROUPS.map(|group| (group, 1_000)));
         let corrupt = open(expectations);

@@ -1,7 +1,7 @@
-//! Follows some messages from their sender's request to their recipient (`docs/adr/0018-traces.md`).
+//! Traces sampled messages from the send request to delivery (`docs/adr/0018-traces.md`).
 //!
-//! Which ones, and what their traces are called, follows from a message's fingerprint: every node that has to do
-//! with a message comes to the same, whenever that is, and nothing travels with it.
+//! The sampling decision and the trace id are derived from the message's fingerprint. Every node
+//! computes the same values, so no trace context travels with the message.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -16,14 +16,14 @@ use crate::{
     relay::fingerprint,
 };
 
-/// How long somebody has the same pseudonym: a day.
+/// Time after which a device's pseudonym in traces changes (1 day).
 const PSEUDONYM_ROTATION_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Follows a share of all messages.
+/// Records traces for a sample of all messages.
 #[derive(Clone)]
 pub struct Tracer {
     sink: Arc<dyn TraceSink>,
-    /// Those with a lower half of their fingerprint up to here are followed.
+    /// A message is sampled if the low 64 bits of its fingerprint do not exceed this value.
     sample_threshold: u64,
 }
 
@@ -34,18 +34,20 @@ impl fmt::Debug for Tracer {
 }
 
 impl Tracer {
-    /// Follows a `share` of all messages (0 to 1). Nodes with another share follow some that others do not.
+    /// Creates a tracer that samples the fraction `sample_ratio` (0 to 1) of all messages. Nodes
+    /// with different ratios produce some incomplete traces.
     pub fn new(sample_ratio: f64, sink: Arc<dyn TraceSink>) -> Self {
-        // Saturates: 1 is all of them.
+        // The cast saturates, so a ratio of 1 samples every message.
         Self { sink, sample_threshold: (sample_ratio * u64::MAX as f64) as u64 }
     }
 
-    /// Begins a part of a message's way; `None` for one that is not followed.
+    /// Starts a span for a message, or returns `None` if the message is not sampled.
     pub(crate) fn start_span(&self, fingerprint: u128) -> Option<ActiveSpan> {
         if fingerprint as u64 > self.sample_threshold {
             return None;
         }
-        // Fingerprints are in the rows. Who sees traces alone cannot tell which is whose.
+        // Hash the fingerprint, so that a trace id does not reveal which stored message it belongs
+        // to.
         let digest = blake3::derive_key("heliograph 2026-12-21 trace", &fingerprint.to_le_bytes());
         let mut trace_id = [0; 16];
         trace_id.copy_from_slice(&digest[..16]);
@@ -54,7 +56,7 @@ impl Tracer {
     }
 }
 
-/// A part of the way of a message, that has begun.
+/// A trace span that has started but not yet ended.
 pub(crate) struct ActiveSpan {
     sink: Arc<dyn TraceSink>,
     trace_id: u128,
@@ -63,19 +65,19 @@ pub(crate) struct ActiveSpan {
 }
 
 impl ActiveSpan {
-    /// Notes something.
+    /// Adds an attribute to the span.
     pub(crate) fn with_attribute(mut self, name: &'static str, value: AttributeValue) -> Self {
         self.attributes.push((name, value));
         self
     }
 
-    /// It has ended.
+    /// Ends the span and records it under `stage`.
     pub(crate) fn end(self, stage: TraceStage) {
         let duration = self.started_at.elapsed();
         self.record(stage, duration, Duration::ZERO);
     }
 
-    /// It has ended with this.
+    /// Ends the span, adding an `error` attribute if `result` is an error.
     pub(crate) fn end_with_result<T>(
         self,
         stage: TraceStage,
@@ -89,7 +91,7 @@ impl ActiveSpan {
         }
     }
 
-    /// Whoever sent the message gets this answer.
+    /// Ends the span of a send request with the result that the sender receives.
     pub(crate) fn end_send(self, result: &Result<Accepted, RelayError>) {
         let is_duplicate = result.as_ref().is_ok_and(|accepted| accepted.duplicate);
         self.end_with_result(
@@ -98,7 +100,7 @@ impl ActiveSpan {
         );
     }
 
-    /// It ended a while `ago`, and took so long.
+    /// Records the span with an explicit duration and end time.
     pub(crate) fn record(self, stage: TraceStage, duration: Duration, ended_ago: Duration) {
         self.sink.record(Span {
             trace_id: self.trace_id,
@@ -111,20 +113,20 @@ impl ActiveSpan {
 }
 
 impl Context {
-    /// Begins a part of the way of a message to `recipient`.
+    /// Starts a span for a message to `recipient`, if the message is sampled.
     fn start_message_span(&self, recipient: &DeviceId, id: &MessageId) -> Option<ActiveSpan> {
         let tracer = self.config.tracer.as_ref()?;
         let key = &self.topology()?.settings.secret_key;
         tracer.start_span(fingerprint::hash_message_id(recipient, id, key))
     }
 
-    /// Begins the way of a message. Boxed: few are followed.
+    /// Starts the span of a send request. The span is boxed because few messages are sampled.
     pub(crate) fn trace_send(&self, message: &NewMessage) -> Option<Box<ActiveSpan>> {
         let span = self.start_message_span(&message.recipient, &message.message_id)?;
         let span = span
             .with_attribute("sender", self.pseudonym(&message.sender))
             .with_attribute("recipient", self.pseudonym(&message.recipient))
-            // A rounded size tells enough of where time goes.
+            // A rounded size is precise enough for latency analysis.
             .with_attribute(
                 "bytes_max",
                 AttributeValue::Number(message.content.len().next_power_of_two() as u64),
@@ -132,7 +134,7 @@ impl Context {
         Some(Box::new(span))
     }
 
-    /// What a device is called in the traces of today.
+    /// Returns the device's pseudonym for today's traces.
     fn pseudonym(&self, device: &DeviceId) -> AttributeValue {
         let day = self.env.clock.wall_ms() / PSEUDONYM_ROTATION_MS;
         let hash = self
@@ -141,7 +143,7 @@ impl Context {
         AttributeValue::Text(hash.map_or_else(String::new, |pseudonym| format!("{pseudonym:016x}")))
     }
 
-    /// Messages are handed to their recipient.
+    /// Records a delivery span for each sampled message.
     pub(crate) fn trace_delivery<'a>(
         &self,
         recipient: &DeviceId,
@@ -157,7 +159,7 @@ impl Context {
         }
     }
 
-    /// Its recipient has acknowledged a message.
+    /// Records an acknowledgment span if the message is sampled.
     pub(crate) fn trace_ack(&self, recipient: &DeviceId, id: &MessageId) {
         if let Some(span) = self.start_message_span(recipient, id) {
             span.end(TraceStage::Acknowledge);

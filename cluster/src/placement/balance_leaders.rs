@@ -1,4 +1,4 @@
-//! Evening out how many groups the nodes lead: only the order within targets changes.
+//! Balances preferred leaders across nodes by reordering placement targets. No replica moves.
 
 use super::{
     planner_state::{GroupIndex, NodeIndex, PlannerState},
@@ -6,7 +6,7 @@ use super::{
 };
 
 impl PlannerState<'_> {
-    /// Plans what evens out the preferred leaders, along shortest paths as for replicas.
+    /// Plans steps that balance the preferred leaders, using shortest augmenting paths.
     pub(super) fn balance_leaders(&mut self) {
         let mut led = vec![Vec::new(); self.nodes.len()];
         for (index, group) in self.groups.iter().enumerate() {
@@ -38,8 +38,8 @@ impl PlannerState<'_> {
         }
     }
 
-    /// The groups to hand on, and to whom, so that one leadership less is at `source` and one more
-    /// at a node with at least two less; closes what it has searched when there is none.
+    /// Finds a chain of transfers that moves one leadership from `source` to a node with at least
+    /// two fewer. If there is none, marks all visited nodes as exhausted.
     fn find_transfer_path(
         &self,
         source: NodeIndex,

@@ -1,16 +1,17 @@
-//! Evening out how many replicas the nodes hold.
+//! Balances the number of replicas across nodes.
 //!
-//! A replica may go from a node to a less loaded one directly, or, where zones stand in the way,
-//! along a path: one group's replica from the first node to a second, another group's from there
-//! to a third. Shortest augmenting paths reach the least uneven spread the zones allow (the loads
-//! are a sum of matroid bases, whose best points have no improving exchange).
+//! A replica moves directly to a less loaded node if zone constraints allow. Otherwise the load
+//! moves along a path: one group's replica from node A to B, and another group's from B to C.
+//!
+//! Shortest augmenting paths reach the most even distribution that the zones allow. The loads are a
+//! sum of matroid bases, so a distribution without an improving exchange is optimal.
 
 use super::{
     planner_state::{GroupIndex, NodeIndex, PlannerState},
     view::MoveReason,
 };
 
-/// A replica of a group that goes from one node to another.
+/// A move of one group's replica from one node to another.
 #[derive(Clone, Copy)]
 struct Hop {
     group: GroupIndex,
@@ -19,7 +20,7 @@ struct Hop {
 }
 
 impl PlannerState<'_> {
-    /// Plans what evens out the replicas, as far as the limits allow.
+    /// Plans moves that balance the replica counts, within the planner's limits.
     pub(super) fn balance_replicas(&mut self) {
         let mut hosted = vec![Vec::new(); self.nodes.len()];
         for (index, group) in self.groups.iter().enumerate() {
@@ -29,8 +30,8 @@ impl PlannerState<'_> {
                 }
             }
         }
-        // Nodes from which no less loaded one can be reached, and whatever they reach: their loads
-        // differ too little, and steps planned meanwhile open no new way out.
+        // A node is exhausted if no path leads from it to a node with at least two fewer replicas.
+        // Later steps of the same plan cannot create such a path.
         let mut is_exhausted = vec![false; self.nodes.len()];
         while self.can_balance() {
             let candidates = (0..self.nodes.len())
@@ -43,9 +44,10 @@ impl PlannerState<'_> {
                 }
                 let group = &self.groups[hop.group];
                 if group.is_changed {
-                    continue; // two replicas of one group: the second follows once it has settled
+                    continue; // The group's second replica moves after the first has settled.
                 }
-                // One or two voters get another one first; the old one goes once that is there.
+                // A group with one or two voters adds the new replica first and removes the old one
+                // in a later step.
                 let leaving = (group.voters.len() > 2).then_some(hop.from);
                 let target = self.swap_replica(&group.target, leaving, Some(hop.to));
                 if !self.is_safe(group, &target) {
@@ -64,8 +66,8 @@ impl PlannerState<'_> {
         self.can_move() && self.moving < self.limits.max_balancing
     }
 
-    /// The shortest way from `source` to a node with at least two replicas less; closes what it
-    /// has searched when there is none.
+    /// Finds the shortest path from `source` to a node with at least two fewer replicas. If there
+    /// is none, marks all visited nodes as exhausted.
     fn find_augmenting_path(
         &self,
         source: NodeIndex,
@@ -103,7 +105,7 @@ impl PlannerState<'_> {
         Vec::new()
     }
 
-    /// Tells to which unvisited nodes the group's replica at `from` may go.
+    /// Calls `on_visit` for each unvisited node to which the group's replica on `from` may move.
     fn visit(
         &self,
         index: GroupIndex,
@@ -121,7 +123,8 @@ impl PlannerState<'_> {
         };
         let in_source_zone = in_zone(source_zone);
         for (zone, nodes) in unvisited.iter_mut().enumerate() {
-            // No zone may come to hold more of the group than the one it leaves.
+            // The destination zone must not end up with more of the group's replicas than the
+            // source zone had.
             if nodes.is_empty() || (zone != source_zone && in_zone(zone) + 1 > in_source_zone) {
                 continue;
             }

@@ -1,4 +1,4 @@
-//! Where the replicas of a new cluster go.
+//! Initial replica placement for a new cluster.
 
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
@@ -8,10 +8,11 @@ use super::{
     view::{ClusterView, GroupView, NodeView, PlacementStatus},
 };
 
-/// Places `shards` shards with `replicas` replicas each over `nodes`, given with their zones (fewer
-/// replicas where there are fewer nodes): per shard the replicas, the preferred leader first.
-/// Replicas, leaders, and the ranks that follow a dead leader are spread as evenly as whole numbers
-/// and zones allow.
+/// Returns the replica nodes of each shard, with the preferred leader first.
+///
+/// `nodes` lists each node with its zone. Shards get fewer than `replicas` replicas if there are
+/// not enough nodes. Replicas, leaders and failover successors are spread as evenly as the zones
+/// allow.
 pub(crate) fn initial_placement(
     nodes: &[(NodeId, String)],
     shards: u16,
@@ -25,7 +26,7 @@ pub(crate) fn initial_placement(
         is_live: true,
     };
     let shard = |(index, target): (usize, Vec<NodeId>)| GroupView {
-        group: GroupId(u32::try_from(index).expect("shards are counted in 16 bits")),
+        group: GroupId(u32::try_from(index).expect("the shard count is a u16")),
         desired_replicas: usize::from(replicas),
         weight: 1,
         voters: target.clone(),
@@ -37,12 +38,13 @@ pub(crate) fn initial_placement(
         nodes: nodes.iter().map(available_node).collect(),
         groups: draft.into_iter().enumerate().map(shard).collect(),
     };
-    // Where zones differ in size the rotation alone does not do.
+    // Round-robin placement is not enough if zones differ in size, so let the planner finish it.
     run_to_completion(&mut view);
     view.groups.into_iter().map(|group| group.target).collect()
 }
 
-/// One node of each zone after the other, then the second ones.
+/// Orders the nodes so that the first node of every zone comes first, then the second of every
+/// zone, and so on.
 fn interleave_zones(nodes: &[(NodeId, String)]) -> Vec<NodeId> {
     let mut ranked: Vec<(usize, usize, NodeId)> = Vec::with_capacity(nodes.len());
     for (index, (id, zone)) in nodes.iter().enumerate() {
@@ -54,15 +56,16 @@ fn interleave_zones(nodes: &[(NodeId, String)]) -> Vec<NodeId> {
     ranked.into_iter().map(|(_, _, id)| id).collect()
 }
 
-/// The rotation: exact where there are no zones, a good draft where there are.
+/// Assigns replicas round-robin. The result is optimal without zones, and a good starting point
+/// with them.
 fn round_robin(nodes: &[NodeId], shards: usize, replicas: usize) -> Vec<Vec<NodeId>> {
     let count = nodes.len();
     let replica_count = replicas.min(count);
     (0..shards)
         .map(|shard| {
             let leader = shard % count;
-            // Each round over the nodes starts its followers one further on, so that a dead node's
-            // shards fall to all others alike.
+            // Shift the followers by one in each round, so that a dead node's leaderships are
+            // spread evenly over the other nodes.
             let shift = (shard / count) % (count - 1).max(1);
             let follower = |rank: usize| {
                 let step = 1 + (rank + shift) % (count - 1).max(1);

@@ -1,13 +1,16 @@
-//! Which node holds which replica, and what is to move next. Pure: functions of (nodes with their
-//! zones and standings, groups, bounds) → new targets. Owned by the controller on the meta leader
-//! (`actors/controller.rs`), which fills the [`ClusterView`] and writes the [`PlacementStep`]s.
+//! The placement planner, which assigns replicas to nodes. It performs no I/O.
 //!
-//! What it promises of each step, and its tests hold it to:
-//! - replicas of a group are on distinct nodes, and spread over zones as evenly as nodes allow;
-//! - a group whose last change has not settled is left alone, unless what it waits for is gone;
-//! - one replica a step, never more than a minority of the voters, and never so that the live ones
-//!   are no majority;
-//! - steps only ever improve what is there: a balanced cluster plans nothing, and planning ends.
+//! The controller on the metadata leader (`membership/controller.rs`) builds a [`ClusterView`] and
+//! commits the resulting [`PlacementStep`]s.
+//!
+//! The planner guarantees the following, and its tests check each point:
+//!
+//! - A group's replicas are on distinct nodes and spread across zones as evenly as possible.
+//! - A group that is still moving is left alone, unless its destination node is lost or leaving.
+//! - A step changes one replica, replaces at most a minority of the voters, and keeps a live
+//!   majority.
+//! - Every step improves the placement, so planning terminates and a balanced cluster needs no
+//!   steps.
 
 mod balance_leaders;
 mod balance_replicas;

@@ -1,4 +1,4 @@
-//! The planner's view, out of the registry and of what was heard. Pure.
+//! Builds the planner's input from the topology and the liveness of nodes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,22 +13,25 @@ use crate::metadata::{
     topology::Topology,
 };
 
-/// How many voters meta has where there are nodes enough: without it nothing moves and nobody
-/// joins, so it survives two failures. It writes little: that five must take it costs nothing.
+/// Number of metadata voters if the cluster has enough nodes.
+///
+/// Joins and replica moves depend on this group, so it should tolerate two failures. It writes
+/// rarely, so five voters cost little.
 const METADATA_VOTERS: usize = 5;
-/// How many it has in smaller clusters: four survive no more failures than three.
+/// Number of metadata voters in clusters with fewer than five usable nodes. Four voters tolerate no
+/// more failures than three.
 const SMALL_CLUSTER_METADATA_VOTERS: usize = 3;
 
-/// What was heard of a node.
+/// A node's liveness according to the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeLiveness {
-    /// For how long nothing was heard of it.
+    /// Time since the node's last heartbeat.
     pub(crate) silent_for: Duration,
-    /// Whether it is not suspected.
+    /// Whether the node sends heartbeats and is not suspected.
     pub(crate) is_live: bool,
 }
 
-/// Composes the planner's view.
+/// Builds the planner's view of the cluster.
 pub(crate) fn observe(
     topology: &Topology,
     liveness: &BTreeMap<NodeId, NodeLiveness>,
@@ -36,7 +39,7 @@ pub(crate) fn observe(
     replicas: u8,
 ) -> ClusterView {
     let node = |member: &Member| {
-        // Who is invited may never come: it counts once it has.
+        // An invited node may never join, so ignore it until it does.
         if member.state == MemberState::Invited {
             return None;
         }
@@ -53,7 +56,8 @@ pub(crate) fn observe(
     let staying = nodes.iter().filter(|node| node.status != PlacementStatus::Leaving).count();
     let voters = match usable.count() {
         METADATA_VOTERS.. => METADATA_VOTERS,
-        // It keeps no node from leaving that the shards can do without.
+        // Shrink the metadata group if necessary, so that it does not block the removal of a node
+        // that the shards do not need.
         _ => SMALL_CLUSTER_METADATA_VOTERS.min(staying.max(usize::from(replicas))),
     };
     let metadata = group(METADATA_GROUP, &topology.metadata, voters, 0);
@@ -183,7 +187,7 @@ mod tests {
         let mut topology = topology();
         topology.shards[1].reseed(NodeId(2)).unwrap();
         let view = observe(&topology, &liveness(&[]), REPLACE_AFTER, 5);
-        let [metadata, first, second] = &view.groups[..] else { panic!("three groups") };
+        let [metadata, first, second] = &view.groups[..] else { panic!("expected three groups") };
         assert_eq!(
             (metadata.group, metadata.weight, metadata.desired_replicas),
             (METADATA_GROUP, 0, 3)

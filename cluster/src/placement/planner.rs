@@ -1,15 +1,15 @@
-//! What changes next.
+//! Entry points of the placement planner.
 
 use super::{
     planner_state::{GroupIndex, PlannerState},
     view::{ClusterView, PlacementStep, PlannerLimits},
 };
 
-/// Rounds after which counting what is to do ends. Each brings every group one step further, and no
-/// group needs more than a few; this only bounds the time.
+/// Maximum number of rounds when planning to completion. Each round advances every group by one
+/// step and groups need only a few, so this is just a safety limit.
 const MAX_ROUNDS: usize = 64;
 
-/// The next steps, the most urgent first.
+/// Returns the next placement steps, with the most urgent first.
 pub(crate) fn plan(view: &ClusterView, limits: PlannerLimits) -> Vec<PlacementStep> {
     let mut planner = PlannerState::new(view, limits);
     plan_repairs(&mut planner);
@@ -19,15 +19,15 @@ pub(crate) fn plan(view: &ClusterView, limits: PlannerLimits) -> Vec<PlacementSt
     planner.steps
 }
 
-/// How many groups still have to move until there is nothing left to plan, beside those that move
-/// now, if nothing else happens.
+/// Returns the number of moves still needed after those in progress, assuming that the cluster does
+/// not change.
 pub(crate) fn count_remaining_moves(view: &ClusterView) -> usize {
     let mut view = view.clone();
     settle_all(&mut view);
     run_to_completion(&mut view)
 }
 
-/// Plans and settles until nothing is left to plan; answers how many moves that took.
+/// Plans and applies steps until none are left. Returns the number of replica moves.
 pub(super) fn run_to_completion(view: &mut ClusterView) -> usize {
     let mut moves = 0;
     for _ in 0..MAX_ROUNDS {
@@ -37,7 +37,7 @@ pub(super) fn run_to_completion(view: &mut ClusterView) -> usize {
         }
         moves += steps.iter().filter(|step| step.reason.moves_replicas()).count();
         let groups = &mut view.groups;
-        // Both are in the groups' order only by chance.
+        // Steps are not in group order, so look each group up by id.
         let positions: std::collections::BTreeMap<_, _> =
             groups.iter().enumerate().map(|(position, group)| (group.group, position)).collect();
         for step in steps {
@@ -48,7 +48,7 @@ pub(super) fn run_to_completion(view: &mut ClusterView) -> usize {
     moves
 }
 
-/// All groups hold what they should.
+/// Marks every group as having reached its target.
 fn settle_all(view: &mut ClusterView) {
     for group in &mut view.groups {
         group.voters.clone_from(&group.target);
@@ -67,7 +67,7 @@ fn plan_repairs(planner: &mut PlannerState<'_>) {
         (*fault_tolerance, *reason, *index)
     });
     for (_, _, index) in needed {
-        // Loads have changed since: the place is chosen anew.
+        // Earlier steps have changed the loads, so plan this repair again.
         let is_moving = !planner.groups[index].is_settled;
         if (is_moving || planner.can_move())
             && let Some((target, reason)) = planner.plan_repair(index)

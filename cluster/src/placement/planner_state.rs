@@ -1,5 +1,7 @@
-//! The planner's working state: the view with nodes, zones and groups as indices, loads counted,
-//! and the steps planned so far already in it.
+//! The planner's working state.
+//!
+//! Nodes, zones and groups are referenced by index. The load counts include the steps planned so
+//! far.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +9,9 @@ use heliograph_transport::NodeId;
 
 use super::view::{ClusterView, MoveReason, PlacementStatus, PlacementStep, PlannerLimits};
 
-/// A node's index on the board.
+/// An index into `PlannerState::nodes`.
 pub(super) type NodeIndex = usize;
-/// A group's index on the board.
+/// An index into `PlannerState::groups`.
 pub(super) type GroupIndex = usize;
 
 pub(super) struct PlannerNode {
@@ -17,21 +19,21 @@ pub(super) struct PlannerNode {
     pub(super) zone: usize,
     pub(super) status: PlacementStatus,
     pub(super) is_live: bool,
-    /// Replicas it should hold.
+    /// Number of replicas assigned to the node.
     pub(super) load: usize,
-    /// Groups it should lead.
+    /// Number of groups that prefer the node as leader.
     pub(super) leader_count: usize,
-    /// Replicas on their way to it.
+    /// Number of replicas that are moving to the node.
     pub(super) incoming: usize,
 }
 
 impl PlannerNode {
-    /// Whether it keeps what it has.
+    /// Returns `true` if the node may keep its current replicas.
     pub(super) fn is_usable(&self) -> bool {
         self.status.is_usable()
     }
 
-    /// Whether it takes part in evening out.
+    /// Returns `true` if the node is live and available for new replicas and leaderships.
     pub(super) fn is_ready(&self) -> bool {
         self.status == PlacementStatus::Available && self.is_live
     }
@@ -44,20 +46,20 @@ pub(super) struct PlannerGroup {
     pub(super) voters: Vec<NodeIndex>,
     pub(super) joining: Vec<NodeIndex>,
     pub(super) is_settled: bool,
-    /// Whether this plan has changed its target.
+    /// Whether the current plan has changed the group's target.
     pub(super) is_changed: bool,
 }
 
-/// See the module.
+/// An indexed copy of the cluster view, updated with each planned step.
 pub(super) struct PlannerState<'a> {
     view: &'a ClusterView,
     pub(super) limits: PlannerLimits,
     pub(super) nodes: Vec<PlannerNode>,
     pub(super) groups: Vec<PlannerGroup>,
     pub(super) zones: usize,
-    /// Nodes that may hold replicas, those included that take none now.
+    /// Number of nodes that may host replicas, including cordoned ones.
     pub(super) usable: usize,
-    /// Groups that move.
+    /// Number of groups that are moving.
     pub(super) moving: usize,
     pub(super) steps: Vec<PlacementStep>,
 }
@@ -81,7 +83,7 @@ impl<'a> PlannerState<'a> {
                 incoming: 0,
             });
         }
-        // A replica on a node nobody knows is lost; it gets a zone of its own.
+        // Treat a node that is missing from the view as lost, and put it in a separate zone.
         let unknown_zone = zones.len();
         let mut find = |nodes: &mut Vec<PlannerNode>, id: &NodeId| {
             *index.entry(*id).or_insert_with(|| {
@@ -135,17 +137,17 @@ impl<'a> PlannerState<'a> {
         }
     }
 
-    /// Whether one more group may move.
+    /// Returns `true` if the limits allow one more group to move.
     pub(super) fn can_move(&self) -> bool {
         self.moving < self.limits.max_moving
     }
 
-    /// Whether one more replica may be on its way to `node`.
+    /// Returns `true` if `node` can receive one more replica now.
     pub(super) fn can_receive(&self, node: NodeIndex) -> bool {
         self.nodes[node].is_ready() && self.nodes[node].incoming < self.limits.max_incoming
     }
 
-    /// How many of `replicas` each zone has.
+    /// Returns the number of `replicas` in each zone.
     pub(super) fn zone_counts(&self, replicas: &[NodeIndex]) -> Vec<usize> {
         let mut counts = vec![0; self.zones];
         for node in replicas {
@@ -154,13 +156,13 @@ impl<'a> PlannerState<'a> {
         counts
     }
 
-    /// How many of `replicas` are live.
+    /// Returns the number of `replicas` that are on live nodes.
     pub(super) fn count_live(&self, replicas: &[NodeIndex]) -> usize {
         replicas.iter().filter(|node| self.nodes[**node].is_live).count()
     }
 
-    /// Whether the group is whole and at rest: all its replicas live and on nodes that keep them,
-    /// nothing of it under way or planned. Only such groups move merely for the sake of balance.
+    /// Returns `true` if the group is settled, fully replicated on live and usable nodes, and
+    /// unchanged by this plan. Only such groups move for balancing.
     pub(super) fn is_stable(&self, group: &PlannerGroup) -> bool {
         let is_healthy = |node: &NodeIndex| {
             let node = &self.nodes[*node];
@@ -172,8 +174,8 @@ impl<'a> PlannerState<'a> {
             && group.target.iter().all(is_healthy)
     }
 
-    /// `target` without `leaving` and with `coming` as its last. When the preferred leader leaves,
-    /// the ready one with the fewest others takes its place.
+    /// Returns `target` without `removed` and with `added` appended. If the preferred leader is
+    /// removed, the ready node with the fewest leaderships replaces it.
     pub(super) fn swap_replica(
         &self,
         target: &[NodeIndex],
@@ -193,7 +195,7 @@ impl<'a> PlannerState<'a> {
         changed
     }
 
-    /// Gives a group a new target.
+    /// Records a step that changes a group's target, and updates the load counts.
     pub(super) fn set_target(
         &mut self,
         group: GroupIndex,
@@ -218,7 +220,7 @@ impl<'a> PlannerState<'a> {
                 self.nodes[*node].incoming += 1;
             }
         }
-        // A group that waited for something gone moves already.
+        // An unsettled group is already counted as moving.
         self.moving += usize::from(reason.moves_replicas() && entry.is_settled);
         self.steps.push(PlacementStep {
             group: self.view.groups[group].group,

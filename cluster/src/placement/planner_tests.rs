@@ -50,7 +50,7 @@ impl ClusterView {
         node.is_live = status != PlacementStatus::Lost;
     }
 
-    /// Writes a step's target, as the registry does.
+    /// Applies a step's target like the metadata state machine does.
     fn apply_step(&mut self, step: &PlacementStep) {
         let group = self.groups.iter_mut().find(|group| group.group == step.group).unwrap();
         group.joining.retain(|node| step.target.contains(node));
@@ -63,7 +63,7 @@ impl ClusterView {
         group.is_settled = same_nodes(&group.target, &group.voters);
     }
 
-    /// The group's voters become what its target says.
+    /// Makes the group's voters match its target.
     fn settle(&mut self, index: usize) {
         let group = &mut self.groups[index];
         group.voters.clone_from(&group.target);
@@ -107,7 +107,7 @@ fn replicas_of_lost_node_are_replaced_in_same_zone() {
     let steps = plan(&view, PlannerLimits::REPAIRS_ONLY);
     assert_eq!(reasons(&steps), [MoveReason::Replace, MoveReason::Replace]);
     assert_eq!(ids(&steps[0]), [1, 2, 4]);
-    // The preferred leader was the gone one: one that has the data takes its place.
+    // The lost node was the preferred leader, so a replica that has the data replaces it.
     assert_eq!(ids(&steps[1]), [2, 1, 4]);
 }
 
@@ -177,7 +177,11 @@ fn two_voter_group_grows_before_removing_voter() {
     let grow = plan(&view, PlannerLimits::REPAIRS_ONLY);
     assert_eq!(ids(&grow[0]), [1, 2, 3]);
     view.apply_step(&grow[0]);
-    assert_eq!(plan(&view, PlannerLimits::REPAIRS_ONLY), [], "it has not settled");
+    assert_eq!(
+        plan(&view, PlannerLimits::REPAIRS_ONLY),
+        [],
+        "no step is expected before the group settles"
+    );
     view.settle(0);
     assert_eq!(ids(&plan(&view, PlannerLimits::REPAIRS_ONLY)[0]), [1, 3]);
 }
@@ -237,8 +241,8 @@ fn replicas_spread_into_unused_zone() {
 
 #[test]
 fn multi_hop_path_balances_when_single_move_cannot() {
-    // Node 1 holds two more than node 3, but its groups have zone b already, in node 2; only the
-    // group that lacks b can go there, from node 4 of zone d.
+    // Node 1 is overloaded, but most of its groups already have a replica in zone b, on node 2.
+    // Only a group without one can move to node 3, which is also in zone b.
     let mut view =
         view(&["a", "b", "b", "d"], &[&[1, 2], &[1, 2], &[1, 2], &[1, 4], &[4, 1], &[4, 2]]);
     for group in &mut view.groups {
@@ -266,14 +270,18 @@ fn plan_respects_move_and_incoming_limits() {
     view.set_status(3, PlacementStatus::Lost);
     let limits =
         PlannerLimits { max_moving: 5, max_incoming: 2, max_balancing: 0, max_leader_changes: 0 };
-    assert_eq!(plan(&view, limits).len(), 4, "two to each of the two free nodes");
+    assert_eq!(
+        plan(&view, limits).len(),
+        4,
+        "each of the two free nodes should receive two replicas"
+    );
     let limits = PlannerLimits { max_moving: 3, ..limits };
     let steps = plan(&view, limits);
     assert_eq!(steps.len(), 3);
     for step in &steps {
         view.apply_step(step);
     }
-    assert_eq!(plan(&view, limits), [], "three move");
+    assert_eq!(plan(&view, limits), [], "three moves in progress should exhaust the limit");
 }
 
 #[test]
@@ -295,14 +303,14 @@ fn single_replica_group_grows_to_two_while_moving() {
         group.desired_replicas = 1;
     }
     let steps = plan(&view, PlannerLimits::UNLIMITED);
-    assert_eq!(steps.len(), 2, "half of them: {steps:?}");
+    assert_eq!(steps.len(), 2, "half of the groups should move: {steps:?}");
     assert!(steps.iter().all(|step| step.target.len() == 2));
     run_to_completion(&mut view);
     let on_first = view.groups.iter().filter(|group| group.target == [NodeId(1)]).count();
     assert_eq!(on_first, 2);
 }
 
-/// What steps must lower, the most important first.
+/// Returns the costs that planning must reduce, with the most important first.
 fn cost(view: &ClusterView) -> [usize; 4] {
     let usable = |id: &NodeId| {
         matches!(view.status(id), PlacementStatus::Available | PlacementStatus::Cordoned)
@@ -330,23 +338,29 @@ fn cost(view: &ClusterView) -> [usize; 4] {
     [misplaced, zone_skew, squares(&loads), squares(&leader_counts)]
 }
 
-/// What every step must keep.
+/// Checks the invariants that every step must preserve.
 fn check_step(view: &ClusterView, step: &PlacementStep) -> Result<(), TestCaseError> {
     let group = view.groups.iter().find(|group| group.group == step.group).unwrap();
     let target: BTreeSet<_> = step.target.iter().collect();
-    prop_assert_eq!(target.len(), step.target.len(), "a node twice");
+    prop_assert_eq!(target.len(), step.target.len(), "target contains a node twice");
     let is_blocked = group.joining.iter().any(|id| view.status(id) == PlacementStatus::Lost);
     prop_assert!(group.is_settled || is_blocked, "unsettled group changed");
     let dropped = group.voters.iter().filter(|id| !target.contains(id)).count();
     let added: Vec<_> = step.target.iter().filter(|id| !group.target.contains(id)).collect();
-    prop_assert!(dropped <= 1 && added.len() <= 1, "more than one replica a step");
-    prop_assert!(added.is_empty() || dropped * 2 < group.voters.len(), "not a minority");
+    prop_assert!(dropped <= 1 && added.len() <= 1, "step changes more than one replica");
+    prop_assert!(
+        added.is_empty() || dropped * 2 < group.voters.len(),
+        "step replaces more than a minority of the voters"
+    );
     let live = step.target.iter().filter(|id| view.is_live(id)).count();
-    prop_assert!(live * 2 > step.target.len(), "no live majority");
+    prop_assert!(live * 2 > step.target.len(), "target has no live majority");
     let with_data = step.target.iter().filter(|id| group.voters.contains(id) && view.is_live(id));
-    prop_assert!(with_data.count() > 0, "nobody has the data");
+    prop_assert!(with_data.count() > 0, "no live node in the target has the data");
     for id in added {
-        prop_assert!(view.is_live(id) && view.status(id) == PlacementStatus::Available, "to {id}");
+        prop_assert!(
+            view.is_live(id) && view.status(id) == PlacementStatus::Available,
+            "replica added to unavailable node {id}"
+        );
     }
     Ok(())
 }
@@ -360,7 +374,7 @@ fn status() -> impl Strategy<Value = PlacementStatus> {
     ]
 }
 
-/// Nodes in up to four zones, groups placed at random.
+/// Generates a cluster with up to four zones and randomly placed groups.
 fn any_view(
     statuses: impl Strategy<Value = PlacementStatus>,
 ) -> impl Strategy<Value = ClusterView> {
@@ -391,7 +405,7 @@ fn any_view(
     })
 }
 
-/// Plans and settles at random until nothing is left to do; every plan is checked.
+/// Plans and settles groups in random order until no work is left, and checks every step.
 fn converge(
     view: &mut ClusterView,
     limits: PlannerLimits,
@@ -407,10 +421,14 @@ fn converge(
             view.apply_step(step);
         }
         let moving = view.groups.iter().filter(|group| !group.is_settled).count();
-        prop_assert!(moving <= limits.max_moving, "{moving} move");
+        prop_assert!(moving <= limits.max_moving, "{moving} moving groups exceed the limit");
         for node in &view.nodes {
             let incoming = view.groups.iter().filter(|group| group.joining.contains(&node.id));
-            prop_assert!(incoming.count() <= limits.max_incoming, "too many to {}", node.id);
+            prop_assert!(
+                incoming.count() <= limits.max_incoming,
+                "too many replicas are moving to node {}",
+                node.id
+            );
         }
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let unsettled: Vec<_> =
@@ -419,10 +437,10 @@ fn converge(
             view.settle(unsettled[(seed >> 33) as usize % unsettled.len()]);
         }
     }
-    Err(TestCaseError::fail("planning does not end"))
+    Err(TestCaseError::fail("planning did not converge"))
 }
 
-/// Plans and settles everything at once until nothing is left to do.
+/// Plans without limits until no work is left, and asserts that each plan lowers the cost.
 fn assert_cost_decreases(view: &mut ClusterView) -> Result<(), TestCaseError> {
     for _ in 0..200 {
         let before = cost(view);
@@ -440,10 +458,11 @@ fn assert_cost_decreases(view: &mut ClusterView) -> Result<(), TestCaseError> {
             view.settle(index);
         }
     }
-    Err(TestCaseError::fail("planning does not end"))
+    Err(TestCaseError::fail("planning did not converge"))
 }
 
-/// The least sum of squares that `wanted` replicas can have over zones of these sizes.
+/// Returns the lowest possible sum of squared per-zone counts for `desired` replicas in zones of
+/// these sizes.
 fn min_zone_skew(sizes: &[usize], desired: usize) -> usize {
     let mut counts = vec![0; sizes.len()];
     for _ in 0..desired {
@@ -471,7 +490,7 @@ proptest! {
         let mut view = view;
         let limits = PlannerLimits { max_balancing: 3, max_moving: 4, ..PlannerLimits::BACKGROUND };
         converge(&mut view, limits, seed)?;
-        // Whoever could be helped was.
+        // Every group that can be repaired must have been repaired.
         let is_free = |node: &&NodeView| node.status == PlacementStatus::Available;
         let available = view.nodes.iter().filter(is_free).count();
         for group in &view.groups {
@@ -479,7 +498,7 @@ proptest! {
             let lost = group.target.iter().any(|id| view.status(id) == PlacementStatus::Lost);
             let on_available_nodes = group.target.iter().filter(|id| view.status(id) == PlacementStatus::Available);
             if lost && live * 2 > group.voters.len() {
-                prop_assert_eq!(on_available_nodes.count(), available, "a gone replica stays though a node is free");
+                prop_assert_eq!(on_available_nodes.count(), available, "a lost replica was not replaced although a node is available");
             }
         }
     }
@@ -509,7 +528,7 @@ proptest! {
             let zone_skew: usize = zones.values().map(|count| count * count).sum();
             prop_assert_eq!(zone_skew, min_zone_skew(&sizes, desired), "{:?}", group);
         }
-        // Where every zone is as large as the others nothing stands in the way of an even spread.
+        // With zones of equal size, replicas and leaders must be spread evenly.
         if sizes.iter().all(|size| *size == sizes[0]) {
             prop_assert!(spread(&view, |group| group.voters.clone()) <= 1, "{:?}", view.groups);
             prop_assert!(spread(&view, |group| vec![group.target[0]]) <= 1, "{:?}", view.groups);

@@ -1,19 +1,19 @@
-//! What a group needs whatever the balance: replicas in place of those that are gone or must go,
-//! the right number, the best spread over zones.
+//! Plans repairs: replacing replicas on lost or leaving nodes, correcting the replica count, and
+//! spreading replicas across zones.
 
 use super::{
     planner_state::{GroupIndex, NodeIndex, PlannerGroup, PlannerState},
     view::{MoveReason, PlacementStatus},
 };
 
-/// A group's next target.
+/// A group's next target and the reason for the change.
 pub(super) type Change = (Vec<NodeIndex>, MoveReason);
 
 impl PlannerState<'_> {
-    /// The next change that gives a group the right replicas on usable nodes, if it needs one.
+    /// Returns the next change needed to give a group the right number of replicas on usable nodes.
     pub(super) fn plan_repair(&self, index: GroupIndex) -> Option<Change> {
         let group = &self.groups[index];
-        // What is on its way to a node that is gone, or is to go, may never arrive.
+        // A move to a lost or leaving node may never finish.
         let is_blocked = || group.joining.iter().any(|node| !self.nodes[*node].is_usable());
         if group.is_changed || group.target.is_empty() || !(group.is_settled || is_blocked()) {
             return None;
@@ -49,7 +49,7 @@ impl PlannerState<'_> {
         None
     }
 
-    /// Something else in place of the replica at `old`.
+    /// Plans the replacement of the replica on node `old`.
     fn plan_replacement(
         &self,
         group: &PlannerGroup,
@@ -59,24 +59,25 @@ impl PlannerState<'_> {
         let remaining = self.swap_replica(&group.target, Some(old), None);
         let is_usable = |node: &&NodeIndex| self.nodes[**node].is_usable();
         if remaining.iter().filter(is_usable).count() >= group.desired_replicas {
-            // There are enough without it.
+            // The group has enough replicas without the old one.
             return Some((remaining, reason));
         }
         let mut outgoing = group.voters.iter().filter(|node| !group.target.contains(node));
         if let Some(previous) = outgoing.find(|node| is_usable(node) && self.nodes[**node].is_live)
         {
-            // The move is called off: that one has the data.
+            // Cancel the move, because the previous voter still has the data.
             return Some((self.swap_replica(&group.target, Some(old), Some(*previous)), reason));
         }
-        // Without another node it keeps its seat: no group gets fewer replicas than it should have.
+        // If no other node is available, keep the old replica instead of shrinking the group.
         let new = self.choose_node(group, &remaining)?;
-        // One of two or one is no minority: the new one first, then the old one goes.
+        // With one or two voters, a single voter is not a minority. Add the new replica first and
+        // remove the old one later.
         let old = (group.voters.len() > 2 || group.joining.contains(&old)).then_some(old);
         Some((self.swap_replica(&group.target, old, Some(new)), reason))
     }
 
-    /// The best node for one more replica beside `rest`: of the zone with the fewest of them, and
-    /// there the one with the least load. None where there is none, or those take no more at the moment.
+    /// Chooses the node for a new replica: the least loaded node in the zone with the fewest
+    /// `remaining` replicas. Returns `None` if no such node can receive one now.
     fn choose_node(&self, group: &PlannerGroup, remaining: &[NodeIndex]) -> Option<NodeIndex> {
         let counts = self.zone_counts(remaining);
         let is_candidate = |node: &NodeIndex| {
@@ -95,7 +96,7 @@ impl PlannerState<'_> {
         })
     }
 
-    /// Which replica a group with too many can best do without.
+    /// Chooses the replica to remove from a group that has too many.
     fn choose_surplus(&self, group: &PlannerGroup) -> Option<NodeIndex> {
         let counts = self.zone_counts(&group.target);
         group.target.iter().copied().max_by_key(|index| {
@@ -104,7 +105,7 @@ impl PlannerState<'_> {
         })
     }
 
-    /// The next exchange that spreads a group better over the zones, if there is one.
+    /// Returns a replica swap that spreads a group more evenly across zones, if there is one.
     pub(super) fn plan_zone_change(&self, index: GroupIndex) -> Option<Change> {
         let group = &self.groups[index];
         if group.target.len() < 2 || !self.is_stable(group) {
@@ -117,7 +118,8 @@ impl PlannerState<'_> {
             (counts[node.zone], node.load, node.id)
         })?;
         if counts[self.nodes[old].zone] < 2 {
-            // No zone has fewer than none: nothing to look through all nodes for.
+            // With at most one replica in the zone, no swap can improve the spread, so skip the
+            // search.
             return None;
         }
         let remaining = self.swap_replica(&group.target, Some(old), None);
@@ -130,8 +132,8 @@ impl PlannerState<'_> {
         self.is_safe(group, &change.0).then_some(change)
     }
 
-    /// Whether the group can make this change, and is no worse off with it: its live voters are a
-    /// majority before and after, and new voters come in place of a minority at most.
+    /// Returns `true` if the group keeps a live majority before and after the change, and at most a
+    /// minority of its voters is replaced.
     pub(super) fn is_safe(&self, group: &PlannerGroup, target: &[NodeIndex]) -> bool {
         let dropped = group.voters.iter().filter(|node| !target.contains(node)).count();
         let adds_voter = target.iter().any(|node| !group.voters.contains(node));
@@ -148,7 +150,8 @@ impl PlannerState<'_> {
             && (!adds_voter || dropped * 2 < group.voters.len())
     }
 
-    /// How urgent a repair is: the fewer voters the group can still lose, the more.
+    /// Returns how many more voters the group can lose. Groups with lower values are repaired
+    /// first.
     pub(super) fn fault_tolerance(&self, index: GroupIndex) -> usize {
         let voters = &self.groups[index].voters;
         self.count_live(voters).saturating_sub(voters.len() / 2 + 1)

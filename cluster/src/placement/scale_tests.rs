@@ -1,5 +1,4 @@
-//! The planner at the size of a large cluster: a hundred nodes and 4,096 groups, with a simple
-//! model of settling instead of Raft.
+//! Planner tests with 100 nodes and 4,096 groups, using a simple model instead of Raft.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +40,7 @@ fn large_cluster() -> ClusterView {
 fn plan_and_apply(view: &mut ClusterView, limits: PlannerLimits) -> usize {
     let steps = plan(view, limits);
     for step in &steps {
-        // Groups stand in the order of their ids.
+        // Groups are ordered by id, so the id is also the index.
         let group = &mut view.groups[step.group.0 as usize];
         group.target.clone_from(&step.target);
         let is_new = |id: &&NodeId| !group.voters.contains(id);
@@ -51,7 +50,7 @@ fn plan_and_apply(view: &mut ClusterView, limits: PlannerLimits) -> usize {
     steps.len()
 }
 
-/// Settles groups whose new replica lives; others wait.
+/// Settles the groups whose new replicas are on live nodes.
 fn settle(view: &mut ClusterView) {
     let live: Vec<_> = view.nodes.iter().filter(|node| node.is_live).map(|node| node.id).collect();
     for group in &mut view.groups {
@@ -63,7 +62,7 @@ fn settle(view: &mut ClusterView) {
     }
 }
 
-/// Plans and settles until there is nothing to do; answers after how many rounds.
+/// Plans and settles until no work is left. Returns the number of rounds.
 fn converge(view: &mut ClusterView, limits: PlannerLimits) -> usize {
     for round in 0..4000 {
         if plan_and_apply(view, limits) == 0 && view.groups.iter().all(|group| group.is_settled) {
@@ -71,7 +70,7 @@ fn converge(view: &mut ClusterView, limits: PlannerLimits) -> usize {
         }
         settle(view);
     }
-    panic!("planning does not end");
+    panic!("planning did not converge");
 }
 
 fn spread(view: &ClusterView, select: impl Fn(&GroupView) -> &[NodeId]) -> (usize, usize) {
@@ -110,9 +109,13 @@ fn mark_lost(view: &mut ClusterView, ids: impl Iterator<Item = u16>) {
 fn large_cluster_repairs_and_rebalances_after_multiple_failures() {
     let mut view = large_cluster();
     assert_even(&view);
-    assert_eq!(plan_and_apply(&mut view, PlannerLimits::UNLIMITED), 0, "a new cluster is at rest");
+    assert_eq!(
+        plan_and_apply(&mut view, PlannerLimits::UNLIMITED),
+        0,
+        "a new cluster should need no steps"
+    );
 
-    // Four nodes of different zones die while one more comes; then a fifth, in the middle of it.
+    // Four nodes in different zones fail while one joins. A fifth fails during the repair.
     mark_lost(&mut view, [7, 23, 49, 86].into_iter());
     view.nodes.extend(nodes(101..=101).into_iter().map(available_node));
     let quorate: Vec<bool> = view
@@ -133,7 +136,7 @@ fn large_cluster_repairs_and_rebalances_after_multiple_failures() {
         }
     }
 
-    // All come back: what could not be repaired is well again, and everything becomes even.
+    // After all nodes return, the remaining groups recover and the cluster becomes balanced.
     for node in &mut view.nodes {
         node.is_live = true;
         node.status = PlacementStatus::Available;
@@ -142,10 +145,10 @@ fn large_cluster_repairs_and_rebalances_after_multiple_failures() {
     assert_even(&view);
 }
 
-/// How long planning takes at this size; figures are in docs/benchmarks.md:
-/// `cargo test --release -p heliograph-cluster --lib -- --ignored --nocapture planning_at_size`.
+/// Measures planning time for `docs/benchmarks.md`. Run it with `cargo test --release -p
+/// heliograph-cluster --lib -- --ignored --nocapture planning_time`.
 #[test]
-#[ignore = "measures; asserts nothing that a load on the machine could not break"]
+#[ignore = "benchmark whose timings depend on machine load"]
 fn measure_planning_time_at_scale() {
     let measure = |label: &str, view: &ClusterView, limits: PlannerLimits| {
         let mut times: Vec<_> = (0..21)
@@ -165,10 +168,10 @@ fn measure_planning_time_at_scale() {
     measure("nothing to do", &view, PlannerLimits::BACKGROUND);
     view.nodes.extend(nodes(101..=101).into_iter().map(available_node));
     measure("a node has joined", &view, PlannerLimits::BACKGROUND);
-    measure("a node has joined, everything at once", &view, PlannerLimits::UNLIMITED);
+    measure("a node has joined, no limits", &view, PlannerLimits::UNLIMITED);
     mark_lost(&mut view, [7].into_iter());
-    measure("a node is gone", &view, PlannerLimits::BACKGROUND);
+    measure("a node is lost", &view, PlannerLimits::BACKGROUND);
     mark_lost(&mut view, 1..=20);
-    measure("20 nodes are gone", &view, PlannerLimits::BACKGROUND);
-    measure("20 nodes are gone, everything at once", &view, PlannerLimits::UNLIMITED);
+    measure("20 nodes are lost", &view, PlannerLimits::BACKGROUND);
+    measure("20 nodes are lost, no limits", &view, PlannerLimits::UNLIMITED);
 }

@@ -1,104 +1,107 @@
-//! What the planner is told, and what it answers.
+//! Input and output types of the placement planner.
 
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
-/// Groups that move at a time: each copies its rows once over the bulk connections, and while it
-/// does its log cannot be purged. More at a time would not finish sooner.
+/// Maximum number of groups that move concurrently. Each move copies the group's rows over the bulk
+/// connections and blocks log purging. More concurrency would not finish sooner.
 const MAX_MOVING_GROUPS: usize = 16;
-/// Replicas that arrive at one node at a time: one streams while the other catches up.
+/// Maximum number of replicas moving to one node concurrently. One can stream a snapshot while the
+/// other catches up.
 const MAX_INCOMING_REPLICAS: usize = 2;
-/// Groups that move at a time only to even the load out, where nobody asked for it to be quick.
+/// Maximum number of concurrent moves for background balancing.
 const MAX_BALANCING_MOVES: usize = 2;
-/// Preferred leaders changed by one plan: each is a transfer of leadership, some milliseconds
-/// without a leader, and must not fall on all shards at once.
+/// Maximum number of preferred leader changes per plan. Each transfer leaves a shard leaderless for
+/// a few milliseconds, which must not happen to all shards together.
 const MAX_LEADER_CHANGES: usize = 8;
 
-/// What a node is to the placement of replicas.
+/// A node's eligibility to host replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlacementStatus {
-    /// It keeps what it has and takes more.
+    /// The node keeps its replicas and accepts new ones.
     Available,
-    /// It keeps what it has and takes nothing now: it drains, or has not been heard for a while.
+    /// The node keeps its replicas but accepts no new ones, for example because it is draining or
+    /// briefly unreachable.
     Cordoned,
-    /// Its replicas move away; it is to hold nothing.
+    /// The node is being removed, so all its replicas must move away.
     Leaving,
-    /// It has not been heard for so long that its replicas are made anew elsewhere, where there is
-    /// an elsewhere.
+    /// The node has been unreachable for so long that its replicas are recreated on other nodes, if
+    /// any are available.
     Lost,
 }
 
 impl PlacementStatus {
-    /// Whether it keeps what it has.
+    /// Returns `true` if the node may keep its current replicas.
     pub(super) fn is_usable(self) -> bool {
         matches!(self, Self::Available | Self::Cordoned)
     }
 }
 
-/// A node as the planner sees it.
+/// The planner's view of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeView {
     pub(crate) id: NodeId,
     pub(crate) zone: String,
     pub(crate) status: PlacementStatus,
-    /// Whether it is heard at this moment.
+    /// Whether the node is currently sending heartbeats.
     pub(crate) is_live: bool,
 }
 
-/// A Raft group as the planner sees it.
+/// The planner's view of a Raft group.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupView {
     pub(crate) group: GroupId,
-    /// How many replicas it should have where there are nodes enough.
+    /// Desired number of replicas, if the cluster has enough nodes.
     pub(crate) desired_replicas: usize,
-    /// What a replica of it counts in its node's load; 0 for meta, which is not balanced.
+    /// The load that one replica adds to its node. It is 0 for the metadata group, which is not
+    /// balanced.
     pub(crate) weight: usize,
-    /// Where its replicas should be, the preferred leader first.
+    /// The nodes that should host the group, with the preferred leader first.
     pub(crate) target: Vec<NodeId>,
-    /// Its voters as last reported.
+    /// The group's last reported voters.
     pub(crate) voters: Vec<NodeId>,
-    /// Nodes of `target` whose replica is not a voter yet, also where an earlier one of the same
-    /// node is.
+    /// Target nodes whose replica is not a voter yet, including nodes on which an older incarnation
+    /// still is.
     pub(crate) joining: Vec<NodeId>,
-    /// Whether the voters are known to be what the target says.
+    /// Whether the voters are known to match the target.
     pub(crate) is_settled: bool,
 }
 
-/// All of it.
+/// The planner's input: all nodes and all Raft groups.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterView {
     pub(crate) nodes: Vec<NodeView>,
     pub(crate) groups: Vec<GroupView>,
 }
 
-/// How much may move at a time.
+/// Limits on concurrent placement changes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlannerLimits {
-    /// Groups that move at a time.
+    /// Maximum number of groups that move concurrently.
     pub(crate) max_moving: usize,
-    /// Of these, such that only even the load out: they begin while no more than this move.
+    /// Balancing moves start only while fewer than this many groups are moving.
     pub(crate) max_balancing: usize,
-    /// Replicas that arrive at one node at a time.
+    /// Maximum number of replicas moving to one node concurrently.
     pub(crate) max_incoming: usize,
-    /// Preferred leaders changed by one plan.
+    /// Maximum number of preferred leader changes per plan.
     pub(crate) max_leader_changes: usize,
 }
 
 impl PlannerLimits {
-    /// Repairs go on quickly, evening out does not.
+    /// Default limits, which repair quickly and balance slowly.
     pub(crate) const BACKGROUND: Self = Self {
         max_moving: MAX_MOVING_GROUPS,
         max_balancing: MAX_BALANCING_MOVES,
         max_incoming: MAX_INCOMING_REPLICAS,
         max_leader_changes: MAX_LEADER_CHANGES,
     };
-    /// Somebody asked for the load to be evened out now.
+    /// Limits for a rebalance that an operator has requested.
     pub(crate) const REBALANCE: Self =
         Self { max_balancing: MAX_MOVING_GROUPS, ..Self::BACKGROUND };
-    /// Only what is lost is made anew; nothing moves merely to even the load out.
+    /// Limits that allow repairs but no balancing.
     pub(crate) const REPAIRS_ONLY: Self =
         Self { max_balancing: 0, max_leader_changes: 0, ..Self::BACKGROUND };
-    /// Everything at once: for a cluster without data, and for counting what is to do.
+    /// No limits. Used to place a new cluster and to count the remaining moves.
     pub(crate) const UNLIMITED: Self = Self {
         max_moving: usize::MAX,
         max_balancing: usize::MAX,
@@ -107,18 +110,18 @@ impl PlannerLimits {
     };
 }
 
-/// Why a target changes.
+/// The reason for a change of a group's placement target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MoveReason {
-    /// A replica's node is gone.
+    /// A replica is on a lost node.
     Replace,
-    /// A replica's node is leaving.
+    /// A replica is on a node that is being removed.
     Evacuate,
     /// The group has too few replicas.
     Grow,
     /// The group has too many replicas.
     Shrink,
-    /// Its replicas can be spread better over the zones.
+    /// The group's replicas can be spread more evenly across zones.
     SpreadZones,
     /// A node holds more replicas than others.
     BalanceReplicas,
@@ -127,12 +130,12 @@ pub(crate) enum MoveReason {
 }
 
 impl MoveReason {
-    /// Whether voters change, and not only their order.
+    /// Returns `true` if the change moves replicas instead of only changing the preferred leader.
     pub(crate) fn moves_replicas(self) -> bool {
         self != Self::BalanceLeaders
     }
 
-    /// Its name, as a metric's label.
+    /// Returns the value for the `reason` metric label.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Replace => "replace",
@@ -146,7 +149,7 @@ impl MoveReason {
     }
 }
 
-/// A group's new target.
+/// A new placement target for one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PlacementStep {
     pub(crate) group: GroupId,

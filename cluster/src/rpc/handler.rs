@@ -1,4 +1,4 @@
-//! What a node does with what its peers send: opens the envelope and hands the rest on.
+//! Dispatches requests and notifications from peers by their service tag.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// The node's [`Handler`].
+/// The transport [`Handler`] that routes incoming messages to this node's services.
 pub(crate) struct RpcHandler {
     pub(crate) context: Arc<Context>,
     pub(crate) relay_service: Arc<RelayService>,
@@ -49,7 +49,7 @@ impl Handler for RpcHandler {
             Some((service_tag::NODE, body)) => Box::pin(async move {
                 let request = node_wire::decode::<NodeRequest>(&body)?;
                 let response = bootstrap::handle_request(&self.context, from, request).await?;
-                // Peers read answers without an envelope.
+                // Responses carry no service tag, so strip it.
                 Some(node_wire::encode(&response).slice(1..))
             }),
             Some((service_tag::ADMIN, body)) => {
@@ -78,7 +78,7 @@ impl Handler for RpcHandler {
                 }
             }
             Some((service_tag::RELAY, body)) => self.relay_service.on_notice(from, body),
-            _ => tracing::warn!(peer = %from, "dropped a notice of an unknown kind"),
+            _ => tracing::warn!(peer = %from, "dropped notification with unknown service tag"),
         }
     }
 

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Node-to-node RPC: service tags, request dispatch, and the join and heartbeat messages.
 
 pub(crate) mod handler;
 pub(crate) mod node_wire;

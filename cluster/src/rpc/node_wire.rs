@@ -1,5 +1,5 @@
-//! What node actors say to each other: forming and beats. Positional MessagePack behind a version
-//! byte.
+//! Wire format for bootstrap, join and heartbeat messages: a version byte followed by positional
+//! MessagePack.
 
 use std::collections::BTreeSet;
 
@@ -13,84 +13,89 @@ use crate::{
     rpc::service_tag,
 };
 
-/// The version of these messages.
+/// Wire format version of node messages.
 const VERSION: u8 = 1;
 
-/// A question to a peer's node.
+/// A bootstrap, join or metadata request to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum NodeRequest {
-    /// What do you hold? Asked by a node with an empty disk.
+    /// Requests the peer's bootstrap state. Sent by a node with an empty disk.
     Probe,
-    /// Admit me with this disk, and say which replica of meta I am. To the meta leader.
+    /// Requests admission to the cluster and the caller's metadata incarnation. Sent to the
+    /// metadata leader.
     Join {
-        /// The mark of the asking node's disk.
+        /// The id of the caller's data directory.
         #[serde(with = "serde_bytes")]
         storage_id: [u8; 16],
-        /// The one-use token it was given.
+        /// The caller's single-use join token.
         token: Option<JoinToken>,
     },
-    /// Apply this command. To the meta leader.
+    /// Proposes a metadata command. Sent to the metadata leader.
     #[serde(rename = "Registry")]
     Propose {
-        /// Its bytes, as in meta's log.
+        /// The command, encoded as in the metadata log.
         #[serde(with = "serde_bytes")]
         command: Vec<u8>,
     },
 }
 
-/// The answer to a [`NodeRequest`].
+/// The response to a [`NodeRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum NodeResponse {
-    /// To [`NodeRequest::Probe`].
+    /// The result of a [`NodeRequest::Probe`].
     Probe(ProbeResult),
-    /// Another node leads meta, perhaps this one.
+    /// The peer is not the metadata leader. Contains the leader's id, if known.
     NotLeader(Option<NodeId>),
-    /// To [`NodeRequest::Join`]: the asker is a member.
+    /// The [`NodeRequest::Join`] succeeded, and the caller is a member.
     Joined {
-        /// The incarnation of its replica of meta.
+        /// The incarnation of the caller's metadata replica.
         metadata_incarnation: u32,
     },
-    /// To [`NodeRequest::Propose`]: it is applied, with this outcome. Or to a
-    /// [`NodeRequest::Join`] that was refused.
+    /// The outcome of a [`NodeRequest::Propose`], or the reason for rejecting a
+    /// [`NodeRequest::Join`].
     #[serde(rename = "Registry")]
     Outcome(MetadataOutcome),
-    /// To [`NodeRequest::Join`]: another node leads meta. Who joins may know the first members
-    /// alone, and that one came later.
+    /// Redirects a [`NodeRequest::Join`] to the metadata leader. The address is included because a
+    /// joining node may have only the addresses of the initial members.
     LeaderAt {
-        /// Which.
+        /// The metadata leader's id.
         node: NodeId,
-        /// Where its peers reach it, "host:port".
+        /// The leader's peer address, as `host:port`.
         address: String,
     },
 }
 
-/// What a node holds.
+/// The bootstrap state of a probed node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ProbeResult {
-    /// Nothing: it has never been part of a cluster.
+    /// The node has never been part of a cluster.
     Empty,
-    /// A cluster that is being formed, or that it has not heard the registry of.
+    /// The node has a metadata log but no topology yet.
     Forming,
-    /// A formed cluster, in whose registry the asker never took its place.
+    /// The cluster is bootstrapped, and the caller has not been admitted.
     Formed,
-    /// A formed cluster in which the asker took its place: it must bring its disk.
+    /// The cluster is bootstrapped, and the caller was already admitted, so it must present its
+    /// original storage id.
     #[serde(rename = "AskerAdmitted")]
     CallerAdmitted,
 }
 
-/// Sent every half second to every peer, and at once when a suspicion arises.
+/// A heartbeat, sent to every peer every 500 ms and immediately when the sender suspects a new
+/// node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
     /// The sender's wall clock, milliseconds since the Unix epoch.
     pub(crate) wall_ms: u64,
-    /// Shards the sender leads and acts for, with its term.
+    /// The shards that the sender actively leads, each with its term.
     pub(crate) led_shards: Vec<(ShardId, u64)>,
-    /// Whom the sender suspects.
+    /// The nodes that the sender suspects of having failed.
     pub(crate) suspects: BTreeSet<NodeId>,
-    /// What the sender says of itself.
+    /// The sender's own status.
     pub(crate) info: HeartbeatInfo,
-    /// Up to which version the sender has applied the registry; 0, and not written, until
-    /// `Feature::HeartbeatMetadataIndex` is on: the release before does not read it.
+    /// The metadata version that the sender has applied.
+    ///
+    /// It is 0 and omitted until `Feature::HeartbeatMetadataIndex` is enabled, because the previous
+    /// release cannot decode it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) metadata_version: u64,
 }
@@ -99,12 +104,12 @@ fn is_zero(version: &u64) -> bool {
     *version == 0
 }
 
-/// Encodes with the envelope.
+/// Encodes a message with its service tag and version byte.
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
     service_tag::encode_into(service_tag::buffer(service_tag::NODE, 64), VERSION, message)
 }
 
-/// Reads what follows the envelope; `None` for bytes this build does not know.
+/// Decodes the bytes after the service tag. Returns `None` if this build does not recognize them.
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     let (version, message) = body.split_first()?;
     (*version == VERSION).then(|| rmp_serde::from_slice(message).ok())?

@@ -1,4 +1,4 @@
-//! Relay traffic to peers: the envelope byte and the shard's lane around the node's network.
+//! Sends relay traffic to peers, with the relay service tag and on each shard's lane.
 
 use std::{fmt, sync::Arc};
 
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::{model::ShardId, rpc::service_tag};
 
-/// Sends requests and notices of the relay. Cloning shares the network.
+/// Client for relay requests and notices to peers. Clones share the network.
 #[derive(Clone)]
 pub(crate) struct PeerClient {
     network: Arc<dyn Network>,
@@ -25,7 +25,8 @@ impl PeerClient {
         Self { network }
     }
 
-    /// Asks `to` on the lane of `shard`. `request` comes from [`PeerClient::buffer`].
+    /// Sends a request to node `to` on the shard's lane. Build `request` with
+    /// [`PeerClient::buffer`].
     pub(crate) async fn call(
         &self,
         to: NodeId,
@@ -36,7 +37,8 @@ impl PeerClient {
         self.network.call(to, lane(shard), request, deadline).await
     }
 
-    /// Tells `to` on the lane of `shard`; may be lost. `payload` comes from [`PeerClient::buffer`].
+    /// Sends a best-effort notice to node `to` on the shard's lane. Build `payload` with
+    /// [`PeerClient::buffer`].
     pub(crate) fn notify(
         &self,
         to: NodeId,
@@ -46,7 +48,7 @@ impl PeerClient {
         self.network.notify(to, lane(shard), payload)
     }
 
-    /// A buffer that begins with the envelope.
+    /// Returns a buffer that starts with the relay service tag.
     pub(crate) fn buffer(capacity: usize) -> Vec<u8> {
         service_tag::buffer(service_tag::RELAY, capacity)
     }

@@ -1,37 +1,39 @@
-//! The first byte of everything nodes send each other: which part of the node it is for.
+//! Service tags. The first byte of each request or notice between nodes selects the service that
+//! handles it.
 
 use bytes::{Buf, Bytes};
 use serde::Serialize;
 
-/// Raft's own calls.
+/// Service tag for Raft RPCs.
 pub(crate) const RAFT: u8 = 1;
-/// Requests and notices of the relay (delivery).
+/// Service tag for relay requests and notices.
 pub(crate) const RELAY: u8 = 2;
-/// Forming, joining, beats: between node actors.
+/// Service tag for bootstrap, join and heartbeat messages.
 pub(crate) const NODE: u8 = 3;
-/// What operators ask, passed on between nodes.
+/// Service tag for admin requests forwarded between nodes.
 pub(crate) const ADMIN: u8 = 4;
-/// Pieces of blobs.
+/// Service tag for blob chunk requests.
 pub(crate) const BLOBS: u8 = 5;
-/// Checks for rolled-back disks and diverged replicas.
+/// Service tag for disk rollback and replica divergence checks.
 pub(crate) const INTEGRITY: u8 = 6;
 
-/// Splits the envelope from the body; `None` for an empty payload.
+/// Splits a payload into its service tag and body. Returns `None` if the payload is empty.
 pub(crate) fn split(mut payload: Bytes) -> Option<(u8, Bytes)> {
     let tag = payload.try_get_u8().ok()?;
     Some((tag, payload))
 }
 
-/// A buffer that begins with `kind`, and has room for `capacity` more.
+/// Returns a buffer that starts with `tag` and has room for `capacity` more bytes.
 pub(crate) fn buffer(tag: u8, capacity: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(capacity + 1);
     bytes.push(tag);
     bytes
 }
 
-/// What `buffer` holds, then `version`, then `message` as positional MessagePack.
+/// Appends `version` and then `message`, as positional MessagePack, to `buffer`.
 pub(crate) fn encode_into(mut buffer: Vec<u8>, version: u8, message: &impl Serialize) -> Bytes {
     buffer.push(version);
-    rmp_serde::encode::write(&mut buffer, message).expect("plain data encodes into memory");
+    rmp_serde::encode::write(&mut buffer, message)
+        .expect("encoding plain data into memory cannot fail");
     buffer.into()
 }

@@ -1,6 +1,7 @@
-//! The shard actor: gathers commands into Raft entries, one entry in flight, everything queued
-//! meanwhile in the next (design decision 5), together with those who are expected back
-//! (`docs/adr/0005-company.md`).
+//! The shard actor, which batches commands into Raft entries.
+//!
+//! At most one entry is in flight. Commands that arrive meanwhile go into the next entry, which may
+//! wait briefly for more (`docs/adr/0005-company.md`).
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -28,42 +29,45 @@ use crate::{
     watch,
 };
 
-/// Commands that may wait for a shard at once; more are refused as overloaded. Two full entries:
-/// one in flight, one gathering, and room for as much again.
+/// Maximum number of pending commands per shard. Further commands are rejected as overloaded. This
+/// is twice the room for one full entry in flight and one being filled.
 const MAX_QUEUED_COMMANDS: usize = 16 * 1024;
-/// Commands in one entry. Applying 4,096 takes a few milliseconds on each replica.
+/// Maximum number of commands per Raft entry. Applying 4,096 takes a few milliseconds on each
+/// replica.
 const MAX_ENTRY_COMMANDS: usize = 4096;
-/// Bytes of content in one entry. 1 MiB: a quarter of a frame, and 5 ms of a 200 MB/s disk.
+/// Maximum bytes per Raft entry. 1 MiB is 25% of a transport frame and takes 5 ms to write at 200
+/// MB/s.
 const MAX_ENTRY_BYTES: usize = 1024 * 1024;
-/// How long an entry with nothing but acknowledgements waits for company. 15 ms: with the 5 ms that a
-/// connection's node gathers them, the design's 20 at most.
+/// Time that a batch of only acknowledgments waits for other commands. With 5 ms of batching on the
+/// client's node, the total delay is at most 20 ms.
 const ACK_LINGER: Duration = Duration::from_millis(15);
-/// How often a leader looks whether messages are due to expire.
+/// Interval at which a leader checks for expired messages.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Messages expired by one command, so that one entry stays quick to apply.
+/// Maximum number of messages that one command expires, which keeps the entry fast to apply.
 const EXPIRE_BATCH_SIZE: u32 = 512;
-/// How old the replicated time of an idle shard may get before its leader writes an entry. The next
-/// leader must not mistake idle time for a jump of the wall clock, so this is far less than 1 hour.
+/// Maximum age of an idle shard's replicated time before its leader writes an entry. It is far
+/// below 1 hour, so that the next leader does not mistake idle time for a clock jump.
 const IDLE_ENTRY_INTERVAL_MS: u64 = 5 * 60 * 1000;
 
-/// What a shard actor is told.
+/// Messages for a shard actor.
 pub(crate) enum ShardMessage {
-    /// There are commands in the inbox, for the next entry.
+    /// New commands are waiting in the inbox.
     Wake,
-    /// The entry in flight has its outcome.
+    /// The entry in flight has completed.
     EntryCompleted,
-    /// The entry in flight was answered with something else than its outcomes.
+    /// The response to the entry in flight does not match its commands.
     EntryMismatched,
-    /// The hold is over that began after so many entries.
+    /// A batch delay has elapsed. The number is the count of proposed entries when the delay
+    /// started.
     DelayElapsed(BatchDelay, u64),
-    /// Look at the time.
+    /// Checks for expired data and clock jumps.
     Tick,
 }
 
-/// The shard actor. Owned and supervised by the node actor.
+/// Actor that batches and proposes one shard's commands. The node actor supervises it.
 pub(crate) struct ShardActor;
 
-/// What a shard actor starts with.
+/// Startup arguments of a shard actor.
 pub(crate) struct ShardArguments {
     pub(crate) shard: ShardId,
     pub(crate) group: Arc<RaftGroup>,
@@ -71,12 +75,12 @@ pub(crate) struct ShardArguments {
     pub(crate) inbox: Arc<ShardInbox>,
 }
 
-/// What a queue waits for before it flies.
+/// The reason why queued commands are not proposed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BatchDelay {
-    /// Messages that its acknowledgements may ride with.
+    /// The queue holds only acknowledgments and waits for other commands to share the entry.
     AckLinger,
-    /// Those who are expected back.
+    /// The queue waits to reach the expected batch size.
     FillBatch,
 }
 
@@ -93,7 +97,7 @@ pub(crate) struct ShardState {
     time: Arc<ShardTime>,
     inbox: Arc<ShardInbox>,
     queue: VecDeque<PendingCommand>,
-    /// How many commands of the queue somebody waits for.
+    /// Number of queued commands that must not linger, which is all except acknowledgments.
     urgent: usize,
     proposal: ProposalState,
     batch_policy: BatchPolicy,
@@ -141,7 +145,7 @@ impl Actor for ShardActor {
                 state.maybe_propose(&myself);
             }
             ShardMessage::EntryMismatched => {
-                return Err("an entry's answer does not fit its commands".into());
+                return Err("the response to a Raft entry does not match its commands".into());
             }
             ShardMessage::DelayElapsed(delay, entries) => {
                 if state.proposal == ProposalState::Delayed(delay)
@@ -173,7 +177,8 @@ impl ShardState {
         self.queue.push_back(pending);
     }
 
-    /// Decides whether the queue flies now, waits for company, or for the entry in flight.
+    /// Proposes the queued commands, or delays them to fill the batch. Does nothing while an entry
+    /// is in flight.
     fn maybe_propose(&mut self, myself: &ActorRef<ShardMessage>) {
         if self.queue.is_empty() || self.proposal == ProposalState::InFlight {
             return;
@@ -189,14 +194,15 @@ impl ShardState {
         }
     }
 
-    /// Lets the queue wait so long. A hold that gave way to another, or to an entry, ends nothing.
+    /// Delays the next proposal by `duration`. The timer is ignored if another delay or a proposal
+    /// supersedes it.
     fn delay(&mut self, delay: BatchDelay, duration: Duration, myself: &ActorRef<ShardMessage>) {
         self.proposal = ProposalState::Delayed(delay);
         let entries = self.batch_policy.proposed_entries();
         myself.send_after(duration, move || ShardMessage::DelayElapsed(delay, entries));
     }
 
-    /// Hands the next entry to Raft.
+    /// Proposes the next batch of commands as one Raft entry.
     fn propose_batch(&mut self, myself: &ActorRef<ShardMessage>) {
         let leadership = self.group.current_leadership();
         if leadership.role == Role::Follower {
@@ -219,7 +225,8 @@ impl ShardState {
             if clock.action.is_some() {
                 tracing::warn!(shard = self.shard.0, "clock jump has lasted a day, confirming it");
             }
-            // It goes first, so that the other commands count as written after the jump.
+            // The clock command goes first, so that the other commands count as written after the
+            // jump.
             commands.insert(0, Command::Clock(clock));
             responders.insert(0, detached_responder());
         }
@@ -229,12 +236,13 @@ impl ShardState {
         let (group, myself) = (Arc::clone(&self.group), myself.clone());
         tokio::spawn(async move {
             let message = respond_all(responders, group.propose(data).await);
-            // The actor is gone only when the node stops.
+            // The send fails only if the actor has stopped.
             let _ = myself.cast(message);
         });
     }
 
-    /// Takes the next entry's commands from the queue.
+    /// Removes the commands for the next entry from the queue, and rejects those past their
+    /// deadline.
     fn take_batch(&mut self) -> (Vec<Command>, Vec<Responder>) {
         let now = Instant::now();
         let mut commands = Vec::with_capacity(self.queue.len().min(MAX_ENTRY_COMMANDS));
@@ -268,7 +276,7 @@ impl ShardState {
         let due = match self.group.state.next_expiry() {
             Ok(due) => due,
             Err(error) => {
-                tracing::error!(shard = self.shard.0, %error, "cannot read the expiry rows");
+                tracing::error!(shard = self.shard.0, %error, "failed to read the next expiry time");
                 return;
             }
         };
@@ -296,7 +304,7 @@ fn detached_responder() -> Responder {
     (oneshot::channel().0, permit.expect("a new semaphore has its permit"))
 }
 
-/// Tells everybody who waits; answers what the actor has to know.
+/// Sends each caller its outcome and returns the message for the shard actor.
 fn respond_all(
     responders: Vec<Responder>,
     result: Result<EntryResponse, ProposeError>,
@@ -304,7 +312,7 @@ fn respond_all(
     match result {
         Ok(EntryResponse::Shard(outcomes)) if outcomes.len() == responders.len() => {
             for ((reply, _permit), outcome) in responders.into_iter().zip(outcomes) {
-                // Who asked may have given up; the outcome stands all the same.
+                // The caller may have timed out. The command is applied regardless.
                 let _ = reply.send(Ok(outcome));
             }
             ShardMessage::EntryCompleted
@@ -320,12 +328,12 @@ fn respond_all(
 }
 
 fn estimated_bytes(command: &Command) -> usize {
-    /// What a command takes beside its content, roughly.
+    /// Approximate size of a command without its content, in bytes.
     const COMMAND_OVERHEAD_BYTES: usize = 128;
     command.content_bytes() + COMMAND_OVERHEAD_BYTES
 }
 
-/// A shard's replica over Raft: what [`crate::ShardHandle`] wraps.
+/// The Raft-backed implementation behind [`crate::ShardHandle`].
 pub(crate) struct RaftShard {
     shard: ShardId,
     context: Arc<Context>,
@@ -368,7 +376,7 @@ impl ShardBackend for RaftShard {
         if self.context.disk_health.is_stalled() {
             return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
         }
-        // What is stored makes no room; the rest may.
+        // On low disk space, reject only commands that add data. Other commands may free space.
         let adds_data = match &command {
             Command::Enqueue(_)
             | Command::EnqueueUnregisteredLegacy(_)
@@ -383,7 +391,8 @@ impl ShardBackend for RaftShard {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             return Box::pin(std::future::ready(Err(ProposeError::Overloaded)));
         };
-        // Held until it is queued: whoever lets blobs wait knows what is before it.
+        // Hold the permit until the command is queued. A voter change that pauses blob commands is
+        // then ordered after this one.
         let blob_guard = command.references_blob().then(|| self.group.blob_permit());
         if matches!(blob_guard, Some(None)) {
             return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
@@ -400,14 +409,15 @@ impl ShardBackend for RaftShard {
         let (reply, outcome) = oneshot::channel();
         self.inbox.push(PendingCommand { command, deadline, reply, permit }, || {
             if self.actor.cast(ShardMessage::Wake).is_err() {
-                // It has ended. Whoever waits learns that nobody knows the outcome.
+                // The actor has stopped. Dropping the commands makes their callers return
+                // `ProposeError::Unknown`.
                 drop(self.inbox.take());
             }
         });
         Box::pin(async move {
             let outcome = match tokio::time::timeout_at(deadline, outcome).await {
                 Ok(Ok(outcome)) => outcome,
-                // Dropped unanswered or out of time: it may be in flight.
+                // After a dropped reply or a timeout, the command may still be committed.
                 Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
             };
             if let Some(span) = span {

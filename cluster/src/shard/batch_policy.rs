@@ -1,32 +1,34 @@
-//! How many commands a shard's next entry waits for. Pure: time comes in.
+//! Adaptive group commit for Raft proposals.
 //!
-//! An entry costs nearly the same whether it carries one command or a hundred: two calls, three syncs,
-//! some twenty wake-ups. Who sends message after message comes back soon after its answer, so those
-//! whom the last entry answered, and those who came while it flew, are expected for the next one. Who
-//! sends now and then finds nobody expected, and waits for nothing.
+//! A Raft entry costs about the same (two RPCs, three fsyncs, about 20 wake-ups) for one command or
+//! a hundred. Busy clients send again as soon as they get a response. The expected size of the next
+//! batch is therefore the size of the last one plus the commands queued while it was in flight.
+//!
+//! The shard waits 1 to 5 ms for that many commands. An idle shard proposes immediately.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The shortest wait. 1 ms: timers are no finer.
+/// Minimum time to wait for a batch to fill. Timers have a resolution of 1 ms.
 const MIN_LINGER: Duration = Duration::from_millis(1);
-/// The longest wait. 5 ms: as long as acknowledgements wait.
+/// Maximum time to wait for a batch to fill. It equals the 5 ms for which nodes batch
+/// acknowledgments.
 const MAX_LINGER: Duration = Duration::from_millis(5);
-/// Of so many that are expected, one is not waited for.
+/// A batch counts as full if at most 1/16 of the expected commands are missing.
 const STRAGGLER_DIVISOR: usize = 16;
 
-/// See the module.
+/// Estimates the size of a shard's next batch and the time to wait for it.
 #[derive(Debug)]
 pub(crate) struct BatchPolicy {
-    /// How many entries have departed.
+    /// Number of entries proposed so far.
     proposed_entries: u64,
-    /// How many commands the last one carried.
+    /// Number of commands in the last entry.
     batch_size: usize,
     proposed_at: Instant,
-    /// How long the last one took.
+    /// Time from proposal to completion of the last entry.
     latency: Duration,
-    /// How many commands the next one may carry.
+    /// Expected number of commands in the next entry.
     expected: usize,
 }
 
@@ -41,31 +43,31 @@ impl BatchPolicy {
         }
     }
 
-    /// An entry with so many commands was handed to Raft.
+    /// Records that an entry with `batch_size` commands was proposed.
     pub(crate) fn proposed_at(&mut self, batch_size: usize, now: Instant) {
         self.proposed_entries += 1;
         self.batch_size = batch_size;
         self.proposed_at = now;
     }
 
-    /// The entry has its outcome; `queued` commands came meanwhile.
+    /// Records that the entry in flight completed while `queued` commands were waiting.
     pub(crate) fn on_completed(&mut self, queued: usize, now: Instant) {
         self.latency = now.saturating_duration_since(self.proposed_at);
         self.expected = self.batch_size + queued;
     }
 
-    /// Whether those are there who are worth a wait.
+    /// Returns `true` if enough of the expected commands are queued to propose immediately.
     pub(crate) fn is_full(&self, queued: usize) -> bool {
         queued >= self.expected - self.expected / STRAGGLER_DIVISOR
     }
 
-    /// How long the rest are waited for: as long as the last entry took, since answers and what follows
-    /// on them go through the same queues.
+    /// Returns the time to wait for the batch to fill. It follows the last entry's latency, because
+    /// responses and follow-up requests pass through the same queues.
     pub(crate) fn linger(&self) -> Duration {
         self.latency.clamp(MIN_LINGER, MAX_LINGER)
     }
 
-    /// How many entries have departed: tells one wait from the next.
+    /// Returns the number of proposed entries, which callers use to detect outdated timers.
     pub(crate) fn proposed_entries(&self) -> u64 {
         self.proposed_entries
     }
@@ -111,7 +113,7 @@ mod tests {
         let mut policy = BatchPolicy::new(Instant::now());
         complete_entry(&mut policy, 64, 0, MIN_LINGER);
         assert!(!policy.is_full(1));
-        // The wait ended with one command.
+        // The batch delay expired with only one command queued.
         complete_entry(&mut policy, 1, 0, MIN_LINGER);
         assert!(policy.is_full(1));
     }

@@ -1,4 +1,4 @@
-//! A local replica of a shard, as the rest of the node sees it.
+//! The interface to a local shard replica.
 
 use std::{fmt, sync::Arc};
 
@@ -12,110 +12,110 @@ use crate::{
     watch,
 };
 
-/// What a replica is to its shard.
+/// A replica's role in its shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
-    /// It follows, or knows no leader.
+    /// The replica is not the leader.
     #[default]
     Follower,
-    /// It was elected, but has not applied the first entry of its term yet: its rows may miss what
-    /// an earlier leader accepted.
+    /// The replica was elected but has not applied the first entry of its term. Its state may lack
+    /// entries committed by an earlier leader.
     LeaderElect,
-    /// It leads and its rows hold everything accepted before its term.
+    /// The replica is the leader and has applied all entries from earlier terms.
     Leader,
 }
 
-/// Who leads a shard, as one replica knows it.
+/// A replica's view of its shard's leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// Raft's term.
+    /// The current Raft term.
     pub term: u64,
-    /// The leader's node, where known.
+    /// The leader's node, if known.
     pub leader: Option<NodeId>,
-    /// What this replica is.
+    /// This replica's role.
     pub role: Role,
 }
 
-/// A leader's licence to act: effects carry it, receivers drop those of an older term.
+/// A leader's fencing token. Effects carry it, and receivers drop effects from an older term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Fence {
-    /// The shard.
+    /// The shard's id.
     pub shard: ShardId,
     /// The leader's term.
     pub term: u64,
 }
 
-/// What waits in a shard.
+/// Storage used by pending messages in a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardUsage {
-    /// Those who have much, by the hashes of their ids.
+    /// The heaviest senders and their usage, by hash of the sender id.
     pub senders: Vec<(u64, UsageTotals)>,
-    /// Bytes of all who had registered within a day when they sent.
+    /// Bytes sent by devices that were less than 1 day old at the time.
     pub new_device_bytes: u64,
 }
 
-/// Why a command has no outcome.
+/// The reason why a proposal returned no outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// This replica does not lead: certainly not done. Ask `leader`.
-    #[error("this replica does not lead")]
+    /// This replica is not the leader, and the command was not applied. Retry on `leader`.
+    #[error("this replica is not the leader")]
     NotLeader {
-        /// Who leads, where known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// The shard's queue is full, or the deadline passed before the command was handed to Raft:
-    /// certainly not done.
+    /// The shard's queue is full, disk space is low, or the deadline passed while the command was
+    /// queued. The command was not applied.
     #[error("the shard is overloaded")]
     Overloaded,
-    /// The command was handed to Raft and its outcome is unknown: it may or may not be done.
+    /// The command was submitted but may or may not have been applied.
     #[error("the outcome is unknown")]
     Unknown,
-    /// This node's storage is fail-safe: certainly not done here.
+    /// This node's storage has failed, and the command was not applied here.
     #[error("this node's storage failed")]
     Storage,
 }
 
-/// What a replica offers; implemented over Raft, and in tests over a state machine alone.
+/// Operations of a shard replica. Production uses Raft, and tests use a bare state machine.
 pub trait ShardBackend: Send + Sync + 'static {
-    /// See [`ShardHandle::id`].
+    /// Returns the shard's id.
     fn id(&self) -> ShardId;
-    /// See [`ShardHandle::propose`].
+    /// Proposes a command, as described for [`ShardHandle::propose`].
     fn propose(
         &self,
         command: Command,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Outcome, ProposeError>>;
-    /// See [`ShardHandle::leadership`].
+    /// Returns a receiver for the shard's current leader and this replica's role.
     fn leadership(&self) -> watch::Receiver<Leadership>;
-    /// See [`ShardHandle::fence`].
+    /// Returns the fencing token if this replica holds the leader lease.
     fn fence(&self) -> Option<Fence>;
-    /// Runs `reader` on the rows, which do not change meanwhile.
+    /// Runs `reader` on the shard's rows, which do not change during the call.
     fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead));
-    /// See [`ShardHandle::time_ms`].
+    /// Returns the applied shard time, in milliseconds since the Unix epoch.
     fn time_ms(&self) -> u64;
-    /// See [`ShardHandle::now_ms`].
+    /// Returns the shard time that the leader would give its next entry.
     fn now_ms(&self) -> u64 {
         self.time_ms()
     }
-    /// See [`ShardHandle::calendar`].
+    /// Returns the mapping from shard time to the dates that clients see.
     fn calendar(&self) -> Arc<Calendar> {
         Arc::default()
     }
-    /// See [`ShardHandle::applied_index`].
+    /// Returns the index of the last applied log entry.
     fn applied_index(&self) -> u64;
-    /// See [`ShardHandle::removal_reason`].
+    /// Returns the reason why a message was recently removed from its mailbox.
     fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason>;
-    /// See [`ShardHandle::usage`].
+    /// Returns the storage used by the heaviest senders and by new devices.
     fn usage(&self) -> ShardUsage;
-    /// See [`ShardHandle::usage_by_sender`].
+    /// Returns the storage used by each of the given senders.
     fn usage_by_sender(
         &self,
         senders: &[u64],
     ) -> Result<Vec<UsageTotals>, heliograph_storage::Error>;
 }
 
-/// A local replica of a shard. Cloning shares it.
+/// A handle to a local shard replica. Clones refer to the same replica.
 #[derive(Clone)]
 pub struct ShardHandle(Arc<dyn ShardBackend>);
 
@@ -126,22 +126,24 @@ impl fmt::Debug for ShardHandle {
 }
 
 impl ShardHandle {
-    /// A handle to `port`.
+    /// Creates a handle for `backend`.
     pub fn new(backend: Arc<dyn ShardBackend>) -> Self {
         Self(backend)
     }
 
-    /// The shard.
+    /// Returns the shard's id.
     pub fn id(&self) -> ShardId {
         self.0.id()
     }
 
-    /// Puts `command` into the shard's next log entry and answers its outcome once that is on disk
-    /// on a majority and applied here. It is queued when this returns, whether or not the outcome is
-    /// waited for.
+    /// Adds `command` to the shard's next log entry and returns its outcome.
+    ///
+    /// The future resolves once the entry is durable on a majority and applied locally. The command
+    /// is queued immediately, even if the future is never polled.
     ///
     /// # Errors
-    /// See [`ProposeError`]: all but `Unknown` mean that nothing was done.
+    /// After [`ProposeError::Unknown`], the command may have been applied. After any other
+    /// [`ProposeError`] it was not applied, and a retry is safe.
     pub fn propose(
         &self,
         command: Command,
@@ -150,18 +152,19 @@ impl ShardHandle {
         self.0.propose(command, deadline)
     }
 
-    /// Who leads, and what this replica is; changes wake the receiver.
+    /// Returns a receiver for the shard's current leader and this replica's role.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.0.leadership()
     }
 
-    /// The licence to act: only while this replica is [`Role::Leader`] and a quorum has answered
+    /// Returns the fencing token if this replica is [`Role::Leader`] and a quorum has responded to
     /// it within the last second.
     pub fn fence(&self) -> Option<Fence> {
         self.0.fence()
     }
 
-    /// Reads the rows; they do not change while `reader` runs, so it must be short.
+    /// Runs `reader` on the shard's rows. Writes are blocked during the call, so `reader` must be
+    /// fast.
     pub fn read<T>(&self, reader: impl FnOnce(&dyn RowsRead) -> T) -> T {
         let mut reader = Some(reader);
         let mut result = None;
@@ -170,16 +173,16 @@ impl ShardHandle {
                 result = Some(reader(rows));
             }
         });
-        result.expect("a port runs the reader before it returns")
+        result.expect("the backend runs the reader before it returns")
     }
 
-    /// Shard time, milliseconds since the Unix epoch.
+    /// Returns the applied shard time, in milliseconds since the Unix epoch.
     pub fn time_ms(&self) -> u64 {
         self.0.time_ms()
     }
 
-    /// On the leader: shard time as the next entry would have it. What is applied may be as old as the
-    /// last entry.
+    /// Returns the shard time that the leader would give its next entry. The applied time can be as
+    /// old as the last entry.
     pub fn now_ms(&self) -> u64 {
         self.0.now_ms()
     }
@@ -189,26 +192,27 @@ impl ShardHandle {
         self.0.calendar()
     }
 
-    /// The index of the last applied log entry.
+    /// Returns the index of the last applied log entry.
     pub fn applied_index(&self) -> u64 {
         self.0.applied_index()
     }
 
-    /// Why a message left its mailbox, if that was no longer ago than ids are remembered. It is found by the
-    /// fingerprints of its id and its sender.
+    /// Returns the reason why a message was removed, if that happened within the deduplication
+    /// window. The arguments are the fingerprints of the message id and the sender.
     pub fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
         self.0.removal_reason(fingerprint, sender)
     }
 
-    /// Of whom much waits in the shard. Looks at some thousand senders: not for a hot path.
+    /// Returns the storage used by the heaviest senders and by new devices. This scans thousands of
+    /// senders, so avoid it on hot paths.
     pub fn usage(&self) -> ShardUsage {
         self.0.usage()
     }
 
-    /// What waits of these in the shard, by the hashes of their ids.
+    /// Returns the storage used by each sender, given the hashes of their ids.
     ///
     /// # Errors
-    /// When the rows cannot be read.
+    /// Returns a storage error if the rows cannot be read.
     pub fn usage_by_sender(
         &self,
         senders: &[u64],
@@ -216,20 +220,21 @@ impl ShardHandle {
         self.0.usage_by_sender(senders)
     }
 
-    /// A digest of what the shard's rows say of devices and mailboxes: equal for replicas that have
-    /// applied the same entries. Reads everything: for tests and scrubs, not for a hot path.
+    /// Returns a digest of the shard's devices and mailboxes, which is equal on replicas that
+    /// applied the same entries. It reads all rows, so use it only for tests and scrubs.
     ///
     /// # Errors
-    /// When the rows cannot be read.
+    /// Returns a storage error if the rows cannot be read.
     pub fn digest(&self) -> Result<[u8; 32], heliograph_storage::Error> {
         self.read(|rows| crate::machine::queries::digest(rows))
     }
 }
 
-/// Hears what happens to the shards of this node. Called on the apply path: must not block.
+/// Receives events from this node's shard replicas. Methods run on the apply path and must not
+/// block.
 pub trait ShardObserver: Send + Sync + 'static {
-    /// An entry of `term` was applied here.
+    /// Called after an entry from `term` has been applied locally.
     fn on_applied(&self, shard: ShardId, term: u64, effects: Vec<Effect>);
-    /// Leadership changed, as this replica sees it.
+    /// Called when the local replica observes a leadership change.
     fn on_leadership_change(&self, shard: ShardId, leadership: &Leadership);
 }

@@ -1,5 +1,7 @@
-//! What waits for a shard actor: commands and those who proposed them. The actor is woken once for all
-//! that came since it last looked; a message of its own for each would cost as much as applying it.
+//! The queue of commands for a shard actor.
+//!
+//! The actor is woken once for all commands that arrived since it last emptied the queue. Sending
+//! one actor message per command would cost as much as applying the command.
 
 use parking_lot::Mutex;
 use tokio::{
@@ -12,27 +14,28 @@ use crate::{
     shard::handle::ProposeError,
 };
 
-/// A command that waits for its outcome.
+/// A queued command and the channel for its outcome.
 pub(crate) struct PendingCommand {
     pub(crate) command: Command,
     pub(crate) deadline: Instant,
     pub(crate) reply: oneshot::Sender<Result<Outcome, ProposeError>>,
-    /// Its place: there are no more commands than permits, in the inbox and behind it.
+    /// The semaphore permit that bounds the number of queued and in-flight commands.
     pub(crate) permit: OwnedSemaphorePermit,
 }
 
 impl PendingCommand {
-    /// Whether it need not be in the next entry at once.
+    /// Returns `true` if the command is an acknowledgment, which may wait for a later entry.
     pub(crate) fn can_linger(&self) -> bool {
         matches!(self.command, Command::Acknowledge { .. })
     }
 
     pub(crate) fn reject(self, error: ProposeError) {
-        // Who asked may have given up.
+        // The caller may have timed out.
         let _ = self.reply.send(Err(error));
     }
 
-    /// The fault that answers acknowledgements without replicating them.
+    /// Confirms acknowledgments without replicating them if that test fault is injected. Otherwise
+    /// returns the command unchanged.
     pub(crate) fn apply_injected_fault(self) -> Option<Self> {
         use heliograph_storage::injected_bug::InjectedBug;
         match &self.command {
@@ -49,18 +52,18 @@ impl PendingCommand {
 #[derive(Default)]
 struct State {
     commands: Vec<PendingCommand>,
-    /// The actor was woken and has not looked yet.
+    /// Whether the actor has been woken and has not emptied the inbox yet.
     is_awake: bool,
 }
 
-/// See the module.
+/// A queue of commands that wakes the shard actor once per batch.
 #[derive(Default)]
 pub(crate) struct ShardInbox {
     state: Mutex<State>,
 }
 
 impl ShardInbox {
-    /// Adds a command; `wake` is called where the actor must be told.
+    /// Queues a command, and calls `wake` unless the actor has already been woken.
     pub(crate) fn push(&self, pending: PendingCommand, wake: impl FnOnce()) {
         let was_awake = {
             let mut state = self.state.lock();
@@ -72,7 +75,7 @@ impl ShardInbox {
         }
     }
 
-    /// Takes all there are, in the order in which they came. The next one wakes the actor again.
+    /// Removes and returns all commands in arrival order. The next push wakes the actor again.
     pub(crate) fn take(&self) -> Vec<PendingCommand> {
         let mut state = self.state.lock();
         state.is_awake = false;

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! A local shard replica: its handle, the batching of commands into Raft entries, and shard time.
 
 pub(crate) mod actor;
 mod batch_policy;

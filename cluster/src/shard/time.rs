@@ -1,5 +1,7 @@
-//! Shard time on the leader: a [`ShardClock`] for each term, fed with this node's clocks and its
-//! peers'. The leader also reports jumps of the wall clock to its shard and raises the alarm.
+//! Shard time on the leader.
+//!
+//! Each term has a [`ShardClock`] that is driven by the clocks of this node and its peers. The
+//! leader also records wall clock jumps in the shard and raises the clock jump alarm.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,10 +17,10 @@ use crate::{
     shard::handle::Role,
 };
 
-/// A peer's wall clock counts for this long after its last beat; then it may be gone.
+/// Time for which a peer's wall clock reading stays valid after its last heartbeat.
 const PEER_CLOCK_TTL: Duration = Duration::from_secs(5);
 
-/// One shard's time, while this node leads it.
+/// The source of shard time for a shard that this node leads.
 pub(crate) struct ShardTime {
     context: Arc<Context>,
     group: Arc<RaftGroup>,
@@ -33,7 +35,7 @@ struct TermClock {
     is_initialized: bool,
 }
 
-/// The wall clocks of this node and of the peers that it has heard from recently.
+/// The wall clocks of this node and of the peers that recently sent a heartbeat.
 pub(crate) struct WallClocks {
     local_ms: u64,
     peers_ms: Vec<u64>,

@@ -1,6 +1,7 @@
-//! How many allocations the parts of a message's way cost. The same work gives the same count on every
-//! machine: a regression guard, since times on shared machines mean nothing. Where a change lowers a
-//! figure, its bound goes down as well.
+//! Allocation budgets for the message path.
+//!
+//! Allocation counts are the same on every machine, so they catch regressions that timings on
+//! shared machines cannot. If a change lowers a count, lower its budget too.
 
 use allocation_counter::measure;
 use bytes::Bytes;
@@ -16,16 +17,16 @@ use crate::{
     relay::wire::{self, RelayRequest},
 };
 
-/// Commands of a batch: what gathers at 128 in flight.
+/// Number of commands per batch, as produced by 128 requests in flight.
 const BATCH_SIZE: usize = 128;
 
-/// Asserts that doing `work` for a batch takes no more than so many allocations.
+/// Asserts that `work` performs at most `max` allocations.
 pub(crate) fn assert_max_allocations(max: u64, label: &str, work: impl FnOnce()) {
     let allocations = measure(work).count_total;
     println!("{label}: {allocations} allocations, bound {max}");
     assert!(
         allocations <= max,
-        "{label}: {allocations} allocations for {BATCH_SIZE} messages, not {max}"
+        "{label}: {allocations} allocations for {BATCH_SIZE} messages, expected at most {max}"
     );
 }
 
@@ -58,7 +59,7 @@ fn ack_batch(effects: &[Effect]) -> CommandBatch {
         Effect::Enqueued { mailbox, message, .. } => {
             Command::Acknowledge { mailbox: *mailbox, items: vec![message.position()] }
         }
-        other => panic!("not an arrival: {other:?}"),
+        other => panic!("expected an Enqueued effect, got {other:?}"),
     };
     CommandBatch { time_ms: 0, commands: effects.iter().map(command).collect() }
 }
@@ -79,7 +80,7 @@ fn batch_codec_stays_within_allocation_budget() {
 fn batch_apply_stays_within_allocation_budget() {
     let mut rows = MemoryRows::default();
     let mut machine = ShardStateMachine::load(&rows, ShardConfig::default()).unwrap();
-    // Tables have their size after a while.
+    // Warm up until the internal tables have reached their steady size.
     for round in 0..20 {
         let applied = machine.apply(&mut rows, &batch(round * BATCH_SIZE as u64)).unwrap();
         machine.apply(&mut rows, &ack_batch(&applied.effects)).unwrap();
@@ -143,7 +144,7 @@ fn entry_replication_stays_within_allocation_budget() {
     let mut payloads = Vec::new();
     assert_max_allocations(2, "decoding an append", || payloads = raft::decode_append(request));
     assert_eq!(payloads, [payload]);
-    assert_max_allocations(1, "a payload into the log and out of it", || {
+    assert_max_allocations(1, "writing a payload to the log and reading it back", || {
         raft::round_trip_log_payload(&payloads[0])
     });
 }

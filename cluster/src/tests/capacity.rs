@@ -1,6 +1,7 @@
-//! The control plane at sizes that no machine here runs: what its messages and its registry weigh, and
-//! what happens when nodes of a hundred die at once. The figures of `docs/capacity.md` are printed and
-//! bounded here: `cargo test -p heliograph-cluster --lib capacity -- --nocapture`.
+//! Models the control plane of very large clusters: metadata size, heartbeat size and failover.
+//!
+//! These tests print and check the figures in `docs/capacity.md`. Run them with `cargo test -p
+//! heliograph-cluster --lib capacity -- --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,14 +29,14 @@ use crate::{
 
 const ZONES: u16 = 5;
 const REPLICAS: u8 = 3;
-/// Voters of meta, wherever there are as many nodes; all others learn from them.
+/// Number of metadata voters in the model. All other nodes are learners.
 const METADATA_VOTERS: u16 = 3;
 
 fn nodes(count: u16) -> Vec<(NodeId, String)> {
     (1..=count).map(|id| (NodeId(id), format!("zone-{}", id % ZONES))).collect()
 }
 
-/// The registry of a cluster with names as long as Kubernetes gives them.
+/// Builds a topology with addresses as long as typical Kubernetes host names.
 fn build_topology(count: u16, shards: u16) -> Topology {
     let nodes = nodes(count);
     let member = |(id, zone): &(NodeId, String)| Member {
@@ -70,7 +71,7 @@ fn stored_bytes(rows: &MemoryRows) -> usize {
 
 #[test]
 fn topology_size_matches_capacity_model() {
-    // Nodes, shards, the most bytes of its row.
+    // Each tuple holds the node count, the shard count and the maximum stored bytes.
     let sizes = [
         (3, 16, 1_000),
         (10, 64, 3_500),
@@ -84,7 +85,7 @@ fn topology_size_matches_capacity_model() {
         let bootstrap = MetadataCommand::Bootstrap(Box::new(build_topology(count, shards)));
         assert_eq!(machine.apply(&mut rows, bootstrap), MetadataOutcome::Done);
         let bytes = stored_bytes(&rows);
-        // A change is a small entry, and writes the whole row anew on each node.
+        // A placement change is a small log entry, but every node rewrites the whole topology.
         let topology = machine.topology().unwrap();
         let target: Vec<_> = topology.shards[0].target_nodes();
         let expected_version = topology.shards[0].version;
@@ -96,13 +97,13 @@ fn topology_size_matches_capacity_model() {
         let entry_bytes = set_target.encode().len();
         assert_eq!(machine.apply(&mut rows, set_target), MetadataOutcome::Done);
         println!(
-            "{count} nodes, {shards} shards: registry {bytes} bytes ({:.1} a shard, {:.1} a node), \
-             an entry {entry_bytes} bytes",
+            "{count} nodes, {shards} shards: metadata {bytes} bytes ({:.1} per shard, {:.1} per \
+             node), log entry {entry_bytes} bytes",
             bytes as f64 / f64::from(shards),
             bytes as f64 / f64::from(count),
         );
-        assert!(bytes <= max_bytes, "{bytes} bytes of registry, not {max_bytes}");
-        assert!(entry_bytes < 100, "{entry_bytes} bytes of an entry");
+        assert!(bytes <= max_bytes, "metadata takes {bytes} bytes, expected at most {max_bytes}");
+        assert!(entry_bytes < 100, "log entry takes {entry_bytes} bytes, expected fewer than 100");
     }
 }
 
@@ -127,17 +128,18 @@ fn heartbeat_size_matches_capacity_model() {
         [(3_u16, 16_u16, 130), (10, 64, 130), (100, 4096, 300), (1000, 4096, 130)]
     {
         let bytes = node_wire::encode(&heartbeat(shards.div_ceil(count), BTreeSet::new())).len();
-        // Two a second to each peer, and as many from it.
+        // A node sends two heartbeats per second to each peer and receives as many.
         let heartbeats = 2 * (count - 1);
         let bandwidth = usize::from(heartbeats) * bytes;
         println!(
-            "{count} nodes, {shards} shards: {heartbeats} beats/s each way of {bytes} bytes, {bandwidth} bytes/s"
+            "{count} nodes, {shards} shards: {heartbeats} heartbeats/s each way of {bytes} \
+             bytes, {bandwidth} bytes/s"
         );
-        assert!(bytes <= max_bytes, "{bytes} bytes of a beat, not {max_bytes}");
+        assert!(bytes <= max_bytes, "heartbeat takes {bytes} bytes, expected at most {max_bytes}");
     }
 }
 
-/// A hundred nodes that all hear each other.
+/// Creates failure detectors for `count` nodes that have all exchanged heartbeats.
 fn connected_detectors(count: u16, now: Instant) -> BTreeMap<NodeId, FailureDetector> {
     let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
     let mut detectors = BTreeMap::new();
@@ -151,8 +153,8 @@ fn connected_detectors(count: u16, now: Instant) -> BTreeMap<NodeId, FailureDete
     detectors
 }
 
-/// What the death of some nodes of `view` sets off, by the rules of `detector` and of the elections:
-/// the first live voter in the order of the target runs.
+/// The effects of a simulated node failure. In each affected group, the first live voter in the
+/// target campaigns.
 struct FailoverStats {
     leaderless: usize,
     without_quorum: usize,
@@ -166,7 +168,8 @@ fn simulate_failure(view: &ClusterView, dead: &BTreeSet<NodeId>) -> FailoverStat
     let mut detectors = connected_detectors(view.nodes.len() as u16, now);
     detectors.retain(|id, _| !dead.contains(id));
     let survivors: Vec<NodeId> = detectors.keys().copied().collect();
-    // Each tripwire that breaks is told to all at once, in a beat of its own; the last one says it all.
+    // Each broken tripwire triggers an extra heartbeat to all peers. The last heartbeat lists all
+    // suspects.
     let mut sent = 0;
     let mut heartbeats = BTreeMap::new();
     for (id, detector) in &mut detectors {
@@ -186,7 +189,7 @@ fn simulate_failure(view: &ClusterView, dead: &BTreeSet<NodeId>) -> FailoverStat
     }
     assert!(
         declared_dead.values().all(|observed| observed == dead),
-        "everybody condemns the dead alone"
+        "every survivor must declare exactly the failed nodes dead"
     );
     let (mut leaderless, mut without_quorum) = (0, 0);
     let mut elections: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -226,7 +229,7 @@ fn large_cluster() -> ClusterView {
     ClusterView { groups: groups.collect(), nodes: nodes.into_iter().map(available_node).collect() }
 }
 
-/// Plans and settles until all is repaired; answers after how many rounds, and with how many moves.
+/// Plans repairs until none are left. Returns the number of rounds and the number of moves.
 fn simulate_repair(mut view: ClusterView, dead: &BTreeSet<NodeId>) -> (usize, usize) {
     for node in view.nodes.iter_mut().filter(|node| dead.contains(&node.id)) {
         node.is_live = false;
@@ -240,13 +243,14 @@ fn simulate_repair(mut view: ClusterView, dead: &BTreeSet<NodeId>) -> (usize, us
         }
         moves += steps.len();
         for step in steps {
-            // Settled by the next round: how long that takes is the size of a group over the rate.
+            // Assume that each move settles within one round. The real time is the group's size
+            // divided by the copy rate.
             let group = &mut view.groups[step.group.0 as usize];
             group.voters.clone_from(&step.target);
             group.target = step.target;
         }
     }
-    panic!("repairs do not end");
+    panic!("repairs did not converge");
 }
 
 #[test]
@@ -262,21 +266,28 @@ fn failover_of_100_node_cluster_matches_capacity_model() {
         let stats = simulate_failure(&view, &dead);
         let (rounds, moves) = simulate_repair(large_cluster(), &dead);
         println!(
-            "{label}: {} groups lose their leader, {} of them a majority; a survivor begins {} \
-             elections at most, {:.1} on average; {} beats tell of it; {moves} moves in {rounds} rounds",
+            "{label}: {} groups lose their leader, {} of them their quorum; elections per \
+             survivor: {} at most, {:.1} on average; {} extra heartbeats; {moves} moves in \
+             {rounds} rounds",
             stats.leaderless,
             stats.without_quorum,
             stats.max_elections,
             stats.mean_elections,
             stats.heartbeats,
         );
-        // Leaders are spread evenly, and so is what their nodes leave behind.
+        // Leaders are spread evenly, so failover elections should be spread evenly too.
         let share = 4096.0 / 100.0 * dead.len() as f64;
         assert!((stats.leaderless as f64 - share).abs() <= 0.05 * share + 1.0, "{label}");
         assert!(stats.max_elections as f64 <= 4.0 * stats.mean_elections + 10.0, "{label}");
         let is_zone = dead == zone;
-        assert!(!is_zone || stats.without_quorum == 0, "no zone has a majority of any group");
-        assert!(moves >= 3 * stats.leaderless * 9 / 10, "every lost replica is made anew: {label}");
+        assert!(
+            !is_zone || stats.without_quorum == 0,
+            "losing one zone must not cost any group its quorum"
+        );
+        assert!(
+            moves >= 3 * stats.leaderless * 9 / 10,
+            "every lost replica must be replaced: {label}"
+        );
     }
 }
 
@@ -291,6 +302,6 @@ fn measure_heartbeat_cost_with_1000_nodes() {
     for peer in 2..=1000 {
         detector.on_heartbeat(NodeId(peer), BTreeSet::new(), now);
     }
-    // Printed, not asserted: a busy machine would break it.
-    println!("1,000 nodes: a beat takes a node {:?}", started.elapsed() / 999);
+    // The time is printed but not asserted, because it depends on machine load.
+    println!("1,000 nodes: processing one heartbeat takes {:?}", started.elapsed() / 999);
 }

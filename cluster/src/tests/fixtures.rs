@@ -1,4 +1,4 @@
-//! The bytes of this crate's formats that releases wrote.
+//! Checks this crate's stored and wire formats against fixtures written by earlier releases.
 
 #[path = "../../../fixtures/compat.rs"]
 pub(crate) mod compat;
@@ -31,7 +31,7 @@ fn formats_match_release_fixtures() {
     compat::check(&formats());
 }
 
-/// A format whose samples encode by `encode` and decode by `decode`.
+/// Builds a format check from sample values and their encoder and decoder.
 fn format<T: PartialEq + 'static>(
     name: &'static str,
     samples: Vec<T>,

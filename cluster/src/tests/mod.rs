@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Crate-wide tests: allocation budgets, the capacity model and format compatibility.
 
 #[cfg(test)]
 mod allocations;
