@@ -23,7 +23,7 @@ export const CERTIFICATES = {
 // After so many days another backup should be there.
 const BACKUP_DAYS = 2;
 // Reasons of nodes that other findings tell better.
-const TOLD_ELSEWHERE = /^(drained by|an operator removes|waiting for leaders|a damaged replica|short of disk)/;
+const TOLD_ELSEWHERE = /^(drained by|an operator is removing|waiting for leaders|a damaged replica|short of disk)/;
 
 export function damaged({ groups }) {
   const hurt = [...new Set(groups.flatMap((group) => group.damaged))].sort((one, other) => one - other);

@@ -182,7 +182,7 @@ fn on_liveness_changes(context: &Arc<Context>, changes: LivenessChanges) {
     }
     tracing::info!(
         suspected = ?changes.suspected,
-        condemned = ?changes.dead,
+        dead = ?changes.dead,
         recovered = ?changes.recovered,
         "peer liveness changed"
     );

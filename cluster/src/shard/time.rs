@@ -85,8 +85,11 @@ impl ShardTime {
         self.advance(&WallClocks::read(&self.context))
     }
 
-    /// Returns the shard time for the next entry, and the command that the entry must begin with
-    /// if the wall clock has jumped, has returned, or has kept a new time for a day.
+    /// Returns the shard time for the next entry, and the clock command that must come first in it,
+    /// if any.
+    ///
+    /// A command is needed if the wall clock has jumped, has jumped back, or has kept its new time
+    /// for a day.
     pub(crate) fn next_entry_time(&self) -> (u64, Option<ClockCommand>) {
         let clocks = WallClocks::read(&self.context);
         let time_ms = self.advance(&clocks);

@@ -45,7 +45,7 @@ fn sim_draining_node_gives_up_leaderships_permanently() {
             let led = cluster.count_led_by(NodeId(1));
             assert_eq!(led, 0, "round {round}");
             assert_eq!(relay.status().health, RelayHealth::Draining);
-            assert_eq!(relay.status().not_ready_reason, Some("the node is going away"));
+            assert_eq!(relay.status().not_ready_reason, Some("the node is shutting down"));
             // It still serves whoever is there.
             alice.send(&cluster, 0, &bob, &format!("m{round}")).await.unwrap();
             tokio::time::sleep(REBALANCE_WAIT).await;

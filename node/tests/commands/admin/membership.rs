@@ -179,7 +179,7 @@ fn messages_survive_node_join_replacement_and_removal() {
     let log = dir.path().join("log-1");
     let (code, output) = NodeProcess::start(&log, &nodes[0].config, &[]).wait_for_exit();
     assert_eq!(code, Some(6), "{output}");
-    assert!(output.contains("disk is empty, but the cluster knows the node"), "{output}");
+    assert!(output.contains("disk is empty, but it is already a cluster member"), "{output}");
     operator.write_join_token(&["replace", "1"]);
     let replaced = with_token(&[]);
     let replaced: Vec<_> = replaced.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();

@@ -248,7 +248,7 @@ fn old_keys_are_destroyed_after_key_directory_repair() {
     fs::rename(&key, &moved_key).unwrap();
     std::os::unix::fs::symlink(node.dir.path(), &key).unwrap();
     support::signal(node.process.0.id(), Signal::CONT);
-    node.wait_for_log("storage keys cannot be retired");
+    node.wait_for_log("failed to retire storage keys");
     node.wait_for_log(key.file_name().unwrap().to_str().unwrap());
     wait_until("the oldest key is too old", epochs, |epochs| *epochs > 2.0);
 
