@@ -40,7 +40,7 @@ const WORKLOAD: WorkloadConfig = WorkloadConfig {
 };
 
 /// Counts replicas that were found damaged, each to begin anew.
-const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_damaged_replicas_total";
+const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_corrupt_replicas_total";
 
 const MIB: u64 = 1 << 20;
 /// Of a message.

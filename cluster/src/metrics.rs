@@ -24,15 +24,15 @@ pub(crate) const FAIL_SAFE: &str = "heliograph_cluster_fail_safe";
 /// Free bytes on the file system of the data directory.
 pub(crate) const DISK_FREE_BYTES: &str = "heliograph_cluster_disk_free_bytes";
 /// Metadata changes that a peer has applied but this node has not.
-pub(crate) const METADATA_LAG: &str = "heliograph_cluster_registry_lag_changes";
+pub(crate) const METADATA_LAG: &str = "heliograph_cluster_metadata_lag_changes";
 /// Bytes read by the scrubber.
 pub(crate) const SCRUB_BYTES_TOTAL: &str = "heliograph_cluster_scrub_bytes_total";
 /// Corruptions found by the scrubber.
-pub(crate) const SCRUB_CORRUPTIONS_TOTAL: &str = "heliograph_cluster_scrub_damages_total";
+pub(crate) const SCRUB_CORRUPTIONS_TOTAL: &str = "heliograph_cluster_scrub_corruptions_total";
 /// Seconds since the last scrub pass finished, or since startup.
 pub(crate) const SCRUB_PASS_AGE_SECONDS: &str = "heliograph_cluster_scrub_pass_age_seconds";
 /// Local replicas that were found to be corrupt.
-pub(crate) const CORRUPT_REPLICAS_TOTAL: &str = "heliograph_cluster_damaged_replicas_total";
+pub(crate) const CORRUPT_REPLICAS_TOTAL: &str = "heliograph_cluster_corrupt_replicas_total";
 /// Rollbacks of this node's disk that peers have reported.
 pub(crate) const DISK_ROLLBACKS_TOTAL: &str = "heliograph_cluster_disk_rollbacks_total";
 /// Duration of a checkpoint, in seconds.
@@ -41,14 +41,14 @@ pub(crate) const CHECKPOINT_SECONDS: &str = "heliograph_cluster_checkpoint_durat
 pub(crate) const KEY_RETIREMENT_SECONDS: &str =
     "heliograph_cluster_key_retirement_duration_seconds";
 /// Bytes of changes that await a checkpoint, summed over all groups.
-pub(crate) const MEMTABLE_BYTES: &str = "heliograph_cluster_overlay_bytes";
+pub(crate) const MEMTABLE_BYTES: &str = "heliograph_cluster_memtable_bytes";
 /// Groups whose replicas are moving. Only the metadata leader reports a value other than 0.
 pub(crate) const GROUPS_MOVING: &str = "heliograph_cluster_groups_moving";
 /// Nodes whose replicas are being replaced after a long outage. Only the metadata leader reports a
 /// value other than 0.
-pub(crate) const NODES_LOST: &str = "heliograph_cluster_nodes_gone";
+pub(crate) const NODES_LOST: &str = "heliograph_cluster_lost_nodes";
 /// Placement changes made by this node, by reason.
-pub(crate) const PLACEMENT_CHANGES_TOTAL: &str = "heliograph_cluster_targets_total";
+pub(crate) const PLACEMENT_CHANGES_TOTAL: &str = "heliograph_cluster_placement_changes_total";
 /// Blobs that are missing from this node's replicas.
 pub(crate) const BLOBS_MISSING: &str = "heliograph_cluster_missing_blobs";
 /// Blobs fetched from other replicas.
@@ -81,9 +81,11 @@ pub(crate) const REQUESTS_SHED_TOTAL: &str = "heliograph_cluster_shed_requests_t
 /// Requests retried on another node, or on the same node after a backoff.
 pub(crate) const REQUESTS_REROUTED_TOTAL: &str = "heliograph_cluster_rerouted_requests_total";
 /// Ephemeral frames forwarded to the node that holds the recipient's connection.
-pub(crate) const EPHEMERAL_FORWARDED_TOTAL: &str = "heliograph_cluster_live_forwarded_frames_total";
+pub(crate) const EPHEMERAL_FORWARDED_TOTAL: &str =
+    "heliograph_cluster_ephemeral_frames_forwarded_total";
 /// Ephemeral frames dropped because a queue was full.
-pub(crate) const EPHEMERAL_DROPPED_TOTAL: &str = "heliograph_cluster_live_dropped_frames_total";
+pub(crate) const EPHEMERAL_DROPPED_TOTAL: &str =
+    "heliograph_cluster_ephemeral_frames_dropped_total";
 /// API key lookups served from a cached lease.
 pub(crate) const KEY_HITS_TOTAL: &str = "heliograph_cluster_key_lease_hits_total";
 /// API key lookups that required a request to the shard.
@@ -100,11 +102,11 @@ pub(crate) const ENTITY_INBOX: &str = "heliograph_cluster_entity_inbox_messages"
 /// Messages waiting in entity outboxes, in shards led by this node.
 pub(crate) const ENTITY_OUTBOX: &str = "heliograph_cluster_entity_outbox_messages";
 /// Idempotency keys of entity transactions, in shards led by this node.
-pub(crate) const ENTITY_IDEMPOTENCY_KEYS: &str = "heliograph_cluster_entity_remembered_changes";
+pub(crate) const ENTITY_IDEMPOTENCY_KEYS: &str = "heliograph_cluster_entity_idempotency_keys";
 /// Active entity watches on this node.
 pub(crate) const ENTITY_WATCHES: &str = "heliograph_cluster_entity_watches";
 /// Issues that need an operator, by reason.
-pub(crate) const PENDING_ISSUES: &str = "heliograph_cluster_stuck";
+pub(crate) const PENDING_ISSUES: &str = "heliograph_cluster_pending_issues";
 
 // These handles are resolved on first use, against the recorder installed at that time. A lookup
 // for every message would be a large part of the cost of counting it.
@@ -248,11 +250,11 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
         &["replace", "evacuate", "grow", "shrink", "zones", "balance", "leaders"],
     ),
     (ALARMS, "kind", AlarmKind::NAMES),
-    (TICKETS_TOTAL, "outcome", &["taken", "refused"]),
+    (TICKETS_TOTAL, "outcome", &["accepted", "rejected"]),
     (
         ENTITY_CHANGES_TOTAL,
         "outcome",
-        &["done", "known", "stale", "refused", "overloaded", "unavailable"],
+        &["applied", "duplicate", "conflict", "rejected", "overloaded", "unavailable"],
     ),
     (PENDING_ISSUES, "reason", &["message-refused", "message-faulty", "disk-space"]),
 ];

@@ -11,14 +11,14 @@ pub const COUNTERS: &[(&str, &str)] = &[
     ("heliograph_storage_log_moved_bytes_total", "Bytes rewritten so that their segment can go"),
     ("heliograph_storage_log_file_reads_total", "Reads that had to go to the files"),
     (
-        "heliograph_storage_log_damages_total",
+        "heliograph_storage_log_corruptions_total",
         "Places where a scrub found bytes of the log that are not what was written",
     ),
     ("heliograph_storage_checkpoints_total", "Checkpoints"),
     ("heliograph_storage_checkpoint_rows_total", "Rows written by checkpoints"),
     ("heliograph_storage_state_failures_total", "Failed writes or syncs of the state database"),
     (
-        "heliograph_storage_state_damages_total",
+        "heliograph_storage_state_corruptions_total",
         "State rows or snapshot blocks that did not match their checksum",
     ),
     (
@@ -35,7 +35,7 @@ pub const COUNTERS: &[(&str, &str)] = &[
     ("heliograph_storage_snapshots_installed_total", "Snapshots installed"),
     ("heliograph_storage_keys_destroyed_total", "Storage keys destroyed"),
     (
-        "heliograph_storage_resealed_bytes_total",
+        "heliograph_storage_reencrypted_bytes_total",
         "Bytes of unread messages and other living rows, entries and snapshots sealed with a later key",
     ),
 ];
@@ -80,7 +80,7 @@ pub(crate) fn state_failed() {
 
 /// A state row or snapshot block did not match its checksum.
 pub(crate) fn state_corruption_found() {
-    counter!("heliograph_storage_state_damages_total").increment(1);
+    counter!("heliograph_storage_state_corruptions_total").increment(1);
 }
 
 /// The state database could not be read and was moved aside.
@@ -168,7 +168,7 @@ pub(crate) fn log_file_read() {
 
 /// Bytes of the log are not what was written.
 pub(crate) fn log_corruption_found() {
-    counter!("heliograph_storage_log_damages_total").increment(1);
+    counter!("heliograph_storage_log_corruptions_total").increment(1);
 }
 
 /// The log took its last write.
@@ -193,5 +193,5 @@ pub(crate) fn keys_destroyed(keys: usize) {
 
 /// Bytes that live were sealed with a later key.
 pub(crate) fn bytes_reencrypted(bytes: u64) {
-    counter!("heliograph_storage_resealed_bytes_total").increment(bytes);
+    counter!("heliograph_storage_reencrypted_bytes_total").increment(bytes);
 }

@@ -18,8 +18,8 @@ const RECEIVED_BYTES: &str = "heliograph_transport_received_bytes_total";
 const CONNECTED_PEERS: &str = "heliograph_transport_connected_peers";
 const CONNECTS: &str = "heliograph_transport_connects_total";
 const DIALS_FAILED: &str = "heliograph_transport_dials_failed_total";
-const REJECTED_HANDSHAKES: &str = "heliograph_transport_refused_handshakes_total";
-const VIOLATIONS: &str = "heliograph_transport_violations_total";
+const REJECTED_HANDSHAKES: &str = "heliograph_transport_rejected_handshakes_total";
+const VIOLATIONS: &str = "heliograph_transport_protocol_violations_total";
 const TRIPWIRES_BROKEN: &str = "heliograph_transport_tripwires_broken_total";
 
 /// Counters and what they mean.
@@ -46,7 +46,7 @@ pub const HISTOGRAMS: &[(&str, &str)] =
     &[(CALL_DURATION, "From queueing a request to its answer, by lane; answered calls only")];
 /// How a call ends, as labels.
 const OUTCOMES: [&str; 7] =
-    ["ok", "not_connected", "overloaded", "too_large", "lost", "deadline", "refused"];
+    ["ok", "not_connected", "overloaded", "too_large", "lost", "deadline", "rejected"];
 /// Why a handshake is refused here, as labels: what its close code says.
 const REJECTION_REASONS: [&str; 8] = [
     CloseCode::NotAPeer.reason(),
@@ -113,7 +113,7 @@ impl Metrics {
             too_large: outcome("too_large"),
             lost: outcome("lost"),
             deadline: outcome("deadline"),
-            rejected: outcome("refused"),
+            rejected: outcome("rejected"),
             notifications_dropped: metrics::counter!(NOTIFICATIONS_DROPPED),
             served_calls: metrics::gauge!(SERVED_CALLS),
             handler_panics: metrics::counter!(HANDLER_PANICS),

@@ -5,27 +5,27 @@ use heliograph_server::MetricSet;
 /// Number of gateways connected to this cluster node.
 pub(crate) const CONNECTED_GATEWAYS: &str = "heliograph_mesh_gateways";
 /// Packets that gateways accepted for transmission, by `kind`.
-pub(crate) const PACKETS_TRANSMITTED: &str = "heliograph_mesh_transmitted_total";
+pub(crate) const PACKETS_TRANSMITTED: &str = "heliograph_mesh_packets_transmitted_total";
 /// Packets received from gateways, by `kind`.
-pub(crate) const PACKETS_RECEIVED: &str = "heliograph_mesh_heard_total";
+pub(crate) const PACKETS_RECEIVED: &str = "heliograph_mesh_packets_received_total";
 /// Rejected MQTT logins, by `reason`.
 pub(crate) const FAILED_LOGINS: &str = "heliograph_mesh_failed_logins_total";
 
 /// Estimated airtime of transmitted packets, in seconds.
 pub(crate) const AIRTIME_SECONDS: &str = "heliograph_mesh_airtime_seconds";
 /// Time that messages waited for a gateway, in seconds.
-pub(crate) const QUEUE_WAIT_SECONDS: &str = "heliograph_mesh_queued_seconds";
+pub(crate) const QUEUE_WAIT_SECONDS: &str = "heliograph_mesh_queue_wait_seconds";
 /// Number of messages queued at all gateways.
-pub(crate) const QUEUED_MESSAGES: &str = "heliograph_mesh_waiting_messages";
+pub(crate) const QUEUED_MESSAGES: &str = "heliograph_mesh_queued_messages";
 /// Age of the oldest queued message, in seconds.
-pub(crate) const OLDEST_QUEUED_SECONDS: &str = "heliograph_mesh_waiting_seconds";
+pub(crate) const OLDEST_QUEUED_SECONDS: &str = "heliograph_mesh_oldest_queued_message_age_seconds";
 /// Webhook delivery attempts, by `outcome`.
-pub(crate) const WEBHOOK_DELIVERIES: &str = "heliograph_mesh_webhooks_total";
+pub(crate) const WEBHOOK_DELIVERIES: &str = "heliograph_mesh_webhook_deliveries_total";
 
 /// Messages refunded to monthly quotas.
 pub(crate) const REFUNDED_MESSAGES: &str = "heliograph_mesh_refunds_total";
 /// Number of orders that need an operator's review.
-pub(crate) const ORDERS_NEEDING_REVIEW: &str = "heliograph_mesh_orders_odd";
+pub(crate) const ORDERS_NEEDING_REVIEW: &str = "heliograph_mesh_irregular_orders";
 
 /// Histograms that measure waits of up to a day and need wider buckets than request latencies.
 pub const LONG_DURATION_HISTOGRAMS: &[&str] = &[QUEUE_WAIT_SECONDS];
@@ -62,6 +62,6 @@ pub(crate) const METRICS: MetricSet = MetricSet {
         (PACKETS_TRANSMITTED, "kind", &["message", "announcement", "acknowledgement"]),
         (PACKETS_RECEIVED, "kind", &["message", "text", "name", "outcome", "position", "other"]),
         (FAILED_LOGINS, "reason", &["bad-credentials", "rate-limited"]),
-        (WEBHOOK_DELIVERIES, "outcome", &["taken", "refused", "unreachable"]),
+        (WEBHOOK_DELIVERIES, "outcome", &["accepted", "rejected", "unreachable"]),
     ],
 };

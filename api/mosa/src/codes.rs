@@ -19,9 +19,9 @@ heliograph_server::codes! {
     INVITATION_INVALID = 403 "invitation_invalid", "A valid invitation is required to register", "Enter the invitation URL that the operator gave you, or send its token as `invite`. If \
          the invitation has expired, ask the operator for a new one.";
     /// The operator has disabled the requested feature.
-    SWITCHED_OFF = 403 "switched_off", "The operator has disabled this feature", "See /api/v1/gateway/status for the features that this gateway offers.";
+    SWITCHED_OFF = 403 "feature_disabled", "The operator has disabled this feature", "See /api/v1/gateway/status for the features that this gateway offers.";
     /// Too many new devices have registered from the client's IP address.
-    REGISTRATIONS_MAX = 429 "registrations_max", "Too many registrations from your IP address", "Retry after the delay in the Retry-After header, or ask the operator for an invitation.";
+    REGISTRATIONS_MAX = 429 "too_many_registrations", "Too many registrations from your IP address", "Retry after the delay in the Retry-After header, or ask the operator for an invitation.";
     /// The code for linking two devices is unknown, expired or already used.
     LINK_INVALID = 403 "link_invalid", "Invalid link code", "Create a new link code on the other device. A code links one device and expires after \
          10 minutes.";
@@ -35,16 +35,16 @@ heliograph_server::codes! {
     /// The last chunk of a file arrived while earlier chunks are still missing.
     CHUNKS_MISSING = 409 "chunks_missing", "Chunks of the file are missing", "This chunk was stored. Send the chunks listed in `missing` to complete the file.";
     /// The file already has the maximum number of recipients.
-    RECIPIENTS_MAX = 409 "recipients_max", "The file has too many recipients", "A file can have at most 256 recipients. Upload it again with a new message_id.";
+    RECIPIENTS_MAX = 409 "too_many_recipients", "The file has too many recipients", "A file can have at most 256 recipients. Upload it again with a new message_id.";
     /// The file has expired.
-    FILE_GONE = 410 "file_gone", "The file has expired", "The file is no longer stored. Upload it again with a new message_id.";
+    FILE_GONE = 410 "file_expired", "The file has expired", "The file is no longer stored. Upload it again with a new message_id.";
     /// Every copy of a part of the file is lost.
     FILE_LOST = 410 "file_lost", "The gateway has lost the file", "The gateway has lost the file. Ask the sender to send it again.";
     /// The requested byte range is outside the file.
-    RANGE_NOT_THERE = 416 "range_not_there", "The requested range is outside the file", "Request a range that starts before the end of the file. The Content-Range header \
+    RANGE_NOT_THERE = 416 "range_not_satisfiable", "The requested range is outside the file", "Request a range that starts before the end of the file. The Content-Range header \
          contains the file size.";
     /// The sender has exceeded its file storage quota.
-    FILES_FULL = 429 "files_full", "File storage quota exceeded", "Retry after some of your files have been downloaded or have expired.";
+    FILES_FULL = 429 "file_quota_exceeded", "File storage quota exceeded", "Retry after some of your files have been downloaded or have expired.";
     /// The client sent another WebSocket frame before the `auth` frame.
     AUTH_REQUIRED = 401 "auth_required", "The first frame must be an auth frame", "Send {\"type\":\"auth\",\"token\":API_KEY} first.";
     /// The client did not send an `auth` frame before the timeout.
@@ -55,7 +55,7 @@ heliograph_server::codes! {
     NOT_ATTACHED = 403 "not_attached", "The device is not attached to this connection", "Send {\"type\":\"attach\",\"token\":API_KEY} with the device's API key first, or omit \
          `sender_id` to send as the connection's own device.";
     /// The connection already has the maximum number of attached devices.
-    ATTACHED_MAX = 409 "attached_max", "Too many devices are attached to this connection", "Open another connection to attach more devices.";
+    ATTACHED_MAX = 409 "too_many_attached_devices", "Too many devices are attached to this connection", "Open another connection to attach more devices.";
     /// The frame's `type` field is missing or unknown.
     UNKNOWN_TYPE = 400 "unknown_type", "The frame type is unknown", "See the MOSA WebSocket reference for the supported frame types.";
     /// The frame type is part of the MOSA protocol, but this gateway does not implement it.

@@ -6,13 +6,13 @@ use heliograph_server::MetricSet;
 use metrics::{Counter, counter};
 
 /// Gauge of the devices connected by WebSocket or Server-Sent Events.
-pub(crate) const CONNECTED_DEVICES: &str = "heliograph_mosa_devices";
+pub(crate) const CONNECTED_DEVICES: &str = "heliograph_mosa_connected_devices";
 /// Gauge of the requests to take over a device id that await an operator's approval.
-pub(crate) const TAKEOVER_REQUESTS: &str = "heliograph_mosa_waiting_phones";
+pub(crate) const TAKEOVER_REQUESTS: &str = "heliograph_mosa_takeover_requests";
 /// Counter of the messages written to WebSocket connections.
 const DELIVERED: &str = "heliograph_mosa_messages_delivered_total";
 /// Counter of the deliveries rejected because a connection's send queue was full.
-pub(crate) const PUSHES_REJECTED: &str = "heliograph_mosa_pushes_refused_total";
+pub(crate) const PUSHES_REJECTED: &str = "heliograph_mosa_pushes_rejected_total";
 
 pub(crate) const METRICS: MetricSet = MetricSet {
     counters: &[

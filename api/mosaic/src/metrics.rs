@@ -25,5 +25,5 @@ pub(crate) const METRICS: MetricSet = MetricSet {
         (UNAPPROVED_RECORDS, "Mosaic records awaiting moderator approval, capped at 100"),
     ],
     histograms: &[],
-    labels: &[(SUBMISSIONS, "outcome", &["accepted", "known", "refused", "failed"])],
+    labels: &[(SUBMISSIONS, "outcome", &["accepted", "duplicate", "rejected", "failed"])],
 };

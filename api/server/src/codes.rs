@@ -14,7 +14,7 @@ crate::codes! {
     /// An unknown or revoked API key.
     TOKEN_INVALID = 401 "token_invalid", "The API key is not valid", "Register again to get a fresh key.";
     /// Metrics, for somebody who is nobody's operator.
-    FOR_WATCHERS = 403 "for_watchers", "This is for those who watch the node", "Ask at the health port, or from a network of `health.watchers`.";
+    FOR_WATCHERS = 403 "address_not_allowed", "This is for those who watch the node", "Ask at the health port, or from a network of `health.watchers`.";
     /// An operator wants the device gone.
     DEVICE_BANNED = 403 "device_banned", "The device is banned", "Ask the operator.";
     /// Operators let nobody in from the address.
@@ -38,11 +38,11 @@ crate::codes! {
     /// The cluster does not allow that in its state.
     CONFLICT = 409 "conflict", "The cluster does not allow that now", "Look at the status, then repeat.";
     /// As many contacts as there may be.
-    CONTACTS_FULL = 409 "contacts_full", "The device names as many others as it may", "Forget those that are not needed any more.";
+    CONTACTS_FULL = 409 "too_many_contacts", "The device names as many others as it may", "Forget those that are not needed any more.";
     /// Signatures have set as many recovery codes as they may.
-    RECOVERY_FULL = 409 "recovery_full", "Too many recovery codes were set lately", "Send one that counts as `recovery_code`, or wait: each ends two weeks after another took its place.";
+    RECOVERY_FULL = 409 "too_many_recovery_codes", "Too many recovery codes were set lately", "Send one that counts as `recovery_code`, or wait: each ends two weeks after another took its place.";
     /// As many linked devices as there may be.
-    LINKS_FULL = 409 "links_full", "One of the devices is linked with as many others as it may be", "End a link that is not needed any more.";
+    LINKS_FULL = 409 "too_many_links", "One of the devices is linked with as many others as it may be", "End a link that is not needed any more.";
     /// A body without length.
     LENGTH_REQUIRED = 411 "length_required", "The request has no body", "Send a body with Content-Length or chunked coding.";
     /// A body over the limit; it was not read.
@@ -56,9 +56,9 @@ crate::codes! {
     /// The recipient's mailbox is full.
     MAILBOX_FULL = 429 "mailbox_full", "The recipient's mailbox is full", "Wait until the recipient has read, then repeat with the same message_id.";
     /// As much of the sender waits as may.
-    SENDER_FULL = 429 "sender_full", "Too much of yours waits to be read", "Wait until your messages have been read, then repeat with the same message_id.";
+    SENDER_FULL = 429 "sender_quota_exceeded", "Too much of yours waits to be read", "Wait until your messages have been read, then repeat with the same message_id.";
     /// Header fields over the limits.
-    HEAD_TOO_LARGE = 431 "head_too_large", "The header fields are too large", "Send fewer or shorter header fields.";
+    HEAD_TOO_LARGE = 431 "headers_too_large", "The header fields are too large", "Send fewer or shorter header fields.";
     /// A defect of ours.
     INTERNAL = 500 "internal", "Something broke here", "Repeat the request with the same message_id; tell the operator if it persists.";
     /// The node has too much queued; nothing was done.

@@ -7,7 +7,7 @@ use metrics::{Gauge, Label, Unit, counter, gauge, histogram};
 /// Open client connections, WebSockets included.
 pub const CONNECTIONS: &str = "heliograph_server_connections";
 /// Connections refused because the node is full.
-pub const CONNECTIONS_REJECTED: &str = "heliograph_server_connections_refused_total";
+pub const CONNECTIONS_REJECTED: &str = "heliograph_server_connections_rejected_total";
 /// Failed `accept` calls (mostly: no file descriptors left).
 pub const ACCEPT_ERRORS: &str = "heliograph_server_accept_errors_total";
 /// TLS handshakes that failed or took too long.
@@ -26,7 +26,7 @@ pub const THROTTLED: &str = "heliograph_server_cpu_throttled_total";
 /// Bytes that clients hold: unfinished requests, messages on their way, what slow readers have not taken.
 pub const MEMORY_BYTES: &str = "heliograph_server_client_memory_bytes";
 /// Requests, messages and pushes refused because clients hold too much.
-pub const MEMORY_REJECTIONS: &str = "heliograph_server_client_memory_refusals_total";
+pub const MEMORY_REJECTIONS: &str = "heliograph_server_client_memory_rejections_total";
 
 /// What this crate measures.
 pub const METRICS: MetricSet = MetricSet {

@@ -5,10 +5,10 @@ import { say } from "./texts.js";
 // By the codes of docs/reference/mosa-http.md: those that a phone can meet without a mistake of its own.
 const CODES = [
   [say("refused_not_now"), ["unavailable", "overloaded", "storage_failed", "connection_limit", "internal", "silent"]],
-  [say("refused_too_fast"), ["rate_limited", "registrations_max"]],
+  [say("refused_too_fast"), ["rate_limited", "too_many_registrations"]],
   [say("refused_too_large"), ["content_too_large", "body_too_large"]],
-  [say("refused_no_room"), ["no_space", "mailbox_full", "sender_full", "files_full"]],
-  [say("refused_by_operator"), ["switched_off", "registration_closed", "device_banned", "address_banned"]],
+  [say("refused_no_room"), ["no_space", "mailbox_full", "sender_quota_exceeded", "file_quota_exceeded"]],
+  [say("refused_by_operator"), ["feature_disabled", "registration_closed", "device_banned", "address_banned"]],
   [say("refused_clock"), ["timestamp_skewed"]],
   [say("refused_lost"), ["file_lost"]],
 ];

@@ -30,7 +30,7 @@ pub struct WebUser {
 /// What somebody was refused with, where there is no use in asking once more.
 pub fn terminal_error(error: &ClientError) -> Option<&ApiError> {
     let ClientError::Rejected(api_error) = error else { return None };
-    let is_full = ["node_busy", "node_full"].contains(&api_error.code.as_str());
+    let is_full = ["node_rate_limited", "node_queue_full"].contains(&api_error.code.as_str());
     // Gateways hear radios in their time.
     let is_terminal = is_full || !api_error.is_retryable() && api_error.code != "node_unknown";
     is_terminal.then_some(api_error)

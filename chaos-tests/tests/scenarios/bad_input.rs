@@ -164,7 +164,7 @@ async fn check_invalid_headers(node: SocketAddr, key: &str) -> Result<()> {
     let many_headers: String = (0..90).map(|i| format!("x-{i}: y\r\n")).collect();
     let many_headers =
         request_head("GET", "/api/v1/gateway/status", key, &format!("{many_headers}\r\n"));
-    send_raw(node, many_headers.as_bytes()).await?.assert_problem(431, "head_too_large")?;
+    send_raw(node, many_headers.as_bytes()).await?.assert_problem(431, "headers_too_large")?;
     let long = format!("/api/v1/messages/receive/{}", "x".repeat(10_000));
     let response = send_raw(node, request_head("GET", &long, key, "\r\n").as_bytes()).await?;
     ensure!(

@@ -52,9 +52,9 @@ const SETTINGS: [(&str, &str); 6] = [
 ];
 
 /// Counts replicas that were found damaged, each to begin anew.
-const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_damaged_replicas_total";
+const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_corrupt_replicas_total";
 /// Counts what the scrub found.
-const SCRUB_CORRUPTIONS_METRIC: &str = "heliograph_cluster_scrub_damages_total";
+const SCRUB_CORRUPTIONS_METRIC: &str = "heliograph_cluster_scrub_corruptions_total";
 
 /// What is done to a file.
 #[derive(Clone, Copy, Debug)]

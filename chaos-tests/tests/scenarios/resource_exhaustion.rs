@@ -41,7 +41,7 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(10);
 /// Of a message's content, in Base64.
 const CONTENT_BYTES: usize = 60_000;
 
-const REJECTED_CONNECTIONS_METRIC: &str = "heliograph_server_connections_refused_total";
+const REJECTED_CONNECTIONS_METRIC: &str = "heliograph_server_connections_rejected_total";
 const PANICS_METRIC: &str = "heliograph_server_panics_total";
 const FAIL_SAFE_METRIC: &str = "heliograph_cluster_fail_safe";
 
@@ -241,7 +241,7 @@ async fn greedy_clients_cannot_exceed_client_memory_limit() -> Result<()> {
     let held = open_greedy_connections(node, &device).await?;
     let after = cluster.usage(1)?.anonymous_bytes;
     let rejections =
-        read_metric(&cluster, 1, "heliograph_server_client_memory_refusals_total", "").await?;
+        read_metric(&cluster, 1, "heliograph_server_client_memory_rejections_total", "").await?;
     let used = read_metric(&cluster, 1, "heliograph_server_client_memory_bytes", "").await?;
     eprintln!("heap {before} to {after}, {used} bytes held, {rejections} refusals");
     ensure!(after < before + MAX_HEAP_GROWTH_BYTES, "the heap grew from {before} to {after}");

@@ -27,7 +27,7 @@ const MAX_LATENCY: Duration = Duration::from_secs(10);
 const SLOW_SYNC_RULE: &str = "sync * delay=15";
 
 /// Counts replicas that were found damaged.
-const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_damaged_replicas_total";
+const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_corrupt_replicas_total";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {

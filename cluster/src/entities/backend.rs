@@ -152,11 +152,11 @@ impl EntityBackend for ClusterEntityBackend {
 /// Returns the `outcome` label of [`metrics::ENTITY_CHANGES_TOTAL`] for a result.
 fn outcome_label(result: &Result<CommitOutcome, EntityError>) -> &'static str {
     match result {
-        Ok(CommitOutcome::Applied) => "done",
-        Ok(CommitOutcome::Duplicate(_)) => "known",
-        Ok(CommitOutcome::Conflict) => "stale",
+        Ok(CommitOutcome::Applied) => "applied",
+        Ok(CommitOutcome::Duplicate(_)) => "duplicate",
+        Ok(CommitOutcome::Conflict) => "conflict",
         Ok(CommitOutcome::OutOfBounds | CommitOutcome::TooLarge | CommitOutcome::NotUploaded) => {
-            "refused"
+            "rejected"
         }
         Err(EntityError::Overloaded) => "overloaded",
         Err(_) => "unavailable",

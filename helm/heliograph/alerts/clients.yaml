@@ -4,7 +4,7 @@ groups:
     rules:
       # Probes of a node that is not ready are no failures, and operators see their own. A handful of failures is nobody's
       # share.
-      - alert: HeliographRequestsFail
+      - alert: HeliographHighRequestErrorRate
         expr: >-
           sum by (namespace, job) (rate(heliograph_server_requests_total{status=~"5..",route!~"readyz|livez|admin_.*"}[5m]))
           / sum by (namespace, job) (rate(heliograph_server_requests_total{route!~"readyz|livez|admin_.*"}[5m])) > 0.05
@@ -14,34 +14,34 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: More than one request in twenty fails for our fault
-          runbook: docs/runbooks.md#heliographrequestsfail
+          runbook: docs/runbooks.md#heliographhighrequesterrorrate
           action: "`heliograph cluster status` says what is wrong. Other alerts that fire now are the likely cause."
       # Also counts single addresses that want more than their part, which is as it should be: those seldom go on for long.
-      - alert: HeliographClientsRefused
-        expr: rate(heliograph_server_connections_refused_total[5m]) > 1
+      - alert: HeliographConnectionsRejected
+        expr: rate(heliograph_server_connections_rejected_total[5m]) > 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: A node turns clients away, since it is full or one address wants too much
-          runbook: docs/runbooks.md#heliographclientsrefused
+          runbook: docs/runbooks.md#heliographconnectionsrejected
           action: >-
             Compare its connections with `client.connections-max`. If they are far below it, look for a proxy that does not
             say who comes by it.
       - alert: HeliographClientMemoryFull
-        expr: rate(heliograph_server_client_memory_refusals_total[5m]) > 1
+        expr: rate(heliograph_server_client_memory_rejections_total[5m]) > 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: Clients hold as much memory as they may, and those that hold most are refused
           runbook: docs/runbooks.md#heliographclientmemoryfull
           action: Give the nodes more memory, or add a node.
-      - alert: HeliographAcceptFails
+      - alert: HeliographAcceptErrors
         expr: increase(heliograph_server_accept_errors_total[5m]) > 0
         for: 10m
         labels: {severity: critical}
         annotations:
           summary: A node cannot take new connections
-          runbook: docs/runbooks.md#heliographacceptfails
+          runbook: docs/runbooks.md#heliographaccepterrors
           action: It mostly wants for open files. Raise `LimitNOFILE`, and restart it.
       - alert: HeliographPanics
         expr: >-
@@ -52,13 +52,13 @@ groups:
           summary: A node met a defect of its own; the connection that did ended, all others go on
           runbook: docs/runbooks.md#heliographpanics
           action: Report it with the lines around `panicked` in its log.
-      - alert: HeliographPhonesWait
-        expr: max by (namespace, job) (heliograph_mosa_waiting_phones) > 0
+      - alert: HeliographTakeoverRequestsPending
+        expr: max by (namespace, job) (heliograph_mosa_takeover_requests) > 0
         for: 10m
         labels: {severity: info}
         annotations:
           summary: Somebody with a new phone waits to be let in under their old id
-          runbook: docs/runbooks.md#heliographphoneswait
+          runbook: docs/runbooks.md#heliographtakeoverrequestspending
           action: "`heliograph devices waiting` lists them. Let in whom you know."
       # The second ACME attempt comes after 2 minutes and may succeed.
       - alert: HeliographCertificateMissing

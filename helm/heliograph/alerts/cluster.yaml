@@ -29,7 +29,7 @@ groups:
       - alert: HeliographNodeDown
         expr: >-
           up{job=~".*heliograph.*"} == 0
-          or on (namespace, job) max by (namespace, job) (heliograph_cluster_nodes_gone) > 0
+          or on (namespace, job) max by (namespace, job) (heliograph_cluster_lost_nodes) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -54,15 +54,15 @@ groups:
           runbook: docs/runbooks.md#heliographconfigdrift
           action: Run `heliograph doctor` on the node. It lists each value with its fix.
       # Each start may last too short for any of the alerts above.
-      - alert: HeliographNodeRestarts
+      - alert: HeliographNodeRestartLoop
         expr: changes(heliograph_node_start_time_seconds[1h]) > 5
         labels: {severity: warning}
         annotations:
           summary: A node starts again and again
-          runbook: docs/runbooks.md#heliographnoderestarts
+          runbook: docs/runbooks.md#heliographnoderestartloop
           action: The last lines of its log before each end say why.
       # Every node is connected to every other one. Those that do not answer Prometheus are left out: they are down.
-      - alert: HeliographPeersApart
+      - alert: HeliographPeersDisconnected
         expr: >-
           heliograph_transport_connected_peers
           < on (namespace, job) group_left () (count by (namespace, job) (heliograph_node_build_info) - 1)
@@ -70,35 +70,35 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Nodes that run do not reach each other
-          runbook: docs/runbooks.md#heliographpeersapart
+          runbook: docs/runbooks.md#heliographpeersdisconnected
           action: >-
             Look at UDP and TCP port 7400 between them, and at their certificates. Their logs say whom they miss, and why.
       # A node that dies costs an election or two a shard, within a second; a rolling restart some for each node.
-      - alert: HeliographElectionsGoOn
+      - alert: HeliographFrequentElections
         expr: sum by (namespace, job) (increase(heliograph_cluster_elections_total[5m])) > 10
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: Shards have changed their leaders for half an hour
-          runbook: docs/runbooks.md#heliographelectionsgoon
+          runbook: docs/runbooks.md#heliographfrequentelections
           action: A node or a link comes and goes, or a machine has too much to do. `heliograph cluster status` shows which.
-      - alert: HeliographReplicasMoveOn
+      - alert: HeliographRebalanceStalled
         expr: max by (namespace, job) (heliograph_cluster_groups_moving) > 0
         for: 6h
         labels: {severity: warning}
         annotations:
           summary: Replicas have been moving for six hours without a pause
-          runbook: docs/runbooks.md#heliographreplicasmoveon
+          runbook: docs/runbooks.md#heliographrebalancestalled
           action: >-
             `heliograph cluster status` shows what moves, and how far it is. If that does not change, look at the node that
             it moves to.
-      - alert: HeliographRegistryBehind
-        expr: heliograph_cluster_registry_lag_changes > 0
+      - alert: HeliographMetadataLag
+        expr: heliograph_cluster_metadata_lag_changes > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: A node does not hear of changes to the cluster
-          runbook: docs/runbooks.md#heliographregistrybehind
+          runbook: docs/runbooks.md#heliographmetadatalag
           action: Restart that node, once all others are ready.
       # Critical, because the cluster follows a wrong clock after 24 hours and then deletes data.
       - alert: HeliographClockJump
@@ -110,13 +110,13 @@ groups:
           runbook: docs/runbooks.md#heliographclockjump
           action: Check the nodes' clocks. Correct them within 24 hours, or run `heliograph cluster clock confirm` or `heliograph cluster clock reset`.
       # Short disks have an alert of their own.
-      - alert: HeliographMessagesSetAside
-        expr: sum by (namespace, job, reason) (heliograph_cluster_stuck{reason!="disk-space"}) > 0
+      - alert: HeliographDeadLetters
+        expr: sum by (namespace, job, reason) (heliograph_cluster_pending_issues{reason!="disk-space"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Something was set aside and waits for a person
-          runbook: docs/runbooks.md#heliographmessagessetaside
+          runbook: docs/runbooks.md#heliographdeadletters
           action: "`heliograph cluster stuck` lists it, with what to do."
       # Of series alone: whoever takes one by hand promises no other.
       - alert: HeliographBackupMissing
@@ -129,19 +129,19 @@ groups:
           action: Take one, and see what became of those before.
       # Authorities such as Let's Encrypt issue client ports' certificates for so short a time that 30 days are nothing
       # unusual. Those of `init-tls` end together with the node's own.
-      - alert: HeliographCertificateEnds
+      - alert: HeliographCertificateExpiring
         expr: heliograph_node_certificate_expiry_time_seconds{certificate!="client"} - time() < 30 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: A node's certificate, or its authority, ends within 30 days
-          runbook: docs/runbooks.md#heliographcertificateends
+          runbook: docs/runbooks.md#heliographcertificateexpiring
           action: Renew it with `heliograph init-tls`. Nobody is disconnected.
-      - alert: HeliographCertificateEndsSoon
+      - alert: HeliographCertificateExpiryImminent
         expr: heliograph_node_certificate_expiry_time_seconds - time() < 7 * 86400
         for: 1h
         labels: {severity: critical}
         annotations:
           summary: A certificate ends within a week, and nobody new can connect then
-          runbook: docs/runbooks.md#heliographcertificateendssoon
+          runbook: docs/runbooks.md#heliographcertificateexpiryimminent
           action: Renew it today. If the cluster gets it by itself, its log says what its authority did not find.

@@ -21,17 +21,17 @@ groups:
           runbook: docs/runbooks.md#heliographdiskstalled
           action: Check the volume and the kernel log. Do not stop any other node meanwhile.
       # All nodes hold about as much, so where one is short the others soon are, and then nothing is accepted.
-      - alert: HeliographDiskShort
-        expr: heliograph_cluster_stuck{reason="disk-space"} > 0
+      - alert: HeliographDiskSpaceLow
+        expr: heliograph_cluster_pending_issues{reason="disk-space"} > 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: A node is short of disk space, takes no new messages and leads nothing
-          runbook: docs/runbooks.md#heliographdiskshort
+          runbook: docs/runbooks.md#heliographdiskspacelow
           action: Enlarge its volume, or free some space. It goes on by itself.
       # Below 1.5 GiB, three times `storage.disk-free-min`, nothing large is taken any more. A day tells the trend without
       # the tides of day and night, an hour tells of a disk that fills up now.
-      - alert: HeliographDiskFillsUp
+      - alert: HeliographDiskFillingUp
         expr: >-
           (predict_linear(heliograph_cluster_disk_free_bytes[1d], 3 * 86400) < 1.5 * 2^30
           and heliograph_cluster_disk_free_bytes offset 1d)
@@ -40,18 +40,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A node's disk will be short of space, within hours or three days
-          runbook: docs/runbooks.md#heliographdiskfillsup
+          runbook: docs/runbooks.md#heliographdiskfillingup
           action: Enlarge the volumes of all nodes, or find out who stores so much with `heliograph devices list`.
       # What a start finds was counted before Prometheus looked: there is nothing yet that it could have increased from.
-      - alert: HeliographDiskDamaged
+      - alert: HeliographDiskCorruption
         expr: >-
-          increase(heliograph_cluster_damaged_replicas_total[1d]) + increase(heliograph_cluster_scrub_damages_total[1d])
-          + increase(heliograph_storage_state_damages_total[1d]) > 0
-          or (heliograph_cluster_damaged_replicas_total > 0 unless heliograph_cluster_damaged_replicas_total offset 1d)
+          increase(heliograph_cluster_corrupt_replicas_total[1d]) + increase(heliograph_cluster_scrub_corruptions_total[1d])
+          + increase(heliograph_storage_state_corruptions_total[1d]) > 0
+          or (heliograph_cluster_corrupt_replicas_total > 0 unless heliograph_cluster_corrupt_replicas_total offset 1d)
         labels: {severity: warning}
         annotations:
           summary: A disk gave back other bytes than were written to it; they are mended from other nodes
-          runbook: docs/runbooks.md#heliographdiskdamaged
+          runbook: docs/runbooks.md#heliographdiskcorruption
           action: Replace the disk soon. What was damaged once is soon damaged again.
       # Re-seeding can finish between two scrapes, so the counter keeps the alert active for an hour.
       - alert: HeliographDiskRollback
@@ -106,11 +106,11 @@ groups:
             Copy the files back from a backup, or run
             `heliograph cluster accept-blob-loss --yes-lose-data`.
       # Twice `storage.key-epoch`, as each node tells it.
-      - alert: HeliographKeysNotDestroyed
-        expr: heliograph_storage_oldest_key_age_seconds > 2 * heliograph_node_key_epoch_seconds
+      - alert: HeliographKeyRotationOverdue
+        expr: heliograph_storage_oldest_key_age_seconds > 2 * heliograph_node_key_rotation_interval_seconds
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: A node still has keys to what it should have forgotten
-          runbook: docs/runbooks.md#heliographkeysnotdestroyed
+          runbook: docs/runbooks.md#heliographkeyrotationoverdue
           action: Its log says which group or disk holds that up.

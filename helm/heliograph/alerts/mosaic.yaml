@@ -2,7 +2,7 @@
 groups:
   - name: heliograph-mosaic
     rules:
-      - alert: HeliographMosaicSubmissionsFail
+      - alert: HeliographMosaicSubmissionsFailing
         expr: >-
           sum by (namespace, job) (rate(heliograph_mosaic_submissions_total{outcome="failed"}[5m]))
           / sum by (namespace, job) (rate(heliograph_mosaic_submissions_total[5m])) > 0.05
@@ -10,7 +10,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than one record in twenty is not taken, for our fault
-          runbook: docs/runbooks.md#heliographmosaicsubmissionsfail
+          runbook: docs/runbooks.md#heliographmosaicsubmissionsfailing
           action: "`heliograph cluster status` says what is wrong. Clients submit their records again."
       - alert: HeliographMosaicStorageFull
         expr: heliograph_cluster_alarms{kind="mosaic-storage-full"} > 0

@@ -19,7 +19,7 @@ pub(crate) const CERTIFICATE_EXPIRY_TIME: &str = "heliograph_node_certificate_ex
 pub(crate) const CONFIG_DRIFT: &str = "heliograph_node_config_drift";
 
 /// How long a storage key seals, in seconds.
-pub(crate) const KEY_EPOCH: &str = "heliograph_node_key_epoch_seconds";
+pub(crate) const KEY_EPOCH: &str = "heliograph_node_key_rotation_interval_seconds";
 
 /// Counts spans of followed messages that no collector took.
 pub(crate) const SPANS_DROPPED_TOTAL: &str = "heliograph_node_spans_dropped_total";

@@ -20,13 +20,13 @@ tests:
       - {series: 'heliograph_cluster_elections_total{job="heliograph",instance="2"}', values: '0x780 8x700'}
       - {series: 'heliograph_cluster_groups_moving{job="heliograph",instance="2"}', values: '0x600 3x300 0x600'}
       - {series: 'heliograph_cluster_missing_blobs{job="heliograph",instance="3"}', values: '0x600 5000-10x500 0x400'}
-      - {series: 'heliograph_cluster_registry_lag_changes{job="heliograph",instance="1"}', values: '0x780 stale _ _ 9 0x700'}
+      - {series: 'heliograph_cluster_metadata_lag_changes{job="heliograph",instance="1"}', values: '0x780 stale _ _ 9 0x700'}
       - {series: 'heliograph_cluster_fail_safe{job="heliograph",instance="1"}', values: '0x1500'}
-      - {series: 'heliograph_cluster_stuck{job="heliograph",instance="1",reason="disk-space"}', values: '0x1500'}
-      - {series: 'heliograph_cluster_stuck{job="heliograph",instance="1",reason="message-faulty"}', values: '0x1500'}
-      - {series: 'heliograph_cluster_damaged_replicas_total{job="heliograph",instance="1"}', values: '0x1500'}
-      - {series: 'heliograph_cluster_scrub_damages_total{job="heliograph",instance="1"}', values: '0x1500'}
-      - {series: 'heliograph_storage_state_damages_total{job="heliograph",instance="1"}', values: '0x1500'}
+      - {series: 'heliograph_cluster_pending_issues{job="heliograph",instance="1",reason="disk-space"}', values: '0x1500'}
+      - {series: 'heliograph_cluster_pending_issues{job="heliograph",instance="1",reason="message-faulty"}', values: '0x1500'}
+      - {series: 'heliograph_cluster_corrupt_replicas_total{job="heliograph",instance="1"}', values: '0x1500'}
+      - {series: 'heliograph_cluster_scrub_corruptions_total{job="heliograph",instance="1"}', values: '0x1500'}
+      - {series: 'heliograph_storage_state_corruptions_total{job="heliograph",instance="1"}', values: '0x1500'}
       # 40 GiB, of which nights give back what days take.
       - {series: 'heliograph_cluster_disk_free_bytes{job="heliograph",instance="1"}', values: '4e10-1e7x700 3.3e10+1e7x700'}
       - {series: 'heliograph_storage_oldest_key_age_seconds{job="heliograph",instance="1"}', values: '0+60x1445 300+60x50'}
@@ -39,13 +39,13 @@ tests:
       - {series: 'heliograph_server_requests_total{job="heliograph",instance="1",route="readyz",status="200"}', values: '0+6x780 0x5 0+6x700'}
       - {series: 'heliograph_server_requests_total{job="heliograph",instance="1",route="send",status="202"}', values: '0+600x1500'}
       - {series: 'heliograph_server_requests_total{job="heliograph",instance="1",route="send",status="503"}', values: '0+6x1500'}
-      - {series: 'heliograph_server_connections_refused_total{job="heliograph",instance="1"}', values: '0+6x1500'}
-      - {series: 'heliograph_server_client_memory_refusals_total{job="heliograph",instance="1"}', values: '0+6x1500'}
+      - {series: 'heliograph_server_connections_rejected_total{job="heliograph",instance="1"}', values: '0+6x1500'}
+      - {series: 'heliograph_server_client_memory_rejections_total{job="heliograph",instance="1"}', values: '0+6x1500'}
       - {series: 'heliograph_server_accept_errors_total{job="heliograph",instance="1"}', values: '0x1500'}
       - {series: 'heliograph_server_panics_total{job="heliograph",instance="1"}', values: '0x1500'}
       - {series: 'heliograph_cluster_session_panics_total{job="heliograph",instance="1"}', values: '0x1500'}
       - {series: 'heliograph_transport_handler_panics_total{job="heliograph",instance="1"}', values: '0x1500'}
-      - {series: 'heliograph_mosa_waiting_phones{job="heliograph",instance="1"}', values: '0x1500'}
+      - {series: 'heliograph_mosa_takeover_requests{job="heliograph",instance="1"}', values: '0x1500'}
       - {series: 'heliograph_mosaic_submissions_total{job="heliograph",outcome="accepted"}', values: '0+60x1500'}
       - {series: 'heliograph_mosaic_submissions_total{job="heliograph",outcome="failed"}', values: '0+1x1500'}
     promql_expr_test:
@@ -101,7 +101,7 @@ tests:
       - {series: 'heliograph_cluster_groups_moving{instance="2"}', values: '0x42 3x60'}
     promql_expr_test:
       - {expr: *firing, eval_time: 365m, exp_samples: []}
-      - {expr: *firing, eval_time: 390m, exp_samples: [{labels: '{alertname="HeliographReplicasMoveOn"}', value: 1}]}
+      - {expr: *firing, eval_time: 390m, exp_samples: [{labels: '{alertname="HeliographRebalanceStalled"}', value: 1}]}
 
   # One node has not heard yet of the one taken at 0 o'clock; there is none after it. And where there never was one:
   - interval: 5m
@@ -120,12 +120,12 @@ tests:
       - {series: 'heliograph_node_certificate_expiry_time_seconds{certificate="client"}', values: '615600x60'}
     promql_expr_test:
       - {expr: *firing, eval_time: 1h, exp_samples: []}
-      - {expr: *firing, eval_time: 2h, exp_samples: [{labels: '{alertname="HeliographCertificateEnds"}', value: 1}]}
+      - {expr: *firing, eval_time: 2h, exp_samples: [{labels: '{alertname="HeliographCertificateExpiring"}', value: 1}]}
       - expr: *firing
         eval_time: 5h
         exp_samples:
-          - {labels: '{alertname="HeliographCertificateEnds"}', value: 1}
-          - {labels: '{alertname="HeliographCertificateEndsSoon"}', value: 1}
+          - {labels: '{alertname="HeliographCertificateExpiring"}', value: 1}
+          - {labels: '{alertname="HeliographCertificateExpiryImminent"}', value: 1}
 
   # 30 GB, of which the first node loses 8 GB a day; the second one loses 3 GB within an hour, and rests.
   - interval: 5m
@@ -134,45 +134,45 @@ tests:
       - {series: 'heliograph_cluster_disk_free_bytes{instance="2"}', values: '3e10x240 3e10-2.5e8x12 2.7e10x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 24h, exp_samples: []}
-      - {expr: *firing, eval_time: 25h, exp_samples: [{labels: '{alertname="HeliographDiskFillsUp"}', value: 1}]}
+      - {expr: *firing, eval_time: 25h, exp_samples: [{labels: '{alertname="HeliographDiskFillingUp"}', value: 1}]}
   # 12 GB an hour.
   - interval: 1m
     input_series:
       - {series: 'heliograph_cluster_disk_free_bytes', values: '3e10x60 3e10-2e8x100'}
     promql_expr_test:
       - {expr: *firing, eval_time: 60m, exp_samples: []}
-      - {expr: *firing, eval_time: 130m, exp_samples: [{labels: '{alertname="HeliographDiskFillsUp"}', value: 1}]}
+      - {expr: *firing, eval_time: 130m, exp_samples: [{labels: '{alertname="HeliographDiskFillingUp"}', value: 1}]}
 
   # Damage that the scrub has found; and on another node what its start found, before anybody looked. Each tells for a day.
   - interval: 5m
     input_series:
-      - {series: 'heliograph_cluster_scrub_damages_total{instance="1"}', values: '0x40 1x330'}
-      - {series: 'heliograph_cluster_damaged_replicas_total{instance="1"}', values: '0x370'}
-      - {series: 'heliograph_storage_state_damages_total{instance="1"}', values: '0x370'}
-      - {series: 'heliograph_cluster_damaged_replicas_total{instance="2"}', values: '_x60 1x310'}
+      - {series: 'heliograph_cluster_scrub_corruptions_total{instance="1"}', values: '0x40 1x330'}
+      - {series: 'heliograph_cluster_corrupt_replicas_total{instance="1"}', values: '0x370'}
+      - {series: 'heliograph_storage_state_corruptions_total{instance="1"}', values: '0x370'}
+      - {series: 'heliograph_cluster_corrupt_replicas_total{instance="2"}', values: '_x60 1x310'}
     promql_expr_test:
       - {expr: *firing, eval_time: 190m, exp_samples: []}
-      - {expr: *firing, eval_time: 240m, exp_samples: [{labels: '{alertname="HeliographDiskDamaged"}', value: 1}]}
-      - {expr: *firing, eval_time: 400m, exp_samples: [{labels: '{alertname="HeliographDiskDamaged"}', value: 2}]}
+      - {expr: *firing, eval_time: 240m, exp_samples: [{labels: '{alertname="HeliographDiskCorruption"}', value: 1}]}
+      - {expr: *firing, eval_time: 400m, exp_samples: [{labels: '{alertname="HeliographDiskCorruption"}', value: 2}]}
       - {expr: *firing, eval_time: 1800m, exp_samples: []}
 
   # Two days are over after an hour.
   - interval: 5m
     input_series:
       - {series: 'heliograph_storage_oldest_key_age_seconds', values: '169200+300x60'}
-      - {series: 'heliograph_node_key_epoch_seconds', values: '86400x60'}
+      - {series: 'heliograph_node_key_rotation_interval_seconds', values: '86400x60'}
     promql_expr_test:
       - {expr: *firing, eval_time: 90m, exp_samples: []}
-      - {expr: *firing, eval_time: 150m, exp_samples: [{labels: '{alertname="HeliographKeysNotDestroyed"}', value: 1}]}
+      - {expr: *firing, eval_time: 150m, exp_samples: [{labels: '{alertname="HeliographKeyRotationOverdue"}', value: 1}]}
 
   # One node of a cluster does not answer; of another one's the others tell. It is one alert a node, not two.
   - interval: 1m
     input_series:
       - {series: 'up{job="heliograph",instance="1"}', values: '1x20 0x40'}
       - {series: 'up{job="heliograph",instance="2"}', values: '1x60'}
-      - {series: 'heliograph_cluster_nodes_gone{job="heliograph",instance="2"}', values: '0x30 1x30'}
+      - {series: 'heliograph_cluster_lost_nodes{job="heliograph",instance="2"}', values: '0x30 1x30'}
       - {series: 'up{job="heliograph-2",instance="3"}', values: '1x60'}
-      - {series: 'heliograph_cluster_nodes_gone{job="heliograph-2",instance="3"}', values: '0x30 1x30'}
+      - {series: 'heliograph_cluster_lost_nodes{job="heliograph-2",instance="3"}', values: '0x30 1x30'}
       - {series: 'up{job="something-else",instance="1"}', values: '0x60'}
     promql_expr_test:
       - {expr: *firing, eval_time: 25m, exp_samples: []}
@@ -191,7 +191,7 @@ tests:
       - {series: 'heliograph_node_start_time_seconds', values: '1x30 2x30 3 4 5 6 7 8 9 9x90'}
     promql_expr_test:
       - {expr: *firing, eval_time: 60m, exp_samples: []}
-      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="HeliographNodeRestarts"}', value: 1}]}
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="HeliographNodeRestartLoop"}', value: 1}]}
       - {expr: *firing, eval_time: 150m, exp_samples: []}
 
   # Two nodes lose each other, and the third one sees both. When one is down nobody has lost anybody who is there; and who
@@ -209,7 +209,7 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 55m, exp_samples: []}
       - {expr: *firing, eval_time: 70m, exp_samples: []}
-      - {expr: *firing, eval_time: 90m, exp_samples: [{labels: '{alertname="HeliographPeersApart"}', value: 2}]}
+      - {expr: *firing, eval_time: 90m, exp_samples: [{labels: '{alertname="HeliographPeersDisconnected"}', value: 2}]}
 
   # A node dies, and 256 shards look for leaders. Then a link fails again and again.
   - interval: 1m
@@ -218,28 +218,28 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 45m, exp_samples: []}
       - {expr: *firing, eval_time: 95m, exp_samples: []}
-      - {expr: *firing, eval_time: 110m, exp_samples: [{labels: '{alertname="HeliographElectionsGoOn"}', value: 1}]}
+      - {expr: *firing, eval_time: 110m, exp_samples: [{labels: '{alertname="HeliographFrequentElections"}', value: 1}]}
 
   - interval: 1m
     input_series:
-      - {series: 'heliograph_cluster_registry_lag_changes', values: '2 0x10 1+1x30'}
+      - {series: 'heliograph_cluster_metadata_lag_changes', values: '2 0x10 1+1x30'}
     promql_expr_test:
       - {expr: *firing, eval_time: 20m, exp_samples: []}
-      - {expr: *firing, eval_time: 25m, exp_samples: [{labels: '{alertname="HeliographRegistryBehind"}', value: 1}]}
+      - {expr: *firing, eval_time: 25m, exp_samples: [{labels: '{alertname="HeliographMetadataLag"}', value: 1}]}
 
   - interval: 1m
     input_series:
-      - {series: 'heliograph_cluster_stuck{instance="1",reason="message-refused"}', values: '0x10 2x30'}
-      - {series: 'heliograph_cluster_stuck{instance="2",reason="message-refused"}', values: '0x10 1x30'}
-      - {series: 'heliograph_cluster_stuck{instance="1",reason="disk-space"}', values: '0x20 1x20'}
+      - {series: 'heliograph_cluster_pending_issues{instance="1",reason="message-refused"}', values: '0x10 2x30'}
+      - {series: 'heliograph_cluster_pending_issues{instance="2",reason="message-refused"}', values: '0x10 1x30'}
+      - {series: 'heliograph_cluster_pending_issues{instance="1",reason="disk-space"}', values: '0x20 1x20'}
     promql_expr_test:
       - {expr: *firing, eval_time: 10m, exp_samples: []}
-      - {expr: *firing, eval_time: 20m, exp_samples: [{labels: '{alertname="HeliographMessagesSetAside"}', value: 1}]}
+      - {expr: *firing, eval_time: 20m, exp_samples: [{labels: '{alertname="HeliographDeadLetters"}', value: 1}]}
       - expr: *firing
         eval_time: 30m
         exp_samples:
-          - {labels: '{alertname="HeliographDiskShort"}', value: 1}
-          - {labels: '{alertname="HeliographMessagesSetAside"}', value: 1}
+          - {labels: '{alertname="HeliographDiskSpaceLow"}', value: 1}
+          - {labels: '{alertname="HeliographDeadLetters"}', value: 1}
 
   # It failed for a minute, and began anew.
   - interval: 1m
@@ -304,15 +304,15 @@ tests:
       - {series: 'heliograph_server_requests_total{route="send",status="503"}', values: '0+0.5x60 30+10x60'}
     promql_expr_test:
       - {expr: *firing, eval_time: 60m, exp_samples: []}
-      - {expr: *firing, eval_time: 80m, exp_samples: [{labels: '{alertname="HeliographRequestsFail"}', value: 1}]}
+      - {expr: *firing, eval_time: 80m, exp_samples: [{labels: '{alertname="HeliographHighRequestErrorRate"}', value: 1}]}
 
   - interval: 1m
     input_series:
-      - {series: 'heliograph_server_connections_refused_total', values: '0x30 900x30 900+200x60'}
-      - {series: 'heliograph_server_client_memory_refusals_total', values: '0x30 900x30 900x60 900+200x60'}
+      - {series: 'heliograph_server_connections_rejected_total', values: '0x30 900x30 900+200x60'}
+      - {series: 'heliograph_server_client_memory_rejections_total', values: '0x30 900x30 900x60 900+200x60'}
     promql_expr_test:
       - {expr: *firing, eval_time: 40m, exp_samples: []}
-      - {expr: *firing, eval_time: 90m, exp_samples: [{labels: '{alertname="HeliographClientsRefused"}', value: 1}]}
+      - {expr: *firing, eval_time: 90m, exp_samples: [{labels: '{alertname="HeliographConnectionsRejected"}', value: 1}]}
       - {expr: *firing, eval_time: 150m, exp_samples: [{labels: '{alertname="HeliographClientMemoryFull"}', value: 1}]}
 
   - interval: 1m
@@ -320,7 +320,7 @@ tests:
       - {series: 'heliograph_server_accept_errors_total', values: '0x10 3x30 3+1x30'}
     promql_expr_test:
       - {expr: *firing, eval_time: 20m, exp_samples: []}
-      - {expr: *firing, eval_time: 60m, exp_samples: [{labels: '{alertname="HeliographAcceptFails"}', value: 1}]}
+      - {expr: *firing, eval_time: 60m, exp_samples: [{labels: '{alertname="HeliographAcceptErrors"}', value: 1}]}
 
   - interval: 1m
     input_series:
@@ -335,11 +335,11 @@ tests:
   # Each node counts the same phones.
   - interval: 1m
     input_series:
-      - {series: 'heliograph_mosa_waiting_phones{instance="1"}', values: '0x10 2x50'}
-      - {series: 'heliograph_mosa_waiting_phones{instance="2"}', values: '0x10 2x50'}
+      - {series: 'heliograph_mosa_takeover_requests{instance="1"}', values: '0x10 2x50'}
+      - {series: 'heliograph_mosa_takeover_requests{instance="2"}', values: '0x10 2x50'}
     promql_expr_test:
       - {expr: *firing, eval_time: 15m, exp_samples: []}
-      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="HeliographPhonesWait"}', value: 1}]}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="HeliographTakeoverRequestsPending"}', value: 1}]}
 
   - interval: 1m
     input_series:
@@ -347,7 +347,7 @@ tests:
       - {series: 'heliograph_mosaic_submissions_total{outcome="failed"}', values: '0x30 0+10x60'}
     promql_expr_test:
       - {expr: *firing, eval_time: 40m, exp_samples: []}
-      - {expr: *firing, eval_time: 60m, exp_samples: [{labels: '{alertname="HeliographMosaicSubmissionsFail"}', value: 1}]}
+      - {expr: *firing, eval_time: 60m, exp_samples: [{labels: '{alertname="HeliographMosaicSubmissionsFailing"}', value: 1}]}
 
   # Mosaic fills its share of the disk, and an operator frees space half an hour later.
   - interval: 1m
@@ -373,16 +373,16 @@ tests:
       - {expr: *firing, eval_time: 80m, exp_samples: []}
   - interval: 1m
     input_series:
-      - {series: 'heliograph_mesh_waiting_seconds', values: '0+60x90'}
-      - {series: 'heliograph_mesh_orders_odd', values: '0x80 1x10'}
+      - {series: 'heliograph_mesh_oldest_queued_message_age_seconds', values: '0+60x90'}
+      - {series: 'heliograph_mesh_irregular_orders', values: '0x80 1x10'}
     promql_expr_test:
       - {expr: *firing, eval_time: 65m, exp_samples: []}
-      - {expr: *firing, eval_time: 75m, exp_samples: [{labels: '{alertname="HeliographMeshMessagesWait"}', value: 1}]}
+      - {expr: *firing, eval_time: 75m, exp_samples: [{labels: '{alertname="HeliographMeshQueueDelayed"}', value: 1}]}
       - expr: *firing
         eval_time: 90m
         exp_samples:
-          - {labels: '{alertname="HeliographMeshMessagesWait"}', value: 1}
-          - {labels: '{alertname="HeliographMeshOrdersOdd"}', value: 1}
+          - {labels: '{alertname="HeliographMeshQueueDelayed"}', value: 1}
+          - {labels: '{alertname="HeliographMeshIrregularOrders"}', value: 1}
   # Node 2 is restored and re-seeded between two scrapes. Node 1 later returns with diverged
   # replicas. Finally, node 3 waits for a majority after a rollback.
   - interval: 1m
@@ -413,13 +413,13 @@ tests:
       - {series: 'heliograph_mesh_airtime_seconds_sum{instance="1"}', values: '0+8x100 800+12x100'}
     promql_expr_test:
       - {expr: *firing, eval_time: 95m, exp_samples: []}
-      - {expr: *firing, eval_time: 195m, exp_samples: [{labels: '{alertname="HeliographMeshAirFull"}', value: 1}]}
+      - {expr: *firing, eval_time: 195m, exp_samples: [{labels: '{alertname="HeliographMeshAirtimeExhausted"}', value: 1}]}
   # Some customer's program is always away.
   - interval: 1m
     input_series:
-      - {series: 'heliograph_mesh_webhooks_total{outcome="taken"}', values: '0+10x200'}
-      - {series: 'heliograph_mesh_webhooks_total{outcome="refused"}', values: '0+1x200'}
-      - {series: 'heliograph_mesh_webhooks_total{outcome="unreachable"}', values: '0+1x100 100+20x100'}
+      - {series: 'heliograph_mesh_webhook_deliveries_total{outcome="accepted"}', values: '0+10x200'}
+      - {series: 'heliograph_mesh_webhook_deliveries_total{outcome="rejected"}', values: '0+1x200'}
+      - {series: 'heliograph_mesh_webhook_deliveries_total{outcome="unreachable"}', values: '0+1x100 100+20x100'}
     promql_expr_test:
       - {expr: *firing, eval_time: 95m, exp_samples: []}
-      - {expr: *firing, eval_time: 190m, exp_samples: [{labels: '{alertname="HeliographMeshWebhooksFail"}', value: 1}]}
+      - {expr: *firing, eval_time: 190m, exp_samples: [{labels: '{alertname="HeliographMeshWebhooksFailing"}', value: 1}]}

@@ -157,9 +157,11 @@ impl MeshState {
             Err(_) => return DeliveryOutcome::Gone,
         };
         let (outcome, label) = match result {
-            Ok(response) if response.status().is_success() => (DeliveryOutcome::Accepted, "taken"),
+            Ok(response) if response.status().is_success() => {
+                (DeliveryOutcome::Accepted, "accepted")
+            }
             Ok(response) if response.status() == StatusCode::GONE => {
-                (DeliveryOutcome::Gone, "refused")
+                (DeliveryOutcome::Gone, "rejected")
             }
             Ok(response) => {
                 let retry_after = response.headers().get(header::RETRY_AFTER);
@@ -167,7 +169,7 @@ impl MeshState {
                 // Cap `Retry-After` at one day. A larger value indicates a broken endpoint.
                 let retry_after =
                     retry_after.map(|seconds: u64| Duration::from_secs(seconds.min(24 * 3600)));
-                (DeliveryOutcome::RetryLater(retry_after), "refused")
+                (DeliveryOutcome::RetryLater(retry_after), "rejected")
             }
             Err(_) => (DeliveryOutcome::RetryLater(None), "unreachable"),
         };

@@ -37,5 +37,5 @@ async fn airtime_is_reported_and_lower_quota_applies_immediately() {
     let stricter = node_with_quota(1);
     alice.user.addr = stricter.client_addr;
     let (status, problem) = alice.send_text(to, "hello again").await;
-    assert_eq!((status, problem["code"].as_str()), (402, Some("quota_spent")), "{problem}");
+    assert_eq!((status, problem["code"].as_str()), (402, Some("quota_exceeded")), "{problem}");
 }

@@ -288,7 +288,7 @@ async fn queue_metrics_update_while_billing_server_is_down() {
     tokio::time::advance(Duration::from_secs(60)).await;
     tokio::time::resume();
     let seen = async {
-        while !recorder.handle().render().contains("heliograph_mesh_waiting_messages 1") {
+        while !recorder.handle().render().contains("heliograph_mesh_queued_messages 1") {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -303,7 +303,7 @@ async fn retry_after_lost_response_creates_no_second_invoice() {
     let place_order =
         || user.request_with_key("POST", "billing/invoices", request.clone(), "my order");
     let (status, problem) = place_order().await;
-    assert_eq!((status, &problem["code"]), (503, &json!("billing_away")), "{problem}");
+    assert_eq!((status, &problem["code"]), (503, &json!("billing_unavailable")), "{problem}");
     let (status, order) = place_order().await;
     assert_eq!((status, server.invoice_count()), (201, 1), "{order}");
     assert_eq!(place_order().await.1, order);

@@ -32,7 +32,7 @@ async fn bulk_and_webhooks_require_api_plan() {
     ];
     for (path, request, _) in requests.clone() {
         let (status, problem) = alice.request("POST", path, request).await;
-        assert_eq!((status, &problem["code"]), (403, &json!("api_needed")), "{path}");
+        assert_eq!((status, &problem["code"]), (403, &json!("api_plan_required")), "{path}");
     }
     let (_, subscription) = alice.request("GET", "billing/subscription", Value::Null).await;
     assert_eq!(subscription["messages_left"], 9, "rejected requests should not use quota");
@@ -57,18 +57,18 @@ async fn retried_request_is_applied_once() {
         (status, response["code"].as_str().unwrap_or_default().to_owned())
     };
     let rejection = |status, code: &str| (status, code.to_owned());
-    assert_eq!(send(1, "a").await, rejection(402, "plan_needed"));
+    assert_eq!(send(1, "a").await, rejection(402, "plan_required"));
     let grant = json!({ "account": number, "plan": "sanctuary" });
     assert_eq!(node.admin_post("grants", grant).await.0, 200);
     assert_eq!(
         send(1, "a").await,
-        rejection(402, "plan_needed"),
+        rejection(402, "plan_required"),
         "a retry should return the original response"
     );
     for _ in 0..2 {
         assert_eq!(send(2, "b").await, rejection(404, "node_unknown"));
     }
-    assert_eq!(send(3, "b").await, rejection(409, "id_used"));
+    assert_eq!(send(3, "b").await, rejection(409, "message_id_in_use"));
 
     let batch = json!({ "messages": [message(4), message(5)] });
     let send_batch =

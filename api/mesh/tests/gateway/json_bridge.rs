@@ -136,7 +136,7 @@ async fn json_only_bridge_exchanges_plaintext_messages() {
     // Plaintext that contains one of the operator's blocked words is rejected.
     let (_, problem) =
         alice.user.request("POST", "messages", text_request("c", "To the Casino!")).await;
-    assert_eq!(problem["code"], "text_refused");
+    assert_eq!(problem["code"], "text_blocked");
     let name =
         json!({ "public_key": STANDARD.encode(alice.key.public_key()), "name": "CASINO 24" });
     let (_, problem) = alice.user.request("PUT", "account/node", name).await;

@@ -115,7 +115,7 @@ async fn invalid_requests_return_specific_error_codes() {
     let node = MeshTestNode::start(&fake_cluster());
     let unauthenticated = TestUser { addr: node.client_addr, token: "x".into() };
     let (status, problem) = unauthenticated.request("GET", "nodes", Value::Null).await;
-    assert_eq!((status, &problem["code"]), (401, &json!("sign_in")));
+    assert_eq!((status, &problem["code"]), (401, &json!("session_invalid")));
     let alice = TestUser::sign_in(node.client_addr, 2).await;
     let encrypted = json!([{ "packet_id": 7, "payload": STANDARD.encode([0; 40]) }]);
     let request_with =

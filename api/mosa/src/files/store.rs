@@ -583,10 +583,10 @@ mod tests {
             .unwrap();
 
         fixture.relay.update_client_policy(|policy| policy.max_sender_file_bytes = 100);
-        assert_eq!(fixture.upload(1, chunk("bob", 101)).await, Err("files_full"));
+        assert_eq!(fixture.upload(1, chunk("bob", 101)).await, Err("file_quota_exceeded"));
         assert_eq!(fixture.blobs.total_bytes(), 0);
         assert!(fixture.upload(1, chunk("bob", 60)).await.is_ok());
-        assert_eq!(fixture.upload(2, chunk("bob", 60)).await, Err("files_full"));
+        assert_eq!(fixture.upload(2, chunk("bob", 60)).await, Err("file_quota_exceeded"));
         fixture.relay.set_quota("alice", Quota { file_bytes: Some(0), ..Quota::default() });
         assert!(fixture.upload(2, chunk("bob", 60)).await.is_ok());
         assert_eq!(fixture.blobs.total_bytes(), 120);

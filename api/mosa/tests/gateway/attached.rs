@@ -179,7 +179,7 @@ async fn connection_accepts_at_most_1000_attached_devices() {
     uplink
         .send(&json!({"type": "attach", "token": server.relay.device("one more").expose()}))
         .await;
-    assert_eq!(uplink.next_json().await["code"], "attached_max");
+    assert_eq!(uplink.next_json().await["code"], "too_many_attached_devices");
     // One that is attached already is no further one.
     attach(&mut uplink, &server, "phone-7").await;
     let mut carla = WsClient::open(server.address, &server.relay.device("carla")).await;

@@ -94,7 +94,7 @@ async fn file_is_downloadable_only_by_sender_and_recipient() {
     let out_of_range = download(&server, &bob, url, "bytes=3145728-").await;
     assert_eq!(
         (out_of_range.status, out_of_range.problem_code().as_str()),
-        (416, "range_not_there")
+        (416, "range_not_satisfiable")
     );
     assert_eq!(out_of_range.header("content-range"), Some("bytes */3145728"));
     for (key, url) in [(&carol, url), (&bob, "http://gateway.test/api/v1/files/x")] {
@@ -233,11 +233,11 @@ async fn sender_can_query_and_cancel_file_by_upload_id() {
     assert_eq!(receive_messages(&server, &bob).await.len(), 0);
     assert_eq!(
         post(SEND, &photo).bearer(&alice).send(server.address).await.problem_code(),
-        "file_gone"
+        "file_expired"
     );
     assert_eq!(
         post(CHUNK, &part).bearer(&alice).send(server.address).await.problem_code(),
-        "file_gone"
+        "file_expired"
     );
     assert_eq!(
         status_request(&server, &alice, "DELETE", "nothing").await.problem_code(),

@@ -82,11 +82,11 @@ async fn oversized_headers_are_rejected() {
         many_headers = many_headers.header(&format!("x-{index}"), "1");
     }
     let response = many_headers.send(server.address).await;
-    assert_eq!((response.status, response.problem_code().as_str()), (431, "head_too_large"));
+    assert_eq!((response.status, response.problem_code().as_str()), (431, "headers_too_large"));
     assert_eq!(response.header("access-control-allow-origin"), Some("*"), "for pages, too");
     let long = get("/api/v1/gateway/status").header("x-long", &"x".repeat(40_000));
     let response = long.send(server.address).await;
-    assert_eq!((response.status, response.problem_code().as_str()), (431, "head_too_large"));
+    assert_eq!((response.status, response.problem_code().as_str()), (431, "headers_too_large"));
     // Far beyond, the parser gives up before we see the request.
     let mut flood = get("/api/v1/gateway/status");
     for index in 0..5_000 {

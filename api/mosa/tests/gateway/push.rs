@@ -172,7 +172,10 @@ async fn private_endpoint_or_invalid_keys_are_rejected() {
 async fn disabled_push_is_rejected_and_shown_in_status() {
     let server = TestServer::start();
     server.relay.update_client_policy(|policy| policy.push_enabled = false);
-    assert_eq!(send_as(&server, "bob", get("/api/v1/push")).await.problem_code(), "switched_off");
+    assert_eq!(
+        send_as(&server, "bob", get("/api/v1/push")).await.problem_code(),
+        "feature_disabled"
+    );
     let status = get("/api/v1/gateway/status").send(server.address).await.json();
     assert_eq!(status["capabilities"]["push_enabled"], false);
 }

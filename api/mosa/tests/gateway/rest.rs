@@ -374,7 +374,7 @@ async fn relay_errors_map_to_http_statuses() {
     let alice = server.relay.device("alice");
     let cases = [
         (RelayError::MailboxFull, 429, "mailbox_full", true),
-        (RelayError::SenderQuotaExceeded, 429, "sender_full", true),
+        (RelayError::SenderQuotaExceeded, 429, "sender_quota_exceeded", true),
         (RelayError::Overloaded, 503, "overloaded", true),
         (RelayError::Unavailable, 503, "unavailable", true),
         (RelayError::NoSpace, 507, "no_space", false),
@@ -388,7 +388,7 @@ async fn relay_errors_map_to_http_statuses() {
         assert_eq!(response.header("retry-after").is_some(), retries, "{code}");
         let limit = match code {
             "mailbox_full" => "\"mailbox\";r=0;t=30",
-            "sender_full" => "\"sender\";r=0;t=30",
+            "sender_quota_exceeded" => "\"sender\";r=0;t=30",
             _ => "\"device\";r=",
         };
         assert!(response.header("ratelimit").unwrap().starts_with(limit), "{code}");

@@ -50,7 +50,7 @@ async fn disabled_features_are_rejected_and_messages_still_work() {
         (&json!(false), &json!(false))
     );
     let rejected = send().await;
-    assert_eq!((rejected.status, rejected.problem_code().as_str()), (403, "switched_off"));
+    assert_eq!((rejected.status, rejected.problem_code().as_str()), (403, "feature_disabled"));
     // Of the many frames of a call one is answered, and the connection lives.
     for _ in 0..20 {
         socket.send(&json!({"type": "audio_stream", "recipient_id": "bob", "data": "x"})).await;
@@ -59,7 +59,7 @@ async fn disabled_features_are_rejected_and_messages_still_work() {
     let responses = [socket.next_json().await, socket.next_json().await];
     assert_eq!(
         (&responses[0]["type"], &responses[0]["code"]),
-        (&json!("error"), &json!("switched_off"))
+        (&json!("error"), &json!("feature_disabled"))
     );
     assert_eq!(responses[1]["type"], "accepted", "{responses:?}");
     // What was accepted before reaches its recipient.
@@ -81,7 +81,10 @@ async fn registrations_are_limited_per_address() {
         assert_eq!(register(&server, device, "192.0.2.1").await.status, 200);
     }
     let rejected = register(&server, "d", "192.0.2.1").await;
-    assert_eq!((rejected.status, rejected.problem_code().as_str()), (429, "registrations_max"));
+    assert_eq!(
+        (rejected.status, rejected.problem_code().as_str()),
+        (429, "too_many_registrations")
+    );
     let wait: u32 = rejected.header("retry-after").unwrap().parse().unwrap();
     assert!((170..=180).contains(&wait), "{wait}: twenty an hour");
     let expected = format!("\"registrations\";r=0;t={wait}");

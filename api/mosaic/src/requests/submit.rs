@@ -190,9 +190,9 @@ pub(crate) fn error_to_outcome(error: MosaicError) -> ResultCode {
 fn submission_response(outcome: ResultCode, bytes: &[u8]) -> MosaicMessage {
     let label = match outcome {
         ResultCode::ACCEPTED => "accepted",
-        ResultCode::DUPLICATE => "known",
+        ResultCode::DUPLICATE => "duplicate",
         ResultCode::TEMPORARY_ERROR => "failed",
-        _ => "refused",
+        _ => "rejected",
     };
     counter!(SUBMISSIONS, "outcome" => label).increment(1);
     MosaicMessage::SubmissionResult(outcome, bytes.first_chunk().copied().unwrap_or_default())

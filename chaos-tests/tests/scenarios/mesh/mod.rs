@@ -218,6 +218,6 @@ async fn check_round(round: &Round, billing: &FakeBtcPay) -> Result<()> {
         "{count} messages, {displayed_count} read, failed {reasons:?}; settled after {elapsed:?}"
     );
     // Else it has seen nothing.
-    ensure!(displayed_count > 0 && reasons.contains(&"node_busy"), "nobody wrote too much");
+    ensure!(displayed_count > 0 && reasons.contains(&"node_rate_limited"), "nobody wrote too much");
     Ok(())
 }

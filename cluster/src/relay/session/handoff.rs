@@ -33,7 +33,7 @@ impl RelayHandle {
         let topology = self.router.topology()?;
         let secret_key = &topology.settings.secret_key;
         let bearer = self.tickets.redeem(secret_key, ticket, self.context.uptime_ms());
-        let outcome = if bearer.is_some() { "taken" } else { "refused" };
+        let outcome = if bearer.is_some() { "accepted" } else { "rejected" };
         ::metrics::counter!(metrics::TICKETS_TOTAL, "outcome" => outcome).increment(1);
         let Bearer { device, key_id } = bearer.ok_or(RelayError::Unauthenticated)?;
         // A ticket does not carry the registration time, so the device counts as established until

@@ -40,7 +40,7 @@ fn cluster_settings_take_effect_at_runtime() {
     }
     let file = json!({"recipient_id": "bob", "message_id": "f", "file_data": "aGk="}).to_string();
     let (code, problem) = nodes[2].post("/api/v1/files/send", &alice, &file).unwrap();
-    assert_eq!((code, &problem["code"]), (403, &json!("switched_off")));
+    assert_eq!((code, &problem["code"]), (403, &json!("feature_disabled")));
 
     // What shards decide by comes through their logs, whichever node is asked.
     set(dir.path(), "mailbox-messages", "100");
@@ -112,7 +112,7 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
     // To anybody, as soon as the leaders have told each other.
     for other in [&recipients[0], &recipients[5]] {
         support::eventually(20, || match send(other) {
-            (429, problem) if problem["code"] == "sender_full" => Ok(()),
+            (429, problem) if problem["code"] == "sender_quota_exceeded" => Ok(()),
             other => Err(other),
         });
     }

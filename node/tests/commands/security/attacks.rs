@@ -156,7 +156,7 @@ fn flood_unregistered_ids(fixture: &Fixture) {
     support::eventually(20, || {
         others += 1;
         match send(&format!("nobody-{others}")) {
-            (429, code) if code == "sender_full" => Ok(()),
+            (429, code) if code == "sender_quota_exceeded" => Ok(()),
             other => Err(other),
         }
     });

@@ -35,7 +35,7 @@ fn documented_metrics_are_exported_at_startup() {
     node.kill().unwrap();
     node.wait().unwrap();
     let has_day_bucket = |name: &str| exported.contains(&format!("{name}_bucket{{le=\"86400\"}}"));
-    assert!(has_day_bucket("heliograph_mesh_queued_seconds"), "{exported}");
+    assert!(has_day_bucket("heliograph_mesh_queue_wait_seconds"), "{exported}");
     assert!(!has_day_bucket("heliograph_mesh_airtime_seconds"), "{exported}");
     let process_metrics: Vec<_> =
         METRICS_REFERENCE.split('`').filter(|name| name.starts_with("process_")).collect();
