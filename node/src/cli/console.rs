@@ -1,41 +1,41 @@
-//! What commands tell a person on standard output.
+//! Terminal output helpers shared by all commands.
 
 use std::{fmt, io::Write as _, time::Duration};
 
 use clap::ValueEnum;
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// How often a progress bar moves.
+/// Interval between redraws of a progress bar.
 const PROGRESS_TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How a command prints.
+/// The output format of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutputFormat {
-    /// Lines for people.
+    /// Human-readable text
     Text,
-    /// One JSON object a line; content as Base64.
+    /// One JSON object per line, with message content in Base64
     Json,
 }
 
-/// Writes a line to standard output. A reader that has gone away must not end a supervisor, so
-/// errors are passed over.
+/// Writes a line to standard output. Write errors are ignored, so that a closed pipe does not
+/// terminate the `dev` supervisor.
 pub(crate) fn print_line(text: fmt::Arguments<'_>) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
-/// Writes a line to standard error: for a person, and not among what scripts read.
+/// Writes a diagnostic line to standard error, which keeps it out of the output that scripts parse.
 pub(crate) fn print_stderr(text: fmt::Arguments<'_>) {
     let _ = writeln!(std::io::stderr(), "heliograph: {text}");
 }
 
-/// [`print_line()`] with the arguments of `format!`.
+/// Calls [`print_line()`] with `format!`-style arguments.
 macro_rules! outln {
     () => { $crate::cli::console::print_line(format_args!("")) };
     ($($argument:tt)*) => { $crate::cli::console::print_line(format_args!($($argument)*)) };
 }
 
-/// Says that a command has done what it was to do.
+/// Prints a confirmation that the command succeeded.
 pub(crate) fn print_done(output: OutputFormat, message: &str) {
     match output {
         OutputFormat::Text => outln!("done: {message}"),
@@ -43,22 +43,25 @@ pub(crate) fn print_done(output: OutputFormat, message: &str) {
     }
 }
 
-/// A time in its two largest units.
+/// Formats a duration using its two largest units, rounded up to a whole minute.
 pub(crate) fn format_duration(seconds: u64) -> String {
     let rounded = Duration::from_secs(seconds.div_ceil(60) * 60);
     let text = humantime::format_duration(rounded).to_string();
     text.split(' ').take(2).collect::<Vec<_>>().join(" ")
 }
 
-/// A progress bar of `length` steps that moves by itself, too; shown on a terminal alone.
+/// Creates a progress bar with `length` steps that redraws periodically. The bar is shown only on a
+/// terminal.
 pub(crate) fn progress_bar(template: &str, length: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template(template).expect("templates are constant");
+    let style =
+        ProgressStyle::with_template(template).expect("progress bar templates are valid constants");
     let bar = ProgressBar::new(length).with_style(style);
     bar.enable_steady_tick(PROGRESS_TICK_INTERVAL);
     bar
 }
 
-/// A text that a terminal shows as it is: what strangers send must not move its cursor.
+/// Replaces control characters with spaces, so that untrusted text cannot inject terminal escape
+/// sequences.
 pub(crate) fn sanitize(text: &str) -> String {
     text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect()
 }

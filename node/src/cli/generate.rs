@@ -1,4 +1,4 @@
-//! The command line as packages bring it along: pages for `man`, completions for shells.
+//! Generates man pages and shell completion scripts for packages.
 
 use std::{io, path::PathBuf};
 
@@ -14,23 +14,25 @@ use crate::{
 /// Arguments of `completions`.
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {
-    /// For which shell: `heliograph completions bash > /etc/bash_completion.d/heliograph`
+    /// Shell to generate completions for
+    ///
+    /// Example: `heliograph completions bash > /etc/bash_completion.d/heliograph`
     shell: Shell,
 }
 
 /// Arguments of `manual`.
 #[derive(Debug, Args)]
 pub(crate) struct ManPagesArgs {
-    /// Where to put them: a page for each command
+    /// Output directory, which receives one man page per command
     dir: PathBuf,
 }
 
-/// Runs `completions`.
+/// Prints the completion script for the selected shell.
 pub(crate) fn print_completions(args: &CompletionsArgs) -> Result<(), ExitError> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "heliograph", &mut script);
     match io::Write::write_all(&mut io::stdout(), &script) {
-        // Whoever reads has seen enough.
+        // A broken pipe only means that the reader, such as `head`, exited early.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(ExitError::new(ExitReason::Unexpected, error))
         }
@@ -38,9 +40,9 @@ pub(crate) fn print_completions(args: &CompletionsArgs) -> Result<(), ExitError>
     }
 }
 
-/// Runs `manual`.
+/// Writes one man page per command to the output directory.
 pub(crate) fn write_man_pages(args: &ManPagesArgs) -> Result<(), ExitError> {
     clap_mangen::generate_to(Cli::command(), &args.dir)
-        .with_context(|| format!("cannot write the manual to {}", args.dir.display()))
+        .with_context(|| format!("cannot write the man pages to {}", args.dir.display()))
         .or_exit(ExitReason::Configuration)
 }

@@ -1,4 +1,7 @@
-//! The command line: which commands there are. What each takes stands beside it.
+//! The command-line interface.
+//!
+//! This module lists the top-level commands. Each command's arguments are defined in its own
+//! module.
 
 pub(crate) mod backup;
 pub(crate) mod client;
@@ -36,69 +39,69 @@ use crate::{
     serve::ServeArgs,
 };
 
-/// The text of `--version`. `chaos mutants` looks for the suffix.
+/// The text printed by `--version`. `chaos mutants` checks for the `+injected-bugs` suffix.
 const VERSION: &str = if cfg!(feature = "injected-bugs") {
     concat!(env!("CARGO_PKG_VERSION"), "+injected-bugs")
 } else {
     env!("CARGO_PKG_VERSION")
 };
 
-/// Relays sealed messages between devices, on a cluster that loses none.
+/// Clustered store-and-forward relay for end-to-end encrypted messages
 #[derive(Debug, Parser)]
 #[command(name = "heliograph", version = VERSION, about, max_term_width = 100)]
 pub(crate) struct Cli {
-    /// What to do; `dev` when left out.
+    /// The command to run. Defaults to `dev`.
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
 }
 
-/// What to do.
+/// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run one node of a cluster
     Serve(ServeArgs),
-    /// Run a whole cluster on this machine, to try it (the default)
+    /// Run a local cluster for development and evaluation (default command)
     Dev(DevArgs),
-    /// Be a Meshtastic radio, to try the mesh gateway without one
+    /// Simulate a Meshtastic radio to test the mesh gateway without hardware
     Radio(RadioArgs),
-    /// Make the certificates of a cluster: its CA, its nodes, their client ports
+    /// Generate the certificate authorities and TLS certificates for a cluster
     InitTls(InitTlsArgs),
-    /// Send a message; ends once it is accepted
+    /// Send a message and wait until the cluster accepts it
     Send(SendArgs),
-    /// Print the messages of a device
+    /// Print the messages in a device's mailbox
     Receive(ReceiveArgs),
-    /// Send and fetch files
+    /// Send and download files
     File(FileArgs),
-    /// Pass on and keep what messages are sealed with
+    /// Manage a device's contacts and allowed senders
     Contact(ContactArgs),
-    /// Link several devices of one person: each gets copies
+    /// Link devices so that each receives copies of the other's messages
     Link(LinkArgs),
-    /// Publish and read records of Mosaic
+    /// Publish, read and moderate Mosaic records
     Mosaic(MosaicArgs),
-    /// Keep a device's id for the day when its phone is gone
+    /// Create and use recovery codes for a lost device
     Recovery(RecoveryArgs),
-    /// Read a stopped node's data and say what is wrong where; changes nothing
+    /// Check a stopped node's data for corruption, without modifying it
     Verify(VerifyArgs),
-    /// Look at this machine and a node's configuration, and say what is in the way
+    /// Check this machine and a node's configuration for problems
     Doctor(DoctorArgs),
-    /// Copy a running cluster into a directory
+    /// Back up a running cluster to a directory or an S3 bucket
     Backup(BackupArgs),
-    /// Make a node of a new cluster out of a backup
+    /// Restore one node of a new cluster from a backup
     Restore(RestoreArgs),
-    /// See and change a running cluster
+    /// Inspect and manage a running cluster
     Cluster(ClusterArgs),
-    /// Keep an eye on a running cluster
+    /// Show the cluster status and refresh it continuously
     Top(TopArgs),
-    /// Decide which devices may register
+    /// Manage devices, invitations, bans and quotas
     Devices(DevicesArgs),
-    /// Decide which radios are gateways of the mesh, and how much web users may write
+    /// Manage Meshtastic gateways and the plans of web users
     Mesh(MeshArgs),
-    /// Print what a shell needs to complete these commands
+    /// Print a shell completion script
     Completions(CompletionsArgs),
-    /// Write the manual's pages, for packages
+    /// Generate man pages for packaging
     #[command(hide = true)]
     Manual(ManPagesArgs),
-    /// Print what a stopped node's replicas hold, one JSON object a line
+    /// Print a digest of each replica on a stopped node, as JSON Lines
     #[command(hide = true)]
     StateDigest(StateDigestArgs),
 }
@@ -106,7 +109,7 @@ pub(crate) enum Command {
 /// Arguments of `top`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct TopArgs {
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(crate) admin: AdminArgs,
 }

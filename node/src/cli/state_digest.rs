@@ -1,4 +1,5 @@
-//! `heliograph state-digest`: what a stopped node's replicas hold, for tests that compare replicas.
+//! `heliograph state-digest`: prints a digest of each replica on a stopped node, so that tests can
+//! compare replicas.
 
 use std::{io::Write as _, path::PathBuf, sync::Arc};
 
@@ -15,32 +16,34 @@ use crate::{
 
 /// Arguments of `state-digest`.
 #[derive(Debug, Args)]
-#[command(after_help = "Replicas of a group that applied the same commands have the same digest. \
-    The node must have been stopped cleanly: what it wrote last is then in its state database.")]
+#[command(
+    after_help = "Replicas of a group that have applied the same commands have the same digest. The node \
+     must have shut down cleanly, so that its state store contains its latest writes."
+)]
 pub(crate) struct StateDigestArgs {
-    /// The node's data directory
+    /// Data directory of the stopped node
     #[arg(value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
 }
 
-/// Runs the command.
+/// Runs `heliograph state-digest`.
 pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
     let dir = args.data_dir.join("state");
-    // Opening a directory that is not there would make one.
+    // Check first, because opening the store would create a missing directory.
     if !dir.is_dir() {
         let error = anyhow::anyhow!("{} is not a data directory", args.data_dir.display());
         return Err(ExitError::new(ExitReason::DataDirectory, error));
     }
     let keys = serve::open_keyring(&args.data_dir.join("keys"))?;
     let (store, _) = SledStore::open_encrypted(&dir, SledConfig::default(), &keys)
-        .context("cannot open the state database")
+        .context("cannot open the state store")
         .or_exit(ExitReason::DataDirectory)?;
     let store: Arc<dyn StateStore> = store;
     let blobs = FileBlobStore::open_read_only(&args.data_dir.join("blobs"))
-        .context("cannot read the pieces of blobs")
+        .context("cannot open the blob store")
         .or_exit(ExitReason::DataDirectory)?;
     let digests = replica_digests(&store, &blobs)
-        .context("cannot read the rows")
+        .context("cannot read the replicas from the state store")
         .or_exit(ExitReason::DataDirectory)?;
     let mut out = std::io::stdout().lock();
     for replica in digests {

@@ -256,11 +256,11 @@ mod tests {
         let error = init_tls::add_nodes(dir.path(), &[node_4], clock::since_epoch()).unwrap_err();
         assert_eq!(
             error.to_string(),
-            format!("cannot use {}", dir.path().join("cluster.toml").display())
+            format!("cannot access {}", dir.path().join("cluster.toml").display())
         );
         let duplicates = ["4=a", "4=b"].map(|spec| spec.parse().unwrap());
         let error = init_tls::add_nodes(dir.path(), &duplicates, clock::since_epoch()).unwrap_err();
-        assert_eq!(error.to_string(), "node 4 is named twice");
+        assert_eq!(error.to_string(), "node 4 is specified twice");
     }
 
     #[test]

@@ -35,7 +35,7 @@ fn init_tls_writes_valid_config_and_does_not_overwrite() {
 
     let (code, stderr) = exit_code_and_stderr(dir.path(), &init);
     assert_eq!(code, 3);
-    assert!(stderr.starts_with("heliograph: tls/cluster.toml exists already"), "{stderr}");
+    assert!(stderr.starts_with("heliograph: tls/cluster.toml already exists"), "{stderr}");
 
     // What it wrote for the node is all that the node needs.
     let check = ["serve", "--check", "--config", &path_string(&dir.path().join("tls/node-1.toml"))];
@@ -60,7 +60,7 @@ fn invalid_arguments_print_usage_errors() {
     let dir = tempfile::tempdir().unwrap();
     let tls = path_string(&dir.path().join("tls"));
     let cases: [(&[&str], &str); 6] = [
-        (&["init-tls", "--dir", &tls, "--node", "one"], "write it as ID=HOST"),
+        (&["init-tls", "--dir", &tls, "--node", "one"], "expected ID=HOST"),
         (&["init-tls", "--dir", &tls, "--node", "0=a"], "must be a number from 1 to 65535"),
         (&["init-tls", "--dir", &tls], "--node"),
         (&["dev", "--nodes", "0"], "0 is not in 1..=9"),
@@ -94,7 +94,7 @@ fn dev_fails_before_startup_if_port_is_in_use() {
     let args = ["dev", "--nodes", "1", "--data-dir", &data, "--http-port", &port];
     let (code, stderr) = exit_code_and_stderr(dir.path(), &args);
     assert_eq!(code, 5);
-    assert!(stderr.contains(&format!("node 1 needs port {port} for HTTP")), "{stderr}");
+    assert!(stderr.contains(&format!("cannot bind HTTP port {port} for node 1")), "{stderr}");
     assert!(stderr.contains("choose other ports with --http-port"), "{stderr}");
     assert!(!dir.path().join("data/node-1/log").exists());
 }

@@ -41,8 +41,8 @@ fn dev_cluster_retains_messages_across_node_kill_and_restart() {
 
     // Killed, reported with the way back, not restarted; the others go on.
     support::kill(nodes[1].pid);
-    dev.wait_for_line("node 2 has ended: signal: 9");
-    dev.wait_for_line("2 nodes go on. To bring it back:\n  kill -USR1 ");
+    dev.wait_for_line("node 2 exited (signal: 9");
+    dev.wait_for_line("2 nodes are still running. To restart the stopped node:\n  kill -USR1 ");
     wait_for_pending(&c, &bob, &["m1"]);
     support::eventually(30, || match a.post("/api/v1/messages/send", &alice, &message("m2")) {
         Some((202, _)) => Ok(()),
@@ -53,7 +53,8 @@ fn dev_cluster_retains_messages_across_node_kill_and_restart() {
 
     // Brought back as printed, it is one of the cluster again: it ends with it, too.
     let printed = dev.output();
-    let command = printed.split("To bring it back:").nth(1).unwrap().lines().nth(1).unwrap();
+    let command =
+        printed.split("To restart the stopped node:").nth(1).unwrap().lines().nth(1).unwrap();
     support::run_bash(command);
     wait_for_pending(&b, &bob, &["m1", "m2"]);
     let restarted = dev.nodes();
@@ -89,10 +90,10 @@ fn printed_quickstart_works_when_pasted() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
     dev.wait_until_ready();
-    dev.wait_for_line("Ctrl-C stops the cluster");
+    dev.wait_for_line("Press Ctrl-C to stop the cluster");
     let output = dev.output();
-    let script = output.split("A conversation to paste into a shell:").nth(1).unwrap();
-    let script = script.split("kill -9 a node while you talk").next().unwrap();
+    let script = output.split("paste this into a shell:").nth(1).unwrap();
+    let script = script.split("To test failover").next().unwrap();
     assert!(!script.contains('#'), "an interactive zsh knows no comments");
     for shell in ["bash", "dash", "zsh"].into_iter().filter(|shell| support::is_installed(shell)) {
         // They talk within one second, and each has devices of its own.
@@ -124,7 +125,7 @@ fn nodes_exit_with_supervisor_and_lock_their_data_dir() {
 
     let second = DevCluster::start(dir.path(), 1).wait_for_failure();
     assert_eq!(second.0, Some(4));
-    assert!(second.1.contains("a `heliograph dev` runs on"), "{}", second.1);
+    assert!(second.1.contains("`heliograph dev` is already running in"), "{}", second.1);
     let second = support::heliograph(&["serve", "--config", &nodes[0].config]);
     assert_eq!(second.status.code(), Some(4));
     let log = String::from_utf8_lossy(&second.stderr).into_owned();
@@ -137,7 +138,7 @@ fn nodes_exit_with_supervisor_and_lock_their_data_dir() {
     support::eventually(30, || lock.try_lock().map_err(|error| error.to_string()));
     let (code, output) = DevCluster::start(dir.path(), 1).wait_for_failure();
     assert_eq!(code, Some(7), "{output}");
-    assert!(output.contains("node 1 ended (exit status: 4) before the cluster was"), "{output}");
+    assert!(output.contains("node 1 exited (exit status: 4) before the cluster was"), "{output}");
     assert!(output.contains("is in use by another process"), "{output}");
 }
 

@@ -112,7 +112,7 @@ async fn check_operator_commands(user: &MeshUser, gateway: &str, dir: &Path) {
     let history = support::eventually(60, || run_mesh(&["message", "0-0"], &target));
     let words: Vec<_> = history.lines().filter_map(|line| line.split(' ').next()).collect();
     assert_eq!(words, ["PENDING", "QUEUED", "TRANSMITTED", "DELIVERED", "through"], "{history}");
-    assert!(history.contains("says the radio") && history.contains(gateway), "{history}");
+    assert!(history.contains("reported by the radio") && history.contains(gateway), "{history}");
     let unknown = run_mesh(&["message", "other"], &target).unwrap_err();
     assert!(unknown.contains("no message with this id"), "{unknown}");
 
@@ -165,7 +165,7 @@ fn gateway_connects_with_printed_credentials_until_removed() {
     let target = ["--url", &url, "--token-file", token.to_str().unwrap()];
     let list = || run_mesh(&["gateway", "list"], &target);
     let gateway = |verb| run_mesh(&["gateway", verb, RADIO], &target);
-    assert!(support::eventually(60, list).contains("no radio has signed in"));
+    assert!(support::eventually(60, list).contains("no gateway has connected yet"));
 
     // As the radio's own tool gets it from a shell.
     let output = gateway("add").unwrap();

@@ -1,4 +1,4 @@
-//! The command lines of `heliograph backup` and `heliograph restore`.
+//! Command-line arguments of `heliograph backup` and `heliograph restore`.
 
 use std::path::PathBuf;
 
@@ -9,54 +9,61 @@ use crate::cli::{cluster::AdminArgs, console::OutputFormat};
 /// Arguments of `backup`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "What was accepted before it began and is not acknowledged when it ends is \
-    in it. It is sealed with keys of its own: without them nothing in it can be read, and until \
-    they are destroyed it holds what it holds, whatever the cluster forgets. See \
-    docs/operations.md, Backup and restore."
+    after_help = "The backup contains every message that was accepted before the backup started and was \
+         still unacknowledged when it finished. Each backup is encrypted with its own keys and \
+         cannot be read without them. Data that the cluster deletes later stays readable in the \
+         backup until those keys are destroyed. See docs/operations.md, Backup and restore."
 )]
 pub(crate) struct BackupArgs {
-    /// Where to put the backup: a directory that is empty or not there
+    /// Directory to write the backup to, which must be empty or not exist
     #[arg(long, value_name = "DIR", required_unless_present = "into")]
     pub(crate) to: Option<PathBuf>,
-    /// Where to put it beside earlier ones, under its time: a directory, or `s3://BUCKET/FOLDER` with the keys, region
-    /// and address (`AWS_ENDPOINT_URL`) of the environment
+    /// Directory or `s3://BUCKET/FOLDER` in which to create a timestamped backup
+    ///
+    /// For S3, the credentials, region and endpoint (`AWS_ENDPOINT_URL`) are read from the
+    /// environment.
     #[arg(long, value_name = "PLACE", conflicts_with = "to")]
     pub(crate) into: Option<PathBuf>,
-    /// How many to keep there: older ones are removed, and their keys destroyed
+    /// Number of backups to keep in the --into location; older backups and their keys are deleted
     #[arg(long, value_name = "COUNT", requires = "into", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) keep: Option<u16>,
-    /// Where to put the keys it is sealed with, with --into under the same time; `keys` in the backup when left out,
-    /// which an object store must not have
+    /// Directory for the backup's encryption keys, required for S3 (default: `keys` in the backup)
+    ///
+    /// With --into, the keys are written to a subdirectory that has the same timestamp as the
+    /// backup.
     #[arg(long, value_name = "DIR")]
     pub(crate) keys: Option<PathBuf>,
-    /// Where it is gathered before an object store gets it; the system's temporary directory when left out
+    /// Directory in which to stage the backup before an S3 upload (default: the system's temporary
+    /// directory)
     #[arg(long, value_name = "DIR")]
     pub(crate) scratch: Option<PathBuf>,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(crate) admin: AdminArgs,
 }
 
 /// Arguments of `restore`.
 #[derive(Debug, Args)]
-#[command(after_help = "Run it once for each first member of the new cluster, each with its own \
-    configuration, all from the same backup; then start them all. The cluster has an id and \
-    certificates of its own, as many nodes as its configuration names, and as many shards as the \
-    backup. See docs/operations.md, Backup and restore.")]
+#[command(
+    after_help = "Run this command once for each initial member of the new cluster, using that node's \
+     configuration and the same backup. Then start all nodes. The new cluster has its own id \
+     and certificates. Its configuration sets the number of nodes, and the backup sets the \
+     number of shards. See docs/operations.md, Backup and restore."
+)]
 pub(crate) struct RestoreArgs {
-    /// The backup: a directory, or `s3://BUCKET/FOLDER/TIME`
+    /// Backup to restore: a directory or `s3://BUCKET/FOLDER/TIME`
     #[arg(long, value_name = "PLACE")]
     pub(crate) from: PathBuf,
-    /// Where one from an object store is put first; the system's temporary directory when left out
+    /// Directory to download an S3 backup to (default: the system's temporary directory)
     #[arg(long, value_name = "DIR")]
     pub(crate) scratch: Option<PathBuf>,
-    /// The keys it is sealed with; `keys` in the backup when left out
+    /// Directory that contains the backup's encryption keys (default: `keys` in the backup)
     #[arg(long, value_name = "DIR")]
     pub(crate) keys: Option<PathBuf>,
-    /// The configuration file (TOML) of a node of the new cluster; its data directory is empty
+    /// Configuration file (TOML) of the node to restore, whose data directory must be empty
     #[arg(long, value_name = "FILE")]
     pub(crate) config: PathBuf,
-    /// A report for people, or one JSON object
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(crate) output: OutputFormat,
 }

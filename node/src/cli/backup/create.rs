@@ -1,4 +1,4 @@
-//! Copies a running cluster into a directory.
+//! `heliograph backup`: downloads a snapshot of every Raft group from a running cluster.
 
 use std::{path::Path, time::Duration};
 
@@ -29,42 +29,41 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// How often all is copied from the beginning before the command gives up: where copies are replaced
-/// faster than they are read, or nodes keep dying.
+/// Maximum number of attempts at a backup. An attempt fails if a node dies, or if it replaces a
+/// snapshot before the download finishes.
 const MAX_ATTEMPTS: u32 = 5;
-/// The pause before that: an election is over.
+/// Delay between backup attempts, long enough for a leader election to finish.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Why there is no backup.
+/// An error that prevents a backup from being created.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum BackupError {
-    /// A copy came to an end early, or is no position in hexadecimal.
-    #[error("the copy of {0} is not what its node said")]
+    /// A snapshot has the wrong length, or its log position is not valid hexadecimal.
+    #[error("the snapshot of {0} does not match the metadata that the node reported")]
     InvalidSnapshot(String),
-    /// An object store has series.
-    #[error(
-        "`--to` is for a directory: `--into` puts a backup into an object store, under its time"
-    )]
+    /// An S3 URL was passed to `--to`, but S3 backups require `--into`.
+    #[error("`--to` accepts only a directory: use `--into` to create a timestamped backup in S3")]
     S3RequiresInto,
-    /// The keys would be beside what they seal.
-    #[error(
-        "`--keys`: name a directory for the keys; whoever reads the object store must not have them"
-    )]
+    /// An S3 backup was requested without `--keys`, which would store the keys next to the
+    /// encrypted data.
+    #[error("`--keys` is required for S3: the encryption keys must be stored outside the bucket")]
     S3RequiresKeysDir,
-    /// It was begun too often.
+    /// A snapshot became unavailable in every backup attempt.
     #[error(
-        "the copy of {0} was lost {MAX_ATTEMPTS} times on the way: the cluster writes newer ones faster than this machine reads, or its nodes come and go"
+        "the snapshot of {0} became unavailable during the download, after {MAX_ATTEMPTS} \
+         attempts: nodes are restarting, or are replacing snapshots faster than this machine \
+         can download them"
     )]
     SnapshotLost(String),
 }
 
-/// Runs the command.
+/// Runs `heliograph backup`.
 pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let (manifest, location) = block_on(async {
         let Some(into) = &args.into else {
-            let to = args.to.as_deref().context("the command line names a place")?;
+            let to = args.to.as_deref().context("either --to or --into is required")?;
             if S3Location::is_s3_url(to) {
                 return Err(ExitError::new(ExitReason::Configuration, BackupError::S3RequiresInto));
             }
@@ -75,7 +74,7 @@ pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
     })?;
     match args.admin.output {
         OutputFormat::Json => {
-            outln!("{}", serde_json::to_string(&manifest).context("cannot write JSON")?)
+            outln!("{}", serde_json::to_string(&manifest).context("cannot serialize JSON")?)
         }
         OutputFormat::Text => {
             let total = manifest.total;
@@ -94,7 +93,8 @@ pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Takes the next one of a series, and shortens that; answers where it is.
+/// Creates a timestamped backup in the `--into` location and prunes old backups. Returns the
+/// manifest and the location of the new backup.
 async fn create_in_repository(
     args: &BackupArgs,
     into: &Path,
@@ -121,23 +121,26 @@ async fn create_in_repository(
     };
     let result = result.await;
     if let (Err(_), Some(keys)) = (&result, &keys) {
-        // They open nothing. Their place stays: by it the next backup knows whose the rest is, and removes it.
+        // The keys of a failed backup are useless. Keep their empty directory, so that the next run
+        // recognizes the partial backup as its own and deletes it.
         retention::destroy_keys(keys)?;
     }
     if let Ok((manifest, _)) = &result
         && let Err(failure) = client.record_backup(manifest.started_ms).await
     {
         console::print_stderr(format_args!(
-            "the backup is whole, but the cluster did not hear of it, and may miss one: {failure}"
+            "the backup is complete, but the cluster did not record it and may report an \
+             overdue backup: {failure}"
         ));
     }
     if let (Ok((manifest, _)), Some(keep)) = (&result, args.keep) {
-        // Taken it is: whoever repeats the command for this would only take another one.
+        // The backup succeeded, so a pruning error is only a warning. Retrying the command would
+        // create a redundant backup.
         let errors =
             repository.prune(keep.into(), &name, args.keys.as_deref(), &manifest.cluster_id).await;
         for failure in errors.unwrap_or_else(|failure| vec![failure]) {
             console::print_stderr(format_args!(
-                "the backup is whole, but an older one stays: {failure}"
+                "the backup is complete, but an older backup could not be deleted: {failure}"
             ));
         }
     }
@@ -166,7 +169,7 @@ async fn create_backup(
     let mut total = BackupStats::default();
     groups.iter().for_each(|group| total.merge(&group.stats));
     let mut id = [0; 16];
-    getrandom::fill(&mut id).context("the operating system gives no randomness")?;
+    getrandom::fill(&mut id).context("cannot get random bytes from the operating system")?;
     let manifest = Manifest {
         format: BACKUP_FORMAT,
         backup_id: hex::encode(id),
@@ -175,7 +178,7 @@ async fn create_backup(
         started_ms,
         finished_ms: wall_ms(),
         shards: u16::try_from(groups.len().saturating_sub(1))
-            .context("a cluster has few shards")?,
+            .context("the shard count exceeds 65,535")?,
         total,
         notice: Manifest::NOTICE.to_owned(),
         groups,
@@ -184,8 +187,10 @@ async fn create_backup(
     Ok(manifest)
 }
 
-/// Copies all groups of one cut; where one of the copies is lost on the way, answers whose: the others are of
-/// no use without it.
+/// Downloads one consistent set of snapshots, one per group.
+///
+/// If a snapshot becomes unavailable, the inner error holds the name of its group. The whole set
+/// must then be downloaded again.
 async fn download_groups(
     client: &ClusterClient,
     backup: &BackupWriter,
@@ -214,7 +219,7 @@ fn wall_ms() -> u64 {
     u64::try_from(clock::since_epoch().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Copies one group with its blobs; none where its copy is lost.
+/// Downloads one group's snapshot and blobs. Returns `None` if the snapshot is no longer available.
 async fn download_group(
     client: &ClusterClient,
     backup: &BackupWriter,
@@ -231,7 +236,8 @@ async fn download_group(
     Ok(Some(ManifestGroup { name: name.to_owned(), snapshot, blake3, stats, blobs }))
 }
 
-/// Brings the bytes of a copy to the directory; answers their hash, or none where the copy is lost.
+/// Downloads a snapshot into the backup and returns its BLAKE3 hash. Returns `None` if the snapshot
+/// is no longer available.
 async fn download_snapshot(
     client: &ClusterClient,
     store: &FileSnapshots,
@@ -241,7 +247,7 @@ async fn download_snapshot(
     let invalid_snapshot =
         || ExitError::new(ExitReason::Remote, BackupError::InvalidSnapshot(name.to_owned()));
     let write_error = |error| {
-        let context = format!("cannot write the copy of {name}");
+        let context = format!("cannot write the snapshot of {name}");
         ExitError::new(ExitReason::DataDirectory, anyhow::Error::new(error).context(context))
     };
     let applied = hex::decode(&snapshot.applied).map_err(|_| invalid_snapshot())?;
@@ -263,8 +269,8 @@ async fn download_snapshot(
     Ok(Some(hasher.finalize().to_hex().to_string()))
 }
 
-/// Brings the blobs of a group to the directory, but for those that nobody holds any more; answers how many
-/// there are.
+/// Downloads a group's blobs into the backup and returns the number stored. Skips blobs that the
+/// cluster has deleted in the meantime.
 async fn download_blobs(
     client: &ClusterClient,
     store: &FileBlobStore,
@@ -279,7 +285,7 @@ async fn download_blobs(
     let (id, mut count) = (GroupId(group), 0);
     for ReferencedBlob { id: blob, chunk_count, root } in referenced {
         if store.root_checksum(id, blob, chunk_count) == Some(root) {
-            // An earlier try brought it.
+            // An earlier attempt already downloaded this blob.
             count += 1;
             continue;
         }
@@ -293,14 +299,15 @@ async fn download_blobs(
         }
         match store.root_checksum(id, blob, chunk_count) {
             Some(actual) if actual == root => count += 1,
-            // It was let go meanwhile, with what held it.
+            // The cluster deleted the blob, and the row that referenced it, during the backup.
             _ => (0..chunk_count).for_each(|index| store.remove(id, blob, index)),
         }
     }
     Ok(count)
 }
 
-/// Reads the copy again, as it is on disk now; answers what it holds, and which blobs.
+/// Reads a downloaded snapshot back from disk, and returns its statistics and the blobs that it
+/// references.
 fn scan_snapshot(
     store: &FileSnapshots,
     group: u32,
@@ -308,7 +315,7 @@ fn scan_snapshot(
 ) -> Result<(BackupStats, Vec<ReferencedBlob>), ExitError> {
     let (mut stats, mut blobs) = (BackupStats::default(), Vec::new());
     let Some(info) = store.current(GroupId(group)) else { return Ok((stats, blobs)) };
-    // The registry's rows are no shard's.
+    // Group 0 is the metadata group, whose rows have a different format from shard rows.
     let is_shard = group > 0;
     store
         .for_each_row(&info, |key, value| {
@@ -317,7 +324,7 @@ fn scan_snapshot(
                 blobs.extend(ReferencedBlob::from_row(key, value));
             }
         })
-        .with_context(|| format!("cannot read the copy of {name} again"))
+        .with_context(|| format!("cannot read back the snapshot of {name}"))
         .or_exit(ExitReason::DataDirectory)?;
     Ok((stats, blobs))
 }

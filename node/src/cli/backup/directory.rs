@@ -1,6 +1,9 @@
-//! A backup on disk: `manifest.json`, written last; `groups/`, a snapshot file of each group; `blobs/`, what
-//! is too large for their rows, sealed with keys that are in them; the keys
-//! these are sealed with, in `keys/` or elsewhere.
+//! The on-disk layout of a backup.
+//!
+//! - `manifest.json`: describes the backup. It is written last, so it marks the backup as complete.
+//! - `groups/`: one snapshot file per Raft group.
+//! - `blobs/`: data that is too large for a row, encrypted with keys that are stored in the rows.
+//! - `keys/`: the keys that encrypt the snapshots, unless `--keys` names another directory.
 
 use std::{
     fs, io,
@@ -19,40 +22,41 @@ use crate::{
 };
 
 pub(super) const MANIFEST_FILE: &str = "manifest.json";
-/// Beside the keys: the hash of the manifest, which has those of all groups. Who can write where the backup is, and has
-/// no keys, makes no other one of it.
+/// The file in the keys directory that holds the manifest's hash. The manifest holds the hash of
+/// every snapshot, so an attacker who can write only to the backup cannot modify it undetected.
 const MANIFEST_DIGEST_FILE: &str = "manifest.blake3";
 const GROUPS_DIR: &str = "groups";
 const KEYS_DIR: &str = "keys";
-/// What the rows of the groups say is beside them.
+/// The subdirectory for the blobs that the snapshots reference.
 const BLOBS_DIR: &str = "blobs";
 
-/// Why a directory cannot be used.
+/// An error in creating or opening a backup directory.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum BackupDirError {
-    /// There is something in it.
-    #[error("{0} is not empty: name a directory that is empty or not there")]
+    /// The target directory already contains files.
+    #[error("{0} is not empty: specify an empty directory or a path that does not exist")]
     NotEmpty(PathBuf),
-    /// It has no manifest.
-    #[error("{0} is no whole backup: it has no manifest.json, which is written last")]
+    /// The directory has no manifest.
+    #[error("{0} is not a complete backup: manifest.json is missing")]
     Incomplete(PathBuf),
-    /// Somebody changed it, or these are another one's keys.
-    #[error("{0} is not the backup that these keys belong to, or was changed since it was taken")]
+    /// The manifest was modified, or the keys belong to a different backup.
+    #[error("{0} was modified after it was created, or the keys belong to a different backup")]
     DigestMismatch(PathBuf),
-    /// Its manifest is of another release's making.
+    /// The manifest has a format version that this release cannot read.
     #[error(
-        "the backup {path} has format {found}, this release reads format {BACKUP_FORMAT}: use the release that wrote it, or a newer one"
+        "backup {path} has format {found}, but this release reads format {BACKUP_FORMAT}: use \
+         the release that created the backup, or a newer one"
     )]
     UnsupportedFormat {
-        /// Where.
+        /// The backup directory.
         path: PathBuf,
-        /// Its format.
+        /// The format version in the manifest.
         found: u32,
     },
 }
 
-/// The format alone, to tell a newer one from damage.
+/// The manifest's format version, parsed first to distinguish a newer format from corruption.
 #[derive(Deserialize)]
 struct FormatHeader {
     format: u32,
@@ -62,14 +66,15 @@ struct FormatHeader {
 pub(super) struct BackupWriter {
     dir: PathBuf,
     keys_dir: PathBuf,
-    /// Its groups.
+    /// The store for the snapshots of the Raft groups.
     pub(super) snapshots: FileSnapshots,
-    /// The blobs that their rows name.
+    /// The store for the blobs that the snapshots reference.
     pub(super) blobs: FileBlobStore,
 }
 
 impl BackupWriter {
-    /// Makes the directories, which only their owner may enter, and draws a key.
+    /// Creates the backup and keys directories with owner-only permissions, and generates an
+    /// encryption key.
     pub(super) fn create(dir: &Path, keys_dir: Option<&Path>) -> Result<Self, ExitError> {
         let create_dir = |path: &Path| {
             create_empty_dir(path)
@@ -85,9 +90,9 @@ impl BackupWriter {
         Ok(Self { dir: dir.to_owned(), keys_dir, snapshots, blobs })
     }
 
-    /// Makes it whole.
+    /// Completes the backup by writing the manifest and its hash.
     pub(super) fn finish(&self, manifest: &Manifest) -> Result<(), ExitError> {
-        let mut bytes = serde_json::to_vec_pretty(manifest).context("cannot write JSON")?;
+        let mut bytes = serde_json::to_vec_pretty(manifest).context("cannot serialize JSON")?;
         bytes.push(b'\n');
         let write = |path: &Path, bytes: &[u8]| {
             fs_util::write_atomic(path, bytes, FileMode::Private)
@@ -99,23 +104,25 @@ impl BackupWriter {
     }
 }
 
-/// A directory for a backup on its way from or to an object store; it goes with what is returned.
+/// Creates a temporary directory for an S3 upload or download. The directory is deleted when the
+/// returned value is dropped.
 pub(super) fn create_scratch_dir(parent: Option<&Path>) -> Result<TempDir, ExitError> {
     let mut dir = tempfile::Builder::new();
     let dir = dir.prefix("heliograph-backup-");
     parent
         .map_or_else(|| dir.tempdir(), |parent| dir.tempdir_in(parent))
-        .context("`--scratch`: cannot make a directory for the backup")
+        .context("`--scratch`: cannot create a temporary directory for the backup")
         .or_exit(ExitReason::DataDirectory)
 }
 
-/// Opens a backup, to read: one without blobs may be of an earlier release.
+/// Opens a backup for reading. The blob store is `None` if the backup has no `blobs/` directory, as
+/// in earlier releases.
 pub(super) fn open(
     dir: &Path,
     keys_dir: Option<&Path>,
 ) -> Result<(Manifest, FileSnapshots, Option<FileBlobStore>), ExitError> {
     let keys_dir = keys_dir.map_or_else(|| dir.join(KEYS_DIR), Path::to_owned);
-    // Earlier releases noted none.
+    // Backups from earlier releases have no manifest hash.
     let expected_digest = fs::read_to_string(keys_dir.join(MANIFEST_DIGEST_FILE)).ok();
     let manifest = read_manifest(dir, expected_digest.as_deref())?;
     let keyring = crate::serve::open_keyring_read_only(&keys_dir)?;
@@ -135,7 +142,7 @@ fn map_blobs_error(
 
 fn open_snapshots(dir: &Path, keyring: Keyring) -> Result<FileSnapshots, ExitError> {
     FileSnapshots::open_encrypted(&dir.join(GROUPS_DIR), keyring)
-        .context("cannot open the backup's groups")
+        .context("cannot open the backup's snapshots")
         .or_exit(ExitReason::DataDirectory)
 }
 
@@ -156,7 +163,7 @@ fn read_manifest(dir: &Path, expected_digest: Option<&str>) -> Result<Manifest, 
         let error = BackupDirError::DigestMismatch(dir.to_owned());
         return Err(ExitError::new(ExitReason::Configuration, error));
     }
-    let context = || format!("{} is damaged", path.display());
+    let context = || format!("{} is corrupt", path.display());
     let FormatHeader { format: found } =
         serde_json::from_slice(&bytes).with_context(context).or_exit(ExitReason::Configuration)?;
     if found != BACKUP_FORMAT {

@@ -1,10 +1,11 @@
 //! `heliograph backup` and `heliograph restore`.
 //!
-//! - [`args`]: the command lines.
-//! - [`directory`]: what a backup is on disk, and [`s3`] in an object store.
-//! - [`retention`]: many of them, of which the newest are kept.
-//! - [`mod@take`]: copies a running cluster, over a node's admin port.
-//! - [`mod@restore`]: makes one node of a new cluster out of a backup. Offline.
+//! - [`args`]: command-line arguments.
+//! - [`directory`]: the on-disk layout of a backup.
+//! - [`s3`]: transfers to and from an S3-compatible object store.
+//! - [`retention`]: timestamped backups, and deletion of the oldest ones.
+//! - [`create`]: backs up a running cluster through the admin API.
+//! - [`mod@restore`]: restores one node of a new cluster from a backup, offline.
 
 mod args;
 mod create;

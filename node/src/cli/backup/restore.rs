@@ -1,4 +1,4 @@
-//! Makes one node of a new cluster out of a backup.
+//! `heliograph restore`: restores one node of a new cluster from a backup.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -19,7 +19,7 @@ use crate::{
     serve,
 };
 
-/// Runs the command.
+/// Runs `heliograph restore`.
 pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     let config = serve::load_config(&args.config)?;
     serve::validate_files(&config)?;
@@ -54,11 +54,13 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Brings a backup here that is in an object store.
+/// Downloads the backup to a temporary directory if `--from` is an S3 URL.
 fn download_if_remote(args: &RestoreArgs) -> Result<Option<TempDir>, ExitError> {
     let Some(bucket) = S3Location::parse(&args.from)? else { return Ok(None) };
     if args.keys.is_none() {
-        let error = anyhow!("`--keys`: name the directory with the keys of this backup");
+        let error = anyhow!(
+            "`--keys` is required for S3: specify the directory that contains this backup's keys"
+        );
         return Err(ExitError::new(ExitReason::Configuration, error));
     }
     let scratch = directory::create_scratch_dir(args.scratch.as_deref())?;
@@ -70,12 +72,12 @@ fn download_if_remote(args: &RestoreArgs) -> Result<Option<TempDir>, ExitError> 
         let names: Vec<_> =
             backups.filter_map(|(name, is_complete)| is_complete.then_some(name)).collect();
         let hint = match names.is_empty() {
-            true => "and there is none below it".to_owned(),
-            false => format!("name one of those below it: {}", names.join(", ")),
+            true => "no backups were found under that prefix".to_owned(),
+            false => format!("specify one of the backups under that prefix: {}", names.join(", ")),
         };
         Err(ExitError::new(
             ExitReason::Configuration,
-            anyhow!("{bucket} is no whole backup; {hint}"),
+            anyhow!("{bucket} is not a complete backup; {hint}"),
         ))
     })?;
     Ok(Some(scratch))
@@ -120,14 +122,14 @@ fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -
     let (started, finished) =
         (format_timestamp(manifest.started_ms), format_timestamp(manifest.finished_ms));
     format!(
-        "node {} of cluster {} holds {} groups of backup {}, taken from cluster {}\n\
-         at {started}: {} messages here, {} in all {} shards.\n\n\
-         MAY BE DELIVERED AGAIN: at most {} messages: those that were acknowledged after {started}.\n\
-         MISSING: what was accepted after {finished}, and what was registered; some of what came\n\
-         between the two times. Senders that were answered \"accepted\" do not send again.\n\
-         VALID AGAIN: at most {} API keys: those that were revoked after {started}.\n\n\
-         Restore every first member from this backup (nodes {}), then start them all. The nodes of\n\
-         the old cluster must not serve the same clients any more.",
+        "Restored node {} of cluster {} with {} groups from backup {}.\nThe backup was taken \
+         from cluster {} at {started}.\nMessages: {} on this node, {} in all {} shards.\n\nMAY \
+         BE DELIVERED AGAIN: up to {} messages, if they were acknowledged after \
+         {started}.\nMISSING: messages accepted and devices registered after {finished}, and \
+         some from\nwhile the backup was running. Senders do not resend messages that were \
+         accepted.\nVALID AGAIN: up to {} API keys, if they were revoked after \
+         {started}.\n\nRestore every initial member (nodes {}) from this backup, then start \
+         them all.\nMake sure that the nodes of the old cluster no longer serve clients.",
         summary.node,
         config.cluster.id,
         summary.groups,

@@ -1,4 +1,4 @@
-//! Backups that are taken one after another, each under its time, of which the newest are kept.
+//! Timestamped backups in one location, and the retention policy that keeps only the newest.
 
 use std::{
     fs, io,
@@ -16,16 +16,16 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// Where they are.
+/// A location that holds timestamped backups.
 pub(super) enum BackupRepository {
-    /// In a directory.
+    /// A local directory.
     Directory(PathBuf),
-    /// In an object store.
+    /// A prefix in an S3 bucket.
     S3(S3Location),
 }
 
-/// What a backup that is taken now is called: its time, UTC, in the order of names; to the millisecond, so that two
-/// that somebody takes at once have two places.
+/// Returns the name for a new backup: the current UTC time, in a format that sorts chronologically.
+/// Millisecond precision keeps the names of concurrent backups distinct.
 pub(super) fn new_backup_name() -> String {
     let now = humantime::format_rfc3339_millis(UNIX_EPOCH + clock::since_epoch());
     now.to_string().replace(':', "-")
@@ -40,7 +40,7 @@ fn is_backup_name(name: &str) -> bool {
     name.len() == pattern.len() && name.chars().zip(pattern.chars()).all(char_matches)
 }
 
-/// The names of backups in a directory.
+/// Returns the names of the timestamped backups in a directory.
 fn list_backup_names(dir: &Path) -> Result<Vec<String>, ExitError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -54,13 +54,14 @@ fn list_backup_names(dir: &Path) -> Result<Vec<String>, ExitError> {
 }
 
 impl BackupRepository {
-    /// The one at `place`.
+    /// Opens the repository at `location`, which is a directory or an S3 URL.
     pub(super) fn open(location: &Path) -> Result<Self, ExitError> {
         let bucket = S3Location::parse(location)?;
         Ok(bucket.map_or_else(|| Self::Directory(location.to_owned()), Self::S3))
     }
 
-    /// What there is, the oldest first, and whether it is whole. Things of other names are not ours.
+    /// Lists the backups, oldest first, each with a flag that is `true` if the backup is complete.
+    /// Ignores entries whose names are not timestamps.
     pub(super) async fn list(&self) -> Result<Vec<(String, bool)>, ExitError> {
         let mut backups = Vec::new();
         match self {
@@ -82,10 +83,16 @@ impl BackupRepository {
         Ok(backups)
     }
 
-    /// Removes all before the newest `keep` whole backups, of which `newest` is one; first the keys of all these in
-    /// `keys`: from then on nobody reads what is left of them. Others may have theirs in the same place: what has no keys there
-    /// is not of this `cluster`, nor, where each has its keys in itself, what says so. Answers what went wrong: the next one
-    /// tries again.
+    /// Deletes the backups that are older than the newest `keep` complete ones, counting back from
+    /// `newest`.
+    ///
+    /// The keys in `keys_dir` are destroyed first, so that a partly deleted backup is unreadable.
+    ///
+    /// Other clusters may share the location. With `keys_dir`, only backups that have a
+    /// subdirectory there are deleted. Without it, backups whose manifest names a cluster other
+    /// than `cluster` are kept.
+    ///
+    /// Returns the errors of the deletions that failed. The next run retries those deletions.
     pub(super) async fn prune(
         &self,
         keep: usize,
@@ -94,12 +101,13 @@ impl BackupRepository {
         cluster: &str,
     ) -> Result<Vec<ExitError>, ExitError> {
         let mut backups = self.list().await?;
-        // Those of a clock that was ahead take nobody's place, and stay until it has come there.
+        // Backups with a future timestamp, from a clock that ran ahead, are neither counted nor
+        // deleted until that time arrives.
         backups.retain(|(name, _)| name.as_str() <= newest);
         backups.retain(|(name, _)| match (keys_dir, self) {
             (Some(keys_dir), _) => keys_dir.join(name).exists(),
             (None, Self::Directory(dir)) => belongs_to_cluster(cluster, &dir.join(name)),
-            // Never without keys elsewhere.
+            // Not reached in practice, because S3 backups always have a separate keys directory.
             (None, Self::S3(_)) => false,
         });
         let complete = backups.iter().rev().filter(|(_, is_complete)| *is_complete);
@@ -115,7 +123,8 @@ impl BackupRepository {
                 Self::Directory(dir) => remove_dir_if_exists(&dir.join(name)),
                 Self::S3(bucket) => bucket.join(name).remove().await,
             };
-            // The place of its keys tells whose it is, as long as there is something of it.
+            // Remove the keys directory last, because it marks the remains of the backup as
+            // belonging to this cluster.
             let expired = expired.and_then(|()| {
                 keys_dir.map_or(Ok(()), |keys_dir| remove_dir_if_exists(&keys_dir.join(name)))
             });
@@ -125,14 +134,15 @@ impl BackupRepository {
     }
 }
 
-/// Whether a backup is of this cluster, or of nobody since it is not whole.
+/// Returns `true` if the backup's manifest names `cluster`, or if the backup has no readable
+/// manifest.
 fn belongs_to_cluster(cluster: &str, dir: &Path) -> bool {
     let manifest = fs::read(dir.join(MANIFEST_FILE)).ok();
     let manifest = manifest.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
     manifest.is_none_or(|manifest| manifest["cluster_id"] == cluster)
 }
 
-/// Removes a directory, if it is there.
+/// Removes a directory and its contents, if the directory exists.
 fn remove_dir_if_exists(dir: &Path) -> Result<(), ExitError> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error)
@@ -142,7 +152,7 @@ fn remove_dir_if_exists(dir: &Path) -> Result<(), ExitError> {
     }
 }
 
-/// Overwrites a backup's keys, and leaves an empty directory.
+/// Overwrites a backup's key files with zeros and deletes them, leaving the directory empty.
 pub(super) fn destroy_keys(dir: &Path) -> Result<(), ExitError> {
     let destroy = || {
         for entry in fs::read_dir(dir)? {
@@ -200,9 +210,9 @@ mod tests {
             create_backup(keys_dir.path(), &day(number), false);
         }
         create_backup(dir.path(), "before-the-flood", true);
-        // Another cluster has its backups here, and its keys elsewhere.
+        // Another cluster stores a backup in the same location, but keeps its keys elsewhere.
         create_backup(dir.path(), "2026-12-01T03-00-00.000Z", true);
-        // The clock was ahead once; and another series has its keys in the same place.
+        // One backup has a future timestamp, and another repository shares the keys directory.
         create_backup(dir.path(), "2031-01-01T02-30-00.000Z", true);
         fs::create_dir(keys_dir.path().join("2020-01-01T02-30-00.000Z")).unwrap();
         fs::write(keys_dir.path().join(day(1)).join("1.key"), "secret").unwrap();
@@ -214,7 +224,11 @@ mod tests {
         };
         assert_eq!(prune(4).await.len(), 7);
         let remaining = prune(2).await;
-        assert_eq!(remaining[1..4], [day(3), day(4), day(5)], "one may be on its way");
+        assert_eq!(
+            remaining[1..4],
+            [day(3), day(4), day(5)],
+            "an incomplete backup that may still be running should be kept"
+        );
         assert_eq!((remaining.len(), &*remaining[0]), (5, "2026-12-01T03-00-00.000Z"));
         assert!(dir.path().join("before-the-flood").exists());
         let mut remaining_keys: Vec<_> = list_backup_names(keys_dir.path()).unwrap();

@@ -1,4 +1,4 @@
-//! Backups in an object store that speaks S3.
+//! Transfers backups to and from an S3-compatible object store.
 
 use std::{
     fmt, fs,
@@ -31,33 +31,36 @@ use crate::{
     fs_util,
 };
 
-/// What begins the name of such a place.
+/// The prefix of an S3 URL.
 const SCHEME: &str = "s3://";
-/// What is read in one request.
+/// Number of bytes to download per range request.
 const DOWNLOAD_CHUNK_BYTES: u64 = 8 * 1024 * 1024;
-/// Of one request: a part on a slow line, and a third of the time for which it is repeated. An answer is a part, or a
-/// list of a thousand names.
+/// Limits for one S3 request.
+///
+/// The timeout allows one part to transfer over a slow link, and is a third of the total retry
+/// time. The largest response is one part or a listing of 1,000 names.
 const REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(60), max_body_bytes: 16 * 1024 * 1024 };
 
-/// A place in a bucket.
+/// A key prefix in an S3 bucket.
 #[derive(Clone)]
 pub(super) struct S3Location {
     store: Arc<dyn ObjectStore>,
-    /// What it is called.
+    /// The `s3://` URL of the location, for use in messages.
     url: String,
     prefix: Key,
 }
 
 fn map_store_error<T>(url: &str, result: object_store::Result<T>) -> Result<T, ExitError> {
-    // Its text has those of its sources in it.
+    // Flatten the error, because its message already includes the messages of its sources.
     let result = result.map_err(|error| anyhow!("{url}: {error}"));
     result.or_exit(ExitReason::Remote)
 }
 
 impl S3Location {
-    /// The place that `name` names, as in `s3://bucket/folder`; `None` where that is a directory. Keys, region and
-    /// address are those of the environment, as with other programs.
+    /// Parses a URL such as `s3://bucket/folder`. Returns `None` for a local path.
+    ///
+    /// The credentials, region and endpoint are read from the standard AWS environment variables.
     pub(super) fn parse(url: &Path) -> Result<Option<Self>, ExitError> {
         let Some(url) = url.to_str().filter(|_| Self::is_s3_url(url)) else {
             return Ok(None);
@@ -75,18 +78,18 @@ impl S3Location {
         Ok(Some(Self { store, url, prefix }))
     }
 
-    /// Whether this names a place in an object store.
+    /// Returns `true` if `url` starts with `s3://`.
     pub(super) fn is_s3_url(url: &Path) -> bool {
         url.to_str().is_some_and(|url| url.starts_with(SCHEME))
     }
 
-    /// A place in this one.
+    /// Returns the child location named `part`.
     pub(super) fn join(&self, part: &str) -> Self {
         let url = format!("{}/{part}", self.url);
         Self { store: Arc::clone(&self.store), url, prefix: self.prefix.clone().join(part) }
     }
 
-    /// The places in this one.
+    /// Lists the names of the prefixes directly under this location.
     pub(super) async fn list_children(&self) -> Result<Vec<String>, ExitError> {
         let listing =
             map_store_error(&self.url, self.store.list_with_delimiter(Some(&self.prefix)).await)?;
@@ -94,7 +97,7 @@ impl S3Location {
         Ok(names.map(str::to_owned).collect())
     }
 
-    /// Whether a whole backup is here.
+    /// Returns `true` if this location contains a manifest, and therefore a complete backup.
     pub(super) async fn has_manifest(&self) -> Result<bool, ExitError> {
         match self.store.head(&self.prefix.clone().join(MANIFEST_FILE)).await {
             Err(object_store::Error::NotFound { .. }) => Ok(false),
@@ -102,7 +105,8 @@ impl S3Location {
         }
     }
 
-    /// Removes what is here; the manifest first, so that nobody takes the rest for a backup.
+    /// Deletes all objects under this location. The manifest is deleted first, so that a partly
+    /// deleted backup never appears complete.
     pub(super) async fn remove(&self) -> Result<(), ExitError> {
         let manifest = self.prefix.clone().join(MANIFEST_FILE);
         match self.store.delete(&manifest).await {
@@ -119,7 +123,7 @@ impl S3Location {
         map_store_error(&self.url, self.store.list(Some(&self.prefix)).try_collect().await)
     }
 
-    /// Brings a backup from a directory here; the manifest last.
+    /// Uploads the backup in `dir` to this location. The manifest is uploaded last.
     pub(super) async fn upload(&self, dir: &Path) -> Result<(), ExitError> {
         let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
         let mut files: Vec<_> = files.into_iter().collect();
@@ -137,7 +141,7 @@ impl S3Location {
             let mut result = tokio::io::copy(&mut file, &mut writer).await.map(drop);
             match &result {
                 Ok(()) => result = tokio::io::AsyncWriteExt::shutdown(&mut writer).await,
-                // Parts that belong to nothing would cost money.
+                // Abort the multipart upload, because S3 charges for orphaned parts.
                 Err(_) => drop(writer.abort().await),
             }
             let result = result.map_err(|error| anyhow!("{}: {error}", self.url));
@@ -148,7 +152,7 @@ impl S3Location {
         Ok(())
     }
 
-    /// Brings the backup that is here to a directory.
+    /// Downloads the backup at this location into `dir`.
     pub(super) async fn download(&self, dir: &Path) -> Result<(), ExitError> {
         let objects = self.list_objects().await?;
         let bar = transfer_progress_bar(objects.iter().map(|object| object.size).sum());
@@ -188,7 +192,7 @@ fn transfer_progress_bar(bytes: u64) -> ProgressBar {
     console::progress_bar(&template, bytes)
 }
 
-/// Has the object store use the client of this program.
+/// An adapter that sends the HTTP requests of `object_store` through [`EgressClient`].
 #[derive(Debug)]
 struct EgressConnector(EgressClient);
 
@@ -207,7 +211,7 @@ impl HttpService for EgressConnector {
         let response = response.map_err(|error| {
             let kind = match &error {
                 RequestError::Timeout => HttpErrorKind::Timeout,
-                // What was asked for may be done.
+                // The server may have processed the request.
                 _ => HttpErrorKind::Interrupted,
             };
             HttpError::new(kind, error)

@@ -1,4 +1,4 @@
-//! The command lines of `send`, `receive` and `file`.
+//! Command-line arguments of `send`, `receive`, `file` and `contact`.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -15,26 +15,26 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// Which device.
+/// Options that identify the local device.
 #[derive(Debug, Args)]
 pub(crate) struct DeviceArgs {
-    /// The device that speaks
+    /// Id of the device to act as
     #[arg(long, value_name = "ID")]
     pub(crate) device: String,
-    /// The device's key; made when it is not there
+    /// File that holds the device's private key, created if it does not exist
     #[arg(long, value_name = "FILE")]
     pub(crate) key_file: PathBuf,
 }
 
 impl DeviceArgs {
-    /// Its id.
+    /// Parses the device id given in `--device`.
     pub(crate) fn id(&self) -> Result<DeviceId, ExitError> {
         DeviceId::new(&self.device)
             .with_context(|| format!("--device {:?}", self.device))
             .or_exit(ExitReason::Configuration)
     }
 
-    /// Its key.
+    /// Loads the device key from `--key-file`, generating the key if the file does not exist.
     pub(crate) fn load_key(&self) -> Result<DeviceKey, ExitError> {
         DeviceKey::load_or_generate(&self.key_file)
             .with_context(|| format!("--key-file {}", self.key_file.display()))
@@ -42,10 +42,10 @@ impl DeviceArgs {
     }
 }
 
-/// Which device, at which gateway.
+/// Options that identify the local device and the nodes to connect to.
 #[derive(Debug, Args)]
 pub(crate) struct GatewayArgs {
-    /// A node's address; several, separated by commas, are tried one after the other
+    /// Comma-separated node URLs, tried in order
     #[arg(
         long,
         value_name = "URL",
@@ -54,53 +54,55 @@ pub(crate) struct GatewayArgs {
         env = "HELIOGRAPH_URL"
     )]
     pub(crate) url: Vec<String>,
-    /// Which device; it is registered when it is new.
+    /// The local device, which is registered on first use.
     #[command(flatten)]
     pub(crate) device: DeviceArgs,
-    /// The authority that signed the node's certificate (PEM), e.g. client-ca.crt of init-tls
+    /// CA certificate (PEM) used to verify the nodes, such as client-ca.crt from init-tls
     #[arg(long, value_name = "FILE")]
     pub(crate) ca_file: Option<PathBuf>,
-    /// The host of the gateway's public address, where --url names nodes by others
+    /// Public host name of the cluster, if it differs from the host names in --url
     #[arg(long, value_name = "HOST")]
     pub(crate) gateway_name: Option<String>,
-    /// Lines for people, or one JSON object a line
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(crate) output: OutputFormat,
 }
 
 /// Arguments of `send`.
 #[derive(Debug, Args)]
-#[command(after_help = "Without --text and --file the message is read from standard input. It is \
-    sealed for the recipient, whose contact must be known: see `heliograph contact`.")]
+#[command(
+    after_help = "Without --text or --file, the message is read from standard input. The message is \
+     encrypted for the recipient, who must be one of your contacts. See `heliograph contact`."
+)]
 pub(crate) struct SendArgs {
-    /// Which device, at which gateway.
+    /// Options for the local device and the nodes to connect to.
     #[command(flatten)]
     pub(crate) gateway: GatewayArgs,
-    /// The recipient
+    /// Id of the recipient device
     #[arg(long, value_name = "ID")]
     pub(crate) to: String,
-    /// Send it as it is: everybody on its way can read it
+    /// Send the message unencrypted, so that the relay can read it
     #[arg(long)]
     pub(crate) unsealed: bool,
-    /// The message
+    /// Message text
     #[arg(long, value_name = "TEXT", conflicts_with = "file")]
     pub(crate) text: Option<String>,
-    /// A file with the message
+    /// File to read the message content from
     #[arg(long, value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
-    /// Its priority
+    /// Delivery priority
     #[arg(long, value_enum, default_value_t = PriorityArg::Normal)]
     pub(crate) priority: PriorityArg,
-    /// Its id, which makes it safe to send again; a fresh one when left out
+    /// Message id, which makes a repeated send idempotent (default: a random id)
     #[arg(long, value_name = "ID")]
     pub(crate) message_id: Option<String>,
-    /// How long it may wait, e.g. 2h; the cluster's default when left out
+    /// Time after which an unacknowledged message expires, such as 2h (default: set by the cluster)
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) ttl: Option<Duration>,
-    /// Get a message that tells when it was acknowledged, or that its time is over
+    /// Request a receipt when the message is acknowledged or expires
     #[arg(long)]
     pub(crate) receipt: bool,
-    /// How long to try
+    /// Maximum time to keep retrying, such as 30s
     #[arg(long, value_name = "TIME", default_value = "30s",
         value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
@@ -109,34 +111,35 @@ pub(crate) struct SendArgs {
 /// Arguments of `receive`.
 #[derive(Debug, Args)]
 pub(crate) struct ReceiveArgs {
-    /// Which device, at which gateway.
+    /// Options for the local device and the nodes to connect to.
     #[command(flatten)]
     pub(crate) gateway: GatewayArgs,
-    /// Go on with what comes, over WebSocket, until Ctrl-C
+    /// Keep printing new messages over a WebSocket connection until Ctrl-C
     #[arg(long)]
     pub(crate) follow: bool,
-    /// Acknowledge what was printed: the cluster forgets it. What is sealed and cannot be opened stays
+    /// Acknowledge printed messages, which deletes them from the cluster; messages that cannot be
+    /// decrypted are kept
     #[arg(long)]
     pub(crate) ack: bool,
-    /// Acknowledge that as well: it is lost
+    /// Also acknowledge messages that cannot be decrypted, which loses them permanently
     #[arg(long, requires = "ack")]
     pub(crate) discard: bool,
-    /// How long to wait for a first message (at most 60s)
+    /// Maximum time to wait for the first message, up to 60s
     #[arg(long, value_name = "TIME", default_value = "0s", conflicts_with = "follow",
         value_parser = humantime::parse_duration)]
     pub(crate) wait: Duration,
 }
 
-/// A message's priority on the command line.
+/// The values of `--priority`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum PriorityArg {
-    /// Delivered last.
+    /// Delivered after all other messages
     Low,
-    /// The usual.
+    /// The default priority
     Normal,
-    /// Before normal.
+    /// Delivered before normal messages
     High,
-    /// Before everything.
+    /// Delivered before all other messages
     Urgent,
 }
 
@@ -154,36 +157,36 @@ impl From<PriorityArg> for Priority {
 /// Arguments of `file`.
 #[derive(Debug, Args)]
 pub(crate) struct FileArgs {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub(crate) command: FileCommand,
 }
 
-/// What to do.
+/// The subcommands of `file`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum FileCommand {
-    /// Send a file of any kind, up to 2 GiB, sealed as messages are
+    /// Encrypt and send a file of up to 2 GiB
     Send(FileSendArgs),
-    /// Fetch a file that `receive` told of; goes on where it was cut off
+    /// Download a file listed by `receive`, or resume an interrupted download
     Get(FileGetArgs),
 }
 
 /// Arguments of `file send`.
 #[derive(Debug, Args)]
 pub(crate) struct FileSendArgs {
-    /// Which device, at which gateway.
+    /// Options for the local device and the nodes to connect to.
     #[command(flatten)]
     pub(crate) gateway: GatewayArgs,
-    /// The recipient
+    /// Id of the recipient device
     #[arg(long, value_name = "ID")]
     pub(crate) to: String,
-    /// Send it as it is: everybody on its way can read it
+    /// Send the file unencrypted, so that the relay can read it
     #[arg(long)]
     pub(crate) unsealed: bool,
-    /// The file
+    /// Path of the file to send
     #[arg(value_name = "FILE")]
     pub(crate) path: PathBuf,
-    /// How long to try each part of it
+    /// Maximum time to keep retrying each chunk, such as 20m
     #[arg(long, value_name = "TIME", default_value = "20m", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
 }
@@ -191,86 +194,88 @@ pub(crate) struct FileSendArgs {
 /// Arguments of `contact`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Contacts are files NAME.contact beside the device's key: a copied file will do as well. \
-    Keys never come from the relay, which could pass on its own. Whom the device takes messages from is another matter, \
-    and is told to the gateway: policy, approve, block and forget."
+    after_help = "Each contact is stored as NAME.contact next to the device's key file, so you can also \
+         add a contact by copying its file there. Public keys are never fetched from the relay, \
+         because the relay could substitute its own.\n\nThe policy, approve, block and forget \
+         commands control which senders the device accepts. Those settings are stored in the \
+         cluster."
 )]
 pub(crate) struct ContactArgs {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub(crate) command: ContactCommand,
 }
 
-/// What to do.
+/// The subcommands of `contact`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContactCommand {
-    /// Print what others need to write to the device, as a link and a QR code
+    /// Print this device's contact as a link and a QR code
     Show {
-        /// Which device.
+        /// Options that identify the local device.
         #[command(flatten)]
         who: LocalDeviceArgs,
     },
-    /// Know somebody from now on
+    /// Add another device's contact
     Add {
-        /// Which device.
+        /// Options that identify the local device.
         #[command(flatten)]
         who: LocalDeviceArgs,
-        /// What their `contact show` printed, or a file with it
+        /// Link printed by `contact show` on the other device, or a file that contains the link
         #[arg(value_name = "LINK")]
         contact: String,
     },
-    /// Print whom the device knows
+    /// List this device's contacts
     List {
-        /// Which device.
+        /// Options that identify the local device.
         #[command(flatten)]
         who: LocalDeviceArgs,
     },
-    /// Say from whom the device takes messages, files and calls
+    /// Set which senders this device accepts messages, files and calls from
     Policy {
-        /// Which device, at which gateway.
+        /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// Whom
+        /// Senders to accept in addition to approved senders
         #[arg(value_enum)]
         accept: SenderPolicyArg,
     },
-    /// Let somebody write to the device, whatever its policy is
+    /// Allow a sender, regardless of this device's policy
     Approve {
-        /// Which device, at which gateway.
+        /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// The other device
+        /// Id of the sender's device
         #[arg(value_name = "ID")]
         id: String,
     },
-    /// Take nothing from somebody any more
+    /// Block a sender
     Block {
-        /// Which device, at which gateway.
+        /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// The other device
+        /// Id of the sender's device
         #[arg(value_name = "ID")]
         id: String,
     },
-    /// Neither approve nor block somebody any more
+    /// Remove a sender from the approved and blocked lists
     Forget {
-        /// Which device, at which gateway.
+        /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// The other device
+        /// Id of the sender's device
         #[arg(value_name = "ID")]
         id: String,
     },
 }
 
-/// From whom a device takes messages, beside those it approved.
+/// The senders that a device accepts in addition to those it has approved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SenderPolicyArg {
-    /// From everybody
+    /// Accept all senders
     Everybody,
-    /// From whom it writes to from now on
+    /// Accept devices that this device sends a message to from now on
     Known,
-    /// From nobody else
+    /// Accept only approved senders
     Listed,
 }
 
@@ -284,13 +289,13 @@ impl From<SenderPolicyArg> for AcceptPolicy {
     }
 }
 
-/// Whose contacts.
+/// Arguments of the `contact` subcommands that use only local files.
 #[derive(Debug, Args)]
 pub(crate) struct LocalDeviceArgs {
-    /// Which device.
+    /// Options that identify the local device.
     #[command(flatten)]
     pub(crate) device: DeviceArgs,
-    /// Lines for people, or one JSON object a line
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(crate) output: OutputFormat,
 }
@@ -298,16 +303,16 @@ pub(crate) struct LocalDeviceArgs {
 /// Arguments of `file get`.
 #[derive(Debug, Args)]
 pub(crate) struct FileGetArgs {
-    /// Which device, at which gateway.
+    /// Options for the local device and the nodes to connect to.
     #[command(flatten)]
     pub(crate) gateway: GatewayArgs,
-    /// The file's id
+    /// File id, as printed by `receive`
     #[arg(value_name = "ID")]
     pub(crate) id: String,
-    /// Where to keep it; it must not be there
+    /// Path to save the file to, which must not exist yet
     #[arg(value_name = "FILE")]
     pub(crate) path: PathBuf,
-    /// How long to try each part of it
+    /// Maximum time to keep retrying each chunk, such as 20m
     #[arg(long, value_name = "TIME", default_value = "20m", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
 }

@@ -1,5 +1,8 @@
-//! `heliograph contact`, and whom a device can seal for: files `*.contact` beside its key, each with a link that somebody
-//! passed on by other means than the relay. Its own is among them, for others to take.
+//! `heliograph contact` and the local contact store.
+//!
+//! Each contact is a `*.contact` file next to the device key. The file holds a contact link, which
+//! users exchange outside the relay. The device's own contact is stored there too, so that it can
+//! be copied to other devices.
 
 use std::{
     ffi::OsStr,
@@ -26,27 +29,28 @@ use crate::{
     fs_util::{self, FileMode},
 };
 
-/// What names of these files end with.
+/// The file name extension of contact files.
 const EXTENSION: &str = "contact";
-/// How long the gateway may take to know something.
+/// Maximum time for a request to the cluster, including retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whom a device knows.
+/// The contact files of a device.
 #[derive(Debug, Clone)]
 pub(super) struct ContactStore {
     dir: PathBuf,
-    /// The device's own.
+    /// The path of the device's own contact file.
     own_path: PathBuf,
     key_file: PathBuf,
 }
 
 impl ContactStore {
-    /// Those beside a key file.
+    /// Returns the contact store in the directory that contains `key_file`.
     pub(super) fn for_key_file(key_file: &Path) -> anyhow::Result<Self> {
         let own_path = key_file.with_extension(EXTENSION);
         if own_path == key_file {
             bail!(
-                "{}: names that end with .{EXTENSION} are for contacts; call the key otherwise",
+                "{}: the .{EXTENSION} extension is reserved for contacts; choose another name \
+                 for the key file",
                 own_path.display()
             );
         }
@@ -55,7 +59,7 @@ impl ContactStore {
         Ok(Self { dir, own_path, key_file: key_file.to_owned() })
     }
 
-    /// What opens copies of messages that were for a linked device.
+    /// Loads the key that decrypts copies of messages addressed to a linked device.
     pub(super) fn linked_device_key(
         &self,
         device: &DeviceId,
@@ -63,7 +67,7 @@ impl ContactStore {
         link::load_linked_key(&self.key_file, device)
     }
 
-    /// Notes how the device itself is written to, where no other's contact is.
+    /// Writes the device's own contact file, unless that file holds another device's contact.
     pub(super) fn save_own(&self, contact: &Contact) {
         let should_write = match read_contact(&self.own_path) {
             Ok(Some(existing)) => existing.device == contact.device && existing != *contact,
@@ -71,7 +75,7 @@ impl ContactStore {
             Err(_) => false,
         };
         if should_write {
-            // Where nothing can be written, `contact show` still tells it.
+            // Ignore write errors, because `contact show` can print the contact without the file.
             let _ = fs_util::write_atomic(
                 &self.own_path,
                 format!("{contact}\n").as_bytes(),
@@ -80,7 +84,7 @@ impl ContactStore {
         }
     }
 
-    /// All of them, with their files, by name.
+    /// Returns all contacts and their file paths, sorted by device id.
     fn list(&self) -> anyhow::Result<Vec<(PathBuf, Contact)>> {
         let list_paths = || -> io::Result<Vec<PathBuf>> {
             fs::read_dir(&self.dir)?.map(|entry| entry.map(|entry| entry.path())).collect()
@@ -95,10 +99,10 @@ impl ContactStore {
         Ok(contacts)
     }
 
-    /// The one of this name.
+    /// Returns the contact for `device`, if one is stored.
     ///
     /// # Errors
-    /// Where files cannot be read, or name different keys for it.
+    /// Fails if a contact file cannot be read, or if two files have different keys for `device`.
     pub(super) fn find(&self, device: &DeviceId) -> anyhow::Result<Option<Contact>> {
         Ok(self.find_file(device)?.map(|(_, contact)| contact))
     }
@@ -112,7 +116,8 @@ impl ContactStore {
                 && existing.key != contact.key
             {
                 bail!(
-                    "{} and {} name different keys of {:?}: ask them which is theirs, and remove the other",
+                    "{} and {} contain different keys for {:?}: ask the device's owner which \
+                     key is correct, and delete the other file",
                     other.display(),
                     path.display(),
                     device.as_str()
@@ -129,7 +134,8 @@ impl ContactStore {
                 return Ok(());
             }
             bail!(
-                "{} names another key of {:?}: if they say that they have a new phone, remove that file and add this one",
+                "{} contains a different key for {:?}: if the owner confirms that the key has \
+                 changed, delete that file and add the contact again",
                 file.display(),
                 contact.device.as_str()
             );
@@ -152,11 +158,11 @@ impl ContactStore {
                 }
             }
         }
-        unreachable!("some number is free")
+        unreachable!("an unused file name is found before the counter overflows")
     }
 }
 
-/// The contact in a file; `None` where that has gone.
+/// Reads a contact file. Returns `None` if the file does not exist.
 fn read_contact(path: &Path) -> anyhow::Result<Option<Contact>> {
     match fs::read_to_string(path) {
         Ok(text) => text.parse().map(Some).with_context(|| path.display().to_string()),
@@ -165,7 +171,7 @@ fn read_contact(path: &Path) -> anyhow::Result<Option<Contact>> {
     }
 }
 
-/// The key that a device seals with, and whom it knows.
+/// Returns the device's encryption key and contact store.
 pub(super) fn open(
     device: &DeviceId,
     key: &DeviceKey,
@@ -176,7 +182,7 @@ pub(super) fn open(
     Ok((encryption_key, contacts))
 }
 
-/// Runs the command.
+/// Runs `heliograph contact`.
 pub(crate) fn run(args: &ContactArgs) -> Result<(), ExitError> {
     match &args.command {
         ContactCommand::Show { who: device_args } => {
@@ -194,7 +200,10 @@ pub(crate) fn run(args: &ContactArgs) -> Result<(), ExitError> {
             contacts.add(&contact).or_exit(ExitReason::Configuration)?;
             match device_args.output {
                 OutputFormat::Text => {
-                    outln!("{:?} is known: what you send them is sealed", contact.device.as_str());
+                    outln!(
+                        "added contact {:?}: you can now send it encrypted messages",
+                        contact.device.as_str()
+                    );
                 }
                 OutputFormat::Json => outln!("{}", to_json(&contact)),
             }
@@ -223,7 +232,7 @@ pub(crate) fn run(args: &ContactArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Says something of another device.
+/// Approves or blocks the sender `id`, or clears its state if `state` is `None`.
 fn set_contact_state(
     gateway: &GatewayArgs,
     id: &str,
@@ -234,7 +243,7 @@ fn set_contact_state(
     send_update(gateway, async |client| client.set_contact(&other, state).await)
 }
 
-/// Tells the gateway.
+/// Sends a sender policy update to the cluster and prints a confirmation.
 fn send_update(
     gateway: &GatewayArgs,
     request: impl AsyncFn(&Client) -> Result<(), ClientError>,
@@ -242,7 +251,7 @@ fn send_update(
     block_on(async {
         let mut session = DeviceSession::open(gateway).await?;
         call_with_retry(&mut session, REQUEST_TIMEOUT, request).await?;
-        print_done(gateway.output, "all nodes go by it");
+        print_done(gateway.output, "updated the allowed senders");
         Ok(())
     })
 }
@@ -269,14 +278,15 @@ fn print_contact(contact: &Contact, output: OutputFormat) {
     {
         outln!("\n{}", render_qr_code(&code));
         outln!(
-            "Pass it on by hand, or where you know that it is you: who changes it on its way reads along."
+            "Share this contact in person or over a trusted channel. An attacker who replaces \
+             it in transit can read the messages sent to you."
         );
     }
 }
 
-/// A QR code of half blocks, dark on light whatever the terminal's colours are.
+/// Renders a QR code with half-block characters, dark on light regardless of the terminal's colors.
 pub(super) fn render_qr_code(code: &QrCode) -> String {
-    /// Modules around it that stay light.
+    /// Width of the light border around the QR code, in modules.
     const QUIET_ZONE: i32 = 2;
     let range = || -QUIET_ZONE..code.size() + QUIET_ZONE;
     let mut text = String::new();
@@ -323,7 +333,11 @@ mod tests {
         }
         assert_eq!(contacts.list().unwrap().len(), 5);
         assert!(
-            contacts.add(&contact("bob", 3)).unwrap_err().to_string().contains("another key of")
+            contacts
+                .add(&contact("bob", 3))
+                .unwrap_err()
+                .to_string()
+                .contains("a different key for")
         );
         fs::write(dir.path().join("forged.contact"), contact("bob", 3).to_string()).unwrap();
         let error = contacts.find(&DeviceId::new("bob").unwrap()).unwrap_err().to_string();
@@ -338,6 +352,9 @@ mod tests {
         let contacts = ContactStore::for_key_file(&dir.path().join("device.key")).unwrap();
         contacts.save_own(&contact("alice", 1));
         assert_eq!(contacts.find(&bob.device).unwrap(), Some(bob));
-        assert!(ContactStore::for_key_file(&file).is_err(), "it is no key");
+        assert!(
+            ContactStore::for_key_file(&file).is_err(),
+            "a key file with the contact extension should be rejected"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! `heliograph file`: sends and fetches files in parts, through whichever node answers.
+//! `heliograph file`: uploads and downloads files in chunks, with failover between nodes.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -22,12 +22,14 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// Bytes that are sent and fetched at once: little is lost where a line breaks.
+/// Number of bytes transferred per request. Chunks are small so that a dropped connection loses
+/// little progress.
 const CHUNK_BYTES: usize = 512 * 1024;
-/// The most chunks that a gateway takes: large files have larger ones.
+/// Maximum number of chunks that the server accepts per file. Large files use larger chunks to stay
+/// within this limit.
 const MAX_CHUNKS: u64 = 4096;
 
-/// Runs the command.
+/// Runs `heliograph file`.
 pub(crate) fn run(args: &FileArgs) -> Result<(), ExitError> {
     match &args.command {
         FileCommand::Send(args) => block_on(send(args)),
@@ -43,7 +45,7 @@ async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
         let file = File::open(&args.path)?;
         let metadata = file.metadata()?;
         if !metadata.is_file() {
-            bail!("it is no file, and ends nobody knows when");
+            bail!("not a regular file, so its size is unknown");
         }
         Ok((file, metadata.len()))
     };
@@ -60,7 +62,7 @@ async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
             let encrypted = encryption_key
                 .encrypt_file(&contact, (&name, clock::since_epoch().as_secs()), file)
                 .or_exit(ExitReason::Configuration)?;
-            // The relay need not know what it is called.
+            // The file name is part of the encrypted content, so send the relay an empty name.
             (Box::new(encrypted), encryption_key.encrypted_len(&name, bytes), String::new())
         }
     };
@@ -80,7 +82,7 @@ async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
         let has_grown =
             remaining == 0 && content.read(&mut [0]).context("cannot read the file")? > 0;
         if chunk.len() as u64 != chunk_len || has_grown {
-            return Err(anyhow::anyhow!("the file changed while it was sent: send it again").into());
+            return Err(anyhow::anyhow!("the file changed during the upload: send it again").into());
         }
         let request = async |client: &Client| client.upload_chunk(&upload, index, &chunk).await;
         response = Some(call_with_retry(&mut session, args.timeout, request).await?);
@@ -88,10 +90,13 @@ async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
     }
     bar.finish_and_clear();
     let Some(UploadStatus { file_id, complete: true, .. }) = response else {
-        return Err(anyhow::anyhow!("the gateway misses a part of the file: send it again").into());
+        return Err(anyhow::anyhow!(
+            "the server did not receive every chunk of the file: send it again"
+        )
+        .into());
     };
     match args.gateway.output {
-        OutputFormat::Text => outln!("{file_id}: accepted, on disk on a majority"),
+        OutputFormat::Text => outln!("{file_id}: accepted, stored on a majority of replicas"),
         OutputFormat::Json => {
             outln!("{}", json!({ "file_id": file_id, "status": "accepted", "size": bytes }))
         }
@@ -102,15 +107,16 @@ async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
 async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
     let partial_path = partial_download_path(&args.path, &args.id);
     if !args.id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-        let error = anyhow::anyhow!("{:?} is not the id of a file: letters and digits", args.id);
+        let error =
+            anyhow::anyhow!("invalid file id {:?}: expected only letters and digits", args.id);
         return Err(error).or_exit(ExitReason::Configuration);
     }
     let open = || -> anyhow::Result<_> {
         if args.path.exists() {
-            bail!("it is there already");
+            bail!("the file already exists");
         }
         let file = OpenOptions::new().create(true).append(true).open(&partial_path)?;
-        file.try_lock().context("somebody else is fetching it")?;
+        file.try_lock().context("another process is downloading the file")?;
         let bytes = file.metadata()?.len();
         Ok((file, bytes))
     };
@@ -135,7 +141,7 @@ async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
     drop(file);
     let metadata = finish_download(&session, &partial_path, &args.path).with_context(|| {
         format!(
-            "{} is as it came, and cannot be opened; once it can, run this again",
+            "cannot decrypt or move the download in {}; fix the cause and run this command again",
             partial_path.display()
         )
     })?;
@@ -151,19 +157,20 @@ async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
         }
         (OutputFormat::Text, Some(FileMetadata { sender, name, encrypted_at_secs })) => {
             outln!(
-                "{path}: {name:?}, sealed by {:?} at {}",
+                "{path}: {name:?}, encrypted by {:?} at {}",
                 sender.as_str(),
                 output::format_timestamp(encrypted_at_secs)
             );
         }
         (OutputFormat::Text, None) => {
-            outln!("{path}: {bytes} bytes (not sealed: anybody may have made it)")
+            outln!("{path}: {bytes} bytes (not encrypted, so the sender is not verified)")
         }
     }
     Ok(())
 }
 
-/// Puts a file that has come where it is wanted, opened if it is sealed.
+/// Moves a completed download to `path`, decrypting it first if it is encrypted. Returns the
+/// metadata of an encrypted file.
 fn finish_download(
     session: &DeviceSession,
     partial_path: &Path,
@@ -189,7 +196,7 @@ fn finish_download(
     let result = match (decrypted, contacts_error) {
         (_, Some(error)) => Err(error),
         (Err(error), None) if error.kind() == io::ErrorKind::NotFound => {
-            Err(anyhow::Error::new(error).context("add who sent it with `heliograph contact add`"))
+            Err(anyhow::Error::new(error).context("add the sender with `heliograph contact add`"))
         }
         (Err(error), None) => Err(error.into()),
         (Ok(decrypted), None) => {
@@ -201,11 +208,11 @@ fn finish_download(
     result.map(Some)
 }
 
-/// Renames a file without replacing another one.
+/// Renames a file, and fails if the destination already exists.
 fn rename_no_replace(from: &Path, to: &Path) -> anyhow::Result<()> {
     let result = match fs::hard_link(from, to) {
         Ok(()) => fs::remove_file(from),
-        // Some file systems have no links.
+        // Fall back to a rename on file systems that do not support hard links.
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists && !to.exists() => {
             fs::rename(from, to)
         }
@@ -214,7 +221,8 @@ fn rename_no_replace(from: &Path, to: &Path) -> anyhow::Result<()> {
     result.with_context(|| format!("cannot write {}", to.display()))
 }
 
-/// Where a file is until all of it is there: what was fetched of another one is not its beginning.
+/// Returns the path for an incomplete download. The path includes the file id, so that a download
+/// never resumes from another file's data.
 fn partial_download_path(path: &Path, id: &str) -> PathBuf {
     let mut partial_path = path.as_os_str().to_owned();
     partial_path.push(format!(".{id}.part"));

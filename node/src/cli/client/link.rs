@@ -1,5 +1,6 @@
-//! `heliograph link`: several devices of one person. What opens the copies that come from another one lies beside the
-//! device's key, in a file for each.
+//! `heliograph link`: links devices that belong to the same user.
+//!
+//! Each linked device's decryption key is stored in a separate file next to this device's key.
 
 use std::{
     fs, io,
@@ -28,62 +29,63 @@ use crate::{
     fs_util::{self, FileMode},
 };
 
-/// How long the gateway may take to answer.
+/// Maximum time for a request to the cluster, including retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a code counts.
+/// Time for which a link code is valid.
 const CODE_TTL: Duration = Duration::from_secs(10 * 60);
-/// How often it is asked whether somebody has read it.
+/// Interval between checks for whether the other device has used the link code.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `link`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Each of the two devices gets a copy of every message that the other one gets from then on, and opens it: \
-    they give each other what messages are sealed with, unseen by the relay. Who has had that keeps it: after a link \
-    with a device that is not yours any more make a new key (`heliograph recovery`)."
+    after_help = "After linking, each device receives a copy of every new message sent to the other. The \
+         devices exchange their decryption keys without revealing them to the relay. Unlinking \
+         does not revoke those keys. If you no longer control a linked device, replace your key \
+         with `heliograph recovery`."
 )]
 pub(crate) struct LinkArgs {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     command: LinkCommand,
 }
 
-/// What to do.
+/// The subcommands of `link`.
 #[derive(Debug, Subcommand)]
 enum LinkCommand {
-    /// Print a code for the other device, and wait until it has read it
+    /// Print a link code and wait for the other device to use it
     Show {
-        /// Which device, at which gateway.
+        /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
     },
-    /// Read the code that the other device shows
+    /// Link to another device by using its link code
     Read {
-        /// Which device, at which gateway.
+        /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// What `link show` printed
+        /// Link code printed by `link show` on the other device
         #[arg(value_name = "CODE")]
         code: String,
     },
-    /// Print the devices that are linked with this one
+    /// List the devices linked to this device
     List {
-        /// Which device, at which gateway.
+        /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
     },
-    /// End a link, for both
+    /// Unlink a device, in both directions
     End {
-        /// Which device, at which gateway.
+        /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// The other device
+        /// Id of the linked device
         #[arg(value_name = "ID")]
         id: String,
     },
 }
 
-/// Runs the command.
+/// Runs `heliograph link`.
 pub(crate) fn run(args: &LinkArgs) -> Result<(), ExitError> {
     match &args.command {
         LinkCommand::Show { gateway } => block_on(offer_link(gateway)),
@@ -111,7 +113,9 @@ async fn offer_link(gateway: &GatewayArgs) -> Result<(), ExitError> {
             if let Ok(qr_code) = QrCode::encode_text(&code.to_string(), QrCodeEcc::Low) {
                 outln!("\n{}", render_qr_code(&qr_code));
             }
-            outln!("Read it with `heliograph link read` on the other device, within ten minutes.");
+            outln!(
+                "Pass this code to `heliograph link read` on the other device within 10 minutes."
+            );
         }
         OutputFormat::Json => outln!("{}", json!({ "code": code.to_string() })),
     }
@@ -123,7 +127,8 @@ async fn offer_link(gateway: &GatewayArgs) -> Result<(), ExitError> {
         }
         sleep(POLL_INTERVAL).await;
     }
-    Err(anyhow::anyhow!("nobody has read the code in time")).or_exit(ExitReason::Remote)
+    Err(anyhow::anyhow!("the link code expired before another device used it"))
+        .or_exit(ExitReason::Remote)
 }
 
 async fn accept_link(gateway: &GatewayArgs, code: LinkCode) -> Result<(), ExitError> {
@@ -132,12 +137,13 @@ async fn accept_link(gateway: &GatewayArgs, code: LinkCode) -> Result<(), ExitEr
         (session.key.clone(), DeviceEncryptionKey::new(session.device.clone(), &session.key));
     let accept = async |client: &Client| client.accept_link(&key, &own_key, &code).await;
     let peer_key = call_with_retry(&mut session, REQUEST_TIMEOUT, accept).await?;
-    let peer_key =
-        peer_key.context("the devices are linked, and the other one gave no key that fits");
+    let peer_key = peer_key.context(
+        "the devices are linked, but the other device did not provide a valid decryption key",
+    );
     save_link(gateway, &peer_key.or_exit(ExitReason::Remote)?)
 }
 
-/// Keeps what opens the other device's messages, and says so.
+/// Saves the linked device's decryption key and prints a confirmation.
 fn save_link(gateway: &GatewayArgs, peer_key: &DeviceEncryptionKey) -> Result<(), ExitError> {
     let device = peer_key.contact().device;
     let path = linked_key_path(&gateway.device.key_file, &device);
@@ -148,7 +154,7 @@ fn save_link(gateway: &GatewayArgs, peer_key: &DeviceEncryptionKey) -> Result<()
     match gateway.output {
         OutputFormat::Text => {
             outln!(
-                "linked with {:?}: each gets a copy of what the other one gets",
+                "linked with {:?}: each device now receives copies of the other's messages",
                 device.as_str()
             );
         }
@@ -177,17 +183,17 @@ async fn unlink(gateway: &GatewayArgs, other: DeviceId) -> Result<(), ExitError>
     let mut session = DeviceSession::open(gateway).await?;
     call_with_retry(&mut session, REQUEST_TIMEOUT, async |client| client.unlink(&other).await)
         .await?;
-    print_done(gateway.output, "no copies go between the two any more");
+    print_done(gateway.output, "unlinked the devices");
     Ok(())
 }
 
-/// Where the key of a linked device is.
+/// Returns the path of the file that holds a linked device's key.
 fn linked_key_path(key_file: &Path, device: &DeviceId) -> PathBuf {
     let name = blake3::hash(device.as_str().as_bytes()).to_hex();
     key_file.with_extension(format!("{}.linked", &name[..16]))
 }
 
-/// What opens copies of the messages of a linked device.
+/// Loads the key that decrypts copies of messages addressed to a linked device.
 pub(super) fn load_linked_key(
     key_file: &Path,
     device: &DeviceId,
@@ -196,7 +202,7 @@ pub(super) fn load_linked_key(
     let text = match fs::read_to_string(&path).map(Zeroizing::new) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err("it was for a device whose key this one has not: link them again".into());
+            return Err("the key of the linked device is missing: link the devices again".into());
         }
         Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
     };
@@ -204,5 +210,5 @@ pub(super) fn load_linked_key(
     let decoded = hex::decode_to_slice(text.trim(), private.as_mut()).ok();
     let key =
         decoded.and_then(|()| DeviceEncryptionKey::from_private(device.clone(), &private).ok());
-    key.ok_or_else(|| format!("{} holds no key", path.display()))
+    key.ok_or_else(|| format!("{} does not contain a valid key", path.display()))
 }

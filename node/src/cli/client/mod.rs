@@ -1,12 +1,12 @@
-//! `heliograph send`, `receive` and `file`: a small client over the typed one.
+//! The MOSA client commands, built on `heliograph_client`.
 //!
-//! - [`args`]: the command lines.
-//! - [`session`]: the device's key and API key, kept in files; registers where that is needed.
-//! - [`contact`]: whom the device knows, and can seal for.
-//! - [`send`], [`receive`], [`mod@file`]: the commands.
-//! - [`recovery_code`]: a code on paper, for the day when the phone is gone.
-//! - [`link`]: several devices of one person.
-//! - [`output`]: lines for people, or one JSON object a line.
+//! - [`args`]: command-line arguments.
+//! - [`session`]: loads the device key and API key from files, and registers the device if needed.
+//! - [`contact`]: stores the public keys of other devices.
+//! - [`send`], [`receive`], [`mod@file`]: transfer messages and files.
+//! - [`recovery_code`]: creates and uses recovery codes for a lost device.
+//! - [`link`]: links devices that belong to the same user.
+//! - [`output`]: formats messages as text or JSON Lines.
 
 mod args;
 pub(crate) mod contact;
@@ -31,7 +31,7 @@ pub(crate) use self::{
 };
 use crate::exit::{ExitError, ExitReason, OrExit as _};
 
-/// A client for each address on the command line, without a key.
+/// Builds one client, without an API key, for each URL in `--url`.
 fn build_clients(args: &GatewayArgs) -> Result<Vec<Client>, ExitError> {
     let gateway_name = args.gateway_name.clone();
     let mut config = ClientConfig { gateway_name, ..ClientConfig::default() };
@@ -48,18 +48,18 @@ fn build_clients(args: &GatewayArgs) -> Result<Vec<Client>, ExitError> {
     args.url.iter().map(client).collect()
 }
 
-/// A failure of the gateway, with the address that was tried.
+/// Converts a client error to an exit error that lists the URLs that were tried.
 fn remote_error(clients: &[Client], error: ClientError) -> ExitError {
     let urls: Vec<String> = clients.iter().map(|client| client.endpoint().to_string()).collect();
-    let context = format!("at {}", urls.join(", "));
+    let context = format!("request to {} failed", urls.join(", "));
     ExitError::new(ExitReason::Remote, anyhow::Error::new(error).context(context))
 }
 
-/// Runs a command of the client.
+/// Runs a client command to completion on a single-threaded runtime.
 fn block_on(future: impl Future<Output = Result<(), ExitError>>) -> Result<(), ExitError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .context("cannot start the runtime")?;
+        .context("cannot start the Tokio runtime")?;
     runtime.block_on(future)
 }

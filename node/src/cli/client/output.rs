@@ -1,4 +1,4 @@
-//! What the client's commands print: lines for people, or one JSON object a line.
+//! Formats the output of the client commands as text or JSON Lines.
 
 use std::{
     io::{self, Write as _},
@@ -16,7 +16,7 @@ use serde_json::json;
 use super::contact::ContactStore;
 use crate::cli::console::OutputFormat;
 
-/// Prints that a letter was accepted.
+/// Prints a confirmation that the cluster accepted a message.
 pub(super) fn print_sent(
     output: OutputFormat,
     message: &OutgoingMessage,
@@ -37,24 +37,25 @@ pub(super) fn print_sent(
 fn format_sent(message: &OutgoingMessage, receipt: &SendReceipt) -> String {
     let id = message.message_id.as_str();
     if receipt.duplicate {
-        format!("{id}: had been accepted before")
+        format!("{id}: already accepted (duplicate)")
     } else {
-        format!("{id}: accepted, on disk on a majority")
+        format!("{id}: accepted, stored on a majority of replicas")
     }
 }
 
-/// What a message is to its reader.
+/// The result of trying to decrypt a received message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum EncryptionStatus {
-    /// Anybody on its way may have written it.
+    /// The message is not encrypted, so it could have been forged in transit.
     Plaintext,
-    /// Its sender wrote it.
+    /// The message was decrypted, which also authenticates its sender.
     Decrypted,
-    /// It is sealed and cannot be opened, and why.
+    /// The message is encrypted, and decryption failed for the given reason.
     Undecryptable(String),
 }
 
-/// Prints a message after it was opened. Answers whether it may be acknowledged: what cannot be opened yet waits on.
+/// Decrypts and prints a message. Returns `false` if the message cannot be decrypted yet and should
+/// stay unacknowledged.
 pub(super) fn print_received(
     output: OutputFormat,
     (encryption_key, contacts): (&DeviceEncryptionKey, &ContactStore),
@@ -76,7 +77,7 @@ pub(super) fn print_received(
     Ok(!matches!(status, EncryptionStatus::Undecryptable(_)))
 }
 
-/// Whether a message is not sealed, or can be opened.
+/// Returns `true` if the message is unencrypted or can be decrypted.
 pub(super) fn is_readable(
     (encryption_key, contacts): (&DeviceEncryptionKey, &ContactStore),
     message: &ReceivedMessage,
@@ -100,15 +101,15 @@ fn decrypt(
     let encryption_key = linked_key.as_ref().unwrap_or(encryption_key);
     let sender = contacts.find(&message.sender).map_err(|error| format!("{error:#}"))?;
     let sender =
-        sender.ok_or("add who sent it with `heliograph contact add`, and receive again")?;
+        sender.ok_or("add the sender with `heliograph contact add`, then run `receive` again")?;
     let decrypted =
         encryption_key.decrypt(&sender, message.original_id().as_str(), &message.content);
-    let key_mismatch = "it was not sealed with the keys that you have of each other; has one of you a new phone? Pass your \
-                   contacts on again. `--ack --discard` drops it";
+    let key_mismatch = "the keys do not match. If either device has a new key, exchange contacts again. To \
+         delete the message, use `--ack --discard`";
     decrypted.map(Some).map_err(|_| key_mismatch.to_owned())
 }
 
-/// Prints that numbers will never come.
+/// Prints a range of sequence numbers that will never be delivered, and the reason.
 pub(super) fn print_skipped(
     output: OutputFormat,
     priority: &str,
@@ -130,15 +131,17 @@ fn format_received(message: &ReceivedMessage, status: &EncryptionStatus) -> Stri
         (Some(report), ..) => format_report(report),
         (None, Some(file), _) => format_file_notice(file),
         _ if message.content_lost => {
-            "(the gateway lost the content: ask the sender to send it again)".to_owned()
+            "(the server lost the content: ask the sender to send it again)".to_owned()
         }
-        _ if message.content_missing => "(too large to be copied: that device has it)".to_owned(),
+        _ if message.content_missing => {
+            "(too large to copy: read it on the linked device)".to_owned()
+        }
         (None, None, EncryptionStatus::Decrypted) => to_printable(&message.content),
         (None, None, EncryptionStatus::Plaintext) => {
-            format!("(not sealed) {}", to_printable(&message.content))
+            format!("(not encrypted) {}", to_printable(&message.content))
         }
         (None, None, EncryptionStatus::Undecryptable(reason)) => {
-            format!("(sealed, and waits: {reason})")
+            format!("(cannot decrypt: {reason})")
         }
     };
     let timestamp = format_timestamp(message.timestamp);
@@ -157,27 +160,28 @@ fn format_file_notice(file: &FileNotification) -> String {
         "" => String::new(),
         name => format!(" {name:?}"),
     };
-    // What stands here is pasted into a shell.
+    // Users paste this command into a shell, so print only alphanumeric ids.
     let id = match file.file_id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         true => &file.file_id,
-        false => "(the gateway gave no id)",
+        false => "(invalid file id)",
     };
     format!("a file{name} ({size}): heliograph file get {id} FILE")
 }
 
-/// A time in seconds since the Unix epoch.
+/// Formats seconds since the Unix epoch as an RFC 3339 timestamp.
 pub(super) fn format_timestamp(seconds: u64) -> impl std::fmt::Display {
     let time = UNIX_EPOCH + Duration::from_secs(seconds.min(MAX_TIMESTAMP));
     humantime::format_rfc3339_seconds(time)
 }
 
-/// The end of the year 9999: what RFC 3339 can write.
+/// The last second of the year 9999, the latest time that RFC 3339 can represent.
 const MAX_TIMESTAMP: u64 = 253_402_300_799;
 
-/// Text that cannot play with a terminal, or Base64.
+/// Returns the content as text if it is safe to print on a terminal, and as Base64 otherwise.
 fn to_printable(content: &[u8]) -> String {
     match std::str::from_utf8(content) {
-        // Further lines stand in: nobody writes one that looks like another message.
+        // Indent continuation lines, so that a sender cannot forge a line that appears to be
+        // another message.
         Ok(text) if !text.trim_end().contains(|c: char| c.is_control() && !"\t\n".contains(c)) => {
             text.trim_end().replace('\n', "\n    ")
         }
@@ -249,7 +253,7 @@ mod tests {
             "2023-11-14T22:13:20Z high #7 from \"alice\": grüß dich"
         );
         let plaintext = format_received(&message(b"hello"), &EncryptionStatus::Plaintext);
-        assert!(plaintext.ends_with("from \"alice\": (not sealed) hello"), "{plaintext}");
+        assert!(plaintext.ends_with("from \"alice\": (not encrypted) hello"), "{plaintext}");
     }
 
     #[test]

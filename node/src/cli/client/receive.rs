@@ -1,4 +1,4 @@
-//! `heliograph receive`.
+//! `heliograph receive`: prints a device's messages and optionally acknowledges them.
 
 use std::{collections::BTreeMap, io, time::Duration};
 
@@ -18,17 +18,18 @@ use super::{
 };
 use crate::{cli::console, exit::ExitError, signals::Signals};
 
-/// How many messages are asked for at once.
+/// Maximum number of messages to fetch per request.
 const PAGE_SIZE: usize = 100;
-/// The pause after every address has failed once; it doubles up to the longest.
+/// Delay before the first reconnect attempt. The delay doubles after each failure, up to
+/// `MAX_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
-/// The longest such pause.
+/// Maximum delay between reconnect attempts.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// Runs the command.
+/// Runs `heliograph receive`.
 pub(crate) fn run(args: &ReceiveArgs) -> Result<(), ExitError> {
     block_on(async {
-        let mut signals = Signals::listen().context("cannot listen for signals")?;
+        let mut signals = Signals::listen().context("cannot install signal handlers")?;
         let work = async {
             let mut session = DeviceSession::open(&args.gateway).await?;
             let result = if args.follow {
@@ -44,20 +45,20 @@ pub(crate) fn run(args: &ReceiveArgs) -> Result<(), ExitError> {
             }
         };
         tokio::select! {
-            biased; // Ctrl-C is how following ends
+            biased; // Ctrl-C is the normal way to stop `--follow`.
             _ = signals.recv() => Ok(()),
             result = work => result,
         }
     })
 }
 
-/// Why receiving ends before its time.
+/// The reason why `receive` stopped early.
 enum ReceiveError {
-    /// Nobody reads our output any more.
+    /// Standard output was closed by its reader.
     OutputClosed,
-    /// The gateway.
+    /// A request to the cluster failed.
     Remote(ClientError),
-    /// Ourselves.
+    /// Writing the output or registering the device failed.
     Local(ExitError),
 }
 
@@ -76,7 +77,7 @@ impl From<io::Error> for ReceiveError {
     }
 }
 
-/// Prints what is pending, page after page.
+/// Fetches and prints all pending messages, one page at a time.
 async fn fetch_pending(
     args: &ReceiveArgs,
     session: &mut DeviceSession,
@@ -103,7 +104,7 @@ async fn fetch_pending(
     }
 }
 
-/// What messages are opened with.
+/// Returns the device key and the contacts that are needed to decrypt messages.
 fn decryption_keys(session: &DeviceSession) -> (&DeviceEncryptionKey, &ContactStore) {
     (&session.encryption_key, &session.contacts)
 }
@@ -116,7 +117,7 @@ async fn fetch_page(
     try_each_endpoint(session, async |client| client.receive(&device, options).await).await
 }
 
-/// Asks one address after the other; registers again when the API key is not known any more.
+/// Tries a request on each node in turn. Registers the device again if its API key is rejected.
 async fn try_each_endpoint<T>(
     session: &mut DeviceSession,
     request: impl AsyncFn(&Client) -> Result<T, ClientError>,
@@ -136,7 +137,8 @@ async fn try_each_endpoint<T>(
     Err(last_error.into())
 }
 
-/// Prints what is pending and what comes, over WebSocket, at one address after the other.
+/// Prints pending and new messages from a WebSocket connection. Reconnects to the next node if the
+/// connection fails.
 async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), ReceiveError> {
     let mut seen = SeenSeqs::default();
     let (mut backoff, mut has_warned) = (INITIAL_BACKOFF, false);
@@ -153,7 +155,7 @@ async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), R
             Err(error) => return Err(error),
         };
         if !has_warned {
-            console::print_stderr(format_args!("{error}; trying again until it goes on"));
+            console::print_stderr(format_args!("{error}; reconnecting"));
             has_warned = true;
         }
         // The address that just failed is tried last.
@@ -164,7 +166,8 @@ async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), R
     Ok(())
 }
 
-/// Prints what comes over one connection; answers why it ended, if another may serve.
+/// Prints the events from one WebSocket connection until it closes. Returns `Ok` with the cause if
+/// reconnecting may succeed.
 async fn print_events(
     args: &ReceiveArgs,
     keys: (&DeviceEncryptionKey, &ContactStore),
@@ -175,7 +178,8 @@ async fn print_events(
     while let Some(event) = events.next().await {
         match event {
             ClientEvent::Message(message) => {
-                // After a reconnect what was not acknowledged comes again.
+                // The server redelivers unacknowledged messages after a reconnect, so skip those
+                // already printed.
                 let is_read = match seen.is_new(&message) {
                     true => output::print_received(args.gateway.output, keys, &message)?,
                     false => output::is_readable(keys, &message),
@@ -192,7 +196,8 @@ async fn print_events(
             }
             ClientEvent::Closed(code) => {
                 let error = code.map_or(ClientError::ConnectionLost, ClientError::Closed);
-                // A revoked key is registered again by the next connect.
+                // If the API key was revoked, the next connection attempt registers the device
+                // again.
                 if error.is_retryable() || is_unauthenticated(&error) {
                     return Ok(error);
                 }
@@ -204,7 +209,7 @@ async fn print_events(
     Ok(ClientError::ConnectionLost)
 }
 
-/// The last number seen of each priority.
+/// The highest sequence number received for each priority.
 #[derive(Default)]
 struct SeenSeqs(BTreeMap<Priority, u64>);
 

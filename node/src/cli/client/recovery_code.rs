@@ -1,4 +1,5 @@
-//! `heliograph recovery`: a code on paper, by which a new phone has the id of one that is gone.
+//! `heliograph recovery`: creates and uses recovery codes, which let a new device take over the id
+//! of a lost device.
 
 use std::{io, time::Duration};
 
@@ -18,41 +19,42 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// How long the gateway may take.
+/// Maximum time for a request to the cluster, including retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments of `recovery`.
 #[derive(Debug, Args)]
 pub(crate) struct RecoveryArgs {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     command: RecoveryCommand,
 }
 
-/// What to do.
+/// The subcommands of `recovery`.
 #[derive(Debug, Subcommand)]
 enum RecoveryCommand {
-    /// Print a new code of the device, to be kept on paper
+    /// Create and print a recovery code for this device
     Make {
-        /// Which device, at which gateway.
+        /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// The code that counts, which ends then; without it that goes on to count for two weeks
+        /// Current recovery code, to revoke it immediately; otherwise it stays valid for 2 weeks
         #[arg(long, value_name = "CODE")]
         old: Option<String>,
     },
-    /// Take the device's id over with another key, by its code; all that it had before ends
+    /// Take over a device id with a new key, which revokes the old device's access
     Use {
-        /// Which device, at which gateway; the key must not be the old one.
+        /// Options for the device and the nodes to connect to. The key must differ from the lost
+        /// device's key.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// The code; read from standard input when left out
+        /// Recovery code (default: read from standard input)
         #[arg(value_name = "CODE")]
         code: Option<String>,
     },
 }
 
-/// Runs the command.
+/// Runs `heliograph recovery`.
 pub(crate) fn run(args: &RecoveryArgs) -> Result<(), ExitError> {
     match &args.command {
         RecoveryCommand::Make { gateway, old } => {
@@ -64,15 +66,17 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<(), ExitError> {
         }
         RecoveryCommand::Use { gateway, code: None } => {
             let mut line = String::new();
-            io::stdin().read_line(&mut line).context("cannot read the code")?;
+            io::stdin()
+                .read_line(&mut line)
+                .context("cannot read the recovery code from standard input")?;
             block_on(recover_device(gateway, parse_code(&line)?))
         }
     }
 }
 
 fn parse_code(text: &str) -> Result<RecoveryCode, ExitError> {
-    let hint =
-        "a recovery code has 32 digits from 0 to f, as `heliograph recovery make` printed them";
+    let hint = "invalid recovery code: expected the 32 hexadecimal digits printed by `heliograph \
+         recovery make`";
     RecoveryCode::from_text(text).context(hint).or_exit(ExitReason::Configuration)
 }
 
@@ -88,7 +92,8 @@ async fn create_code(gateway: &GatewayArgs, old: Option<&RecoveryCode>) -> Resul
         OutputFormat::Text => {
             outln!("{}", code.expose());
             print_stderr(format_args!(
-                "write it down: it is shown once, and whoever has it has the id of {:?}",
+                "write this code down and keep it secret: it is shown only once, and it allows \
+                 taking over device {:?}",
                 device.as_str()
             ));
         }
@@ -104,8 +109,9 @@ async fn recover_device(gateway: &GatewayArgs, code: RecoveryCode) -> Result<(),
     let name = session.device.as_str();
     match gateway.output {
         OutputFormat::Text => outln!(
-            "{name:?} is yours again. The code is used up: make another one with `heliograph recovery make`. Others \
-             seal for the old key until you give them what `heliograph contact show` prints"
+            "Recovered device {name:?}. The recovery code is no longer valid: create a new one \
+             with `heliograph recovery make`. Your contacts will encrypt for the old key until \
+             you give them the output of `heliograph contact show`."
         ),
         OutputFormat::Json => outln!("{}", json!({ "device_id": name, "outcome": "done" })),
     }

@@ -1,4 +1,4 @@
-//! `heliograph send`.
+//! `heliograph send`: encrypts and sends one message.
 
 use std::{
     fs::File,
@@ -17,16 +17,16 @@ use super::{
 };
 use crate::exit::{ExitError, ExitReason, OrExit as _};
 
-/// Content that is not sent.
+/// An error for message content that cannot be sent.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum ContentError {
-    /// There is too much.
-    #[error("a message holds at most {MAX_CONTENT_BYTES} bytes")]
+    /// The content exceeds the maximum message size.
+    #[error("the message exceeds the limit of {MAX_CONTENT_BYTES} bytes")]
     TooLarge,
 }
 
-/// Runs the command.
+/// Runs `heliograph send`.
 pub(crate) fn run(args: &SendArgs) -> Result<(), ExitError> {
     let mut message = build_message(args)?;
     block_on(async {
@@ -60,7 +60,7 @@ fn print_result(
 ) -> Result<(), ExitError> {
     let receipt = receipt.map_err(|error| remote_error(&session.clients, error))?;
     output::print_sent(args.gateway.output, message, &receipt)
-        .context("cannot write the answer")?;
+        .context("cannot write to standard output")?;
     Ok(())
 }
 
@@ -91,11 +91,11 @@ fn read_content(args: &SendArgs) -> Result<Vec<u8>, ExitError> {
     result.or_exit(ExitReason::Configuration)
 }
 
-/// Reads no more than a message can hold.
+/// Reads message content, and fails if it exceeds `MAX_CONTENT_BYTES`.
 fn read_limited(reader: impl Read) -> anyhow::Result<Vec<u8>> {
     let mut content = Vec::new();
     let limit = u64::try_from(MAX_CONTENT_BYTES).unwrap_or(u64::MAX);
-    reader.take(limit + 1).read_to_end(&mut content).context("cannot read the content")?;
+    reader.take(limit + 1).read_to_end(&mut content).context("cannot read the message content")?;
     if content.len() > MAX_CONTENT_BYTES {
         return Err(ContentError::TooLarge.into());
     }
@@ -112,6 +112,6 @@ mod tests {
         let largest = vec![7; MAX_CONTENT_BYTES];
         assert_eq!(read_limited(&largest[..]).unwrap(), largest);
         let error = read_limited(io::repeat(7)).unwrap_err();
-        assert_eq!(error.to_string(), "a message holds at most 1048576 bytes");
+        assert_eq!(error.to_string(), "the message exceeds the limit of 1048576 bytes");
     }
 }

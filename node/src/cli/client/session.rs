@@ -1,5 +1,7 @@
-//! A device's keys, kept in two files: the key that proves the device (`--key-file`), and beside it
-//! the API key that a gateway gave for it. Both are readable by their owner alone.
+//! Loads a device's credentials and registers the device when needed.
+//!
+//! The credentials are stored in two files: the device's private key (`--key-file`) and, next to
+//! it, the API key that the cluster issued. Only the owner can read these files.
 
 use std::{
     fs, io,
@@ -26,32 +28,32 @@ use crate::{
     fs_util::{self, FileMode},
 };
 
-/// What a gateway says to a key that it does not know (any more).
+/// The HTTP status returned for an unknown or revoked API key.
 const UNAUTHENTICATED: u16 = 401;
 
-/// The file beside the key file.
+/// The contents of the `.api-key` file that is stored next to the device key.
 #[derive(Serialize, Deserialize)]
 struct ApiKeyFile {
     device: DeviceId,
     api_key: String,
 }
 
-/// A device at its gateways.
+/// A device's keys and contacts, and its clients for the configured nodes.
 pub(super) struct DeviceSession {
-    /// One client for each address, with the API key.
+    /// One client per node URL, each configured with the API key.
     pub(super) clients: Vec<Client>,
-    /// The device.
+    /// The id of the local device.
     pub(super) device: DeviceId,
-    /// Seals and opens for it.
+    /// The key that encrypts and decrypts the device's messages.
     pub(super) encryption_key: DeviceEncryptionKey,
-    /// Whom it knows.
+    /// The device's contacts.
     pub(super) contacts: ContactStore,
     pub(super) key: DeviceKey,
     api_key_path: PathBuf,
 }
 
 impl DeviceSession {
-    /// Reads the device's keys; makes the key and registers the device where that was not done.
+    /// Loads the device's keys. Generates the device key and registers the device on first use.
     pub(super) async fn open(args: &GatewayArgs) -> Result<Self, ExitError> {
         let mut session = Self::new(args)?;
         match session.load_api_key()? {
@@ -62,7 +64,7 @@ impl DeviceSession {
         Ok(session)
     }
 
-    /// The same for a phone that takes the device over by its recovery code.
+    /// Opens a session by taking over a device id with its recovery code.
     pub(super) async fn recover(
         args: &GatewayArgs,
         code: &RecoveryCode,
@@ -87,20 +89,22 @@ impl DeviceSession {
         Ok(Self { clients, device, encryption_key, contacts, key, api_key_path })
     }
 
-    /// Whom a message for `recipient` is sealed for.
+    /// Returns the recipient's contact, which holds the public key to encrypt for.
     pub(super) fn find_contact(&self, recipient: &DeviceId) -> Result<Contact, ExitError> {
         let contact = self.contacts.find(recipient).or_exit(ExitReason::Configuration)?;
         let name = recipient.as_str();
         let not_found = || {
             anyhow::anyhow!(
-                "no key of {name:?} is known, so nothing can be sealed for them: have them run `heliograph contact \
-                 show`, and add what it prints with `heliograph contact add`. --unsealed sends it as it is"
+                "cannot encrypt for {name:?}, which is not a contact. Ask the recipient to run \
+                 `heliograph contact show`, and pass the output to `heliograph contact add`. To \
+                 send without encryption, use --unsealed"
             )
         };
         contact.ok_or_else(not_found).or_exit(ExitReason::Configuration)
     }
 
-    /// Registers (again): a known device that proves its key gets a fresh API key.
+    /// Registers the device and saves the API key. An existing device that proves ownership of its
+    /// key receives a new API key.
     pub(super) async fn register(&mut self) -> Result<(), ExitError> {
         let mut last_error = None;
         for client in &self.clients {
@@ -133,7 +137,7 @@ impl DeviceSession {
                     .or_exit(ExitReason::Configuration);
             }
         };
-        // Of another device, or no such file: registering makes it anew.
+        // Ignore a file that is invalid or belongs to another device. Registration overwrites it.
         let stored = serde_json::from_slice::<ApiKeyFile>(&bytes).ok();
         let stored = stored.filter(|stored| stored.device == self.device);
         Ok(stored.map(|stored| ApiKey::from_text(&stored.api_key)))
@@ -142,14 +146,15 @@ impl DeviceSession {
     fn save_api_key(&self, api_key: &ApiKey) -> Result<(), ExitError> {
         let stored =
             ApiKeyFile { device: self.device.clone(), api_key: api_key.expose().to_owned() };
-        let json = serde_json::to_vec(&stored).context("cannot write JSON")?;
+        let json = serde_json::to_vec(&stored).context("cannot serialize JSON")?;
         fs_util::write_atomic(&self.api_key_path, &json, FileMode::Private)
             .with_context(|| format!("cannot write {}", self.api_key_path.display()))
             .or_exit(ExitReason::Configuration)
     }
 }
 
-/// Asks one node after the other; registers again when the API key is not known any more.
+/// Sends a request, failing over between nodes until `timeout`. Registers the device again if its
+/// API key is rejected.
 pub(super) async fn call_with_retry<T>(
     session: &mut DeviceSession,
     timeout: Duration,
@@ -167,7 +172,8 @@ pub(super) async fn call_with_retry<T>(
     result.map_err(|error| remote_error(&session.clients, error))
 }
 
-/// Whether the API key is to blame: it was revoked, or is of another cluster.
+/// Returns `true` if the server rejected the API key, because the key was revoked or belongs to
+/// another cluster.
 pub(super) fn is_unauthenticated(error: &ClientError) -> bool {
     match error {
         ClientError::Rejected(rejection) => {

@@ -1,4 +1,4 @@
-//! The command line of `heliograph cluster`.
+//! Command-line arguments of `heliograph cluster`.
 
 use std::{path::PathBuf, str::FromStr};
 
@@ -16,50 +16,50 @@ use crate::cli::console::OutputFormat;
 /// Arguments of `cluster`.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub(super) command: ClusterCommand,
 }
 
-/// What to do.
+/// The subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Show nodes, shards and what is on its way
+    /// Show the status of nodes, shards and replica moves
     #[command(after_help = "Exits with 0 if the cluster is healthy, 10 if it is degraded and 11 \
         if it is unavailable.")]
     Status(StatusArgs),
-    /// Let a new node join: names it and prints the one-use token it must bring
+    /// Allow a new node to join, and print its single-use join token
     Join(JoinArgs),
-    /// Let a node that lost its disk come back with an empty one: prints its one-use token
+    /// Allow a node that lost its disk to rejoin, and print its single-use join token
     Replace(NodeChangeArgs),
-    /// Let a node lead nothing until it is restarted; it keeps its replicas
+    /// Move leaderships off a node until it restarts, leaving its replicas in place
     Drain(DrainArgs),
-    /// Let a drained or leaving node take its full part again
+    /// Return a drained node to service, or cancel a node's removal
     Undrain(NodeChangeArgs),
-    /// Move a node's replicas to others and forget the node
+    /// Move a node's replicas to other nodes and remove it from the cluster
     Remove(NodeChangeArgs),
-    /// Change what clients may do, on all nodes at once
+    /// Change a cluster setting
     Set(SetArgs),
-    /// Show all that `set` changes, as it is
+    /// List the cluster settings and their current values
     Settings(StatusArgs),
-    /// Show what waits for a person, and decide about messages that were set aside
+    /// List, retry or drop dead letters, and show other issues that need an operator
     Stuck(DeadLettersArgs),
-    /// Accept the loss of blobs of which no replica has a copy, and clear their alarm
+    /// Accept the loss of blobs that no replica has, and clear the alarm
     AcceptBlobLoss(AcceptBlobLossArgs),
     /// Recover the messages from a node's diverged replicas, or discard the copies
     Salvage(SalvageArgs),
-    /// Show until when certificates are good, and have nodes renew their own
+    /// Show when certificates expire, or configure automatic renewal
     Certificates(CertificatesArgs),
     /// Confirm or reset the cluster's date after a jump of the wall clock
     #[command(subcommand)]
     Clock(ClockCommand),
-    /// Show what operators changed lately
+    /// Show the audit log of recent operator actions
     Audit(StatusArgs),
-    /// Even replicas and leaders out over the nodes now, and not slowly and later
+    /// Rebalance replicas and leaders now, without waiting for gradual automatic rebalancing
     Rebalance(RebalanceArgs),
-    /// Switch on what the new release brings, once all nodes run it: there is no way back after that
+    /// Enable the new release's features once all nodes run it (prevents rollback)
     FinishUpgrade(StatusArgs),
-    /// Form new quorums out of stopped nodes when a majority is lost for ever: LOSES DATA
+    /// Rebuild quorums from stopped nodes after a permanent loss of the majority (LOSES DATA)
     Recover(RecoverQuorumArgs),
 }
 
@@ -77,11 +77,10 @@ pub(super) enum ClockCommand {
     Reset(StatusArgs),
 }
 
-/// Where a cluster's operators are answered.
+/// Options for connecting to a cluster's admin API.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AdminArgs {
-    /// A node's admin port; several, separated by commas, are tried one after the other. Left out it is that of the
-    /// node on this machine, where the package has one
+    /// Comma-separated admin API URLs, tried in order (default: `http://127.0.0.1:7401`)
     #[arg(
         long,
         value_name = "URL",
@@ -90,16 +89,16 @@ pub(crate) struct AdminArgs {
         requires = "token_file"
     )]
     pub(crate) url: Vec<String>,
-    /// The operators' token: the file that the nodes' `admin.token-file` names
+    /// File that contains the admin token, as set in the nodes' `admin.token-file`
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_ADMIN_TOKEN_FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// The authority that signed the nodes' certificates (PEM), e.g. client-ca.crt of init-tls
+    /// CA certificate (PEM) used to verify the nodes, such as client-ca.crt from init-tls
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_ADMIN_CA_FILE")]
     pub(crate) ca_file: Option<PathBuf>,
-    /// The data directory of a running `heliograph dev`, in place of --url and --token-file
+    /// Data directory of a running `heliograph dev`, used instead of --url and --token-file
     #[arg(long, value_name = "DIR", conflicts_with_all = ["url", "token_file", "ca_file"])]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Tables for people, or one JSON object a line
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(crate) output: OutputFormat,
 }
@@ -107,7 +106,7 @@ pub(crate) struct AdminArgs {
 /// Arguments of `cluster status`.
 #[derive(Debug, Args)]
 pub(super) struct StatusArgs {
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -115,30 +114,30 @@ pub(super) struct StatusArgs {
 /// Arguments of `cluster join`.
 #[derive(Debug, Args)]
 pub(super) struct JoinArgs {
-    /// The new node's id: a number that no node of this cluster had before
+    /// Id of the new node, which must never have been used in this cluster
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
-    /// Where its peers will reach it
+    /// Address at which other nodes can reach the new node
     #[arg(long, value_name = "HOST:PORT")]
     pub(super) address: String,
-    /// Where it will stand (a room, a building, a provider's zone)
+    /// Failure domain of the new node, such as a room, building or availability zone
     #[arg(long, value_name = "ZONE", default_value = "")]
     pub(super) zone: String,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
 
-/// Arguments of the commands that change what becomes of a node.
+/// Arguments of the commands that replace, drain, undrain or remove a node.
 #[derive(Debug, Args)]
 pub(super) struct NodeChangeArgs {
-    /// The node's id
+    /// Id of the node
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
-    /// Wait until it is done, with a progress bar; Ctrl-C ends the waiting, not the work
+    /// Wait for the operation to finish; Ctrl-C stops waiting but does not cancel the operation
     #[arg(long)]
     pub(super) wait: bool,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -146,14 +145,14 @@ pub(super) struct NodeChangeArgs {
 /// Arguments of `cluster drain`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "With --wait it ends when the node can be stopped and nobody notices. Once it is \
-    started again it takes its full part by itself."
+    after_help = "With --wait, the command exits when the node can be stopped without affecting clients. \
+         The node returns to service automatically after it restarts."
 )]
 pub(super) struct DrainArgs {
-    /// Keep the node drained over restarts, until `undrain`
+    /// Keep the node drained across restarts, until you run `undrain`
     #[arg(long)]
     pub(super) until_undrain: bool,
-    /// Which node, and where to ask.
+    /// The node to drain and the options for connecting to the admin API.
     #[command(flatten)]
     pub(super) change: NodeChangeArgs,
 }
@@ -161,14 +160,15 @@ pub(super) struct DrainArgs {
 /// Arguments of `cluster certificates`.
 #[derive(Debug, Args)]
 pub(super) struct CertificatesArgs {
-    /// Give the authority that `init-tls` made in DIR into the cluster's care: whoever gets into a node can then make
-    /// itself one
+    /// Enable automatic renewal by storing the CA that `init-tls` created in DIR in the cluster
+    ///
+    /// An attacker who compromises a node can then issue node certificates.
     #[arg(long, value_name = "DIR", conflicts_with = "forget")]
     pub(super) keep: Option<PathBuf>,
-    /// Take it back
+    /// Disable automatic renewal by deleting the CA from the cluster
     #[arg(long)]
     pub(super) forget: bool,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -176,48 +176,50 @@ pub(super) struct CertificatesArgs {
 /// Arguments of `cluster set`.
 #[derive(Debug, Args)]
 pub(super) struct SetArgs {
-    /// What to change
+    /// Name of the setting
     #[arg(value_name = "SETTING", value_parser = setting_names())]
     pub(super) setting: String,
-    /// Its new value, written as `cluster settings` shows it: 32KiB, 7days, 100, off
+    /// New value, in the format shown by `cluster settings`, such as 32KiB, 7days, 100 or off
     #[arg(value_name = "VALUE")]
     pub(super) value: String,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
 
-/// All settings, each with what it is.
+/// Returns a parser that accepts the name of any setting and lists the descriptions in the help.
 fn setting_names() -> PossibleValuesParser {
     Setting::ALL.iter().map(|(name, about)| PossibleValue::new(*name).help(about.trim())).into()
 }
 
 impl SetArgs {
-    /// The setting with its value.
+    /// Parses the setting's name and value.
     pub(super) fn parse(&self) -> Result<Setting, SettingError> {
-        Setting::parse(&self.setting, &self.value).expect("names are checked before")
+        Setting::parse(&self.setting, &self.value)
+            .expect("clap has already validated the setting name")
     }
 }
 
 /// Arguments of `cluster stuck`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Messages are those that entities (accounts, orders, files) send each other, not those \
-    of devices. See docs/operations.md, What waits for a person."
+    after_help = "A dead letter is an internal message between entities (accounts, orders, files) that \
+         keeps failing. Messages between devices are never dead-lettered. See \
+         docs/operations.md, Dead letters."
 )]
 pub(super) struct DeadLettersArgs {
-    /// Have a message tried again, once what kept it from being taken is mended; `all` for all of them
+    /// Id of a dead letter to retry after you have fixed the cause, or `all`
     #[arg(long, value_name = "MESSAGE|all", conflicts_with = "drop")]
     pub(super) repeat: Option<DeadLetterSelector>,
-    /// Forget a message: nobody will ever take it
+    /// Id of a dead letter to delete permanently, without delivering it
     #[arg(long, value_name = "MESSAGE")]
     pub(super) drop: Option<DeadLetterId>,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
 
-/// One message, or all for `None`.
+/// Selects one dead letter by id, or all dead letters if the id is `None`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DeadLetterSelector(pub(super) Option<DeadLetterId>);
 
@@ -231,13 +233,15 @@ impl FromStr for DeadLetterSelector {
 
 /// Arguments of `cluster accept-blob-loss`.
 #[derive(Debug, Args)]
-#[command(after_help = "Blobs store large messages and files. Recipients are still told that the \
-    content is lost. See docs/runbooks.md, HeliographBlobsLost.")]
+#[command(
+    after_help = "Blobs store large messages and files. Recipients are still notified that the content is \
+     lost. See docs/runbooks.md, HeliographBlobsLost."
+)]
 pub(super) struct AcceptBlobLossArgs {
     /// Confirm that the cluster stops trying to repair the lost blobs
     #[arg(long, required = true)]
     yes_lose_data: bool,
-    /// The cluster to connect to.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -248,7 +252,7 @@ pub(super) struct AcceptBlobLossArgs {
     the majority, usually after another node's disk was restored from a snapshot. This command is \
     safe to repeat. See docs/runbooks.md, HeliographReplicaDiverged.")]
 pub(super) struct SalvageArgs {
-    /// The id of the node that raised the replica-diverged alarm
+    /// Id of the node that raised the replica-diverged alarm
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
     /// Delete the salvaged copies and clear the alarm
@@ -257,7 +261,7 @@ pub(super) struct SalvageArgs {
     /// Delete the copies even if they hold messages that were not salvaged
     #[arg(long, requires = "discard")]
     pub(super) yes_lose_data: bool,
-    /// The admin endpoint and its credentials.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -265,10 +269,10 @@ pub(super) struct SalvageArgs {
 /// Arguments of `cluster rebalance`.
 #[derive(Debug, Args)]
 pub(super) struct RebalanceArgs {
-    /// Wait until it is done, with a progress bar; Ctrl-C ends the waiting, not the work
+    /// Wait for the operation to finish; Ctrl-C stops waiting but does not cancel the operation
     #[arg(long)]
     pub(super) wait: bool,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -276,18 +280,19 @@ pub(super) struct RebalanceArgs {
 /// Arguments of `cluster recover`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Stop all nodes first. Name the data directory of every node that is left, \
-    in one call: mount or copy them to one machine. Without --yes-lose-data it only says what it \
-    would do and what is lost. See docs/operations.md, Lost quorum."
+    after_help = "Stop all nodes first. Mount or copy the data directories of all surviving nodes on one \
+         machine, and pass them all in one command. Without --yes-lose-data, the command only \
+         prints the recovery plan and the possible data loss. See docs/operations.md, Lost \
+         quorum."
 )]
 pub(super) struct RecoverQuorumArgs {
-    /// The data directory of a stopped survivor; once for each
+    /// Data directory of a stopped surviving node; repeat the flag for each survivor
     #[arg(long, value_name = "DIR", required = true)]
     pub(super) data_dir: Vec<PathBuf>,
-    /// Do it
+    /// Apply the recovery plan and accept the data loss
     #[arg(long)]
     pub(super) yes_lose_data: bool,
-    /// Tables for people, or one JSON object
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(super) output: OutputFormat,
 }

@@ -1,4 +1,4 @@
-//! Until when nodes' certificates are good, and who renews them.
+//! `heliograph cluster certificates`: shows certificate expiry and configures automatic renewal.
 
 use std::{fs, path::Path};
 
@@ -20,7 +20,8 @@ use crate::{
     pki::ca::{CertificateAuthority, CertifiedKeyPem},
 };
 
-/// Shows that, or changes who does it.
+/// Prints the expiry of each node's certificates, or stores or deletes the CA used for automatic
+/// renewal.
 pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let output = args.admin.output;
@@ -28,14 +29,18 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
         let CertifiedKeyPem { certificate, key } =
             load_cluster_ca(dir).or_exit(ExitReason::Configuration)?;
         client.store_ca(&certificate, &key).await?;
-        print_done(output, "nodes renew their certificates by themselves, months before they end");
+        print_done(
+            output,
+            "nodes now renew their peer certificates automatically, months before they expire",
+        );
         return Ok(());
     }
     if args.forget {
         client.delete_ca().await?;
         print_done(
             output,
-            "`heliograph init-tls --renew` renews the nodes' certificates from now on",
+            "automatic renewal is disabled; renew the certificates with `heliograph init-tls \
+             --renew`",
         );
         return Ok(());
     }
@@ -51,16 +56,17 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
                     row(certificate.kind.to_string(), format_expiry(certificate.not_after, now))
                 }));
                 if node.certificates.is_empty() {
-                    rows.push(row("-".into(), "not known".into()));
+                    rows.push(row("-".into(), "unknown".into()));
                 }
             }
             outln!("{}", format_table(&rows).trim_end());
             outln!(
                 "{}",
                 match has_ca {
-                    true => "nodes renew what proves them to each other by themselves",
+                    true => "nodes renew their peer certificates automatically",
                     false =>
-                        "`heliograph init-tls --renew` renews them; with --keep nodes renew what proves them to each other by themselves",
+                        "renew the certificates with `heliograph init-tls --renew`, or use \
+                         --keep to renew peer certificates automatically",
                 }
             );
         }
@@ -75,14 +81,15 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// The authority that `init-tls` made in `dir`, if it is one.
+/// Loads and validates the cluster CA that `init-tls` created in `dir`.
 fn load_cluster_ca(dir: &Path) -> anyhow::Result<CertifiedKeyPem> {
     let read = |extension: &str| {
         let path = dir.join(format!("{CLUSTER_CA}.{extension}"));
         fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
     };
     let pair = CertifiedKeyPem { certificate: read("crt")?, key: read("key")? };
-    CertificateAuthority::load(&pair)
-        .with_context(|| format!("{} has no authority", dir.display()))?;
+    CertificateAuthority::load(&pair).with_context(|| {
+        format!("{} does not contain a valid certificate authority", dir.display())
+    })?;
     Ok(pair)
 }

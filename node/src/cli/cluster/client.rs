@@ -1,4 +1,4 @@
-//! Which nodes to ask, with which token.
+//! The admin API client used by the operator commands, with failover between nodes.
 
 use std::{
     fs,
@@ -29,37 +29,39 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// How long to leave a node alone that was asked too often and does not say for how long.
+/// Delay before retrying a rate-limited request if the response has no `Retry-After` value.
 const DEFAULT_RETRY_AFTER: Duration = Duration::from_millis(200);
 
-/// Where the node of a machine with the package answers operators, and by which token: as `init-tls` configures it.
+/// The admin URL of a node that was installed from a package on this machine, as configured by
+/// `init-tls`.
 const DEFAULT_ADMIN_URL: &str = "http://127.0.0.1:7401";
 const DEFAULT_TOKEN_FILE: &str = "/etc/heliograph/admin-token";
 
-/// A command line that names no cluster.
+/// An error in finding the cluster's admin API from the command-line arguments.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum EndpointError {
-    /// `dev` does not run there.
-    #[error("no `heliograph dev` runs on {0}: start it, or name the cluster with --url")]
+    /// No `heliograph dev` cluster is running in the data directory.
+    #[error("`heliograph dev` is not running in {0}: start it, or specify a cluster with --url")]
     DevNotRunning(PathBuf),
-    /// `dev` of an earlier release runs there.
-    #[error("the `heliograph dev` on {0} has no admin port: restart it with this release")]
+    /// The running `heliograph dev` is an earlier release that has no admin API.
+    #[error("the `heliograph dev` cluster in {0} has no admin port: restart it with this release")]
     DevTooOld(PathBuf),
-    /// Nor is there one on this machine that this user may speak to.
+    /// No cluster was specified, and the default token file is missing or inaccessible.
     #[error(
-        "name the cluster: --url and --token-file, or the --data-dir of `heliograph dev`; with the package ask as root"
+        "no cluster specified: pass --url and --token-file, or the --data-dir of `heliograph \
+         dev`. For a node installed from a package, run this command as root"
     )]
     NotSpecified,
 }
 
-/// One client a node that may answer.
+/// An admin API client that fails over between the configured nodes.
 pub(crate) struct ClusterClient {
     clients: Vec<AdminClient>,
 }
 
 impl ClusterClient {
-    /// Reads what the command line names.
+    /// Creates a client from the URLs, token file and CA file given on the command line.
     pub(crate) fn from_args(args: &AdminArgs) -> Result<Self, ExitError> {
         let (urls, token_file) = match &args.data_dir {
             Some(dir) => endpoints_from_dev(dir)?,
@@ -84,12 +86,12 @@ impl ClusterClient {
         Ok(Self { clients: urls.iter().map(client).collect::<Result<_, _>>()? })
     }
 
-    /// Asks for the status.
+    /// Returns the cluster status.
     pub(crate) async fn status(&self) -> Result<ClusterStatus, ExitError> {
         self.call(can_retry_idempotent, async |client| client.status().await).await
     }
 
-    /// Changes what becomes of a node.
+    /// Invites, replaces, drains, undrains or removes a node.
     pub(super) async fn change_node(
         &self,
         node: NodeNumber,
@@ -98,13 +100,13 @@ impl ClusterClient {
         self.call(was_not_executed, async |client| client.change_node(node, change).await).await
     }
 
-    /// Changes what clients may do.
+    /// Changes a cluster setting.
     pub(super) async fn update_setting(&self, setting: Setting) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.update_setting(setting.clone()).await)
             .await
     }
 
-    /// Lets devices register; answers the invitation's token.
+    /// Creates an invitation that allows devices to register. Returns its token and details.
     pub(crate) async fn create_invitation(
         &self,
         devices: u32,
@@ -122,17 +124,17 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.invitations().await).await
     }
 
-    /// Withdraws an invitation.
+    /// Revokes an invitation.
     pub(crate) async fn revoke_invitation(&self, id: &str) -> Result<(), ExitError> {
         self.call(was_not_executed, async |client| client.revoke_invitation(id).await).await
     }
 
-    /// Lets a radio in as a gateway.
+    /// Authorizes a radio as a Meshtastic gateway and returns its credentials.
     pub(crate) async fn add_gateway(&self, node: &str) -> Result<GatewayCredentials, ExitError> {
         self.call(can_retry_idempotent, async |client| client.add_gateway(node).await).await
     }
 
-    /// Gives a web user a plan.
+    /// Grants a plan to a web user for the given number of months.
     pub(crate) async fn grant_plan(
         &self,
         account: &str,
@@ -143,22 +145,22 @@ impl ClusterClient {
             .await
     }
 
-    /// Lists orders that are not settled.
+    /// Lists unsettled orders.
     pub(crate) async fn orders(&self) -> Result<Vec<OrderInfo>, ExitError> {
         self.call(can_retry_idempotent, async |client| client.orders().await).await
     }
 
-    /// Lists webhooks that fail.
+    /// Lists webhooks whose deliveries are failing.
     pub(crate) async fn failing_webhooks(&self) -> Result<Vec<WebhookInfo>, ExitError> {
         self.call(can_retry_idempotent, async |client| client.failing_webhooks().await).await
     }
 
-    /// Lists gateways.
+    /// Lists the Meshtastic gateways.
     pub(crate) async fn gateways(&self) -> Result<Vec<GatewayInfo>, ExitError> {
         self.call(can_retry_idempotent, async |client| client.gateways().await).await
     }
 
-    /// Has a gateway transmit nothing, or go on.
+    /// Pauses or resumes a gateway's transmissions.
     pub(crate) async fn pause_gateway(&self, node: &str, is_paused: bool) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| {
             client.set_gateway_paused(node, is_paused).await
@@ -166,13 +168,13 @@ impl ClusterClient {
         .await
     }
 
-    /// Gives a web user messages back.
+    /// Refunds message credits to a web user.
     pub(crate) async fn refund(&self, account: &str, messages: u32) -> Result<(), ExitError> {
         self.call(was_not_executed, async |client| client.refund_messages(account, messages).await)
             .await
     }
 
-    /// Tells where a web user's message is.
+    /// Returns the delivery status of a web user's mesh message.
     pub(crate) async fn mesh_message(
         &self,
         name: &str,
@@ -181,12 +183,13 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.mesh_message(name, id).await).await
     }
 
-    /// Ends a gateway's password.
+    /// Removes a gateway and revokes its password.
     pub(crate) async fn remove_gateway(&self, node: &str) -> Result<(), ExitError> {
         self.call(was_not_executed, async |client| client.remove_gateway(node).await).await
     }
 
-    /// Has nobody get a user's records of Mosaic, or one of them; with `removes` they are gone for good.
+    /// Hides one Mosaic record, or all records of a user. If `remove` is `true`, the records are
+    /// deleted permanently.
     pub(crate) async fn hide_records(
         &self,
         key: &str,
@@ -197,17 +200,17 @@ impl ClusterClient {
         self.call(can_retry_idempotent, hide).await
     }
 
-    /// Has them be read again.
+    /// Makes hidden Mosaic records readable again.
     pub(crate) async fn unhide_records(&self, key: &str) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.unhide_records(key).await).await
     }
 
-    /// What is hidden.
+    /// Lists the hidden Mosaic users and records.
     pub(crate) async fn hidden_records(&self) -> Result<Vec<BlocklistEntry>, ExitError> {
         self.call(can_retry_idempotent, async |client| client.hidden_records().await).await
     }
 
-    /// What moderators did, some at a time.
+    /// Returns one page of the moderation log.
     pub(crate) async fn moderations(
         &self,
         before: u64,
@@ -215,18 +218,18 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.moderation_log(before).await).await
     }
 
-    /// What waits for them.
+    /// Lists the Mosaic records that await moderation.
     pub(crate) async fn unapproved_records(&self) -> Result<Vec<UnapprovedRecord>, ExitError> {
         self.call(can_retry_idempotent, async |client| client.unapproved_records().await).await
     }
 
-    /// Says whether everybody gets one of those.
+    /// Approves or rejects a Mosaic record that awaits moderation.
     pub(crate) async fn moderate_record(&self, id: &str, approve: bool) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.moderate_record(id, approve).await)
             .await
     }
 
-    /// Has the server be somebody's, too.
+    /// Adds a user to this Mosaic server, optionally until an expiry time.
     pub(crate) async fn add_mosaic_user(
         &self,
         key: &str,
@@ -236,12 +239,12 @@ impl ClusterClient {
             .await
     }
 
-    /// Has it be theirs no more.
+    /// Removes a user from this Mosaic server.
     pub(crate) async fn remove_mosaic_user(&self, key: &str) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.remove_mosaic_user(key).await).await
     }
 
-    /// Whose it is, some at a time.
+    /// Returns one page of this Mosaic server's users.
     pub(crate) async fn mosaic_users(
         &self,
         after: Option<&str>,
@@ -271,13 +274,13 @@ impl ClusterClient {
         self.call_with_backoff(prune).await.map_err(|error| self.remote_error(error))
     }
 
-    /// Lets a phone have the id of a device.
+    /// Approves a request to take over a device id.
     pub(crate) async fn approve_takeover(&self, code: &str, device: &str) -> Result<(), ExitError> {
         self.call(was_not_executed, async |client| client.approve_takeover(code, device).await)
             .await
     }
 
-    /// Lists devices, some at a time.
+    /// Returns one page of registered devices.
     pub(crate) async fn devices(
         &self,
         include_names: bool,
@@ -287,12 +290,12 @@ impl ClusterClient {
             .await
     }
 
-    /// Tells of a device.
+    /// Returns the details of a device.
     pub(crate) async fn device(&self, device: &str) -> Result<AdminDeviceInfo, ExitError> {
         self.call(can_retry_idempotent, async |client| client.device(device).await).await
     }
 
-    /// Bans a device, or no longer.
+    /// Bans or unbans a device.
     pub(crate) async fn set_banned(
         &self,
         device: &str,
@@ -301,12 +304,12 @@ impl ClusterClient {
         self.call(was_not_executed, async |client| client.set_banned(device, is_banned).await).await
     }
 
-    /// Grants a device something else than all have.
+    /// Overrides the default quota for a device.
     pub(crate) async fn set_quota(&self, device: &str, quota: Quota) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.set_quota(device, quota).await).await
     }
 
-    /// Keeps ids for who has these keys.
+    /// Reserves device ids for the owners of the given public keys.
     pub(crate) async fn import_devices(
         &self,
         devices: &[(String, String)],
@@ -314,17 +317,18 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.import_devices(devices).await).await
     }
 
-    /// Lists phones that wait for that.
+    /// Lists the pending requests to take over a device id.
     pub(crate) async fn takeover_requests(&self) -> Result<Vec<TakeoverRequest>, ExitError> {
         self.call(can_retry_idempotent, async |client| client.takeover_requests().await).await
     }
 
-    /// Asks what waits for a person.
+    /// Returns the issues that need an operator, such as dead letters and low disk space.
     pub(super) async fn pending_issues(&self) -> Result<PendingIssues, ExitError> {
         self.call(can_retry_idempotent, async |client| client.pending_issues().await).await
     }
 
-    /// Decides about a message that was set aside, or about all; answers how many those were.
+    /// Retries or drops one dead letter, or all if `message` is `None`. Returns the number
+    /// affected.
     pub(super) async fn resolve_dead_letters(
         &self,
         message: Option<DeadLetterId>,
@@ -345,28 +349,28 @@ impl ClusterClient {
         self.call(was_not_executed, async |client| client.salvage(node, action).await).await
     }
 
-    /// Has nodes renew their certificates by themselves, with this authority.
+    /// Stores the CA in the cluster, so that nodes renew their certificates automatically.
     pub(super) async fn store_ca(&self, certificate: &str, key: &str) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.store_ca(certificate, key).await)
             .await
     }
 
-    /// Has them do so no more.
+    /// Deletes the stored CA, which disables automatic certificate renewal.
     pub(super) async fn delete_ca(&self) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.delete_ca().await).await
     }
 
-    /// Whether they do.
+    /// Returns `true` if the cluster stores a CA for automatic certificate renewal.
     pub(super) async fn has_ca(&self) -> Result<bool, ExitError> {
         self.call(can_retry_idempotent, async |client| client.has_ca().await).await
     }
 
-    /// Tells the cluster that it was backed up.
+    /// Records a completed backup in the cluster.
     pub(crate) async fn record_backup(&self, started_ms: u64) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.record_backup(started_ms).await).await
     }
 
-    /// What operators changed lately.
+    /// Returns the audit log of recent operator actions.
     pub(super) async fn audit_log(&self) -> Result<Vec<AuditEntry>, ExitError> {
         self.call(can_retry_idempotent, async |client| client.audit_log().await).await
     }
@@ -376,7 +380,7 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.accept_blob_loss().await).await
     }
 
-    /// Has the load evened out.
+    /// Starts rebalancing replicas and leaders.
     pub(super) async fn rebalance(&self) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.rebalance().await).await
     }
@@ -386,18 +390,19 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.adjust_clock(action).await).await
     }
 
-    /// Declares an upgrade finished.
+    /// Finishes an upgrade, which enables the features of the new release.
     pub(super) async fn finish_upgrade(&self) -> Result<(), ExitError> {
         self.call(can_retry_idempotent, async |client| client.finish_upgrade().await).await
     }
 
-    /// Has the leaders of all groups begin copies.
+    /// Starts a backup snapshot on the leader of every group.
     pub(crate) async fn start_backup(&self) -> Result<Vec<PendingSnapshot>, ExitError> {
         let request = async |client: AdminClient| client.start_backup().await;
         self.call_with_backoff(request).await.map_err(|error| self.remote_error(error))
     }
 
-    /// Waits until a copy is written; none where it is lost.
+    /// Waits until a backup snapshot is written. Returns `None` if the snapshot is no longer
+    /// available.
     pub(crate) async fn wait_for_snapshot(
         &self,
         pending: &PendingSnapshot,
@@ -406,7 +411,7 @@ impl ClusterClient {
         self.none_if_snapshot_lost(self.call_with_backoff(request).await)
     }
 
-    /// Reads a piece of a copy; none where the copy is lost.
+    /// Reads one chunk of a backup snapshot. Returns `None` if the snapshot is no longer available.
     pub(crate) async fn read_snapshot_chunk(
         &self,
         snapshot: &BackupSnapshot,
@@ -417,7 +422,7 @@ impl ClusterClient {
         self.none_if_snapshot_lost(self.call_with_backoff(request).await)
     }
 
-    /// None for what a node does not keep any more, or cannot be asked for.
+    /// Converts an error to `None` if the node has deleted the snapshot or is unreachable.
     fn none_if_snapshot_lost<T>(
         &self,
         result: Result<T, ClientError>,
@@ -430,9 +435,10 @@ impl ClusterClient {
         }
     }
 
-    /// Reads a piece of a blob; empty where nobody holds that any more.
+    /// Reads one chunk of a blob. Returns an empty chunk if the blob has been deleted.
     pub(crate) async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ExitError> {
-        /// How often those who have it may be silent: for a restart of a node.
+        /// Maximum number of attempts while the blob's replicas are unavailable, enough to outlast
+        /// a node restart.
         const MAX_ATTEMPTS: u32 = 30;
         const RETRY_DELAY: Duration = Duration::from_secs(1);
         for _ in 0..MAX_ATTEMPTS {
@@ -464,7 +470,7 @@ impl ClusterClient {
         }
     }
 
-    /// Asks one node after the other, as long as `may_repeat` allows.
+    /// Tries a request on each node in turn, for as long as `should_retry` accepts the error.
     async fn call<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
         should_retry: impl Fn(&ClientError) -> bool,
@@ -492,19 +498,19 @@ impl ClusterClient {
     fn remote_error(&self, error: ClientError) -> ExitError {
         let urls: Vec<_> =
             self.clients.iter().map(|client| client.endpoint().to_string()).collect();
-        let context = format!("at {}", urls.join(", "));
+        let context = format!("request to {} failed", urls.join(", "));
         ExitError::new(ExitReason::Remote, anyhow::Error::new(error).context(context))
     }
 }
 
-/// Whether the answer is missing. Where nothing is changed, another node may be asked whatever went
-/// wrong on the way.
+/// Returns `true` if an idempotent request may be retried on another node. This includes errors
+/// after which the outcome is unknown.
 fn can_retry_idempotent(error: &ClientError) -> bool {
     matches!(error, ClientError::ConnectionLost | ClientError::Timeout) || was_not_executed(error)
 }
 
-/// Whether nothing was done, and another node may know more: this one does not answer, or knows no
-/// cluster or no leader yet.
+/// Returns `true` if the request was definitely not executed, so any request may be retried on
+/// another node. The node was unreachable, or had no cluster or leader yet.
 fn was_not_executed(error: &ClientError) -> bool {
     match error {
         ClientError::Connect(_) => true,
@@ -513,7 +519,8 @@ fn was_not_executed(error: &ClientError) -> bool {
     }
 }
 
-/// What the command line names or, where it leaves that out, the node of this machine.
+/// Returns the admin URLs and token file from the command line, defaulting to those of the local
+/// node.
 fn endpoints_from_args(args: &AdminArgs) -> Result<(Vec<String>, PathBuf), EndpointError> {
     let default_token = || Some(PathBuf::from(DEFAULT_TOKEN_FILE)).filter(|token| token.exists());
     let token =
@@ -523,7 +530,7 @@ fn endpoints_from_args(args: &AdminArgs) -> Result<(Vec<String>, PathBuf), Endpo
     Ok((urls, token))
 }
 
-/// What a running `dev` wrote.
+/// Returns the admin URLs and token file from the manifest of a running `heliograph dev`.
 fn endpoints_from_dev(dir: &Path) -> Result<(Vec<String>, PathBuf), ExitError> {
     let Some(cluster) = dev::read_manifest(dir).or_exit(ExitReason::Configuration)? else {
         return Err(ExitError::new(

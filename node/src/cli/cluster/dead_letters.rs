@@ -1,4 +1,4 @@
-//! What waits for a person, and what is decided about it.
+//! Lists, retries and drops dead letters, and shows other issues that need an operator.
 
 use std::time::Duration;
 
@@ -13,17 +13,17 @@ use crate::{
     exit::ExitError,
 };
 
-/// Lists what waits, or decides about it.
+/// Retries or drops the selected dead letters, or lists the pending issues if none are selected.
 pub(super) async fn run(args: &DeadLettersArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let (id, action, verb) = match (args.repeat, args.drop) {
-        (Some(selector), _) => (selector.0, DeadLetterAction::Retry, "tried again"),
+        (Some(selector), _) => (selector.0, DeadLetterAction::Retry, "retried"),
         (None, Some(id)) => (Some(id), DeadLetterAction::Drop, "dropped"),
         (None, None) => return list(&client, args.admin.output).await,
     };
     let count = client.resolve_dead_letters(id, action).await?;
     match args.admin.output {
-        OutputFormat::Text => outln!("done: {count} messages {verb}"),
+        OutputFormat::Text => outln!("done: {count} dead letters {verb}"),
         OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "count": count })),
     }
     Ok(())
@@ -37,7 +37,7 @@ async fn list(client: &ClusterClient, output: OutputFormat) -> Result<(), ExitEr
             outln!("{}", format_issues(&issues, now_ms).trim_end());
         }
         OutputFormat::Json => {
-            outln!("{}", serde_json::to_string(&issues).context("cannot write JSON")?)
+            outln!("{}", serde_json::to_string(&issues).context("cannot serialize JSON")?)
         }
     }
     Ok(())
@@ -54,17 +54,17 @@ fn format_issues(issues: &PendingIssues, now_ms: u64) -> String {
         lines.push(format_table(&rows).trim_end().to_owned());
     }
     if issues.omitted > 0 {
-        lines.push(format!("and {} more messages", issues.omitted));
+        lines.push(format!("and {} more dead letters", issues.omitted));
     }
     for node in &issues.low_disk_nodes {
-        lines.push(format!("node {node} is short of disk space: free some, or enlarge the disk"));
+        lines.push(format!("node {node} is low on disk space: free up space or enlarge the disk"));
     }
     if lines.is_empty() && issues.unreachable_shards.is_empty() {
-        lines.push("nothing waits for a person".to_owned());
+        lines.push("no dead letters or other pending issues".to_owned());
     }
     if !issues.unreachable_shards.is_empty() {
         let shards: Vec<_> = issues.unreachable_shards.iter().map(ToString::to_string).collect();
-        lines.push(format!("not known, since nobody leads them now: shards {}", shards.join(", ")));
+        lines.push(format!("cannot check shards that have no leader: {}", shards.join(", ")));
     }
     lines.join("\n")
 }
@@ -89,7 +89,10 @@ mod tests {
 
     #[test]
     fn output_lists_dead_letters_low_disks_and_unreachable_shards() {
-        assert_eq!(format_issues(&PendingIssues::default(), 0), "nothing waits for a person");
+        assert_eq!(
+            format_issues(&PendingIssues::default(), 0),
+            "no dead letters or other pending issues"
+        );
         let dead_letter = DeadLetter {
             id: DeadLetterId { shard: 3, number: 17 },
             kind: 1,
@@ -106,11 +109,10 @@ mod tests {
         };
         assert_eq!(
             format_issues(&issues, 62_500),
-            "MESSAGE  KIND  REASON           SINCE  TRIED    WHY\n\
-             3-17     1     message-refused  1m 1s  6 times  the account is closed\n\
-             and 2 more messages\n\
-             node 4 is short of disk space: free some, or enlarge the disk\n\
-             not known, since nobody leads them now: shards 0, 5"
+            "MESSAGE  KIND  REASON           SINCE  TRIED    WHY\n3-17     1     \
+             message-refused  1m 1s  6 times  the account is closed\nand 2 more dead \
+             letters\nnode 4 is low on disk space: free up space or enlarge the disk\ncannot \
+             check shards that have no leader: 0, 5"
         );
     }
 }

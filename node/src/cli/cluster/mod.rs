@@ -1,15 +1,15 @@
-//! `heliograph cluster`: what operators see and change, over a node's admin port.
+//! `heliograph cluster`: inspects and manages a cluster through the admin API.
 //!
-//! - [`args`]: the command line.
-//! - [`client`]: which nodes to ask, with which token.
-//! - [`render`]: status for people.
-//! - [`dead_letters`]: what waits for a person.
-//! - [`certificates`]: until when they are good.
-//! - [`audit`]: what was changed.
-//! - [`mod@top`]: status again and again.
-//! - [`wait_condition`], [`wait_for`]: until a change is done.
+//! - [`args`]: command-line arguments.
+//! - [`client`]: the admin client, with failover between nodes.
+//! - [`render`]: formats the cluster status as text.
+//! - [`dead_letters`]: lists, retries and drops dead letters.
+//! - [`certificates`]: shows certificate expiry and configures automatic renewal.
+//! - [`audit`]: shows the audit log.
+//! - [`mod@top`]: refreshes the status continuously.
+//! - [`wait_condition`], [`wait`]: implement `--wait`.
 //! - [`salvage`]: recovers messages from diverged replicas.
-//! - [`recover_quorum`]: offline, after the loss of a quorum.
+//! - [`recover_quorum`]: recovers from a permanent loss of quorum, offline.
 
 mod args;
 mod audit;
@@ -48,7 +48,7 @@ use crate::{
     signals::Signals,
 };
 
-/// Runs the command.
+/// Runs `heliograph cluster`.
 pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
     match &args.command {
         ClusterCommand::Status(args) => block_on(show_status(&args.admin)),
@@ -68,12 +68,14 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
             args,
             NodeChange::Replace,
             WaitCondition::FullyReplicated,
-            "may come with an empty disk",
+            "may rejoin with an empty disk",
         )),
         ClusterCommand::Drain(args) => {
             let (until, message) = match args.until_undrain {
-                true => (DrainUntil::Undrain, "is drained until `undrain`"),
-                false => (DrainUntil::Restart, "is drained until it is restarted"),
+                true => {
+                    (DrainUntil::Undrain, "is draining, and stays drained until you run `undrain`")
+                }
+                false => (DrainUntil::Restart, "is draining, and stays drained until it restarts"),
             };
             block_on(change_node(
                 &args.change,
@@ -86,13 +88,13 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
             args,
             NodeChange::Undrain,
             WaitCondition::Active,
-            "takes its full part again",
+            "is returning to service",
         )),
         ClusterCommand::Remove(args) => block_on(change_node(
             args,
             NodeChange::Remove,
             WaitCondition::Removed,
-            "leaves the cluster",
+            "is leaving the cluster",
         )),
     }
 }
@@ -114,7 +116,7 @@ fn print_status(output: OutputFormat, status: &ClusterStatus) -> Result<(), Exit
             outln!("{}", render::format_status(status, clock::since_epoch().as_secs()).trim_end())
         }
         OutputFormat::Json => {
-            outln!("{}", serde_json::to_string(status).context("cannot write JSON")?)
+            outln!("{}", serde_json::to_string(status).context("cannot serialize JSON")?)
         }
     }
     Ok(())
@@ -131,7 +133,7 @@ async fn join(args: &JoinArgs) -> Result<(), ExitError> {
 async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
     let setting = args.parse().or_exit(ExitReason::Configuration)?;
     ClusterClient::from_args(&args.admin)?.update_setting(setting).await?;
-    print_done(args.admin.output, "it is in force on all nodes within a second");
+    print_done(args.admin.output, "the setting takes effect on all nodes within 1 second");
     Ok(())
 }
 
@@ -150,7 +152,10 @@ async fn accept_blob_loss(args: &AdminArgs) -> Result<(), ExitError> {
 
 async fn finish_upgrade(args: &AdminArgs) -> Result<(), ExitError> {
     ClusterClient::from_args(args)?.finish_upgrade().await?;
-    print_done(args.output, "all that the nodes' release brings is switched on");
+    print_done(
+        args.output,
+        "the upgrade is finished and all features of the new release are enabled",
+    );
     Ok(())
 }
 
@@ -185,10 +190,10 @@ async fn show_settings(args: &AdminArgs) -> Result<(), ExitError> {
 
 async fn rebalance(args: &RebalanceArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    let mut signals = Signals::listen().context("cannot listen for signals")?;
+    let mut signals = Signals::listen().context("cannot install signal handlers")?;
     client.rebalance().await?;
     match args.admin.output {
-        OutputFormat::Text => outln!("the load is being evened out"),
+        OutputFormat::Text => outln!("rebalancing started"),
         OutputFormat::Json => outln!("{}", json!({ "outcome": "begun" })),
     }
     if args.wait {
@@ -218,8 +223,9 @@ async fn change_node(
 ) -> Result<(), ExitError> {
     let (node, output) = (args.node, args.admin.output);
     let client = ClusterClient::from_args(&args.admin)?;
-    // From before the change: whoever interrupts us then hears that it goes on.
-    let mut signals = Signals::listen().context("cannot listen for signals")?;
+    // Install the handlers before sending the request, so that Ctrl-C always reports that the
+    // operation continues.
+    let mut signals = Signals::listen().context("cannot install signal handlers")?;
     let outcome = client.change_node(node, &change).await?;
     print_change(output, node, &outcome, message);
     if args.wait {
@@ -242,9 +248,10 @@ fn print_change(
     }
     outln!("node {node} {message}");
     if let Some(token) = &outcome.token {
-        outln!("\nIts one-use token, shown this once:\n\n{token}\n");
+        outln!("\nSingle-use join token (shown only once):\n\n{token}\n");
         outln!(
-            "Write it to a file on the node, name that in `node.join-token-file`, start the node."
+            "Save the token to a file on the node, set `node.join-token-file` to that file, and \
+             start the node."
         );
     }
 }
@@ -255,6 +262,6 @@ pub(crate) fn block_on<T>(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .context("cannot start the runtime")?;
+        .context("cannot start the Tokio runtime")?;
     runtime.block_on(future)
 }

@@ -1,4 +1,5 @@
-//! `heliograph cluster recover`: new quorums out of what is left. Offline.
+//! `heliograph cluster recover`: rebuilds quorums from the data directories of stopped surviving
+//! nodes.
 
 use std::path::PathBuf;
 
@@ -16,24 +17,25 @@ use heliograph_cluster::{
     quorum_recovery::{self, GroupPlan, RecoveryError, RecoveryPlan, Survivor},
 };
 
-/// What must be typed.
+/// An error in the arguments of `cluster recover`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum RecoverArgsError {
-    /// The option is not there.
+    /// The `--yes-lose-data` flag is missing.
     #[error(
-        "nothing was changed: read the above, make sure that the lost nodes never start again, then repeat with --yes-lose-data"
+        "nothing was changed: review the recovery plan, make sure that the lost nodes can never \
+         start again, then run the command with --yes-lose-data"
     )]
     NotConfirmed,
-    /// A directory stands twice.
-    #[error("two of the directories are node {0}'s: name each survivor once")]
+    /// Two data directories belong to the same node.
+    #[error("two data directories belong to node {0}: specify each surviving node once")]
     DuplicateNode(NodeId),
-    /// Directories of different clusters.
-    #[error("{0} is of another cluster than the first directory")]
+    /// The data directories belong to different clusters.
+    #[error("{0} belongs to a different cluster than the first data directory")]
     ClusterMismatch(PathBuf),
 }
 
-/// Runs the command.
+/// Runs `heliograph cluster recover`.
 pub(super) fn run(args: &RecoverQuorumArgs) -> Result<(), ExitError> {
     block_on(async {
         let (survivors, _locks) = open_survivors(args)?;
@@ -52,7 +54,7 @@ async fn recover(args: &RecoverQuorumArgs, survivors: &[Survivor]) -> Result<(),
     match args.output {
         OutputFormat::Text => outln!("{}", format_plan(&plan)),
         OutputFormat::Json => {
-            outln!("{}", serde_json::to_string(&plan).context("cannot write JSON")?)
+            outln!("{}", serde_json::to_string(&plan).context("cannot serialize JSON")?)
         }
     }
     if !args.yes_lose_data {
@@ -60,12 +62,12 @@ async fn recover(args: &RecoverQuorumArgs, survivors: &[Survivor]) -> Result<(),
     }
     quorum_recovery::apply(&plan, survivors).await.map_err(to_exit_error)?;
     if args.output == OutputFormat::Text {
-        outln!("Written. Start the survivors, all of them; then replace what was lost.");
+        outln!("Recovery applied. Start all surviving nodes, then replace the lost nodes.");
     }
     Ok(())
 }
 
-/// Locks and opens each directory: a running node keeps it.
+/// Locks and opens each survivor's data directory. Fails if a running node holds the lock.
 fn open_survivors(args: &RecoverQuorumArgs) -> Result<(Vec<Survivor>, Vec<DataDir>), ExitError> {
     let (mut survivors, mut locks): (Vec<Survivor>, Vec<DataDir>) = (Vec::new(), Vec::new());
     let mut cluster_id = None;
@@ -82,7 +84,7 @@ fn open_survivors(args: &RecoverQuorumArgs) -> Result<(Vec<Survivor>, Vec<DataDi
                 RecoverArgsError::DuplicateNode(node),
             ));
         }
-        // Bounds of writing: any will do for what is read and the few bytes that are written.
+        // The default storage limits are sufficient, because recovery writes only a few bytes.
         let stores = serve::open_stores(&StorageSection::default(), &dir)?;
         survivors.push(Survivor { node, storages: stores });
         locks.push(dir);
@@ -112,13 +114,12 @@ fn format_plan(plan: &RecoveryPlan) -> String {
     rows.extend(plan.lost_groups().map(group_row));
     let intact = plan.groups.len() - plan.lost_groups().count();
     format!(
-        "RECOVERY OF A LOST QUORUM\n\n\
-         Survivors: {}. Struck out for ever: {}.\n\
-         {} groups have lost their quorum, {intact} have not.\n\n{}\n\
-         Of each group above, what was accepted after \"up to\" (term:index) and was only on lost\n\
-         voters IS LOST. It cannot be told how much that was: the survivors never heard of it.\n\
-         Clients that were answered \"accepted\" will not send it again.\n\
-         If a lost node is started again it may serve clients from its old data: destroy its disk.\n",
+        "QUORUM RECOVERY PLAN\n\nSurviving nodes: {}. Permanently removed nodes: {}.\n{} groups \
+         have lost their quorum, {intact} have not.\n\n{}\nIn each group above, data that was \
+         accepted after the log position shown (term:index) and\nstored only on lost voters IS \
+         LOST. The amount is unknown, because the survivors never\nreceived that data. Clients \
+         do not resend messages that were accepted.\nDestroy the disks of the lost nodes. If a \
+         lost node starts again, it may serve stale data.\n",
         format_nodes(&plan.survivors),
         format_nodes(&plan.removed),
         plan.lost_groups().count(),

@@ -1,4 +1,4 @@
-//! Status for people: short aligned tables.
+//! Formats the cluster status as aligned text tables.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,14 +16,18 @@ use indicatif::HumanBytes;
 
 use crate::{clock, pki::certificate::EXPIRY_WARNING_DAYS};
 
-/// The most groups that are shown one by one when they are well: more would scroll the trouble away.
+/// Maximum number of groups for which healthy groups are listed too. A longer list would scroll
+/// problems off the screen.
 const MAX_LISTED_HEALTHY_GROUPS: usize = 4;
 
-/// Days before its end at which a certificate by ACME is overdue, as the alert has it: the cluster
-/// renews it with a third of its time left, which may be less than a month.
+/// Remaining validity, in days, below which an ACME certificate is overdue for renewal. The
+/// Prometheus alert uses the same value.
+///
+/// The cluster renews ACME certificates when a third of their lifetime remains, which can be less
+/// than the usual warning period.
 const ACME_WARNING_DAYS: u64 = 7;
 
-/// The whole status at `now`, in seconds since the Unix epoch.
+/// Formats the full cluster status. `now` is in seconds since the Unix epoch.
 pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
     let mut text = String::new();
     // Writing into a string cannot fail.
@@ -58,7 +62,7 @@ pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
     text
 }
 
-/// All settings at `settings`, each with what it is.
+/// Formats the settings as a table of names, values and descriptions.
 pub(super) fn format_settings(settings: &[Setting]) -> String {
     let mut rows = vec![["SETTING", "VALUE", "WHAT IT IS"].map(str::to_owned).to_vec()];
     rows.extend(settings.iter().map(|setting| {
@@ -122,13 +126,13 @@ fn format_nodes(nodes: &[NodeStatus]) -> String {
     }
     let mut text = format_table(&rows);
     for node in nodes.iter().filter(|node| !node.ready) {
-        let reason = node.reason.as_deref().unwrap_or("it is not ready");
-        let _ = writeln!(text, "node {} does not serve: {reason}", node.id);
+        let reason = node.reason.as_deref().unwrap_or("reason unknown");
+        let _ = writeln!(text, "node {} is not ready: {reason}", node.id);
     }
     text
 }
 
-/// Of each kind the one that ends first.
+/// Formats one line per certificate kind, for the certificate that expires first.
 fn format_certificates(nodes: &[NodeStatus], now: u64) -> String {
     use CertificateKind::{Acme, Ca, Client, Peer};
     let line = |kind| {
@@ -141,41 +145,46 @@ fn format_certificates(nodes: &[NodeStatus], now: u64) -> String {
         let (not_after, node) = expiries.min()?;
         let advice = match (kind, not_after.saturating_sub(now) / clock::SECS_PER_DAY) {
             (_, EXPIRY_WARNING_DAYS..) | (Acme, ACME_WARNING_DAYS..) => "",
-            (Acme, _) => ": the nodes' logs say why it is not renewed",
-            (Ca, _) => ": change the authority (docs/operations.md, Certificates)",
-            (Peer | Client, _) => ": renew it, with `heliograph init-tls --renew` if that made it",
+            (Acme, _) => ": check the node logs for renewal errors",
+            (Ca, _) => ": rotate the certificate authority (docs/operations.md, Certificates)",
+            (Peer | Client, _) => {
+                ": renew it (use `heliograph init-tls --renew` if init-tls issued it)"
+            }
         };
         Some(format!(
-            "the first {kind} certificate, of node {node}, {}{advice}\n",
+            "next {kind} certificate to expire: node {node}, {}{advice}\n",
             format_expiry(not_after, now)
         ))
     };
     [Peer, Ca, Client, Acme].into_iter().filter_map(line).collect()
 }
 
-/// What is to be said at `now` of a certificate with this end.
+/// Formats the time until a certificate expires. Both arguments are in seconds since the Unix
+/// epoch.
 pub(super) fn format_expiry(not_after: u64, now: u64) -> String {
     match not_after.checked_sub(now) {
-        Some(remaining) => format!("ends in {} days", remaining / clock::SECS_PER_DAY),
-        None => "has ended".to_owned(),
+        Some(remaining) => format!("expires in {} days", remaining / clock::SECS_PER_DAY),
+        None => "expired".to_owned(),
     }
 }
 
 fn format_upgrade(UpgradeStatus { older, unreachable }: &UpgradeStatus) -> String {
     let state = match (older.as_slice(), unreachable.as_slice()) {
-        ([], []) => "can be finished: `heliograph cluster finish-upgrade` ends the way back".into(),
+        ([], []) => {
+            "can be finished: run `heliograph cluster finish-upgrade` (prevents rollback)".into()
+        }
         ([], unreachable) => {
-            format!("is under way: node {} does not answer", format_node_ids(unreachable))
+            format!("is in progress: node {} is unreachable", format_node_ids(unreachable))
         }
         (older, _) => {
-            format!("is under way: node {} runs an older release", format_node_ids(older))
+            format!("is in progress: node {} runs an older release", format_node_ids(older))
         }
     };
-    format!("an upgrade {state}\n")
+    format!("the upgrade {state}\n")
 }
 
 fn is_healthy(group: &GroupStatus) -> bool {
-    // In any order: the preferred leader changes without a move.
+    // Ignore the order, because the preferred leader can change without a replica move.
     let is_in_place = group.target.len() == group.voters.len()
         && group.target.iter().all(|replica| group.voters.contains(replica));
     let voters = group.voters.len().max(group.configured_voters);
@@ -207,7 +216,8 @@ fn format_groups(groups: &[GroupStatus]) -> String {
     text + &format_blocked_groups(groups)
 }
 
-/// For whom groups without a leader wait, where replicas that are there have no say.
+/// Formats the nodes that leaderless groups are waiting for because their other replicas are
+/// corrupt and cannot vote.
 fn format_blocked_groups(groups: &[GroupStatus]) -> String {
     let mut counts: BTreeMap<(String, String), usize> = BTreeMap::new();
     for group in groups.iter().filter(|g| g.leader.is_none() && !g.corrupt.is_empty()) {
@@ -220,7 +230,8 @@ fn format_blocked_groups(groups: &[GroupStatus]) -> String {
     }
     let line = |((missing, corrupt), count): (&(String, String), &usize)| {
         format!(
-            "{count} groups wait for node {missing}: their replicas on node {corrupt} are damaged\n"
+            "{count} groups are waiting for node {missing}: their replicas on node {corrupt} \
+             are corrupt\n"
         )
     };
     counts.iter().map(line).collect()
@@ -258,7 +269,7 @@ fn format_replicas(replicas: &[ReplicaStatus]) -> String {
     }
 }
 
-/// Columns as wide as their widest cell, two spaces between them.
+/// Formats rows as a left-aligned table, with two spaces between columns.
 pub(super) fn format_table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
@@ -292,7 +303,7 @@ mod tests {
             json!({"id": id, "address": format!("relay-{id}.example.org:7400"), "zone": "",
                 "state": "active", "liveness": if ready { "live" } else { "gone" },
                 "silent_ms": (!ready).then_some(65_500), "version": ready.then_some("0.1.0"),
-                "ready": ready, "reason": (!ready).then_some("it does not answer"),
+                "ready": ready, "reason": (!ready).then_some("no response"),
                 "leads": 2, "holds": 2, "disk_free_bytes": 1u64 << 30, "log_bytes": null})
         };
         serde_json::from_value(json!({
@@ -313,7 +324,7 @@ cluster ab: degraded, 2 nodes, 2 groups
 NODE  ADDRESS                   ZONE  STATE   LIVE      LEADS  HOLDS  DISK FREE  LOG  VERSION
 1     relay-1.example.org:7400  -     active  live      2      2      1.00 GiB   -    0.1.0
 2     relay-2.example.org:7400  -     active  gone 65s  2      2      1.00 GiB   -    -
-node 2 does not serve: it does not answer
+node 2 is not ready: no response
 
 GROUP    LEADER  TERM  COMMITTED  VOTERS  ANSWER  LEARNERS
 meta     1       4     77         1,2.3   1 of 2  -
@@ -344,13 +355,19 @@ shard 0  3   -     12
         sample.nodes[1].certificates = vec![expiry(CertificateKind::Peer, 50)];
         let output_contains =
             |now: u64, line: &str| format_status(&sample, now * 86_400).contains(line);
-        assert!(output_contains(10, "the first peer certificate, of node 2, ends in 40 days\n"));
-        assert!(output_contains(10, "the first acme certificate, of node 1, ends in 15 days\n"));
+        assert!(output_contains(
+            10,
+            "next peer certificate to expire: node 2, expires in 40 days\n"
+        ));
+        assert!(output_contains(
+            10,
+            "next acme certificate to expire: node 1, expires in 15 days\n"
+        ));
         assert!(output_contains(
             21,
-            "ends in 29 days: renew it, with `heliograph init-tls --renew`"
+            "expires in 29 days: renew it (use `heliograph init-tls --renew`"
         ));
-        assert!(output_contains(26, "of node 1, has ended: the nodes' logs say why"));
+        assert!(output_contains(26, "node 1, expired: check the node logs"));
     }
 
     #[test]
@@ -359,12 +376,12 @@ shard 0  3   -     12
             let upgrade = Some(UpgradeStatus { older, unreachable });
             format_status(&ClusterStatus { upgrade, ..sample_status() }, 0).contains(line)
         };
-        assert!(output_contains(vec![1], vec![2], "under way: node 1 runs an older release"));
-        assert!(output_contains(vec![], vec![2], "under way: node 2 does not answer"));
+        assert!(output_contains(vec![1], vec![2], "in progress: node 1 runs an older release"));
+        assert!(output_contains(vec![], vec![2], "in progress: node 2 is unreachable"));
         assert!(output_contains(
             vec![],
             vec![],
-            "can be finished: `heliograph cluster finish-upgrade`"
+            "can be finished: run `heliograph cluster finish-upgrade`"
         ));
     }
 
@@ -379,12 +396,15 @@ shard 0  3   -     12
         let third = NodeStatus { id: 3, ..sample.nodes[1].clone() };
         sample.nodes.push(third);
         sample.nodes[1].liveness = Liveness::Live;
-        assert!(output_contains(&sample, "it waits for node 3, which does not answer"));
+        assert!(output_contains(&sample, "waiting for node 3, which is unreachable"));
         sample.nodes[2].liveness = Liveness::Live;
         sample.nodes[2].state = NodeState::Draining;
-        assert!(!output_contains(&sample, "cannot leave"), "a replica is on its way");
+        assert!(
+            !output_contains(&sample, "cannot leave"),
+            "a replica move in progress should not count as blocked"
+        );
         sample.moves.clear();
-        assert!(output_contains(&sample, "it waits for node 3, which is drained"));
+        assert!(output_contains(&sample, "waiting for node 3, which is drained"));
     }
 
     #[test]
@@ -403,7 +423,7 @@ shard 0  3   -     12
         sample.groups = (0..17).map(group).collect();
         assert_eq!(format_blocked_groups(&sample.groups), "");
         sample.groups.iter_mut().for_each(|group| group.corrupt = vec![2]);
-        let expected = "17 groups wait for node 1: their replicas on node 2 are damaged\n";
+        let expected = "17 groups are waiting for node 1: their replicas on node 2 are corrupt\n";
         assert_eq!(format_blocked_groups(&sample.groups), expected);
     }
 

@@ -9,7 +9,7 @@ use crate::{
     exit::{ExitError, ExitReason},
 };
 
-/// Runs the command. Fails if any message was rejected.
+/// Runs `heliograph cluster salvage`. Fails if any message was rejected.
 pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
     let action = match (args.discard, args.yes_lose_data) {
         (false, _) => SalvageAction::Replay,
@@ -20,7 +20,7 @@ pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
     match args.admin.output {
         OutputFormat::Text => outln!("{}", format_report(args.node, action, &report)),
         OutputFormat::Json => {
-            outln!("{}", serde_json::to_string(&report).context("cannot write JSON")?)
+            outln!("{}", serde_json::to_string(&report).context("cannot serialize JSON")?)
         }
     }
     if report.rejected > 0 {
@@ -42,7 +42,8 @@ fn format_report(node: u16, action: SalvageAction, report: &SalvageReport) -> St
             let mut text = format!(
                 "Salvaged {salvaged} messages ({already_present} already present, {expired} \
                  expired, {rejected} rejected).\nOnly messages are salvaged. Repeat any key \
-                 revocation, ban or setting from the affected period, and ask users to do the same."
+                 revocation, ban or setting change from the affected period, and ask users to \
+                 do the same."
             );
             if rejected == 0 {
                 text += &format!(

@@ -1,4 +1,4 @@
-//! `heliograph top`: the status of a cluster, again and again, on a terminal.
+//! `heliograph top`: shows the cluster status in the terminal and refreshes it continuously.
 
 use std::{io::Write as _, time::Duration};
 
@@ -8,22 +8,22 @@ use rustix::termios::tcgetwinsize;
 use super::{args::AdminArgs, block_on, client::ClusterClient, print_status, render};
 use crate::{cli::console::OutputFormat, clock, exit::ExitError, signals::Signals};
 
-/// How often it asks.
+/// Interval between status requests.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Where nobody tells how many lines there are.
+/// Terminal height to assume if the actual height is unknown.
 const DEFAULT_TERMINAL_ROWS: usize = 24;
-/// Another screen, which goes when it ends; and back to what was there.
+/// The escape sequences that enter and leave the terminal's alternate screen.
 const ALTERNATE_SCREEN: [&str; 2] = ["\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"];
 
-/// Shows it until Ctrl-C.
+/// Shows the cluster status until the user presses Ctrl-C.
 pub(crate) fn run(args: &AdminArgs) -> Result<(), ExitError> {
     block_on(watch(args))
 }
 
 async fn watch(args: &AdminArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(args)?;
-    let mut signals = Signals::listen().context("cannot listen for signals")?;
-    // Who cannot be reached at first was named wrongly.
+    let mut signals = Signals::listen().context("cannot install signal handlers")?;
+    // Exit if the first request fails, because the connection options are probably wrong.
     let mut result = client.status().await;
     if args.output == OutputFormat::Json || result.is_err() {
         return print_status(args.output, &result?);
@@ -45,12 +45,12 @@ async fn watch(args: &AdminArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// As much of `text` as a screen of so many lines shows, over what was there.
+/// Renders a frame that overwrites the screen with as much of `text` as fits in `rows` lines.
 fn render_frame(text: &str, rows: usize) -> String {
     let total = text.trim_end().lines().count();
-    // The last one is for what is left out.
+    // Reserve a line for the number of omitted lines.
     let visible = if total < rows { total } else { rows.saturating_sub(2) };
-    // Each line ends what was behind it; the last of it what was below.
+    // Erase the previous frame to the right of each line and below the last line.
     let mut frame: String =
         text.lines().take(visible).map(|line| format!("{line}\x1b[K\r\n")).collect();
     if visible < total {
@@ -66,7 +66,8 @@ fn terminal_rows() -> usize {
         .unwrap_or(DEFAULT_TERMINAL_ROWS)
 }
 
-/// A terminal that is gone ends the process by its signal.
+/// Writes to the terminal. Errors are ignored, because a closed terminal stops the process with a
+/// signal.
 fn draw(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());

@@ -1,4 +1,5 @@
-//! Waiting until a change is done, with a progress bar.
+//! Implements `--wait`: polls the cluster status until an operation finishes, and shows a progress
+//! bar.
 
 use std::time::Duration;
 
@@ -14,33 +15,35 @@ use crate::{
     signals::{SignalEvent, Signals},
 };
 
-/// How often the status is asked for: a replica takes seconds at least.
+/// Interval between status requests. Moving a replica takes seconds or longer, so faster polling
+/// would not help.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long no node may answer before the waiting ends.
+/// Maximum time to keep waiting while no node responds.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why the waiting ended early.
+/// The reason why `--wait` stopped before the operation finished.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum WaitError {
-    /// Ctrl-C.
+    /// The user pressed Ctrl-C.
     #[error(
-        "stopped waiting; the cluster goes on with it: `heliograph cluster status` shows how far it is"
+        "stopped waiting, but the operation continues: check its progress with `heliograph \
+         cluster status`"
     )]
     Interrupted,
-    /// Somebody ran `undrain`.
-    #[error("the removal of node {0} was called off: `heliograph cluster audit` shows when")]
+    /// An operator canceled the removal with `undrain`.
+    #[error("the removal of node {0} was canceled: see `heliograph cluster audit`")]
     RemovalCanceled(NodeNumber),
 }
 
-/// Waits until `goal` is reached; answers the status that shows it.
+/// Waits until `condition` is met, and returns the status that satisfied it.
 pub(super) async fn wait_for(
     client: &ClusterClient,
     condition: WaitCondition,
     signals: &mut Signals,
 ) -> Result<ClusterStatus, ExitError> {
     tokio::select! {
-        biased; // a person's wish first
+        biased; // Ctrl-C takes precedence.
         () = wait_for_interrupt(signals) => {
             Err(ExitError::new(ExitReason::Interrupted, WaitError::Interrupted))
         }
@@ -74,26 +77,28 @@ async fn poll_until(
                 }
                 reporter.update(condition.blocker(&status), &bar);
                 if let Some(node) = condition.removable_node(&status) {
-                    // What is in its way is gone; a refusal is asked again.
+                    // The node has no replicas left, so it can be removed. The next poll retries if
+                    // this request fails.
                     let _ = client.change_node(node, &NodeChange::Remove).await;
                 }
             }
             Err(failure) if last_response.elapsed() > UNREACHABLE_TIMEOUT => return Err(failure),
-            Err(_) => bar.set_message("no node answers"),
+            Err(_) => bar.set_message("(no node is reachable)"),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// What was seen of a node that is to leave.
+/// Detects that a node's removal was canceled during `--wait`.
 #[derive(Default)]
 struct RemovalTracker {
-    /// The version of the registry in which it was first: another node may answer from an older one.
+    /// The topology version in which the node was first seen leaving. Responses with an older
+    /// version come from a lagging node and are ignored.
     leaving_since_version: Option<u64>,
 }
 
 impl RemovalTracker {
-    /// Fails if the removal was called off.
+    /// Returns an error if the removal of node `id` was canceled.
     fn check_not_canceled(
         &mut self,
         status: &ClusterStatus,
@@ -111,7 +116,7 @@ impl RemovalTracker {
     }
 }
 
-/// The obstacle found by the previous poll, and the obstacle that was printed last.
+/// Reports the reason why an operation is blocked, ignoring transient and repeated reasons.
 #[derive(Default)]
 struct BlockerReporter {
     last_seen: Option<String>,
@@ -119,7 +124,7 @@ struct BlockerReporter {
 }
 
 impl BlockerReporter {
-    /// Prints an obstacle once, after two consecutive polls have found it.
+    /// Prints a blocking reason once, after two consecutive polls have found it.
     fn update(&mut self, blocker: Option<String>, bar: &ProgressBar) {
         let previous = std::mem::replace(&mut self.last_seen, blocker);
         if let Some(reason) = previous.filter(|reason| self.last_seen.as_ref() == Some(reason))
@@ -131,7 +136,7 @@ impl BlockerReporter {
     }
 }
 
-/// The bar's length is the most that was ever left.
+/// Updates the progress bar. Its length is the largest amount of remaining work seen so far.
 fn update_progress(bar: &ProgressBar, remaining: u64, unit: &'static str) {
     let total = bar.length().unwrap_or(0).max(remaining);
     bar.set_length(total);

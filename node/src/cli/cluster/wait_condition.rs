@@ -1,35 +1,36 @@
-//! When a change is done, as status tells it. Pure.
+//! Determines from the cluster status whether an operation has finished. This module performs no
+//! I/O.
 
 use heliograph_cluster_api::admin::{
     ClusterStatus, GroupStatus, Liveness, MoveStatus, NodeNumber, NodeState, NodeStatus,
 };
 
-/// What is waited for.
+/// A condition that `--wait` waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WaitCondition {
-    /// The node can be stopped and nobody notices: it is drained, and its groups go on without it.
+    /// The node is drained, and its groups remain available if it stops.
     SafeToStop(NodeNumber),
-    /// The node is back and every group has all its voters.
+    /// The node is serving again, and every group has all its voters.
     FullyReplicated(NodeNumber),
-    /// The node serves and may lead again.
+    /// The node is serving and is eligible to become a leader.
     Active(NodeNumber),
-    /// The cluster has forgotten the node.
+    /// The node is no longer a member of the cluster.
     Removed(NodeNumber),
-    /// Every replica is where it should be.
+    /// No replica moves are running or planned.
     Balanced,
 }
 
-/// How far a goal is.
+/// The work that remains until a [`WaitCondition`] is met.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RemainingWork {
-    /// How many steps (leaderships, replicas) are left; zero when it is reached.
+    /// Number of remaining steps, or zero if the condition is met.
     pub(super) count: u64,
-    /// What the steps are.
+    /// The name of the steps in the progress bar, such as "groups" or "replicas".
     pub(super) unit: &'static str,
 }
 
 impl WaitCondition {
-    /// How far it is.
+    /// Returns the work that remains until the condition is met.
     pub(super) fn remaining_work(self, status: &ClusterStatus) -> RemainingWork {
         let find = |id: NodeNumber| status.nodes.iter().find(|node| node.id == id);
         let (count, unit) = match self {
@@ -55,7 +56,8 @@ impl WaitCondition {
                     .count();
                 (u64::from(is_down) + under_replicated as u64, "groups")
             }
-            // Where nobody decides now, somebody soon does.
+            // Progress is missing while the metadata group has no leader to plan moves, so keep
+            // waiting.
             Self::Balanced => {
                 let count =
                     status.progress.map_or(1, |progress| progress.in_progress + progress.remaining);
@@ -70,30 +72,30 @@ impl WaitCondition {
         RemainingWork { count, unit }
     }
 
-    /// What is true once it is reached.
+    /// Returns the message to print when the condition is met.
     pub(super) fn success_message(self, status: &ClusterStatus) -> String {
         match self {
             Self::SafeToStop(id) => {
                 let unavailable =
                     status.groups.iter().filter(|group| always_needs_node(group, id)).count();
                 match unavailable {
-                    0 => format!("node {id} leads nothing and can be stopped: nobody waits for it"),
+                    0 => format!("node {id} leads no groups and can be stopped safely"),
                     _ => format!(
                         "node {id} can be stopped, but {unavailable} groups have too few other \
-                         replicas and stand still until it is back"
+                         replicas and will be unavailable until it restarts"
                     ),
                 }
             }
-            Self::Active(id) => format!("node {id} serves and may lead"),
+            Self::Active(id) => format!("node {id} is serving and can lead groups again"),
             Self::FullyReplicated(id) => {
-                format!("node {id} is back, every group has all its replicas")
+                format!("node {id} has rejoined, and every group has all its replicas")
             }
-            Self::Removed(id) => format!("the cluster has forgotten node {id}"),
-            Self::Balanced => "replicas and leaderships are where they should be".to_owned(),
+            Self::Removed(id) => format!("node {id} was removed from the cluster"),
+            Self::Balanced => "replicas and leaders are balanced".to_owned(),
         }
     }
 
-    /// Explains why the goal cannot be reached at the moment, if the reason is known.
+    /// Explains why the condition cannot be met at the moment, if the reason is known.
     pub(super) fn blocker(self, status: &ClusterStatus) -> Option<String> {
         match self {
             Self::SafeToStop(id) => stop_blocker(status, id),
@@ -102,12 +104,12 @@ impl WaitCondition {
         }
     }
 
-    /// The node that is to leave.
+    /// Returns the node that is being removed, if this condition waits for a removal.
     pub(super) fn leaving_node(self) -> Option<NodeNumber> {
         if let Self::Removed(id) = self { Some(id) } else { None }
     }
 
-    /// The node that still waits to be forgotten although it holds nothing any more.
+    /// Returns the node that is being removed if it is still a member but has no replicas left.
     pub(super) fn removable_node(self, status: &ClusterStatus) -> Option<NodeNumber> {
         let id = self.leaving_node()?;
         let is_member = status.nodes.iter().any(|node| node.id == id);
@@ -115,13 +117,14 @@ impl WaitCondition {
     }
 }
 
-/// Why a node that is leaving gets rid of no replica, and what to do; none while it does.
+/// Explains why a leaving node cannot move its replicas, and what the operator can do. Returns
+/// `None` if the removal is making progress.
 pub(super) fn removal_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
     let node = status.nodes.iter().find(|node| node.id == id)?;
     let is_live = |id| status.nodes.iter().any(|n| n.id == id && n.liveness == Liveness::Live);
     let can_progress =
         |replica_move: &MoveStatus| replica_move.adding.iter().all(|replica| is_live(replica.node));
-    // What is to do without being under way begins with the next look.
+    // Planned moves that have not started yet will start on the next tick.
     let move_is_imminent =
         status.moves.is_empty() && status.progress.is_some_and(|progress| progress.remaining > 0);
     let is_waiting = node.state == NodeState::Leaving && node.replica_count > 0;
@@ -140,17 +143,19 @@ pub(super) fn removal_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<
         staying.iter().find(|node| predicate(node)).map(|n| n.id)
     };
     let reason = if staying.len() < required {
-        "too few other nodes could take its replicas; add one with `heliograph cluster join`".into()
+        "too few other nodes can take its replicas; add a node with `heliograph cluster join`"
+            .into()
     } else if let Some(unreachable) = find_staying(|node| node.liveness != Liveness::Live) {
         format!(
-            "it waits for node {unreachable}, which does not answer; start that, or add another"
+            "waiting for node {unreachable}, which is unreachable; start that node or add \
+             another"
         )
     } else if let Some(drained) = find_staying(|node| !is_active(node)) {
-        format!("it waits for node {drained}, which is drained; restart or undrain that")
+        format!("waiting for node {drained}, which is drained; restart or undrain that node")
     } else if let Some(unready) = find_staying(|node| !node.ready) {
-        format!("it waits for node {unready}, which is not ready")
+        format!("waiting for node {unready}, which is not ready")
     } else if status.moves.is_empty() && status.progress.is_some() {
-        "no other node takes its replicas; see whether their disks have room".into()
+        "no other node can take its replicas; check the free disk space on the other nodes".into()
     } else {
         return None;
     };
@@ -161,18 +166,18 @@ fn is_active(node: &NodeStatus) -> bool {
     node.state == NodeState::Active
 }
 
-/// Returns whether a node was drained for a restart, and may therefore stop at any moment.
+/// Returns `true` if a node was drained for a restart, and may therefore stop at any moment.
 fn is_restarting(status: &ClusterStatus, id: NodeNumber) -> bool {
     status.nodes.iter().any(|node| node.id == id && node.state == NodeState::Restarting)
 }
 
-/// Returns whether the group keeps a healthy majority when the node `id` stops.
+/// Returns `true` if the group keeps a healthy majority when node `id` stops.
 fn has_majority_without(status: &ClusterStatus, group: &GroupStatus, id: NodeNumber) -> bool {
     let others = group.healthy().filter(|node| *node != id && !is_restarting(status, *node));
     others.count() > group.voters.len() / 2
 }
 
-/// Returns whether the group is configured with too few voters to ever run without `id`.
+/// Returns `true` if the group is configured with too few voters to ever run without node `id`.
 fn always_needs_node(group: &GroupStatus, id: NodeNumber) -> bool {
     group.voters.len().max(group.configured_voters) <= 2
         && group.voters.iter().any(|replica| replica.node == id)
@@ -196,7 +201,7 @@ fn stop_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
     Some(format!("node {id} cannot be stopped yet: {name} would have no healthy majority. {cause}"))
 }
 
-/// Explains which unhealthy replicas keep the node `id` from handing over one of its own.
+/// Explains which unhealthy replica prevents node `id` from moving its own replica to another node.
 fn unhealthy_majority_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
     let mut hosted = status.groups.iter().filter(|group| group.healthy().any(|node| node == id));
     let group = hosted.find(|group| group.unhealthy.len() * 2 >= group.target.len())?;

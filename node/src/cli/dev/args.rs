@@ -1,23 +1,23 @@
-//! The command line of `dev`.
+//! Command-line arguments of `heliograph dev`.
 
 use std::path::PathBuf;
 
 use clap::Args;
 
-/// The most nodes `dev` starts: enough for five replicas and some to spare on one machine.
+/// Maximum number of local nodes, enough for five replicas and some spare nodes.
 const MAX_NODES: u16 = 9;
 
 /// Arguments of `dev`.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// How many nodes
+    /// Number of nodes to start
     #[arg(long, value_name = "N", default_value_t = 3,
         value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_NODES)))]
     pub(crate) nodes: u16,
-    /// Where the nodes keep their data; run again on the same directory to go on
+    /// Directory for the nodes' data; reuse it to resume the same cluster
     #[arg(long, value_name = "DIR", default_value = "heliograph-data")]
     pub(crate) data_dir: PathBuf,
-    /// The first node's HTTP port on loopback; the others take the ports after it
+    /// Loopback HTTP port of the first node; the other nodes use the following ports
     #[arg(long, value_name = "P", default_value_t = 8080,
         value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) http_port: u16,

@@ -1,11 +1,11 @@
-//! What lies in the data directory of `dev`:
+//! The layout of the `heliograph dev` data directory.
 //!
 //! ```text
-//! dev.json        the cluster's id and its nodes' peer ports, made once
-//! dev.lock        held while a `dev` runs
-//! cluster.json    the running processes, written once all are ready
-//! admin-token     the operators' token of all nodes, made once
-//! tls/            as `init-tls` makes it
+//! dev.json        the cluster id and the nodes' ports, written on first start
+//! dev.lock        locked while `dev` is running
+//! cluster.json    the running processes, written when all nodes are ready
+//! admin-token     the admin token shared by all nodes, generated on first start
+//! tls/            certificates, in the same layout as `init-tls`
 //! node-1/         heliograph.toml, log, data/
 //! ```
 
@@ -38,63 +38,66 @@ use crate::{
     pki::NodeSpec,
 };
 
-/// The version of `dev.json`.
+/// The format version of `dev.json`.
 const FORMAT_VERSION: u32 = 1;
-/// What is remembered.
+/// The file that stores the cluster id and ports across restarts.
 const STATE_FILE: &str = "dev.json";
-/// The running processes.
+/// The file that describes the running nodes to other commands.
 pub(super) const MANIFEST_FILE: &str = "cluster.json";
-/// The operators' token.
+/// The file that holds the admin token.
 const TOKEN_FILE: &str = "admin-token";
-/// Who kills a node of a trial cluster and looks what happens does not wait ten minutes.
+/// Time before a dead node's replicas are replaced. This is shorter than the 10-minute default, so
+/// that users who kill a node see the result quickly.
 const REPLACE_AFTER: Duration = Duration::from_secs(60);
-/// How long a node may take to shut down cleanly.
+/// Maximum time for a node to shut down cleanly.
 pub(super) const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// As many replicas as a real cluster has by default.
+/// Number of replicas per group, the same as the production default.
 const REPLICAS: u8 = 3;
-/// A log longer than this is set aside at the next start, so that two files of about this size are
-/// the most that stays.
+/// Size in bytes above which a node's log file is rotated at the next start. Only one rotated file
+/// is kept.
 const MAX_LOG_BYTES: u64 = 16 << 20;
 
-/// Why the directory cannot be used.
+/// An error that makes the `dev` data directory unusable.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum LayoutError {
-    /// It holds another number of nodes.
+    /// The existing cluster has a different number of nodes than `--nodes`.
     #[error(
-        "{dir} holds a cluster of {found} nodes, and --nodes is {requested}; start it with --nodes {found}, or choose another --data-dir"
+        "{dir} holds a cluster of {found} nodes, but --nodes is {requested}; start it with \
+         --nodes {found}, or choose another --data-dir"
     )]
     NodeCountMismatch {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// Nodes in it.
+        /// The number of nodes in the existing cluster.
         found: usize,
-        /// Nodes asked for.
+        /// The value of `--nodes`.
         requested: u16,
     },
-    /// The ports do not fit.
+    /// The last node's HTTP port would exceed 65535.
     #[error("--http-port {first} leaves no room for {nodes} ports below 65536")]
     HttpPortsOutOfRange {
-        /// The first port.
+        /// The HTTP port of the first node.
         first: u16,
-        /// How many.
+        /// The number of nodes.
         nodes: u16,
     },
-    /// It has files of a cluster, and no memory of one.
+    /// The directory contains node or TLS files, but no `dev.json`.
     #[error(
-        "{0} exists, but {STATE_FILE} beside it does not: this is not a directory of `heliograph dev`; choose another --data-dir"
+        "{0} exists, but {STATE_FILE} is missing, so `heliograph dev` did not create this \
+         directory; choose another --data-dir"
     )]
     NotDevDirectory(PathBuf),
-    /// The memory cannot be read.
-    #[error("{path} is damaged; restore it, or start anew on another --data-dir")]
+    /// The contents of `dev.json` are invalid.
+    #[error("{path} is corrupt; restore the file, or start a new cluster with another --data-dir")]
     CorruptState {
-        /// The file.
+        /// The path of `dev.json`.
         path: PathBuf,
-        /// Why, if it is not JSON.
+        /// The parse error, if parsing failed.
         source: Option<serde_json::Error>,
     },
-    /// No port is free.
-    #[error("no free loopback port was found for the nodes to talk to each other")]
+    /// Not enough loopback ports are free.
+    #[error("cannot find enough free loopback ports for the nodes")]
     NoFreePort,
 }
 
@@ -111,7 +114,8 @@ struct DevState {
 struct DevNodeState {
     id: u16,
     peer_port: u16,
-    /// None in what an earlier release wrote, as the next.
+    /// The admin API port. This port and the MQTT and Mosaic ports are `None` in files from earlier
+    /// releases.
     #[serde(default)]
     admin_port: Option<u16>,
     #[serde(default)]
@@ -121,68 +125,68 @@ struct DevNodeState {
 }
 
 impl DevNodeState {
-    /// All ports that nobody chose.
+    /// Returns the node's automatically assigned ports.
     fn ports(&self) -> [Option<u16>; 4] {
         [Some(self.peer_port), self.admin_port, self.mqtt_port, self.mosaic_port]
     }
 }
 
-/// One node of the directory.
+/// The addresses and paths of one local node.
 #[derive(Debug, Clone)]
 pub(super) struct NodeLayout {
-    /// Its id, from 1.
+    /// The node id, starting at 1.
     pub(super) id: u16,
-    /// Where peers reach it.
+    /// The address for node-to-node traffic.
     pub(super) peer: SocketAddr,
-    /// Where clients reach it.
+    /// The address of the client HTTP API.
     pub(super) http: SocketAddr,
-    /// Where operators reach it.
+    /// The address of the admin API.
     pub(super) admin: SocketAddr,
-    /// Where radios reach it.
+    /// The address of the MQTT listener for Meshtastic radios.
     pub(super) mqtt: SocketAddr,
-    /// Where Mosaic clients reach it.
+    /// The address of the Mosaic listener.
     pub(super) mosaic: SocketAddr,
-    /// Its directory.
+    /// The directory that holds the node's configuration, log and data.
     pub(super) dir: PathBuf,
 }
 
 impl NodeLayout {
-    /// Its configuration.
+    /// Returns the path of the node's configuration file.
     pub(super) fn config_path(&self) -> PathBuf {
         self.dir.join("heliograph.toml")
     }
 
-    /// Its log.
+    /// Returns the path of the node's log file.
     pub(super) fn log_path(&self) -> PathBuf {
         self.dir.join("log")
     }
 
-    /// Its data.
+    /// Returns the node's data directory.
     pub(super) fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 
-    /// The address for clients.
+    /// Returns the URL of the client HTTP API.
     pub(super) fn http_url(&self) -> String {
         format!("http://{}", self.http)
     }
 
-    /// The address for operators.
+    /// Returns the URL of the admin API.
     pub(super) fn admin_url(&self) -> String {
         format!("http://{}", self.admin)
     }
 
-    /// The address for radios.
+    /// Returns the MQTT URL for Meshtastic radios.
     pub(super) fn mqtt_url(&self) -> String {
         format!("mqtt://{}", self.mqtt)
     }
 
-    /// The address for Mosaic clients.
+    /// Returns the URL for Mosaic clients.
     pub(super) fn mosaic_url(&self) -> String {
         format!("mosaic://{}", self.mosaic)
     }
 
-    /// Opens its log for a new process, at the end.
+    /// Opens the node's log file for appending, rotating it first if it is too large.
     pub(super) fn open_log(&self) -> io::Result<fs::File> {
         let path = self.log_path();
         if fs::metadata(&path).is_ok_and(|metadata| metadata.len() > MAX_LOG_BYTES) {
@@ -192,18 +196,18 @@ impl NodeLayout {
     }
 }
 
-/// The directory of a cluster on this machine.
+/// The data directory of a local cluster.
 #[derive(Debug)]
 pub(super) struct DevLayout {
-    /// Where it is, absolute.
+    /// The absolute path of the data directory.
     pub(super) dir: PathBuf,
-    /// Its nodes.
+    /// The nodes, ordered by id.
     pub(super) nodes: Vec<NodeLayout>,
     cluster_id: String,
 }
 
 impl DevLayout {
-    /// Opens what is there, or makes a new cluster.
+    /// Opens the cluster in the data directory, or creates a new cluster if there is none.
     pub(super) fn open(args: &DevArgs) -> Result<Self, ExitError> {
         let (first, count) = (args.http_port, args.nodes);
         if first.checked_add(count - 1).is_none() {
@@ -229,20 +233,21 @@ impl DevLayout {
         Ok(layout)
     }
 
-    /// The file with the running processes.
+    /// Returns the path of `cluster.json`, which describes the running nodes.
     pub(super) fn manifest_path(&self) -> PathBuf {
         self.dir.join(MANIFEST_FILE)
     }
 
-    /// The file with the operators' token.
+    /// Returns the path of the admin token file.
     pub(super) fn token_path(&self) -> PathBuf {
         self.dir.join(TOKEN_FILE)
     }
 
-    /// Writes each node's configuration anew: the HTTP ports may have changed.
+    /// Rewrites each node's configuration file, because the HTTP ports may have changed since the
+    /// last run.
     pub(super) fn write_configs(&self) -> Result<(), ExitError> {
         for node in &self.nodes {
-            let text = to_toml(self.node_config(node)).context("cannot write TOML")?;
+            let text = to_toml(self.node_config(node)).context("cannot serialize TOML")?;
             let text = format!("# Written by `heliograph dev` at each start.\n\n{text}");
             let context = || format!("cannot write {}", node.config_path().display());
             fs_util::create_private_dir(&node.dir)
@@ -263,7 +268,7 @@ impl DevLayout {
             address: node.peer.to_string(),
             zone: String::new(),
         });
-        // An even number of replicas survives no more failures than the odd one below it.
+        // Use 1 replica for 2 nodes, because 2 replicas tolerate no more failures than 1.
         let replicas = if self.nodes.len() < usize::from(REPLICAS) { 1 } else { REPLICAS };
         Config {
             node: NodeSection {
@@ -304,7 +309,7 @@ impl DevLayout {
             },
             mosaic: MosaicSection { listen: Some(node.mosaic), ..MosaicSection::default() },
             push: PushSection::default(),
-            // Nobody here is a stranger.
+            // All local clients are trusted, so disable the abuse limits.
             limits: LimitsSection {
                 sender_share: 100,
                 newcomers_share: 100,
@@ -331,11 +336,12 @@ impl DevLayout {
             return init_tls::renew_if_due(&tls, clock::since_epoch())
                 .or_exit(ExitReason::DataDirectory);
         }
-        // Ours, as the memory says, and incomplete: an earlier start was interrupted.
+        // An interrupted start left the TLS directory incomplete. Deleting it is safe, because
+        // `dev.json` shows that `dev` created it.
         match fs::remove_dir_all(&tls) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                let error = anyhow::Error::new(error)
-                    .context(format!("cannot make {} anew", tls.display()));
+                let error =
+                    anyhow::Error::new(error).context(format!("cannot recreate {}", tls.display()));
                 return Err(ExitError::new(ExitReason::DataDirectory, error));
             }
             _ => {}
@@ -354,20 +360,20 @@ impl DevLayout {
     }
 }
 
-/// How many shards `nodes` on this machine share: one to lead for each, and as many as replicas where there are
-/// fewer nodes. More of them only make smaller entries (ADR 6).
+/// Returns the number of shards for a local cluster: one per node, and at least `REPLICAS`. More
+/// shards would only make Raft batches smaller (ADR 6).
 fn shard_count(nodes: usize) -> u16 {
     u16::try_from(nodes).unwrap_or(u16::MAX).max(u16::from(REPLICAS))
 }
 
-/// How many threads each of `nodes` on this machine gets: together as many as there are processors.
-/// With more of them they spend their time on waking each other.
+/// Returns the number of worker threads per node, so that all nodes together use one thread per
+/// CPU. More threads waste time on wake-ups.
 fn worker_threads(nodes: usize) -> u16 {
     let cpus = thread::available_parallelism().map_or(1, usize::from);
     u16::try_from(cpus / nodes.max(1)).unwrap_or(u16::MAX).max(1)
 }
 
-/// Reads what is remembered in `dir`, or makes a new memory of `count` nodes.
+/// Loads `dev.json` from `dir`, or creates it for a new cluster of `count` nodes.
 fn load_or_create_state(dir: &Path, count: u16) -> Result<DevState, ExitError> {
     let path = dir.join(STATE_FILE);
     match fs::read(&path) {
@@ -397,17 +403,18 @@ fn load_or_create_state(dir: &Path, count: u16) -> Result<DevState, ExitError> {
 }
 
 fn save_state(path: &Path, state: &DevState) -> Result<(), ExitError> {
-    let json = serde_json::to_vec_pretty(state).context("cannot write JSON")?;
+    let json = serde_json::to_vec_pretty(state).context("cannot serialize JSON")?;
     fs_util::write_atomic(path, &json, FileMode::Public)
         .with_context(|| format!("cannot write {}", path.display()))
         .or_exit(ExitReason::DataDirectory)
 }
 
-/// Gives the nodes of an earlier release's memory the ports that they lack.
+/// Assigns the ports that are missing from a `dev.json` written by an earlier release.
 fn assign_missing_ports(state: &mut DevState) -> Result<(), LayoutError> {
     let count = u16::try_from(state.nodes.len()).unwrap_or(u16::MAX);
     let assigned: Vec<u16> = state.nodes.iter().flat_map(DevNodeState::ports).flatten().collect();
-    // More than are needed: some may be known ones, which are free while no node runs.
+    // Pick extra ports, because ports that are already assigned appear free while the nodes are
+    // stopped.
     let picked = ports::pick_free(count.saturating_mul(5)).ok_or(LayoutError::NoFreePort)?;
     let mut ports = picked.into_iter().filter(|port| !assigned.contains(port));
     for node in &mut state.nodes {
@@ -436,7 +443,8 @@ fn new_state(dir: &Path, count: u16) -> Result<DevState, LayoutError> {
         return Err(LayoutError::NotDevDirectory(path));
     }
     let mut cluster_id = [0; 16];
-    getrandom::fill(&mut cluster_id).expect("the operating system gives randomness");
+    getrandom::fill(&mut cluster_id)
+        .expect("the operating system's random number generator is available");
     let ports = ports::pick_free(count * 4).ok_or(LayoutError::NoFreePort)?;
     let nodes = (1..).zip(ports.chunks_exact(4)).map(|(id, ports)| DevNodeState {
         id,
@@ -452,10 +460,11 @@ fn new_state(dir: &Path, count: u16) -> Result<DevState, LayoutError> {
     })
 }
 
-/// Makes the operators' token, unless it is there.
+/// Generates the admin token file if it does not exist.
 fn ensure_admin_token(path: &Path) -> Result<(), ExitError> {
     let mut secret = [0; 32];
-    getrandom::fill(&mut secret).expect("the operating system gives randomness");
+    getrandom::fill(&mut secret)
+        .expect("the operating system's random number generator is available");
     let text = format!("{}\n", hex::encode(secret));
     match fs_util::create_new(path, text.as_bytes(), FileMode::Private) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error)
@@ -465,9 +474,10 @@ fn ensure_admin_token(path: &Path) -> Result<(), ExitError> {
     }
 }
 
-/// Writes a configuration so that `cluster set` causes no drift: the user wrote none of its values.
+/// Serializes a generated configuration so that `cluster set` does not cause drift warnings.
 ///
-/// Cluster settings that have their default are left out, and the others are marked as initial.
+/// Cluster settings that have their default value are omitted. The others are listed in
+/// `cluster.ignore-drift`.
 fn to_toml(mut config: Config) -> Result<String, toml::ser::Error> {
     let defaults = toml::Table::try_from(LimitsSection::default())?;
     let limits = toml::Table::try_from(&config.limits)?;
@@ -488,7 +498,8 @@ fn to_toml(mut config: Config) -> Result<String, toml::ser::Error> {
 
 #[cfg(test)]
 mod tests {
-    //! The directory of `dev`: remembered across starts, refused when it does not fit.
+    //! Tests that the `dev` data directory persists across starts, and that mismatched directories
+    //! are rejected.
 
     use super::*;
     use crate::config;
@@ -589,7 +600,7 @@ mod tests {
         fs::create_dir(&tls).unwrap();
         let (reason, text) = open_error(dir.path(), 3, 8080);
         assert_eq!(reason, ExitReason::DataDirectory);
-        assert!(text.contains("this is not a directory of `heliograph dev`"), "{text}");
+        assert!(text.contains("`heliograph dev` did not create this directory"), "{text}");
         assert!(tls.exists());
     }
 
@@ -608,7 +619,7 @@ mod tests {
             fs::write(dir.path().join(STATE_FILE), content).unwrap();
             let (reason, text) = open_error(dir.path(), 1, 8080);
             assert_eq!(reason, ExitReason::DataDirectory);
-            assert!(text.contains("dev.json is damaged"), "{text}");
+            assert!(text.contains("dev.json is corrupt"), "{text}");
         }
     }
 

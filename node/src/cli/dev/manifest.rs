@@ -1,4 +1,5 @@
-//! What other commands read of a `dev` that runs: the file that [`supervisor`](super::supervisor) writes.
+//! Reads `cluster.json`, which the [`supervisor`](super::supervisor) writes so that other commands
+//! can find a running `dev` cluster.
 
 use std::{
     fs, io,
@@ -10,31 +11,32 @@ use serde::Deserialize;
 
 use super::layout::MANIFEST_FILE;
 
-/// A running cluster. What earlier releases did not write is missing.
+/// A description of a running `dev` cluster. Fields that earlier releases did not write are
+/// optional.
 #[derive(Deserialize)]
 pub(crate) struct DevManifest {
-    /// What opens the admin ports.
+    /// The path of the admin token file.
     pub(crate) admin_token_file: Option<PathBuf>,
-    /// By what Mosaic clients know it.
+    /// The public key of the Mosaic server.
     pub(crate) mosaic_key: Option<String>,
-    /// Its nodes.
+    /// The nodes of the cluster.
     pub(crate) nodes: Vec<DevManifestNode>,
 }
 
-/// Where a node is reached.
+/// The URLs of one node in a running `dev` cluster.
 #[derive(Deserialize)]
 pub(crate) struct DevManifestNode {
-    /// By clients.
+    /// The URL of the client HTTP API.
     pub(crate) http_url: String,
-    /// By operators.
+    /// The URL of the admin API.
     pub(crate) admin_url: Option<String>,
-    /// By radios.
+    /// The MQTT URL for Meshtastic radios.
     pub(crate) mqtt_url: Option<String>,
-    /// By Mosaic clients.
+    /// The URL for Mosaic clients.
     pub(crate) mosaic_url: Option<String>,
 }
 
-/// Reads what runs on a data directory; `None` where nothing does.
+/// Reads the manifest of the `dev` cluster in `dir`. Returns `None` if no cluster is running there.
 pub(crate) fn read_manifest(dir: &Path) -> anyhow::Result<Option<DevManifest>> {
     let path = dir.join(MANIFEST_FILE);
     let bytes = match fs::read(&path) {

@@ -1,16 +1,18 @@
-//! `heliograph dev`: a cluster of real processes on this machine, for people who try it.
+//! `heliograph dev`: runs a local cluster, with one process per node, for development and
+//! evaluation.
 //!
-//! - [`args`]: the command line.
-//! - [`layout`]: what lies in the data directory, and what is remembered there.
-//! - [`ports`]: free loopback ports; [`port_check`]: those that others have, told before anything starts.
-//! - [`node_process`]: one `heliograph serve` process.
-//! - [`readiness`]: waiting for all of them.
-//! - [`supervisor`]: starts, watches, stops.
-//! - [`quickstart`]: what to paste into a shell.
-//! - [`manifest`]: what other commands read of it.
+//! - [`args`]: command-line arguments.
+//! - [`layout`]: the files and saved state in the data directory.
+//! - [`ports`]: finds free loopback ports.
+//! - [`port_check`]: reports ports that are in use before any node starts.
+//! - [`node_process`]: one `heliograph serve` child process.
+//! - [`readiness`]: waits until all nodes are ready.
+//! - [`supervisor`]: starts, monitors and stops the nodes.
+//! - [`quickstart`]: example commands to paste into a shell.
+//! - [`manifest`]: describes the running cluster to other commands.
 //!
-//! It restarts nothing by itself: who kills a node wants to see what happens. Who wants it back says so
-//! by SIGUSR1.
+//! Nodes are not restarted automatically, so that users can kill a node and observe the failover.
+//! Send SIGUSR1 to restart stopped nodes.
 
 mod args;
 mod layout;
@@ -33,19 +35,21 @@ use crate::{
     fs_util,
 };
 
-/// The lock of the whole directory.
+/// The lock file that prevents two `dev` processes from sharing a data directory.
 const LOCK_FILE: &str = "dev.lock";
 
-/// Why no cluster was started.
+/// An error that prevents the local cluster from starting.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum DevError {
-    /// Another `dev` runs here.
-    #[error("a `heliograph dev` runs on {0} already; stop it first, or choose another --data-dir")]
+    /// Another `heliograph dev` process is using the data directory.
+    #[error(
+        "`heliograph dev` is already running in {0}: stop it first, or choose another --data-dir"
+    )]
     AlreadyRunning(std::path::PathBuf),
 }
 
-/// Runs the command until a signal ends it.
+/// Runs `heliograph dev` until it receives a shutdown signal.
 pub(crate) fn run(args: &DevArgs) -> Result<(), ExitError> {
     let _lock = acquire_lock(args)?;
     let layout = DevLayout::open(args)?;
@@ -55,7 +59,7 @@ pub(crate) fn run(args: &DevArgs) -> Result<(), ExitError> {
         .worker_threads(1)
         .enable_all()
         .build()
-        .context("cannot start the runtime")?;
+        .context("cannot start the Tokio runtime")?;
     runtime.block_on(supervisor::run(&layout))
 }
 

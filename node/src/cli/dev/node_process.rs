@@ -1,4 +1,4 @@
-//! One `heliograph serve` process of `dev`.
+//! A `heliograph serve` child process managed by `heliograph dev`.
 
 use std::{
     fs::File,
@@ -15,39 +15,41 @@ use tokio::{
 
 use super::layout::NodeLayout;
 
-/// Sections of the configuration that belong to one node: an override of them in the environment
-/// of `dev` would make all nodes the same.
+/// Prefixes of the environment variables that override per-node configuration. They are not passed
+/// to the nodes, because every node would get the same values.
 const PER_NODE_ENV_PREFIXES: [&str; 4] =
     ["HELIOGRAPH_NODE__", "HELIOGRAPH_CLUSTER__", "HELIOGRAPH_PEER__", "HELIOGRAPH_CLIENT__"];
-/// How much of a log is looked at for its last lines.
+/// Number of bytes to read from the end of a log file to find its last lines.
 const TAIL_BYTES: u64 = 8 << 10;
-/// How many last lines are shown.
+/// Number of log lines to show when a node fails.
 const TAIL_LINES: usize = 8;
 
-/// What is wanted of the children. It only grows.
+/// The state that the supervisor requests for the node processes. It only advances from `Run`
+/// toward `Kill`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DesiredState {
-    /// Run.
+    /// Keep running.
     Run,
-    /// Shut down cleanly.
+    /// Shut down cleanly, with SIGTERM.
     Terminate,
-    /// End at once.
+    /// Stop immediately, with SIGKILL.
     Kill,
 }
 
-/// A started process.
+/// A running node process.
 pub(super) struct NodeProcess {
-    /// Which node.
+    /// The node id.
     pub(super) id: u16,
-    /// Its process id.
+    /// The process id.
     pub(super) pid: u32,
     child: Child,
-    /// The process reads it to its end: when we are gone, however that came, so is it.
+    /// The write end of the node's standard input. The node exits when this pipe closes, so it
+    /// never outlives the supervisor.
     _stdin: Option<ChildStdin>,
 }
 
 impl NodeProcess {
-    /// Starts `node` with `program`, output to its log.
+    /// Starts `program serve` for `node`, with its output redirected to the node's log file.
     pub(super) fn spawn(program: &Path, node: &NodeLayout) -> io::Result<Self> {
         let log = node.open_log()?;
         let mut command = Command::new(program);
@@ -59,8 +61,8 @@ impl NodeProcess {
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // Ctrl-C in a terminal goes to the whole foreground group; the nodes shall hear it
-            // from us.
+            // Use a separate process group, so that Ctrl-C reaches only the supervisor, which then
+            // stops the nodes.
             .process_group(0)
             .kill_on_drop(true);
         for (name, _) in std::env::vars_os() {
@@ -71,25 +73,25 @@ impl NodeProcess {
         }
         let mut child = command.spawn()?;
         let stdin = child.stdin.take();
-        let pid = child.id().expect("the process was not waited for yet");
+        let pid = child.id().expect("a child that has not been awaited has a process id");
         Ok(Self { id: node.id, pid, child, _stdin: stdin })
     }
 
-    /// Waits until the process has ended, and makes it end when that is wanted.
+    /// Waits for the process to exit, and terminates or kills it when the desired state changes.
     pub(super) async fn run(
         mut self,
         mut desired_rx: watch::Receiver<DesiredState>,
     ) -> (u16, io::Result<ExitStatus>) {
         loop {
             tokio::select! {
-                // An end is an end, whatever is wanted.
+                // Check for an exit first, whatever the desired state is.
                 biased;
                 status = self.child.wait() => return (self.id, status),
                 changed = desired_rx.changed() => {
                     let desired = *desired_rx.borrow_and_update();
-                    // The supervisor going away means the same as its last word.
+                    // Treat a dropped sender as a request to kill the process.
                     if changed.is_err() || desired == DesiredState::Kill {
-                        // An error means that it has ended already.
+                        // An error means that the process has already exited.
                         let _ = self.child.start_kill();
                         return (self.id, self.child.wait().await);
                     }
@@ -102,7 +104,8 @@ impl NodeProcess {
     }
 
     fn terminate(&self) {
-        // `id` is none once the process was waited for: no other process is ever hit.
+        // `id` returns `None` once the child is reaped, so the signal cannot reach a process that
+        // reused the pid.
         let pid = self.child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
         if let Some(pid) = pid {
             let _ = kill_process(pid, Signal::TERM);
@@ -110,7 +113,7 @@ impl NodeProcess {
     }
 }
 
-/// The last lines of a log, as many as help a person.
+/// Returns the last `TAIL_LINES` lines of a log file.
 pub(super) fn tail_log(log: &Path) -> Vec<String> {
     let read = || -> io::Result<Vec<u8>> {
         let mut file = File::open(log)?;

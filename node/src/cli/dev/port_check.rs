@@ -1,4 +1,4 @@
-//! Ports that others have, told before anything starts.
+//! Checks that the cluster's ports are free before any node starts.
 
 use std::{
     io,
@@ -8,43 +8,46 @@ use std::{
 use super::{layout::DevLayout, ports::bind_tcp_and_udp};
 use crate::exit::{ExitError, ExitReason};
 
-/// A port that is taken.
+/// An error for a port that another process is using.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum PortInUseError {
-    /// Clients could not reach a node.
-    #[error("node {node} needs port {} for HTTP, and it is taken ({source}); stop what uses it, or choose other ports with --http-port", .address.port())]
+    /// A node's HTTP port is in use.
+    #[error("cannot bind HTTP port {} for node {node} ({source}); stop the process that uses it, or \
+         choose other ports with --http-port", .address.port())]
     Http {
-        /// The node.
+        /// The node id.
         node: u16,
-        /// The address.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// What the system says.
+        /// The error returned by `bind`.
         source: io::Error,
     },
-    /// Operators could not reach a node.
-    #[error("node {node} needs port {} for its operators, and it is taken ({source}); stop what uses it (a node of an earlier run?)", .address.port())]
+    /// A node's admin port is in use.
+    #[error("cannot bind admin port {} for node {node} ({source}); stop the process that uses it, \
+         which may be a node from an earlier run", .address.port())]
     Admin {
-        /// The node.
+        /// The node id.
         node: u16,
-        /// The address.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// What the system says.
+        /// The error returned by `bind`.
         source: io::Error,
     },
-    /// Peers could not reach a node.
-    #[error("node {node} needs port {} to talk to its peers, and it is taken ({source}); stop what uses it (a node of an earlier run?)", .address.port())]
+    /// A node's peer port is in use.
+    #[error("cannot bind peer port {} for node {node} ({source}); stop the process that uses it, \
+         which may be a node from an earlier run", .address.port())]
     Peer {
-        /// The node.
+        /// The node id.
         node: u16,
-        /// The address.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// What the system says.
+        /// The error returned by `bind`.
         source: io::Error,
     },
 }
 
-/// Refuses to start when any port of the cluster is taken.
+/// Returns an error if the HTTP, peer or admin port of any node is in use.
 pub(super) fn ensure_ports_free(layout: &DevLayout) -> Result<(), ExitError> {
     for node in &layout.nodes {
         let (node, http, peer, admin) = (node.id, node.http, node.peer, node.admin);

@@ -1,26 +1,27 @@
-//! Free loopback ports.
+//! Finds free loopback ports.
 
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
 };
 
-/// Where peer ports are looked for: below the range that systems hand out to outgoing connections
-/// (32768 on Linux), so that a remembered port is still free at the next start.
+/// Start of the range from which ports are picked. The range is below the ephemeral ports (32768
+/// and up on Linux), so a saved port is likely to be free at the next start.
 const PORT_RANGE_START: u16 = 20_000;
-/// The end of that range.
+/// Exclusive end of the range from which ports are picked.
 const PORT_RANGE_END: u16 = 32_000;
-/// How many ports are tried for each node before giving up.
+/// Number of candidates to try for each requested port before giving up.
 const ATTEMPTS_PER_PORT: usize = 200;
-/// Ports that a process looks at first: another one that starts a cluster at the same moment looks
-/// at others, or both might find the same one free.
+/// Size of the block of ports that a process tries first. The block depends on the process id, so
+/// clusters that start at the same time rarely pick the same port.
 const PORTS_PER_BLOCK: u16 = 48;
 
 /// Picks `count` ports that are free for UDP and TCP.
 pub(super) fn pick_free(count: u16) -> Option<Vec<u16>> {
     let mut picked = Vec::with_capacity(usize::from(count));
     let blocks = u32::from((PORT_RANGE_END - PORT_RANGE_START) / PORTS_PER_BLOCK);
-    let block = u16::try_from(std::process::id() % blocks).expect("fewer blocks than ports");
+    let block = u16::try_from(std::process::id() % blocks)
+        .expect("the block index is less than the number of ports");
     let mut ranges =
         vec![(PORT_RANGE_START + block * PORTS_PER_BLOCK, PORTS_PER_BLOCK); ATTEMPTS_PER_PORT / 2];
     ranges.resize(
@@ -32,7 +33,8 @@ pub(super) fn pick_free(count: u16) -> Option<Vec<u16>> {
             break;
         }
         let mut bytes = [0; 2];
-        getrandom::fill(&mut bytes).expect("the operating system gives randomness");
+        getrandom::fill(&mut bytes)
+            .expect("the operating system's random number generator is available");
         let port = first + u16::from_le_bytes(bytes) % length;
         if !picked.contains(&port) && bind_tcp_and_udp((Ipv4Addr::LOCALHOST, port).into()).is_ok() {
             picked.push(port);
@@ -41,7 +43,7 @@ pub(super) fn pick_free(count: u16) -> Option<Vec<u16>> {
     (picked.len() == usize::from(count)).then_some(picked)
 }
 
-/// Fails where either protocol has the port.
+/// Binds `address` for TCP and UDP and releases it again. Fails if either port is in use.
 pub(super) fn bind_tcp_and_udp(address: SocketAddr) -> io::Result<()> {
     let _tcp = TcpListener::bind(address)?;
     UdpSocket::bind(address).map(drop)

@@ -1,4 +1,4 @@
-//! Waiting until a node says that it is ready.
+//! Polls a node's `/readyz` endpoint until the node is ready.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -8,27 +8,29 @@ use hyper::{Request, StatusCode, header::HOST};
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpStream, time::Instant};
 
-/// How often a node is asked. Nobody notices a fifth of a second.
+/// Interval between readiness probes, short enough that users do not notice the delay.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long one question may take.
+/// Timeout for one readiness probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a cluster may take to draw a key: a busy machine elects leaders slowly.
+/// Maximum time to wait for the cluster to generate its Mosaic server key. Leader elections are
+/// slow on a busy machine.
 const MOSAIC_KEY_TIMEOUT: Duration = Duration::from_secs(20);
-/// How much of an answer is read.
+/// Maximum size of a response body, in bytes.
 const MAX_RESPONSE_BYTES: usize = 16 << 10;
 
-/// What a node said last.
+/// The result of the latest readiness probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Readiness {
-    /// It is ready.
+    /// The node is ready.
     Ready,
-    /// It is not, and says why.
+    /// The node is not ready, for the given reason.
     NotReady(String),
-    /// It does not answer.
+    /// The node did not respond.
     Unreachable,
 }
 
-/// Asks until the node at `address` is ready; at `deadline`, answers what it said last.
+/// Polls the node at `address` until it is ready. Returns the last response if `deadline` passes
+/// first.
 pub(super) async fn wait_until_ready(address: SocketAddr, deadline: Instant) -> Readiness {
     let mut last = Readiness::Unreachable;
     while Instant::now() < deadline {
@@ -43,7 +45,7 @@ pub(super) async fn wait_until_ready(address: SocketAddr, deadline: Instant) -> 
     last
 }
 
-/// Asks once.
+/// Sends one readiness probe. Returns `None` if the request fails.
 async fn probe(address: SocketAddr) -> Option<Readiness> {
     let (status, body) = http_get(address, "/readyz").await?;
     Some(match status {
@@ -52,7 +54,7 @@ async fn probe(address: SocketAddr) -> Option<Readiness> {
     })
 }
 
-/// By what Mosaic clients know the cluster; `None` where the node does not tell in time.
+/// Waits for the Mosaic server's public key. Returns `None` on timeout.
 pub(super) async fn wait_for_mosaic_key(address: SocketAddr) -> Option<String> {
     let poll = async {
         loop {
@@ -71,7 +73,7 @@ async fn fetch_mosaic_key(address: SocketAddr) -> Option<String> {
     response["server_key"].as_str().map(str::to_owned)
 }
 
-/// What is at `path`.
+/// Sends a GET request for `path`, and returns the status and body.
 async fn http_get(address: SocketAddr, path: &str) -> Option<(StatusCode, Bytes)> {
     let stream = TcpStream::connect(address).await.ok()?;
     let (mut sender, connection) =
@@ -84,7 +86,7 @@ async fn http_get(address: SocketAddr, path: &str) -> Option<(StatusCode, Bytes)
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await.ok()?;
         Some((status, body.to_bytes()))
     };
-    // The connection ends by itself once the exchange has dropped its sender.
+    // The connection future completes when `exchange` drops the sender.
     let (response, _) = tokio::join!(exchange, connection);
     response
 }

@@ -1,5 +1,5 @@
-//! Starts the nodes, watches them, stops them; starts those again that have ended when SIGUSR1 asks
-//! for it.
+//! Starts, monitors and stops the nodes of a local cluster. SIGUSR1 restarts the nodes that have
+//! exited.
 
 use std::{
     collections::BTreeMap,
@@ -31,45 +31,45 @@ use crate::{
     signals::Signals,
 };
 
-/// How long the nodes are waited for before they are killed: their own deadline and a little.
+/// Time to wait for the nodes to stop before killing them: their shutdown timeout plus a margin.
 const STOP_TIMEOUT: Duration = NODE_SHUTDOWN_TIMEOUT.saturating_add(Duration::from_secs(3));
-/// How long until all nodes must be ready. An unoptimised build on a busy machine that has much
-/// log to replay needs most of it.
+/// Maximum time for all nodes to become ready. A debug build that replays a long log on a busy
+/// machine needs most of this time.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Why the cluster does not run (any more).
+/// The reason why the local cluster failed to start or stopped.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum SupervisorError {
-    /// A node ended before all were ready.
-    #[error("node {node} ended ({exit_status}) before the cluster was ready; its log is {log}")]
+    /// A node exited before the cluster was ready.
+    #[error("node {node} exited ({exit_status}) before the cluster was ready; see {log}")]
     ExitedEarly {
-        /// Which.
+        /// The node id.
         node: u16,
-        /// How.
+        /// The exit status of the process.
         exit_status: String,
-        /// Where to look.
+        /// The path of the node's log file.
         log: PathBuf,
     },
-    /// Not all nodes got ready.
-    #[error("node {node} was not ready after {} seconds: {reason}; its log is {log}", READY_TIMEOUT.as_secs())]
+    /// A node did not become ready in time.
+    #[error("node {node} was not ready after {} seconds: {reason}; see {log}", READY_TIMEOUT.as_secs())]
     NotReady {
-        /// Which.
+        /// The node id.
         node: u16,
-        /// What it said last.
+        /// The reason from the last readiness probe.
         reason: String,
-        /// Where to look.
+        /// The path of the node's log file.
         log: PathBuf,
     },
-    /// No node is left.
-    #[error("all nodes have ended; start again on the same --data-dir to go on")]
+    /// All nodes have exited.
+    #[error("all nodes have exited; run `heliograph dev` with the same --data-dir to restart them")]
     AllNodesExited,
-    /// A second signal came.
+    /// A second signal arrived during shutdown.
     #[error("interrupted: the nodes were killed")]
     Interrupted,
 }
 
-/// What is in `cluster.json`.
+/// The contents of `cluster.json`.
 #[derive(Serialize)]
 struct ManifestFile {
     format: u32,
@@ -99,16 +99,17 @@ struct Supervisor<'a> {
     pids: BTreeMap<u16, u32>,
     processes: JoinSet<NodeExit>,
     desired_state: watch::Sender<DesiredState>,
-    /// By what Mosaic clients know the cluster.
+    /// The public key of the Mosaic server.
     mosaic_key: Option<String>,
-    /// Asks for the nodes that have ended.
+    /// The SIGUSR1 stream. The signal restarts the nodes that have exited.
     restart_signal: Signal,
 }
 
-/// Runs the cluster until a signal, or until no node is left.
+/// Runs the cluster until a shutdown signal arrives or all nodes have exited.
 pub(super) async fn run(layout: &DevLayout) -> Result<(), ExitError> {
-    let mut signals = Signals::listen().context("cannot listen for signals")?;
-    let program = std::env::current_exe().context("cannot find this program's own file")?;
+    let mut signals = Signals::listen().context("cannot install signal handlers")?;
+    let program =
+        std::env::current_exe().context("cannot find the path of the heliograph executable")?;
     remove_if_exists(&layout.manifest_path())?;
     let mut supervisor = Supervisor {
         layout,
@@ -117,7 +118,8 @@ pub(super) async fn run(layout: &DevLayout) -> Result<(), ExitError> {
         processes: JoinSet::new(),
         desired_state: watch::Sender::new(DesiredState::Run),
         mosaic_key: None,
-        restart_signal: signal(SignalKind::user_defined1()).context("cannot listen for signals")?,
+        restart_signal: signal(SignalKind::user_defined1())
+            .context("cannot install signal handlers")?,
     };
     let result = supervisor.start_and_watch(&mut signals).await;
     let stopped = supervisor.stop(&mut signals).await;
@@ -127,7 +129,7 @@ pub(super) async fn run(layout: &DevLayout) -> Result<(), ExitError> {
 
 impl Supervisor<'_> {
     async fn start_and_watch(&mut self, signals: &mut Signals) -> Result<(), ExitError> {
-        outln!("Starting {} nodes on {} …", self.layout.nodes.len(), self.layout.dir.display());
+        outln!("Starting {} nodes in {} …", self.layout.nodes.len(), self.layout.dir.display());
         self.start_missing()?;
         if !self.wait_until_ready(signals).await? {
             return Ok(());
@@ -138,7 +140,7 @@ impl Supervisor<'_> {
         self.watch(signals).await
     }
 
-    /// Starts all nodes that do not run.
+    /// Starts every node that is not running, and returns their ids.
     fn start_missing(&mut self) -> Result<Vec<u16>, ExitError> {
         let layout = self.layout;
         let missing = layout.nodes.iter().filter(|node| !self.pids.contains_key(&node.id));
@@ -152,7 +154,7 @@ impl Supervisor<'_> {
         Ok(missing.iter().map(|node| node.id).collect())
     }
 
-    /// Waits until all nodes are ready; answers false when a signal came first.
+    /// Waits until all nodes are ready. Returns `false` if a signal arrives first.
     async fn wait_until_ready(&mut self, signals: &mut Signals) -> Result<bool, ExitError> {
         let deadline = Instant::now() + READY_TIMEOUT;
         let mut probes = JoinSet::new();
@@ -168,18 +170,18 @@ impl Supervisor<'_> {
         );
         loop {
             tokio::select! {
-                // A person's wish first, then bad news, then good.
+                // Handle signals first, then node exits, then readiness results.
                 biased;
                 _ = signals.recv() => return Ok(false),
                 Some(exit) = self.processes.join_next() => {
                     bar.finish_and_clear();
-                    let (node, status) = exit.context("the watch over a node failed")?;
+                    let (node, status) = exit.context("the task that monitors a node failed")?;
                     return Err(self.early_exit_error(node, &status));
                 }
                 readiness = probes.join_next() => match readiness {
                     None => break,
                     Some(readiness) => {
-                        let (index, readiness) = readiness.context("asking a node failed")?;
+                        let (index, readiness) = readiness.context("the readiness probe task failed")?;
                         let node = &self.layout.nodes[index];
                         ensure_ready(node, readiness)?;
                         bar.inc(1);
@@ -201,13 +203,13 @@ impl Supervisor<'_> {
                     let Some(exit) = exit else {
                         return Err(ExitError::new(ExitReason::RuntimeFailure, SupervisorError::AllNodesExited));
                     };
-                    let (id, status) = exit.context("the watch over a node failed")?;
+                    let (id, status) = exit.context("the task that monitors a node failed")?;
                     self.pids.remove(&id);
                     self.report_exit(id, &status);
                 }
                 _ = self.restart_signal.recv() => {
                     for id in self.start_missing()? {
-                        outln!("node {id} starts again");
+                        outln!("restarting node {id}");
                     }
                     self.write_manifest()?;
                 }
@@ -215,7 +217,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Stops what runs: cleanly, then by force.
+    /// Stops the running nodes cleanly. Kills them after `STOP_TIMEOUT` or on a second signal.
     async fn stop(&mut self, signals: &mut Signals) -> Result<(), ExitError> {
         if self.processes.is_empty() {
             return Ok(());
@@ -239,7 +241,7 @@ impl Supervisor<'_> {
                 }
                 () = tokio::time::sleep_until(deadline) => {
                     let remaining = self.processes.len();
-                    outln!("{remaining} nodes did not stop within {} s: killed", STOP_TIMEOUT.as_secs());
+                    outln!("killing {remaining} nodes that did not stop within {} s", STOP_TIMEOUT.as_secs());
                     self.kill().await;
                     return Ok(());
                 }
@@ -254,7 +256,7 @@ impl Supervisor<'_> {
 
     fn node(&self, id: u16) -> &NodeLayout {
         let find = |node: &&NodeLayout| node.id == id;
-        self.layout.nodes.iter().find(find).expect("only nodes of the layout are started")
+        self.layout.nodes.iter().find(find).expect("only nodes in the layout are started")
     }
 
     fn early_exit_error(&self, id: u16, status: &io::Result<ExitStatus>) -> ExitError {
@@ -269,10 +271,13 @@ impl Supervisor<'_> {
 
     fn report_exit(&self, id: u16, status: &io::Result<ExitStatus>) {
         let node = self.node(id);
-        outln!("\nnode {id} has ended: {}. Its last log lines:", format_exit_status(status));
+        outln!("\nnode {id} exited ({}). Last log lines:", format_exit_status(status));
         print_tail(&node.log_path());
         if *self.desired_state.borrow() == DesiredState::Run {
-            outln!("{} nodes go on. To bring it back:", self.processes.len());
+            outln!(
+                "{} nodes are still running. To restart the stopped node:",
+                self.processes.len()
+            );
             outln!("  kill -USR1 {}", std::process::id());
         }
     }
@@ -295,7 +300,7 @@ impl Supervisor<'_> {
             mosaic_key: self.mosaic_key.clone(),
             nodes: self.layout.nodes.iter().map(entry).collect(),
         };
-        let mut json = serde_json::to_vec_pretty(&manifest).context("cannot write JSON")?;
+        let mut json = serde_json::to_vec_pretty(&manifest).context("cannot serialize JSON")?;
         json.push(b'\n');
         let path = self.layout.manifest_path();
         fs_util::write_atomic(&path, &json, FileMode::Public)
@@ -308,7 +313,7 @@ fn ensure_ready(node: &NodeLayout, readiness: Readiness) -> Result<(), ExitError
     let reason = match readiness {
         Readiness::Ready => return Ok(()),
         Readiness::NotReady(reason) => reason,
-        Readiness::Unreachable => "it does not answer".to_owned(),
+        Readiness::Unreachable => "no response".to_owned(),
     };
     let log = node.log_path();
     print_tail(&log);

@@ -1,4 +1,4 @@
-//! The command line of `heliograph devices`.
+//! Command-line arguments of `heliograph devices`.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -10,45 +10,46 @@ use crate::cli::cluster::AdminArgs;
 /// Arguments of `devices`.
 #[derive(Debug, Args)]
 pub(crate) struct DevicesArgs {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub(super) command: DevicesCommand,
 }
 
-/// What to do.
+/// The subcommands of `devices`.
 #[derive(Debug, Subcommand)]
 pub(super) enum DevicesCommand {
-    /// Let devices register where `client.registration` is "invite": prints the address to type in
+    /// Create an invitation URL, for clusters where `client.registration` is "invite"
     Invite(InviteArgs),
     /// List invitations
     Invitations(ListArgs),
-    /// Withdraw an invitation; who came in by it stays
+    /// Revoke an invitation, without affecting devices that already used it
     Withdraw(RevokeInvitationArgs),
-    /// Let a phone in whose device id belongs to another key: it shows a code
+    /// Approve a request to take over a device id with a new key
     Release(ApproveTakeoverArgs),
-    /// List phones that wait for that
+    /// List pending requests to take over a device id
     Waiting(ListArgs),
     /// List registered devices
     List(DeviceListArgs),
-    /// Show one device
+    /// Show a device's status, usage and quotas
     Show(DeviceArgs),
-    /// Grant a device more, or less, than all others have
+    /// Override the default quotas for a device
     Quota(QuotaArgs),
-    /// Shut a device out: its keys end, messages that it has stored for others are dropped, and it cannot register
+    /// Ban a device: revoke its API keys, drop its undelivered messages and block registration
     Ban(DeviceArgs),
-    /// Let a banned device register again
+    /// Allow a banned device to register again
     Unban(DeviceArgs),
-    /// Keep the ids of an older gateway for the devices that have their keys, before others take them
+    /// Import device ids and public keys from another server, reserving the ids for their owners
     Import(ImportArgs),
 }
 
 /// Arguments of `devices import`.
 #[derive(Debug, Args)]
 pub(super) struct ImportArgs {
-    /// Ids and public keys: CSV (id,public_key), or a JSON object a line ({"device_id": …, "public_key": …})
+    /// File of ids and public keys, as CSV (id,public_key) or JSON Lines ({"device_id": …,
+    /// "public_key": …})
     #[arg(value_name = "FILE")]
     pub(super) file: PathBuf,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -56,21 +57,21 @@ pub(super) struct ImportArgs {
 /// Arguments of `devices list`.
 #[derive(Debug, Args)]
 pub(super) struct DeviceListArgs {
-    /// Show their ids, not only pseudonyms
+    /// Show device ids in addition to pseudonyms
     #[arg(long)]
     pub(super) names: bool,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
 
-/// Arguments of what is done to one device.
+/// Arguments of the commands that act on one device.
 #[derive(Debug, Args)]
 pub(super) struct DeviceArgs {
-    /// Its id
+    /// Id of the device
     #[arg(value_name = "ID")]
     pub(super) device: String,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -78,40 +79,41 @@ pub(super) struct DeviceArgs {
 /// Arguments of `devices quota`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "What is not named stays as it is; `default` gives back what all have. In force on all nodes \
-    within a second, also for a device that is connected."
+    after_help = "Quotas that you omit are unchanged. Pass `default` as a value to remove that override. \
+         Changes take effect on all nodes within 1 second, including for connected devices."
 )]
 pub(super) struct QuotaArgs {
-    /// Its id
+    /// Id of the device
     #[arg(value_name = "ID")]
     pub(super) device: String,
-    /// Messages of it that may wait for others: a number, or none for no bound
+    /// Maximum number of undelivered messages from this device, or `none` for no limit
     #[arg(long, value_name = "COUNT", value_parser = parse_count_or_none)]
     pub(super) stored_messages: Option<QuotaValue<u32>>,
-    /// What they may take: a size such as 1GiB, or none for no bound
+    /// Maximum total size of undelivered messages from this device, such as 1GiB, or `none` for no
+    /// limit
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
     pub(super) stored_size: Option<QuotaValue<u64>>,
-    /// What files of it may take: a size, or none for no bound
+    /// Maximum total size of this device's files, such as 1GiB, or `none` for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
     pub(super) files_size: Option<QuotaValue<u64>>,
-    /// Messages that may wait for it
+    /// Maximum number of messages in this device's mailbox
     #[arg(long, value_name = "COUNT", value_parser = parse_count)]
     pub(super) mailbox_messages: Option<QuotaValue<u32>>,
-    /// What they may take
+    /// Maximum total size of this device's mailbox, such as 64MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub(super) mailbox_size: Option<QuotaValue<u64>>,
-    /// Bytes a second at one node, each way, or none for no bound
+    /// Maximum bytes per second, per node and direction, such as 64KiB, or `none` for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
     pub(super) rate: Option<QuotaValue<u64>>,
-    /// Give all of it back
+    /// Reset all of this device's quotas to the defaults
     #[arg(long)]
     pub(super) default: bool,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
 
-/// A value of its own, or `None` for what all have.
+/// A quota override from the command line. `None` selects the cluster default.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct QuotaValue<T>(pub(super) Option<T>);
 
@@ -125,7 +127,7 @@ fn parse_quota_value<T>(
     }
     parse(text)
         .map(|value| QuotaValue(Some(value)))
-        .ok_or_else(|| format!("write {expected}, or default"))
+        .ok_or_else(|| format!("expected {expected}, or default"))
 }
 
 fn parse_count(text: &str) -> Result<QuotaValue<u32>, String> {
@@ -150,7 +152,7 @@ fn parse_size_or_none(text: &str) -> Result<QuotaValue<u64>, String> {
 }
 
 impl QuotaArgs {
-    /// What the device has from now on, where it has `quota` now.
+    /// Applies the command-line overrides to the device's current `quota`, and returns the result.
     pub(super) fn apply(&self, quota: Quota) -> Quota {
         fn pick<T>(requested: Option<QuotaValue<T>>, current: Option<T>) -> Option<T> {
             requested.map_or(current, |QuotaValue(value)| value)
@@ -170,16 +172,16 @@ impl QuotaArgs {
 /// Arguments of `devices invite`.
 #[derive(Debug, Args)]
 pub(super) struct InviteArgs {
-    /// How many devices it lets in
+    /// Number of devices that can register with the invitation
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) devices: u32,
-    /// How long they have, such as 12h or 30days
+    /// Time until the invitation expires, such as 12h or 30days
     #[arg(long = "for", value_name = "TIME", default_value = "7days", value_parser = humantime::parse_duration)]
     pub(super) time: Duration,
-    /// For whom it is, in your words
+    /// Note to store with the invitation, such as the recipient's name
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub(super) note: String,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -187,7 +189,7 @@ pub(super) struct InviteArgs {
 /// Arguments of `devices invitations` and `devices waiting`.
 #[derive(Debug, Args)]
 pub(super) struct ListArgs {
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -195,10 +197,10 @@ pub(super) struct ListArgs {
 /// Arguments of `devices withdraw`.
 #[derive(Debug, Args)]
 pub(super) struct RevokeInvitationArgs {
-    /// The invitation's id, as the list shows it
+    /// Id of the invitation, as shown by `devices invitations`
     #[arg(value_name = "ID")]
     pub(super) id: String,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -206,13 +208,13 @@ pub(super) struct RevokeInvitationArgs {
 /// Arguments of `devices release`.
 #[derive(Debug, Args)]
 pub(super) struct ApproveTakeoverArgs {
-    /// The code that the phone shows, such as 1234-5678
+    /// Takeover code shown on the new device, such as 1234-5678
     #[arg(value_name = "CODE")]
     pub(super) code: String,
-    /// The device id that it is to have: whose it was loses it
+    /// Device id to transfer; the current owner loses access
     #[arg(long, value_name = "ID")]
     pub(super) device: String,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }

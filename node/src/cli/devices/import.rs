@@ -1,4 +1,5 @@
-//! `heliograph devices import`: ids and keys of an older gateway, from a file.
+//! `heliograph devices import`: imports device ids and public keys that were exported from another
+//! server.
 
 use std::fs;
 
@@ -15,22 +16,23 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// Devices in one request, and the bytes of their ids and keys: the operators' port takes 16 KiB.
+/// Maximum number of devices per request. Together with `MAX_BATCH_BYTES`, this keeps a request
+/// under the admin API's 16 KiB limit.
 const MAX_BATCH_DEVICES: usize = 200;
 const MAX_BATCH_BYTES: usize = 8 * 1024;
-/// What stands around an id and a key in a request, and what escapes may add.
+/// Estimated bytes of JSON syntax and escapes that each entry adds to a request.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// Why the command ends without success.
+/// An error that makes the import exit with a failure status.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum ImportError {
-    /// Some did not get their ids, and were printed.
-    #[error("{0} devices were refused: see above")]
+    /// The given number of devices were not imported. The details have already been printed.
+    #[error("{0} devices were rejected: see the lines above")]
     Rejected(usize),
 }
 
-/// A device of the file.
+/// One device parsed from the import file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ImportEntry {
     line: u64,
@@ -38,7 +40,7 @@ struct ImportEntry {
     public_key: String,
 }
 
-/// A line that came to nothing.
+/// A line of the import file that could not be parsed or that the cluster rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RejectedLine {
     line: u64,
@@ -53,7 +55,8 @@ impl RejectedLine {
     }
 }
 
-/// Runs the command. It may be run again at any time: what is there stays.
+/// Runs `heliograph devices import`. The command is safe to repeat, because existing devices are
+/// left unchanged.
 pub(super) async fn run(args: &ImportArgs) -> Result<(), ExitError> {
     let text = fs::read_to_string(&args.file)
         .with_context(|| format!("cannot read {}", args.file.display()))
@@ -101,10 +104,10 @@ fn print_report(output: OutputFormat, (imported, existing): (u64, u64), rejected
             false => outln!("line {line}, {device:?}: {detail}"),
         }
     }
-    outln!("{imported} ids are kept now, {existing} were before, {} were refused", rejected.len());
+    outln!("{imported} imported, {existing} already present, {} rejected", rejected.len());
 }
 
-/// What one request takes at a time.
+/// Splits the devices into batches that each fit in one request.
 fn split_batches(devices: &[ImportEntry]) -> Vec<&[ImportEntry]> {
     let (mut batches, mut rest) = (Vec::new(), devices);
     while !rest.is_empty() {
@@ -113,7 +116,7 @@ fn split_batches(devices: &[ImportEntry]) -> Vec<&[ImportEntry]> {
             bytes += entry.device.len() + entry.public_key.len() + ENTRY_OVERHEAD_BYTES;
             bytes <= MAX_BATCH_BYTES
         });
-        // What is too large for any request is judged there.
+        // Send an oversized entry in its own batch, and let the server reject it.
         let (batch, tail) = rest.split_at(fits.count().max(1));
         batches.push(batch);
         rest = tail;
@@ -121,11 +124,11 @@ fn split_batches(devices: &[ImportEntry]) -> Vec<&[ImportEntry]> {
     batches
 }
 
-/// Reads devices, and says which lines are none.
+/// Parses CSV or JSON Lines, and returns the devices and the invalid lines.
 fn parse(text: &str) -> (Vec<ImportEntry>, Vec<RejectedLine>) {
-    // Spreadsheets begin with it.
+    // Spreadsheet exports often start with a byte order mark.
     let text = text.trim_start_matches('\u{feff}');
-    // Else lines would be counted one late.
+    // With CRLF line endings, the CSV reader's line numbers would be off by one.
     let text = &text.replace("\r\n", "\n");
     match text.trim_start().starts_with('{') {
         true => parse_json(text),
@@ -150,7 +153,7 @@ fn parse_json(text: &str) -> (Vec<ImportEntry>, Vec<RejectedLine>) {
             }
             Err(_) => rejected.push(RejectedLine::unreadable(
                 line,
-                "must be {\"device_id\": \"…\", \"public_key\": \"…\"}",
+                "expected {\"device_id\": \"…\", \"public_key\": \"…\"}",
             )),
         }
     }
@@ -184,13 +187,14 @@ fn parse_csv(text: &str) -> (Vec<ImportEntry>, Vec<RejectedLine>) {
                 device: device.to_owned(),
                 public_key: public_key.to_owned(),
             }),
-            _ => rejected.push(RejectedLine::unreadable(line, "must have an id and a public key")),
+            _ => rejected
+                .push(RejectedLine::unreadable(line, "expected a device id and a public key")),
         }
     }
     (devices, rejected)
 }
 
-/// In which columns ids and keys are, if the first line says so.
+/// Returns the indexes of the id and key columns if `record` is a header row.
 fn parse_header(record: &csv::StringRecord) -> Option<(usize, usize)> {
     let find = |names: [&str; 3]| {
         record.iter().position(|column| names.iter().any(|name| column.eq_ignore_ascii_case(name)))
@@ -217,7 +221,11 @@ mod tests {
         let expected = [row(1, "alice", "aa"), row(2, "bob, jr", "bb")];
         assert_eq!(parse_ok("alice,aa\n\"bob, jr\", bb\n"), expected);
         let entries = parse_ok("\u{feff}Public_Key;x,Name\nalice,aa");
-        assert_eq!(entries.len(), 2, "no names of columns that we know");
+        assert_eq!(
+            entries.len(),
+            2,
+            "a first row with unknown column names should be parsed as data"
+        );
         assert_eq!(
             parse_ok("since,public_key,device_id\r\n7,aa,alice\r\n"),
             [row(2, "alice", "aa")]

@@ -1,4 +1,4 @@
-//! `heliograph devices`: who gets in, over a node's admin port.
+//! `heliograph devices`: manages device registration, bans and quotas through the admin API.
 
 mod args;
 mod import;
@@ -23,10 +23,10 @@ use crate::{
     exit::ExitError,
 };
 
-/// What stands for an address that the node was not told.
+/// The placeholder printed when the node has no public URL configured.
 const PLACEHOLDER_URL: &str = "https://ADDRESS-OF-THE-GATEWAY";
 
-/// Runs the command.
+/// Runs `heliograph devices`.
 pub(crate) fn run(args: &DevicesArgs) -> Result<(), ExitError> {
     match &args.command {
         DevicesCommand::Invite(args) => block_on(create_invitation(args)),
@@ -57,11 +57,13 @@ async fn create_invitation(args: &InviteArgs) -> Result<(), ExitError> {
         count => format!("{count} devices"),
     };
     outln!(
-        "{devices} may register within {}. This is shown once:\n",
+        "{devices} may register within {}. This invitation URL is shown only once:\n",
         format_time_left(&invitation)
     );
     outln!("{address}\n");
-    outln!("Type it in as the gateway's address, or send the token as `invite` when you register.");
+    outln!(
+        "Enter this URL as the gateway address, or pass the token as `invite` when registering."
+    );
     Ok(())
 }
 
@@ -72,7 +74,7 @@ async fn list_invitations(args: &AdminArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     if invitations.is_empty() {
-        outln!("nobody is invited");
+        outln!("no invitations");
         return Ok(());
     }
     outln!("{:<32}  {:>11}  {:<12}  NOTE", "ID", "REGISTERED", "ENDS IN");
@@ -90,13 +92,16 @@ async fn list_invitations(args: &AdminArgs) -> Result<(), ExitError> {
 
 async fn revoke_invitation(args: &RevokeInvitationArgs) -> Result<(), ExitError> {
     ClusterClient::from_args(&args.admin)?.revoke_invitation(&args.id).await?;
-    print_done(args.admin.output, "nobody gets in by it any more");
+    print_done(args.admin.output, "revoked the invitation");
     Ok(())
 }
 
 async fn approve_takeover(args: &ApproveTakeoverArgs) -> Result<(), ExitError> {
     ClusterClient::from_args(&args.admin)?.approve_takeover(&args.code, &args.device).await?;
-    print_done(args.admin.output, "the phone gets in when it registers again");
+    print_done(
+        args.admin.output,
+        "approved the takeover; it completes when the new device registers again",
+    );
     Ok(())
 }
 
@@ -107,7 +112,7 @@ async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     if requests.is_empty() {
-        outln!("no phone waits");
+        outln!("no pending takeover requests");
         return Ok(());
     }
     outln!("{:<9}  {:<10}  DEVICE", "CODE", "WAITS FOR");
@@ -119,7 +124,7 @@ async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Prints page after page: there may be millions.
+/// Prints all devices one page at a time, because there may be millions.
 async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
     let (client, mut cursor, mut count) = (ClusterClient::from_args(&args.admin)?, None, 0);
     loop {
@@ -149,7 +154,7 @@ async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
         }
     }
     if args.admin.output == OutputFormat::Text && count == 0 {
-        outln!("no device is registered");
+        outln!("no registered devices");
     }
     Ok(())
 }
@@ -164,11 +169,11 @@ async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {
     outln!("registered  {} ago", format_age(&device));
     outln!("API keys    {}", device.api_keys);
     outln!(
-        "waiting     {}",
+        "mailbox     {}",
         format_count_and_size(device.waiting_messages.into(), device.waiting_bytes)
     );
     outln!(
-        "for others  {}",
+        "outgoing    {}",
         format_count_and_size(device.stored_messages.into(), device.stored_bytes)
     );
     outln!("files       {}", format_count_and_size(device.files, device.file_bytes));
@@ -178,26 +183,26 @@ async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// What a device has in place of what all have.
+/// Formats a device's quota overrides as pairs of label and description.
 fn format_quota_overrides(quota: &Quota) -> Vec<(&'static str, String)> {
     let messages = |limit: u32| match limit {
-        0 => "any number of messages may wait".to_owned(),
-        limit => format!("{limit} messages may wait"),
+        0 => "unlimited messages".to_owned(),
+        limit => format!("up to {limit} messages"),
     };
     let sizes = |limit: u64| match limit {
-        0 => "any size may wait".to_owned(),
-        limit => format!("{} may wait", Size(limit)),
+        0 => "unlimited size".to_owned(),
+        limit => format!("up to {}", Size(limit)),
     };
     let rate = |rate: u64| match rate {
-        0 => "no bound".to_owned(),
-        rate => format!("{} a second", Size(rate)),
+        0 => "unlimited".to_owned(),
+        rate => format!("{} per second", Size(rate)),
     };
     let lines = [
-        ("for others", quota.stored_messages.map(messages)),
-        ("for others", quota.stored_bytes.map(sizes)),
-        ("for itself", quota.mailbox_messages.map(messages)),
-        ("for itself", quota.mailbox_bytes.map(sizes)),
-        ("its files", quota.file_bytes.map(sizes)),
+        ("outgoing", quota.stored_messages.map(messages)),
+        ("outgoing", quota.stored_bytes.map(sizes)),
+        ("mailbox", quota.mailbox_messages.map(messages)),
+        ("mailbox", quota.mailbox_bytes.map(sizes)),
+        ("files", quota.file_bytes.map(sizes)),
         ("rate", quota.rate.map(rate)),
     ];
     lines.into_iter().filter_map(|(label, value)| Some((label, value?))).collect()
@@ -205,7 +210,7 @@ fn format_quota_overrides(quota: &Quota) -> Vec<(&'static str, String)> {
 
 async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    // Which also says that there is such a device.
+    // Fetching the current quota also checks that the device exists.
     let quota = args.apply(client.device(&args.device).await?.quota);
     client.set_quota(&args.device, quota).await?;
     if args.admin.output == OutputFormat::Json {
@@ -213,7 +218,7 @@ async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     match format_quota_overrides(&quota) {
-        overrides if overrides.is_empty() => outln!("done: it has what all have"),
+        overrides if overrides.is_empty() => outln!("done: the device uses the default quotas"),
         overrides => overrides.iter().for_each(|(label, value)| outln!("{label:<10}  {value}")),
     }
     Ok(())
@@ -223,10 +228,11 @@ async fn set_banned(args: &DeviceArgs, is_banned: bool) -> Result<(), ExitError>
     let outcome =
         ClusterClient::from_args(&args.admin)?.set_banned(&args.device, is_banned).await?;
     let summary = match (is_banned, outcome.messages, outcome.files) {
-        (false, ..) => "it gets in when it registers again".to_owned(),
-        (true, 0, 0) => "its keys have ended, and it cannot register".to_owned(),
+        (false, ..) => "the device may register again".to_owned(),
+        (true, 0, 0) => "banned the device and revoked its API keys".to_owned(),
         (true, messages, files) => format!(
-            "its keys have ended, it cannot register, and {messages} messages and {files} files of it are dropped"
+            "banned the device, revoked its API keys, and dropped {messages} messages and \
+             {files} files that it sent"
         ),
     };
     match args.admin.output {
@@ -267,7 +273,7 @@ fn format_age(device: &AdminDeviceInfo) -> String {
     format_duration(clock::since_epoch().as_secs().saturating_sub(device.registered))
 }
 
-/// How many there are, and what they take.
+/// Formats a number of items and their total size.
 fn format_count_and_size(count: u64, bytes: u64) -> String {
     match count {
         0 => "–".to_owned(),
@@ -275,7 +281,7 @@ fn format_count_and_size(count: u64, bytes: u64) -> String {
     }
 }
 
-/// How long an invitation lasts still.
+/// Formats the time until an invitation expires.
 fn format_time_left(invitation: &Invitation) -> String {
     format_duration(invitation.expires.saturating_sub(clock::since_epoch().as_secs()))
 }

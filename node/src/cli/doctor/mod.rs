@@ -1,7 +1,7 @@
-//! `heliograph doctor`: looks at a machine and a configuration, and says what would keep a node from doing its work.
+//! `heliograph doctor`: checks a machine and a node's configuration for problems.
 //!
-//! - [`system`]: the clock, the disk, and what the system allows.
-//! - [`network`]: this node's ports, and the other nodes.
+//! - [`system`]: checks the clock, the disk and operating system limits.
+//! - [`network`]: checks this node's ports and the connections to its peers.
 
 mod network;
 mod system;
@@ -25,27 +25,27 @@ use crate::{
 /// Arguments of `doctor`.
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// The node's configuration
+    /// Configuration file of the node to check
     #[arg(long, value_name = "FILE", default_value = "/etc/heliograph/heliograph.toml")]
     config: PathBuf,
-    /// Lines for people, or one JSON object a line
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
 }
 
-/// How it is about something.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Severity {
     Ok,
-    /// The node works, and not as well as it could; or not for long.
+    /// The node can run, but with reduced performance or only for a limited time.
     Warning,
-    /// The node does not start, or is of no use.
+    /// The node cannot start or cannot serve requests.
     #[serde(rename = "wrong")]
     Error,
 }
 
-/// What was found, and what to do about it.
+/// The result of one check, with advice if the check found a problem.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 struct Finding {
     #[serde(rename = "what")]
@@ -81,12 +81,12 @@ impl Finding {
     }
 }
 
-/// Too much is wrong for a node.
+/// The error returned when at least one check has failed.
 #[derive(Debug, thiserror::Error)]
-#[error("what is WRONG keeps the node from doing its work")]
+#[error("some checks failed: fix the errors above before running the node")]
 struct ChecksFailed;
 
-/// Runs the command.
+/// Runs `heliograph doctor`.
 pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
     let mut has_errors = false;
     let mut lacks_quorum = false;
@@ -104,7 +104,11 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
             network::run_checks(&config, report);
         }
         Err(failure) => {
-            report(Finding::error("configuration", failure.to_string(), "mend it, then ask again"));
+            report(Finding::error(
+                "configuration",
+                failure.to_string(),
+                "fix the configuration, then run this command again",
+            ));
         }
     }
     if lacks_quorum {
@@ -124,7 +128,7 @@ fn print_finding(output: OutputFormat, finding: &Finding) {
     let severity = match severity {
         Severity::Ok => "ok",
         Severity::Warning => "warning",
-        Severity::Error => "WRONG",
+        Severity::Error => "error",
     };
     outln!("{severity:<8} {check:<14} {message}");
     if let Some(advice) = advice {
@@ -138,12 +142,13 @@ fn check_config(path: &std::path::Path, config: &Config) -> Finding {
         Err(failure) => Finding::error(
             "configuration",
             failure.to_string(),
-            "mend what it names; files must be readable for the user that runs the node",
+            "fix the reported setting or file; files must be readable by the user that runs the \
+             node",
         ),
     }
 }
 
-/// Compares the configuration with the values that the node last saw in force.
+/// Compares the configuration with the effective cluster values that the node last recorded.
 fn check_drift(config: &Config) -> Vec<Finding> {
     const CHECK: &str = "drift";
     // A node that has not joined a cluster has nothing to compare with.
@@ -158,21 +163,21 @@ fn check_drift(config: &Config) -> Vec<Finding> {
 fn check_certificates(config: &Config) -> Vec<Finding> {
     let now = clock::since_epoch().as_secs();
     let not_after = |path: &PathBuf| certificate::earliest_expiry(&fs::read(path).ok()?).ok();
-    // What cannot be read was told already.
+    // Skip unreadable files, which the configuration check has already reported.
     let files = serve::certificate_files(config).into_iter();
     let files = files.filter_map(|(kind, path)| Some((kind, not_after(&path)?, path)));
     let findings = files.map(|(kind, not_after, path)| {
         let label = match kind {
-            CertificateKind::Peer => "for peers",
-            CertificateKind::Ca => "authority",
-            _ => "for clients",
+            CertificateKind::Peer => "peer",
+            CertificateKind::Ca => "CA",
+            _ => "client",
         };
         let days = not_after.saturating_sub(now) / clock::SECS_PER_DAY;
-        let message = format!("{label}: ends in {days} days ({})", path.display());
-        let advice = "renew it: docs/operations.md, Certificates";
+        let message = format!("{label}: expires in {days} days ({})", path.display());
+        let advice = "renew the certificate: see docs/operations.md, Certificates";
         match () {
             () if not_after <= now => {
-                let message = format!("{label}: has ended ({})", path.display());
+                let message = format!("{label}: expired ({})", path.display());
                 Finding::error("certificate", message, advice)
             }
             () if days < certificate::EXPIRY_WARNING_DAYS => {

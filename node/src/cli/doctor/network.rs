@@ -1,4 +1,4 @@
-//! This node's ports, and the other nodes.
+//! Checks this node's listen ports and the connections to its peers.
 
 use std::{
     io::ErrorKind,
@@ -21,11 +21,11 @@ use crate::{
     serve,
 };
 
-/// How long another node may take to answer.
+/// Timeout for opening a TCP connection to this node or a peer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The subject of findings about another node.
+/// The name of the check that probes a peer.
 const PEER_CHECK: &str = "peer";
-/// The subject of the finding that most other nodes are unreachable.
+/// The name of the check that fails when at least half of the nodes are unreachable.
 pub(super) const QUORUM_CHECK: &str = "quorum";
 
 pub(super) fn run_checks(config: &Config, mut report: impl FnMut(Finding)) {
@@ -73,7 +73,7 @@ fn listen_addresses(config: &Config) -> Vec<(&'static str, SocketAddr)> {
     addresses
 }
 
-/// A running node's port.
+/// Checks that a running node accepts connections on a configured port.
 fn check_port_listening(key: &str, mut address: SocketAddr) -> Finding {
     if address.ip().is_unspecified() {
         address.set_ip(match address {
@@ -82,33 +82,39 @@ fn check_port_listening(key: &str, mut address: SocketAddr) -> Finding {
         });
     }
     match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
-        Ok(_) => Finding::ok("port", format!("{key}: the node answers at {address}")),
+        Ok(_) => Finding::ok("port", format!("{key}: the node is listening on {address}")),
         Err(error) => Finding::error(
             "port",
-            format!("{key}: the node runs, and does not answer at {address}: {error}"),
-            "its log says why; it may still be opening its data",
+            format!(
+                "{key}: the node is running, but does not accept connections on {address}: \
+                 {error}"
+            ),
+            "check the node's log; the node may still be opening its data directory",
         ),
     }
 }
 
-/// A port that a node will want.
+/// Checks that a configured port of a stopped node can be bound.
 fn check_port_free(key: &str, address: SocketAddr) -> Finding {
     let result = TcpListener::bind(address).and_then(|_| UdpSocket::bind(address));
     let message = |state: &str| format!("{key}: {address} {state}");
     match result {
         Ok(_) => Finding::ok("port", message("is free")),
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
-            let advice = format!("`ss -lnptu 'sport = :{}'` says by whom", address.port());
-            Finding::error("port", message("is taken"), advice)
+            let advice = format!("find the process with `ss -lnptu 'sport = :{}'`", address.port());
+            Finding::error("port", message("is in use"), advice)
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Finding::warning(
             "port",
-            message("is not for this user"),
-            "ports below 1024 need CAP_NET_BIND_SERVICE, which the package's service has",
+            message("cannot be bound by this user"),
+            "ports below 1024 require CAP_NET_BIND_SERVICE, which the packaged systemd service \
+             has",
         ),
-        Err(error) => {
-            Finding::error("port", message(&error.to_string()), "name an address of this machine")
-        }
+        Err(error) => Finding::error(
+            "port",
+            message(&error.to_string()),
+            "use an address that belongs to this machine",
+        ),
     }
 }
 
@@ -117,15 +123,16 @@ async fn probe_peer(identity: &Identity, cluster_id: [u8; 16], node: u16, name: 
     let addresses = match tokio::net::lookup_host(name).await {
         Ok(addresses) => addresses,
         Err(error) => {
-            let message = format!("node {node}: {name} is not known here: {error}");
-            return Finding::error(PEER_CHECK, message, "give it a name in DNS, or in /etc/hosts");
+            let message = format!("node {node}: cannot resolve {name}: {error}");
+            return Finding::error(PEER_CHECK, message, "add the host name to DNS or /etc/hosts");
         }
     };
     let mut failure = ProbeError::Timeout;
     for address in addresses {
         match probe(identity, cluster_id, NodeId(node), address).await {
             Ok(()) => return probe_tripwire(node, address).await,
-            // A rejection says more than a timeout at another address of the same name.
+            // Keep a rejection, because it is more informative than a timeout at another address of
+            // the same host.
             Err(_) if matches!(failure, ProbeError::Rejected(_)) => {}
             Err(error) => failure = error,
         }
@@ -148,7 +155,7 @@ async fn probe_tripwire(node: u16, address: SocketAddr) -> Finding {
         Ok(Ok(_)) => Finding::ok(PEER_CHECK, message),
         _ => Finding::warning(
             PEER_CHECK,
-            format!("{message}, but accepts no TCP connection"),
+            format!("{message}, but does not accept TCP connections"),
             "allow TCP to this port; without it, failover after a crash is slower",
         ),
     }

@@ -1,4 +1,4 @@
-//! The clock, the disk, and what the system allows.
+//! Checks the clock, the disk and operating system limits.
 
 use std::{
     fs::{self, File},
@@ -14,13 +14,15 @@ use tokio::time::Instant;
 use super::Finding;
 use crate::{config::Config, serve};
 
-/// How often a small write is made durable: each message waits for one.
+/// Number of fsync calls to time. Fsync latency matters because every message waits for one.
 const FSYNC_SAMPLES: usize = 20;
-/// Above that people notice it.
+/// Fsync latency above which users notice the delay.
 const MAX_FSYNC_LATENCY: Duration = Duration::from_millis(20);
-/// A node asks for 4 MiB; with less than half of it bursts of peers are lost.
+/// Minimum UDP buffer size. A node requests 4 MiB, and drops bursts of peer traffic with less than
+/// half of that.
 const MIN_UDP_BUFFER_BYTES: u64 = 2 << 20;
-/// So often the least free space has to be there: what comes in until somebody looks.
+/// Multiple of the minimum free disk space below which to warn. The margin gives the operator time
+/// to react.
 const FREE_SPACE_WARNING_FACTOR: u64 = 3;
 
 pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
@@ -33,20 +35,19 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
     findings.into_iter().flatten().collect()
 }
 
-/// Whether something sets it.
+/// Checks whether the system clock is synchronized by NTP.
 fn check_clock() -> Finding {
     let mut command = Command::new("timedatectl");
     let output = command.args(["show", "--property=NTPSynchronized", "--value"]).output();
     match String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()).trim() {
-        "yes" => Finding::ok("clock", "is set by a time server"),
+        "yes" => Finding::ok("clock", "synchronized by NTP"),
         "no" => Finding::warning(
             "clock",
-            "is set by nobody",
-            "install chrony or systemd-timesyncd: clients whose clocks differ by minutes are refused",
+            "not synchronized",
+            "install chrony or systemd-timesyncd: a clock that is wrong by minutes causes \
+             client requests to be rejected",
         ),
-        _ => {
-            Finding::ok("clock", "was not looked at: there is no `timedatectl` to ask who sets it")
-        }
+        _ => Finding::ok("clock", "not checked: `timedatectl` is unavailable"),
     }
 }
 
@@ -60,33 +61,38 @@ fn check_disk(config: &Config) -> Finding {
     let (free, fsync_latency) = match measurement {
         Ok(measurement) => measurement,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Finding::ok(CHECK, format!("{path} is made when the node starts first"));
+            return Finding::ok(
+                CHECK,
+                format!("{path} will be created when the node first starts"),
+            );
         }
         Err(error) => {
-            let advice = "ask as the user that runs the node, e.g. with `sudo -u heliograph`; if it fails there, too, look after the disk";
+            let advice = "run this command as the node's user, for example with `sudo -u heliograph`; if \
+                 it still fails, check the disk";
             return Finding::error(CHECK, format!("cannot write to {path}: {error}"), advice);
         }
     };
     let min_free = config.storage.disk_free_min.bytes();
-    let message = format!("{} free in {path}, a write takes {fsync_latency:.1?}", HumanBytes(free));
+    let message = format!("{} free in {path}, fsync takes {fsync_latency:.1?}", HumanBytes(free));
     match () {
         () if free < min_free => Finding::error(
             CHECK,
             message,
-            "free some space, or enlarge it: the node takes no messages",
+            "free up space or enlarge the disk: until then, the node rejects new messages",
         ),
         () if free < FREE_SPACE_WARNING_FACTOR * min_free => {
-            Finding::warning(CHECK, message, "enlarge it soon")
+            Finding::warning(CHECK, message, "free space is low: enlarge the disk soon")
         }
         () if fsync_latency > MAX_FSYNC_LATENCY => {
-            let advice = "each message waits for that, on a majority of nodes: use flash, and leave it to the node alone";
+            let advice =
+                "every message waits for an fsync on a majority of replicas: use a dedicated SSD";
             Finding::warning(CHECK, message, advice)
         }
         () => Finding::ok(CHECK, message),
     }
 }
 
-/// The median time of making a small write durable.
+/// Measures the median time to write and fsync 4 KiB.
 fn measure_fsync_latency(dir: &Path) -> io::Result<Duration> {
     let path = dir.join("doctor");
     let measure = || -> io::Result<Duration> {
@@ -102,7 +108,7 @@ fn measure_fsync_latency(dir: &Path) -> io::Result<Duration> {
         Ok(samples[FSYNC_SAMPLES / 2])
     };
     let result = measure();
-    // Where it could not be made there is none.
+    // Ignore errors, because the file may never have been created.
     let _ = fs::remove_file(&path);
     result
 }
@@ -113,15 +119,18 @@ fn check_open_files(config: &Config) -> Finding {
         Ok(capacity) if capacity < config.client.connections_max as u64 => Finding::warning(
             CHECK,
             format!(
-                "allow {capacity} connections of the {} configured",
+                "the limit allows only {capacity} of the {} configured connections",
                 config.client.connections_max
             ),
-            "raise the hard limit where the node is started (`ulimit -Hn`, `LimitNOFILE=` of a systemd unit; the package's has it)",
+            "raise the hard limit for the node process (`ulimit -Hn`, or `LimitNOFILE=` in a \
+             systemd unit; the packaged unit already sets it)",
         ),
-        Ok(_) => Finding::ok(CHECK, "allow as many connections as are configured"),
-        Err(failure) => {
-            Finding::error(CHECK, failure.to_string(), "raise it where the node is started")
-        }
+        Ok(_) => Finding::ok(CHECK, "the limit allows all configured connections"),
+        Err(failure) => Finding::error(
+            CHECK,
+            failure.to_string(),
+            "raise the open file limit for the node process",
+        ),
     }
 }
 
@@ -131,11 +140,12 @@ fn check_udp_buffers() -> Option<Finding> {
         fs::read_to_string(format!("/proc/sys/net/core/{name}")).ok()?.trim().parse().ok()
     };
     let bytes = read("rmem_max")?.min(read("wmem_max")?);
-    let message = format!("may have {}", HumanBytes(bytes));
+    let message = format!("limited to {}", HumanBytes(bytes));
     Some(match bytes {
         MIN_UDP_BUFFER_BYTES.. => Finding::ok(CHECK, message),
         _ => {
-            let advice = "sysctl -w net.core.rmem_max=4194304 net.core.wmem_max=4194304: else what peers send in bursts is lost and sent again";
+            let advice = "run `sysctl -w net.core.rmem_max=4194304 net.core.wmem_max=4194304`; with \
+                 smaller buffers, bursts of peer traffic are dropped and retransmitted";
             Finding::warning(CHECK, message, advice)
         }
     })

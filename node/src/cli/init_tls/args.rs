@@ -1,4 +1,4 @@
-//! The command line of `init-tls`.
+//! Command-line arguments of `heliograph init-tls`.
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
@@ -16,28 +16,28 @@ use crate::{config::is_host, pki::ca::LEAF_VALIDITY_DAYS};
     "retire_authorities",
 ]))]
 pub(crate) struct InitTlsArgs {
-    /// Where to put (or, with --add-node, find) the files
+    /// Directory for the certificates, keys and configuration files
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
-    /// A name for people, written into the certificates
+    /// Human-readable cluster name to include in the certificates
     #[arg(long, value_name = "NAME", default_value = "heliograph", requires = "node")]
     pub(crate) cluster_name: String,
-    /// A first member: its id and the host names clients and peers reach it by, the peers' first
+    /// Id and host names of an initial member; peers connect to the first host (repeatable)
     #[arg(long, value_name = "ID=HOST[,HOST…]")]
     pub(crate) node: Vec<NodeSpec>,
-    /// Sign one more node with the CA that is in DIR
+    /// Id and host names of an additional node, to be signed by the existing CAs in DIR
     #[arg(long, value_name = "ID=HOST[,HOST…]", conflicts_with = "node")]
     pub(crate) add_node: Vec<NodeSpec>,
-    /// Sign all nodes in DIR anew, for the names they have
+    /// Renew the certificates of all nodes in DIR, keeping their host names
     #[arg(long)]
     pub(crate) renew: bool,
-    /// Make new authorities, and trust the old ones beside them: first step of replacing them
+    /// Start a CA rotation: create new CAs and keep trusting the old ones
     #[arg(long)]
     pub(crate) new_authorities: bool,
-    /// Trust the new authorities alone: last step of replacing them
+    /// Finish a CA rotation: stop trusting the old CAs
     #[arg(long)]
     pub(crate) retire_authorities: bool,
-    /// How many days the certificates of nodes and client ports are good
+    /// Validity of the peer and HTTPS certificates, in days
     #[arg(
         long,
         default_value_t = LEAF_VALIDITY_DAYS,
@@ -51,15 +51,15 @@ pub(crate) struct InitTlsArgs {
 pub(crate) struct NodeSpec {
     /// The node's id.
     pub(crate) id: u16,
-    /// Its host names or addresses, at least one.
+    /// The node's host names or IP addresses. The list is never empty.
     pub(crate) hosts: Vec<String>,
 }
 
-/// Why a text is not a [`NodeSpec`].
+/// An error in parsing a [`NodeSpec`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NodeSpecError {
-    /// There is no `=`.
-    #[error("write it as ID=HOST, for example 1=relay-1.example.org")]
+    /// The `=` between the id and the hosts is missing.
+    #[error("expected ID=HOST, for example 1=relay-1.example.org")]
     MissingSeparator,
     /// The id is not a number from 1 to 65535.
     #[error("the node id before '=' must be a number from 1 to 65535")]

@@ -1,4 +1,5 @@
-//! `heliograph init-tls`: makes what a cluster needs to trust itself, and tells what to do next.
+//! `heliograph init-tls`: generates a cluster's certificate authorities, certificates and node
+//! configurations.
 
 pub(crate) mod args;
 pub(crate) mod renewal;
@@ -25,60 +26,61 @@ use crate::{
     },
 };
 
-/// The cluster's id and members.
+/// The file that holds the cluster id and the initial members.
 pub(crate) const CLUSTER_FILE: &str = "cluster.toml";
-/// What opens the operators' ports.
+/// The file that holds the token for the admin API.
 const ADMIN_TOKEN_FILE: &str = "admin-token";
-/// The authority that signs nodes.
+/// The file stem of the CA that signs peer certificates.
 pub(crate) const CLUSTER_CA: &str = "cluster-ca";
-/// The authority that signs client ports.
+/// The file stem of the CA that signs the certificates for client ports.
 pub(crate) const CLIENT_CA: &str = "client-ca";
 
-/// Before this many seconds a certificate that ends is replaced by whoever can.
+/// Time before expiry, in seconds, at which `renew_if_due` renews the certificates.
 const RENEWAL_WINDOW_SECS: u64 = certificate::EXPIRY_WARNING_DAYS * clock::SECS_PER_DAY;
 
-/// Why nothing was made.
+/// An error in generating or renewing certificates.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum InitTlsError {
-    /// A file that would be written is there.
+    /// An output file already exists.
     #[error(
-        "{0} exists already and is not overwritten: nodes may be using it. Choose another --dir, or sign one more node with --add-node"
+        "{0} already exists and may be in use, so it was not overwritten. Choose another --dir, \
+         or add a node with --add-node"
     )]
     AlreadyExists(PathBuf),
-    /// Two nodes share an id.
-    #[error("node {0} is named twice")]
+    /// The same node id was given twice.
+    #[error("node {0} is specified twice")]
     DuplicateNode(u16),
     /// A file cannot be read or written.
-    #[error("cannot use {path}")]
+    #[error("cannot access {path}")]
     Io {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The directory is not one of `init-tls`.
-    #[error("{path} cannot be used")]
+    /// The contents of `cluster.toml` are invalid.
+    #[error("{path} is invalid")]
     InvalidClusterFile {
-        /// The file.
+        /// The path of `cluster.toml`.
         path: PathBuf,
-        /// Why.
+        /// The parse error.
         source: ClusterFileError,
     },
-    /// A certificate cannot be made.
-    #[error("cannot make a certificate")]
+    /// Generating a certificate failed.
+    #[error("cannot generate a certificate")]
     GenerateCertificate(#[from] rcgen::Error),
-    /// A certificate that is there cannot be read.
-    #[error("cannot read a certificate")]
+    /// An existing certificate cannot be parsed.
+    #[error("cannot parse a certificate")]
     ParseCertificate(#[from] ParseCertificateError),
 }
 
-/// Files of one node, without their directory.
+/// Returns the file stems of a node's peer certificate and HTTPS certificate.
 pub(crate) fn node_file_stems(id: u16) -> [String; 2] {
     [format!("node-{id}"), format!("node-{id}-https")]
 }
 
-/// Runs the command.
+/// Runs `heliograph init-tls`.
 pub(crate) fn run(args: &InitTlsArgs) -> Result<(), ExitError> {
     execute(args).or_exit(ExitReason::Configuration)
 }
@@ -96,10 +98,12 @@ fn execute(args: &InitTlsArgs) -> Result<(), InitTlsError> {
         renewal::print_retired(dir);
     } else if args.add_node.is_empty() {
         let mut cluster_id = [0; 16];
-        getrandom::fill(&mut cluster_id).expect("the operating system gives randomness");
+        getrandom::fill(&mut cluster_id)
+            .expect("the operating system's random number generator is available");
         create(dir, &args.cluster_name, cluster_id, &args.node, validity)?;
         let mut token = [0; 32];
-        getrandom::fill(&mut token).expect("the operating system gives randomness");
+        getrandom::fill(&mut token)
+            .expect("the operating system's random number generator is available");
         let token = hex::encode(token) + "\n";
         create_file(&dir.join(ADMIN_TOKEN_FILE), token.as_bytes(), FileMode::Private)?;
         write_node_configs(dir, &args.node)?;
@@ -112,7 +116,7 @@ fn execute(args: &InitTlsArgs) -> Result<(), InitTlsError> {
     Ok(())
 }
 
-/// Makes both authorities and the certificates of `nodes` in `dir`. Nothing is overwritten.
+/// Creates both CAs and the certificates for `nodes` in `dir`. Never overwrites existing files.
 pub(crate) fn create(
     dir: &Path,
     cluster_name: &str,
@@ -135,7 +139,7 @@ pub(crate) fn create(
     write_pair(dir, CLUSTER_CA, &cluster_pair)?;
     write_pair(dir, CLIENT_CA, &client_pair)?;
     sign_nodes(dir, nodes, cluster_id, [&cluster_ca, &client_ca], validity, write_pair)?;
-    // Last: a directory with a roster is complete.
+    // Write `cluster.toml` last, because its presence marks the directory as complete.
     let cluster_toml = ClusterFile::new(cluster_id, nodes).to_toml(cluster_name);
     create_file(&dir.join(CLUSTER_FILE), cluster_toml.as_bytes(), FileMode::Public)
 }
@@ -150,7 +154,7 @@ fn write_node_configs(dir: &Path, nodes: &[NodeSpec]) -> Result<(), InitTlsError
     Ok(())
 }
 
-/// Signs `nodes` with the authorities in `dir`.
+/// Issues certificates for new `nodes`, using the CAs in `dir`.
 pub(crate) fn add_nodes(
     dir: &Path,
     nodes: &[NodeSpec],
@@ -161,7 +165,7 @@ pub(crate) fn add_nodes(
     sign_with_existing_cas(dir, nodes, validity, write_pair)
 }
 
-/// Signs `nodes` with the authorities in `dir`, and leaves what they get to `write`.
+/// Issues certificates for `nodes` with the CAs in `dir`, and stores each one by calling `write`.
 pub(crate) fn sign_with_existing_cas(
     dir: &Path,
     nodes: &[NodeSpec],
@@ -174,7 +178,8 @@ pub(crate) fn sign_with_existing_cas(
     sign_nodes(dir, nodes, cluster_id, [&cluster_ca, &client_ca], validity, write)
 }
 
-/// Signs the nodes in `dir` anew where the first of their certificates ends within a month.
+/// Renews all node certificates in `dir` if the peer certificate of node 1 expires within
+/// `RENEWAL_WINDOW_SECS`.
 pub(crate) fn renew_if_due(dir: &Path, now: Duration) -> Result<(), InitTlsError> {
     let [peer, _] = node_file_stems(1);
     let not_after =
@@ -185,14 +190,14 @@ pub(crate) fn renew_if_due(dir: &Path, now: Duration) -> Result<(), InitTlsError
     Ok(())
 }
 
-/// Who belongs to the cluster whose certificates are in `dir`.
+/// Reads the cluster id and members from `cluster.toml` in `dir`.
 pub(crate) fn read_cluster_file(dir: &Path) -> Result<ClusterFile, InitTlsError> {
     let path = dir.join(CLUSTER_FILE);
     ClusterFile::parse(&read_file(&path)?)
         .map_err(|source| InitTlsError::InvalidClusterFile { path, source })
 }
 
-/// Puts a pair in a directory, under a name.
+/// A function that writes a certificate and its key to a directory, under the given file stem.
 type WritePair = fn(&Path, &str, &CertifiedKeyPem) -> Result<(), InitTlsError>;
 
 fn sign_nodes(
@@ -213,7 +218,8 @@ fn sign_nodes(
     Ok(())
 }
 
-/// Looks before anything is written: half a set of certificates helps nobody.
+/// Checks for duplicate node ids and existing files before anything is written, to avoid a partial
+/// set of certificates.
 fn check_no_conflicts(
     dir: &Path,
     nodes: &[NodeSpec],
@@ -265,39 +271,37 @@ pub(crate) fn read_pair(dir: &Path, name: &str) -> Result<CertifiedKeyPem, InitT
 
 fn print_created(dir: &Path, nodes: &[NodeSpec], days: u64) {
     let path = dir.display();
-    outln!("Made in {path}:");
-    outln!("  cluster.toml             the cluster's id and members, for every configuration");
-    outln!("  cluster-ca.crt, .key     signs nodes; keep the key off the nodes");
-    outln!("  client-ca.crt, .key      signs client ports; clients trust the .crt");
-    outln!("  admin-token              opens the operators' ports");
+    outln!("Created in {path}:");
+    outln!("  cluster.toml             cluster id and members, shared by all configurations");
+    outln!("  cluster-ca.crt, .key     CA for peer certificates; do not copy the key to nodes");
+    outln!("  client-ca.crt, .key      CA for HTTPS certificates; clients must trust the .crt");
+    outln!("  admin-token              token for the admin API");
     print_nodes(nodes);
     let id = nodes.first().map_or(1, |node| node.id);
     outln!();
-    outln!("Next, for each node (here node {id}):");
+    outln!("Next steps for each node (shown for node {id}):");
     outln!(
-        "  1. copy cluster-ca.crt, admin-token, node-{id}.* and node-{id}-https.* to it, no other key"
+        "  1. copy only cluster-ca.crt, admin-token, node-{id}.* and node-{id}-https.* to the \
+         node"
     );
     outln!("  2. heliograph serve --config node-{id}.toml");
     outln!(
-        "     or, where the Debian package is installed, from the directory that they were copied to:"
+        "     or, with the Debian package, run this in the directory that holds the copied \
+         files:"
     );
     outln!(
         "     sudo install -g heliograph -m 640 -t /etc/heliograph cluster-ca.crt admin-token node-{id}.* node-{id}-https.*"
     );
     outln!("     sudo mv /etc/heliograph/node-{id}.toml /etc/heliograph/heliograph.toml");
     outln!("     sudo systemctl start heliograph");
-    outln!(
-        "\nCertificates of nodes and client ports are good for {days} days, the CAs for 10 years;"
-    );
-    outln!(
-        "`heliograph init-tls --dir {path} --renew` makes new ones, and nothing restarts for it."
-    );
+    outln!("\nThe node certificates are valid for {days} days, and the CAs for 10 years.");
+    outln!("Renew them with `heliograph init-tls --dir {path} --renew`. No restart is needed.");
 }
 
 fn print_added(dir: &Path, nodes: &[NodeSpec]) {
-    outln!("Signed in {}:", dir.display());
+    outln!("Created in {}:", dir.display());
     print_nodes(nodes);
-    outln!("\nThen let the cluster know; other nodes' configurations stay as they are:");
+    outln!("\nNext, add each node to the cluster. The other nodes need no configuration change:");
     for node in nodes {
         outln!("  heliograph cluster join {} --address {} …", node.id, peer_address(node));
     }
@@ -306,9 +310,9 @@ fn print_added(dir: &Path, nodes: &[NodeSpec]) {
 fn print_nodes(nodes: &[NodeSpec]) {
     for node in nodes {
         let [peer, https] = node_file_stems(node.id);
-        outln!("  {:<24} proves node {} to its peers", format!("{peer}.crt, .key"), node.id);
+        outln!("  {:<24} peer certificate of node {}", format!("{peer}.crt, .key"), node.id);
         let hosts = node.hosts.join(", ");
-        outln!("  {:<24} its client port, for {hosts}", format!("{https}.crt, .key"));
-        outln!("  {:<24} its configuration", format!("{peer}.toml"));
+        outln!("  {:<24} HTTPS certificate for {hosts}", format!("{https}.crt, .key"));
+        outln!("  {:<24} node configuration", format!("{peer}.toml"));
     }
 }

@@ -1,5 +1,7 @@
-//! New certificates for a cluster that runs: of its nodes, by the same authorities, and of the
-//! authorities themselves, whose successors are trusted beside them for as long as it takes.
+//! Certificate renewal and CA rotation for a running cluster.
+//!
+//! Renewal issues new node certificates from the existing CAs. Rotation creates new CAs, and the
+//! old CAs stay trusted until they are retired.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -17,10 +19,10 @@ use crate::{
     },
 };
 
-/// Divides the certificates of a PEM file.
+/// The line that ends each certificate in a PEM file.
 const PEM_END_MARKER: &str = "-----END CERTIFICATE-----";
 
-/// Signs every node in `dir` anew, for the names it had; answers which.
+/// Renews the certificates of every node in `dir`, keeping their host names. Returns the node ids.
 pub(crate) fn renew(dir: &Path, validity: Validity) -> Result<Vec<u16>, InitTlsError> {
     let ids = list_node_ids(dir)?;
     let spec = |id: &u16| {
@@ -33,13 +35,15 @@ pub(crate) fn renew(dir: &Path, validity: Validity) -> Result<Vec<u16>, InitTlsE
     Ok(ids)
 }
 
-/// Makes a successor of each authority. Their files hold all from then on: whoever reads them believes what any of
-/// them has signed, also where this was repeated before a node was signed anew.
+/// Creates a new cluster CA and client CA, and prepends each to its existing certificate file.
+///
+/// All earlier CAs stay in the files. Existing node certificates therefore remain trusted, even if
+/// the rotation is repeated before they are renewed.
 pub(crate) fn rotate_cas(dir: &Path, now: Duration) -> Result<(), InitTlsError> {
     let cluster_name = hex::encode(read_cluster_file(dir)?.cluster_id);
     for (file, kind) in [(CLUSTER_CA, "cluster"), (CLIENT_CA, "client")] {
         let current = read_file(&dir.join(format!("{file}.crt")))?;
-        // A name of its own: some clients look for an authority by its name alone.
+        // Give each CA a unique name, because some clients select a CA by name alone.
         let name = format!("{} {kind} CA {}", &cluster_name[..8], now.as_secs());
         let (_, new_ca) = CertificateAuthority::create(&name, now)?;
         let certificate = format!("{}{current}", new_ca.certificate);
@@ -48,7 +52,7 @@ pub(crate) fn rotate_cas(dir: &Path, now: Duration) -> Result<(), InitTlsError> 
     Ok(())
 }
 
-/// Ends the trust in the authorities that had a successor.
+/// Removes all but the newest CA from each CA certificate file.
 pub(crate) fn retire_old_cas(dir: &Path) -> Result<(), InitTlsError> {
     for file in [CLUSTER_CA, CLIENT_CA] {
         let path = dir.join(format!("{file}.crt"));
@@ -59,13 +63,13 @@ pub(crate) fn retire_old_cas(dir: &Path) -> Result<(), InitTlsError> {
     Ok(())
 }
 
-/// The first certificate of a PEM file.
+/// Returns the first certificate in a PEM file.
 pub(crate) fn first_pem_certificate(pem: &str) -> String {
     let end = pem.find(PEM_END_MARKER).map_or(pem.len(), |offset| offset + PEM_END_MARKER.len());
     format!("{}\n", &pem[..end])
 }
 
-/// The nodes that were signed in `dir`.
+/// Returns the sorted ids of the nodes that have a certificate in `dir`.
 fn list_node_ids(dir: &Path) -> Result<Vec<u16>, InitTlsError> {
     let mut ids = Vec::new();
     for entry in fs::read_dir(dir).map_err(io_error(dir))? {
@@ -77,7 +81,8 @@ fn list_node_ids(dir: &Path) -> Result<Vec<u16>, InitTlsError> {
     Ok(ids)
 }
 
-/// The key first: who is interrupted in between repeats it.
+/// Replaces a key and then its certificate. If the command is interrupted between the two writes,
+/// it must be run again.
 fn replace_pair(dir: &Path, name: &str, pair: &CertifiedKeyPem) -> Result<(), InitTlsError> {
     let (key, certificate) = (dir.join(format!("{name}.key")), dir.join(format!("{name}.crt")));
     fs_util::write_atomic(&key, pair.key.as_bytes(), FileMode::Private).map_err(io_error(&key))?;
@@ -86,27 +91,37 @@ fn replace_pair(dir: &Path, name: &str, pair: &CertifiedKeyPem) -> Result<(), In
 }
 
 pub(crate) fn print_renewed(dir: &Path, nodes: &[u16]) {
-    outln!("Signed anew in {}: {} nodes and their client ports.", dir.display(), nodes.len());
     outln!(
-        "\nNext, one node after the other: copy the .crt and .key of its node-ID and node-ID-https to it,"
+        "Renewed the peer and HTTPS certificates in {} for {} nodes.",
+        dir.display(),
+        nodes.len()
     );
     outln!(
-        "  with the package by `sudo install -g heliograph -m 640 -t /etc/heliograph FILES`, then kill -HUP"
+        "\nNext, for one node at a time, copy the .crt and .key files of node-ID and \
+         node-ID-https to it"
     );
-    outln!("  its process (`sudo systemctl reload heliograph`). Nobody is disconnected.");
+    outln!(
+        "  (with the package: `sudo install -g heliograph -m 640 -t /etc/heliograph FILES`). \
+         Then send"
+    );
+    outln!("  SIGHUP to the node (`sudo systemctl reload heliograph`). Clients stay connected.");
 }
 
 pub(crate) fn print_rotated(dir: &Path) {
-    outln!("{} holds new authorities. The old ones are trusted beside them.", dir.display());
-    outln!("\nNext, in this order, each step on all nodes before the following:");
+    outln!("Created new CAs in {}. The old CAs are still trusted.", dir.display());
+    outln!("\nComplete each of these steps on all nodes before starting the next:");
     outln!(
-        "  1. copy cluster-ca.crt to every node, kill -HUP its process; give clients client-ca.crt"
+        "  1. copy cluster-ca.crt to every node and send it SIGHUP; give client-ca.crt to \
+         clients"
     );
-    outln!("  2. heliograph init-tls --dir {} --renew, and what it says", dir.display());
-    outln!("  3. heliograph init-tls --dir {} --retire-authorities", dir.display());
+    outln!(
+        "  2. run `heliograph init-tls --dir {} --renew` and follow its instructions",
+        dir.display()
+    );
+    outln!("  3. run `heliograph init-tls --dir {} --retire-authorities`", dir.display());
 }
 
 pub(crate) fn print_retired(dir: &Path) {
-    outln!("The authority files in {} hold the present authorities alone.", dir.display());
-    outln!("\nNext: copy cluster-ca.crt to every node and kill -HUP its process.");
+    outln!("Removed the old CAs from the CA files in {}.", dir.display());
+    outln!("\nNext, copy cluster-ca.crt to every node and send SIGHUP to the node.");
 }

@@ -1,4 +1,4 @@
-//! The command line of `heliograph mesh`.
+//! Command-line arguments of `heliograph mesh`.
 
 use clap::{Args, Subcommand};
 
@@ -7,39 +7,39 @@ use crate::cli::cluster::AdminArgs;
 /// Arguments of `mesh`.
 #[derive(Debug, Args)]
 pub(crate) struct MeshArgs {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub(super) command: MeshCommand,
 }
 
-/// What to do.
+/// The subcommands of `mesh`.
 #[derive(Debug, Subcommand)]
 pub(super) enum MeshCommand {
-    /// Radios on the Internet that carry messages to the mesh
+    /// Manage the gateway radios that connect a mesh to the cluster
     #[command(subcommand)]
     Gateway(GatewayCommand),
-    /// Give a web user a plan; the one that they have lasts longer
+    /// Grant a plan to a web user, or extend their current plan
     Grant(GrantArgs),
-    /// Give a web user messages of this month back
+    /// Refund messages to a web user's allowance for this month
     Refund(RefundArgs),
-    /// Tell where a web user's message is; what it says nobody here can tell
+    /// Show the delivery status of a web user's message, without its content
     Message(MessageArgs),
-    /// List orders of plans that are not settled, or were paid too well
+    /// List plan orders that are unsettled or overpaid
     Orders(ListArgs),
-    /// List customers' programs that do not take what webhooks tell them
+    /// List webhooks whose deliveries are failing
     Webhooks(ListArgs),
 }
 
 /// Arguments of `mesh refund`.
 #[derive(Debug, Args)]
 pub(super) struct RefundArgs {
-    /// The account, as its page shows it, or the `sub` of another issuer's tokens
+    /// Account id from the user's account page, or the `sub` claim from an external token issuer
     #[arg(long, value_name = "ACCOUNT")]
     pub(super) account: String,
-    /// How many
+    /// Number of messages to refund
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) messages: u32,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -47,13 +47,13 @@ pub(super) struct RefundArgs {
 /// Arguments of `mesh message`.
 #[derive(Debug, Args)]
 pub(super) struct MessageArgs {
-    /// The account, as its page shows it, or the `sub` of another issuer's tokens
+    /// Account id from the user's account page, or the `sub` claim from an external token issuer
     #[arg(long, value_name = "ACCOUNT")]
     pub(super) account: String,
-    /// The message's id, as its page shows it
+    /// Message id, as shown in the web app
     #[arg(value_name = "MESSAGE")]
     pub(super) message: String,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -61,42 +61,42 @@ pub(super) struct MessageArgs {
 /// Arguments of `mesh grant`.
 #[derive(Debug, Args)]
 pub(super) struct GrantArgs {
-    /// The account, as its page shows it, or the `sub` of another issuer's tokens
+    /// Account id from the user's account page, or the `sub` claim from an external token issuer
     #[arg(long, value_name = "ACCOUNT")]
     pub(super) account: String,
-    /// One of `mesh.plans`
+    /// Name of a plan in `mesh.plans`
     #[arg(long, value_name = "NAME")]
     pub(super) plan: String,
-    /// For how many months of 30 days
+    /// Duration of the plan, in months of 30 days
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) months: u32,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
 
-/// What to do with gateways.
+/// The subcommands of `mesh gateway`.
 #[derive(Debug, Subcommand)]
 pub(super) enum GatewayCommand {
-    /// Let a radio in: prints what to enter in its settings
+    /// Authorize a radio as a gateway, and print the settings to enter on it
     Add(GatewayArgs),
-    /// List those that have signed in
+    /// List the gateways that have connected
     List(ListArgs),
-    /// Have a radio transmit nothing more; it is listened to all the while
+    /// Stop transmitting through a gateway, while still receiving from it
     Pause(GatewayArgs),
-    /// Have a radio transmit again
+    /// Resume transmitting through a paused gateway
     Resume(GatewayArgs),
-    /// End a radio's password
+    /// Remove a gateway and revoke its password
     Remove(GatewayArgs),
 }
 
-/// Arguments of what is done to one gateway.
+/// Arguments of the commands that act on one gateway.
 #[derive(Debug, Args)]
 pub(super) struct GatewayArgs {
-    /// Its node id, such as '!a1b2c3d4', in quotes
+    /// Meshtastic node id of the gateway, quoted for the shell, such as '!a1b2c3d4'
     #[arg(value_name = "NODE")]
     pub(super) node: String,
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -104,7 +104,7 @@ pub(super) struct GatewayArgs {
 /// Arguments of `mesh gateway list`, `mesh orders` and `mesh webhooks`.
 #[derive(Debug, Args)]
 pub(super) struct ListArgs {
-    /// Where to ask.
+    /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }

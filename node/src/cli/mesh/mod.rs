@@ -1,4 +1,4 @@
-//! `heliograph mesh`: radios that are gateways, and plans of web users, over a node's admin port.
+//! `heliograph mesh`: manages Meshtastic gateways and the plans of web users through the admin API.
 
 mod args;
 
@@ -19,10 +19,10 @@ use crate::{
     exit::ExitError,
 };
 
-/// What stands for a host that the node was not told.
+/// The placeholder printed when the node has no public host name configured.
 const PLACEHOLDER_HOST: &str = "ADDRESS-OF-A-NODE";
 
-/// Runs the command.
+/// Runs `heliograph mesh`.
 pub(crate) fn run(args: &MeshArgs) -> Result<(), ExitError> {
     match &args.command {
         MeshCommand::Gateway(GatewayCommand::Add(args)) => block_on(add_gateway(args)),
@@ -47,7 +47,7 @@ async fn grant_plan(args: &GrantArgs) -> Result<(), ExitError> {
     let until = client.grant_plan(&args.account, &args.plan, args.months).await?;
     let remaining = format_duration(until.saturating_sub(clock::since_epoch().as_secs()));
     match args.admin.output {
-        OutputFormat::Text => outln!("done: {} for {remaining}", args.plan),
+        OutputFormat::Text => outln!("done: plan {} is active for {remaining}", args.plan),
         OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "until": until })),
     }
     Ok(())
@@ -59,34 +59,39 @@ async fn add_gateway(args: &GatewayArgs) -> Result<(), ExitError> {
         outln!("{}", json!(access));
         return Ok(());
     }
-    outln!("{} may connect. Enter this in its settings; the password is shown once:\n", args.node);
+    outln!(
+        "Added gateway {}. Enter these settings on the radio. The password is shown only once:\n",
+        args.node
+    );
     let settings = radio_settings(&access);
     let width = settings.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
     for (name, value) in &settings {
         outln!("  {name:<width$}  {value}");
     }
     outln!(
-        "\nThe channel is its primary one. Where your mesh calls that otherwise, or has a key of"
+        "\nThe channel settings apply to the radio's primary channel. If your mesh uses another \
+         channel"
     );
-    outln!("its own, tell the nodes first: `mesh.channel`, `mesh.channel-key-file`.");
-    outln!("\nOr with the radio on a cable:\n");
+    outln!("name or key, first set `mesh.channel` and `mesh.channel-key-file` on the nodes.");
+    outln!("\nOr connect the radio by USB and run:\n");
     let flags = settings.iter().map(|(name, value)| match name.strip_prefix("channel ") {
         Some(name) => format!(" --ch-set {name} {}", shell_quote(value)),
         None => format!(" --set {name} {}", shell_quote(value)),
     });
     outln!("  meshtastic --ch-index 0{}", flags.collect::<String>());
     outln!(
-        "\nA radio without Internet speaks through `heliograph-bridge`, by the same password: docs/bridge.md"
+        "\nA radio without Internet access can use `heliograph-bridge` with the same password: \
+         see docs/bridge.md"
     );
     Ok(())
 }
 
-/// As one word of a shell, which has a use of its own for an id's first sign.
+/// Quotes a value as one shell word. Node ids start with `!`, which shells would otherwise expand.
 fn shell_quote(value: &str) -> String {
     format!("'{}'", value.replace('\'', r"'\''"))
 }
 
-/// The settings of a Meshtastic node, as its own tools name them.
+/// Returns the settings for a gateway radio, named as in the Meshtastic CLI.
 fn radio_settings(access: &GatewayCredentials) -> [(&'static str, String); 11] {
     let host = access.host.as_deref().unwrap_or(PLACEHOLDER_HOST);
     let (on, tls) = ("true".to_owned(), access.tls.to_string());
@@ -97,11 +102,11 @@ fn radio_settings(access: &GatewayCredentials) -> [(&'static str, String); 11] {
         ("mqtt.tls_enabled", tls),
         ("mqtt.encryption_enabled", on.clone()),
         ("mqtt.enabled", on.clone()),
-        // Acknowledgements reach us by it.
+        // This setting lets acknowledgements reach the relay over MQTT.
         ("lora.config_ok_to_mqtt", on.clone()),
-        // Fresh radios in Europe drop all that comes from us.
+        // By default, radios in European regions drop all packets that arrive over MQTT.
         ("lora.ignore_mqtt", "false".to_owned()),
-        // A radio takes only what names its channel, letter by letter.
+        // A radio accepts only packets whose channel name matches its own exactly.
         ("channel name", access.channel.clone()),
         ("channel uplink_enabled", on.clone()),
         ("channel downlink_enabled", on),
@@ -115,7 +120,7 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     if gateways.is_empty() {
-        outln!("no radio has signed in: `heliograph mesh gateway add` lets one in");
+        outln!("no gateway has connected yet: add one with `heliograph mesh gateway add`");
         return Ok(());
     }
     outln!(
@@ -160,7 +165,7 @@ async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
         let created = format!("{} ago", format_duration(now.saturating_sub(order.created)));
         let amount = format!("{} {}", order.amount, order.currency);
         let invoice = order.invoice_id.as_deref().unwrap_or("–");
-        let note = if order.is_overpaid { "  too much" } else { "" };
+        let note = if order.is_overpaid { "  overpaid" } else { "" };
         outln!(
             "{:<32}  {:<5}  {created:<12}  {amount:>15}  {invoice}{note}",
             order.order_id,
@@ -177,7 +182,7 @@ async fn list_failing_webhooks(args: &ListArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     if webhooks.is_empty() {
-        outln!("all webhooks take what they are told");
+        outln!("no failing webhooks");
         return Ok(());
     }
     outln!("{:<16}  {:<43}  {:>8}  {:<12}  HOST", "WEBHOOK", "ACCOUNT", "FAILURES", "NEXT");
@@ -200,14 +205,18 @@ async fn set_gateway_paused(args: &GatewayArgs, is_paused: bool) -> Result<(), E
     ClusterClient::from_args(&args.admin)?.pause_gateway(&args.node, is_paused).await?;
     print_done(
         args.admin.output,
-        if is_paused { "it transmits nothing" } else { "it transmits again" },
+        if is_paused {
+            "paused the gateway's transmissions"
+        } else {
+            "resumed the gateway's transmissions"
+        },
     );
     Ok(())
 }
 
 async fn refund(args: &RefundArgs) -> Result<(), ExitError> {
     ClusterClient::from_args(&args.admin)?.refund(&args.account, args.messages).await?;
-    print_done(args.admin.output, "the account has them again");
+    print_done(args.admin.output, "refunded the messages to the account");
     Ok(())
 }
 
@@ -221,22 +230,22 @@ async fn show_message(args: &MessageArgs) -> Result<(), ExitError> {
     let now = clock::since_epoch().as_secs();
     for step in &message.states {
         let ago = format_duration(now.saturating_sub(step.at / 1000));
-        outln!("{:<12}  {ago} ago, says the {}", step.state, step.evidence);
+        outln!("{:<12}  {ago} ago, reported by the {}", step.state, step.evidence);
     }
     if let Some(gateway) = &message.gateway_node_id {
-        outln!("through the gateway {gateway}");
+        outln!("gateway: {gateway}");
     }
     if let Some(reason) = &message.reason {
-        outln!("because of `{reason}`");
+        outln!("reason: {reason}");
     }
     if message.is_late {
-        outln!("no gateway is there for it: `heliograph mesh gateway list`");
+        outln!("no gateway is available for this message: see `heliograph mesh gateway list`");
     }
     Ok(())
 }
 
 async fn remove_gateway(args: &GatewayArgs) -> Result<(), ExitError> {
     ClusterClient::from_args(&args.admin)?.remove_gateway(&args.node).await?;
-    print_done(args.admin.output, "its password has ended");
+    print_done(args.admin.output, "removed the gateway and revoked its password");
     Ok(())
 }

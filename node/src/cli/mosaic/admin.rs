@@ -1,4 +1,4 @@
-//! What operators of Mosaic servers do: whose server it is, and what nobody gets.
+//! The `heliograph mosaic` commands for operators: user management and moderation.
 
 use heliograph_client::MosaicUser;
 use heliograph_mosaic_wire::Reference;
@@ -14,7 +14,7 @@ use crate::{
     exit::ExitError,
 };
 
-/// Lists what is hidden.
+/// Prints the hidden users, records and blobs.
 pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
     let entries = ClusterClient::from_args(admin)?.hidden_records().await?;
     if admin.output == OutputFormat::Json {
@@ -36,7 +36,7 @@ pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Lists what waits for a moderator.
+/// Prints the records that await moderation.
 pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> {
     let records = ClusterClient::from_args(admin)?.unapproved_records().await?;
     if admin.output == OutputFormat::Json {
@@ -44,7 +44,7 @@ pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> 
         return Ok(());
     }
     if records.is_empty() {
-        outln!("nothing waits");
+        outln!("no records await moderation");
     }
     for entry in records {
         outln!(
@@ -61,7 +61,7 @@ pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> 
     Ok(())
 }
 
-/// Says whether everybody gets these.
+/// Approves or declines records that await moderation.
 pub(super) async fn moderate(
     admin: &AdminArgs,
     records: &[Reference],
@@ -75,12 +75,12 @@ pub(super) async fn moderate(
     Ok(())
 }
 
-/// Prints what moderators did.
+/// Prints the moderation log, newest entry first.
 pub(super) async fn print_moderation_log(admin: &AdminArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(admin)?;
     let mut page = client.moderations(u64::MAX).await?;
     if page.is_empty() && admin.output == OutputFormat::Text {
-        outln!("no moderator has done anything yet");
+        outln!("the moderation log is empty");
     }
     while let Some(last) = page.last() {
         for entry in &page {
@@ -100,7 +100,7 @@ pub(super) async fn print_moderation_log(admin: &AdminArgs) -> Result<(), ExitEr
     Ok(())
 }
 
-/// Changes or lists whose server it is.
+/// Adds, removes or lists the users of this Mosaic server.
 pub(super) async fn run_user_command(command: &UserCommand) -> Result<(), ExitError> {
     match command {
         UserCommand::Add { term: ttl, key, admin } => {
@@ -110,7 +110,7 @@ pub(super) async fn run_user_command(command: &UserCommand) -> Result<(), ExitEr
         }
         UserCommand::Remove { key, admin } => {
             ClusterClient::from_args(admin)?.remove_mosaic_user(&key.to_string()).await?;
-            print_done(admin.output, "removed; what is there stays");
+            print_done(admin.output, "removed the user; existing records are kept");
         }
         UserCommand::List { admin } => list_users(admin).await?,
     }
@@ -124,10 +124,13 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
         let page = client.mosaic_users(cursor.as_deref()).await?;
         if is_first && admin.output == OutputFormat::Text {
             match (&page.serves[..], page.users.is_empty()) {
-                ("added", true) => outln!("nobody was added yet, so the server takes nothing"),
+                ("added", true) => {
+                    outln!("no users have been added, so the server accepts no records")
+                }
                 ("added", false) => {}
                 _ => outln!(
-                    "the server is everybody's; `mosaic.users = \"added\"` makes it theirs alone who are listed"
+                    "the server is open to all users; set `mosaic.users = \"added\"` to \
+                     restrict it to the listed users"
                 ),
             }
         }
@@ -136,7 +139,7 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
             let expiry =
                 match until.map(|until| until.saturating_sub(clock::since_epoch().as_secs())) {
                     None => String::new(),
-                    Some(0) => ", over".to_owned(),
+                    Some(0) => ", expired".to_owned(),
                     Some(remaining) => format!(", {} left", format_duration(remaining)),
                 };
             match admin.output {

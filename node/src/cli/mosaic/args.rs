@@ -1,4 +1,4 @@
-//! The command line of `heliograph mosaic`.
+//! Command-line arguments of `heliograph mosaic`.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -10,72 +10,72 @@ use crate::cli::{cluster::AdminArgs, console::OutputFormat};
 /// Arguments of `mosaic`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Without --server it is the `heliograph dev` on --data-dir. What is published everybody can read, \
-    for as long as the server keeps it."
+    after_help = "Without --server, commands connect to the `heliograph dev` cluster in --data-dir. \
+         Published records are public for as long as the server keeps them."
 )]
 pub(crate) struct MosaicArgs {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub(super) command: MosaicCommand,
 }
 
-/// What to do.
+/// The subcommands of `mosaic`.
 #[derive(Debug, Subcommand)]
 pub(super) enum MosaicCommand {
-    /// Print the public key by which others know you
+    /// Print your public key
     Key {
-        /// Your secret key; made when it is not there
+        /// File that holds your secret key, created if it does not exist
         #[arg(long, value_name = "FILE")]
         key_file: PathBuf,
     },
-    /// Publish a short text
+    /// Publish a short text post
     Publish {
-        /// Where.
+        /// Options for connecting to a Mosaic server.
         #[command(flatten)]
         server: ServerArgs,
-        /// Your secret key; made when it is not there
+        /// File that holds your secret key, created if it does not exist
         #[arg(long, value_name = "FILE")]
         key_file: PathBuf,
-        /// Somebody whose inbox should hear of it; may be given several times
+        /// Public key of a user to notify (repeatable)
         #[arg(long, value_name = "KEY")]
         notify: Vec<PublicKey>,
-        /// The record that it answers (moref0…); its author hears of it
+        /// Id of the record to reply to (moref0…), whose author is notified
         #[arg(long, value_name = "ID")]
         reply_to: Option<Reference>,
-        /// The text
+        /// Text to publish
         #[arg(value_name = "TEXT")]
         text: String,
     },
-    /// Print what somebody published, the newest first, or single records
+    /// Print records by author, newest first, or by id
     Read {
-        /// Where.
+        /// Options for connecting to a Mosaic server.
         #[command(flatten)]
         server: ServerArgs,
-        /// At most so many records
+        /// Maximum number of records to print
         #[arg(long, value_name = "N", default_value_t = 20)]
         limit: u16,
-        /// Users (mopub0…) and records (moref0…)
+        /// Public keys of users (mopub0…) or record ids (moref0…)
         #[arg(value_name = "KEY", required = true)]
         what: Vec<String>,
     },
-    /// Print what somebody publishes, as it comes, until Ctrl-C
+    /// Print users' new records as they are published, until Ctrl-C
     Follow {
-        /// Where.
+        /// Options for connecting to a Mosaic server.
         #[command(flatten)]
         server: ServerArgs,
-        /// Users (mopub0…)
+        /// Public keys of the users to follow (mopub0…)
         #[arg(value_name = "KEY", required = true)]
         users: Vec<PublicKey>,
     },
-    /// Print which servers a user has, or where a server is; name this one as yours
+    /// Look up a user's servers or a server's URLs, or announce this server as yours
     Bootstrap {
-        /// Whom to ask.
+        /// Options for connecting to a Mosaic server.
         #[command(flatten)]
         server: ServerArgs,
-        /// Your secret key: the server is yours from now on, and others that you have stay behind it
+        /// File that holds your secret key; announces this server first in your server list
         #[arg(long, value_name = "FILE", conflicts_with = "key")]
         key_file: Option<PathBuf>,
-        /// What the server is to you: outbox, inbox, encryption, or several of them
+        /// Comma-separated roles to announce for the server: outbox, inbox, encryption
         #[arg(
             long = "as",
             value_name = "ROLE",
@@ -83,91 +83,91 @@ pub(super) enum MosaicCommand {
             default_value = "outbox,inbox,encryption"
         )]
         roles: Vec<ServerRole>,
-        /// A user or a server (mopub0…)
+        /// Public key of the user or server to look up (mopub0…)
         #[arg(value_name = "KEY", required_unless_present = "key_file")]
         key: Option<PublicKey>,
     },
-    /// Take back what you published, for good
+    /// Permanently remove records or blobs that you published
     Remove {
-        /// Where.
+        /// Options for connecting to a Mosaic server.
         #[command(flatten)]
         server: ServerArgs,
-        /// Your secret key
+        /// File that holds your secret key
         #[arg(long, value_name = "FILE")]
         key_file: PathBuf,
-        /// All that you published and that is dated until now
+        /// Remove everything that you published with a timestamp up to now
         #[arg(long, conflicts_with_all = ["records", "blobs"])]
         everything: bool,
-        /// A blob that you brought, by its hash (64 hexadecimal digits); may be repeated
+        /// Hash of a blob that you uploaded, as 64 hexadecimal digits (repeatable)
         #[arg(long = "blob", value_name = "HASH", value_parser = parse_blob_hash)]
         blobs: Vec<Reference>,
-        /// Records or addresses (moref0…), up to 100
+        /// Ids or addresses of up to 100 records (moref0…)
         #[arg(value_name = "ID", required_unless_present_any = ["everything", "blobs"])]
         records: Vec<Reference>,
     },
-    /// Publish again what `read --output json` printed, such as at another server
+    /// Publish records exported with `read --output json`, for example to move to another server
     Import {
-        /// Where.
+        /// Options for connecting to a Mosaic server.
         #[command(flatten)]
         server: ServerArgs,
-        /// A record a line
+        /// JSON Lines file with one record per line
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Whose server it is, where `mosaic.users` is "added"
+    /// Manage the server's users, for clusters where `mosaic.users` is "added"
     #[command(subcommand)]
     User(UserCommand),
-    /// Keep a user's records, one record or a blob from everybody
+    /// Hide a user's records, a single record or a blob from all readers
     Hide {
-        /// Why: the list says so
+        /// Reason to show in the list of hidden items
         #[arg(long, value_name = "TEXT")]
         reason: String,
-        /// Remove what is there, too: for good
+        /// Also delete the stored data permanently
         #[arg(long)]
         remove: bool,
-        /// A user (mopub0…), a record (moref0…), or the hash of a blob
+        /// Public key of a user (mopub0…), record id (moref0…) or blob hash
         #[arg(value_name = "KEY")]
         key: String,
-        /// Where to ask.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Give it to everybody again, as far as it is there
+    /// Unhide a user, record or blob; deleted data is not restored
     Show {
-        /// A user (mopub0…), a record (moref0…), or the hash of a blob
+        /// Public key of a user (mopub0…), record id (moref0…) or blob hash
         #[arg(value_name = "KEY")]
         key: String,
-        /// Where to ask.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// List what is hidden, since when and why
+    /// List hidden users, records and blobs, with the time and reason
     Hidden {
-        /// Where to ask.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// List answers of strangers that wait, where `mosaic.inbox` is "moderated"
+    /// List replies that await moderation, for clusters where `mosaic.inbox` is "moderated"
     Unapproved {
-        /// Where to ask.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Give such answers to everybody
+    /// Approve replies that await moderation, making them public
     Approve {
-        /// Records (moref0…)
+        /// Record ids (moref0…)
         #[arg(value_name = "ID", required = true)]
         records: Vec<Reference>,
-        /// Where to ask.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Leave them to those whom they notify
+    /// Decline replies that await moderation, leaving them visible only to the notified users
     Decline {
-        /// Records (moref0…)
+        /// Record ids (moref0…)
         #[arg(value_name = "ID", required = true)]
         records: Vec<Reference>,
-        /// Where to ask.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
@@ -179,7 +179,7 @@ pub(super) enum MosaicCommand {
         /// Maximum number of rows to print; 0 prints all
         #[arg(long, value_name = "N", default_value_t = 20)]
         top: usize,
-        /// The node to contact.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
@@ -196,13 +196,13 @@ pub(super) enum MosaicCommand {
         /// Print what would be removed, and remove nothing
         #[arg(long)]
         dry_run: bool,
-        /// The node to contact.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Print what was hidden, removed, shown, approved and declined, the last first
+    /// Print the moderation log, newest entry first
     Log {
-        /// Where to ask.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
@@ -222,60 +222,62 @@ pub(super) struct SelectorArgs {
     pub(super) older_than: Option<Duration>,
 }
 
-/// What operators say of users.
+/// The subcommands of `mosaic user`.
 #[derive(Debug, Subcommand)]
 pub(super) enum UserCommand {
-    /// Take what they publish, and what is for them
+    /// Add a user, so that the server accepts records from and for them
     Add {
-        /// As long as their plan goes, from now, such as 30d; for good when left out
+        /// Time until the user's access expires, such as 30d (default: never)
         #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration)]
         term: Option<Duration>,
-        /// The user (mopub0…)
+        /// Public key of the user (mopub0…)
         #[arg(value_name = "KEY")]
         key: PublicKey,
-        /// Where to ask.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Take nothing more of them or for them; what is there stays
+    /// Remove a user, keeping their existing records
     Remove {
-        /// The user (mopub0…)
+        /// Public key of the user (mopub0…)
         #[arg(value_name = "KEY")]
         key: PublicKey,
-        /// Where to ask.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// List them
+    /// List the added users
     List {
-        /// Where to ask.
+        /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
     },
 }
 
 fn parse_blob_hash(hash: &str) -> Result<Reference, &'static str> {
-    let hash = hex::FromHex::from_hex(hash).map_err(|_| "a hash is 64 hexadecimal digits")?;
+    let hash =
+        hex::FromHex::from_hex(hash).map_err(|_| "expected a hash of 64 hexadecimal digits")?;
     Ok(Reference::from_blob_hash(&hash))
 }
 
-/// Which server, and who asks.
+/// Options for connecting to a Mosaic server.
 #[derive(Debug, Args)]
 pub(super) struct ServerArgs {
-    /// Where the server is, e.g. mosaic://relay.example.org:1320, or mosaictcp:// where no UDP gets through; several, separated
-    /// by commas, are tried one after the other
+    /// Comma-separated server URLs, tried in order
+    ///
+    /// Use `mosaic://relay.example.org:1320` for QUIC, or `mosaictcp://` if UDP is blocked.
     #[arg(long, value_name = "URL", value_delimiter = ',', requires = "server_key")]
     pub(super) server: Vec<String>,
-    /// The server's key: nobody else is taken for it
+    /// Public key that the server must authenticate with
     #[arg(long, value_name = "KEY", requires = "server")]
     pub(super) server_key: Option<PublicKey>,
-    /// The data directory of `heliograph dev`
+    /// Data directory of a running `heliograph dev`, used if --server is not set
     #[arg(long, value_name = "DIR", default_value = "heliograph-data")]
     pub(super) data_dir: PathBuf,
-    /// Ask as somebody: what is for you alone is given to nobody else
+    /// File with the secret key to authenticate with, required for records that only you may read
     #[arg(long, value_name = "FILE")]
     pub(super) as_key_file: Option<PathBuf>,
-    /// Lines for people, or one JSON object a line
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(super) output: OutputFormat,
 }

@@ -1,4 +1,7 @@
-//! Which servers users have, and where those are: the DHT of BitTorrent says so, and a server looks there.
+//! `heliograph mosaic bootstrap`: publishes and looks up server lists and server URLs.
+//!
+//! The data is stored in the BitTorrent Mainline DHT, which the Mosaic server accesses on the
+//! client's behalf.
 
 use anyhow::{Context as _, anyhow};
 use heliograph_mosaic_client::MosaicConnection;
@@ -18,7 +21,7 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// Names the server as one's own.
+/// Publishes the user's server list, with the connected server first.
 pub(super) async fn publish_server_list(
     args: &ServerArgs,
     secret_key: &SecretKey,
@@ -32,26 +35,28 @@ pub(super) async fn publish_server_list(
     let roles = roles.iter().copied().collect();
     let servers: Vec<ServerUsage> =
         [ServerUsage { server, roles }].into_iter().chain(others).collect();
-    // It rises with each text.
+    // Use the current time, because the sequence number must increase with each update.
     let seq = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
     let payload =
         Bootstrap::sign(secret_key, BootstrapKind::User, seq, ServerUsage::format_list(&servers))
             .to_payload();
     let request = new_draft(secret_key, Kind::BOOTSTRAP, &[], &payload);
-    let request =
-        request.sign(secret_key).context("it is too long").or_exit(ExitReason::Configuration)?;
-    // The server tells it at once, which takes some seconds.
+    let request = request
+        .sign(secret_key)
+        .context("the server list is too long")
+        .or_exit(ExitReason::Configuration)?;
+    // The server publishes the list to the DHT before it responds, which takes several seconds.
     let outcome = submit(&connection, &request, 3 * REQUEST_TIMEOUT).await?;
     connection.close().await;
     match outcome {
         ResultCode::ACCEPTED => {}
         ResultCode::UNAUTHORIZED => {
             let reason =
-                "the server is not yours, or not for all of that: name what it is to you with --as";
+                "the server does not host you in all of these roles: select the roles with --as";
             return Err(ExitError::new(ExitReason::Remote, anyhow!(reason)));
         }
         ResultCode::DUPLICATE => {
-            let reason = "others were told something newer: is the clock of this machine right?";
+            let reason = "a newer server list is already published: check this machine's clock";
             return Err(ExitError::new(ExitReason::Remote, anyhow!(reason)));
         }
         outcome => return rejection_error(outcome),
@@ -60,14 +65,17 @@ pub(super) async fn publish_server_list(
     Ok(())
 }
 
-/// Prints what is known of a key.
+/// Prints the server URLs or the server list that are published for a key.
 pub(super) async fn lookup(args: &ServerArgs, key: PublicKey) -> Result<(), ExitError> {
     let connection = connect_for_reading(args).await?;
     let urls = lookup_server_urls(&connection, key).await?;
     let servers = dht_lookup(&connection, BootstrapKind::User, key).await?;
     let servers = servers.and_then(|text| ServerUsage::parse_list(&text).ok()).unwrap_or_default();
     if urls.is_empty() && servers.is_empty() {
-        return Err(ExitError::new(ExitReason::Remote, anyhow!("nobody tells anything of {key}")));
+        return Err(ExitError::new(
+            ExitReason::Remote,
+            anyhow!("no bootstrap record found for {key}"),
+        ));
     }
     for url in urls {
         match args.output {
@@ -86,7 +94,7 @@ pub(super) async fn lookup(args: &ServerArgs, key: PublicKey) -> Result<(), Exit
     Ok(())
 }
 
-/// Prints a server that somebody has, and where it is.
+/// Prints one entry of a user's server list, with its roles and URLs.
 fn print_server(output: OutputFormat, entry: &ServerUsage, urls: &[String]) {
     let (server, roles) = (entry.server.to_string(), &entry.roles);
     match output {
@@ -101,7 +109,7 @@ fn print_server(output: OutputFormat, entry: &ServerUsage, urls: &[String]) {
     }
 }
 
-/// Where a server is, as far as somebody says so.
+/// Looks up a server's URLs in the DHT. Returns an empty list if none are published.
 async fn lookup_server_urls(
     connection: &MosaicConnection,
     server: PublicKey,
@@ -118,8 +126,9 @@ async fn dht_lookup(
     let request =
         async { connection.request(&MosaicMessage::DhtLookup(subject, key)).await?.recv().await };
     let response = tokio::time::timeout(2 * REQUEST_TIMEOUT, request).await;
-    let response = response.context("the server takes too long").or_exit(ExitReason::Remote)?;
-    match response.context("the server did not answer").or_exit(ExitReason::Remote)? {
+    let response =
+        response.context("timed out waiting for the server").or_exit(ExitReason::Remote)?;
+    match response.context("no response from the server").or_exit(ExitReason::Remote)? {
         MosaicMessage::DhtResponse(ResultCode::SUCCESS, text) => {
             Ok(String::from_utf8(text.to_vec()).ok())
         }
@@ -127,6 +136,9 @@ async fn dht_lookup(
         MosaicMessage::DhtResponse(outcome, _) | MosaicMessage::Closing(outcome) => {
             rejection_error(outcome).map(|()| None)
         }
-        _ => Err(ExitError::new(ExitReason::Remote, anyhow!("the server does not know lookups"))),
+        _ => Err(ExitError::new(
+            ExitReason::Remote,
+            anyhow!("the server does not support DHT lookups"),
+        )),
     }
 }

@@ -1,4 +1,4 @@
-//! Where a Mosaic server is.
+//! Resolves Mosaic server URLs and connects to a server.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,18 +13,18 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// The protocol's own port.
+/// The default port of the Mosaic protocol.
 const DEFAULT_PORT: u16 = 1320;
-/// How long one server may take to let somebody in.
+/// Timeout for connecting to one server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connects to the first server that answers.
+/// Tries each server URL in order, and returns the first connection that succeeds.
 pub(super) async fn connect(
     args: &ServerArgs,
     client_key: Option<&SecretKey>,
 ) -> Result<MosaicConnection, ExitError> {
     let (urls, server_key) = server_endpoints(args)?;
-    let mut last_error = anyhow!("no server was named");
+    let mut last_error = anyhow!("no server specified");
     for url in &urls {
         let attempt = async {
             let (address, is_tcp) = resolve(url).await?;
@@ -34,17 +34,18 @@ pub(super) async fn connect(
                     false => MosaicConnection::connect(address, server_key, client_key).await,
                 }
             };
-            anyhow::Ok(timeout(CONNECT_TIMEOUT, open).await.context("it does not answer")??)
+            anyhow::Ok(timeout(CONNECT_TIMEOUT, open).await.context("the connection timed out")??)
         };
         match attempt.await {
             Ok(connection) => return Ok(connection),
-            Err(error) => last_error = error.context(format!("at {url}")),
+            Err(error) => last_error = error.context(format!("cannot connect to {url}")),
         }
     }
     Err(ExitError::new(ExitReason::Remote, last_error))
 }
 
-/// The servers' addresses, and their key.
+/// Returns the server URLs and public key, from the command line or from a running
+/// `heliograph dev`.
 fn server_endpoints(args: &ServerArgs) -> Result<(Vec<String>, PublicKey), ExitError> {
     if let Some(server_key) = args.server_key {
         return Ok((args.server.clone(), server_key));
@@ -57,22 +58,22 @@ fn server_endpoints(args: &ServerArgs) -> Result<(Vec<String>, PublicKey), ExitE
     });
     let missing = || {
         anyhow!(
-            "no `heliograph dev` that speaks Mosaic runs on {}: start it in another terminal, or name a server with \
-             --server and --server-key",
+            "no `heliograph dev` with Mosaic support is running in {}: start it in another \
+             terminal, or specify a server with --server and --server-key",
             dir.display()
         )
     };
     endpoints.ok_or_else(missing).or_exit(ExitReason::Configuration)
 }
 
-/// Where it is, and whether it is asked by TCP.
+/// Resolves a Mosaic URL to a socket address. The flag is `true` for TCP and `false` for QUIC.
 async fn resolve(url: &str) -> anyhow::Result<(SocketAddr, bool)> {
     let tcp = url.strip_prefix("mosaictcp://");
     let host = tcp.or_else(|| url.strip_prefix("mosaic://"));
-    let host = host.context("it must begin with mosaic:// or mosaictcp://")?;
+    let host = host.context("the URL must start with mosaic:// or mosaictcp://")?;
     let host = host.trim_end_matches('/');
     let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     let host = if has_port { host.to_owned() } else { format!("{host}:{DEFAULT_PORT}") };
-    let address = lookup_host(host).await?.next().context("it has no address")?;
+    let address = lookup_host(host).await?.next().context("the host name has no address")?;
     Ok((address, tcp.is_some()))
 }

@@ -1,4 +1,4 @@
-//! `heliograph mosaic`: a small client of Mosaic servers.
+//! `heliograph mosaic`: a Mosaic client, and the commands for operating a Mosaic server.
 
 mod admin;
 mod args;
@@ -34,17 +34,17 @@ use crate::{
     signals::Signals,
 };
 
-/// By which our queries are known: there is one at a time.
+/// The id used for every query. A constant is enough, because only one query runs at a time.
 const QUERY_ID: [u8; 2] = [1, 0];
-/// How long a server may take to say what became of a record.
+/// Maximum time to wait for the result of a record submission.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs the command.
+/// Runs `heliograph mosaic`.
 pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .context("cannot start the runtime")?;
+        .context("cannot start the Tokio runtime")?;
     runtime.block_on(async {
         match &args.command {
             MosaicCommand::Key { key_file } => {
@@ -57,9 +57,9 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
             }
             MosaicCommand::Read { server, limit, what: keys } => read(server, *limit, keys).await,
             MosaicCommand::Follow { server, users } => {
-                let mut signals = Signals::listen().context("cannot listen for signals")?;
+                let mut signals = Signals::listen().context("cannot install signal handlers")?;
                 tokio::select! {
-                    biased; // Ctrl-C is how it ends
+                    biased; // Ctrl-C is the normal way to stop `follow`.
                     _ = signals.recv() => Ok(()),
                     outcome = follow(server, users) => outcome,
                 }
@@ -97,7 +97,7 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
                         bootstrap::publish_server_list(server, &secret_key, roles).await
                     }
                     (None, Some(key)) => bootstrap::lookup(server, *key).await,
-                    (None, None) => unreachable!("clap wants one of them"),
+                    (None, None) => unreachable!("clap requires either --key-file or a key"),
                 }
             }
             MosaicCommand::Remove { server, key_file, everything: _, blobs, records } => {
@@ -113,27 +113,29 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
     })
 }
 
-/// The secret key in a file. It has to be there: a mistyped name would be somebody new, who has nothing.
+/// Loads a secret key from an existing file. A missing file is an error, so that a mistyped path
+/// does not create a new identity.
 fn load_secret_key(path: &Path) -> Result<SecretKey, ExitError> {
-    let context = || format!("the key file {}", path.display());
+    let context = || format!("cannot load the key file {}", path.display());
     let text = fs::read_to_string(path).with_context(context).or_exit(ExitReason::Configuration)?;
     text.trim().parse().with_context(context).or_exit(ExitReason::Configuration)
 }
 
-/// The same, made where there is none.
+/// Loads a secret key from a file, generating the key if the file does not exist.
 fn load_or_create_secret_key(path: &Path) -> Result<SecretKey, ExitError> {
     if path.exists() {
         return load_secret_key(path);
     }
     let mut seed = [0; 32];
-    getrandom::fill(&mut seed).expect("the operating system gives randomness");
+    getrandom::fill(&mut seed)
+        .expect("the operating system's random number generator is available");
     let secret = SecretKey::new(&seed);
     fs_util::create_new(
         path,
         format!("{}\n", *secret.to_printable()).as_bytes(),
         FileMode::Private,
     )
-    .with_context(|| format!("the key file {}", path.display()))
+    .with_context(|| format!("cannot create the key file {}", path.display()))
     .or_exit(ExitReason::Configuration)?;
     Ok(secret)
 }
@@ -158,14 +160,14 @@ async fn publish(
     }
     let draft = new_draft(key, kind, &tags, text.as_bytes());
     let record =
-        draft.sign(key).context("this cannot be published").or_exit(ExitReason::Configuration)?;
+        draft.sign(key).context("cannot create the record").or_exit(ExitReason::Configuration)?;
     let outcome = submit(&connection, &record, REQUEST_TIMEOUT).await?;
     connection.close().await;
     if ![ResultCode::ACCEPTED, ResultCode::DUPLICATE].contains(&outcome) {
         return rejection_error(outcome);
     }
     match server.output {
-        OutputFormat::Text => outln!("{}: accepted, on disk on a majority", record.id()),
+        OutputFormat::Text => outln!("{}: accepted, stored on a majority of replicas", record.id()),
         OutputFormat::Json => {
             outln!("{}", json!({ "id": record.id().to_string(), "status": "accepted" }))
         }
@@ -173,7 +175,7 @@ async fn publish(
     Ok(())
 }
 
-/// What its author publishes now.
+/// Creates an unsigned record with the current time, a random nonce and `key` as its author.
 fn new_draft<'a>(
     key: &SecretKey,
     kind: Kind,
@@ -181,7 +183,8 @@ fn new_draft<'a>(
     payload: &'a [u8],
 ) -> RecordDraft<'a> {
     let mut nonce = [0; 8];
-    getrandom::fill(&mut nonce).expect("the operating system gives randomness");
+    getrandom::fill(&mut nonce)
+        .expect("the operating system's random number generator is available");
     RecordDraft {
         kind,
         nonce,
@@ -193,7 +196,7 @@ fn new_draft<'a>(
     }
 }
 
-/// Brings a record to the server, and answers what became of it.
+/// Submits a record and returns the server's result code.
 async fn submit(
     connection: &MosaicConnection,
     record: &Record,
@@ -204,8 +207,8 @@ async fn submit(
         connection.request(&submission).await?.recv().await
     });
     let response =
-        response.await.context("the server takes too long").or_exit(ExitReason::Remote)?;
-    match response.context("the server did not answer").or_exit(ExitReason::Remote)? {
+        response.await.context("timed out waiting for the server").or_exit(ExitReason::Remote)?;
+    match response.context("no response from the server").or_exit(ExitReason::Remote)? {
         MosaicMessage::SubmissionResult(outcome, _) | MosaicMessage::Closing(outcome) => {
             Ok(outcome)
         }
@@ -213,17 +216,24 @@ async fn submit(
     }
 }
 
-/// The record that is answered.
+/// Fetches and verifies the record with the given id or address.
 async fn fetch_record(connection: &MosaicConnection, id: &Reference) -> Result<Record, ExitError> {
     let request = MosaicMessage::Get(QUERY_ID, vec![*id]);
-    let stream = connection.request(&request).await.context("the server is gone");
-    match stream.or_exit(ExitReason::Remote)?.recv().await.context("the server is gone") {
+    let stream = connection.request(&request).await.context("lost the connection to the server");
+    match stream
+        .or_exit(ExitReason::Remote)?
+        .recv()
+        .await
+        .context("lost the connection to the server")
+    {
         Ok(MosaicMessage::Record(_, bytes)) => {
             let record = Record::verify(bytes).ok();
             let record = record.filter(|record| [record.id(), record.address()].contains(id));
-            record.context("the server lies").or_exit(ExitReason::Remote)
+            record
+                .context("the server returned an invalid or unrequested record")
+                .or_exit(ExitReason::Remote)
         }
-        Ok(_) => Err(ExitError::new(ExitReason::Remote, anyhow!("there is no record {id}"))),
+        Ok(_) => Err(ExitError::new(ExitReason::Remote, anyhow!("record {id} not found"))),
         Err(error) => Err(ExitError::new(ExitReason::Remote, error)),
     }
 }
@@ -250,7 +260,8 @@ async fn read(server: &ServerArgs, limit: u16, keys: &[String]) -> Result<(), Ex
             .map(|filter| MosaicMessage::Query(QUERY_ID, limit, filter)),
     ] {
         let Some(message) = message else { continue };
-        let stream = connection.request(&message).await.context("the server is gone");
+        let stream =
+            connection.request(&message).await.context("lost the connection to the server");
         let is_requested = |record: &Record| {
             requested_ids.contains(&record.id())
                 || requested_ids.contains(&record.address())
@@ -269,14 +280,14 @@ async fn read(server: &ServerArgs, limit: u16, keys: &[String]) -> Result<(), Ex
 async fn follow(server: &ServerArgs, users: &[PublicKey]) -> Result<(), ExitError> {
     let connection = connect_for_reading(server).await?;
     let message = MosaicMessage::Subscribe(QUERY_ID, 10, author_filter(users.to_vec())?);
-    let stream = connection.request(&message).await.context("the server is gone");
+    let stream = connection.request(&message).await.context("lost the connection to the server");
     let is_requested = |record: &Record| users.contains(&record.author());
     rejection_error(
         print_records(server.output, stream.or_exit(ExitReason::Remote)?, is_requested).await?,
     )
 }
 
-/// Connects as whoever is named.
+/// Connects to the server, authenticating with `--as-key-file` if it is set.
 async fn connect_for_reading(server: &ServerArgs) -> Result<MosaicConnection, ExitError> {
     let key = server.as_key_file.as_deref().map(load_secret_key).transpose()?;
     connect(server, key.as_ref()).await
@@ -284,26 +295,34 @@ async fn connect_for_reading(server: &ServerArgs) -> Result<MosaicConnection, Ex
 
 fn author_filter(users: Vec<PublicKey>) -> Result<Filter, ExitError> {
     Filter::new(&[FilterElement::Authors(users)])
-        .context("too many users at once")
+        .context("too many users for one query")
         .or_exit(ExitReason::Configuration)
 }
 
-/// Prints records as they come, and answers how it ended.
+/// Prints records as they arrive, and returns the result code that closed the query.
 async fn print_records(
     output: OutputFormat,
     mut stream: MessageStream,
     is_requested: impl Fn(&Record) -> bool,
 ) -> Result<ResultCode, ExitError> {
     loop {
-        match stream.recv().await.context("the server is gone").or_exit(ExitReason::Remote)? {
+        match stream
+            .recv()
+            .await
+            .context("lost the connection to the server")
+            .or_exit(ExitReason::Remote)?
+        {
             MosaicMessage::Record(_, bytes) => {
-                // A server cannot make up what somebody published, nor pass on what nobody asked for.
+                // Verify each record, so that the server cannot forge records or send unrequested
+                // ones.
                 let record = Record::verify(bytes).ok().filter(|record| is_requested(record));
                 outln!(
                     "{}",
                     format_record(
                         output,
-                        &record.context("the server lies").or_exit(ExitReason::Remote)?
+                        &record
+                            .context("the server returned an invalid or unrequested record")
+                            .or_exit(ExitReason::Remote)?
                     )
                 );
             }
@@ -345,24 +364,25 @@ fn rejection_error(outcome: ResultCode) -> Result<(), ExitError> {
     Err(ExitError::new(ExitReason::Remote, anyhow!(describe_outcome(outcome))))
 }
 
-/// What a server means by its answer.
+/// Returns a human-readable description of a Mosaic result code.
 fn describe_outcome(outcome: ResultCode) -> &'static str {
     match outcome {
-        ResultCode::NOT_FOUND => "there is no such record",
+        ResultCode::NOT_FOUND => "record not found",
         ResultCode::REQUIRES_AUTHENTICATION => {
-            "it is for somebody: name your key with --as-key-file"
+            "authentication is required: pass your secret key with --as-key-file"
         }
         ResultCode::UNAUTHORIZED => {
-            "it is not for you, or this is not the server of whom it is by or for"
+            "not authorized: your key has no access, or the server hosts neither the author nor \
+             the recipient"
         }
-        ResultCode::TOO_FAST => "too many records at once: wait a moment",
-        ResultCode::TOO_LARGE => "it is too large",
+        ResultCode::TOO_FAST => "rate limit exceeded: wait and try again",
+        ResultCode::TOO_LARGE => "the request is too large",
         ResultCode::INVALID => {
-            "the server takes it for invalid: is the clock of this machine right?"
+            "the server rejected the request as invalid: check this machine's clock"
         }
-        ResultCode::SHUTTING_DOWN => "the server goes away: ask another node",
-        ResultCode::TEMPORARY_ERROR => "the server cannot do it now: try again later",
-        ResultCode::PERSISTENT_ERROR => "the server does not do that",
-        _ => "the server refused",
+        ResultCode::SHUTTING_DOWN => "the server is shutting down: try another node",
+        ResultCode::TEMPORARY_ERROR => "temporary server error: try again later",
+        ResultCode::PERSISTENT_ERROR => "the server does not support this request",
+        _ => "the server rejected the request",
     }
 }

@@ -1,4 +1,4 @@
-//! What is somebody's own: they take it back, or elsewhere.
+//! `heliograph mosaic remove` and `heliograph mosaic import`.
 
 use std::{
     io::{BufRead as _, BufReader, Seek as _},
@@ -22,31 +22,32 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
-/// How long a server may take to remove all that somebody published.
+/// Maximum time to wait for the server to remove all of a user's records.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(600);
-/// What we wait where a server has enough for now.
+/// Delay before resubmitting a record that was rate-limited.
 const RATE_LIMIT_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Takes back what the key's owner published: these, or everything.
+/// Removes the given records of the key's owner, or all of the owner's records if the list is
+/// empty.
 pub(super) async fn remove(
     server: &ServerArgs,
     key: &SecretKey,
     records: &[Reference],
 ) -> Result<(), ExitError> {
     let connection = connect(server, Some(key)).await?;
-    // Another server cannot use it.
+    // Include the server's key, so that the request cannot be replayed to another server.
     let mut payload = connection.server_key().0.to_vec();
     payload.extend(records.iter().flat_map(|record| record.0));
     let request = new_draft(key, Kind::WITHDRAWAL, &[], &payload);
     let request = request
         .sign(key)
-        .context("these are too many at once")
+        .context("too many records for one request")
         .or_exit(ExitReason::Configuration)?;
     let outcome = submit(&connection, &request, REMOVE_TIMEOUT).await?;
     connection.close().await;
     match outcome {
         ResultCode::ACCEPTED => {
-            print_done(server.output, "removed, for good");
+            print_done(server.output, "removed permanently");
             Ok(())
         }
         outcome => rejection_error(outcome),
@@ -59,7 +60,7 @@ struct ExportLine {
     record: String,
 }
 
-/// Publishes records again that were read before.
+/// Publishes the records in a file that was exported with `mosaic read --output json`.
 pub(super) async fn import(server: &ServerArgs, file: &Path) -> Result<(), ExitError> {
     let context = || format!("{}", file.display());
     let bar = progress_bar("{pos} records {spinner}", 0);
@@ -67,9 +68,12 @@ pub(super) async fn import(server: &ServerArgs, file: &Path) -> Result<(), ExitE
     let (mut accepted, mut rejected) = (0_u64, 0_u64);
     let mut input =
         std::fs::File::open(file).with_context(context).or_exit(ExitReason::Configuration)?;
-    // Other keys sign for nobody before a schedule says so.
+    // Import key schedules first, because records signed by a subkey are valid only after a
+    // schedule authorizes that subkey.
     for is_schedule in [true, false] {
-        let rewound = input.rewind().context("it is read twice: name a file, and no pipe");
+        let rewound = input
+            .rewind()
+            .context("the input is read twice, so it must be a regular file, not a pipe");
         rewound.or_exit(ExitReason::Configuration)?;
         for (number, line) in (1_u64..).zip(BufReader::new(&input).lines()) {
             let line = line.with_context(context).or_exit(ExitReason::Configuration)?;
@@ -88,7 +92,7 @@ pub(super) async fn import(server: &ServerArgs, file: &Path) -> Result<(), ExitE
                     rejected += 1;
                     let reason = super::describe_outcome(outcome);
                     bar.suspend(|| {
-                        print_stderr(format_args!("line {number} is not taken: {reason}"))
+                        print_stderr(format_args!("line {number} was rejected: {reason}"))
                     });
                 }
             }
@@ -98,25 +102,25 @@ pub(super) async fn import(server: &ServerArgs, file: &Path) -> Result<(), ExitE
     bar.finish_and_clear();
     connection.close().await;
     match server.output {
-        OutputFormat::Text => outln!("{accepted} records are there"),
+        OutputFormat::Text => outln!("imported {accepted} records"),
         OutputFormat::Json => {
             outln!("{}", serde_json::json!({ "taken": accepted, "refused": rejected }))
         }
     }
     match rejected {
         0 => Ok(()),
-        count => Err(ExitError::new(ExitReason::Remote, anyhow!("{count} records were not taken"))),
+        count => Err(ExitError::new(ExitReason::Remote, anyhow!("{count} records were rejected"))),
     }
 }
 
 fn parse_line(line: &str) -> anyhow::Result<Record> {
     let ExportLine { record } = serde_json::from_str(line)
-        .context("it is no line of `heliograph mosaic read --output json`")?;
-    let bytes = STANDARD.decode(record).context("its record is no Base64")?;
+        .context("expected a line from `heliograph mosaic read --output json`")?;
+    let bytes = STANDARD.decode(record).context("the `record` field is not valid Base64")?;
     Ok(Record::verify(Bytes::from(bytes))?)
 }
 
-/// Submits a record, as fast as the server takes them.
+/// Submits a record, and retries after a delay for as long as the server rate-limits it.
 async fn submit_with_backoff(
     connection: &MosaicConnection,
     record: &Record,

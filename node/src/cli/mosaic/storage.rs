@@ -15,10 +15,11 @@ use crate::{
     exit::ExitError,
 };
 
-/// Rows that `prune` prints. They fit on one screen, and the total covers the rest.
+/// Maximum number of rows that `prune` prints. They fit on one screen, and the total includes the
+/// omitted rows.
 const MAX_PRUNE_ROWS: usize = 20;
 
-/// Prints the selected data.
+/// Prints the storage used by the selected Mosaic data.
 pub(super) async fn usage(
     admin: &AdminArgs,
     selector: &SelectorArgs,
@@ -30,7 +31,7 @@ pub(super) async fn usage(
     Ok(())
 }
 
-/// Removes the selected data, and prints it.
+/// Removes the selected Mosaic data, and prints a summary of the removed items.
 pub(super) async fn prune(
     admin: &AdminArgs,
     selector: &SelectorArgs,

@@ -1,4 +1,4 @@
-//! `heliograph radio`: a Meshtastic radio for whoever has none, in a second terminal.
+//! `heliograph radio`: simulates a Meshtastic radio in the terminal.
 
 mod args;
 mod setup;
@@ -21,21 +21,21 @@ use crate::{
     signals::Signals,
 };
 
-/// A real one waits for half a minute; whoever tries it does not want to.
+/// Delay before reconnecting. A real radio waits 30 seconds, which is too slow for interactive use.
 const RECONNECT_DELAY: Duration = Duration::from_secs(2);
-/// Lines that were typed and are not sent yet.
+/// Maximum number of typed lines that can wait to be sent.
 const MAX_QUEUED_LINES: usize = 16;
 
-/// Runs the command.
+/// Runs `heliograph radio`.
 pub(crate) fn run(args: &RadioArgs) -> Result<(), ExitError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .context("cannot start the runtime")?;
+        .context("cannot start the Tokio runtime")?;
     runtime.block_on(async {
-        let mut signals = Signals::listen().context("cannot listen for signals")?;
+        let mut signals = Signals::listen().context("cannot install signal handlers")?;
         tokio::select! {
-            biased; // Ctrl-C is how it ends
+            biased; // Ctrl-C is the normal way to stop the radio.
             _ = signals.recv() => Ok(()),
             result = simulate(args) => result,
         }
@@ -65,7 +65,8 @@ async fn simulate(args: &RadioArgs) -> Result<(), ExitError> {
         }
         None => start(config, &setup.seed, setup.mqtt_urls.clone()).map_err(anyhow::Error::new),
     };
-    let mut radio = radio.context("no radio is like that").or_exit(ExitReason::Configuration)?;
+    let mut radio =
+        radio.context("invalid radio configuration").or_exit(ExitReason::Configuration)?;
     print_banner(args, &setup, radio.node_numbers());
     let upstream = if args.listen.is_some() { "bridge" } else { "node" };
     let mut console = RadioConsole {
@@ -77,7 +78,7 @@ async fn simulate(args: &RadioArgs) -> Result<(), ExitError> {
     let mut lines = spawn_stdin_reader();
     loop {
         tokio::select! {
-            biased; // what came shows before what is typed goes to whoever wrote
+            biased; // Handle received messages first, so that a reply goes to the latest sender.
             event = radio.next_event() => match event {
                 Some(event) => console.on_event(event, &radio).await?,
                 None => return Ok(()),
@@ -87,37 +88,41 @@ async fn simulate(args: &RadioArgs) -> Result<(), ExitError> {
     }
 }
 
-/// What it is, where to write to it from, and how to answer.
+/// Prints the radio's name and ids, and instructions for sending and replying to messages.
 fn print_banner(args: &RadioArgs, setup: &RadioSetup, numbers: &[NodeNum]) {
     outln!(
-        "This is a Meshtastic radio, simulated. On the list of radios it is \"{}\".\n",
+        "Simulating a Meshtastic radio. It appears in the list of radios as \"{}\".\n",
         args.name
     );
     if let Some(url) = &setup.http_url {
-        outln!("  write to it   {url}/messages");
+        outln!("  web app       {url}/messages");
     }
     for (index, number) in numbers.iter().enumerate() {
         match index {
-            0 => outln!("  its id        {number}"),
-            _ => outln!("  behind it     {number}  \"{} {}\"", args.name, index + 1),
+            0 => outln!("  node id       {number}"),
+            _ => outln!("  mesh node     {number}  \"{} {}\"", args.name, index + 1),
         }
     }
     if let Some(address) = args.listen {
         outln!(
-            "  its cable     heliograph-bridge --radio {address} --relay URL --password-file FILE"
+            "  bridge        heliograph-bridge --radio {address} --relay URL --password-file \
+             FILE"
         );
     }
     outln!();
     match &args.answer {
         Some(_) => {
-            outln!("It answers each message by itself. What you type goes to who wrote last.")
+            outln!(
+                "The radio replies to each message automatically. Lines that you type go to the \
+                 last sender."
+            )
         }
-        None => outln!("What comes shows here. To answer, type a line and press Enter."),
+        None => outln!("Received messages appear here. To reply, type a line and press Enter."),
     }
-    outln!("Ctrl-C switches it off.\n");
+    outln!("Press Ctrl-C to stop.\n");
 }
 
-/// Lines from the terminal. A thread waits for them: nothing else can.
+/// Reads lines from standard input on a dedicated thread, because the reads block.
 fn spawn_stdin_reader() -> mpsc::Receiver<String> {
     let (tx, rx) = mpsc::channel(MAX_QUEUED_LINES);
     thread::spawn(move || {
@@ -130,12 +135,13 @@ fn spawn_stdin_reader() -> mpsc::Receiver<String> {
     rx
 }
 
-/// Who sits in front of the radio.
+/// The state of the simulated radio's terminal interface.
 struct RadioConsole {
     auto_reply: Option<String>,
-    /// Which of the radios got the last message, from whom, and their name.
+    /// The index of the radio that received the last message, and the sender's node number and
+    /// name.
     last_sender: Option<(usize, NodeNum, String)>,
-    /// What it is connected to.
+    /// The kind of peer that the radio connects to, "bridge" or "node", for use in messages.
     upstream: &'static str,
     is_online: bool,
 }
@@ -153,22 +159,22 @@ impl RadioConsole {
             }
             RadioSimEvent::Disconnected if self.is_online => {
                 self.is_online = false;
-                outln!("(its {} is gone: it looks for another one)", self.upstream);
+                outln!("(lost the connection to the {}; reconnecting)", self.upstream);
             }
             RadioSimEvent::Unreachable => {
-                outln!("(no node answers: it tries again until one does)")
+                outln!("(no node is reachable; retrying)")
             }
             RadioSimEvent::Rejected(
                 rejection @ (ConnectRejection::BadCredentials | ConnectRejection::NotAuthorized),
             ) => {
                 let hint = format!(
-                    "`heliograph mesh gateway add '{}'` gives a password for --password-file",
+                    "get a password for --password-file with `heliograph mesh gateway add '{}'`",
                     radio.node_numbers()[0]
                 );
                 let error = anyhow::Error::new(rejection).context(hint);
                 return Err(ExitError::new(ExitReason::Remote, error));
             }
-            RadioSimEvent::Rejected(rejection) => outln!("({rejection}: it tries again)"),
+            RadioSimEvent::Rejected(rejection) => outln!("({rejection}; retrying)"),
             RadioSimEvent::Text { radio: index, from, name, text } => {
                 let name = name.unwrap_or_else(|| from.to_string());
                 let to = if radio.node_numbers().len() > 1 {
@@ -183,8 +189,8 @@ impl RadioConsole {
                     outln!("> {}", sanitize(auto_reply));
                 }
             }
-            RadioSimEvent::Delivered { .. } => outln!("  (arrived)"),
-            RadioSimEvent::Failed { reason, .. } => outln!("  (did not arrive: {reason})"),
+            RadioSimEvent::Delivered { .. } => outln!("  (delivered)"),
+            RadioSimEvent::Failed { reason, .. } => outln!("  (delivery failed: {reason})"),
             _ => {}
         }
         Ok(())
@@ -196,7 +202,7 @@ impl RadioConsole {
         }
         match &self.last_sender {
             Some((index, to, _)) => radio.send_text(*index, *to, line).await,
-            None => outln!("(nobody has written yet: write to this radio first, then answer)"),
+            None => outln!("(no message to reply to: send a message to this radio first)"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Where a simulated radio connects, and who it is.
+//! Determines a simulated radio's identity and the URLs that it connects to.
 
 use std::{
     fs, io,
@@ -15,40 +15,44 @@ use crate::{
     fs_util::{self, FileMode},
 };
 
-/// By which a radio is the same again: 32 bytes in hexadecimal digits.
+/// The file that keeps the radio's identity across runs: a 32-byte secret in hexadecimal.
 const KEY_FILE: &str = "radio.key";
 
-/// A command line that names no nodes.
+/// An error in finding the cluster or loading the radio's key.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum SetupError {
-    /// `dev` does not run there.
+    /// No `heliograph dev` cluster is running in the data directory.
     #[error(
-        "no `heliograph dev` runs on {0}: start it in another terminal, or name a node with --url"
+        "`heliograph dev` is not running in {0}: start it in another terminal, or specify a \
+         node with --url"
     )]
     DevNotRunning(PathBuf),
-    /// `dev` of an earlier release runs there.
-    #[error("the `heliograph dev` on {0} knows no radios: restart it with this release")]
+    /// The running `heliograph dev` is an earlier release that has no MQTT listener.
+    #[error(
+        "the `heliograph dev` cluster in {0} does not support radios: restart it with this \
+         release"
+    )]
     DevTooOld(PathBuf),
-    /// Something else lies there.
-    #[error("{0} is no key of a radio: remove it, and the radio gets a new one")]
+    /// The key file does not contain 32 bytes in hexadecimal.
+    #[error("{0} is not a valid radio key: remove it to generate a new key")]
     InvalidKeyFile(PathBuf),
 }
 
-/// See the module.
+/// The identity and connection settings of a simulated radio.
 pub(super) struct RadioSetup {
     pub(super) mqtt_urls: Vec<String>,
-    /// Where people write to it from, if we know.
+    /// The URL of the web app from which users can message the radio, if known.
     pub(super) http_url: Option<String>,
     pub(super) seed: Seed,
 }
 
 impl RadioSetup {
-    /// Finds what the command line names.
+    /// Resolves the URLs and loads the radio's key, based on the command-line arguments.
     pub(super) fn from_args(args: &RadioArgs) -> Result<Self, ExitError> {
         let dir = &args.data_dir;
         let (mqtt_urls, http_url) = match (&args.listen, args.url.is_empty()) {
-            // Whoever connects knows the relay.
+            // With `--listen`, the bridge connects to the cluster, so the radio needs no MQTT URL.
             (Some(_), _) => {
                 (Vec::new(), endpoints_from_dev(dir).ok().and_then(|(_, http_url)| http_url))
             }
@@ -60,7 +64,7 @@ impl RadioSetup {
     }
 }
 
-/// The addresses for radios, and the first one for people.
+/// Returns the MQTT URLs of a running `heliograph dev`, and the HTTP URL of its first node.
 fn endpoints_from_dev(dir: &Path) -> Result<(Vec<String>, Option<String>), ExitError> {
     let Some(cluster) = dev::read_manifest(dir).ok().flatten() else {
         return Err(ExitError::new(
@@ -79,10 +83,10 @@ fn endpoints_from_dev(dir: &Path) -> Result<(Vec<String>, Option<String>), ExitE
     Ok((urls, http_url))
 }
 
-/// The radios' secret, made when there is none.
+/// Loads the secret from which radio identities are derived, generating it on first use.
 fn load_or_create_key(dir: &Path) -> Result<[u8; 32], ExitError> {
     let path = dir.join(KEY_FILE);
-    let context = || format!("cannot keep the radio's key in {}", path.display());
+    let context = || format!("cannot read or create the radio's key file {}", path.display());
     match fs::read_to_string(&path) {
         Ok(text) => {
             let mut key = [0; 32];
@@ -107,7 +111,8 @@ fn load_or_create_key(dir: &Path) -> Result<[u8; 32], ExitError> {
 
 fn random_bytes() -> [u8; 32] {
     let mut bytes = [0; 32];
-    getrandom::fill(&mut bytes).expect("the operating system gives randomness");
+    getrandom::fill(&mut bytes)
+        .expect("the operating system's random number generator is available");
     bytes
 }
 
@@ -155,7 +160,10 @@ mod tests {
         let third = setup(dir.path(), &["--listen", "127.0.0.1:4403"]).unwrap();
         assert_eq!((third.mqtt_urls.len(), third.http_url.as_deref()), (0, Some("http://a")));
         assert_eq!(first.seed.identity, second.seed.identity);
-        assert_ne!(first.seed.run, second.seed.run, "ids of packets never come again");
+        assert_ne!(
+            first.seed.run, second.seed.run,
+            "each run should have a new seed, so that packet ids do not repeat"
+        );
         fs::write(dir.path().join(KEY_FILE), "abc").unwrap();
         assert!(setup(dir.path(), &[]).err().unwrap().to_string().contains("remove it"));
     }

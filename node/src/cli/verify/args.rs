@@ -1,4 +1,4 @@
-//! The command line of `verify`.
+//! Command-line arguments of `heliograph verify`.
 
 use std::path::PathBuf;
 
@@ -8,20 +8,22 @@ use crate::cli::console::OutputFormat;
 
 /// Arguments of `verify`.
 #[derive(Debug, Args)]
-#[command(after_help = "Ends with 0 where everything is sound and with 9 where something is \
-    damaged. Nothing in DIR is changed; a node that runs on it is left alone, and refused.")]
+#[command(
+    after_help = "Exits with 0 if the data is intact and 9 if it is corrupt. DIR is never modified. If a \
+     node is running in DIR, the command fails without affecting the node."
+)]
 pub(crate) struct VerifyArgs {
-    /// The node's data directory
+    /// Data directory of the stopped node
     #[arg(value_name = "DIR")]
     pub(crate) dir: PathBuf,
-    /// A table for people, or one JSON object
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub(crate) output: OutputFormat,
-    /// Where the storage keys lie, if the node has `storage.key-dir`
+    /// Directory that contains the storage keys, if the node sets `storage.key-dir`
     #[arg(long, value_name = "DIR")]
     pub(crate) key_dir: Option<PathBuf>,
-    /// Where to copy the state database, which cannot be read in place; the system's place for
-    /// temporary files when left out
+    /// Directory for a temporary copy of the state store (default: the system's temporary
+    /// directory)
     #[arg(long, value_name = "DIR")]
     pub(crate) scratch: Option<PathBuf>,
 }

@@ -1,5 +1,6 @@
-//! Whether log, rows and snapshots of each group fit together: what is missing as a whole file
-//! leaves no bytes that could be wrong.
+//! Checks each group's log, state and snapshots against each other.
+//!
+//! Checksums cannot detect a file that is missing entirely, but these checks can.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use heliograph_storage::{GroupId, RecoveryReport, SnapshotReport, StateInspectio
 
 use super::report::{Finding, Report};
 
-/// Compares what each group's files hold.
+/// Compares the log range of each group with the applied indexes of its state and snapshot.
 pub(super) fn check_groups(
     state: Option<&StateInspection>,
     log: &RecoveryReport,
@@ -21,7 +22,7 @@ pub(super) fn check_groups(
         applied_index(finding.applied.as_ref()?)
     };
     let snapshot = |group: GroupId| {
-        // The newest counts, whether it is sound or not.
+        // Only the newest snapshot is considered, even if it is corrupt.
         let newest = snapshots.iter().rev().find(|finding| finding.group == group)?;
         applied_index(newest.result.as_ref().ok()?)
     };

@@ -1,10 +1,12 @@
-//! `heliograph verify`: reads everything in a stopped node's data directory and says what is wrong
-//! where. Changes nothing in it: sled cannot be opened without writing, so a copy of its files is.
+//! `heliograph verify`: checks a stopped node's data directory for corruption.
 //!
-//! - [`args`]: the command line.
-//! - [`report`]: what was found, for people and for scripts.
-//! - [`consistency`]: whether log, rows and snapshots fit together.
-//! - [`progress`]: the bar for long work.
+//! The directory is never modified. Because sled cannot be opened read-only, the state store is
+//! checked in a temporary copy.
+//!
+//! - [`args`]: command-line arguments.
+//! - [`report`]: formats the findings as text or JSON.
+//! - [`consistency`]: checks the log, state store and snapshots against each other.
+//! - [`progress`]: the progress bar.
 
 mod args;
 mod consistency;
@@ -36,22 +38,22 @@ use crate::{
     fs_util, serve,
 };
 
-/// Why there is nothing to verify, or what came of it.
+/// The reason why `verify` failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum VerifyError {
-    /// There is no lock file.
+    /// The directory has no lock file, so it is not a node's data directory.
     #[error("{0} is not a node's data directory: it has no `lock` file")]
     NotADataDir(PathBuf),
-    /// Damage was found, and printed.
-    #[error("{count} places are damaged: see above")]
+    /// Corruption was found. The details have already been printed.
+    #[error("found corruption in {count} places: see the report above")]
     Corrupt {
-        /// How many.
+        /// The number of findings.
         count: usize,
     },
 }
 
-/// Runs the command.
+/// Runs `heliograph verify`.
 pub(crate) fn run(args: &VerifyArgs) -> Result<(), ExitError> {
     let dir = &args.dir;
     let _lock = acquire_lock(dir)?;
@@ -72,7 +74,7 @@ pub(crate) fn run(args: &VerifyArgs) -> Result<(), ExitError> {
     }
 }
 
-/// Takes the directory's lock without creating or writing it.
+/// Locks the data directory without creating or modifying its lock file.
 fn acquire_lock(dir: &Path) -> Result<File, ExitError> {
     let path = dir.join(data_dir::LOCK_FILE);
     let file = File::open(&path).map_err(|source| match source.kind() {
@@ -93,7 +95,7 @@ fn acquire_lock(dir: &Path) -> Result<File, ExitError> {
     }
 }
 
-/// What reads a directory.
+/// Checks the contents of one data directory.
 struct Verifier<'a> {
     dir: &'a Path,
     scratch: Option<&'a Path>,
@@ -118,17 +120,22 @@ impl Verifier<'_> {
         Ok(report)
     }
 
-    /// Reads the rows, in a copy. None where the database as a whole is unreadable.
+    /// Checks a temporary copy of the state store. Returns `None` if the store is missing or too
+    /// corrupt to open.
     fn verify_state(&self, report: &mut Report) -> Result<Option<StateInspection>, ExitError> {
         let state_dir = self.dir.join("state");
         if !state_dir.is_dir() {
             report.add_note(
-                "state/ is not there: it is rebuilt from snapshots and log at the next start",
+                "state/ is missing: the node rebuilds it from the snapshots and the log at the \
+                 next start",
             );
             return Ok(None);
         }
         let copy = copy_to_temp_dir(&state_dir, self.scratch, self.progress)
-            .context("cannot copy the state database: name a directory with room by --scratch")
+            .context(
+                "cannot copy the state store: use --scratch to select a directory with enough \
+                 free space",
+            )
             .or_exit(ExitReason::DataDirectory)?;
         let config = SledConfig::default();
         let mut progress = |bytes| self.progress.advance(bytes);
@@ -168,7 +175,7 @@ impl Verifier<'_> {
                 .collect();
             report.add(Finding::corrupt_log(corruption, &groups));
         }
-        // Groups that lost something without a place that tells it.
+        // Report the corrupt groups whose file has no entry in `log.corruptions`.
         for (group, corruption) in &log.corrupt_groups {
             if !log.corruptions.iter().any(|other| other.path == corruption.path) {
                 report.add(Finding::corrupt_log(corruption, &[*group]));
@@ -177,7 +184,8 @@ impl Verifier<'_> {
         if let Some(torn_write) = &log.torn_write {
             let name = torn_write.path.strip_prefix(self.dir).unwrap_or(&torn_write.path).display();
             report.add_note(&format!(
-                "{name} ends in a write that never finished, at byte {}: it is cut at the next start",
+                "{name} ends with an incomplete write at byte {}: the node truncates it at the \
+                 next start",
                 torn_write.offset
             ));
         }
@@ -202,7 +210,8 @@ impl Verifier<'_> {
     }
 }
 
-/// Whether an error tells of the data, and not of what hinders reading it.
+/// Returns `true` if the error means that data is corrupt, as opposed to an I/O error, missing keys
+/// or an unsupported version.
 fn is_corruption(error: &Error) -> bool {
     !matches!(
         error,
@@ -212,13 +221,16 @@ fn is_corruption(error: &Error) -> bool {
 
 fn read_error(error: Error) -> ExitError {
     let hint = match error {
-        Error::KeysMissing { .. } => "cannot read what is sealed: name its keys by --key-dir",
+        Error::KeysMissing { .. } => {
+            "cannot decrypt the data: specify the key directory with --key-dir"
+        }
         _ => "cannot read the data",
     };
     ExitError::new(ExitReason::DataDirectory, anyhow::Error::new(error).context(hint))
 }
 
-/// A copy of a directory of files that goes when it is dropped.
+/// Copies a directory tree to a temporary directory, which is deleted when the returned value is
+/// dropped.
 fn copy_to_temp_dir(
     from: &Path,
     scratch: Option<&Path>,

@@ -1,4 +1,5 @@
-//! What was found: each file, and each damage with what it means and what to do.
+//! The report of `heliograph verify`: the status of each file, and the impact and remedy of each
+//! finding.
 
 use std::{
     collections::BTreeMap,
@@ -13,30 +14,30 @@ use serde::Serialize;
 
 use crate::data_dir::DataDirError;
 
-/// The files that a start rebuilds by itself.
-const REBUILD_REMEDY: &str = "start the node: it moves state/ aside and rebuilds it from snapshots and \
-    log; check this disk";
-/// Files whose loss costs the replica its vote.
-const RESEED_REMEDY: &str = "start the node: it drops these replicas and seeds them anew from the others, \
-    as long as most of each group's replicas are sound; check this disk";
+/// The remedy for a corrupt state store, which the node rebuilds at startup.
+const REBUILD_REMEDY: &str = "start the node, which moves state/ aside and rebuilds it from the snapshots and the log; \
+     check this disk";
+/// The remedy for corruption that prevents a replica from voting until it is re-seeded.
+const RESEED_REMEDY: &str = "start the node, which re-seeds these replicas from its peers if a majority of each group \
+     is intact; check this disk";
 
-/// One damaged place.
+/// One instance of corruption in the data directory.
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
-    /// The file, in the directory.
+    /// The affected file, relative to the data directory.
     path: PathBuf,
-    /// Where in it.
+    /// The byte offset of the corruption, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<u64>,
-    /// Whom it concerns; empty: nobody, or all.
+    /// The names of the affected groups. Empty if the finding affects no group or all groups.
     groups: Vec<String>,
-    /// What is wrong.
+    /// A description of the corruption.
     #[serde(rename = "what")]
     problem: String,
-    /// What that means.
+    /// The consequence for the node.
     #[serde(rename = "means")]
     impact: &'static str,
-    /// What to do.
+    /// The action that the operator should take.
     #[serde(rename = "do")]
     remedy: &'static str,
 }
@@ -53,22 +54,22 @@ impl Finding {
 
     pub(super) fn corrupt_identity(error: &DataDirError) -> Self {
         Self {
-            impact: "it is not certain whose directory this is",
+            impact: "the node and cluster that own this directory cannot be verified",
             remedy: "restore identity.json from a backup, or replace the node",
             ..Self::new("identity.json", &[], error.to_string())
         }
     }
 
-    /// The database as a whole.
+    /// Creates a finding for a state store that cannot be opened.
     pub(super) fn corrupt_database(error: &Error) -> Self {
         Self {
-            impact: "a start cannot use it; nothing that was accepted depends on it alone",
+            impact: "the node cannot use the state store, but no accepted data is stored only there",
             remedy: REBUILD_REMEDY,
             ..Self::new("state/db", &[], error.to_string())
         }
     }
 
-    /// The rows of one group.
+    /// Creates a finding for one group's corrupt rows in the state store.
     pub(super) fn corrupt_rows(group: GroupId, error: &Error) -> Self {
         Self {
             path: "state/db".into(),
@@ -77,18 +78,18 @@ impl Finding {
         }
     }
 
-    /// A place in the log.
+    /// Creates a finding for corruption in a Raft log file.
     pub(super) fn corrupt_log(corruption: &Corruption, groups: &[GroupId]) -> Self {
         let impact = match groups {
-            [] => "nothing that is still needed was there",
-            _ => "these replicas lost what they had promised to keep: they do not vote",
+            [] => "the corrupt data is no longer needed",
+            _ => "these replicas lost acknowledged log entries and cannot vote",
         };
         let remedy = if groups.is_empty() { "check this disk" } else { RESEED_REMEDY };
         let finding = Self::new(&corruption.path, groups, corruption.reason.to_owned());
         Self { offset: Some(corruption.offset), impact, remedy, ..finding }
     }
 
-    /// A snapshot file.
+    /// Creates a finding for a corrupt snapshot file.
     pub(super) fn corrupt_snapshot(snapshot: &SnapshotReport, error: &Error) -> Self {
         let (offset, problem) = match error {
             Error::Corruption { offset, reason, .. } => (Some(*offset), (*reason).to_owned()),
@@ -96,45 +97,49 @@ impl Finding {
         };
         Self {
             offset,
-            impact: "peers cannot be seeded from it, nor rows rebuilt",
-            remedy: "start the node: it writes another from its rows where those are sound, and is \
-                seeded anew by the others where they are not; check this disk",
+            impact: "the snapshot cannot be used to seed peers or to rebuild the state",
+            remedy: "start the node, which writes a new snapshot if its state is intact and \
+                 otherwise re-seeds from its peers; check this disk",
             ..Self::new(&snapshot.path, &[snapshot.group], problem)
         }
     }
 
-    /// Neither rows nor snapshot reach to where the log begins.
+    /// Creates a finding for a gap between the applied state and the first log entry.
     pub(super) fn log_gap(group: GroupId, purged: u64, applied: u64) -> Self {
-        let problem =
-            format!("the log begins behind entry {purged}, but rows and snapshot end at {applied}");
+        let problem = format!(
+            "the log starts after entry {purged}, but the state and snapshot end at entry \
+                 {applied}"
+        );
         Self {
-            impact: "entries between are gone: this replica does not vote",
+            impact: "the entries in between are lost, so this replica cannot vote",
             ..Self::new("snapshots", &[group], problem)
         }
     }
 
-    /// The log ends before the rows.
+    /// Creates a finding for a log that ends before the applied index.
     pub(super) fn truncated_log(group: GroupId, last: u64, applied: u64) -> Self {
-        let problem =
-            format!("the log ends at entry {last}, but the rows were applied to {applied}");
+        let problem = format!(
+            "the log ends at entry {last}, but the state was applied up to entry {applied}"
+        );
         Self {
-            impact: "the log lost its end: this replica does not vote",
+            impact: "the end of the log is lost, so this replica cannot vote",
             ..Self::new("log", &[group], problem)
         }
     }
 
-    /// The snapshot that the log was purged behind is not there.
+    /// Creates a finding for purged log entries that no intact snapshot covers.
     pub(super) fn missing_snapshot(group: GroupId, purged: u64) -> Self {
-        let problem = format!("no sound snapshot reaches to entry {purged}, where the log begins");
+        let problem =
+            format!("no intact snapshot covers entry {purged}, up to which the log was purged");
         Self {
-            impact: "the rows are the only copy on this node",
-            remedy: "start the node: it writes another from its rows",
+            impact: "the state store holds this node's only copy of the data",
+            remedy: "start the node, which writes a new snapshot from its state",
             ..Self::new("snapshots", &[group], problem)
         }
     }
 }
 
-/// All that was found in a directory.
+/// The result of verifying a data directory.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     #[serde(skip)]
@@ -157,7 +162,7 @@ impl Report {
         self.findings.push(finding);
     }
 
-    /// Something to know that is no damage.
+    /// Adds an informational note that does not count as corruption.
     pub(super) fn add_note(&mut self, note: &str) {
         self.notes.push(note.to_owned());
     }
@@ -166,7 +171,7 @@ impl Report {
         self.findings.len()
     }
 
-    /// One JSON object.
+    /// Formats the report as one JSON object.
     pub(super) fn to_json(&self) -> String {
         let files: Vec<_> = self
             .files
@@ -184,14 +189,13 @@ impl Report {
         .to_string()
     }
 
-    /// A table of the files, and a paragraph for each damage.
+    /// Formats the report as a table of files, followed by one paragraph per finding.
     pub(super) fn to_text(&self) -> String {
         let width = self.files.keys().map(|path| path.to_string_lossy().chars().count()).max();
         let width = width.unwrap_or(0).max("FILE".len());
-        // Writing into a string cannot fail.
         let mut text = format!("{:width$}  {:>11}  STATE\n", "FILE", "BYTES");
         for (path, bytes) in &self.files {
-            let state = if self.is_ok(path) { "ok" } else { "DAMAGED" };
+            let state = if self.is_ok(path) { "ok" } else { "CORRUPT" };
             let bytes = HumanBytes(*bytes).to_string();
             let _ = writeln!(text, "{:width$}  {bytes:>11}  {state}", path.to_string_lossy());
         }
@@ -207,11 +211,11 @@ impl Report {
                 let _ = write!(text, " ({})", finding.groups.join(", "));
             }
             let Finding { problem, impact, remedy, .. } = finding;
-            let _ = write!(text, ": {problem}\n  Means: {impact}.\n  Do: {remedy}.\n");
+            let _ = write!(text, ": {problem}\n  Impact: {impact}.\n  Action: {remedy}.\n");
         }
         let _ = match self.findings.len() {
-            0 => write!(text, "\nSound: every byte that counts is what was written.\n"),
-            count => write!(text, "\n{count} places are damaged.\n"),
+            0 => write!(text, "\nNo corruption found.\n"),
+            count => write!(text, "\nFound corruption in {count} places.\n"),
         };
         text
     }

@@ -24,7 +24,7 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     let dir = tempfile::tempdir().unwrap();
     let no_cluster = run_cluster(dir.path(), &["status"]);
     assert_eq!(no_cluster.status.code(), Some(3));
-    assert!(utf8(&no_cluster.stderr).contains("no `heliograph dev` runs on"));
+    assert!(utf8(&no_cluster.stderr).contains("`heliograph dev` is not running in"));
 
     let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
@@ -55,7 +55,7 @@ fn status_reports_cluster_health_and_requires_admin_token() {
         "{dead_letters}"
     );
     let human_output = utf8(&run_cluster(dir.path(), &["stuck"]).stdout);
-    assert_eq!(human_output, "nothing waits for a person\n");
+    assert_eq!(human_output, "no dead letters or other pending issues\n");
     let retried = json(&run_cluster(dir.path(), &["stuck", "--repeat", "all", "--output", "json"]));
     assert_eq!(retried["count"], 0);
     let dropped = run_cluster(dir.path(), &["stuck", "--drop", "0-17"]);
@@ -90,7 +90,7 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     });
     let human_output = utf8(&run_cluster(dir.path(), &["status"]).stdout);
     assert!(
-        human_output.contains("node 1 does not serve: the node does not respond"),
+        human_output.contains("node 1 is not ready: the node does not respond"),
         "{human_output}"
     );
     dev.interrupt();
@@ -114,7 +114,7 @@ fn assert_removal_blocked(dir: &Path) {
         Some("leaving") => Ok(()),
         other => Err(other.map(str::to_owned)),
     });
-    let reason = "node 3 cannot leave: too few other nodes could take its replicas; add one";
+    let reason = "node 3 cannot leave: too few other nodes can take its replicas; add a node";
     assert!(utf8(&run(&["status"]).stdout).contains(reason));
     // The drain of an upgrade calls no removal off, and gives a move the time that it would take.
     assert!(run(&["drain", "3", "--wait"]).status.success());
@@ -123,7 +123,7 @@ fn assert_removal_blocked(dir: &Path) {
     assert_eq!((&status["state"], &status["holds"]), (&"leaving".into(), &GROUPS.into()));
     let (code, stderr) = support::interrupt(waiter);
     assert_eq!(code, Some(130), "{stderr}");
-    assert!(stderr.contains("stopped waiting; the cluster goes on with it"), "{stderr}");
+    assert!(stderr.contains("stopped waiting, but the operation continues"), "{stderr}");
     // Who waits is told why, and hears of it when somebody calls it off.
     let mut waiter = support::spawn_with_data_dir(&["cluster", "remove", "3", "--wait"], dir);
     let mut lines = BufReader::new(waiter.stderr.take().unwrap()).lines().map(Result::unwrap);
@@ -132,7 +132,7 @@ fn assert_removal_blocked(dir: &Path) {
     let mut stderr_lines = std::iter::from_fn(|| rx.recv_timeout(Duration::from_secs(60)).ok());
     assert!(stderr_lines.any(|line| line.contains(reason)));
     assert!(run(&["undrain", "3"]).status.success());
-    assert!(stderr_lines.any(|line| line.contains("the removal of node 3 was called off")));
+    assert!(stderr_lines.any(|line| line.contains("the removal of node 3 was canceled")));
     assert_eq!(waiter.wait().unwrap().code(), Some(8));
 }
 
@@ -177,14 +177,14 @@ fn join_drain_and_remove_change_node_state() {
     let drained = run(&["drain", "2", "--wait", "--until-undrain"]);
     assert!(drained.status.success(), "{}", utf8(&drained.stderr));
     let printed = utf8(&drained.stdout);
-    assert!(
-        printed.ends_with("done: node 2 leads nothing and can be stopped: nobody waits for it\n")
-    );
+    assert!(printed.ends_with("done: node 2 leads no groups and can be stopped safely\n"));
     let status = node_status(dir.path(), 2);
     assert_eq!((&status["state"], &status["leads"]), (&"draining".into(), &0.into()));
     assert_eq!(status["holds"], GROUPS);
     let undrained = run(&["undrain", "2", "--wait"]);
-    assert!(utf8(&undrained.stdout).ends_with("done: node 2 serves and may lead\n"));
+    assert!(
+        utf8(&undrained.stdout).ends_with("done: node 2 is serving and can lead groups again\n")
+    );
     assert_eq!(node_status(dir.path(), 2)["state"], "active");
 
     assert_removal_blocked(dir.path());
@@ -206,8 +206,11 @@ fn documented_upgrade_needs_only_drain_and_restart() {
     let drained = run_cluster(dir.path(), &["drain", "2", "--wait"]);
     assert!(drained.status.success(), "{}", utf8(&drained.stderr));
     let printed = utf8(&drained.stdout);
-    assert!(printed.contains("node 2 is drained until it is restarted"), "{printed}");
-    assert!(printed.contains("done: node 2 leads nothing and can be stopped"), "{printed}");
+    assert!(
+        printed.contains("node 2 is draining, and stays drained until it restarts"),
+        "{printed}"
+    );
+    assert!(printed.contains("done: node 2 leads no groups and can be stopped"), "{printed}");
     let status = node_status(dir.path(), 2);
     assert_eq!((&status["state"], &status["leads"]), (&"restarting".into(), &0.into()));
     // Whoever goes on asking there gets what waits.
@@ -219,7 +222,7 @@ fn documented_upgrade_needs_only_drain_and_restart() {
     assert_eq!(pending[0]["message_id"], "m", "{pending}");
 
     support::signal(nodes[1].pid, rustix::process::Signal::TERM);
-    dev.wait_for_line("node 2 has ended");
+    dev.wait_for_line("node 2 exited");
     let premature = run_cluster(dir.path(), &["finish-upgrade"]);
     let printed = utf8(&premature.stderr);
     assert!(!premature.status.success() && printed.contains("node 2 is unreachable"), "{printed}");
@@ -286,7 +289,7 @@ fn sole_survivor_serves_after_quorum_recovery() {
     let unconfirmed = recover(&[]);
     assert_eq!(unconfirmed.status.code(), Some(3), "{}", utf8(&unconfirmed.stderr));
     let stdout = utf8(&unconfirmed.stdout);
-    assert!(stdout.contains("Survivors: 3. Struck out for ever: 1,2."), "{stdout}");
+    assert!(stdout.contains("Surviving nodes: 3. Permanently removed nodes: 1,2."), "{stdout}");
     assert!(
         stdout.contains(&format!("{GROUPS} groups have lost their quorum, 0 have not.")),
         "{stdout}"

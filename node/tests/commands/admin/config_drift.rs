@@ -64,7 +64,10 @@ fn config_drift_is_reported_until_resolved() {
         }
     }
     assert!(metrics().contains("heliograph_node_config_drift{key=\"client.registration\"} 1"));
-    wait_for(|| cluster(&["set", "registration", "closed"]), |output| output.contains("in force"));
+    wait_for(
+        || cluster(&["set", "registration", "closed"]),
+        |output| output.contains("takes effect"),
+    );
     wait_for(metrics, |output| output.contains("config_drift{key=\"client.registration\"} 0"));
     assert!(metrics().contains("heliograph_node_config_drift{key=\"cluster.replicas\"} 1"));
     drop(node);
@@ -83,7 +86,7 @@ fn cluster_set_causes_no_drift_in_dev_cluster() {
     let node = dev.wait_until_ready().remove(0);
     for (name, value) in [("registration", "closed"), ("sender-share", "37")] {
         let set = ["cluster", "set", name, value, "--data-dir", dir.path().to_str().unwrap()];
-        wait_for(|| utf8(&heliograph(&set).stdout), |output| output.contains("in force"));
+        wait_for(|| utf8(&heliograph(&set).stdout), |output| output.contains("takes effect"));
     }
     let saved =
         || fs::read_to_string(format!("{}/in-force.json", node.data_dir)).unwrap_or_default();

@@ -94,7 +94,7 @@ fn operator_releases_device_id_to_new_key() {
     let devices = |args: &[&str]| node.devices(args);
     // Until all of the cluster knows what it takes.
     support::eventually(60, || match devices(&["waiting"]) {
-        requests if utf8(&requests.stdout) == "no phone waits\n" => Ok(()),
+        requests if utf8(&requests.stdout) == "no pending takeover requests\n" => Ok(()),
         requests => Err(requests),
     });
     let url = format!("http://127.0.0.1:{http}");
@@ -140,7 +140,7 @@ fn operator_lists_bans_and_unbans_devices() {
     };
     support::eventually(60, || {
         let listed = node.devices(&["list"]);
-        if utf8(&listed.stdout) == "no device is registered\n" { Ok(()) } else { Err(listed) }
+        if utf8(&listed.stdout) == "no registered devices\n" { Ok(()) } else { Err(listed) }
     });
     assert!(send("alice").status.success() && send("mallory").status.success());
     let listed = utf8(&node.devices(&["list"]).stdout);
@@ -148,7 +148,7 @@ fn operator_lists_bans_and_unbans_devices() {
     let named = utf8(&node.devices(&["list", "--names"]).stdout);
     assert!(named.contains("\"alice\"") && named.contains("\"mallory\""), "{named}");
     let banned = utf8(&node.devices(&["ban", "mallory"]).stdout);
-    assert!(banned.contains("1 messages and 0 files of it are dropped"), "{banned}");
+    assert!(banned.contains("dropped 1 messages and 0 files"), "{banned}");
     assert!(utf8(&send("mallory").stderr).contains("device_banned"));
     assert!(utf8(&node.devices(&["show", "mallory"]).stdout).contains("banned"));
     assert!(node.devices(&["unban", "mallory"]).status.success());
@@ -175,8 +175,7 @@ fn import_reserves_device_ids_for_their_keys() {
     let key = "ea4a6c63e29c520abef5507b132ec5f9954776aebebe7b92421eea691446d22c";
     fs::write(&file, format!("device_id,public_key\nalice,{key}\ncarol,{key}\ndave,?\n")).unwrap();
     let import = || node.devices(&["import", file.to_str().unwrap()]);
-    for summary in ["1 ids are kept now, 0 were before, 2", "0 ids are kept now, 1 were before, 2"]
-    {
+    for summary in ["1 imported, 0 already present, 2", "0 imported, 1 already present, 2"] {
         let imported = import();
         let stdout = utf8(&imported.stdout);
         assert_eq!(imported.status.code(), Some(8), "{stdout}");

@@ -26,12 +26,12 @@ fn doctor_reports_port_conflict_and_missing_key_file() {
     };
     let (code, output) = doctor(&client("127.0.0.1:0"));
     assert_eq!(code, Some(0), "{output}");
-    assert!(output.contains("for clients: ends in 39") && output.contains("is free"), "{output}");
+    assert!(output.contains("client: expires in 39") && output.contains("is free"), "{output}");
 
     let (code, output) = doctor(&client(&listener.local_addr().unwrap().to_string()));
     assert_eq!(code, Some(3), "{output}");
-    assert!(output.contains("WRONG    port           client.listen"), "{output}");
-    assert!(output.contains("-> `ss -lnptu"), "{output}");
+    assert!(output.contains("error    port           client.listen"), "{output}");
+    assert!(output.contains("-> find the process with `ss -lnptu"), "{output}");
 
     fs::remove_file(dir.path().join("tls/node-1-https.key")).unwrap();
     let (code, output) = doctor(&client("127.0.0.1:0"));

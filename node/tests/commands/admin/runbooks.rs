@@ -106,7 +106,7 @@ fn requests_and_submissions_fail_until_quorum_returns() {
 
     for id in [2, 3] {
         support::kill(nodes[id - 1].pid);
-        dev.wait_for_line(&format!("node {id} has ended"));
+        dev.wait_for_line(&format!("node {id} exited"));
     }
     let publisher = TestProcess::spawn(&publish, dir.path());
     wait_until("a request fails", send, |response| matches!(response, Some((503, _))));
@@ -265,7 +265,7 @@ fn replica_moves_finish_after_target_disk_repair() {
     let data_dir_args = ["--data-dir", dir.path().to_str().unwrap()];
     let run = |args: &[&str]| heliograph(&[&["cluster"], args, &data_dir_args].concat());
     support::kill(nodes[2].pid);
-    dev.wait_for_line("node 3 has ended");
+    dev.wait_for_line("node 3 exited");
     fs::remove_dir_all(&nodes[2].data_dir).unwrap();
     let replace = ["replace", "3", "--output", "json"];
     let replaced: Value =

@@ -130,10 +130,10 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
     });
     let output = devices(&["show", "alice"]);
     assert!(
-        output.contains("any number of messages may wait") && output.contains("1MiB a second"),
+        output.contains("unlimited messages") && output.contains("1MiB per second"),
         "{output}"
     );
-    assert!(devices(&["quota", "alice", "--default"]).contains("it has what all have"));
+    assert!(devices(&["quota", "alice", "--default"]).contains("uses the default quotas"));
     support::eventually(20, || match send(&recipients[0]) {
         (429, _) => Ok(()),
         other => Err(other),

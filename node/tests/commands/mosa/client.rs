@@ -192,7 +192,7 @@ fn plain_and_encrypted_files_round_trip() {
     let received = get();
     assert!(received.status.success(), "{received:?}");
     assert!(fs::read(&to).unwrap() == data);
-    assert!(String::from_utf8_lossy(&get().stderr).contains("it is there already"));
+    assert!(String::from_utf8_lossy(&get().stderr).contains("the file already exists"));
 
     // Sealed, nobody on the way knows so much as its name.
     node.receive(&["--ack"]);
@@ -232,7 +232,7 @@ fn send_explains_untrusted_ca_and_oversized_message() {
     let large = node.send(&["--file", large.to_str().unwrap()]);
     assert_eq!(large.status.code(), Some(3));
     let stderr = String::from_utf8(large.stderr).unwrap();
-    assert_eq!(stderr, "heliograph: a message holds at most 1048576 bytes\n");
+    assert_eq!(stderr, "heliograph: the message exceeds the limit of 1048576 bytes\n");
 
     // A clean end, told in JSON.
     support::signal(node.child.id(), rustix::process::Signal::TERM);

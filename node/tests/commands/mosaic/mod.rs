@@ -104,14 +104,14 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
     assert_eq!(removed.0, Some(0), "{removed:?}");
     assert_eq!(read(source).1, "");
     let (code, _, error) = mosaic(source, "import", &[file]);
-    assert!(code == Some(8) && error.contains("2 records were not taken"), "{error}");
+    assert!(code == Some(8) && error.contains("2 records were rejected"), "{error}");
     let (code, output, error) = mosaic(target, "import", &[file]);
-    assert!(code == Some(0) && output.contains("2 records are there"), "{output}{error}");
+    assert!(code == Some(0) && output.contains("imported 2 records"), "{output}{error}");
     assert_eq!(read(target).1, exported);
 
     // Whoever knows the user finds them there.
     let (code, _, error) = mosaic(source, "bootstrap --key-file", &[key]);
-    assert!(code == Some(8) && error.contains("does not do that"), "{error}");
+    assert!(code == Some(8) && error.contains("does not support this request"), "{error}");
     let (code, _, error) = mosaic(target, "bootstrap --key-file", &[key]);
     assert_eq!(code, Some(0), "{error}");
     let (_, output, error) = mosaic(target, "bootstrap", &[&user]);
@@ -120,7 +120,7 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
     let (code, _, error) = mosaic(target, "user add", &[&user]);
     assert_eq!(code, Some(0), "{error}");
     let (_, listed, error) = mosaic(target, "user list", &[]);
-    assert!(listed.contains(&user) && listed.contains("everybody"), "{listed}{error}");
+    assert!(listed.contains(&user) && listed.contains("open to all users"), "{listed}{error}");
 }
 
 /// The key of a cluster, and where its nodes are.

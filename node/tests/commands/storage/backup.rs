@@ -269,7 +269,7 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
 
     let rejected = store.run("S3RVER", &into);
     let stderr = utf8(&rejected.stderr);
-    assert!(stderr.contains("must not have them"), "{stderr}");
+    assert!(stderr.contains("must be stored outside the bucket"), "{stderr}");
     let rejected = store.run("somebody", &with_keys);
     assert!(utf8(&rejected.stderr).contains("InvalidAccessKeyId"), "{}", utf8(&rejected.stderr));
     // `m10` is too large for a row.
@@ -306,7 +306,8 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
         store.run("S3RVER", &[&args[..], &["--output", "json"]].concat())
     };
     let stderr = utf8(&restore("s3://backups/heliograph", &keys).stderr);
-    let (_, names) = stderr.split_once("name one of those below it: ").expect(&stderr);
+    let (_, names) =
+        stderr.split_once("specify one of the backups under that prefix: ").expect(&stderr);
     let names: Vec<_> = names.trim().split(", ").collect();
     assert_eq!(names.len(), 2, "{names:?}");
     let newest = names[1];
@@ -317,7 +318,11 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
         .unwrap();
     let rejected =
         restore(&format!("s3://backups/heliograph/{}", names[0]), &format!("{keys}/{}", names[0]));
-    assert!(utf8(&rejected.stderr).contains("was changed since"), "{}", utf8(&rejected.stderr));
+    assert!(
+        utf8(&rejected.stderr).contains("was modified after it was created"),
+        "{}",
+        utf8(&rejected.stderr)
+    );
     let restored =
         restore(&format!("s3://backups/heliograph/{newest}"), &format!("{keys}/{newest}"));
     assert_eq!(parse_json(&restored)["messages_here"], 3);

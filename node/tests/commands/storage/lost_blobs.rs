@@ -99,7 +99,7 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     let mut events = events.lines().take(100).map(Result::unwrap);
     let event = events.find_map(|line| serde_json::from_str(line.strip_prefix("data: ")?).ok());
     assert_lost(&event.unwrap());
-    assert!(utf8(&carol(&["receive"]).stdout).contains("the gateway lost the content"));
+    assert!(utf8(&carol(&["receive"]).stdout).contains("the server lost the content"));
     let follow = ["receive", "--follow", "--output", "json", "--device", "carol", "--key-file"];
     let follow = [&follow[..], &[key_file.to_str().unwrap(), "--url", &nodes[2].url]].concat();
     let mut command = Command::new(env!("CARGO_BIN_EXE_heliograph"));

@@ -79,7 +79,7 @@ fn verify_detects_corruption_without_modifying_data() {
     assert_eq!(intact["sound"], true, "{intact}");
     assert_eq!(intact["damage"], json!([]));
     let human_output = verify(&data_dir, &[]);
-    assert!(utf8(&human_output.stdout).contains("Sound: every byte"), "{human_output:?}");
+    assert!(utf8(&human_output.stdout).contains("No corruption found"), "{human_output:?}");
     let original = read_all_files(&data_dir);
 
     // The log: a message in the middle of it.
@@ -95,11 +95,14 @@ fn verify_detects_corruption_without_modifying_data() {
     let mut groups =
         finding["groups"].as_array().unwrap().iter().map(|name| name.as_str().unwrap());
     assert!(groups.any(|name| name.starts_with("shard ")), "{finding}");
-    assert!(finding["do"].as_str().unwrap().contains("seeds them anew"));
+    assert!(finding["do"].as_str().unwrap().contains("re-seeds these replicas"));
     let human_output = verify(&data_dir, &[]);
     assert_eq!(human_output.status.code(), Some(9));
-    assert!(utf8(&human_output.stdout).contains("DAMAGED"), "{human_output:?}");
-    assert!(utf8(&human_output.stderr).contains("damaged: see above"), "{human_output:?}");
+    assert!(utf8(&human_output.stdout).contains("CORRUPT"), "{human_output:?}");
+    assert!(
+        utf8(&human_output.stderr).contains("places: see the report above"),
+        "{human_output:?}"
+    );
     restore_files(&original);
 
     // The log without its end.

@@ -22,7 +22,7 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
     let status = ["cluster", "status", "--url", &url, "--token-file", token.to_str().unwrap()];
     let status = utf8(&support::heliograph(&status).stdout);
     let reports_expiry_in =
-        |days: u8| status.contains(&format!("ends in {days} days: renew it, with `"));
+        |days: u8| status.contains(&format!("expires in {days} days: renew it (use `"));
     assert!(reports_expiry_in(1) || reports_expiry_in(2), "{status}");
     let connects = |nodes: &[TlsNode]| -> f64 {
         nodes.iter().map(|node| node.metric("heliograph_transport_connects_total")).sum()
@@ -61,7 +61,7 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
         assert!(output.status.success(), "{output:?}");
         utf8(&output.stdout)
     };
-    assert!(cluster(&["certificates"]).contains("with --keep nodes renew"));
+    assert!(cluster(&["certificates"]).contains("use --keep to renew"));
     cluster(&["certificates", "--keep", tls.to_str().unwrap()]);
     for node in &nodes {
         support::eventually(30, || match node.days_left("peer") {
@@ -71,8 +71,8 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
         assert!(node.days_left("client") < 3.0, "that is somebody else's business");
     }
     let listed = cluster(&["certificates"]);
-    assert!(listed.contains("by themselves"));
-    assert_eq!(listed.matches("peer         ends in 39").count(), 3, "{listed}");
+    assert!(listed.contains("nodes renew their peer certificates automatically"));
+    assert_eq!(listed.matches("peer         expires in 39").count(), 3, "{listed}");
     let audit = cluster(&["audit"]);
     assert!(audit.lines().nth(1).is_some_and(|last| last.contains("authority")), "{audit}");
 
