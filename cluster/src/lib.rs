@@ -30,13 +30,11 @@ mod entities;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod integrity;
-pub mod machine;
 mod mailbox;
 mod maintenance;
 mod membership;
 mod metadata;
 pub mod metrics;
-pub mod model;
 mod node;
 mod placement;
 pub mod quorum_recovery;
@@ -48,6 +46,7 @@ mod shard;
 mod tests;
 pub mod watch;
 
+pub use heliograph_cluster_state::{machine, model};
 pub use heliograph_transport::NodeId;
 
 pub use config::{

@@ -26,9 +26,15 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-storage", &[]),
     // What doors see of the cluster.
     ("heliograph-cluster-api", &[]),
+    ("heliograph-cluster-state", &["heliograph-cluster-api", "heliograph-storage"]),
     (
         "heliograph-cluster",
-        &["heliograph-cluster-api", "heliograph-storage", "heliograph-transport"],
+        &[
+            "heliograph-cluster-api",
+            "heliograph-cluster-state",
+            "heliograph-storage",
+            "heliograph-transport",
+        ],
     ),
     ("heliograph-websocket", &[]),
     ("heliograph-server", &["heliograph-cluster-api", "heliograph-websocket"]),

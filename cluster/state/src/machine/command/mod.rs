@@ -29,7 +29,6 @@ pub struct CommandBatch {
 
 /// A replicated operation on a shard.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Command {
     /// Registers a new device, or issues another API key to an existing device.
     Register(Register),

@@ -174,7 +174,7 @@ impl EntityCommand {
     }
 
     /// Returns `true` if the command may add data to the shard.
-    pub(crate) fn adds_data(&self) -> bool {
+    pub fn adds_data(&self) -> bool {
         match self {
             Self::Change(change) => !matches!(change.cause, ChangeCause::Message(_)),
             Self::Receive { .. } => true,

@@ -435,22 +435,28 @@ pub fn api_key(
 
 /// A stored message in the form in which its sender submitted it.
 #[derive(Clone, Debug)]
-pub(crate) struct StoredMessage {
-    pub(crate) mailbox: MailboxKey,
-    pub(crate) priority: Priority,
-    pub(crate) sender: DeviceId,
-    pub(crate) message_id: MessageId,
+pub struct StoredMessage {
+    /// The recipient's mailbox.
+    pub mailbox: MailboxKey,
+    /// The delivery priority.
+    pub priority: Priority,
+    /// The device that sent the message.
+    pub sender: DeviceId,
+    /// The id that the sender chose.
+    pub message_id: MessageId,
     /// The fingerprint of the recipient and the message id.
-    pub(crate) fingerprint: u128,
-    pub(crate) expires_ms: u64,
+    pub fingerprint: u128,
+    /// The shard time at which the message expires, in milliseconds.
+    pub expires_ms: u64,
     /// The inline content. Empty if the content is in `blob`.
-    pub(crate) content: Bytes,
-    pub(crate) blob: Option<Blob>,
+    pub content: Bytes,
+    /// The blob that holds the content, if the content is not inline.
+    pub blob: Option<Blob>,
 }
 
 /// Decodes a row if it holds a pending or retained message. Copies for linked devices are skipped,
 /// because storing the original message creates them again.
-pub(crate) fn decode_stored_message(
+pub fn decode_stored_message(
     key: &[u8],
     value: &Bytes,
 ) -> Result<Option<StoredMessage>, storage::Error> {

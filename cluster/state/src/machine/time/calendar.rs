@@ -16,7 +16,7 @@ use crate::model::Message;
 /// hour adds one. Dropping the oldest only shifts the dates shown for older data.
 const MAX_PERIODS: usize = 64;
 
-/// The leader's report of the nodes' wall clock. Requires [`crate::Feature::ClockJumps`].
+/// The leader's report of the nodes' wall clock. Requires `Feature::ClockJumps`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockCommand {
     /// The wall clock, in milliseconds since the Unix epoch.

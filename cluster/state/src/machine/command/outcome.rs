@@ -13,7 +13,6 @@ use crate::{
 
 /// The result of applying a [`crate::machine::Command`], returned to the proposer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Outcome {
     /// The device is registered and has the new API key.
     Registered,
@@ -115,7 +114,6 @@ pub enum Outcome {
 
 /// A state change that is reported to the leader's actors.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Effect {
     /// A message was added to a mailbox.
     Enqueued {

@@ -225,7 +225,7 @@ impl Outbox {
 
 impl RoutedMessage {
     /// Returns the blob that holds the message's content, if the content is not inline.
-    pub(crate) fn blob(&self) -> Option<&UploadedBlob> {
+    pub fn blob(&self) -> Option<&UploadedBlob> {
         match self {
             Self::LinkedCopy(copy) => copy.message.blob.as_deref(),
             Self::Entity { .. } | Self::Mailbox(_) => None,

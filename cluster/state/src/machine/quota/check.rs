@@ -103,9 +103,8 @@ mod tests {
         }
         assert_eq!(evaluate(&shard, 1), Err(Outcome::MailboxFull));
 
-        let register = crate::relay::wire::tests::register();
-        let register =
-            Register { mailbox: mailbox(1), policy: RegistrationRules::WithApiKey, ..register };
+        let register = crate::machine::test_support::register(1, 1, 2);
+        let register = Register { policy: RegistrationRules::WithApiKey, ..register };
         shard.apply_one(Command::Register(register));
         assert_eq!(evaluate(&shard, 1 << 30), Ok(config.max_ttl_ms));
         let change = ContactsChange::Set(2, Some(ContactState::Blocked));

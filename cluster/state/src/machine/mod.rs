@@ -16,8 +16,8 @@ pub mod queries;
 mod quota;
 mod rows;
 mod shard;
-#[cfg(test)]
-pub(crate) mod test_support;
+#[doc(hidden)]
+pub mod test_support;
 mod time;
 
 pub use blobs::{BlobOwner, BlobRow, ReleasedBlob};

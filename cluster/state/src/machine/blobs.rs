@@ -1,6 +1,6 @@
 //! Tracks which blobs a shard references and which rows own them.
 //!
-//! The blob data is stored outside the rows (see `crate::blobs`). The command that stores an owning
+//! The blob data is stored outside the rows, in the blob store. The command that stores an owning
 //! row also acquires the blob, and deleting that row releases it. Message copies for linked devices
 //! share a blob, which is released with its last owner.
 //!
@@ -186,7 +186,7 @@ pub(super) fn write_off(
 }
 
 /// Returns a blob's row, or `None` if the shard does not reference the blob.
-pub(crate) fn read(
+pub fn read(
     source: &(impl RowsRead + ?Sized),
     id: BlobId,
 ) -> Result<Option<BlobRow>, storage::Error> {
@@ -228,7 +228,7 @@ pub fn next_id(id: BlobId) -> BlobId {
 
 /// Deletes the row of a blob whose data is missing, but keeps the rows that reference it. Used when
 /// restoring a shard.
-pub(crate) fn remove_missing(target: &mut (impl RowsWrite + ?Sized), id: BlobId) {
+pub fn remove_missing(target: &mut (impl RowsWrite + ?Sized), id: BlobId) {
     target.delete(&layout::blob(id));
 }
 

@@ -1,4 +1,6 @@
-//! Shared helpers for state machine tests.
+//! Shared helpers for state machine tests, in this crate and in `heliograph_cluster`.
+
+#![allow(clippy::unwrap_used, reason = "only tests call these helpers")]
 
 use bytes::Bytes;
 use heliograph_storage::MemoryRows;
@@ -10,51 +12,51 @@ use super::{
 use crate::model::{Blob, DeviceId, MailboxKey, MessageId, Priority, UploadedBlob};
 
 /// A shard state machine backed by in-memory rows.
-pub(crate) struct TestShard {
-    pub(super) rows: MemoryRows,
-    pub(super) machine: ShardStateMachine,
-    pub(super) config: ShardConfig,
+pub struct TestShard {
+    pub rows: MemoryRows,
+    pub machine: ShardStateMachine,
+    pub config: ShardConfig,
 }
 
 impl TestShard {
-    pub(crate) fn new(config: ShardConfig) -> Self {
+    pub fn new(config: ShardConfig) -> Self {
         let rows = MemoryRows::default();
         let machine = ShardStateMachine::load(&rows, config).unwrap();
         Self { rows, machine, config }
     }
 
-    pub(super) fn apply(&mut self, time_ms: u64, commands: Vec<Command>) -> ApplyResult {
+    pub fn apply(&mut self, time_ms: u64, commands: Vec<Command>) -> ApplyResult {
         self.machine.apply(&mut self.rows, &CommandBatch { time_ms, commands }).unwrap()
     }
 
     /// Applies one command at the current shard time and returns its outcome.
-    pub(crate) fn apply_one(&mut self, command: Command) -> Outcome {
+    pub fn apply_one(&mut self, command: Command) -> Outcome {
         let mut applied = self.apply(0, vec![command]);
         assert_eq!(applied.outcomes.len(), 1);
         applied.outcomes.remove(0)
     }
 
-    pub(super) fn advance_to(&mut self, time_ms: u64) {
+    pub fn advance_to(&mut self, time_ms: u64) {
         self.apply(time_ms, Vec::new());
     }
 
     /// Returns a view of the current rows, including unflushed changes.
-    pub(crate) fn merged_rows(&self) -> MergedRows<'_, MemoryRows> {
+    pub fn merged_rows(&self) -> MergedRows<'_, MemoryRows> {
         self.machine.merged_rows(&self.rows)
     }
 
-    pub(super) fn reload(&mut self) {
+    pub fn reload(&mut self) {
         self.machine.flush(&mut self.rows).unwrap();
         self.machine = ShardStateMachine::load(&self.rows, self.config).unwrap();
     }
 }
 
-pub(crate) fn mailbox(number: u8) -> MailboxKey {
+pub fn mailbox(number: u8) -> MailboxKey {
     MailboxKey([number; 16])
 }
 
 /// Builds a message whose fingerprints are derived from its fields, as in production.
-pub(crate) fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue {
+pub fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue {
     let hash = |text: String| {
         let hash = blake3::hash(text.as_bytes());
         u128::from_le_bytes(hash.as_bytes()[..16].try_into().unwrap())
@@ -78,7 +80,7 @@ pub(crate) fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue 
 
 /// Replaces the message's content with a blob of the given size and commit deadline, stored on
 /// replicas 1 and 2.
-pub(super) fn with_blob(message: Enqueue, deadline_ms: u64, bytes: u64) -> Enqueue {
+pub fn with_blob(message: Enqueue, deadline_ms: u64, bytes: u64) -> Enqueue {
     let id = super::blobs::blob_id(deadline_ms, message.fingerprint as u64).0;
     let blob = Blob { id, key: [7; 32], bytes };
     let uploaded =
@@ -86,7 +88,7 @@ pub(super) fn with_blob(message: Enqueue, deadline_ms: u64, bytes: u64) -> Enque
     Enqueue { content: Bytes::new(), blob: Some(uploaded.into()), ..message }
 }
 
-pub(super) fn register(number: u8, public_key: u8, key_id: u64) -> Register {
+pub fn register(number: u8, public_key: u8, key_id: u64) -> Register {
     Register {
         mailbox: mailbox(number),
         device: DeviceId::new(&format!("device-{number}")).unwrap(),
