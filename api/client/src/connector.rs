@@ -1,4 +1,4 @@
-//! Dialling a gateway: TCP, with TLS where the URL says so.
+//! Opens TCP connections to a gateway, with TLS for `https` URLs.
 
 use std::{
     future::Future,
@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::{ClientError, endpoint::dial_address, stream::Stream};
 
-/// TLS with these certificate authorities alone.
+/// Builds a TLS connector that trusts only the CA certificates in `roots_pem`.
 pub(crate) fn tls_connector(roots_pem: &[u8]) -> Result<TlsConnector, ClientError> {
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(roots_pem) {
@@ -29,14 +29,14 @@ pub(crate) fn tls_connector(roots_pem: &[u8]) -> Result<TlsConnector, ClientErro
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .expect("ring offers TLS 1.2 and 1.3")
+        .expect("ring supports TLS 1.2 and 1.3")
         .with_root_certificates(roots)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// Dials.
+/// Connector that opens TCP and TLS connections for the HTTP client.
 #[derive(Clone)]
 pub(crate) struct Connector {
     pub(crate) tls: TlsConnector,

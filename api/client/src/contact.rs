@@ -1,4 +1,4 @@
-//! A device's id and the key that seals for it, as its owner passes them on: by a link, a QR code of it, or a file.
+//! Contacts: a device's id and public encryption key, shared as a link, QR code or file.
 
 use std::{fmt, str::FromStr};
 
@@ -6,23 +6,26 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use heliograph_cluster_api::model::DeviceId;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-/// What every link begins with.
+/// Prefix of every contact link.
 const SCHEME: &str = "heliograph:contact/";
 
-/// Whom one writes to. As text a link: `heliograph:contact/ID/KEY`, the id percent-encoded and the key in Base64 for URLs:
-/// nothing in it means anything to a shell.
+/// A device's id and public encryption key.
+///
+/// The text form is `heliograph:contact/ID/KEY`. The id is percent-encoded and the key is URL-safe
+/// Base64, so the link needs no shell quoting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Contact {
-    /// The device.
+    /// The device id.
     pub device: DeviceId,
-    /// Its public key for sealing: X25519.
+    /// The device's X25519 public encryption key.
     pub key: [u8; 32],
 }
 
-/// Text that is no contact.
+/// Error returned when a string is not a valid contact link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a contact is a link such as heliograph:contact/bob/…, as `heliograph contact show` prints it"
+    "invalid contact: expected a link such as heliograph:contact/bob/…, as printed by \
+     `heliograph contact show`"
 )]
 pub struct ParseContactError;
 

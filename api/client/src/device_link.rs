@@ -1,5 +1,7 @@
-//! Several devices of one person: each gets a copy of what the other one gets, and opens it with the other one's key,
-//! which the devices pass on to each other, sealed by a secret that the relay never sees.
+//! Linking of several devices that belong to one person.
+//!
+//! Each linked device receives copies of the other's messages and decrypts them with the other's
+//! key. The devices exchange their keys encrypted with a secret that the relay never sees.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -15,22 +17,27 @@ use serde::Deserialize;
 use crate::{Client, ClientError, CryptoError, DeviceEncryptionKey, DeviceKey, rest::parse};
 
 const PATH: &str = "/api/v1/devices/link";
-/// What every link begins with.
+/// Prefix of every link code.
 const SCHEME: &str = "heliograph:link/";
-/// Bytes of the secret that the devices share.
+/// Length of the secret that the two devices share, in bytes.
 const SECRET_BYTES: usize = 32;
 
-/// What one device shows and the other one reads, as text or QR code: the gateway's code, which works once and for ten
-/// minutes, and a secret between the two.
+/// A code for linking two devices, passed between them as text or a QR code.
+///
+/// Contains a secret known only to the two devices, and a single-use gateway code that is valid for
+/// 10 minutes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LinkCode {
     code: String,
     secret: [u8; SECRET_BYTES],
 }
 
-/// Text that is no [`LinkCode`].
+/// Error returned when a string is not a valid [`LinkCode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a code is a line such as heliograph:link/1a2b-…, as the other device shows it")]
+#[error(
+    "invalid link code: expected a line such as heliograph:link/1a2b-…, as shown by the other \
+     device"
+)]
 pub struct ParseLinkCodeError;
 
 impl fmt::Debug for LinkCode {
@@ -56,7 +63,8 @@ impl FromStr for LinkCode {
     }
 }
 
-/// Who passes a key on.
+/// The role of a device in the key exchange: the initiator shows the code and the responder reads
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LinkRole {
     Initiator,
@@ -64,9 +72,9 @@ enum LinkRole {
 }
 
 impl LinkCode {
-    /// Both devices have this key, and nobody else: what it seals for itself is between them.
+    /// Derives the key that protects the key exchange. Only the two devices know its secret.
     fn shared_key(&self) -> DeviceEncryptionKey {
-        let name = DeviceId::new("link").expect("it is an id");
+        let name = DeviceId::new("link").expect("the literal is a valid device id");
         DeviceEncryptionKey::new(name, &DeviceKey::from_secret(&self.secret))
     }
 
@@ -74,7 +82,7 @@ impl LinkCode {
         let (shared_key, contact) = (self.shared_key(), own_key.contact());
         let plaintext = [&own_key.private()[..], contact.device.as_str().as_bytes()].concat();
         let ciphertext = shared_key.encrypt(&shared_key.contact(), role.name(), &plaintext);
-        STANDARD.encode(ciphertext.expect("its own key is one"))
+        STANDARD.encode(ciphertext.expect("a derived public key is valid"))
     }
 
     fn unwrap_key(
@@ -87,7 +95,7 @@ impl LinkCode {
             (self.shared_key(), STANDARD.decode(wrapped).map_err(|_| CryptoError)?);
         let plaintext = shared_key.decrypt(&shared_key.contact(), role.name(), &ciphertext)?;
         let (private, name) = plaintext.split_first_chunk().ok_or(CryptoError)?;
-        // The relay said who it is.
+        // The device id came from the untrusted relay, so check it against the encrypted copy.
         match name == device.as_str().as_bytes() {
             true => DeviceEncryptionKey::from_private(device.clone(), private),
             false => Err(CryptoError),
@@ -121,20 +129,20 @@ struct LinkList {
 }
 
 impl Client {
-    /// Gets a code that another device of the same person is to read.
+    /// Creates a link code to enter on another device of the same person.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     ///
     /// # Panics
-    /// When the operating system has no randomness.
+    /// Panics if the operating system's random number generator fails.
     pub async fn offer_link(
         &self,
         key: &DeviceKey,
         own_key: &DeviceEncryptionKey,
     ) -> Result<LinkCode, ClientError> {
         let mut offer = LinkCode { code: String::new(), secret: [0; SECRET_BYTES] };
-        getrandom::fill(&mut offer.secret).expect("the operating system has randomness");
+        getrandom::fill(&mut offer.secret).expect("the OS random number generator is available");
         let mut body = self.ownership_proof(&own_key.contact().device, key).await?;
         body["keys"] = offer.wrap_key(LinkRole::Initiator, own_key).into();
         let response =
@@ -143,10 +151,14 @@ impl Client {
         Ok(offer)
     }
 
-    /// Links with the device that shows the code; answers the key that opens copies of its messages, if it sealed that.
+    /// Links this device with the device that created `code`, and returns that device's encryption
+    /// key.
+    ///
+    /// The inner result is an error if the returned key was not encrypted by that device.
     ///
     /// # Errors
-    /// As all calls; `link_invalid` where the code does not count any more.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `link_invalid` if the code has expired or was already used.
     pub async fn accept_link(
         &self,
         key: &DeviceKey,
@@ -162,19 +174,20 @@ impl Client {
         Ok(code.unwrap_key(LinkRole::Initiator, &device_id, &keys))
     }
 
-    /// The devices that are linked with this one.
+    /// Lists the devices that are linked with this device.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn linked_devices(&self) -> Result<Vec<DeviceId>, ClientError> {
         let response = self.call_authenticated(Method::GET, PATH, None, Duration::ZERO).await?;
         Ok(parse::<LinkList>(&response)?.links.into_iter().map(|link| link.device_id).collect())
     }
 
-    /// The key of the device that has read the code; `None` as long as none has.
+    /// Returns the encryption key of the device that accepted `code`, or `None` if no device has
+    /// yet.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn poll_link(
         &self,
         code: &LinkCode,
@@ -187,10 +200,10 @@ impl Client {
         Ok(keys.find_map(Result::ok))
     }
 
-    /// Ends the link with another device, for both.
+    /// Removes the link with another device, in both directions.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn unlink(&self, device: &DeviceId) -> Result<(), ClientError> {
         let device = utf8_percent_encode(device.as_str(), NON_ALPHANUMERIC);
         let path = format!("{PATH}/{device}");
@@ -213,7 +226,8 @@ mod tests {
         let wrapped = code.wrap_key(LinkRole::Initiator, &own_key);
         let unwrapped = parsed.unwrap_key(LinkRole::Initiator, &device("phone"), &wrapped).unwrap();
         assert_eq!(unwrapped.contact(), own_key.contact());
-        // The relay neither names another device, nor tells somebody their own, nor reads it.
+        // The relay cannot substitute another device id, reflect a key to its sender, or decrypt
+        // the key.
         assert!(parsed.unwrap_key(LinkRole::Initiator, &device("mallory"), &wrapped).is_err());
         assert!(parsed.unwrap_key(LinkRole::Responder, &device("phone"), &wrapped).is_err());
         let guessed = LinkCode { secret: [8; SECRET_BYTES], ..code };

@@ -1,34 +1,38 @@
-//! Where a gateway is.
+//! Parsing of gateway URLs.
 
 use http::{Uri, uri::Scheme};
 
-/// Why a text names no gateway.
+/// Error returned when a gateway URL is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EndpointError {
-    /// Not a URL.
-    #[error("a gateway is named by a URL such as https://gateway.example or http://127.0.0.1:8080")]
+    /// The string is not an absolute URL.
+    #[error(
+        "invalid gateway URL: expected a URL such as https://gateway.example or \
+         http://127.0.0.1:8080"
+    )]
     InvalidUrl,
-    /// Neither http nor https.
-    #[error("a gateway's URL begins with http:// or https://")]
+    /// The URL scheme is neither `http` nor `https`.
+    #[error("the gateway URL must start with http:// or https://")]
     UnsupportedScheme,
-    /// A query.
-    #[error("a gateway's URL has no query")]
+    /// The URL has a query string.
+    #[error("the gateway URL must not have a query string")]
     HasQuery,
 }
 
-/// A gateway's address: scheme, host, port, and what all paths begin with: `/relay` behind a proxy, or an
-/// invitation.
+/// The base URL of a gateway. May include a path prefix, such as `/relay` behind a proxy or an
+/// invitation path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     pub(crate) uri: Uri,
 }
 
 impl Endpoint {
-    /// Reads a URL.
+    /// Parses a gateway URL.
     ///
     /// # Errors
-    /// When it is none, or has another scheme or a query.
+    /// Returns an [`EndpointError`] if the URL is malformed, is not HTTP or HTTPS, or has a query
+    /// string.
     pub fn parse(url: &str) -> Result<Self, EndpointError> {
         let uri: Uri = url.parse().map_err(|_| EndpointError::InvalidUrl)?;
         match uri.scheme() {
@@ -45,16 +49,16 @@ impl Endpoint {
         Ok(Self { uri })
     }
 
-    /// The URL of a path at this gateway.
+    /// Appends `path` to the gateway's base URL.
     pub(crate) fn join(&self, path: &str) -> Uri {
         let mut parts = self.uri.clone().into_parts();
         let path = format!("{}{path}", self.uri.path().trim_end_matches('/'));
         parts.path_and_query = Some(path.parse().expect("paths are percent-encoded"));
-        Uri::from_parts(parts).expect("scheme, host and path make a URL")
+        Uri::from_parts(parts).expect("scheme, host and path form a valid URL")
     }
 }
 
-/// Host (without the brackets of an IPv6 address) and port of a URL.
+/// Returns the host and port of a URL. IPv6 addresses are returned without brackets.
 pub(crate) fn dial_address(uri: &Uri) -> (String, u16) {
     let default = if uri.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();

@@ -1,25 +1,25 @@
-//! What can go wrong between a client and a gateway.
+//! Error types of the client.
 
 use std::time::Duration;
 
 use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
 
-/// A gateway's problem document, or the error frame of a WebSocket.
+/// An error reported by a gateway, in an HTTP problem document or a WebSocket error frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ApiError {
-    /// The HTTP status; 0 for an error frame.
+    /// The HTTP status code, or 0 for a WebSocket error frame.
     pub status: u16,
-    /// The stable code; the gateway's reference lists them. Empty when the answer came from something in between.
+    /// The stable error code from the API reference. Empty if the response came from a proxy.
     pub code: String,
-    /// What to do about it, for people.
+    /// A human-readable description of the error and its remedy.
     pub detail: String,
-    /// The fields that are not valid, each with what it must be.
+    /// The invalid request fields, as pairs of field name and requirement.
     pub fields: Vec<(String, String)>,
-    /// How long to wait.
+    /// Time to wait before retrying the request.
     pub retry_after: Option<Duration>,
-    /// The server's time in Unix seconds, where the timestamp was refused.
+    /// The server's time in Unix seconds. Set if the request's timestamp was rejected.
     pub server_time: Option<u64>,
 }
 
@@ -51,7 +51,7 @@ struct ProblemField {
 }
 
 impl ApiError {
-    /// Reads what a gateway said no with.
+    /// Parses an HTTP error response, including its `Retry-After` header.
     pub(crate) fn from_response(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Self {
         let retry_after = headers
             .get(header::RETRY_AFTER)
@@ -60,11 +60,12 @@ impl ApiError {
         Self::parse(status.as_u16(), body, retry_after)
     }
 
-    /// Reads a problem document or an error frame; a body that is neither leaves the status.
+    /// Parses a problem document or an error frame. For any other body, reports only the status
+    /// code.
     pub(crate) fn parse(status: u16, body: &[u8], retry_after: Option<u64>) -> Self {
         let document: ProblemDocument = serde_json::from_slice(body).unwrap_or_default();
         let detail = if document.detail.is_empty() {
-            format!("the gateway answered with status {status}")
+            format!("the gateway returned HTTP status {status}")
         } else {
             document.detail
         };
@@ -79,7 +80,7 @@ impl ApiError {
         }
     }
 
-    /// Whether the same request may succeed later, or elsewhere.
+    /// Returns `true` if the same request may succeed later or on another node.
     pub fn is_retryable(&self) -> bool {
         let by_code = matches!(
             self.code.as_str(),
@@ -98,51 +99,55 @@ impl ApiError {
     }
 }
 
-/// Why a call did not succeed.
+/// Error returned by client requests.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// The gateway cannot be reached: nothing was sent.
+    /// The connection could not be opened. The request was not sent.
     #[error("cannot reach the gateway")]
     Connect(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The connection broke: it is unknown what the gateway did.
-    #[error("the connection to the gateway broke")]
+    /// The connection was lost. The gateway may have processed the request.
+    #[error("lost the connection to the gateway")]
     ConnectionLost,
-    /// The time was up: it is unknown what the gateway did.
-    #[error("the gateway did not answer in time")]
+    /// The request timed out. The gateway may have processed the request.
+    #[error("the request to the gateway timed out")]
     Timeout,
-    /// The gateway said no.
-    #[error("the gateway refused: {0}")]
+    /// The gateway rejected the request.
+    #[error("the gateway rejected the request: {0}")]
     Rejected(ApiError),
-    /// The gateway closed the WebSocket, with this code.
+    /// The gateway closed the WebSocket with the given close code.
     #[error("the gateway closed the connection with code {0}")]
     Closed(u16),
-    /// The gateway has us sign in the name of another one, where it could register the device then.
+    /// The challenge names a different gateway. Signing it could let this gateway register the
+    /// device there.
     #[error(
-        "the gateway calls itself {0}, and may be passing for another one: use its public address, or name it as the gateway you want if you trust this one"
+        "the gateway identifies itself as {0}, which does not match its URL, so it may be \
+         impersonating another gateway; use its public URL, or set this as the expected gateway \
+         name if you trust it"
     )]
     GatewayMismatch(String),
-    /// The gateway's answer is not what the protocol says.
-    #[error("the gateway's answer was not understood")]
+    /// The gateway's response does not follow the protocol.
+    #[error("the gateway sent an invalid response")]
     InvalidResponse,
-    /// The certificate authorities given for TLS are no PEM certificates.
+    /// The configured root certificates are not valid PEM.
     #[error("the root certificates are not valid PEM")]
     InvalidRoots,
-    /// A call that needs a key, without one.
-    #[error("register first: this call needs an API key")]
+    /// The request requires an API key, but the client has none.
+    #[error("this request requires an API key; register the device first")]
     MissingApiKey,
-    /// The gateway's address.
+    /// The gateway URL is invalid.
     #[error(transparent)]
     Endpoint(#[from] super::EndpointError),
 }
 
 impl ClientError {
-    /// Whether the same request, with the same message id, may succeed later or elsewhere.
+    /// Returns `true` if the same request, with the same message id, may succeed later or on
+    /// another node.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Connect(_) | Self::ConnectionLost | Self::Timeout => true,
             Self::Rejected(rejection) => rejection.is_retryable(),
-            // Where reconnecting helps; see docs/reference/mosa-http.md.
+            // Reconnecting can succeed after these close codes. See `docs/reference/mosa-http.md`.
             Self::Closed(code) => matches!(code, 1006 | 1011 | 1012 | 1013 | 4408),
             Self::InvalidResponse
             | Self::InvalidRoots
@@ -152,7 +157,7 @@ impl ClientError {
         }
     }
 
-    /// How long the gateway wants to be left alone.
+    /// Returns the retry delay that the gateway requested, if any.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Rejected(rejection) => rejection.retry_after,

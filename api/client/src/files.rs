@@ -1,4 +1,4 @@
-//! Files: sent in chunks and fetched in parts, each safe to repeat.
+//! Chunked file uploads and ranged downloads. Every request is safe to retry.
 
 use std::{ops::Range, time::Duration};
 
@@ -12,54 +12,55 @@ use serde_json::json;
 
 use crate::{Client, ClientError, rest::parse};
 
-/// A file on its way to somebody.
+/// Parameters of a chunked file upload.
 #[derive(Clone, Debug)]
 pub struct FileUpload {
-    /// Names it: a chunk that comes again under the same id counts once.
+    /// The upload's id. A chunk that is sent again with the same id is stored only once.
     pub id: MessageId,
-    /// To whom.
+    /// The id of the recipient device.
     pub recipient: DeviceId,
-    /// What the recipient sees as its name; nothing for an empty one.
+    /// The file name shown to the recipient. An empty name is not sent.
     pub name: String,
-    /// The priority of the message that tells of it.
+    /// The priority of the message that notifies the recipient of the file.
     pub priority: Priority,
-    /// How many chunks it has.
+    /// The total number of chunks in the file.
     pub total_chunks: u32,
 }
 
-/// How far an upload is.
+/// Progress of a file upload.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct UploadStatus {
-    /// The file's id, by which it is fetched.
+    /// The id used to download the file.
     pub file_id: String,
-    /// Whether all chunks are there, and the recipient knows.
+    /// Whether all chunks are stored and the recipient has been notified.
     pub complete: bool,
 }
 
-/// What a message says that tells of a file.
+/// The body of a message that announces a file to its recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FileNotification {
-    /// By which it is fetched.
+    /// The id used to download the file.
     pub file_id: String,
-    /// Its length in bytes.
+    /// The file size in bytes.
     pub size: u64,
-    /// What its sender calls it.
+    /// The file name chosen by the sender.
     #[serde(default)]
     pub file_name: String,
 }
 
-/// What so many bytes may take, on a line that carries a KiB a second.
+/// Returns the time needed to transfer `bytes` at 1 KiB/s.
 fn transfer_time(bytes: u64) -> Duration {
     Duration::from_secs(bytes / 1024)
 }
 
 impl Client {
-    /// Sends a chunk, counted from 0: on disk on a majority when this answers.
+    /// Uploads the chunk with the zero-based `index`. Returns once a majority of replicas has it on
+    /// disk.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn upload_chunk(
         &self,
         upload: &FileUpload,
@@ -90,10 +91,12 @@ impl Client {
         )
     }
 
-    /// Fetches a part of a file: less where that ends before, and nothing behind its end.
+    /// Downloads a byte range of a file. The result is shorter or empty if the range passes the end
+    /// of the file.
     ///
     /// # Errors
-    /// As all calls; `not_found` where there is no such file for this device.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if this device has no such file.
     pub async fn download_range(
         &self,
         id: &str,
@@ -102,7 +105,7 @@ impl Client {
         let path = format!("/api/v1/files/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
         let mut request = self.build_request(Method::GET, &path, None)?;
         let range = format!("bytes={}-{}", byte_range.start, byte_range.end.saturating_sub(1));
-        let range = HeaderValue::from_str(&range).expect("numbers are a header value");
+        let range = HeaderValue::from_str(&range).expect("a numeric range is a valid header value");
         request.headers_mut().insert(header::RANGE, range);
         let transfer_time = transfer_time(byte_range.end.saturating_sub(byte_range.start));
         match self.execute(request, self.timeout + transfer_time).await {

@@ -1,11 +1,11 @@
-//! The typed client of a gateway: REST over a pooled hyper client, WebSocket over our own codec.
+//! Typed REST and WebSocket client for a Heliograph gateway.
 //!
-//! A [`Client`] speaks to one endpoint; every call has a deadline and a typed error that says
-//! whether the same request may be repeated. [`send_until_accepted`] does repeat it, at one
-//! endpoint after the other, with the same message id, until the message is accepted.
+//! A [`Client`] connects to one endpoint. Every request has a timeout, and its error indicates
+//! whether a retry can succeed. [`send_until_accepted`] retries a message on several endpoints,
+//! with the same message id, until it is accepted.
 //!
 //! ```no_run
-//! use heliograph_client::{Client, ClientConfig, DeviceKey, Fetch, Letter};
+//! use heliograph_client::{Client, ClientConfig, DeviceKey, OutgoingMessage, ReceiveOptions};
 //! use heliograph_cluster_api::model::DeviceId;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -13,8 +13,8 @@
 //! let alice = DeviceId::new("alice")?;
 //! let key = client.register(&alice, &DeviceKey::generate()).await?;
 //! let client = client.with_key(key);
-//! client.send(&Letter::new(alice.clone(), "sealed elsewhere")).await?;
-//! let messages = client.receive(&alice, Fetch::default()).await?;
+//! client.send(&OutgoingMessage::new(alice.clone(), "ciphertext")).await?;
+//! let messages = client.receive(&alice, ReceiveOptions::default()).await?;
 //! client.acknowledge(&messages.iter().map(|m| m.ack()).collect::<Vec<_>>()).await?;
 //! # Ok(())
 //! # }

@@ -1,5 +1,7 @@
-//! A web user of a mesh, as a program: writes to Meshtastic radios and reads what they answer. Texts are sealed here, for
-//! the radio alone. The page at `/messages` does the same, and has the same accounts.
+//! Client for exchanging text messages with Meshtastic radios as a web user.
+//!
+//! Texts are encrypted locally for the target radio. The web app at `/messages` uses the same
+//! protocol and accounts.
 
 use std::time::Duration;
 
@@ -18,12 +20,14 @@ use serde_json::{Value, json};
 
 use crate::{Client, ClientError, rest::parse};
 
-/// Keys that are tried: one in 65,000 has a number that is taken where there are as many others.
+/// Maximum number of node keys to try. With 65,000 other nodes, 1 key in 65,000 yields a node
+/// number that is already taken.
 const MAX_KEY_ATTEMPTS: u32 = 100;
-/// Packets of a message: the others are for when the radio could not take the first.
+/// Number of encrypted packets prepared per message. The extra packets are for retries if the radio
+/// cannot accept the first.
 const PACKETS_PER_MESSAGE: u32 = 3;
 
-/// A web user who has signed in, at one gateway.
+/// A Meshtastic web user who is signed in to one gateway.
 pub struct MeshUser {
     client: Client,
     account_key: SigningKey,
@@ -38,24 +42,25 @@ impl std::fmt::Debug for MeshUser {
     }
 }
 
-/// A message to a radio, or from one, as it is now.
+/// The current state of a message to or from a radio.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RadioMessage {
-    /// Its id.
+    /// The message id.
     pub id: String,
-    /// The radio at the other end, such as `!a1b2c3d4`.
+    /// The node id of the radio, such as `!a1b2c3d4`.
     pub node_id: String,
-    /// Whether it came from there.
+    /// Whether the radio sent the message.
     pub is_inbound: bool,
-    /// How it is: `QUEUE_WAIT_SECONDS`, `DELIVERED` and so on.
+    /// The delivery state, such as `DELIVERED`.
     pub state: String,
-    /// What it says; `None` for what is no text, or was sealed by somebody else.
+    /// The message text, or `None` if the payload is not text or cannot be decrypted.
     pub text: Option<String>,
-    /// Whether a gateway sent it in its own name, or was written to: that one could read it, and say what it liked.
+    /// Whether the message was sent by or to a gateway radio in plaintext. That gateway could read
+    /// or forge the text.
     pub is_plaintext: bool,
 }
 
-/// What people write reaches no log.
+/// Omits the message text to keep it out of logs.
 impl std::fmt::Debug for RadioMessage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RadioMessage").field("state", &self.state).finish_non_exhaustive()
@@ -123,11 +128,14 @@ struct EncryptedPacket {
 }
 
 impl MeshUser {
-    /// Signs in as the account of this secret, the 128 bits behind its twelve words, and calls itself so where radios see
-    /// it. Whoever has the secret has the account; a new one is made with it.
+    /// Signs in to the account derived from `secret`, creating the account if needed.
+    ///
+    /// `secret` is the 128-bit value encoded by the 12-word recovery phrase, and grants full access
+    /// to the account. Radios display the user as `name`.
     ///
     /// # Errors
-    /// As all calls of [`Client`]; refused with `not_found` where the gateway reaches no radios.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Meshtastic is not enabled.
     pub async fn sign_in(
         client: Client,
         secret: &[u8; 16],
@@ -158,15 +166,18 @@ impl MeshUser {
         Err(ClientError::InvalidResponse)
     }
 
-    /// What radios know it as.
+    /// Returns the Meshtastic node id under which radios see this user.
     pub fn node_id(&self) -> String {
         self.node_number.to_string()
     }
 
-    /// Seals a text of at most 200 bytes for a radio, such as `!a1b2c3d4`: to be sent once, however often that takes.
+    /// Encrypts a text of at most 200 bytes for the radio `to`, such as `!a1b2c3d4`. Reuse the
+    /// result for retries, so that the message is sent only once.
     ///
     /// # Errors
-    /// As all calls; `node_unknown` where no gateway has heard the radio, [`ClientError::InvalidResponse`] where it has no key.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `node_unknown` if no gateway has heard the radio. Returns [`ClientError::InvalidResponse`]
+    /// if the radio has no public key.
     pub async fn encrypt(&self, to: &str, id: &str, text: &str) -> Result<Value, ClientError> {
         let radio: RadioResponse = self.request(Method::GET, &format!("nodes/{to}"), None).await?;
         let key = radio.public_key.and_then(|key| STANDARD.decode(key).ok()?.try_into().ok());
@@ -185,21 +196,22 @@ impl MeshUser {
         Ok(json!({ "target_node_id": to, "message_id": id, "sealed": encrypted }))
     }
 
-    /// Sends what [`MeshUser::encrypt`] made; answers how it is. Safe to repeat.
+    /// Sends a message built by [`MeshUser::encrypt`] and returns its delivery state.
     ///
     /// # Errors
-    /// As all calls; see the gateway's reference for what it says no with.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn send(&self, encrypted: &Value) -> Result<String, ClientError> {
         self.request::<SendResponse>(Method::POST, "messages", Some(encrypted))
             .await
             .map(|response| response.state)
     }
 
-    /// Messages that changed after a number, 0 at first, each as it is now; waits up to `wait` for one. Answers the number
-    /// for the next call, too.
+    /// Returns the messages that changed after the cursor `after`, and the next cursor.
+    ///
+    /// Pass 0 as the first cursor. Waits up to `wait` for a change.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn changes(
         &self,
         after: u64,
@@ -226,16 +238,16 @@ impl MeshUser {
             let data = shared.decrypt(&payload, sender, encrypted.packet_id).ok()?;
             data.as_text().map(str::to_owned)
         };
-        // What was in clear is, and says nothing of who wrote it.
+        // A plaintext message needs no decryption, but its sender is not authenticated.
         let (is_plaintext, text) = (text.is_some(), text.or_else(decrypt));
         RadioMessage { id: message_id, node_id, is_inbound, state, text, is_plaintext }
     }
 
-    /// Asks for anything else that the gateway's reference has, such as `billing/subscription`. With a name it is done
-    /// once, however often it is asked for.
+    /// Sends a request to any mesh API path, such as `billing/subscription`. Requests with the same
+    /// idempotency key take effect only once.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn call(
         &self,
         method: Method,
@@ -255,7 +267,7 @@ impl MeshUser {
         self.request_with((method, None), path, body, Duration::ZERO).await
     }
 
-    /// Asks, and once more with a fresh token where the last one has run out.
+    /// Sends a request. If the token has expired, signs in again and retries once.
     async fn request_with<T: DeserializeOwned>(
         &self,
         (method, idempotency_key): (Method, Option<&str>),
@@ -304,13 +316,13 @@ fn parse_node_number(node_id: &str) -> Result<NodeNum, ClientError> {
     node_id.parse().map_err(|_| ClientError::InvalidResponse)
 }
 
-/// HKDF-SHA256 (RFC 5869) without a salt: `docs/reference/messages-page.md`.
+/// Derives a key with unsalted HKDF-SHA256 (RFC 5869). See `docs/reference/messages-page.md`.
 fn derive_key(secret: &[u8], label: &str) -> [u8; 32] {
     let mut key = [0; 32];
     let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(secret);
     let info = [label.as_bytes()];
     let okm = secret.expand(&info, hkdf::HKDF_SHA256);
-    okm.and_then(|okm| okm.fill(&mut key)).expect("32 bytes are what it makes at once");
+    okm.and_then(|okm| okm.fill(&mut key)).expect("32 bytes is a valid HKDF-SHA256 output length");
     key
 }
 

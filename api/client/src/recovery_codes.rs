@@ -1,4 +1,4 @@
-//! Recovery codes: by one a new phone takes over the id of a device that is lost.
+//! Recovery codes, which let a new phone take over the id of a lost device.
 
 use std::time::Duration;
 
@@ -9,11 +9,14 @@ use serde_json::json;
 use crate::{Client, ClientError, DeviceKey};
 
 impl Client {
-    /// Sets the device's recovery code; to be kept on paper. By right of `shown`, the one that counts, which ends; else
-    /// of the device's key, and the one before counts for two more weeks. Safe to repeat.
+    /// Sets the device's recovery code, which the user should keep on paper. Safe to retry.
+    ///
+    /// If `current_code` is given, it authorizes the change and is revoked immediately. Otherwise
+    /// the device key authorizes the change, and the previous code stays valid for 2 weeks.
     ///
     /// # Errors
-    /// As all calls; `recovery_invalid` when `shown` does not count.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `recovery_invalid` if `current_code` is not valid.
     pub async fn set_recovery_code(
         &self,
         (device, key): (&DeviceId, &DeviceKey),
@@ -30,11 +33,13 @@ impl Client {
         Ok(())
     }
 
-    /// Registers a phone by the recovery code of the device whose id it takes over. `key` is its own, a fresh one. All
-    /// that the device had before ends, and so does the code: the phone needs another one.
+    /// Takes over a device id with its recovery code, and registers the new `key` for it.
+    ///
+    /// Revokes the device's previous credentials and the recovery code. Set a new code afterward.
     ///
     /// # Errors
-    /// As all calls; `recovery_invalid` when the code does not fit.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `recovery_invalid` if the code is wrong.
     pub async fn recover(
         &self,
         device: &DeviceId,

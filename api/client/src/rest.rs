@@ -1,4 +1,4 @@
-//! REST calls to one gateway.
+//! REST client for one gateway.
 
 use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
@@ -26,13 +26,15 @@ use crate::{
     types::ack_fields,
 };
 
-/// The largest answer taken: a receive of 4 MiB of content is 6 MiB of JSON.
+/// Maximum response body size. Receiving 4 MiB of message content takes 6 MiB of JSON.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
-/// How long an idle connection is kept: less than the gateway keeps it.
+/// Idle timeout of pooled connections. Shorter than the gateway's idle timeout.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether a gateway that was not told its public address calls itself so: `heliograph-` and 16 hexadecimal digits,
-/// which no host on the Internet is called, having no domain.
+/// Returns `true` for the name that a gateway generates when it has no public URL.
+///
+/// The name is `heliograph-` and 16 hexadecimal digits. It has no domain, so it cannot match an
+/// Internet host.
 fn is_generated_name(gateway: &str) -> bool {
     let suffix = gateway.strip_prefix("heliograph-");
     suffix.is_some_and(|suffix| {
@@ -40,22 +42,23 @@ fn is_generated_name(gateway: &str) -> bool {
     })
 }
 
-/// Whether the host of a URL is this machine.
+/// Returns `true` if `host` is `localhost` or a loopback address.
 fn is_loopback(host: &str) -> bool {
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
 }
 
-/// How a client speaks to a gateway.
+/// Configuration of a [`Client`].
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// How long a call may take, beyond what a long poll waits.
+    /// Request timeout. A long poll adds its wait time to this value.
     pub timeout: Duration,
-    /// Certificate authorities, PEM; the gateway's certificate must be signed by one of them.
+    /// Trusted CA certificates in PEM format, used to verify the gateway's certificate.
     pub roots_pem: Vec<u8>,
-    /// The host of the gateway's public address, where the client speaks to another one: to a node's own.
+    /// The host name of the gateway's public URL. Set this when connecting to another address, such
+    /// as a single node.
     pub gateway_name: Option<String>,
-    /// What time it is.
+    /// The clock used for request timestamps.
     pub clock: Arc<dyn Clock>,
 }
 
@@ -67,14 +70,15 @@ impl fmt::Debug for ClientConfig {
 
 impl Default for ClientConfig {
     fn default() -> Self {
-        // The gateway gives up after 10 s by default and says so.
+        // Longer than the gateway's default 10 s timeout, so that the gateway's error arrives
+        // first.
         let timeout = Duration::from_secs(15);
         let clock = Env::system().clock;
         Self { timeout, roots_pem: Vec::new(), gateway_name: None, clock }
     }
 }
 
-/// A client of one gateway; cheap to clone, connections are shared and kept.
+/// A client for one gateway. Clones are cheap and share a connection pool.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) endpoint: Endpoint,
@@ -112,10 +116,10 @@ struct AckResponse {
 }
 
 impl Client {
-    /// A client of the gateway at `url`, such as `https://gateway.example`.
+    /// Creates a client for the gateway at `url`, such as `https://gateway.example`.
     ///
     /// # Errors
-    /// When the URL or the root certificates are not valid.
+    /// Returns an error if the URL or the root certificates are invalid.
     pub fn new(url: &str, config: &ClientConfig) -> Result<Self, ClientError> {
         let endpoint = Endpoint::parse(url)?;
         let connector = Connector { tls: tls_connector(&config.roots_pem)? };
@@ -134,32 +138,35 @@ impl Client {
         })
     }
 
-    /// The same client with an API key.
+    /// Returns a copy of this client that authenticates with `key`.
     #[must_use]
     pub fn with_key(&self, key: ApiKey) -> Self {
         Self { key: Some(key), ..self.clone() }
     }
 
-    /// The gateway it speaks to.
+    /// Returns the gateway's base URL.
     pub fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
 
-    /// What the gateway says of itself.
+    /// Returns the gateway's status and capabilities.
     ///
     /// # Errors
-    /// As all calls: see [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn status(&self) -> Result<GatewayStatus, ClientError> {
         let response =
             self.call(Method::GET, "/api/v1/gateway/status", None, Duration::ZERO).await?;
         parse(&response)
     }
 
-    /// Registers a device. A device that is known gets a fresh key: where a signature proves that it is the same one,
-    /// or this client has an API key of it.
+    /// Registers a device and returns a new API key.
+    ///
+    /// For an existing device, the request must be signed with the device's key or carry one of its
+    /// API keys.
     ///
     /// # Errors
-    /// As all calls; `device_taken` when the id belongs to another key.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `device_taken` if the id belongs to another key.
     pub async fn register(
         &self,
         device: &DeviceId,
@@ -182,11 +189,12 @@ impl Client {
         self.post_registration(&body).await
     }
 
-    /// Registers a device by its key for sealing alone (X25519). That signs nothing: it opens what the gateway seals for
-    /// it.
+    /// Registers a device using only its X25519 encryption key. That key cannot sign, so the client
+    /// proves ownership by decrypting a challenge.
     ///
     /// # Errors
-    /// As [`Client::register`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `device_taken` if the id belongs to another key.
     pub async fn register_with_encryption_key(
         &self,
         key: &DeviceEncryptionKey,
@@ -214,7 +222,8 @@ impl Client {
         parse::<RegisterResponse>(&response).map(|response| ApiKey::from_text(&response.api_key))
     }
 
-    /// A public key, and a signature that proves it where the gateway asks for one.
+    /// Builds a proof of key ownership: the public key, and a signed challenge if the gateway
+    /// issues challenges.
     pub(crate) async fn ownership_proof(
         &self,
         device: &DeviceId,
@@ -228,7 +237,8 @@ impl Client {
         Ok(proof)
     }
 
-    /// What is to be signed or opened. Nothing for gateways that ask for neither.
+    /// Fetches a challenge to sign or decrypt. Returns `None` if the gateway does not issue
+    /// challenges.
     async fn challenge(
         &self,
         device: &DeviceId,
@@ -245,12 +255,14 @@ impl Client {
         Ok(Some(challenge))
     }
 
-    /// Another gateway could have us prove there that the device is ours.
+    /// Checks that a challenge names the expected gateway. Otherwise a malicious gateway could
+    /// forward another gateway's challenge and register the device there.
     pub(crate) fn verify_gateway_name(&self, text: &str) -> Result<(), ClientError> {
         let name = text.lines().next().unwrap_or_default();
         let expected =
             self.gateway_name.as_deref().or(self.endpoint.uri.host()).unwrap_or_default();
-        // Such a name could be anybody's: it is believed of `heliograph dev` and its like alone.
+        // Any server can claim a generated name, so accept one only on loopback, as with
+        // `heliograph dev`.
         let is_local = is_generated_name(name) && is_loopback(expected);
         if !is_local && !name.eq_ignore_ascii_case(expected) {
             return Err(ClientError::GatewayMismatch(name.to_owned()));
@@ -258,10 +270,10 @@ impl Client {
         Ok(())
     }
 
-    /// Revokes this key, or all of the device's.
+    /// Revokes this client's API key, or all API keys of the device.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn revoke(&self, scope: RevokeScope) -> Result<(), ClientError> {
         let scope = match scope {
             RevokeScope::ThisKey => "key",
@@ -273,21 +285,22 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a letter; answers once it is accepted. Safe to repeat.
+    /// Sends a message and returns once the gateway has accepted it. Safe to retry.
     ///
     /// # Errors
-    /// As all calls; after [`ClientError::ConnectionLost`] and [`ClientError::Timeout`] it is unknown
-    /// whether the letter was accepted.
+    /// Returns a [`ClientError`] if the request fails or is rejected. After
+    /// [`ClientError::ConnectionLost`] or [`ClientError::Timeout`], the message may have been
+    /// accepted.
     pub async fn send(&self, message: &OutgoingMessage) -> Result<SendReceipt, ClientError> {
         let body = message.to_json();
         let path = "/api/v1/messages/send";
         parse(&self.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await?)
     }
 
-    /// From whom the device takes messages in general.
+    /// Sets the default policy for which senders may message this device.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn set_contact_policy(&self, policy: AcceptPolicy) -> Result<(), ClientError> {
         let body = json!({ "accept": policy });
         self.call_authenticated(
@@ -300,10 +313,10 @@ impl Client {
         Ok(())
     }
 
-    /// What the device says of another one; nothing any more for `None`.
+    /// Sets the contact state of another device. `None` removes the contact entry.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn set_contact(
         &self,
         device: &DeviceId,
@@ -317,10 +330,10 @@ impl Client {
         Ok(())
     }
 
-    /// Reads pending messages; removes nothing.
+    /// Returns pending messages without removing them from the mailbox.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn receive(
         &self,
         device: &DeviceId,
@@ -331,10 +344,10 @@ impl Client {
         parse(&self.call_authenticated(Method::GET, &path, None, options.wait).await?)
     }
 
-    /// Acknowledges messages; answers how many were still pending.
+    /// Acknowledges messages and returns how many of them were still pending.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn acknowledge(&self, items: &[AckItem]) -> Result<u32, ClientError> {
         let body = ack_fields(items);
         let path = "/api/v1/messages/acknowledge";
@@ -385,7 +398,8 @@ impl Client {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
         let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
-        // A key that is no header value is none that a gateway gave.
+        // Gateways only issue keys that are valid header values, so treat an invalid key as
+        // missing.
         request.body(Full::new(body)).map_err(|_| ClientError::MissingApiKey)
     }
 

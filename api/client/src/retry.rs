@@ -1,4 +1,4 @@
-//! Sending until it is done.
+//! Retries with backoff and failover between endpoints.
 
 use std::time::Duration;
 
@@ -7,18 +7,18 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::{Client, ClientError, OutgoingMessage, SendReceipt};
 
-/// First and longest pause after every endpoint has failed once. An election takes 2–4 s.
+/// Initial backoff after every endpoint has failed once. A leader election takes 2 to 4 s.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Sends `letter` as [`retry_with_failover`] does. Each attempt carries the same message id, so the letter is accepted once
-/// however often it is sent.
+/// Sends `message` using [`retry_with_failover`]. Every attempt uses the same message id, so the
+/// message is accepted only once.
 ///
 /// # Errors
-/// As there.
+/// Returns the first non-retryable error, or the last error if the deadline passes.
 ///
 /// # Panics
-/// When `clients` is empty.
+/// Panics if `clients` is empty.
 pub async fn send_until_accepted(
     clients: &[Client],
     message: &OutgoingMessage,
@@ -27,13 +27,14 @@ pub async fn send_until_accepted(
     retry_with_failover(clients, deadline, |client| client.send(message)).await
 }
 
-/// Asks one gateway after the other, until one has answered, one refuses for good, or `deadline` passes.
+/// Tries `request` on each client in turn until it succeeds, fails permanently, or `deadline`
+/// passes.
 ///
 /// # Errors
-/// The refusal, or what the last attempt met when the time was up.
+/// Returns the first non-retryable error, or the last error if the deadline passes.
 ///
 /// # Panics
-/// When `clients` is empty.
+/// Panics if `clients` is empty.
 pub async fn retry_with_failover<'a, T, F>(
     clients: &'a [Client],
     deadline: Instant,
@@ -42,7 +43,7 @@ pub async fn retry_with_failover<'a, T, F>(
 where
     F: Future<Output = Result<T, ClientError>>,
 {
-    assert!(!clients.is_empty(), "there is a gateway to send to");
+    assert!(!clients.is_empty(), "at least one client is required");
     let mut entropy = FastRng::from_os_rng();
     let mut backoff = INITIAL_BACKOFF;
     let mut last_error = ClientError::Timeout;
@@ -55,7 +56,8 @@ where
             Err(_) => break,
         }
         let retry_after = last_error.retry_after();
-        // Another endpoint is tried at once, unless the trouble is the mailbox's or the device's.
+        // Try the next endpoint immediately, unless the gateway requested a delay or all endpoints
+        // have failed.
         if retry_after.is_none() && (attempt + 1) % clients.len() != 0 {
             continue;
         }

@@ -2,10 +2,10 @@
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// What carries bytes both ways.
+/// A bidirectional asynchronous byte stream.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// TCP, with or without TLS.
+/// A TCP stream, with or without TLS.
 pub(crate) type Stream = Box<dyn Io>;

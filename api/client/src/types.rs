@@ -1,4 +1,4 @@
-//! What is said between a client and a gateway.
+//! Request and response types of the MOSA API.
 
 use std::time::Duration;
 
@@ -13,35 +13,36 @@ use serde_json::{Value, json};
 
 use crate::FileNotification;
 
-/// What tells a gateway that a message has arrived.
+/// The way a WebSocket client confirms that it received a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckMode {
-    /// That it was read from the socket. Messages from a connection's backlog and first 10 seconds
-    /// are not pushed again, but REST returns them until they are acknowledged.
+    /// A WebSocket Pong confirms the messages read from the socket. Messages from a connection's
+    /// backlog and first 10 seconds are not pushed again, but REST returns them until they are
+    /// acknowledged.
     Pong,
-    /// What the application acknowledges.
+    /// The application acknowledges each message explicitly.
     Explicit,
 }
 
-/// A message to be sent. The same letter sent twice is accepted once.
+/// A message to send. Sending the same message twice stores it only once.
 #[derive(Debug, Clone)]
 pub struct OutgoingMessage {
-    /// To whom.
+    /// The id of the recipient device.
     pub recipient: DeviceId,
-    /// The sender's id for it: what makes repeating safe.
+    /// The sender-chosen message id, which the gateway uses to deduplicate retries.
     pub message_id: MessageId,
-    /// The priority.
+    /// The delivery priority.
     pub priority: Priority,
-    /// How long it may wait; the gateway's default for `None`.
+    /// Maximum time to store the message. `None` uses the gateway's default.
     pub ttl: Option<Duration>,
-    /// Whether the sender wants to know what becomes of it: see [`DeliveryReport`].
+    /// Whether to request a [`DeliveryReport`] for the message.
     pub request_report: bool,
-    /// The ciphertext.
+    /// The encrypted message content.
     pub content: Bytes,
 }
 
 impl OutgoingMessage {
-    /// A letter of normal priority with a fresh message id.
+    /// Creates a message with normal priority and a random message id.
     pub fn new(recipient: DeviceId, content: impl Into<Bytes>) -> Self {
         Self {
             recipient,
@@ -70,80 +71,82 @@ impl OutgoingMessage {
     }
 }
 
-/// The gateway's promise: the message is on disk on a majority.
+/// Confirmation that a message is on disk on a majority of replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct SendReceipt {
-    /// When it was accepted, in Unix seconds.
+    /// The time the message was accepted, in Unix seconds.
     #[serde(default)]
     pub timestamp: u64,
-    /// Whether an earlier attempt had been accepted.
+    /// Whether an earlier attempt to send the message had already been accepted.
     #[serde(default)]
     pub duplicate: bool,
 }
 
-/// A message as it was received.
+/// A message received from a mailbox.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct ReceivedMessage {
-    /// Its id in this mailbox.
+    /// The message's id in the recipient's mailbox.
     pub message_id: MessageId,
-    /// What its sender calls it, where another sender had used that id.
+    /// The id chosen by the sender. Set if the gateway changed the id because another sender had
+    /// used it.
     #[serde(default)]
     pub sender_message_id: Option<MessageId>,
-    /// Who sent it.
+    /// The id of the sending device.
     #[serde(rename = "sender_id")]
     pub sender: DeviceId,
-    /// To whom.
+    /// The id of the recipient device.
     #[serde(rename = "recipient_id")]
     pub recipient: DeviceId,
-    /// The ciphertext.
+    /// The encrypted message content.
     #[serde(deserialize_with = "content")]
     pub content: Bytes,
-    /// Its priority.
+    /// The delivery priority.
     #[serde(deserialize_with = "priority")]
     pub priority: Priority,
-    /// When it was accepted, in Unix seconds.
+    /// The time the message was accepted, in Unix seconds.
     pub timestamp: u64,
-    /// When it was accepted, in Unix milliseconds; 0 from another gateway than ours.
+    /// The time the message was accepted, in Unix milliseconds. 0 if the gateway is not Heliograph.
     #[serde(default)]
     pub timestamp_ms: u64,
-    /// Its number in (mailbox, priority).
+    /// The sequence number, counted per mailbox and priority.
     pub seq: u64,
-    /// The linked device that it was for; then this is a copy.
+    /// The original recipient, if this message is a copy from a linked device.
     #[serde(default)]
     pub copy_for: Option<DeviceId>,
-    /// Whether the content was too large to be copied: that device alone has it.
+    /// Whether the content was too large to copy. Only the original recipient has it.
     #[serde(default)]
     pub content_missing: bool,
     /// Whether the gateway has lost the content. The sender must send the message again.
     #[serde(default)]
     pub content_lost: bool,
-    /// The file that it tells of; then there is no content.
+    /// The announced file, if this message is a file notification. The content is then empty.
     #[serde(flatten)]
     pub file: Option<FileNotification>,
-    /// What became of a message of this device; then there is no content, either.
+    /// The delivery report, if this message is one. The content is then empty.
     #[serde(flatten)]
     pub report: Option<DeliveryReport>,
 }
 
-/// What became of a message whose sender wanted to know.
+/// The final status of a message whose sender requested a report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DeliveryReport {
-    /// Its id.
+    /// The id of the message that the report is about.
     pub receipt_for: MessageId,
-    /// `acknowledged` or `expired`.
+    /// The message's final status: `acknowledged` or `expired`.
     pub status: String,
 }
 
 impl ReceivedMessage {
-    /// The id under which its sender sealed it.
+    /// Returns the id that the sender used when encrypting the message.
     pub fn original_id(&self) -> &MessageId {
         self.sender_message_id.as_ref().unwrap_or(&self.message_id)
     }
 
-    /// What acknowledges it: its number, which no other message has.
+    /// Returns the acknowledgment for this message, which identifies it by priority and sequence
+    /// number.
     pub fn ack(&self) -> AckItem {
         AckItem::Seq(self.priority, self.seq)
     }
@@ -157,18 +160,17 @@ fn content<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error
 pub(crate) fn priority<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Priority, D::Error> {
     let text = String::deserialize(deserializer)?;
     let mut all = Priority::ALL.into_iter();
-    all.find(|priority| priority.name() == text)
-        .ok_or_else(|| D::Error::custom("an unknown priority"))
+    all.find(|priority| priority.name() == text).ok_or_else(|| D::Error::custom("unknown priority"))
 }
 
-/// What to read from a mailbox.
+/// Options for reading messages from a mailbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceiveOptions {
-    /// At most so many messages.
+    /// Maximum number of messages to return.
     pub limit: usize,
-    /// How long to wait for a first message; zero answers at once.
+    /// Maximum time to wait for the first message. Zero returns immediately.
     pub wait: Duration,
-    /// Only what comes after this (priority, seq) in the order of delivery.
+    /// Returns only messages after this priority and sequence number, in delivery order.
     pub after: Option<(Priority, u64)>,
 }
 
@@ -188,38 +190,39 @@ impl ReceiveOptions {
     }
 }
 
-/// What a gateway says of itself.
+/// The status and capabilities of a gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct GatewayStatus {
-    /// `online`, `degraded` or `draining`.
+    /// The gateway's state: `online`, `degraded` or `draining`.
     pub status: String,
-    /// The version of the protocol.
+    /// The protocol version.
     pub version: String,
-    /// What it offers.
+    /// The features that the gateway supports.
     pub capabilities: Capabilities,
 }
 
-/// What a gateway offers.
+/// The features that the gateway supports.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Capabilities {
-    /// Whether it speaks WebSocket.
+    /// Whether the gateway accepts WebSocket connections.
     pub websocket_enabled: bool,
-    /// Where.
+    /// The URL of the WebSocket endpoint.
     pub websocket_url: String,
-    /// `open`, `signed`, `invite` or `closed`; empty from another gateway than ours.
+    /// The registration policy: `open`, `signed`, `invite` or `closed`. Empty if the gateway is not
+    /// Heliograph.
     #[serde(default)]
     pub registration: String,
-    /// Its clock, in Unix seconds; 0 from another gateway than ours.
+    /// The gateway's time in Unix seconds. 0 if the gateway is not Heliograph.
     #[serde(default)]
     pub server_time: u64,
-    /// How long it recognises a repeated message id; 0 from another gateway than ours.
+    /// The deduplication window for message ids, in seconds. 0 if the gateway is not Heliograph.
     #[serde(default)]
     pub dedup_window_seconds: u64,
 }
 
-/// An acknowledgement as JSON fields.
+/// Encodes acknowledgments as a JSON object.
 pub(crate) fn ack_fields(items: &[AckItem]) -> Value {
     let mut ids = Vec::new();
     let mut seqs = Vec::new();
@@ -234,7 +237,7 @@ pub(crate) fn ack_fields(items: &[AckItem]) -> Value {
     json!({ "message_ids": ids, "seqs": seqs })
 }
 
-/// An `auth` frame with these fields.
+/// Builds an `auth` frame with the given fields.
 pub(crate) fn auth_frame(mut fields: Value, ack_mode: AckMode) -> Vec<u8> {
     fields["type"] = Value::from("auth");
     if ack_mode == AckMode::Explicit {
@@ -243,7 +246,7 @@ pub(crate) fn auth_frame(mut fields: Value, ack_mode: AckMode) -> Vec<u8> {
     fields.to_string().into_bytes()
 }
 
-/// An `ack` frame.
+/// Builds an `ack` frame.
 pub(crate) fn ack_frame(items: &[AckItem]) -> Value {
     let mut frame = ack_fields(items);
     frame["type"] = Value::from("ack");

@@ -1,4 +1,4 @@
-//! Calls to a node's admin port about who signs nodes, and about what operators did.
+//! Admin API requests for the cluster CA, backup records and the audit log.
 
 use std::time::Duration;
 
@@ -11,24 +11,25 @@ use crate::{AdminClient, ClientError, rest::parse};
 
 const CA_PATH: &str = "/admin/v1/authority";
 
-/// Something that an operator asked of the cluster.
+/// An operator request recorded in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditEntry {
-    /// When, in seconds since the Unix epoch.
+    /// The time of the request, in Unix seconds.
     pub time: u64,
-    /// What, in a word or two.
+    /// A short name of the requested action.
     pub action: String,
-    /// About which node.
+    /// The node that the request applied to, if any.
     pub node: Option<NodeNumber>,
-    /// The HTTP status that it was answered with; `None` where whoever asked did not wait for it.
+    /// The HTTP status of the response, or `None` if the caller disconnected first.
     pub status: Option<u16>,
 }
 
 impl AdminClient {
-    /// Has nodes renew their certificates by themselves, with the authority that signs nodes; both PEM.
+    /// Stores the cluster CA's PEM certificate and key, so that nodes renew their certificates
+    /// automatically.
     ///
     /// # Errors
-    /// As all calls; it may be asked again after any of them.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn store_ca(&self, certificate: &str, key: &str) -> Result<(), ClientError> {
         let body = json!({ "certificate": certificate, "key": key });
         self.client
@@ -37,10 +38,10 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Has them do so no more.
+    /// Deletes the stored cluster CA, which disables automatic renewal of node certificates.
     ///
     /// # Errors
-    /// As all calls; it may be asked again after any of them.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn delete_ca(&self) -> Result<(), ClientError> {
         self.client
             .call_authenticated(Method::DELETE, CA_PATH, None, Duration::ZERO)
@@ -48,10 +49,10 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Whether they do.
+    /// Returns `true` if the cluster CA is stored for automatic certificate renewal.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn has_ca(&self) -> Result<bool, ClientError> {
         #[derive(Deserialize)]
         struct CaStatus {
@@ -63,10 +64,10 @@ impl AdminClient {
         parse(&response).map(|CaStatus { is_stored }| is_stored)
     }
 
-    /// Tells the cluster that it was backed up, and that more backups are to follow.
+    /// Records a completed backup. The cluster then expects further backups.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn record_backup(&self, started_ms: u64) -> Result<(), ClientError> {
         let body = json!({ "begun_ms": started_ms });
         let path = "/admin/v1/backup";
@@ -76,10 +77,10 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// What operators changed lately, the last first.
+    /// Returns recent audit log entries, newest first.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn audit_log(&self) -> Result<Vec<AuditEntry>, ClientError> {
         #[derive(Deserialize)]
         struct AuditLogResponse {

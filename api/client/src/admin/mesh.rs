@@ -1,4 +1,4 @@
-//! What operators do about the radios of a mesh, and those who write to them.
+//! Admin API requests for Meshtastic gateways, accounts and billing.
 
 use std::time::Duration;
 
@@ -9,86 +9,86 @@ use serde_json::json;
 
 use crate::{AdminClient, ClientError, rest::parse};
 
-/// A radio that an operator lets in as a gateway.
+/// The MQTT credentials and settings for a gateway radio.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayCredentials {
-    /// Its id, which is its user name.
+    /// The radio's node id, which is also its MQTT user name.
     pub node_id: String,
-    /// Its password; shown once.
+    /// The MQTT password. Returned only once.
     pub password: String,
-    /// The host to enter, where the cluster has one name.
+    /// The MQTT host to configure on the radio, if the cluster has a single public name.
     pub host: Option<String>,
-    /// The port of the node that answered.
+    /// The MQTT port of the node that handled the request.
     pub port: u16,
-    /// Whether that speaks TLS.
+    /// Whether the MQTT port uses TLS.
     pub tls: bool,
-    /// The name that its primary channel must have.
+    /// The required name of the radio's primary channel.
     pub channel: String,
 }
 
 impl std::fmt::Debug for GatewayCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("GatewayAccess(…)")
+        f.write_str("GatewayCredentials(…)")
     }
 }
 
-/// A radio that has signed in as a gateway.
+/// The status of a radio that has signed in as a gateway.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayInfo {
-    /// Its id.
+    /// The radio's node id.
     pub node_id: String,
-    /// When it did so last, in Unix seconds.
+    /// The time of the last sign-in, in Unix seconds.
     pub signed_in: u64,
-    /// Messages that it is to transmit.
+    /// Number of messages queued for the gateway to transmit.
     pub waiting: u64,
-    /// Since when the first of them waits, in Unix seconds.
+    /// The time the oldest waiting message was queued, in Unix seconds.
     pub waiting_since: Option<u64>,
-    /// Radios that it hears.
+    /// Number of radios in range of the gateway.
     #[serde(rename = "neighbours")]
     pub neighbors: u64,
-    /// How many seconds it was in the air within the last hour, with what we gave it.
+    /// Airtime used for Heliograph's packets in the last hour, in seconds.
     #[serde(default)]
     pub airtime_seconds: u64,
-    /// Whether an operator has it transmit nothing.
+    /// Whether an operator has paused the gateway's transmissions.
     pub is_paused: bool,
 }
 
-/// An order of a plan that is not settled, or was paid too well.
+/// A plan order that is unsettled or overpaid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderInfo {
-    /// Its id, which the invoice has, too.
+    /// The order id, which also appears on the invoice.
     pub order_id: String,
-    /// The billing server's invoice, if there is one.
+    /// The id of the invoice on the billing server, if any.
     pub invoice_id: Option<String>,
-    /// Which plan.
+    /// The name of the ordered plan.
     pub plan: String,
-    /// For so many months.
+    /// Number of months ordered.
     pub months: u32,
-    /// What it costs.
+    /// The price of the order.
     pub amount: String,
-    /// In which currency.
+    /// The currency of the price.
     pub currency: String,
-    /// `open`, `odd` where somebody has to look at it, or `paid` where that was more than asked.
+    /// The order state: `open`, `odd` (needs manual review) or `paid` (listed only if overpaid).
     pub state: String,
-    /// Whether more was paid than asked.
+    /// Whether the customer paid more than the price.
     pub is_overpaid: bool,
-    /// When it was made, in Unix seconds.
+    /// The creation time, in Unix seconds.
     #[serde(rename = "made")]
     pub created: u64,
 }
 
-/// A customer's program that does not take what it is told.
+/// A customer's webhook whose deliveries are failing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WebhookInfo {
-    /// Its id.
+    /// The webhook id.
     pub webhook_id: String,
-    /// Whose it is.
+    /// The account that owns the webhook.
     pub account: String,
-    /// Where it is.
+    /// The host of the webhook URL.
     pub host: Option<String>,
-    /// How often the next change was told in vain.
+    /// Number of failed attempts to deliver the next event.
     pub failures: u32,
-    /// When it is told again, in Unix seconds; `None` where it is told nothing more.
+    /// The time of the next attempt in Unix seconds, or `None` if delivery has stopped.
     pub next: Option<u64>,
 }
 
@@ -112,53 +112,56 @@ struct GatewayList {
     gateways: Vec<GatewayInfo>,
 }
 
-/// Where a web user's message to a radio is, or one from there.
+/// The delivery status of a message between a web user and a radio.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshMessageInfo {
-    /// Its id.
+    /// The message id.
     pub message_id: String,
-    /// The radio at the other end.
+    /// The radio's node id.
     pub node_id: String,
-    /// How it is.
+    /// The current delivery state.
     pub state: String,
-    /// What it went through.
+    /// The history of delivery states.
     pub states: Vec<MeshStateChange>,
-    /// Why it failed.
+    /// The reason for the failure, if delivery failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Whether no gateway is there for it.
+    /// Whether the message is delayed because no gateway is available.
     pub is_late: bool,
-    /// The gateway that took it first; once it has arrived, the one that heard the radio say so.
+    /// The first gateway that took the message. After delivery, the gateway that received the
+    /// radio's acknowledgment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway_node_id: Option<String>,
 }
 
-/// A step of a message's way.
+/// A change in a message's delivery state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshStateChange {
-    /// Its name.
+    /// The name of the new state.
     pub state: String,
-    /// When it was, in Unix milliseconds.
+    /// The time of the change, in Unix milliseconds.
     pub at: u64,
-    /// By whose word that is known: `relay`, `gateway` or `radio`.
+    /// The source that reported the change: `relay`, `gateway` or `radio`.
     pub evidence: String,
 }
 
 impl AdminClient {
-    /// Lets a radio in as a gateway of the mesh.
+    /// Adds a radio as a mesh gateway and returns its credentials.
     ///
     /// # Errors
-    /// As all calls; refused with `not_found` where nodes have no mesh gateway.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Meshtastic is not enabled.
     pub async fn add_gateway(&self, node_id: &str) -> Result<GatewayCredentials, ClientError> {
         let (method, path) = (Method::POST, "/admin/v1/mesh/gateways");
         let body = json!({ "node_id": node_id });
         parse(&self.client.call_authenticated(method, path, Some(&body), Duration::ZERO).await?)
     }
 
-    /// Gives a web user of the mesh a plan for so many months; answers until when it lasts, in Unix seconds.
+    /// Grants a plan to a web user for `months` months. Returns the expiry time in Unix seconds.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`]; refused with `validation_failed` where there is no such plan or account.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `validation_failed` if the plan or account does not exist.
     pub async fn grant_plan(
         &self,
         account: &str,
@@ -172,10 +175,11 @@ impl AdminClient {
         parse::<GrantResponse>(&response).map(|grant| grant.until)
     }
 
-    /// Lists orders that are not settled, or were paid too well.
+    /// Lists orders that are unsettled or overpaid.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Meshtastic is not enabled.
     pub async fn orders(&self) -> Result<Vec<OrderInfo>, ClientError> {
         let path = "/admin/v1/mesh/orders";
         let response =
@@ -183,10 +187,11 @@ impl AdminClient {
         parse::<OrderList>(&response).map(|response| response.orders)
     }
 
-    /// Lists customers' programs that do not take what they are told.
+    /// Lists webhooks whose deliveries are failing.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Meshtastic is not enabled.
     pub async fn failing_webhooks(&self) -> Result<Vec<WebhookInfo>, ClientError> {
         let path = "/admin/v1/mesh/webhooks";
         let response =
@@ -194,10 +199,11 @@ impl AdminClient {
         parse::<WebhookList>(&response).map(|response| response.webhooks)
     }
 
-    /// Lists the gateways of the mesh.
+    /// Lists the gateway radios.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Meshtastic is not enabled.
     pub async fn gateways(&self) -> Result<Vec<GatewayInfo>, ClientError> {
         let path = "/admin/v1/mesh/gateways";
         let response =
@@ -205,20 +211,23 @@ impl AdminClient {
         parse::<GatewayList>(&response).map(|response| response.gateways)
     }
 
-    /// Ends a gateway's password.
+    /// Revokes a gateway radio's password.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`]; refused with `not_found` where it has none, too.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if the radio has no password or Meshtastic is not enabled.
     pub async fn remove_gateway(&self, node_id: &str) -> Result<(), ClientError> {
         let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
         let path = format!("/admin/v1/mesh/gateways/{node_id}");
         self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Has a gateway transmit nothing, or go on; it is listened to all the while.
+    /// Pauses or resumes a gateway's transmissions. Packets from a paused gateway are still
+    /// received.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Meshtastic is not enabled.
     pub async fn set_gateway_paused(
         &self,
         node_id: &str,
@@ -233,10 +242,11 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Gives a web user messages of this month back.
+    /// Credits messages back to a web user's quota for this month.
     ///
     /// # Errors
-    /// See [`AdminClient::grant_plan`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `validation_failed` if the account does not exist.
     pub async fn refund_messages(&self, account: &str, messages: u32) -> Result<(), ClientError> {
         let body = json!({ "account": account, "messages": messages });
         let path = "/admin/v1/mesh/refunds";
@@ -246,10 +256,11 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Tells where a web user's message is, and nothing of what it says.
+    /// Returns the delivery status of a web user's message, without its content.
     ///
     /// # Errors
-    /// See [`AdminClient::grant_plan`]; refused with `not_found` where the account has no such message.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if the account has no such message.
     pub async fn mesh_message(
         &self,
         account: &str,

@@ -1,4 +1,4 @@
-//! Calls to a node's admin port.
+//! Client for a node's admin API.
 
 pub(crate) mod maintenance;
 pub(crate) mod mesh;
@@ -21,46 +21,47 @@ use serde_json::{Value, json};
 
 use crate::{Client, ClientConfig, ClientError, Endpoint, rest::parse};
 
-/// How long a banned device's messages may take to be dropped.
+/// Extra timeout for a ban, which must delete the device's messages.
 const BAN_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a group's leader may take to write a copy: the port gives up a little earlier.
+/// Extra timeout for a group leader to write a snapshot. The server times out slightly earlier.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A client of one node's admin port.
+/// A client for the admin API of one node.
 #[derive(Clone, Debug)]
 pub struct AdminClient {
     pub(crate) client: Client,
 }
 
-/// What came of a change.
+/// The result of a [`NodeChange`] request.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 pub struct NodeChangeOutcome {
-    /// `"done"`, or `"begun"` where status tells how far it is.
+    /// `"done"` if the change is complete, or `"begun"` if it continues in the background. The
+    /// cluster status shows its progress.
     pub outcome: String,
-    /// The one-use token that the node must bring; shown once.
+    /// The single-use join token for the node. Returned only once.
     pub token: Option<String>,
 }
 
 impl std::fmt::Debug for NodeChangeOutcome {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Changed").field("outcome", &self.outcome).finish_non_exhaustive()
+        f.debug_struct("NodeChangeOutcome").field("outcome", &self.outcome).finish_non_exhaustive()
     }
 }
 
-/// Devices that may register.
+/// An invitation that lets a limited number of devices register.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// Names it; lets nobody in.
+    /// The invitation id, which is not secret and cannot be used to register.
     pub id: String,
-    /// How many devices it lets in.
+    /// Maximum number of devices that can register with the invitation.
     pub devices: u32,
-    /// How many have come.
+    /// Number of devices that have registered with the invitation.
     pub registered: u32,
-    /// Until when, in seconds since the Unix epoch.
+    /// The expiry time, in Unix seconds.
     pub expires: u64,
-    /// For whom it is, in the operator's words.
+    /// The operator's note on who the invitation is for.
     pub note: String,
-    /// Where clients reach the gateway, where the node knows.
+    /// The gateway's public URL, if the node has one configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<String>,
 }
@@ -77,100 +78,100 @@ struct InvitationList {
     invitations: Vec<Invitation>,
 }
 
-/// A phone whose device id belongs to another key.
+/// A phone's request to take over a device id that is registered to another key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeoverRequest {
-    /// What it shows.
+    /// The confirmation code displayed on the phone.
     pub code: String,
-    /// The id that it wants.
+    /// The requested device id.
     pub device: String,
-    /// Since when, in Unix seconds.
+    /// The time of the request, in Unix seconds.
     pub since: u64,
 }
 
-/// What a cluster knows of a device.
+/// Information about a registered device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdminDeviceInfo {
-    /// Its id, where that was asked for.
+    /// The device id. Included only on request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<String>,
-    /// A name for it that says nothing: the same for ever.
+    /// A stable pseudonym that does not reveal the device id.
     pub pseudonym: String,
-    /// When it registered, in Unix seconds.
+    /// The registration time, in Unix seconds.
     pub registered: u64,
-    /// How many API keys it has.
+    /// Number of API keys that the device has.
     pub api_keys: u32,
-    /// Whether nobody used one of them yet.
+    /// Whether none of the device's API keys has been used yet.
     pub unused: bool,
-    /// Whether it is banned.
+    /// Whether the device is banned.
     pub banned: bool,
-    /// Whether a connection of it is open.
+    /// Whether the device has an open connection.
     pub connected: bool,
-    /// Messages that wait for it.
+    /// Number of messages in the device's mailbox.
     pub waiting_messages: u32,
-    /// What they take, in bytes.
+    /// Total size of the messages in the device's mailbox, in bytes.
     pub waiting_bytes: u64,
-    /// Messages that it has stored for others.
+    /// Number of stored messages that the device has sent.
     #[serde(default)]
     pub stored_messages: u32,
-    /// What they take, in bytes.
+    /// Total size of the stored messages that the device has sent, in bytes.
     #[serde(default)]
     pub stored_bytes: u64,
-    /// Files that it has stored.
+    /// Number of stored files that the device has uploaded.
     #[serde(default)]
     pub files: u64,
-    /// What they take, in bytes.
+    /// Total size of the device's stored files, in bytes.
     #[serde(default)]
     pub file_bytes: u64,
-    /// What it has in place of what all have.
+    /// The device's overrides of the default quotas.
     #[serde(default)]
     pub quota: Quota,
 }
 
-/// Some of the devices.
+/// One page of registered devices.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct DeviceList {
-    /// They.
+    /// The devices on this page.
     pub devices: Vec<AdminDeviceInfo>,
-    /// Where to go on; `None` at the end.
+    /// The cursor of the next page, or `None` after the last page.
     pub next: Option<String>,
 }
 
-/// What was dropped of a device that was banned.
+/// Counts of the data deleted when a device was banned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
 pub struct BanOutcome {
-    /// Messages that waited for others.
+    /// Number of deleted messages that the device had sent.
     #[serde(rename = "dropped")]
     pub messages: u64,
-    /// Files.
+    /// Number of deleted files.
     #[serde(rename = "dropped_files", default)]
     pub files: u64,
 }
 
-/// What came of ids and keys of an older gateway.
+/// The result of importing device ids and keys from another gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct ImportOutcome {
-    /// How many have their ids now.
+    /// Number of newly imported devices.
     pub imported: u64,
-    /// How many had them before.
+    /// Number of devices that were already registered.
     #[serde(rename = "known")]
     pub existing: u64,
-    /// Those that do not get them.
+    /// The devices that were not imported.
     #[serde(rename = "refused")]
     pub rejected: Vec<RejectedImport>,
 }
 
-/// A device that does not get its id.
+/// A device that could not be imported.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct RejectedImport {
-    /// Which one of those that were sent, from 0.
+    /// The zero-based position of the device in the request.
     pub index: usize,
-    /// Why: `device_taken`, `device_banned` or `validation_failed`.
+    /// The error code: `device_taken`, `device_banned` or `validation_failed`.
     pub code: String,
-    /// The same in words.
+    /// A human-readable description of the error.
     pub detail: String,
 }
 
@@ -180,68 +181,70 @@ struct TakeoverRequestList {
     takeover_requests: Vec<TakeoverRequest>,
 }
 
-/// What is to become of a node.
+/// A change to a node's membership or drain state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NodeChange {
-    /// It may join.
+    /// Allows a new node to join the cluster.
     Invite {
-        /// Where its peers will reach it, "host:port".
+        /// The node's peer address, as `host:port`.
         address: String,
-        /// Where it will stand; may be empty.
+        /// The node's availability zone. May be empty.
         zone: String,
     },
-    /// It lost its disk and may come with an empty one.
+    /// Allows a node that lost its disk to rejoin with an empty one.
     Replace,
-    /// It leads nothing and keeps its replicas.
+    /// Moves all leaderships off the node. The node keeps its replicas.
     Drain {
-        /// What ends that.
+        /// The condition that ends the drain.
         until: DrainUntil,
     },
-    /// It takes its full part again.
+    /// Returns a drained node to normal service.
     Undrain,
-    /// Its replicas move away, then it is forgotten; asked again for the latter.
+    /// Moves the node's replicas away. Repeat the request afterward to remove the node from the
+    /// cluster.
     Remove,
 }
 
 impl AdminClient {
-    /// A client of the admin port at `url`, such as `http://127.0.0.1:7401`; `token` is what the
-    /// node's `admin.token-file` holds.
+    /// Creates a client for the admin API at `url`, such as `http://127.0.0.1:7401`. `token` is the
+    /// content of the node's `admin.token-file`.
     ///
     /// # Errors
-    /// When the URL or the root certificates are not valid.
+    /// Returns an error if the URL or the root certificates are invalid.
     pub fn new(url: &str, token: &str, config: &ClientConfig) -> Result<Self, ClientError> {
         let client = Client::new(url, config)?.with_key(ApiKey::from_text(token.trim()));
         Ok(Self { client })
     }
 
-    /// The endpoint it speaks to.
+    /// Returns the base URL of the admin API.
     pub fn endpoint(&self) -> &Endpoint {
         self.client.endpoint()
     }
 
-    /// Nodes, groups and moves.
+    /// Returns the status of the cluster's nodes, Raft groups and replica moves.
     ///
     /// # Errors
-    /// As all calls: see [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
         let path = "/admin/v1/status";
         parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
     }
 
-    /// What waits for a person.
+    /// Lists work that needs an operator's decision, such as dead-lettered entity messages.
     ///
     /// # Errors
-    /// As all calls: see [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn pending_issues(&self) -> Result<PendingIssues, ClientError> {
         let path = "/admin/v1/stuck";
         parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
     }
 
-    /// Decides about a message that was set aside, or about all for `None`; answers how many those were.
+    /// Retries or drops a dead letter, or all dead letters if `message` is `None`. Returns the
+    /// number affected.
     ///
     /// # Errors
-    /// As all calls; it may be asked again after any of them.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn resolve_dead_letters(
         &self,
         message: Option<DeadLetterId>,
@@ -296,25 +299,27 @@ impl AdminClient {
         )
     }
 
-    /// Has the leaders of all groups begin copies, the registry's first, which are one cut.
+    /// Starts a snapshot on the leader of every group, beginning with the metadata group. Together
+    /// the snapshots form one consistent backup.
     ///
     /// # Errors
-    /// As all calls; it may be asked again after any of them.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn start_backup(&self) -> Result<Vec<PendingSnapshot>, ClientError> {
         let path = "/admin/v1/backup/cut";
         parse(&self.client.call_authenticated(Method::POST, path, None, SNAPSHOT_TIMEOUT).await?)
     }
 
-    /// Waits until a copy that was begun is written.
+    /// Waits until a pending backup snapshot is written.
     ///
     /// # Errors
-    /// As all calls; refused with `conflict` where the copy is not kept any more.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `conflict` if the snapshot has been discarded.
     pub async fn wait_for_snapshot(
         &self,
         pending: &PendingSnapshot,
     ) -> Result<BackupSnapshot, ClientError> {
         let path = "/admin/v1/backup/copies";
-        let body = serde_json::to_value(pending).expect("plain data is JSON");
+        let body = serde_json::to_value(pending).expect("the type always serializes to JSON");
         parse(
             &self
                 .client
@@ -323,10 +328,11 @@ impl AdminClient {
         )
     }
 
-    /// Reads a piece of a copy, from `offset` on; empty at its end.
+    /// Reads a chunk of a backup snapshot at `offset`. Returns an empty chunk at the end.
     ///
     /// # Errors
-    /// As all calls; refused with `conflict` where the copy is not kept any more.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `conflict` if the snapshot has been discarded.
     pub async fn read_snapshot_chunk(
         &self,
         snapshot: &BackupSnapshot,
@@ -337,33 +343,36 @@ impl AdminClient {
         self.client.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await
     }
 
-    /// Reads a piece of a blob, sealed; empty where nobody holds the blob any more.
+    /// Reads an encrypted chunk of a blob. Returns an empty chunk if the blob no longer exists.
     ///
     /// # Errors
-    /// As all calls; refused with `unavailable` while nobody who has it answers.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `unavailable` if no replica that has the blob responds.
     pub async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ClientError> {
-        let body = serde_json::to_value(chunk).expect("plain data is JSON");
+        let body = serde_json::to_value(chunk).expect("the type always serializes to JSON");
         let path = "/admin/v1/backup/blobs";
         self.client.call_authenticated(Method::POST, path, Some(&body), Duration::ZERO).await
     }
 
-    /// Lets clients do more, or less, from now on.
+    /// Changes a cluster setting.
     ///
     /// # Errors
-    /// As all calls; it may be asked again after any of them.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn update_setting(&self, setting: Setting) -> Result<(), ClientError> {
         let path = "/admin/v1/settings";
-        let body = serde_json::to_value(setting).expect("plain data is JSON");
+        let body = serde_json::to_value(setting).expect("the type always serializes to JSON");
         self.client
             .call_authenticated(Method::POST, path, Some(&body), Duration::ZERO)
             .await
             .map(drop)
     }
 
-    /// Lets so many devices register within `time`; answers the invitation's token, which is told once.
+    /// Creates an invitation for `devices` devices that expires after `ttl`. The token is returned
+    /// only once.
     ///
     /// # Errors
-    /// As all calls; asked again after [`ClientError::ConnectionLost`] there may be two.
+    /// Returns a [`ClientError`] if the request fails or is rejected. A retry after
+    /// [`ClientError::ConnectionLost`] may create a second invitation.
     pub async fn create_invitation(
         &self,
         devices: u32,
@@ -377,10 +386,10 @@ impl AdminClient {
         parse::<InviteResponse>(&response).map(|response| (response.token, response.invitation))
     }
 
-    /// Lists invitations.
+    /// Lists the device invitations.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn invitations(&self) -> Result<Vec<Invitation>, ClientError> {
         let path = "/admin/v1/invitations";
         let response =
@@ -388,19 +397,21 @@ impl AdminClient {
         parse::<InvitationList>(&response).map(|response| response.invitations)
     }
 
-    /// Withdraws an invitation; who came in by it stays.
+    /// Revokes an invitation. Devices that already used it stay registered.
     ///
     /// # Errors
-    /// As all calls; refused with `not_found` where there is none (any more).
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if the invitation does not exist.
     pub async fn revoke_invitation(&self, id: &str) -> Result<(), ClientError> {
         let path = format!("/admin/v1/invitations/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
         self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Lets the phone that shows this code have the id of a device, though that belongs to another key.
+    /// Lets the phone that displays `code` take over a device id that is registered to another key.
     ///
     /// # Errors
-    /// As all calls; refused with `not_found` where none waits with the code, with `conflict` where it wants another id.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if no request has this code, or `conflict` if the request is for another id.
     pub async fn approve_takeover(&self, code: &str, device: &str) -> Result<(), ClientError> {
         let path = "/admin/v1/devices/release";
         let body = json!({ "code": code, "device": device });
@@ -410,10 +421,11 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Lists registered devices, by pseudonyms unless `has_names`; `after` is where the last answer ended.
+    /// Lists one page of registered devices, starting at the cursor `after`. Returns only
+    /// pseudonyms unless `include_ids` is set.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn devices(
         &self,
         include_ids: bool,
@@ -424,20 +436,21 @@ impl AdminClient {
         parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 
-    /// Tells of a device.
+    /// Returns information about a device.
     ///
     /// # Errors
-    /// As all calls; refused with `not_found` where it is not registered.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if the device is not registered.
     pub async fn device(&self, device: &str) -> Result<AdminDeviceInfo, ClientError> {
         let id = utf8_percent_encode(device, NON_ALPHANUMERIC);
         let path = format!("/admin/v1/devices/by-id/{id}");
         parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
     }
 
-    /// Bans a device, or no longer; answers how many messages of it were dropped.
+    /// Bans or unbans a device. Returns how many of its messages and files were deleted.
     ///
     /// # Errors
-    /// As all calls; it may be asked again after any of them.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn set_banned(
         &self,
         device: &str,
@@ -450,10 +463,10 @@ impl AdminClient {
         parse(&response)
     }
 
-    /// Grants a device something else than all have.
+    /// Overrides the default quotas for one device.
     ///
     /// # Errors
-    /// As all calls; it may be asked again after any of them.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn set_quota(&self, device: &str, quota: Quota) -> Result<(), ClientError> {
         let body = json!({ "device": device, "quota": quota });
         let path = "/admin/v1/devices/quota";
@@ -463,11 +476,11 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Keeps ids for who has these keys: pairs of a device's id and its public key, in Base64, hex or PEM, 200 and 12 KiB
-    /// at most.
+    /// Imports pairs of device id and public key (Base64, hex or PEM). A request holds at most 200
+    /// devices and 12 KiB.
     ///
     /// # Errors
-    /// As all calls; it may be asked again after any of them.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn import_devices(
         &self,
         devices: &[(String, String)],
@@ -480,10 +493,10 @@ impl AdminClient {
         parse(&response)
     }
 
-    /// Lists phones that wait for that.
+    /// Lists pending requests to take over a device id.
     ///
     /// # Errors
-    /// As all calls.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn takeover_requests(&self) -> Result<Vec<TakeoverRequest>, ClientError> {
         let path = "/admin/v1/devices/waiting";
         let response =
@@ -491,10 +504,10 @@ impl AdminClient {
         parse::<TakeoverRequestList>(&response).map(|response| response.takeover_requests)
     }
 
-    /// Has the load evened out now; status tells how far it is.
+    /// Starts rebalancing the cluster's load. The cluster status shows the progress.
     ///
     /// # Errors
-    /// As all calls; it may be asked again after any of them.
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn rebalance(&self) -> Result<(), ClientError> {
         let path = "/admin/v1/rebalance";
         self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await.map(drop)
@@ -517,20 +530,21 @@ impl AdminClient {
         parse(&response).map(|CountResponse { count }| count)
     }
 
-    /// Declares an upgrade finished: no node can go back to the release before.
+    /// Finalizes an upgrade. Afterward, no node can be downgraded to the previous release.
     ///
     /// # Errors
-    /// While a member is older or does not answer.
+    /// Returns a [`ClientError`] if a member runs an older release or does not respond.
     pub async fn finish_upgrade(&self) -> Result<(), ClientError> {
         let path = "/admin/v1/finish-upgrade";
         self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Changes what becomes of a node.
+    /// Invites, replaces, drains, undrains or removes a node.
     ///
     /// # Errors
-    /// As all calls; after [`ClientError::ConnectionLost`] and [`ClientError::Timeout`] it is unknown
-    /// whether it was done.
+    /// Returns a [`ClientError`] if the request fails or is rejected. After
+    /// [`ClientError::ConnectionLost`] or [`ClientError::Timeout`], the change may have been
+    /// applied.
     pub async fn change_node(
         &self,
         node: NodeNumber,

@@ -1,4 +1,4 @@
-//! What operators of Mosaic servers do: whose server it is, and what they keep from everybody.
+//! Admin API requests for Mosaic users, moderation and storage usage.
 
 use std::time::Duration;
 
@@ -9,68 +9,68 @@ use serde_json::json;
 
 use crate::{AdminClient, ClientError, rest::parse};
 
-/// A user, a record or a blob that nobody gets.
+/// A Mosaic user, record or blob that is hidden from all clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlocklistEntry {
-    /// Which: `mopub0…`, `moref0…`, or a hash.
+    /// The hidden item: a user key (`mopub0…`), record reference (`moref0…`) or blob hash.
     pub key: String,
-    /// Why, in the operator's words.
+    /// The reason given by the operator.
     pub reason: String,
-    /// Since when, in Unix seconds.
+    /// The time the item was hidden, in Unix seconds.
     pub since: u64,
-    /// Whether what was there is gone for good.
+    /// Whether the stored data was also permanently deleted.
     pub removed: bool,
 }
 
-/// Somebody whose server it is.
+/// A user whose data this Mosaic server hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MosaicUser {
-    /// `mopub0…`.
+    /// The user's public key (`mopub0…`).
     pub key: String,
-    /// Since when, in Unix seconds.
+    /// The time the user was added, in Unix seconds.
     pub since: u64,
-    /// Until when, if not for good.
+    /// The time the user's access expires in Unix seconds, or `None` if it never does.
     pub until: Option<u64>,
 }
 
-/// Some of them.
+/// One page of Mosaic users.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MosaicUserPage {
-    /// `added` where it is theirs alone, `everybody` where the list does not count.
+    /// The user policy: `added` serves only listed users, and `everybody` ignores the list.
     pub serves: String,
-    /// They.
+    /// The users on this page.
     pub users: Vec<MosaicUser>,
-    /// Where to go on; `None` at the end.
+    /// The cursor of the next page, or `None` after the last page.
     pub next: Option<String>,
 }
 
-/// Something that a moderator did.
+/// A moderator's action, as recorded in the moderation log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ModerationLogEntry {
-    /// Counts them, from 1.
+    /// The entry's sequence number, starting at 1.
     pub number: u64,
-    /// When, in Unix seconds.
+    /// The time of the action, in Unix seconds.
     pub time: u64,
-    /// `hidden`, `removed`, `shown`, `approved` or `declined`.
+    /// The action: `hidden`, `removed`, `shown`, `approved` or `declined`.
     pub action: String,
-    /// To what: see [`BlocklistEntry::key`].
+    /// The affected item, in the format of [`BlocklistEntry::key`].
     pub key: String,
-    /// Why, where that was said.
+    /// The reason given by the moderator. May be empty.
     pub reason: String,
 }
 
-/// A record that waits for a moderator.
+/// A record that is waiting for a moderator's approval.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnapprovedRecord {
-    /// `moref0…`.
+    /// The record reference (`moref0…`).
     pub id: String,
-    /// `mopub0…`.
+    /// The author's public key (`mopub0…`).
     pub author: String,
-    /// Since when, in Unix seconds.
+    /// The time the record began waiting, in Unix seconds.
     pub since: u64,
-    /// How long its payload is.
+    /// The payload size in bytes.
     pub bytes: usize,
-    /// What that begins with, where it is a text.
+    /// The beginning of the payload, if the payload is text.
     pub text: Option<String>,
 }
 
@@ -139,7 +139,7 @@ struct Blocklist {
     hidden: Vec<BlocklistEntry>,
 }
 
-/// How long all records of a user may take to be removed.
+/// Extra timeout for requests that may delete all records of a user.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl AdminClient {
@@ -173,10 +173,12 @@ impl AdminClient {
         parse(&self.client.call_authenticated(Method::POST, &path, None, REMOVE_TIMEOUT).await?)
     }
 
-    /// Has nobody get a user's records, or one record; with `removes` they are gone for good.
+    /// Hides one record, or all records of a user, from clients. If `remove` is set, also deletes
+    /// them permanently.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Mosaic is not enabled.
     pub async fn hide_records(
         &self,
         key: &str,
@@ -191,10 +193,11 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// Has them be read again, as far as they are there.
+    /// Makes hidden records visible again, unless they were deleted.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Mosaic is not enabled.
     pub async fn unhide_records(&self, key: &str) -> Result<(), ClientError> {
         self.client
             .call_authenticated(Method::DELETE, &path(key), None, Duration::ZERO)
@@ -202,10 +205,11 @@ impl AdminClient {
             .map(drop)
     }
 
-    /// What is hidden.
+    /// Lists the hidden users, records and blobs.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Mosaic is not enabled.
     pub async fn hidden_records(&self) -> Result<Vec<BlocklistEntry>, ClientError> {
         let path = "/admin/v1/mosaic/hidden";
         let response =
@@ -213,10 +217,12 @@ impl AdminClient {
         Ok(parse::<Blocklist>(&response)?.hidden)
     }
 
-    /// Some of what moderators did before the entry of this number, the last first; nothing at the end.
+    /// Returns a page of moderation log entries numbered below `before`, newest first. An empty
+    /// page marks the end.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Mosaic is not enabled.
     pub async fn moderation_log(
         &self,
         before: u64,
@@ -227,10 +233,11 @@ impl AdminClient {
         Ok(parse::<ModerationLog>(&response)?.entries)
     }
 
-    /// The newest records that wait for a moderator.
+    /// Lists the newest records that are waiting for approval.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Mosaic is not enabled.
     pub async fn unapproved_records(&self) -> Result<Vec<UnapprovedRecord>, ClientError> {
         let path = "/admin/v1/mosaic/unapproved";
         let response =
@@ -238,39 +245,44 @@ impl AdminClient {
         Ok(parse::<UnapprovedList>(&response)?.records)
     }
 
-    /// Says whether everybody gets one of them.
+    /// Approves or declines a record. An approved record is visible to all clients.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Mosaic is not enabled.
     pub async fn moderate_record(&self, id: &str, approve: bool) -> Result<(), ClientError> {
         let verdict = if approve { "approve" } else { "decline" };
         let path = format!("/admin/v1/mosaic/unapproved/{id}/{verdict}");
         self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Has the server keep what somebody publishes, and what is for them: for good, or until then (Unix seconds).
+    /// Adds a user, so that the server stores records by and for that user. `until` is an optional
+    /// expiry time in Unix seconds.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Mosaic is not enabled.
     pub async fn add_mosaic_user(&self, key: &str, until: Option<u64>) -> Result<(), ClientError> {
         let until = until.map(|until| format!("?until={until}")).unwrap_or_default();
         let path = format!("/admin/v1/mosaic/users/{key}{until}");
         self.client.call_authenticated(Method::PUT, &path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Has it take nothing more of that.
+    /// Removes a user, so that the server stops accepting records by and for that user.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Mosaic is not enabled.
     pub async fn remove_mosaic_user(&self, key: &str) -> Result<(), ClientError> {
         let path = format!("/admin/v1/mosaic/users/{key}");
         self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
     }
 
-    /// Whose server it is; those behind `after`.
+    /// Lists one page of Mosaic users, starting at the cursor `after`.
     ///
     /// # Errors
-    /// See [`AdminClient::add_gateway`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
+    /// `not_found` if Mosaic is not enabled.
     pub async fn mosaic_users(&self, after: Option<&str>) -> Result<MosaicUserPage, ClientError> {
         let after = after.map(|after| format!("?after={after}")).unwrap_or_default();
         let path = format!("/admin/v1/mosaic/users{after}");
@@ -278,7 +290,7 @@ impl AdminClient {
     }
 }
 
-/// Keys are letters and digits.
+/// Returns the URL path of a blocklist entry. Keys are alphanumeric and need no escaping.
 fn path(key: &str) -> String {
     format!("/admin/v1/mosaic/hidden/{key}")
 }

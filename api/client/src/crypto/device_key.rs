@@ -1,4 +1,4 @@
-//! A device's key pair, and the file that keeps it.
+//! A device's signing key pair and its key file.
 
 use std::{
     fs::OpenOptions,
@@ -9,19 +9,19 @@ use std::{
 use ed25519_dalek::{Signer as _, SigningKey};
 use zeroize::Zeroizing;
 
-/// Why a key file cannot be used.
+/// Error returned when a key file cannot be loaded or created.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyFileError {
-    /// It cannot be read or written.
-    #[error("cannot use the key file")]
+    /// The key file cannot be read or written.
+    #[error("cannot read or write the key file")]
     Io(#[from] std::io::Error),
-    /// It holds something else.
-    #[error("the key file must hold 64 hex digits")]
+    /// The file does not contain a valid key.
+    #[error("the key file must contain 64 hexadecimal digits")]
     Malformed,
 }
 
-/// An Ed25519 key pair. Its secret is wiped from memory when it is dropped.
+/// An Ed25519 key pair. The secret key is zeroized on drop.
 #[derive(Clone)]
 pub struct DeviceKey(SigningKey);
 
@@ -32,23 +32,23 @@ impl std::fmt::Debug for DeviceKey {
 }
 
 impl DeviceKey {
-    /// A fresh key.
+    /// Generates a random key pair.
     pub fn generate() -> Self {
         let mut secret = Zeroizing::new([0; 32]);
-        getrandom::fill(secret.as_mut()).expect("the operating system has randomness");
+        getrandom::fill(secret.as_mut()).expect("the OS random number generator is available");
         Self(SigningKey::from_bytes(&secret))
     }
 
-    /// The key of a secret.
+    /// Creates a key pair from a 32-byte secret.
     pub fn from_secret(secret: &[u8; 32]) -> Self {
         Self(SigningKey::from_bytes(secret))
     }
 
-    /// Reads the key from `path`; makes one there, readable by its owner alone, when the file does
-    /// not exist.
+    /// Loads the key from `path`. If the file does not exist, generates a key and saves it with
+    /// mode 0600.
     ///
     /// # Errors
-    /// When the file cannot be read or written, or holds something else.
+    /// Returns a [`KeyFileError`] if the file cannot be read or written, or is malformed.
     pub fn load_or_generate(path: &Path) -> Result<Self, KeyFileError> {
         match std::fs::read_to_string(path).map(Zeroizing::new) {
             Ok(text) => {
@@ -78,17 +78,17 @@ impl DeviceKey {
         Ok(())
     }
 
-    /// The public key.
+    /// Returns the public key.
     pub fn public_key(&self) -> [u8; 32] {
         self.0.verifying_key().to_bytes()
     }
 
-    /// From which the device's key for sealing follows.
+    /// Returns the secret from which the device's encryption key is derived.
     pub(crate) fn encryption_secret(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_bytes())
     }
 
-    /// Signs.
+    /// Returns the Ed25519 signature of `message`.
     pub fn sign(&self, message: &[u8]) -> [u8; 64] {
         self.0.sign(message).to_bytes()
     }

@@ -1,14 +1,20 @@
-//! Sealing: nobody but its recipient reads what a device writes, and the recipient knows who wrote it.
+//! Authenticated end-to-end encryption of messages and files.
 //!
-//! HPKE (RFC 9180) in Auth mode with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and AES-256-GCM; the gateway's page does the
-//! same with WebCrypto. What is sealed is [`MESSAGE_MAGIC`], the encapsulated key (32 bytes) and the ciphertext. A message is bound
-//! to its sender, recipient and id: a relay can neither swap nor repeat it under another name.
+//! Uses HPKE (RFC 9180) in Auth mode with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and AES-256-GCM.
+//! The web app implements the same format with WebCrypto.
 //!
-//! A file is sealed in parts, so that it need not fit into memory: [`FILE_MAGIC`], the length of the sender's id (a
-//! byte), the id, the encapsulated key, then parts of 64 KiB, each with its tag of 16 bytes. The last one is shorter, or
-//! empty, and bound to being the last; all are bound to sender and recipient. Opened they are the time of sealing (seconds
-//! since the Unix epoch, u64, big endian), the length of the file's name (a byte), the name, and the file. A relay can
-//! show an older file in place of a newer one: the time tells.
+//! An encrypted message consists of [`MESSAGE_MAGIC`], the encapsulated key (32 bytes) and the
+//! ciphertext. The ciphertext is bound to the sender, recipient and message id, so a relay cannot
+//! swap messages or replay one under another id.
+//!
+//! Files are encrypted in chunks, so they need not fit in memory. The layout is [`FILE_MAGIC`], the
+//! length of the sender id (1 byte), the id, the encapsulated key, and 64 KiB chunks with a 16-byte
+//! tag each. The last chunk is shorter or empty, and is authenticated as the last. All chunks are
+//! bound to the sender and recipient.
+//!
+//! A file's plaintext is the encryption time (Unix seconds, big-endian `u64`), the length of the
+//! file name (1 byte), the name and the content. The time reveals whether a relay substituted an
+//! older file.
 
 use std::io::{self, Read, Write};
 
@@ -27,40 +33,41 @@ use crate::{Contact, DeviceKey};
 
 type X25519Kem = X25519HkdfSha256;
 
-/// What both sides must agree on beside the keys.
+/// HPKE `info` string for messages.
 const INFO: &[u8] = b"heliograph 1";
-/// The same for files.
+/// HPKE `info` string for files.
 const FILE_INFO: &[u8] = b"heliograph file 1";
-/// The same for what gateways seal to see whether a device has its key.
+/// HPKE `info` string for registration challenges.
 const CHALLENGE_INFO: &[u8] = b"heliograph challenge 1";
-/// Bytes of a public key.
+/// Length of an X25519 key, in bytes.
 const KEY_BYTES: usize = 32;
-/// Bytes that tell whether anything was changed.
+/// Length of an AES-GCM authentication tag, in bytes.
 const TAG_BYTES: usize = 16;
-/// What a sealed message begins with.
+/// Magic bytes at the start of an encrypted message.
 pub const MESSAGE_MAGIC: [u8; 4] = *b"HGS1";
-/// What a sealed file begins with.
+/// Magic bytes at the start of an encrypted file.
 pub const FILE_MAGIC: [u8; 6] = *b"HGSF1\n";
-/// Bytes of a part of a file before it is sealed.
+/// Plaintext size of one file chunk, in bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// What does not open: it was not sealed for this device by who is said to have sent it, or was changed on its way.
+/// Error returned when a key is invalid, or data was modified or not encrypted for this device by
+/// the claimed sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("it was not sealed by who is said to have sent it")]
+#[error("invalid key, or the data was modified or not encrypted by the claimed sender")]
 pub struct CryptoError;
 
-/// The key that opens what was sealed for a device, and shows who sealed. Follows from the device's key.
+/// A device's X25519 key pair for authenticated encryption, derived from its [`DeviceKey`].
 pub struct DeviceEncryptionKey {
     device: DeviceId,
     private: <X25519Kem as Kem>::PrivateKey,
     public: <X25519Kem as Kem>::PublicKey,
-    /// From which keys for single messages are drawn.
+    /// Secret used to derive the ephemeral key of each message.
     seed_key: Zeroizing<[u8; 32]>,
 }
 
 impl std::fmt::Debug for DeviceEncryptionKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("SealingKey(…)")
+        f.write_str("DeviceEncryptionKey(…)")
     }
 }
 
@@ -69,7 +76,7 @@ fn associated_data(from: &DeviceId, to: &DeviceId, id: &str) -> Vec<u8> {
 }
 
 impl DeviceEncryptionKey {
-    /// That of `device`, whose key this is.
+    /// Derives the encryption key of `device` from its signing key.
     pub fn new(device: DeviceId, key: &DeviceKey) -> Self {
         let secret = key.encryption_secret();
         let (private, public) = X25519Kem::derive_keypair(&*secret);
@@ -77,10 +84,10 @@ impl DeviceEncryptionKey {
         Self { device, private, public, seed_key: Zeroizing::new(seed_key) }
     }
 
-    /// That of another device of the same person, which passed its private key on.
+    /// Creates the encryption key of a linked device from its private key.
     ///
     /// # Errors
-    /// Where that is no key.
+    /// Returns [`CryptoError`] if the private key is invalid.
     pub fn from_private(device: DeviceId, private: &[u8; KEY_BYTES]) -> Result<Self, CryptoError> {
         let key = <X25519Kem as Kem>::PrivateKey::from_bytes(private).map_err(|_| CryptoError)?;
         let public = X25519Kem::sk_to_pk(&key);
@@ -88,14 +95,15 @@ impl DeviceEncryptionKey {
         Ok(Self { device, private: key, public, seed_key: Zeroizing::new(seed_key) })
     }
 
-    /// What opens all that was sealed for this device, and seals in its name.
+    /// Returns the private key, which can decrypt all data for this device and encrypt on its
+    /// behalf.
     pub fn private(&self) -> Zeroizing<[u8; KEY_BYTES]> {
         let mut private = Zeroizing::new([0; KEY_BYTES]);
         private.copy_from_slice(&self.private.to_bytes());
         private
     }
 
-    /// What others need to write to this device.
+    /// Returns the contact that other devices need to encrypt messages for this device.
     pub fn contact(&self) -> Contact {
         let mut key = [0; KEY_BYTES];
         key.copy_from_slice(&self.public.to_bytes());
@@ -106,11 +114,14 @@ impl DeviceEncryptionKey {
         OpModeS::Auth((self.private.clone(), self.public.clone()))
     }
 
-    /// Seals a message. The same one comes out the same: who repeats it after a lost answer sends no other message under
-    /// its id. Nothing else does: its key is drawn from all that goes in and a secret.
+    /// Encrypts a message for the contact `to`.
+    ///
+    /// Encryption is deterministic, so a retry sends the same ciphertext under the same id. The
+    /// ephemeral key is derived from a secret and all inputs, so different messages never share a
+    /// key.
     ///
     /// # Errors
-    /// Where the contact's key is none.
+    /// Returns [`CryptoError`] if the contact's public key is invalid.
     pub fn encrypt(
         &self,
         to: &Contact,
@@ -135,10 +146,10 @@ impl DeviceEncryptionKey {
         Ok([&MESSAGE_MAGIC[..], &encapsulated.to_bytes(), &ciphertext].concat())
     }
 
-    /// Opens a message.
+    /// Decrypts a message and verifies its sender.
     ///
     /// # Errors
-    /// Where `from` did not seal it for this device under this id.
+    /// Returns [`CryptoError`] unless `from` encrypted the message for this device with this id.
     pub fn decrypt(
         &self,
         from: &Contact,
@@ -161,10 +172,10 @@ impl DeviceEncryptionKey {
         .map_err(|_| CryptoError)
     }
 
-    /// Opens what a gateway sealed for this key, to see that this device has it.
+    /// Decrypts a gateway's challenge, which proves that this device holds the key.
     ///
     /// # Errors
-    /// Where it was sealed for another key, or is no challenge.
+    /// Returns [`CryptoError`] if the challenge is malformed or was encrypted for another key.
     pub fn decrypt_challenge(&self, encrypted: &[u8]) -> Result<String, CryptoError> {
         let (encapsulated, ciphertext) =
             encrypted.split_at_checked(KEY_BYTES).ok_or(CryptoError)?;
@@ -180,10 +191,11 @@ impl DeviceEncryptionKey {
         String::from_utf8(decrypted.map_err(|_| CryptoError)?).map_err(|_| CryptoError)
     }
 
-    /// Seals a file while it is read. Of a long name its beginning is kept; `now` is in seconds since the Unix epoch.
+    /// Returns a reader that encrypts `file`. The name is truncated to 255 bytes, and `now` is in
+    /// Unix seconds.
     ///
     /// # Errors
-    /// Where the contact's key is none.
+    /// Returns [`CryptoError`] if the contact's public key is invalid.
     pub fn encrypt_file<R: Read>(
         &self,
         to: &Contact,
@@ -204,7 +216,7 @@ impl DeviceEncryptionKey {
         Ok(EncryptingReader { plaintext, context, output, position: 0, is_finished: false })
     }
 
-    /// How long a file of this name and so many bytes is once it is sealed.
+    /// Returns the encrypted size in bytes of a file with the given name and length.
     pub fn encrypted_len(&self, name: &str, file_len: u64) -> u64 {
         let plaintext = file_len + encode_metadata(name, 0).len() as u64;
         let header_len = FILE_MAGIC.len() + 1 + self.device.as_str().len() + KEY_BYTES;
@@ -212,12 +224,14 @@ impl DeviceEncryptionKey {
         header_len as u64 + plaintext + chunks * TAG_BYTES as u64
     }
 
-    /// Opens a sealed file; `find` answers whom its sender is known as. What was
-    /// written before an error is not to be used.
+    /// Decrypts a file into `plaintext`, using `find_contact` to look up the sender's key. Discard
+    /// the output if an error is returned.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] where it was not sealed for this device by who says so, or was changed or cut
-    /// short; [`io::ErrorKind::NotFound`] where nobody is known by the sender's name; and what reading and writing say.
+    /// - [`io::ErrorKind::InvalidData`] if the file was modified, truncated, or not encrypted for
+    ///   this device by the claimed sender.
+    /// - [`io::ErrorKind::NotFound`] if the sender is not a known contact.
+    /// - Any error from reading or writing.
     pub fn decrypt_file(
         &self,
         mut encrypted: impl Read,
@@ -237,7 +251,7 @@ impl DeviceEncryptionKey {
         let id = std::str::from_utf8(id).ok().and_then(|id| DeviceId::new(id).ok());
         let sender = id.ok_or_else(invalid_data)?;
         let unknown = || {
-            let text = format!("no key of {:?} is known", sender.as_str());
+            let text = format!("no public key is known for the sender {:?}", sender.as_str());
             io::Error::new(io::ErrorKind::NotFound, text)
         };
         let contact = find_contact(&sender).ok_or_else(unknown)?;
@@ -278,18 +292,18 @@ impl DeviceEncryptionKey {
     }
 }
 
-/// What a sealed file says of itself.
+/// The authenticated metadata of an encrypted file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileMetadata {
-    /// Who sealed it.
+    /// The id of the sending device.
     pub sender: DeviceId,
-    /// What it is called.
+    /// The file name.
     pub name: String,
-    /// When it was sealed by the sender's clock, in seconds since the Unix epoch.
+    /// The encryption time according to the sender's clock, in Unix seconds.
     pub encrypted_at_secs: u64,
 }
 
-/// What stands in front of a file.
+/// Encodes the timestamp and file name that precede the content in the plaintext.
 fn encode_metadata(name: &str, now: u64) -> Vec<u8> {
     let end = (0..=u8::MAX).rev().find(|end| name.is_char_boundary(usize::from(*end)));
     let end = end.unwrap_or_default();
@@ -305,7 +319,7 @@ fn parse_public_key(key: &[u8; KEY_BYTES]) -> Result<<X25519Kem as Kem>::PublicK
     <X25519Kem as Kem>::PublicKey::from_bytes(key).map_err(|_| CryptoError)
 }
 
-/// A file that is sealed while it is read.
+/// A reader that encrypts a file as it is read.
 pub struct EncryptingReader<R> {
     plaintext: io::Chain<io::Cursor<Vec<u8>>, R>,
     context: AeadCtxS<AesGcm256, HkdfSha256, X25519Kem>,
@@ -349,7 +363,11 @@ mod tests {
         assert_eq!(bob.decrypt(&alice.contact(), "m1", &encrypted).unwrap(), b"hello");
         assert_eq!(alice.encrypt(&bob.contact(), "m1", b"hello").unwrap(), encrypted);
         let other = alice.encrypt(&bob.contact(), "m1", b"hellO").unwrap();
-        assert_ne!(other[4..][..KEY_BYTES], encrypted[4..][..KEY_BYTES], "no key is used twice");
+        assert_ne!(
+            other[4..][..KEY_BYTES],
+            encrypted[4..][..KEY_BYTES],
+            "different messages must use different ephemeral keys"
+        );
         assert_eq!(eve.decrypt(&alice.contact(), "m1", &encrypted), Err(CryptoError));
         assert_eq!(bob.decrypt(&eve.contact(), "m1", &encrypted), Err(CryptoError));
         assert_eq!(bob.decrypt(&alice.contact(), "m2", &encrypted), Err(CryptoError));
@@ -370,7 +388,7 @@ mod tests {
 
     #[test]
     fn derived_public_key_is_stable() {
-        // Whoever has this contact can write to the device for ever.
+        // Contacts that were already shared must stay valid, so the derived key must never change.
         let key = key("bob", 2).contact().key;
         assert_eq!(
             hex::encode(key),
@@ -409,7 +427,7 @@ mod tests {
             let plaintext: Vec<u8> = (0..length).map(|position| position as u8).collect();
             let encrypted = encrypted(&plaintext);
             assert_eq!(decrypted(&encrypted).unwrap(), plaintext, "{length} bytes");
-            // Cut where a part ends as well.
+            // Also truncate the file exactly at a chunk boundary.
             for cut in [1, TAG_BYTES, encrypted.len() - 40, CHUNK_BYTES + TAG_BYTES] {
                 let end = encrypted.len().saturating_sub(cut);
                 assert!(decrypted(&encrypted[..end]).is_err(), "{length} bytes without {cut}");
@@ -423,7 +441,7 @@ mod tests {
 
     #[test]
     fn file_with_replaced_sender_id_fails_to_decrypt() {
-        // Somebody who gave Bob a contact with Alice's key in it.
+        // An attacker gave Bob a contact that has the attacker's id and Alice's key.
         let (mut alice, encrypted) = (key("alice", 1).contact(), encrypted(b"by alice"));
         alice.device = DeviceId::new("mallo").unwrap();
         let renamed = [&encrypted[..7], b"mallo", &encrypted[12..]].concat();

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Device keys and end-to-end encryption.
 
 pub(crate) mod device_key;
 pub(crate) mod encryption;

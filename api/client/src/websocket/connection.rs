@@ -1,5 +1,4 @@
-//! One connection of a client: the handshake, one half that reads, one that writes, neither waits
-//! for the other.
+//! A single WebSocket connection: the handshake and independent read and write loops.
 
 use std::time::Duration;
 
@@ -29,49 +28,50 @@ use crate::{
     stream::Stream, types::priority, websocket::shared::Shared,
 };
 
-/// What a gateway speaks with its clients.
+/// The WebSocket subprotocol name of MOSA.
 const SUBPROTOCOL: &str = "mosa.v1.json";
-/// The largest frame or body taken: a message of 1 MiB is 1.34 MiB, an answer has up to 2 MiB of them.
+/// Maximum size of a received frame or body. A 1 MiB message encodes to 1.34 MiB, and a response
+/// holds up to 2 MiB of messages.
 const MAX_FRAME_BYTES: usize = 4 * 1024 * 1024;
-/// How long the last frame may take: nobody waits for it.
+/// Timeout for sending the Close frame, which is best effort.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Bytes read at once.
+/// Size of the socket read buffer, in bytes.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 
-/// That the gateway let the client in, or why not.
+/// Channel that reports the authentication result to the caller of `connect`.
 pub(crate) type AuthResponder = oneshot::Sender<Result<(), ClientError>>;
 
-/// A connection after its upgrade.
+/// A connection that has completed the WebSocket upgrade.
 pub(crate) struct Connection {
     pub(crate) stream: Stream,
-    /// What was read beyond the upgrade.
+    /// Bytes that were already read after the upgrade response.
     pub(crate) read_buf: Bytes,
-    /// Frames to be sent before anything else.
+    /// Frames to send before any others.
     pub(crate) initial_frames: Vec<Vec<u8>>,
-    /// What it shows.
+    /// The kind of credential that this connection presents.
     pub(crate) auth_method: AuthMethod,
-    /// Who waits for the gateway's answer to that; nobody does where a connection goes on.
+    /// Receives the authentication result. `None` for a resumed connection.
     pub(crate) auth_responder: Option<AuthResponder>,
 }
 
-/// Where to go on.
+/// The URL and ticket for resuming the session on another node.
 #[derive(Debug, Deserialize)]
 pub(crate) struct ResumeHint {
     pub(crate) url: String,
     pub(crate) ticket: String,
 }
 
-/// How a connection ended.
+/// The result of a connection that has closed.
 pub(crate) struct ConnectionOutcome {
     pub(crate) code: Option<u16>,
     pub(crate) hint: Option<ResumeHint>,
-    /// Whether the gateway let the client in.
+    /// Whether authentication succeeded.
     pub(crate) was_authenticated: bool,
     /// Whether the application has dropped its last sender.
     pub(crate) closed_by_app: bool,
 }
 
-/// Dials and upgrades.
+/// Connects to `uri` and performs the WebSocket upgrade.
 pub(crate) async fn dial(client: &Client, uri: &Uri) -> Result<(Stream, Bytes), ClientError> {
     let stream =
         client.connector.dial(uri).await.map_err(|error| ClientError::Connect(error.into()))?;
@@ -82,10 +82,10 @@ async fn upgrade(uri: &Uri, stream: Stream) -> Result<(Stream, Bytes), ClientErr
     let lost = |_: hyper::Error| ClientError::ConnectionLost;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
-    // Ends with the upgrade, or with the request that was refused.
+    // The task finishes when the upgrade completes or is rejected.
     tokio::spawn(connection.with_upgrades().map(drop));
     let mut nonce = [0; 16];
-    getrandom::fill(&mut nonce).expect("the operating system has randomness");
+    getrandom::fill(&mut nonce).expect("the OS random number generator is available");
     let key = STANDARD.encode(nonce);
     let authority = uri.authority().ok_or(ClientError::InvalidResponse)?;
     let request = Request::get(uri.path())
@@ -119,14 +119,14 @@ async fn upgrade(uri: &Uri, stream: Stream) -> Result<(Stream, Bytes), ClientErr
 
 #[derive(Default)]
 struct PingState {
-    /// The newest Ping not answered yet: one Pong answers all before it.
+    /// Payload of the newest unanswered Ping. One Pong also covers all earlier Pings.
     latest: Mutex<Option<Vec<u8>>>,
     received: Notify,
-    /// The reader has ended: the writer says goodbye.
+    /// Canceled when the reader stops, so that the writer sends a Close frame.
     reader_done: CancellationToken,
 }
 
-/// Runs a connection to its end.
+/// Runs the read and write loops until the connection closes.
 pub(crate) async fn run(
     connection: Connection,
     shared: &Shared,
@@ -155,8 +155,8 @@ pub(crate) async fn run(
     ConnectionOutcome { code, hint, was_authenticated, closed_by_app }
 }
 
-/// Writes commands and Pongs until the last sender is gone or the socket breaks; answers whether
-/// it was the former.
+/// Writes frames and Pongs until the connection closes. Returns `true` if the application dropped
+/// its last sender.
 async fn write_loop(
     mut writer: WriteHalf<Stream>,
     initial_frames: Vec<Vec<u8>>,
@@ -171,13 +171,13 @@ async fn write_loop(
     }
     let closed_by_app = loop {
         if writer.write_all(&out).await.is_err() || writer.flush().await.is_err() {
-            // The reader sees how it ends.
+            // The reader reports why the connection closed.
             return false;
         }
         out.clear();
         let mask = (entropy.next_u64() as u32).to_be_bytes();
         tokio::select! {
-            // A late Pong costs the connection; a letter can wait for it.
+            // Pongs have priority over messages because the gateway disconnects if a Pong is late.
             biased;
             () = pings.reader_done.cancelled() => break false,
             () = pings.received.notified() => {
@@ -194,7 +194,7 @@ async fn write_loop(
     };
     let mask = (entropy.next_u64() as u32).to_be_bytes();
     codec::write_close(&mut out, 1000, "", Some(mask));
-    // Going away either way; the reader sees how it ends.
+    // Write errors do not matter because the connection is closing anyway.
     let _ = timeout(CLOSE_TIMEOUT, writer.write_all(&out)).await;
     let _ = timeout(CLOSE_TIMEOUT, writer.shutdown()).await;
     closed_by_app
@@ -209,7 +209,7 @@ struct Reader<'a> {
     auth: AuthState,
 }
 
-/// How the client comes in and goes.
+/// The authentication state and resume hint of a connection.
 struct AuthState {
     auth_responder: Option<AuthResponder>,
     is_authenticated: bool,
@@ -226,7 +226,7 @@ struct SkippedFrame {
 }
 
 impl Reader<'_> {
-    /// Reads to the end; answers the gateway's close code.
+    /// Reads frames until the connection closes, and returns the gateway's close code.
     async fn run(&mut self, buffered: &[u8]) -> Option<u16> {
         let mut buffer = buffered.to_vec();
         let mut bytes = buffer.len();
@@ -234,7 +234,8 @@ impl Reader<'_> {
         let code = loop {
             let (events, closed) = self.decode(&mut buffer[..bytes]);
             for event in events {
-                // Nobody reads events any more: only answers to letters matter then.
+                // If the application dropped the event stream, keep reading so that pending sends
+                // complete.
                 let _ = self.events.send(event).await;
             }
             if let Some(code) = closed {
@@ -250,7 +251,7 @@ impl Reader<'_> {
         code
     }
 
-    /// The events in `input`, and the close code if the connection is to end.
+    /// Decodes the events in `input`. Also returns the close code if the connection must close.
     fn decode(&mut self, input: &mut [u8]) -> (Vec<ClientEvent>, Option<Option<u16>>) {
         let Self { decoder, shared, pings, auth, .. } = self;
         let mut events = Vec::new();
@@ -282,7 +283,7 @@ fn handle_frame(text: &str, shared: &Shared, auth: &mut AuthState) -> Option<Cli
         let id = frame["message_id"].as_str().unwrap_or_default();
         let pending = shared.pending.lock().as_mut().and_then(|pending| pending.remove(id));
         match pending {
-            // Who asked may have given up meanwhile.
+            // The caller may have timed out and dropped the receiver.
             Some(pending) => pending.responder.send(result).map_or((), drop),
             None => return Some(result),
         }
@@ -310,7 +311,7 @@ fn handle_frame(text: &str, shared: &Shared, auth: &mut AuthState) -> Option<Cli
                 if frame["resumed"] == true { AuthMethod::Ticket } else { AuthMethod::ApiKey };
             auth.is_authenticated = true;
             match auth.auth_responder.take() {
-                // Who asked may have given up meanwhile.
+                // The caller may have timed out and dropped the receiver.
                 Some(responder) => responder.send(Ok(())).map_or(None, |()| None),
                 None => Some(ClientEvent::Resumed(auth_method)),
             }
@@ -335,7 +336,7 @@ fn handle_frame(text: &str, shared: &Shared, auth: &mut AuthState) -> Option<Cli
             DeviceId::new(frame["recipient_id"].as_str()?).ok().map(ClientEvent::Unavailable)
         }
         "audio_stream" | "video_signal" => Some(ClientEvent::Ephemeral(frame)),
-        // Frames of later versions.
+        // Ignore unknown frame types for forward compatibility.
         _ => None,
     }
 }

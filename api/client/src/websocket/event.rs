@@ -1,45 +1,44 @@
-//! What comes over a WebSocket from a gateway.
+//! Events received from a gateway over a WebSocket.
 
 use heliograph_cluster_api::model::{DeviceId, Priority};
 use serde_json::Value;
 
 use crate::{error::ApiError, types::ReceivedMessage};
 
-/// What comes from a gateway.
+/// An event received from a gateway.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum ClientEvent {
-    /// A message.
+    /// A message for this device.
     Message(ReceivedMessage),
-    /// An `audio_stream` or `video_signal` frame, whole.
+    /// A complete `audio_stream` or `video_signal` frame.
     Ephemeral(Value),
-    /// Numbers that will never come.
+    /// A range of sequence numbers that will never be delivered.
     Skipped {
-        /// The priority.
+        /// The priority that the sequence numbers belong to.
         priority: Priority,
-        /// First number.
+        /// The first skipped sequence number.
         from: u64,
-        /// Last number.
+        /// The last skipped sequence number.
         to: u64,
-        /// Why: `expired` or `cancelled`.
+        /// The reason for the gap: `expired` or `cancelled`.
         reason: String,
     },
-    /// Nobody listens to live frames for this device.
+    /// The given device is not connected to receive ephemeral frames.
     Unavailable(DeviceId),
-    /// An error that belongs to no letter on its way.
+    /// An error that does not belong to any pending send.
     Rejected(ApiError),
-    /// The node went away and the connection goes on at another one. Nothing was lost, and nothing
-    /// comes again that came before.
+    /// The client reconnected after its node shut down. No messages were lost or duplicated.
     Resumed(AuthMethod),
-    /// The connection ended, with the gateway's code if it gave one. Nothing comes after.
+    /// The connection closed, with the gateway's close code if it sent one. This is the last event.
     Closed(Option<u16>),
 }
 
-/// How a connection that goes on was let in.
+/// The credential that authenticated a resumed connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AuthMethod {
-    /// By the ticket that the former node gave it.
+    /// A resume ticket issued by the previous node.
     Ticket,
-    /// By the API key.
+    /// The device's API key.
     ApiKey,
 }

@@ -1,4 +1,4 @@
-//! A WebSocket to a gateway, as an application sees it: what it sends and what comes.
+//! WebSocket client for sending messages and receiving events.
 
 mod connection;
 pub(crate) mod event;
@@ -29,23 +29,24 @@ use crate::{
     },
 };
 
-/// Frames waiting for the socket; then senders wait.
+/// Maximum number of queued outgoing frames. Senders wait when the queue is full.
 const SEND_QUEUE_CAPACITY: usize = 256;
-/// Events waiting for the application; then the socket is not read on.
+/// Maximum number of events queued for the application. Socket reads pause when the queue is full.
 const EVENT_QUEUE_CAPACITY: usize = 1_024;
 
-/// What kind of live frame.
+/// The type of an ephemeral frame, which is forwarded but never stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EphemeralKind {
-    /// `audio_stream`.
+    /// An `audio_stream` frame.
     Audio,
-    /// `video_signal`.
+    /// A `video_signal` frame.
     Video,
 }
 
-/// Sends over a WebSocket. The connection ends when the last clone is dropped. When its node goes
-/// away it goes on at another one: letters on their way are sent again, which changes nothing for
-/// those that had arrived.
+/// The sending half of a WebSocket. The connection closes when the last clone is dropped.
+///
+/// If the node shuts down, the client reconnects to another node and resends unconfirmed messages.
+/// The gateway discards duplicates.
 #[derive(Clone)]
 pub struct MessageSender {
     commands: mpsc::Sender<Vec<u8>>,
@@ -55,16 +56,20 @@ pub struct MessageSender {
 
 impl std::fmt::Debug for MessageSender {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Sender")
+        f.write_str("MessageSender")
     }
 }
 
 impl MessageSender {
-    /// Sends a letter; answers once it is accepted. Several may be on their way at once. Events
-    /// must be read meanwhile.
+    /// Sends a message and returns once the gateway has accepted it.
+    ///
+    /// Several sends may be in flight at once. The caller must keep reading the [`EventStream`]
+    /// meanwhile.
     ///
     /// # Errors
-    /// As [`Client::send`].
+    /// Returns a [`ClientError`] if the request fails or is rejected. After
+    /// [`ClientError::ConnectionLost`] or [`ClientError::Timeout`], the message may have been
+    /// accepted.
     pub async fn send(&self, message: &OutgoingMessage) -> Result<SendReceipt, ClientError> {
         let (responder, response) = oneshot::channel();
         let id = message.message_id.as_str().to_owned();
@@ -92,10 +97,10 @@ impl MessageSender {
         result
     }
 
-    /// Sends a live frame with these fields; nobody says whether it arrives.
+    /// Sends an ephemeral frame with the given fields. Delivery is not confirmed.
     ///
     /// # Errors
-    /// [`ClientError::ConnectionLost`] when the connection has ended.
+    /// Returns [`ClientError::ConnectionLost`] if the connection is closed.
     pub async fn send_ephemeral(
         &self,
         kind: EphemeralKind,
@@ -111,10 +116,10 @@ impl MessageSender {
         self.write(&Value::Object(fields)).await
     }
 
-    /// Acknowledges messages; from then on Pongs count for nothing.
+    /// Acknowledges messages. After the first call, Pongs no longer count as acknowledgments.
     ///
     /// # Errors
-    /// [`ClientError::ConnectionLost`] when the connection has ended.
+    /// Returns [`ClientError::ConnectionLost`] if the connection is closed.
     pub async fn acknowledge(&self, items: &[AckItem]) -> Result<(), ClientError> {
         self.shared.resume_state.lock().mark_acknowledged(items);
         self.write(&ack_frame(items)).await
@@ -126,24 +131,26 @@ impl MessageSender {
     }
 }
 
-/// What comes over a WebSocket, in order.
+/// The ordered stream of events received over a WebSocket.
 #[derive(Debug)]
 pub struct EventStream(mpsc::Receiver<ClientEvent>);
 
 impl EventStream {
-    /// The next event; `None` after [`ClientEvent::Closed`].
+    /// Returns the next event, or `None` after [`ClientEvent::Closed`].
     pub async fn next(&mut self) -> Option<ClientEvent> {
         self.0.recv().await
     }
 }
 
 impl Client {
-    /// Opens a WebSocket: a handle to send with, and the stream of what comes. With
-    /// [`AckMode::Pong`] a message is acknowledged once it was read from the socket; with
-    /// [`AckMode::Explicit`] only [`MessageSender::acknowledge`] does.
+    /// Opens a WebSocket and returns its sender and event stream.
+    ///
+    /// With [`AckMode::Pong`], reading a message from the socket confirms it. With
+    /// [`AckMode::Explicit`], call [`MessageSender::acknowledge`].
     ///
     /// # Errors
-    /// As all calls; [`ClientError::Closed`] when the gateway refuses the connection.
+    /// Returns a [`ClientError`] if the request fails or is rejected. Returns
+    /// [`ClientError::Closed`] if the gateway closes the connection before authentication.
     pub async fn connect(
         &self,
         ack_mode: AckMode,
@@ -152,7 +159,7 @@ impl Client {
     }
 }
 
-/// Dials, upgrades, authenticates.
+/// Connects, upgrades to WebSocket and authenticates.
 async fn connect(
     client: &Client,
     ack_mode: AckMode,

@@ -1,4 +1,4 @@
-//! A connection that outlives its nodes: when one goes away (1012) it goes on at the next.
+//! Automatic reconnection when a node shuts down (WebSocket close code 1012).
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,11 +21,11 @@ use crate::{
     },
 };
 
-/// Between two rounds of attempts to go on, before jitter.
+/// Initial delay between reconnection attempts, before jitter.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The task that runs a WebSocket session and reconnects when its node shuts down.
 pub(crate) struct Reconnector {
     pub(crate) client: Client,
     pub(crate) ack_mode: AckMode,
@@ -36,13 +36,13 @@ pub(crate) struct Reconnector {
 
 impl Drop for Reconnector {
     fn drop(&mut self) {
-        // Whoever waits for an answer learns that none comes.
+        // Dropping the responders fails all pending sends.
         *self.shared.pending.lock() = None;
     }
 }
 
 impl Reconnector {
-    /// Runs from the first connection to the last.
+    /// Runs the session, reconnecting as needed, until it closes permanently.
     pub(crate) async fn run(mut self, first: Connection) {
         let mut connection = first;
         let mut retry: Option<RetryState> = None;
@@ -70,13 +70,14 @@ impl Reconnector {
             }
         };
         *self.shared.pending.lock() = None;
-        // Nobody may read events any more.
+        // The application may have dropped the event stream.
         let _ = self.events.send(ClientEvent::Closed(code)).await;
     }
 
-    /// The next connection: by ticket where the hint says, else by key where the first one was.
+    /// Opens the next connection. Tries the resume hint first, then the original endpoint with the
+    /// API key.
     async fn reconnect(&self, retry: &mut RetryState) -> Option<Connection> {
-        // A ticket is good for one attempt.
+        // A resume ticket is valid for only one attempt.
         if let Some(hint) = retry.hint.take()
             && let Some(uri) = self.redirect_uri(&hint.url)
             && let Ok(Ok(dialed)) =
@@ -88,7 +89,7 @@ impl Reconnector {
                 json!({ "ticket": hint.ticket }),
             ));
         }
-        // The key goes where the application sent it, and nowhere else.
+        // Send the API key only to the endpoint that the application configured.
         let uri = self.client.endpoint.join("/ws");
         let key = self.client.key.as_ref()?;
         loop {
@@ -105,7 +106,8 @@ impl Reconnector {
         }
     }
 
-    /// The address in a hint; none where it would be less safe than what the application chose.
+    /// Parses the URL of a resume hint. Returns `None` if it is invalid or would downgrade from
+    /// TLS.
     fn redirect_uri(&self, url: &str) -> Option<Uri> {
         let http = url.strip_prefix("ws").map(|rest| format!("http{rest}"))?;
         let uri: Uri = http.parse().ok()?;
@@ -115,7 +117,8 @@ impl Reconnector {
         (is_tls || !must_be_tls).then_some(uri)
     }
 
-    /// Says who it is and what it has, then again what may not have arrived.
+    /// Prepares a resumed connection, which first authenticates and then resends acknowledgments
+    /// and pending messages.
     fn build_connection(
         &self,
         (stream, read_buf): (Stream, Bytes),
@@ -139,7 +142,7 @@ impl Reconnector {
     }
 }
 
-/// Looking for a node to go on at, for as long as a call may take.
+/// State of a reconnection, which may last as long as the request timeout.
 struct RetryState {
     hint: Option<ResumeHint>,
     deadline: Instant,
@@ -153,7 +156,8 @@ impl RetryState {
         Self { hint, deadline, backoff: Duration::ZERO, entropy: FastRng::from_os_rng() }
     }
 
-    /// Waits before the next attempt; none before the first, none when the time is up.
+    /// Waits before the next attempt. The first attempt has no delay. Returns `None` if the
+    /// deadline would pass.
     async fn backoff(&mut self) -> Option<()> {
         if Instant::now() + self.backoff >= self.deadline {
             return None;

@@ -1,8 +1,8 @@
-//! What a client has to know to go on over another connection as if nothing had happened. Pure.
+//! State needed to resume a WebSocket session on a new connection. Performs no I/O.
 //!
-//! A gateway does not answer acknowledgements, so what was received last is remembered, whatever
-//! became of it: presented to the next node it does not come again, and what was acknowledged is
-//! acknowledged once more, which changes nothing where it had arrived.
+//! Gateways do not confirm acknowledgments, so the client remembers all recently received messages.
+//! After reconnecting, it reports them to prevent redelivery and resends its acknowledgments, which
+//! are idempotent.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use crate::ReceivedMessage;
 
-/// Messages remembered: as many as a gateway takes in one list. What is older was acknowledged
-/// long ago, or is more than an application should have open.
+/// Maximum number of remembered messages, equal to the gateway's limit for one list. Applications
+/// should keep fewer messages unacknowledged.
 const MAX_ENTRIES: usize = 1_000;
 
 type Position = (Priority, u64);
@@ -25,7 +25,7 @@ struct Entry {
     is_acknowledged: bool,
 }
 
-/// See the module.
+/// The recently received messages and whether each was acknowledged.
 #[derive(Default)]
 pub(crate) struct ResumeState {
     received: BTreeMap<Position, Entry>,
@@ -33,7 +33,7 @@ pub(crate) struct ResumeState {
 }
 
 impl ResumeState {
-    /// Takes note of a message; answers whether it is new.
+    /// Records a received message. Returns `true` if it is not a duplicate.
     pub(crate) fn insert(&mut self, message: &ReceivedMessage) -> bool {
         let position = (message.priority, message.seq);
         if self.received.contains_key(&position) {
@@ -50,7 +50,7 @@ impl ResumeState {
         true
     }
 
-    /// Takes note of an acknowledgement. An id means its first copy that is not acknowledged.
+    /// Records acknowledgments. A message id matches the first unacknowledged message with that id.
     pub(crate) fn mark_acknowledged(&mut self, items: &[AckItem]) {
         for item in items {
             let entry = match item {
@@ -66,7 +66,7 @@ impl ResumeState {
         }
     }
 
-    /// What was received, for the `auth` frame of the next connection.
+    /// Returns the positions of received messages, for the next connection's `auth` frame.
     pub(crate) fn received_positions(&self) -> Vec<Value> {
         self.received
             .keys()
@@ -74,7 +74,7 @@ impl ResumeState {
             .collect()
     }
 
-    /// What was acknowledged, to be said once more.
+    /// Returns the acknowledgments to resend after reconnecting.
     pub(crate) fn acks_to_resend(&self) -> Vec<AckItem> {
         let acknowledged = self.received.iter().filter(|(_, entry)| entry.is_acknowledged);
         acknowledged.map(|((priority, seq), _)| AckItem::Seq(*priority, *seq)).collect()
@@ -102,7 +102,7 @@ mod tests {
         let mut state = ResumeState::default();
         assert!(state.insert(&message(1, "m1")));
         assert!(!state.insert(&message(1, "m1")));
-        // Another message may have the same id.
+        // Two different messages may have the same id.
         assert!(state.insert(&message(2, "m1")));
         assert_eq!(state.received_positions().len(), 2);
     }
@@ -127,6 +127,6 @@ mod tests {
             assert!(state.insert(&message(number, "m")));
         }
         assert_eq!(state.received_positions().len(), MAX_ENTRIES);
-        assert!(state.insert(&message(0, "m")), "the oldest is forgotten");
+        assert!(state.insert(&message(0, "m")), "the oldest entry should have been evicted");
     }
 }

@@ -1,4 +1,4 @@
-//! What an application's side of a WebSocket and the connection's share.
+//! State shared between the application's WebSocket handles and the connection task.
 
 use std::{collections::HashMap, sync::atomic::AtomicU64};
 
@@ -7,18 +7,19 @@ use tokio::sync::oneshot;
 
 use crate::{error::ClientError, types::SendReceipt, websocket::resume_state::ResumeState};
 
-/// A letter on its way: the frame, in case it must be sent again, and who waits.
+/// A message that the gateway has not yet accepted. Keeps the frame for resending after a
+/// reconnect.
 pub(crate) struct PendingSend {
-    /// Counts letters: they are sent again in the order in which they were sent.
+    /// Send counter, used to resend messages in their original order.
     pub(crate) seq: u64,
     pub(crate) frame: Vec<u8>,
     pub(crate) responder: oneshot::Sender<Result<SendReceipt, ClientError>>,
 }
 
-/// What the application's side and the connection's share.
+/// State shared between the application's WebSocket handles and the connection task.
 #[derive(Default)]
 pub(crate) struct Shared {
-    /// Letters that are on their way; `None` once the connection has ended.
+    /// Pending sends by message id. `None` once the connection has closed.
     pub(crate) pending: Mutex<Option<HashMap<String, PendingSend>>>,
     pub(crate) resume_state: Mutex<ResumeState>,
     pub(crate) next_seq: AtomicU64,
