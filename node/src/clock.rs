@@ -1,12 +1,12 @@
-//! The one place of the binary that reads the machine's clock.
+//! The binary's access to the system clock.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Seconds in a day.
 pub(crate) const SECS_PER_DAY: u64 = 86_400;
 
-/// Time since the Unix epoch; zero on a machine whose clock stands before it.
-#[expect(clippy::disallowed_methods, reason = "the clock comes in from here")]
+/// Returns the time since the Unix epoch, or zero if the system clock is set before it.
+#[expect(clippy::disallowed_methods, reason = "this function wraps the system clock")]
 pub(crate) fn since_epoch() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

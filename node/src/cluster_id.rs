@@ -1,6 +1,6 @@
-//! The id of a cluster, as its files write it.
+//! Parsing of cluster ids.
 
-/// Reads 32 hexadecimal digits.
+/// Parses a cluster id from 32 hexadecimal digits.
 pub(crate) fn parse(text: &str) -> Option<[u8; 16]> {
     hex::decode(text).ok()?.try_into().ok()
 }

@@ -1,4 +1,5 @@
-//! The data directory of a node: one process at a time, one node for ever.
+//! A node's data directory, which belongs permanently to one node and is locked by one process at a
+//! time.
 
 use std::{
     fs::{File, OpenOptions, TryLockError},
@@ -13,87 +14,94 @@ use crate::{
     fs_util::{self, FileMode},
 };
 
-/// The version of the directory's layout. A binary opens its own version alone.
+/// Version of the directory layout. Any other version is rejected.
 const FORMAT_VERSION: u32 = 1;
-/// The lock: held as long as the process lives, whatever ends it.
+/// Name of the lock file. The operating system releases the lock when the process exits.
 pub(crate) const LOCK_FILE: &str = "lock";
-/// The first life of a node's disk.
+/// The incarnation of a newly created data directory.
 const INITIAL_INCARNATION: u32 = 1;
-/// Where the storage keys lie, unless elsewhere.
+/// Default subdirectory for the storage keys.
 pub(crate) const KEYS_DIR: &str = "keys";
-/// There while a restore fills the directory.
+/// Marker file that exists while a restore is in progress.
 const RESTORE_MARKER_FILE: &str = "restoring";
-/// Whose directory it is.
+/// Name of the file that records which node and cluster own the directory.
 const IDENTITY_FILE: &str = "identity.json";
 
-/// Why a data directory cannot be used.
+/// Error returned when a data directory cannot be opened or restored into.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum DataDirError {
-    /// Another process has it.
+    /// Another process holds the directory's lock.
     #[error(
-        "the data directory {0} is in use by another process; stop that one first, or give this node a directory of its own (`node.data-dir`)"
+        "the data directory {0} is in use by another process; stop that process, or set \
+         `node.data-dir` to a different directory"
     )]
     Locked(PathBuf),
-    /// It cannot be read or written.
-    #[error("cannot use the data directory {path}")]
+    /// A file or directory cannot be read or written.
+    #[error("cannot access the data directory {path}")]
     Io {
-        /// The file or directory.
+        /// The path that could not be accessed.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The identity file is not one.
+    /// The identity file cannot be parsed.
     #[error(
-        "{path} is damaged; restore it from a backup, or let this node join anew with an empty directory"
+        "{path} is corrupt; restore it from a backup, or rejoin this node with an empty data \
+         directory"
     )]
     CorruptIdentity {
-        /// The file.
+        /// The path of the identity file.
         path: PathBuf,
-        /// Why.
+        /// The JSON parse error.
         source: serde_json::Error,
     },
-    /// It is no node's.
+    /// The directory has no identity file.
     #[error("{0} is not the data directory of a node")]
     Uninitialized(PathBuf),
-    /// A restore did not come to its end.
+    /// A restore was interrupted.
     #[error(
-        "a restore into {0} was interrupted: empty the directory, and the storage keys' if they lie elsewhere, then restore again"
+        "a restore into {0} was interrupted; empty this directory and `storage.key-dir` (if \
+         set), then restore again"
     )]
     RestoreIncomplete(PathBuf),
-    /// There is something to be lost.
-    #[error("the data directory {0} holds a node's data already: restore into an empty one")]
+    /// The target directory of a restore already contains data.
+    #[error(
+        "the data directory {0} already contains a node's data; restore into an empty directory"
+    )]
     NotEmpty(PathBuf),
     /// The directory belongs to another node.
     #[error(
-        "the data directory {path} belongs to {found}, but the configuration says {expected}; check `node.id`, `cluster.id` and `node.data-dir`"
+        "the data directory {path} belongs to {found}, but the configuration is for {expected}; \
+         check `node.id`, `cluster.id` and `node.data-dir`"
     )]
     OwnerMismatch {
-        /// The directory.
+        /// The path of the data directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The owner recorded in the directory.
         found: DataDirOwner,
-        /// Who wants it.
+        /// The owner according to the configuration.
         expected: DataDirOwner,
     },
-    /// The directory has another layout.
+    /// The directory has an unsupported layout version.
     #[error(
-        "the data directory {path} has format {found}, this version of heliograph reads format {FORMAT_VERSION}; use the version that wrote it"
+        "the data directory {path} has format {found}, but this version of heliograph supports \
+         only format {FORMAT_VERSION}; use the version that created it"
     )]
     UnsupportedFormat {
-        /// The directory.
+        /// The path of the data directory.
         path: PathBuf,
-        /// Its format.
+        /// The layout version found in the directory.
         found: u32,
     },
 }
 
-/// Whose directory it is.
+/// The node and cluster that own a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DataDirOwner {
-    /// The node.
+    /// The node id.
     pub(crate) node: u16,
-    /// Its cluster.
+    /// The cluster id.
     pub(crate) cluster_id: [u8; 16],
 }
 
@@ -103,37 +111,38 @@ impl std::fmt::Display for DataDirOwner {
     }
 }
 
-/// The identity file.
+/// The content of `identity.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 struct IdentityFile {
     format: u32,
     cluster_id: String,
     node: u16,
-    /// Counts the lives of this node's disk.
+    /// The incarnation number of this node's disk.
     incarnation: u32,
 }
 
-/// The format alone, to tell a newer layout from damage.
+/// The `format` field of the identity file. Parsed first, to distinguish a newer layout from
+/// corruption.
 #[derive(Deserialize)]
 struct FormatHeader {
     format: u32,
 }
 
-/// An opened data directory.
+/// An open, locked data directory.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
     incarnation: u32,
-    /// Dropping it lets the next process in.
+    /// Holds the directory lock until dropped.
     _lock: File,
 }
 
 impl DataDir {
-    /// Locks `path` for `owner`; an empty directory becomes `owner`'s.
+    /// Opens and locks the directory at `path`. An empty directory is initialized for `owner`.
     ///
     /// # Errors
-    /// When another process has it, it belongs to somebody else, or cannot be used.
+    /// Fails if the directory is locked, inaccessible, partly restored, or owned by another node.
     pub(crate) fn open(path: &Path, owner: DataDirOwner) -> Result<Self, DataDirError> {
         fs_util::create_private_dir(path).map_err(io_error(path))?;
         let lock = acquire_lock(path)?;
@@ -150,15 +159,15 @@ impl DataDir {
         Ok(Self { path: path.to_owned(), incarnation, _lock: lock })
     }
 
-    /// Whether the directory belongs to somebody.
+    /// Returns `true` if the directory has an identity file.
     pub(crate) fn is_initialized(path: &Path) -> bool {
         path.join(IDENTITY_FILE).exists()
     }
 
-    /// Locks a directory that belongs to somebody, and answers to whom.
+    /// Opens and locks an initialized directory, and also returns its owner.
     ///
     /// # Errors
-    /// When another process has it, it is nobody's, or cannot be used.
+    /// Fails if the directory is locked, uninitialized or inaccessible.
     pub(crate) fn open_existing(path: &Path) -> Result<(Self, DataDirOwner), DataDirError> {
         let identity = read_identity(path)?;
         let identity = identity.ok_or_else(|| DataDirError::Uninitialized(path.to_owned()))?;
@@ -169,10 +178,10 @@ impl DataDir {
         Ok((Self { path: path.to_owned(), incarnation, _lock: lock }, owner))
     }
 
-    /// Notes that a restore fills the directory from now on: nobody opens it until it has ended.
+    /// Writes the restore marker, which prevents a node from starting until the restore finishes.
     ///
     /// # Errors
-    /// When there is data already, or the note cannot be written.
+    /// Fails if the directory already contains data or the marker cannot be written.
     pub(crate) fn start_restore(&self) -> Result<(), DataDirError> {
         if [self.log_dir(), self.state_dir(), self.snapshots_dir(), self.blobs_dir()]
             .iter()
@@ -184,42 +193,42 @@ impl DataDir {
         fs_util::write_atomic(&path, b"", FileMode::Public).map_err(io_error(&path))
     }
 
-    /// Notes that the restore has come to its end.
+    /// Removes the restore marker.
     ///
     /// # Errors
-    /// When the note cannot be removed: then it does not count as ended.
+    /// Fails if the marker cannot be removed. The restore then counts as incomplete.
     pub(crate) fn finish_restore(&self) -> Result<(), DataDirError> {
         let path = self.path.join(RESTORE_MARKER_FILE);
         let result = std::fs::remove_file(&path).and_then(|()| File::open(&self.path)?.sync_all());
         result.map_err(io_error(&path))
     }
 
-    /// Counts the lives of this node's disk: peers refuse an earlier one.
+    /// Returns the incarnation of this node's disk. Peers reject earlier incarnations.
     pub(crate) fn incarnation(&self) -> u32 {
         self.incarnation
     }
 
-    /// The segment log's directory.
+    /// Returns the directory of the segment log.
     pub(crate) fn log_dir(&self) -> PathBuf {
         self.path.join("log")
     }
 
-    /// sled's directory.
+    /// Returns the directory of the sled state store.
     pub(crate) fn state_dir(&self) -> PathBuf {
         self.path.join("state")
     }
 
-    /// The storage keys' directory, unless they have one elsewhere.
+    /// Returns the default directory of the storage keys.
     pub(crate) fn keys_dir(&self) -> PathBuf {
         self.path.join(KEYS_DIR)
     }
 
-    /// The snapshot files' directory.
+    /// Returns the directory of the snapshot files.
     pub(crate) fn snapshots_dir(&self) -> PathBuf {
         self.path.join("snapshots")
     }
 
-    /// The directory of what is too large for rows.
+    /// Returns the directory of the blob store.
     pub(crate) fn blobs_dir(&self) -> PathBuf {
         self.path.join("blobs")
     }
@@ -256,7 +265,7 @@ fn read_identity(dir: &Path) -> Result<Option<IdentityFile>, DataDirError> {
     serde_json::from_slice(&bytes).map(Some).map_err(corrupt)
 }
 
-/// Whether the identity file in `dir` can be read.
+/// Checks that `dir` has a readable identity file.
 pub(crate) fn check_identity(dir: &Path) -> Result<(), DataDirError> {
     let path = dir.join(IDENTITY_FILE);
     match read_identity(dir)? {

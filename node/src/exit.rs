@@ -1,40 +1,41 @@
-//! How the process ends: a sentence for a person and a code for a script.
+//! Exit codes and fatal errors.
 //!
-//! The codes are documented in `docs/operations.md`; a test holds the table against [`ExitReason`].
+//! The exit codes are documented in `docs/operations.md`. A test compares that table with
+//! [`ExitReason`].
 
 use std::{fmt, process::ExitCode};
 
-/// Why the process ends without success. The discriminant is the exit code.
+/// The reason for an unsuccessful exit. The discriminant is the exit code.
 ///
-/// 2 is left to clap, which uses it for a wrong command line.
+/// Code 2 is reserved for clap's usage errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum ExitReason {
-    /// Something unforeseen.
+    /// An unexpected error occurred.
     Unexpected = 1,
-    /// The configuration, a certificate or an argument is wrong: restarting does not help.
+    /// The configuration, a certificate or an argument is invalid. A restart does not help.
     Configuration = 3,
     /// The data directory is in use, belongs to another node, or cannot be written.
     DataDirectory = 4,
-    /// An address that must be listened on is taken.
+    /// A listen address is in use or not available.
     AddressInUse = 5,
-    /// The cluster refused this node, or it did not become ready in time.
+    /// The cluster rejected this node, or did not become ready in time.
     Cluster = 6,
-    /// A disk, a shard or the client port failed while serving: a restart is the cure.
+    /// A disk, shard or client listener failed while serving. A restart may fix the failure.
     RuntimeFailure = 7,
-    /// A server refused what `send` or `receive` asked, or could not be reached.
+    /// A server rejected a client command's request or was unreachable.
     Remote = 8,
-    /// `verify` found damage.
+    /// `verify` found corrupt data.
     Corruption = 9,
     /// The cluster serves requests, but is not healthy.
     Degraded = 10,
     /// At least one Raft group has no leader or no quorum.
     Unavailable = 11,
-    /// Ended at once by a second signal, without a clean shutdown.
+    /// A second signal aborted the graceful shutdown.
     Interrupted = 130,
 }
 
-/// A failure that ends the process.
+/// A fatal error with its exit code.
 #[derive(Debug)]
 pub(crate) struct ExitError {
     reason: ExitReason,
@@ -43,12 +44,12 @@ pub(crate) struct ExitError {
 }
 
 impl ExitError {
-    /// Ends the process for `reason`; `error` is the sentence and its causes.
+    /// Creates a fatal error that exits with the code of `reason`.
     pub(crate) fn new(reason: ExitReason, error: impl Into<anyhow::Error>) -> Self {
         Self { reason, error: error.into(), is_logged: false }
     }
 
-    /// Whether a disk that is full, read-only or failing is the cause: waiting may help.
+    /// Returns `true` if the cause is a full, read-only or failing disk, which may recover.
     pub(crate) fn is_disk_failure(&self) -> bool {
         self.error.chain().any(|cause| {
             let storage = cause.downcast_ref::<heliograph_storage::Error>();
@@ -58,14 +59,14 @@ impl ExitError {
         })
     }
 
-    /// Writes it to the log: a process that logs says everything there.
+    /// Logs the error, so that `report` does not print it again.
     pub(crate) fn log(mut self) -> Self {
         tracing::error!("{self}");
         self.is_logged = true;
         self
     }
 
-    /// Writes it to standard error, unless the log has it, and answers the code for the shell.
+    /// Prints the error to standard error unless it was already logged, and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if !self.is_logged {
             eprintln!("heliograph: {self}");
@@ -73,12 +74,12 @@ impl ExitError {
         self.exit_code()
     }
 
-    /// The code for the shell.
+    /// Returns the process exit code.
     fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.reason as u8)
     }
 
-    /// Why.
+    /// Returns the exit reason.
     #[cfg(test)]
     pub(crate) fn reason(&self) -> ExitReason {
         self.reason
@@ -98,9 +99,9 @@ impl From<anyhow::Error> for ExitError {
     }
 }
 
-/// Attaches a [`ExitReason`] to any error.
+/// Extension trait that attaches an [`ExitReason`] to any error.
 pub(crate) trait OrExit<T> {
-    /// Ends the process for `reason` if this is an error.
+    /// Converts the error into an [`ExitError`] with the given reason.
     fn or_exit(self, reason: ExitReason) -> Result<T, ExitError>;
 }
 
@@ -135,7 +136,7 @@ mod tests {
             ExitReason::Unavailable,
             ExitReason::Interrupted,
         ];
-        // 0 is success, 2 is clap's.
+        // 0 means success, and clap uses 2 for usage errors.
         let mut codes: Vec<u8> = reasons.iter().map(|reason| *reason as u8).chain([0, 2]).collect();
         codes.sort_unstable();
         assert_eq!(documented, codes);

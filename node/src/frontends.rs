@@ -1,4 +1,4 @@
-//! The doors of a node: the one place that names them.
+//! Builds the node's protocol frontends from the configuration.
 
 use std::{
     fs,
@@ -28,11 +28,13 @@ use crate::{
     pki::certificate,
 };
 
-/// The histograms of all doors that measure waits of up to a day.
+/// Names of the frontend histograms that measure durations of up to a day.
 pub(crate) const LONG_DURATION_HISTOGRAMS: &[&str] = mesh::LONG_DURATION_HISTOGRAMS;
 
-/// All doors that the configuration asks for. `recorder` has what the process measures, `acme` gets certificates,
-/// `security` is that of clients.
+/// Builds all frontends that the configuration enables.
+///
+/// `recorder` serves the metrics, `acme` obtains certificates, and `security` returns the TLS
+/// settings for client listeners.
 pub(crate) fn build(
     config: &Config,
     recorder: PrometheusHandle,
@@ -70,8 +72,8 @@ pub(crate) fn build(
     Ok(frontends)
 }
 
-/// Who receives what entities are told. Also those of doors that are closed here: this node may lead shards that the
-/// doors of others use.
+/// Collects the entity handlers of all frontends, including disabled ones. This node may lead
+/// shards that frontends on other nodes use.
 pub(crate) fn entity_handlers(
     frontends: &[Box<dyn Frontend>],
 ) -> Result<HandlerRegistry, ExitError> {
@@ -92,7 +94,7 @@ pub(crate) fn entity_handlers(
     HandlerRegistry::new(handlers).or_exit(ExitReason::Configuration)
 }
 
-/// Checks what the configuration says of them.
+/// Validates the configuration of every frontend.
 pub(crate) fn validate_config(config: &Config) -> Result<(), ExitError> {
     build_mosa(config)?;
     build_web_app(config)?;
@@ -101,7 +103,7 @@ pub(crate) fn validate_config(config: &Config) -> Result<(), ExitError> {
     load_admin_token(config).map(drop)
 }
 
-/// Who gets the client port's certificate; nobody where that is in a file.
+/// Builds the ACME frontend. Returns `None` if `acme.names` is empty.
 pub(crate) fn build_acme(config: &Config) -> Result<Option<AcmeFrontend>, ExitError> {
     let acme = &config.acme;
     if acme.names.is_empty() {
@@ -122,7 +124,8 @@ pub(crate) fn build_acme(config: &Config) -> Result<Option<AcmeFrontend>, ExitEr
     AcmeFrontend::new(acme).context("`acme.ca-file`").or_exit(ExitReason::Configuration).map(Some)
 }
 
-/// What the client port's certificate is for. One that cannot be read is reported by whoever opens the port.
+/// Returns the host names of the client certificate. An unreadable certificate is reported later,
+/// when the listener starts.
 fn certificate_hosts(config: &Config) -> Vec<String> {
     let pem = config.client.certificate_file.as_ref().and_then(|path| fs::read(path).ok());
     let hosts = pem.and_then(|pem| certificate::hosts(&pem).ok());
@@ -145,7 +148,8 @@ fn build_mosa(config: &Config) -> Result<MosaFrontend, ExitError> {
     MosaFrontend::new(mosa_config).context("`client`").or_exit(ExitReason::Configuration)
 }
 
-/// The mesh gateway, without a certificate; `None` where there is none.
+/// Builds the Meshtastic configuration without TLS settings. Returns `None` if Meshtastic is
+/// disabled.
 fn mesh_config(config: &Config) -> Result<Option<mesh::MeshConfig>, ExitError> {
     let section = &config.mesh;
     let Some(listen) = section.listen else { return Ok(None) };
@@ -166,13 +170,14 @@ fn mesh_config(config: &Config) -> Result<Option<mesh::MeshConfig>, ExitError> {
     Ok(Some(mesh))
 }
 
-/// What push services may write to: the operator, or else where the gateway is.
+/// Returns the contact URL given to push services: the operator's email address, or else the public
+/// HTTPS URL.
 fn push_contact(config: &Config) -> Option<String> {
     let contact = config.push.contact.as_ref().map(|contact| format!("mailto:{contact}"));
     contact.or(config.client.public_url.clone().filter(|url| url.starts_with("https:")))
 }
 
-/// Who else says who a web user is.
+/// Loads the settings of an external token issuer that authenticates web users.
 fn load_issuer(section: &IssuerSection) -> Result<ExternalIssuer, ExitError> {
     let keys = match (&section.keys_url, &section.secret_file) {
         (Some(url), None) => IssuerKeys::Url(url.clone()),
@@ -181,7 +186,8 @@ fn load_issuer(section: &IssuerSection) -> Result<ExternalIssuer, ExitError> {
             IssuerKeys::Secret(secret.trim().to_owned().into())
         }
         _ => {
-            let message = "each of `mesh.issuers` has either `keys-url` or `secret-file`";
+            let message = "each entry of `mesh.issuers` must set exactly one of `keys-url` and \
+                 `secret-file`";
             return Err(anyhow::anyhow!(message)).or_exit(ExitReason::Configuration);
         }
     };
@@ -189,7 +195,7 @@ fn load_issuer(section: &IssuerSection) -> Result<ExternalIssuer, ExitError> {
     Ok(ExternalIssuer { issuer, audience, keys })
 }
 
-/// Where plans are paid.
+/// Loads the billing settings and secrets. Returns `None` if billing is disabled.
 fn load_billing(section: &BillingSection) -> Result<Option<BillingConfig>, ExitError> {
     let Some(url) = section.url.clone() else { return Ok(None) };
     let read_secret = |key: &str, path: &Option<PathBuf>| -> Result<Zeroizing<String>, ExitError> {
@@ -219,14 +225,14 @@ fn build_web_app(config: &Config) -> Result<WebFrontend, ExitError> {
         .or_exit(ExitReason::Configuration)
 }
 
-/// What TURN servers and nodes share.
+/// Loads the secret shared with the TURN servers, if configured.
 fn load_turn_secret(config: &Config) -> Result<Option<TurnSecret>, ExitError> {
     let Some(path) = &config.calls.turn_secret_file else { return Ok(None) };
     let text = read_config_file("calls.turn-secret-file", path)?;
     Ok(Some(TurnSecret::from_text(&text)))
 }
 
-/// The operators' token; none where their port stays closed.
+/// Loads the admin token. Returns `None` if the admin API is disabled.
 fn load_admin_token(config: &Config) -> Result<Option<AdminToken>, ExitError> {
     let Some(path) = &config.admin.token_file else { return Ok(None) };
     let key = "admin.token-file";
@@ -236,7 +242,7 @@ fn load_admin_token(config: &Config) -> Result<Option<AdminToken>, ExitError> {
         .map(Some)
 }
 
-/// What is in the file that the setting `key` names.
+/// Reads the file at `path`. Errors name the configuration key `key`.
 fn read_config_file(key: &str, path: &Path) -> Result<String, ExitError> {
     fs::read_to_string(path)
         .with_context(|| format!("`{key}`: {}", path.display()))

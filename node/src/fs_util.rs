@@ -1,4 +1,4 @@
-//! Files that must not be half written, and files that nobody else may read.
+//! File system helpers for atomic writes and private files.
 
 use std::{
     collections::BTreeMap,
@@ -10,12 +10,12 @@ use std::{
 
 use anyhow::Context as _;
 
-/// Who may read a file.
+/// The permissions of a new file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileMode {
-    /// Everybody (0644).
+    /// Readable by all users (0644).
     Public,
-    /// The owner alone (0600).
+    /// Readable only by the owner (0600).
     Private,
 }
 
@@ -28,10 +28,10 @@ impl FileMode {
     }
 }
 
-/// Writes a file that does not exist yet.
+/// Creates a file, writes `content` and syncs it to disk.
 ///
 /// # Errors
-/// [`io::ErrorKind::AlreadyExists`] when it does, or what the system says.
+/// Returns [`io::ErrorKind::AlreadyExists`] if the file exists, or any other I/O error.
 pub(crate) fn create_new(path: &Path, content: &[u8], access: FileMode) -> io::Result<()> {
     let mut file =
         OpenOptions::new().write(true).create_new(true).mode(access.mode()).open(path)?;
@@ -39,10 +39,11 @@ pub(crate) fn create_new(path: &Path, content: &[u8], access: FileMode) -> io::R
     file.sync_all()
 }
 
-/// Replaces a file: a reader sees the old or the new content, also after a power cut.
+/// Replaces a file atomically. Readers see either the old or the new content, even after a power
+/// failure.
 ///
 /// # Errors
-/// What the system says; the old content stands then.
+/// Returns any I/O error. The file is never left partly written.
 pub(crate) fn write_atomic(path: &Path, content: &[u8], access: FileMode) -> io::Result<()> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".tmp");
@@ -59,18 +60,18 @@ pub(crate) fn write_atomic(path: &Path, content: &[u8], access: FileMode) -> io:
     }
 }
 
-/// Makes a directory (and its parents) that only its owner may enter.
+/// Creates a directory and its parents with mode 0700.
 ///
 /// # Errors
-/// What the system says.
+/// Returns any I/O error from creating the directories.
 pub(crate) fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// All files below `dir` with their lengths, by their path in it.
+/// Returns the size in bytes of every file under `dir`, keyed by relative path.
 ///
 /// # Errors
-/// Names what cannot be read.
+/// Fails if a directory cannot be read. The error includes its path.
 pub(crate) fn list_recursive(dir: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64>> {
     let mut sizes = BTreeMap::new();
     let mut dirs = vec![dir.to_owned()];

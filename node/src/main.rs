@@ -1,20 +1,14 @@
-//! The `heliograph` binary: composition of the crates, configuration, command line.
+//! The `heliograph` binary: command line, configuration and node startup.
 //!
-//! - [`serve`]: one node of a cluster.
-//! - [`cli::dev`]: a cluster of real processes on this machine, for people who try it.
-//! - [`pki`]: `init-tls`, certificates for nodes and the client port.
-//! - [`cli::client`]: `send` and `receive`.
-//! - [`cli::cluster`]: `cluster`, for operators; [`cli::devices`]: who gets in.
-//! - [`cli::mesh`]: radios that are gateways; [`cli::radio`]: one for whoever has none.
-//! - [`frontends`]: what a node speaks, and the one place that says so.
-//! - [`cli::doctor`]: what keeps a node from doing its work.
-//! - [`cli::backup`]: `backup` and `restore`.
-//! - [`cli::verify`]: whether the data of a stopped node is sound.
-//! - [`cli::generate`]: what packages bring along for shells and `man`.
+//! - [`cli`]: the command line and every subcommand other than `serve`.
+//! - [`serve`]: runs one node of a cluster.
 //! - [`config`]: the configuration file of `serve`.
+//! - [`frontends`]: builds the protocol frontends from the configuration.
+//! - [`data_dir`]: the layout and locking of the data directory.
+//! - [`pki`]: certificate authorities and certificates.
+//! - [`telemetry`]: logs, metrics and traces.
 //!
-//! Every failure ends in an [`exit::ExitError`]: a sentence for a person and an exit code for a
-//! script.
+//! Every failure becomes an [`exit::ExitError`], which holds an error message and an exit code.
 
 mod cli;
 mod clock;
@@ -38,15 +32,14 @@ use crate::{
     exit::ExitError,
 };
 
-/// A node makes and drops small things in many threads at once: `docs/benchmarks.md` has what the
-/// allocators cost.
+/// A node makes many small allocations on many threads. `docs/benchmarks.md` compares allocators.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    // No command: what the README promises of `cargo run`.
+    // Default to `dev`, so that a plain `cargo run` works as the README describes.
     let command = cli.command.unwrap_or_else(|| Command::Dev(DevArgs::default()));
     match run(command) {
         Ok(()) => ExitCode::SUCCESS,
@@ -83,7 +76,8 @@ fn run(command: Command) -> Result<(), ExitError> {
 
 #[cfg(all(test, feature = "jemalloc"))]
 mod tests {
-    /// Else Linux reads the part of a file that fresh memory is written to: `docs/adr/0009-outlines.md`.
+    /// Writes from unaligned buffers can make Linux first read the file pages that they overwrite.
+    /// See `docs/adr/0009-outlines.md`.
     #[test]
     fn large_allocations_are_page_aligned() {
         let buffers: Vec<Vec<u8>> = (0..64).map(|_| vec![0; 8 << 20]).collect();

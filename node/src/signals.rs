@@ -1,15 +1,15 @@
-//! The signals that a process of ours listens to.
+//! Unix signal handling.
 
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// What a signal asks for.
+/// The action that a signal requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SignalEvent {
-    /// End (SIGINT, SIGTERM).
+    /// SIGINT or SIGTERM: shut down.
     Shutdown,
-    /// SIGHUP: the terminal was closed, or, for a service, read certificates and the log's level again.
+    /// SIGHUP: the terminal was closed. A running node reloads its certificates and log level.
     Hangup,
 }
 
@@ -21,10 +21,10 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Starts to listen: from now on the signals no longer end the process by themselves.
+    /// Installs the signal handlers. The signals then no longer terminate the process.
     ///
     /// # Errors
-    /// What the system says.
+    /// Returns an I/O error if a handler cannot be installed.
     pub(crate) fn listen() -> io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -33,10 +33,10 @@ impl Signals {
         })
     }
 
-    /// Waits for the next one.
+    /// Waits for the next signal.
     pub(crate) async fn recv(&mut self) -> SignalEvent {
         tokio::select! {
-            biased; // an end goes before a reload
+            biased; // Shutdown has priority over reload.
             _ = self.interrupt.recv() => SignalEvent::Shutdown,
             _ = self.terminate.recv() => SignalEvent::Shutdown,
             _ = self.hangup.recv() => SignalEvent::Hangup,

@@ -86,14 +86,14 @@ const FILE_KINDS: [FileKind; 3] = [
         directory: "log",
         suffix: ".log",
         max_offset: usize::MAX,
-        expected_log: "the log is damaged",
+        expected_log: "log is corrupt",
     },
     FileKind {
         name: "the state database",
         directory: "state",
         suffix: "db",
         max_offset: usize::MAX,
-        expected_log: "the state database was unreadable",
+        expected_log: "state store is unreadable",
     },
     // At its ends a snapshot is looked at by the start, in between by the scrub and whoever reads it:
     // there it may be replaced before.

@@ -1,4 +1,4 @@
-//! What holds where the configuration says nothing.
+//! Default values of configuration keys.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -7,18 +7,18 @@ use std::{
 
 use heliograph_server::Subnet;
 
-/// Design decision 1.
+/// Default number of shards.
 pub(super) fn shards() -> u16 {
     16
 }
 
-/// Design decision 1.
+/// Default number of replicas per shard. Three replicas tolerate the loss of one node.
 pub(super) fn replicas() -> u8 {
     3
 }
 
-/// Longer than an upgrade of a node takes with its restart, and far shorter than it takes on
-/// average for a second disk to die.
+/// Default delay before an unreachable node is replaced. Longer than a node upgrade, and far
+/// shorter than the mean time to a second disk failure.
 pub(super) fn replace_after() -> Duration {
     Duration::from_secs(10 * 60)
 }
@@ -35,22 +35,22 @@ pub(super) fn admin_listen() -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7401)
 }
 
-/// The published contract of the front door.
+/// Default clock skew tolerance, as published in the MOSA API.
 pub(super) fn timestamp_skew() -> Duration {
     Duration::from_secs(300)
 }
 
-/// Whoever else can speak to loopback could change the requests themselves.
+/// Trusts proxies on loopback by default, because a local process could alter the requests anyway.
 pub(super) fn trusted_proxies() -> Vec<Subnet> {
     Subnet::LOOPBACK.to_vec()
 }
 
-/// At 10 KB a TLS connection this is half a GB.
+/// Default connection limit. At 10 KB per TLS connection, it takes 500 MB.
 pub(super) fn max_connections() -> usize {
     50_000
 }
 
-/// The server's own default.
+/// Returns the server crate's default CPU share per frontend.
 pub(super) fn frontend_cpu_share() -> u8 {
     heliograph_server::ListenerLimits::default().frontend_cpu_percent
 }

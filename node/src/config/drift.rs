@@ -1,9 +1,9 @@
-//! Configuration drift: values in a node's configuration that are not in force in the cluster.
+//! Detection of configuration drift: configured values that differ from those the cluster uses.
 //!
 //! Some keys only take effect when a cluster is formed or a node joins. A running node compares
 //! them with the cluster's metadata, which it also saves in its data directory for `doctor`.
 //!
-//! Only a key that the operator wrote, in the file or in the environment, can drift. A default that
+//! Only a key that is set explicitly, in the file or in the environment, can drift. A default that
 //! was changed with `cluster set` is not drift.
 
 use std::{
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::Config;
 use crate::fs_util::{self, FileMode};
 
-/// The file in the data directory that records what was last in force.
+/// File in the data directory that stores the last known effective configuration.
 const EFFECTIVE_CONFIG_FILE: &str = "in-force.json";
 
 const REPLICAS: &str = "cluster.replicas";
@@ -69,18 +69,18 @@ pub(crate) const BOOTSTRAP_KEYS: &[&str] = &[
     "limits.unregistered-size",
 ];
 
-/// A configured value that is not in force.
+/// A configured value that differs from the value the cluster uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Drift {
-    /// One of [`BOOTSTRAP_KEYS`].
+    /// The configuration key, from [`BOOTSTRAP_KEYS`].
     pub(crate) key: &'static str,
-    /// The difference, as a sentence.
+    /// A sentence that states the configured and the effective value.
     pub(crate) problem: String,
-    /// How to remove the difference, as a sentence.
+    /// A sentence that explains how to resolve the drift.
     pub(crate) fix: String,
 }
 
-/// The values that are in force in a cluster.
+/// The configuration values that a cluster actually uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct EffectiveConfig {
@@ -129,7 +129,7 @@ impl EffectiveConfig {
         )
     }
 
-    /// Lists the values of `config` that differ from those in force.
+    /// Lists the values of `config` that differ from the effective ones.
     pub(crate) fn drift(&self, config: &Config) -> Vec<Drift> {
         let drift = self.immutable_drift(config).into_iter().chain(self.member_drift(config));
         let drift = drift.chain(self.setting_drift(config));
@@ -151,7 +151,8 @@ impl EffectiveConfig {
                 ),
             });
         };
-        // An operator who relies on the default must also learn that there are fewer copies.
+        // Report fewer replicas than the default even if the key is unset, because the operator may
+        // rely on the default.
         let has_fewer = self.replicas < cluster.replicas;
         if ![0, cluster.replicas].contains(&self.replicas) && (is_explicit(REPLICAS) || has_fewer) {
             let restore = ", or move to a new cluster with `heliograph backup` and \
@@ -268,7 +269,8 @@ mod tests {
     const TWO_MEMBERS: &str = "replicas = 1\nmembers = [{ id = 1, address = \"a:7400\", zone = \"east\" }, \
                        { id = 2, address = \"b:7400\" }]";
 
-    /// Loads a configuration with these keys in `[cluster]`, and `more` after those of `[client]`.
+    /// Loads a configuration with `cluster` appended to `[cluster]` and `extra` appended to
+    /// `[client]`.
     fn config(cluster: &str, extra: &str, environment: &[(&str, &str)]) -> Config {
         let dir = tempfile::tempdir().unwrap();
         for name in ["n.crt", "n.key", "ca.crt"] {
@@ -335,7 +337,9 @@ mod tests {
         assert_eq!(drift(&topology, &implicit), []);
 
         let explicit = config(ONE_MEMBER, "registration = \"open\"", &[]);
-        let [found] = &drift(&topology, &explicit)[..] else { panic!("not one finding") };
+        let [found] = &drift(&topology, &explicit)[..] else {
+            panic!("expected exactly one drifted key")
+        };
         assert_eq!(found.problem, "`client.registration` is open, but invite is in force.");
         assert!(found.fix.contains("`heliograph cluster set registration open`"), "{}", found.fix);
         let overridden = config(ONE_MEMBER, "", &[("HELIOGRAPH_PUSH__ENABLED", "false")]);
@@ -355,7 +359,7 @@ mod tests {
         assert_eq!(
             drift(&topology, &config(ONE_MEMBER, "", &[])),
             [],
-            "the default was never written"
+            "an unset key should not drift"
         );
         let changed =
             config(&format!("{TWO_MEMBERS}\nshards = 8"), "[limits]\ndedup-window = \"7m\"", &[]);

@@ -1,4 +1,4 @@
-//! Reads the configuration: file, then environment, then the checks that types cannot do.
+//! Loads the configuration file, applies environment overrides and validates the result.
 
 use std::{
     io,
@@ -17,48 +17,48 @@ use super::{
     validate::{self, ValidationError},
 };
 
-/// What every variable that overrides a key begins with.
+/// Prefix of the environment variables that override configuration keys.
 const ENV_PREFIX: &str = "HELIOGRAPH_";
-/// What separates a section from its key in a variable's name. Names without it are not ours:
-/// Kubernetes sets `HELIOGRAPH_SERVICE_HOST` for a service of that name.
+/// Separator between section and key in an environment variable name. Variables without it are
+/// ignored, because Kubernetes sets `HELIOGRAPH_SERVICE_HOST` for a service named `heliograph`.
 const ENV_SEPARATOR: &str = "__";
 
-/// Why there is no configuration.
+/// Error returned when the configuration cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the configuration file {path}")]
     Read {
-        /// Which.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A key is unknown, missing, or has a value of the wrong kind.
+    /// A key is unknown, missing, or has a value of the wrong type.
     #[error("{location}: {problem}")]
     Parse {
-        /// The file with line and column, or the environment variable.
+        /// The error's location: `file:line:column`, or an environment variable.
         location: String,
-        /// The key and what is wrong with it.
+        /// A description of the error, including the key.
         problem: String,
     },
-    /// A value is well formed and still cannot work.
+    /// A value was parsed but failed validation.
     #[error("{location}: {problem}")]
     Invalid {
-        /// The file, with line and column where the key is in it.
+        /// The file path, with line and column if the file contains the key.
         location: String,
-        /// Which key, and the fix.
+        /// The validation error.
         problem: ValidationError,
     },
 }
 
-/// Reads `path`, applies overrides from `environment` and checks the whole.
+/// Reads the file at `path`, applies overrides from `environment` and validates the result.
 ///
-/// Paths in it are relative to the file's directory.
+/// Relative paths are resolved against the file's directory.
 ///
 /// # Errors
-/// The first thing that is wrong, with its key and the fix.
+/// Returns the first error found, with its key and location.
 pub(crate) fn load(
     path: &Path,
     environment: impl IntoIterator<Item = (String, String)>,
@@ -82,7 +82,7 @@ pub(crate) fn load(
     let base = path.parent().unwrap_or(Path::new("")).to_owned();
     config.paths_mut().for_each(|path| *path = base.join(&*path));
     validate::validate(&config).map_err(|problem| {
-        // Each names the key in question first.
+        // Every validation message starts with the offending key in backticks.
         let key = problem.to_string().split('`').nth(1).unwrap_or_default().to_owned();
         ConfigError::Invalid {
             location: location::locate_key(path, &text, key.split('.')),
@@ -111,7 +111,7 @@ impl Config {
     }
 }
 
-/// One environment variable that overrides a key.
+/// An environment variable that overrides a configuration key.
 struct EnvOverride {
     name: String,
     key: String,
@@ -125,7 +125,7 @@ impl EnvOverride {
             return None;
         }
         let key = suffix.replace(ENV_SEPARATOR, ".").replace('_', "-").to_ascii_lowercase();
-        // The cluster id may look like a number; a text it stays.
+        // Keep the cluster id as a string, even if it consists only of decimal digits.
         let value = if key == "cluster.id" {
             Value::from(value)
         } else {
@@ -146,9 +146,9 @@ impl Provider for EnvOverride {
     }
 }
 
-/// One sentence on the first error: where, which key, what to write instead.
+/// Converts a figment error into a [`ConfigError`] with a location and a readable message.
 fn to_config_error(path: &Path, text: &str, errors: figment::Error) -> ConfigError {
-    // The first of the chain is the root of the others.
+    // The last error in the iteration is the root cause of the others.
     let count = errors.count();
     let error = errors.clone().into_iter().nth(count - 1).unwrap_or(errors);
     let variable = error
@@ -159,7 +159,7 @@ fn to_config_error(path: &Path, text: &str, errors: figment::Error) -> ConfigErr
     let location = match variable {
         Some(name) => format!("environment variable {name}"),
         None => {
-            // serde's path may or may not end in a field that nobody knows.
+            // serde's error path does not always include the unknown field.
             let unknown = match &error.kind {
                 Kind::UnknownField(field, _) if error.path.last() != Some(field) => Some(field),
                 _ => None,
@@ -174,13 +174,13 @@ fn describe_error(error: &figment::Error) -> String {
     let key = error.path.join(".");
     match &error.kind {
         Kind::UnknownField(field, expected) => {
-            // serde's path may or may not end in the field itself.
+            // serde's error path does not always include the unknown field.
             let section = key.strip_suffix(field.as_str()).unwrap_or(&key).trim_end_matches('.');
             let expected = expected.join(", ");
             if section.is_empty() {
-                format!("there is no section `{field}`; there are: {expected}")
+                format!("unknown section `{field}`; valid sections: {expected}")
             } else {
-                format!("there is no key `{section}.{field}`; in `{section}` there are: {expected}")
+                format!("unknown key `{section}.{field}`; valid keys in `{section}`: {expected}")
             }
         }
         Kind::MissingField(field) if key.is_empty() => {

@@ -1,11 +1,13 @@
-//! Where a key stands in a configuration file.
+//! Finds the position of a key in a configuration file.
 
 use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
 
-/// `file:line:column` of a key, given by its parts; of the nearest section around it where it is not in the file, and
-/// the file alone where there is none of that either.
+/// Returns `file:line:column` for a key, given as path segments.
+///
+/// If the key is absent, returns the position of the nearest enclosing section, or only the file
+/// path.
 pub(super) fn locate_key<'a>(
     path: &Path,
     text: &str,

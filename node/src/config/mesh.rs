@@ -1,4 +1,4 @@
-//! How web users reach the radios of a mesh, and what they pay.
+//! The `[mesh]` configuration section: Meshtastic gateways, token issuers and billing.
 
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -7,61 +7,63 @@ use serde::{Deserialize, Serialize};
 
 use crate::frontends::Plan;
 
-/// How web users reach the radios of a mesh.
+/// Settings for the Meshtastic frontend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct MeshSection {
-    /// Where radios reach this node by MQTT; without it there is no mesh gateway.
+    /// The MQTT listen address for gateway radios. Meshtastic is disabled if unset.
     pub(crate) listen: Option<SocketAddr>,
     /// The name of the mesh's primary channel.
     pub(crate) channel: String,
-    /// The file with its key, in Base64 as radios show it; the key that all radios come with when not given.
+    /// File with the channel key in Base64. Defaults to Meshtastic's public default key.
     pub(crate) channel_key_file: Option<PathBuf>,
-    /// Networks from which gateways need no password.
+    /// Networks from which gateways may connect without a password.
     pub(crate) trusted_networks: Vec<Subnet>,
-    /// Networks of one's own in which webhooks, push services and issuers may be, beside the Internet.
+    /// Private networks in which webhooks, push services and token issuers are allowed, in addition
+    /// to the Internet.
     pub(crate) networks: Vec<Subnet>,
-    /// Over how many radios a web user's message goes at most.
+    /// Maximum hop limit of a web user's message.
     pub(crate) hops_max: u32,
-    /// Words that no text has which a gateway sends in its own name, and no web user's name.
+    /// Words that are not allowed in web user names, or in texts that a gateway sends under its own
+    /// identity.
     pub(crate) refused_words: Vec<String>,
-    /// What accounts may do; the same on every node.
+    /// The subscription plans and their limits. Must be the same on every node.
     pub(crate) plans: Vec<Plan>,
-    /// Who else says who somebody is; the same on every node.
+    /// External issuers of authentication tokens. Must be the same on every node.
     pub(crate) issuers: Vec<IssuerSection>,
-    /// Where plans are paid.
+    /// Settings for selling plans.
     pub(crate) billing: BillingSection,
 }
 
-/// Somebody whose tokens count as the gateway's own do, such as an OpenID Connect provider.
+/// An external issuer of authentication tokens, such as an OpenID Connect provider.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct IssuerSection {
-    /// Its name, `iss` in its tokens.
+    /// The expected `iss` claim.
     pub(crate) issuer: String,
-    /// For whom they are, `aud` in them.
+    /// The expected `aud` claim.
     pub(crate) audience: String,
-    /// Where it tells its public keys (JWKS).
+    /// The URL of the issuer's public keys (JWKS).
     #[serde(default)]
     pub(crate) keys_url: Option<String>,
-    /// In place of that: the file with a secret that both have (HS256).
+    /// File with a shared HS256 secret, as an alternative to `keys-url`.
     #[serde(default)]
     pub(crate) secret_file: Option<PathBuf>,
 }
 
-/// A BTCPay server at which plans are paid.
+/// Settings for the BTCPay server that handles payments for plans.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct BillingSection {
-    /// Its address; without it nothing is sold.
+    /// The URL of the BTCPay server. Billing is disabled if unset.
     pub(crate) url: Option<String>,
-    /// The store's id there.
+    /// The BTCPay store id.
     pub(crate) store: String,
-    /// What prices are in.
+    /// The currency of plan prices.
     pub(crate) currency: String,
-    /// The file with a key that may view and create the store's invoices.
+    /// File with an API key that may view and create the store's invoices.
     pub(crate) api_key_file: Option<PathBuf>,
-    /// The file with the webhook's secret; another line for the next one.
+    /// File with the webhook secret. Add a second line to rotate the secret.
     pub(crate) webhook_secret_file: Option<PathBuf>,
 }
 

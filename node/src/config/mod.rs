@@ -1,8 +1,8 @@
 //! The configuration file of `heliograph serve`.
 //!
-//! TOML with kebab-case keys, durations as `"5s"`, sizes as `"64MiB"`, secrets by file. Unknown
-//! keys are refused. `docs/operations.md` lists every key; a test holds that table against
-//! [`Config`].
+//! The file is TOML with kebab-case keys. Durations are written as `"5s"` and sizes as `"64MiB"`.
+//! Secrets are read from separate files, and unknown keys are rejected. `docs/operations.md` lists
+//! every key, and a test compares that table with [`Config`].
 
 mod defaults;
 pub(crate) mod drift;
@@ -36,96 +36,96 @@ pub(crate) use self::{
     validate::is_host,
 };
 
-/// Where nodes listen for peers unless told otherwise; in the range that IANA leaves unassigned.
+/// Default port for connections between nodes.
 pub(crate) const DEFAULT_PEER_PORT: u16 = 7_400;
 
-/// One node's configuration.
+/// The complete configuration of a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct Config {
-    /// This node.
+    /// The node's identity, data directory and thread count.
     pub(crate) node: NodeSection,
-    /// The cluster it belongs to; the same on every node.
+    /// The cluster's identity and initial layout. Must be the same on every node.
     pub(crate) cluster: ClusterSection,
-    /// How it talks to its peers.
+    /// Settings for connections between nodes.
     pub(crate) peer: PeerSection,
-    /// How clients talk to it.
+    /// Settings for the client listener.
     pub(crate) client: ClientSection,
-    /// How operators talk to it.
+    /// Settings for the admin API.
     #[serde(default)]
     pub(crate) admin: AdminSection,
-    /// Who runs it.
+    /// Information about the operator, shown in the web app.
     #[serde(default)]
     pub(crate) operator: OperatorInfo,
-    /// How those who watch it ask how it does.
+    /// Settings for the health and metrics endpoints.
     #[serde(default)]
     pub(crate) health: HealthSection,
-    /// Who issues the client port's certificate.
+    /// Settings for obtaining the client listener's certificate with ACME.
     #[serde(default)]
     pub(crate) acme: AcmeSection,
-    /// What calls need behind home routers.
+    /// STUN and TURN servers that let calls traverse NAT.
     #[serde(default)]
     pub(crate) calls: CallsSection,
-    /// How devices that sleep are woken.
+    /// Settings for push notifications, which wake sleeping devices.
     #[serde(default)]
     pub(crate) push: PushSection,
-    /// How web users reach the radios of a mesh.
+    /// Settings for the Meshtastic frontend.
     #[serde(default)]
     pub(crate) mesh: MeshSection,
-    /// How Mosaic clients reach this node.
+    /// Settings for the Mosaic frontend.
     #[serde(default)]
     pub(crate) mosaic: MosaicSection,
-    /// What clients may do, in the cluster that this node forms with others.
+    /// Initial client limits. After the cluster is formed, its stored settings apply instead.
     #[serde(default)]
     pub(crate) limits: LimitsSection,
-    /// What it keeps on disk.
+    /// Settings for on-disk storage.
     #[serde(default)]
     pub(crate) storage: StorageSection,
-    /// What it tells about itself.
+    /// Logging settings.
     #[serde(default)]
     pub(crate) log: LogSection,
-    /// How single messages are followed.
+    /// Settings for tracing individual messages with OpenTelemetry.
     #[serde(default)]
     pub(crate) traces: TracesSection,
-    /// How it ends.
+    /// Settings for graceful shutdown.
     #[serde(default)]
     pub(crate) shutdown: ShutdownSection,
-    /// Those of [`drift::KEYS`] that the file or the environment sets.
+    /// The keys in [`drift::BOOTSTRAP_KEYS`] that the file or the environment sets explicitly.
     #[serde(skip)]
     pub(crate) explicit_keys: BTreeSet<&'static str>,
 }
 
-/// This node.
+/// The node's identity, data directory and thread count.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct NodeSection {
-    /// Its id, never reused for another disk.
+    /// The node id. Never reuse an id for another disk.
     pub(crate) id: u16,
-    /// Where its data lies.
+    /// The path of the data directory.
     pub(crate) data_dir: PathBuf,
-    /// The file with the one-use token with which it joins, or comes back with an empty disk.
+    /// File with the single-use token for joining the cluster, or for rejoining with an empty disk.
     #[serde(default)]
     pub(crate) join_token_file: Option<PathBuf>,
-    /// Threads that serve; as many as there are processors when not given.
+    /// Number of worker threads. Defaults to the number of CPUs.
     #[serde(default)]
     pub(crate) worker_threads: Option<u16>,
 }
 
-/// The cluster.
+/// The cluster's identity and initial layout. Must be the same on every node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct ClusterSection {
-    /// 32 hexadecimal digits, made by `init-tls`.
+    /// The cluster id: 32 hexadecimal digits generated by `init-tls`.
     pub(crate) id: String,
-    /// The first members, all of them on every node; a node that joins finds the cluster by them.
+    /// The complete list of initial members. A joining node uses them to find the cluster.
     pub(crate) members: Vec<MemberSection>,
-    /// How many shards the mailboxes are spread over; fixed when the cluster forms.
+    /// Number of shards. Cannot be changed after the cluster is formed.
     #[serde(default = "defaults::shards")]
     pub(crate) shards: u16,
-    /// How many nodes hold each shard.
+    /// Number of replicas of each shard.
     #[serde(default = "defaults::replicas")]
     pub(crate) replicas: u8,
-    /// How long a node may be silent before its replicas are made anew on others.
+    /// Time that a node may be unreachable before its replicas are recreated on other nodes.
     #[serde(default = "defaults::replace_after", with = "humantime_serde")]
     pub(crate) replace_after: Duration,
     /// Keys that only provide initial values, and are not reported if the cluster has other values.
@@ -133,75 +133,76 @@ pub(crate) struct ClusterSection {
     pub(crate) ignore_drift: Vec<String>,
 }
 
-/// One first member.
+/// An initial member of the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct MemberSection {
-    /// Its node id.
+    /// The node id.
     pub(crate) id: u16,
-    /// Where its peers reach it: `host:port`, UDP for QUIC and TCP for the tripwire.
+    /// The peer address as `host:port`. QUIC uses it over UDP, and crash detection over TCP.
     pub(crate) address: String,
-    /// Where it stands (a room, a building, a provider's zone): replicas are spread over zones.
+    /// The node's failure domain, such as a room or availability zone. Replicas are spread across
+    /// zones.
     #[serde(default)]
     pub(crate) zone: String,
 }
 
-/// How this node talks to its peers.
+/// Settings for connections between nodes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct PeerSection {
-    /// Where it listens, UDP and TCP.
+    /// The UDP and TCP listen address for peers.
     #[serde(default = "defaults::peer_listen")]
     pub(crate) listen: SocketAddr,
-    /// Its certificate, PEM.
+    /// PEM file with the node's certificate.
     pub(crate) certificate_file: PathBuf,
-    /// The key to it, PEM, readable by the owner alone.
+    /// PEM file with the node's private key. Should be readable only by its owner.
     pub(crate) private_key_file: PathBuf,
-    /// The CA that signs nodes, PEM.
+    /// PEM file with the CA that signs node certificates.
     pub(crate) ca_file: PathBuf,
 }
 
-/// How clients talk to this node.
+/// Settings for the client listener.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct ClientSection {
-    /// Where it listens, HTTPS and WSS (or HTTP and WS without TLS).
+    /// The listen address for HTTP and WebSocket clients.
     #[serde(default = "defaults::client_listen")]
     pub(crate) listen: SocketAddr,
-    /// Whether the client port speaks TLS.
+    /// Whether the client listener uses TLS.
     #[serde(default)]
     pub(crate) tls: ClientTls,
-    /// The certificate for it, PEM, with its chain.
+    /// PEM file with the server certificate and its chain.
     #[serde(default)]
     pub(crate) certificate_file: Option<PathBuf>,
-    /// The key to it, PEM.
+    /// PEM file with the server's private key.
     #[serde(default)]
     pub(crate) private_key_file: Option<PathBuf>,
-    /// Who may register a device.
+    /// The policy for registering new devices.
     #[serde(default)]
     pub(crate) registration: RegistrationPolicy,
-    /// What clients may sign that ask for no challenge.
+    /// Texts that a client may sign to register without requesting a challenge.
     #[serde(default)]
     pub(crate) registration_signature_texts: Vec<String>,
-    /// What tells that a device on WebSocket has a message.
+    /// The way WebSocket clients confirm that they received a message.
     #[serde(default)]
     pub(crate) acknowledgement: Acknowledgement,
-    /// Where clients reach the cluster, one address for all nodes.
+    /// The public URL of the cluster, shared by all nodes.
     #[serde(default)]
     pub(crate) public_url: Option<String>,
-    /// Where clients reach this very node by WebSocket.
+    /// The WebSocket URL that reaches this specific node.
     #[serde(default)]
     pub(crate) websocket_url: Option<String>,
-    /// Proxies that are believed when they say what the client asked for.
+    /// Networks of the reverse proxies whose forwarding headers are trusted.
     #[serde(default = "defaults::trusted_proxies")]
     pub(crate) trusted_proxies: Vec<Subnet>,
-    /// How far `X-MOSA-Timestamp` may be off.
+    /// Maximum difference between `X-MOSA-Timestamp` and the node's clock.
     #[serde(default = "defaults::timestamp_skew", with = "humantime_serde")]
     pub(crate) timestamp_skew: Duration,
-    /// The most connections at a time.
+    /// Maximum number of concurrent client connections.
     #[serde(default = "defaults::max_connections")]
     pub(crate) connections_max: usize,
-    /// What all clients may hold in memory; a quarter of what the system allows when not given.
+    /// Memory budget for all clients together. Defaults to 25% of the process's memory limit.
     #[serde(default)]
     pub(crate) memory_max: Option<Size>,
     /// Percentage of the worker threads that Mosaic and the mesh gateway may each use.
@@ -210,7 +211,7 @@ pub(crate) struct ClientSection {
 }
 
 impl ClientSection {
-    /// The defaults, at another address.
+    /// Returns the default settings with the given listen address.
     pub(crate) fn with_listen(listen: SocketAddr) -> Self {
         Self {
             listen,
@@ -231,24 +232,24 @@ impl ClientSection {
     }
 }
 
-/// Whether the client port speaks TLS.
+/// Whether the client listener uses TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum ClientTls {
-    /// It does.
+    /// Clients must use TLS.
     #[default]
     Required,
-    /// It does not: on loopback alone.
+    /// TLS is disabled. Allowed only on a loopback address.
     Off,
 }
 
-/// How operators talk to this node.
+/// Settings for the admin API.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct AdminSection {
-    /// Where it listens: plain HTTP on loopback, else HTTPS.
+    /// The listen address of the admin API. Uses plain HTTP on loopback and HTTPS elsewhere.
     pub(crate) listen: SocketAddr,
-    /// The file with the operators' token; without it the port stays closed.
+    /// File with the admin token. The admin API is disabled if unset.
     pub(crate) token_file: Option<PathBuf>,
 }
 
@@ -258,19 +259,19 @@ impl Default for AdminSection {
     }
 }
 
-/// Who issues the client port's certificate to the cluster itself.
+/// Settings for obtaining the client listener's certificate with ACME.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct AcmeSection {
-    /// Names under which clients reach the cluster; without one there is nothing to ask for.
+    /// DNS names to request a certificate for. ACME is disabled if empty.
     pub(crate) names: Vec<String>,
-    /// The directory of an authority that speaks ACME.
+    /// The directory URL of the ACME server.
     pub(crate) directory: String,
-    /// Whom it may write to.
+    /// The contact email address given to the certificate authority.
     pub(crate) contact: Option<String>,
-    /// Who signs the authority's own certificate, PEM, where browsers do not know it.
+    /// PEM file with the CA of the ACME server's own certificate, if it is not publicly trusted.
     pub(crate) ca_file: Option<PathBuf>,
-    /// Where the authority looks by plain HTTP; all others are sent to HTTPS from there.
+    /// The listen address for HTTP-01 challenges. Other requests to it are redirected to HTTPS.
     pub(crate) http_listen: Option<SocketAddr>,
 }
 
@@ -281,27 +282,27 @@ impl Default for AcmeSection {
     }
 }
 
-/// Servers by which calls get through home routers.
+/// STUN and TURN servers that let calls traverse NAT.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct CallsSection {
-    /// Those that tell a phone its public address.
+    /// URLs of STUN servers, which let a phone discover its public address.
     pub(crate) stun_urls: Vec<String>,
-    /// Those that carry a call where nothing else gets through.
+    /// URLs of TURN servers, which relay a call if no direct connection is possible.
     pub(crate) turn_urls: Vec<String>,
-    /// The file with the secret that they share with the nodes.
+    /// File with the secret shared between the TURN servers and the nodes.
     pub(crate) turn_secret_file: Option<PathBuf>,
 }
 
-/// How devices that sleep are woken.
+/// Settings for push notifications, which wake sleeping devices.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct PushSection {
-    /// Whether they are.
+    /// Whether push notifications are sent.
     pub(crate) enabled: bool,
-    /// An e-mail address at which push services reach who runs this.
+    /// The operator's email address, given to push services.
     pub(crate) contact: Option<String>,
-    /// Networks in which push services may be beside the Internet.
+    /// Private networks in which push services are allowed, in addition to the Internet.
     pub(crate) networks: Vec<Subnet>,
 }
 
@@ -311,13 +312,14 @@ impl Default for PushSection {
     }
 }
 
-/// How those who watch this node ask how it does, and what it measures.
+/// Settings for the health and metrics endpoints.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct HealthSection {
-    /// A port for it alone, plain HTTP; without one the client port answers.
+    /// A dedicated plain HTTP listen address for health checks and metrics. If unset, the client
+    /// listener serves them.
     pub(crate) listen: Option<SocketAddr>,
-    /// Networks that may read the metrics on the client port.
+    /// Networks that may read the metrics on the client listener.
     pub(crate) watchers: Vec<Subnet>,
 }
 
@@ -327,58 +329,58 @@ impl Default for HealthSection {
     }
 }
 
-/// What clients may do. The cluster forms with it; later its own settings count.
+/// Initial client limits. After the cluster is formed, its stored settings apply instead.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct LimitsSection {
-    /// The content of a message.
+    /// Maximum size of a message's content.
     pub(crate) message_size: Size,
-    /// How long a message waits where its sender says nothing.
+    /// Retention time of a message whose sender sets no TTL.
     #[serde(with = "humantime_serde")]
     pub(crate) ttl_default: Duration,
-    /// How long a sender may let it wait.
+    /// Maximum TTL that a sender may request.
     #[serde(with = "humantime_serde")]
     pub(crate) ttl_max: Duration,
-    /// Requests and frames a second of one device at one node, over a long time.
+    /// Sustained rate limit for requests and frames, per device and node.
     pub(crate) requests_per_second: u32,
-    /// The same at once.
+    /// Burst size of the request rate limit.
     pub(crate) requests_burst: u32,
-    /// Messages that may wait in a mailbox.
+    /// Maximum number of messages in a mailbox.
     pub(crate) mailbox_messages: u32,
-    /// What they may take together.
+    /// Maximum total size of the messages in a mailbox.
     pub(crate) mailbox_size: Size,
-    /// How much of it one sender may fill, in hundredths.
+    /// Percentage of a mailbox that one sender may fill.
     pub(crate) sender_share: u8,
-    /// How much all together who registered within the last day.
+    /// Percentage of a mailbox that all devices less than a day old may fill together.
     pub(crate) newcomers_share: u8,
-    /// Messages that may wait for an id that nobody registered.
+    /// Maximum number of messages stored for an unregistered device id.
     pub(crate) unregistered_messages: u32,
-    /// What they may take together.
+    /// Maximum total size of the messages stored for an unregistered device id.
     pub(crate) unregistered_size: Size,
-    /// Messages of one sender that may wait for others, everywhere together; 0 for no bound.
+    /// Maximum number of stored messages per sender, across the cluster. 0 means unlimited.
     pub(crate) sender_messages: u32,
-    /// What they may take together; 0 for no bound.
+    /// Maximum total size of one sender's stored messages, across the cluster. 0 means unlimited.
     pub(crate) sender_size: Size,
-    /// What files of one sender may take, everywhere together; 0 for no bound.
+    /// Maximum total size of one sender's files, across the cluster. 0 means unlimited.
     pub(crate) sender_files_size: Size,
-    /// How much of all disks those may fill who registered within the last day, in hundredths.
+    /// Percentage of the cluster's disk capacity that devices less than a day old may fill.
     pub(crate) newcomers_room: u8,
-    /// How long a message id is remembered.
+    /// Time for which message ids are remembered to detect duplicates.
     #[serde(with = "humantime_serde")]
     pub(crate) dedup_window: Duration,
-    /// Whether files are taken.
+    /// Whether file uploads are enabled.
     pub(crate) files: bool,
-    /// Whether frames are carried that are never stored.
+    /// Whether ephemeral frames, which are never stored, are forwarded.
     pub(crate) live_frames: bool,
-    /// New devices an hour from one address; 0 for no bound.
+    /// Maximum registrations per hour from one IP address. 0 means unlimited.
     pub(crate) registrations_per_hour: u32,
-    /// The same at once.
+    /// Burst size of the registration rate limit.
     pub(crate) registrations_burst: u32,
-    /// Connections and unfinished requests of one address at one node; 0 for no bound.
+    /// Maximum connections and in-flight requests per IP address and node. 0 means unlimited.
     pub(crate) connections_by_address: u32,
-    /// Networks where many people share an address.
+    /// Networks in which many users share one IP address.
     pub(crate) shared_networks: Vec<Subnet>,
-    /// Networks from which nobody registers or connects.
+    /// Networks from which registrations and connections are rejected.
     pub(crate) banned_networks: Vec<Subnet>,
 }
 
@@ -414,7 +416,7 @@ impl Default for LimitsSection {
 }
 
 impl Config {
-    /// The settings that a cluster forms with.
+    /// Returns the settings with which a new cluster is formed.
     pub(crate) fn initial_settings(&self) -> ClusterSettings {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let limits = &self.limits;
@@ -466,30 +468,30 @@ impl Config {
     }
 }
 
-/// How this node ends.
+/// Settings for graceful shutdown.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct ShutdownSection {
-    /// How long a clean shutdown may take: closing client connections, handing leadership away,
-    /// the last checkpoint.
+    /// Maximum time for a graceful shutdown, including closing client connections, transferring
+    /// leadership and the final checkpoint.
     #[serde(with = "humantime_serde")]
     pub(crate) deadline: Duration,
-    /// How long the node goes on as before, once it is asked to end: balancers that look at something else than `/readyz`
-    /// send it clients for a while.
+    /// Time to keep serving normally after a shutdown signal. Load balancers that do not check
+    /// `/readyz` keep sending clients for a while.
     #[serde(with = "humantime_serde")]
     pub(crate) notice: Duration,
 }
 
 impl Default for ShutdownSection {
     fn default() -> Self {
-        // Two thirds of the 30 s that Kubernetes grants before it kills.
+        // Two thirds of Kubernetes' default termination grace period of 30 s.
         Self { deadline: Duration::from_secs(20), notice: Duration::ZERO }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    //! Configuration: what is read, what is refused and with which words, what is documented.
+    //! Tests of configuration parsing, error messages and the reference documentation.
 
     use std::{collections::BTreeMap, path::Path};
 
@@ -524,7 +526,7 @@ mod tests {
         let environment =
             environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let result = load(&path, environment);
-        // What a person sees: the whole chain, with the directory's name taken out.
+        // Format the full error chain as a user sees it, without the temporary directory.
         result.map_err(|error| {
             format!("{:#}", anyhow::Error::new(error))
                 .replace(&format!("{}/", dir.path().display()), "")
@@ -539,7 +541,10 @@ mod tests {
     fn minimal_file_uses_documented_defaults() {
         let config = load_with(&minimal_config(), &[]).unwrap();
         assert_eq!(config.node.id, 2);
-        assert!(config.node.data_dir.is_absolute(), "paths are relative to the file");
+        assert!(
+            config.node.data_dir.is_absolute(),
+            "paths should be resolved against the file's directory"
+        );
         assert_eq!((config.cluster.shards, config.cluster.replicas), (16, 3));
         assert_eq!(config.cluster.replace_after, Duration::from_secs(600));
         assert_eq!(config.client.listen.to_string(), "0.0.0.0:8443");
@@ -557,7 +562,7 @@ mod tests {
         assert!(config.admin.token_file.is_some_and(|path| path.is_absolute()));
         let error = load_error(&with_token_file("none"));
         assert!(
-            error.contains("`admin.token-file` names none, which is not a readable"),
+            error.contains("`admin.token-file` is set to none, which is not a readable"),
             "{error}"
         );
     }
@@ -598,9 +603,7 @@ mod tests {
              expected u16"
         );
         let error = load_with(&minimal_config(), &[("HELIOGRAPH_CLIENT__LISTN", "x")]).unwrap_err();
-        assert!(
-            error.contains("there is no key `client.listn`; in `client` there are: listen, tls")
-        );
+        assert!(error.contains("unknown key `client.listn`; valid keys in `client`: listen, tls"));
     }
 
     #[test]
@@ -608,11 +611,11 @@ mod tests {
         let cases = [
             (
                 minimal_config() + "tsl = \"off\"\n",
-                "there is no key `client.tsl`; in `client` there are: lis",
+                "unknown key `client.tsl`; valid keys in `client`: lis",
             ),
             (
                 minimal_config() + "[clinet]\n",
-                "there is no section `clinet`; there are: node, cluster, peer",
+                "unknown section `clinet`; valid sections: node, cluster, peer",
             ),
             (minimal_config().replace(NODE, ""), "the section `node` is missing"),
             (minimal_config().replace("id = 2\n", ""), "`node.id` is missing"),
@@ -652,17 +655,17 @@ mod tests {
             ),
             (
                 minimal_config().replace("id = 2\n", "id = 4\n"),
-                "`node.id` is 4, which `cluster.members` do",
+                "`node.id` is 4, which is not in `cluster.members`",
             ),
             (
                 minimal_config().replace("id = 2\n", "id = 4\njoin-token-file = \"t\"\n"),
-                "`node.join-token-file` names t, which is not a readable file",
+                "`node.join-token-file` is set to t, which is not a readable file",
             ),
             (minimal_config().replace("id = 2\n", "id = 0\n"), "`node.id` must be from 1 to 65535"),
-            (minimal_config().replace("id = 3,", "id = 1,"), "names node 1 twice"),
+            (minimal_config().replace("id = 3,", "id = 1,"), "lists node 1 twice"),
             (
                 minimal_config().replace("[fd00::3]", "a.example"),
-                "names the address a.example:7400 twice",
+                "lists the address a.example:7400 twice",
             ),
             (
                 minimal_config().replace("a.example:7400", "a.example"),
@@ -690,11 +693,11 @@ mod tests {
             ),
             (
                 minimal_config().replace(NODE, &format!("replicas = 5\n{NODE}")),
-                "`cluster.replicas` is 5, but `cluster.members` names 3 nodes",
+                "`cluster.replicas` is 5, but `cluster.members` lists only 3 nodes",
             ),
             (
                 minimal_config().replace("certificate-file = \"s.crt\"\n", ""),
-                "`client.certificate-file` is missing; the client port speaks TLS",
+                "`client.certificate-file` is missing; it is required for TLS",
             ),
             (
                 minimal_config().replace("private-key-file = \"s.key\"\n", ""),
@@ -702,7 +705,7 @@ mod tests {
             ),
             (
                 minimal_config().replace("ca.crt", "none.crt"),
-                "`peer.ca-file` names none.crt, which is not",
+                "`peer.ca-file` is set to none.crt, which is not",
             ),
             (
                 minimal_config() + "[storage]\nlog-segment-size = \"1KiB\"\n",
@@ -738,21 +741,24 @@ mod tests {
             ),
             (
                 minimal_config() + "[calls]\nturn-urls = [\"turn:t\"]\n",
-                "needs `calls.turn-secret-file`",
+                "requires `calls.turn-secret-file`",
             ),
-            (minimal_config() + "[mosaic]\nroles = []\n", "`mosaic.roles` must name one of"),
+            (
+                minimal_config() + "[mosaic]\nroles = []\n",
+                "`mosaic.roles` must include at least one of",
+            ),
             (minimal_config() + "[mosaic]\ninbox = \"private\"\n", "`mosaic.inbox` must be"),
             (
                 minimal_config() + "[mosaic]\nurls = [\"https://a.org\"]\n",
-                "`mosaic.urls` must be addresses",
+                "`mosaic.urls` must be URLs",
             ),
             (
                 minimal_config() + "[acme]\nnames = [\"a.org\"]\n",
-                "and `client.certificate-file` as well",
+                "and `client.certificate-file` are both set",
             ),
             (
                 minimal_config().replace(CLIENT, "[client]\n[acme]\nnames = [\"10.0.0.1\"]\n"),
-                "`acme.names` must be names such as",
+                "`acme.names` must be DNS names such as",
             ),
             (
                 minimal_config().replace(
@@ -761,9 +767,15 @@ mod tests {
                 ),
                 "`acme.directory` must begin with",
             ),
-            (minimal_config() + "[log]\nlevel = \"loud=very\"\n", "`log.level` is not a filter"),
-            (minimal_config() + "[log]\nlevel = \"warning\"\n", "`log.level` is not a filter"),
-            (minimal_config() + "[log]\nlevel = \"\"\n", "`log.level` is not a filter"),
+            (
+                minimal_config() + "[log]\nlevel = \"loud=very\"\n",
+                "`log.level` is not a valid filter",
+            ),
+            (
+                minimal_config() + "[log]\nlevel = \"warning\"\n",
+                "`log.level` is not a valid filter",
+            ),
+            (minimal_config() + "[log]\nlevel = \"\"\n", "`log.level` is not a valid filter"),
         ];
         for (text, expected) in cases {
             let error = load_error(&text);
@@ -823,7 +835,8 @@ mod tests {
         );
     }
 
-    /// Every key of `value` with its value; arrays of tables count as one table.
+    /// Flattens `value` into dotted keys and their values. An array of tables is treated as one
+    /// table.
     fn flatten(prefix: &str, value: &Value, out: &mut BTreeMap<String, String>) {
         match value {
             Value::Object(map) => {
@@ -850,7 +863,7 @@ mod tests {
         flatten("", &config, &mut keys);
         for (key, value) in &mut keys {
             let table_key = key.split('.').next_back().unwrap_or_default();
-            // What the minimal file had to give.
+            // A key that the minimal file must set is documented as required.
             let is_optional = key.starts_with("client.") || key.starts_with("acme.");
             if minimal_config().contains(&format!("{table_key} = ")) && !is_optional {
                 *value = "required".to_owned();
@@ -870,7 +883,7 @@ mod tests {
                 (key.to_owned(), default.to_owned())
             })
             .collect();
-        // A duration is the same in many words.
+        // Normalize durations, because the same value can be written in several ways.
         let normalize = |values: BTreeMap<String, String>| -> BTreeMap<String, String> {
             let normalize = |text: String| match humantime::parse_duration(text.trim_matches('"')) {
                 Ok(time) => format!("{time:?}"),

@@ -1,4 +1,4 @@
-//! How Mosaic clients reach this node, and what it is to them.
+//! The `[mosaic]` configuration section.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 use super::Size;
 use crate::frontends::{InboxPolicy, StorageLimits, UserPolicy};
 
-/// The Mosaic server.
+/// Settings for the Mosaic frontend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct MosaicSection {
-    /// Where clients reach this node by QUIC (UDP) and TCP; without it there is no Mosaic server.
+    /// The listen address for QUIC (UDP) and TCP. Mosaic is disabled if unset.
     pub(crate) listen: Option<SocketAddr>,
-    /// What the server is to its users; the same on every node.
+    /// The Mosaic roles that the server provides. Must be the same on every node.
     pub(crate) roles: BTreeSet<ServerRole>,
-    /// Who they are; the same on every node.
+    /// The policy for which users the server hosts. Must be the same on every node.
     pub(crate) users: UserPolicy,
-    /// Who reads what strangers answer them; the same on every node.
+    /// The policy for who may read replies from non-users. Must be the same on every node.
     pub(crate) inbox: InboxPolicy,
-    /// How clients reach the cluster from the Internet; the same on every node.
+    /// The public Mosaic URLs of the cluster. Must be the same on every node.
     pub(crate) urls: Vec<String>,
-    /// Nodes through which it gets into the DHT of BitTorrent; without any it stays out.
+    /// Bootstrap nodes of the BitTorrent DHT. The DHT is not used if empty.
     pub(crate) dht: Vec<String>,
     /// The disk usage, in percent, at which Mosaic begins to reject new data.
     pub(crate) disk_share: u8,
@@ -60,7 +60,8 @@ impl MosaicSection {
         }
     }
 
-    /// Whether strangers' answers are to be withheld where nobody is a stranger.
+    /// Returns `true` if a restrictive inbox policy has no effect because the server is an outbox
+    /// for all users.
     pub(super) fn has_ineffective_inbox_policy(&self) -> bool {
         self.inbox != InboxPolicy::Public
             && self.users == UserPolicy::Everybody

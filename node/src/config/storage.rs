@@ -1,4 +1,4 @@
-//! What a node keeps on disk, and for how long.
+//! The `[storage]` configuration section.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -6,39 +6,42 @@ use heliograph_cluster::{CheckpointConfig, ScrubConfig};
 use heliograph_cluster_api::Size;
 use serde::{Deserialize, Serialize};
 
-/// What this node keeps on disk.
+/// Settings for on-disk storage.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct StorageSection {
-    /// The size of one file of the log.
+    /// Size of one log segment file.
     pub(crate) log_segment_size: Size,
-    /// sled's page cache.
+    /// Size of sled's page cache.
     pub(crate) state_cache_size: Size,
-    /// How long changes stay out of the state database at most: what a start replays.
+    /// Maximum time before a change is checkpointed to the state store. Limits log replay at
+    /// startup.
     #[serde(with = "humantime_serde")]
     pub(crate) checkpoint_age: Duration,
-    /// How old a changed shard's snapshot becomes at most.
+    /// Maximum age of the snapshot of a shard that has changed.
     #[serde(with = "humantime_serde")]
     pub(crate) snapshot_age: Duration,
-    /// How much log of all shards lies behind their snapshots, unless the state is larger.
+    /// Total log size that all shards may accumulate after their snapshots. The state size applies
+    /// instead if it is larger.
     pub(crate) snapshot_log_size: Size,
-    /// With less free space than this the node takes no new messages and leads nothing.
+    /// Minimum free disk space. Below it, the node rejects new messages and gives up its
+    /// leaderships.
     pub(crate) disk_free_min: Size,
-    /// How often all of it is read to find damage.
+    /// Interval between scrubs, which read all stored data to detect corruption.
     #[serde(with = "humantime_serde")]
     pub(crate) scrub_interval: Duration,
-    /// How fast, per second.
+    /// Maximum amount of data that a scrub reads per second.
     pub(crate) scrub_rate: Size,
-    /// How long a storage key seals before it is replaced and destroyed.
+    /// Interval at which the storage encryption key is replaced and the old key is destroyed.
     #[serde(with = "humantime_serde")]
     pub(crate) key_epoch: Duration,
-    /// Where the storage keys lie; in the data directory when left out.
+    /// Directory of the storage keys. Defaults to a subdirectory of the data directory.
     pub(crate) key_dir: Option<PathBuf>,
 }
 
 impl Default for StorageSection {
     fn default() -> Self {
-        // 64 MiB: design decision 7. A small page cache: the overlay holds what is hot.
+        // The page cache can be small because the in-memory overlay holds the hot rows.
         let checkpoint = CheckpointConfig::default();
         let scrub = ScrubConfig::default();
         Self {
@@ -47,12 +50,13 @@ impl Default for StorageSection {
             checkpoint_age: checkpoint.max_age,
             snapshot_age: checkpoint.max_snapshot_age,
             snapshot_log_size: Size(checkpoint.snapshot_log_bytes),
-            // Several segments of the log, a snapshot or two and a checkpoint: what is under way
-            // when the guard falls still fits.
+            // Leaves space for writes in progress when the limit is reached: several log segments,
+            // one or two snapshots and a checkpoint.
             disk_free_min: Size::mib(512),
             scrub_interval: scrub.interval,
             scrub_rate: Size(scrub.bytes_per_second),
-            // What was acknowledged yesterday is gone; what waits is written anew once a day.
+            // Daily rotation makes messages acknowledged yesterday unrecoverable. Pending messages
+            // are re-encrypted once a day.
             key_epoch: Duration::from_secs(24 * 60 * 60),
             key_dir: None,
         }

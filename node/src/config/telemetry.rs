@@ -1,25 +1,27 @@
-//! What a node tells about itself.
+//! The `[log]` and `[traces]` configuration sections.
 
 use serde::{Deserialize, Serialize};
 
-/// What this node tells about itself.
+/// Logging settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct LogSection {
-    /// What is logged: a level, or per module as in `info,heliograph_cluster=debug`.
+    /// The log filter: a level, or per-module levels such as `info,heliograph_cluster=debug`.
     pub(crate) level: String,
-    /// How.
+    /// The output format of log lines.
     pub(crate) format: LogFormat,
 }
 
 impl Default for LogSection {
     fn default() -> Self {
-        // openraft tells at info what we tell in our own words, and warns twice a second and group of
-        // every peer that is away. That a Raft has ended, which its handle tells as an error of every
-        // late call, we tell ourselves.
-        // Refused changes of membership are repeated by the next leader.
-        // ractor tells only that actors begin and end, and keeps a span of each of them, entered at every
-        // step.
+        // Silence noisy dependencies:
+        //
+        // - openraft's info events duplicate ours. It also warns twice per second and group about
+        //   each unreachable peer.
+        // - openraft logs an error for every call to a stopped Raft instance. We log the stop
+        //   ourselves.
+        // - Rejected membership changes are retried by the next leader.
+        // - ractor only logs actor starts and stops, and enters a span for every actor step.
         Self {
             level: [
                 "info",
@@ -35,30 +37,30 @@ impl Default for LogSection {
     }
 }
 
-/// How single messages are followed, to see where their time goes.
+/// Settings for tracing individual messages with OpenTelemetry.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct TracesSection {
-    /// Where a collector takes OTLP over HTTP; nothing is followed without one.
+    /// The URL of an OTLP/HTTP collector. Tracing is disabled if unset.
     pub(crate) collector_url: Option<String>,
-    /// Which share of all messages is followed, 0 to 1; the same on every node.
+    /// Fraction of messages to trace, from 0 to 1. Must be the same on every node.
     pub(crate) ratio: f64,
 }
 
 impl Default for TracesSection {
     fn default() -> Self {
-        // A busy cluster has hundreds a second.
+        // Sampling 1% still yields hundreds of traces per second on a busy cluster.
         Self { collector_url: None, ratio: 0.01 }
     }
 }
 
-/// How log lines look.
+/// The output format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum LogFormat {
-    /// Text for people, with colours on a terminal.
+    /// Human-readable text, colored on a terminal.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }

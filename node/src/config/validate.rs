@@ -1,4 +1,4 @@
-//! What types cannot check: values that are well formed and still cannot work together.
+//! Validation of configuration values: ranges, combinations of keys and referenced files.
 
 use std::{
     collections::BTreeSet,
@@ -13,57 +13,61 @@ use heliograph_mosaic_wire::{MAX_BOOTSTRAP_BYTES, format_server_urls};
 use super::{CallsSection, ClientTls, Config, Size, TracesSection};
 use crate::{cluster_id, data_dir::DataDir};
 
-/// The most shards a cluster has (design decision 1).
+/// Maximum number of shards in a cluster.
 const MAX_SHARDS: u16 = 256;
-/// The most threads that serve: past it somebody took the setting for another one.
+/// Maximum number of worker threads. A higher value is almost certainly a mistake.
 const MAX_WORKER_THREADS: u16 = 1024;
-/// Shorter, restarts alone would move replicas.
+/// Minimum of `cluster.replace-after`. With less, an ordinary restart would move replicas.
 const MIN_REPLACE_AFTER: Duration = Duration::from_secs(10);
-/// The replicas a shard can have: odd numbers alone survive one failure more than they cost; 1 is
-/// for trying out.
+/// Allowed replica counts. An even count tolerates no more failures than the odd count below it. 1
+/// is for evaluation.
 const VALID_REPLICA_COUNTS: [u8; 3] = [1, 3, 5];
-/// The bounds of a log segment: smaller ones roll too often, larger ones are freed too late.
+/// Allowed log segment sizes. Smaller segments roll over too often, and larger ones are freed too
+/// late.
 const SEGMENT_SIZE_RANGE: [Size; 2] = [Size::mib(1), Size::mib(1024)];
-/// The least page cache that sled works with at a bearable speed.
+/// Minimum page cache size at which sled performs acceptably.
 const MIN_CACHE_SIZE: Size = Size::mib(1);
-/// The least memory for clients: several of the largest answers.
+/// Minimum client memory budget, enough for several maximum-size responses.
 const MIN_CLIENT_MEMORY: Size = Size(heliograph_server::MIN_MEMORY_BYTES as u64);
-/// Ten years. Timers cannot overflow with it, and no operator needs more.
+/// Maximum retention of anonymous data. Timers cannot overflow at 10 years, and no operator needs
+/// more.
 const MAX_RETENTION: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
-/// The longest shutdown: past it the supervisor's own patience (systemd: 90 s) decides anyhow.
+/// Maximum shutdown deadline. The supervisor's own timeout (90 s in systemd) usually expires first.
 const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The longest key epoch: past it nobody can call it forgetting.
+/// Maximum key rotation interval. With a longer one, deleted data would stay recoverable for too
+/// long.
 const MAX_KEY_EPOCH: Duration = Duration::from_secs(90 * 86_400);
 
-/// The longest time between two scrubs: damage that waits longer may meet a second one.
+/// Maximum scrub interval. A longer one risks a second corruption before the first is repaired.
 const MAX_SCRUB_INTERVAL: Duration = Duration::from_secs(30 * 86_400);
 
-/// A value that cannot work. Each names the key and the fix.
+/// An invalid configuration value. Every message names the key first, then the fix.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum ValidationError {
-    /// The cluster id is not 16 bytes of hex.
+    /// The cluster id is not 32 hexadecimal digits.
     #[error(
-        "`cluster.id` must be 32 hexadecimal digits; take it from the cluster.toml that `heliograph init-tls` wrote"
+        "`cluster.id` must be 32 hexadecimal digits; copy it from the cluster.toml created by \
+         `heliograph init-tls`"
     )]
     ClusterId,
     /// A node id is zero.
     #[error("`{key}` must be from 1 to 65535")]
     NodeIdZero {
-        /// Which key.
+        /// The configuration key.
         key: &'static str,
     },
     /// Two members share an id.
-    #[error("`cluster.members` names node {id} twice; each id once")]
+    #[error("`cluster.members` lists node {id} twice; node ids must be unique")]
     DuplicateMember {
-        /// Which.
+        /// The duplicate node id.
         id: u16,
     },
     /// Two members share an address.
-    #[error("`cluster.members` names the address {address} twice; each node has its own")]
+    #[error("`cluster.members` lists the address {address} twice; addresses must be unique")]
     DuplicateAddress {
-        /// Which.
+        /// The duplicate address.
         address: String,
     },
     /// A member's address is not host:port.
@@ -71,84 +75,94 @@ pub(crate) enum ValidationError {
         "`cluster.members`: \"{address}\" is not an address; write host:port, for example relay-1.example.org:7400"
     )]
     InvalidAddress {
-        /// Which.
+        /// The invalid address.
         address: String,
     },
-    /// This node is no first member, has not joined, and brings no token.
+    /// This node is not an initial member, has not joined, and has no join token.
     #[error(
-        "`node.id` is {id}, which `cluster.members` does not name; a node that is to join needs `node.join-token-file`, with the token that `heliograph cluster join {id}` printed"
+        "`node.id` is {id}, which is not in `cluster.members`; to join the cluster, set \
+         `node.join-token-file` to a file with the token printed by `heliograph cluster join \
+         {id}`"
     )]
     NotMember {
-        /// This node.
+        /// The configured node id.
         id: u16,
     },
     /// The number of threads is out of range.
     #[error(
-        "`node.worker-threads` must be from 1 to {MAX_WORKER_THREADS}; without it there is one for each processor"
+        "`node.worker-threads` must be from 1 to {MAX_WORKER_THREADS}; omit it to use one \
+         thread per CPU"
     )]
     WorkerThreads,
     /// The number of shards is out of range.
     #[error("`cluster.shards` must be from 1 to {MAX_SHARDS}")]
     Shards,
-    /// The number of replicas is not one that works.
+    /// The replica count is not 1, 3 or 5.
     #[error("`cluster.replicas` must be 1, 3 or 5")]
     Replicas,
-    /// Nodes would be replaced while they restart.
-    #[error("`cluster.replace-after` must be at least \"10s\": a restart takes some seconds")]
+    /// The replacement delay is so short that a restart would trigger it.
+    #[error(
+        "`cluster.replace-after` must be at least \"10s\", so that a restarting node is not \
+         replaced"
+    )]
     ReplaceAfter,
     /// There are fewer members than replicas.
     #[error(
-        "`cluster.replicas` is {replicas}, but `cluster.members` names {members} nodes; name at least as many"
+        "`cluster.replicas` is {replicas}, but `cluster.members` lists only {members} nodes; \
+         add members or reduce the replica count"
     )]
     TooFewMembers {
-        /// Wanted replicas.
+        /// The configured replica count.
         replicas: u8,
-        /// Known members.
+        /// The number of configured members.
         members: usize,
     },
-    /// Plain HTTP on an address that others can reach.
+    /// TLS is disabled on a non-loopback address.
     #[error(
-        "`client.tls` is \"off\", but `client.listen` is {listen}, which is not loopback; without TLS API keys would cross the network in the clear: listen on 127.0.0.1, or set `client.certificate-file` and `client.private-key-file`"
+        "`client.tls` is \"off\", but `client.listen` is {listen}, which is not loopback, so \
+         API keys would be sent unencrypted; listen on 127.0.0.1, or enable TLS with \
+         `client.certificate-file` and `client.private-key-file`"
     )]
     PlainHttp {
-        /// Where it would listen.
+        /// The configured listen address.
         listen: SocketAddr,
     },
-    /// TLS without a certificate.
+    /// TLS is enabled, but the certificate or private key is not configured.
     #[error(
-        "`{key}` is missing; the client port speaks TLS (for a try on loopback set `client.tls = \"off\"`)"
+        "`{key}` is missing; it is required for TLS (to test on loopback without TLS, set \
+         `client.tls = \"off\"`)"
     )]
     MissingCertificate {
-        /// Which key.
+        /// The configuration key.
         key: &'static str,
     },
-    /// A file that is named is not there.
-    #[error("`{key}` names {path}, which is not a readable file")]
+    /// A configured file is missing or unreadable.
+    #[error("`{key}` is set to {path}, which is not a readable file")]
     UnreadableFile {
-        /// Which key.
+        /// The configuration key.
         key: &'static str,
-        /// The file.
+        /// The configured path.
         path: PathBuf,
     },
-    /// A size is out of its bounds.
+    /// A size is out of range.
     #[error("`{key}` must be from {min} to {max}")]
     SizeOutOfRange {
-        /// Which key.
+        /// The configuration key.
         key: &'static str,
-        /// Least.
+        /// The smallest valid size.
         min: Size,
-        /// Most.
+        /// The largest valid size.
         max: Size,
     },
-    /// A duration is out of its bounds.
+    /// A duration is out of range.
     #[error("`{key}` must be from \"1s\" to \"{max_seconds}s\"")]
     DurationOutOfRange {
-        /// Which key.
+        /// The configuration key.
         key: &'static str,
-        /// Most, in seconds.
+        /// The longest valid duration, in seconds.
         max_seconds: u64,
     },
-    /// Nobody could connect.
+    /// The connection limit is zero.
     #[error("`client.connections-max` must be at least 1")]
     Connections,
     /// A percentage is out of range.
@@ -161,59 +175,62 @@ pub(crate) enum ValidationError {
         /// The smallest valid value.
         min: u8,
     },
-    /// A certificate for no name, or for a kind of name that cannot be proven.
-    #[error("`acme.names` must be names such as \"relay.example.org\"")]
+    /// An ACME name is not a fully qualified DNS name.
+    #[error("`acme.names` must be DNS names such as \"relay.example.org\"")]
     AcmeNames,
-    /// A collector that is not asked over HTTP.
+    /// The trace collector URL is not HTTP or HTTPS.
     #[error(
         "`traces.collector-url` must begin with \"http://\" or \"https://\", as in \"http://127.0.0.1:4318\""
     )]
     CollectorUrl,
-    /// No share of all messages.
-    #[error("`traces.ratio` must be between 0 and 1: which share of all messages is followed")]
+    /// The trace sampling ratio is out of range.
+    #[error("`traces.ratio` must be between 0 and 1 (the fraction of messages to trace)")]
     TracesRatio,
-    /// An authority that is not asked over HTTPS.
+    /// The ACME directory URL is not HTTPS.
     #[error("`acme.directory` must begin with \"https://\"")]
     AcmeDirectory,
-    /// The client port would have two certificates, or none to show.
-    #[error(
-        "`acme.names` is set, and `{key}` as well: leave one of them out, since the client port has one certificate"
-    )]
+    /// ACME is combined with a certificate file or with disabled TLS.
+    #[error("`acme.names` and `{key}` are both set, but cannot be combined; remove one of them")]
     AcmeConflict {
-        /// Which key.
+        /// The key that conflicts with `acme.names`.
         key: &'static str,
     },
-    /// Whoever knows the address could have their traffic carried.
+    /// TURN servers are configured without a secret, so anyone could relay traffic through them.
     #[error(
-        "`calls.turn-urls` needs `calls.turn-secret-file`, which coturn has as static-auth-secret"
+        "`calls.turn-urls` requires `calls.turn-secret-file`, which must contain coturn's \
+         static-auth-secret"
     )]
     MissingTurnSecret,
-    /// The Mosaic server would take nothing.
+    /// The list of Mosaic roles is empty.
     #[error(
-        "`mosaic.roles` must name one of outbox, inbox and encryption; without `mosaic.listen` there is no such server"
+        "`mosaic.roles` must include at least one of outbox, inbox and encryption; to disable \
+         Mosaic, remove `mosaic.listen`"
     )]
     MosaicRoles,
-    /// It would withhold nothing.
+    /// The Mosaic inbox policy would have no effect.
     #[error(
-        "`mosaic.inbox` must be \"public\" where the server is everybody's outbox; set `mosaic.users = \"added\"`, or leave \"outbox\" out of `mosaic.roles`"
+        "`mosaic.inbox` must be \"public\" if the server is an outbox for all users; set \
+         `mosaic.users = \"added\"`, or remove \"outbox\" from `mosaic.roles`"
     )]
     MosaicInbox,
-    /// Clients could not come there, or nobody tells as much.
+    /// A Mosaic URL is invalid, or the URLs are too long to publish.
     #[error(
-        "`mosaic.urls` must be addresses such as mosaic://relay.example.org:1320 (also mosaictcp:// and mosaicwss://), {MAX_BOOTSTRAP_BYTES} characters together"
+        "`mosaic.urls` must be URLs such as mosaic://relay.example.org:1320 (or mosaictcp:// or \
+         mosaicwss://), with at most {MAX_BOOTSTRAP_BYTES} characters in total"
     )]
     MosaicUrls,
-    /// Clients could do too much, or nothing.
+    /// An initial cluster setting is out of range.
     #[error("`{}.{}` must be {}", section_for_setting(.0.setting), .0.setting, .0.bounds)]
     Limit(SettingError),
     /// The log level cannot be parsed.
     #[error(
-        "`log.level` is not a filter; write a level (error, warn, info, debug, trace) or e.g. \"info,heliograph_cluster=debug\""
+        "`log.level` is not a valid filter; use a level (error, warn, info, debug, trace) or \
+         per-module levels such as \"info,heliograph_cluster=debug\""
     )]
     LogLevel,
 }
 
-/// Where the file has what a cluster forms with.
+/// Returns the configuration section that holds the initial value of a cluster setting.
 fn section_for_setting(setting: &str) -> &'static str {
     match setting {
         "timestamp-skew" => "client",
@@ -222,7 +239,7 @@ fn section_for_setting(setting: &str) -> &'static str {
     }
 }
 
-/// Checks the whole.
+/// Validates the whole configuration and returns the first error.
 pub(super) fn validate(config: &Config) -> Result<(), ValidationError> {
     validate_cluster(config)?;
     validate_client(config)?;
@@ -280,7 +297,7 @@ fn validate_cluster(config: &Config) -> Result<(), ValidationError> {
     Ok(())
 }
 
-/// Whether `text` is a DNS name or an IP address.
+/// Returns `true` if `text` is a DNS name or an IP address.
 pub(crate) fn is_host(text: &str) -> bool {
     let is_dns_name = !text.is_empty()
         && text.len() <= 253
@@ -403,7 +420,7 @@ fn validate_traces(traces: &TracesSection) -> Result<(), ValidationError> {
 
 fn validate_acme(config: &Config) -> Result<(), ValidationError> {
     let (acme, client) = (&config.acme, &config.client);
-    // Addresses are no names, and nobody on the Internet is called by one word.
+    // Reject IP addresses and single-label names, which are not public DNS names.
     let is_name =
         |name: &String| is_host(name) && name.contains('.') && name.parse::<IpAddr>().is_err();
     if !acme.names.iter().all(is_name) {
@@ -441,7 +458,7 @@ fn validate_files(config: &Config) -> Result<(), ValidationError> {
         ("client.private-key-file", config.client.private_key_file.as_ref()),
     ];
     let token = ("admin.token-file", config.admin.token_file.as_ref());
-    // Whoever has joined needs its token no more, and the first members never had one.
+    // Initial members and nodes that have already joined do not need a join token.
     let is_member = config.cluster.members.iter().any(|member| member.id == config.node.id);
     let is_token_optional = is_member || DataDir::is_initialized(&config.node.data_dir);
     let join_token = config.node.join_token_file.as_ref().filter(|_| !is_token_optional);

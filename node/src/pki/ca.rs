@@ -1,4 +1,4 @@
-//! A certificate authority: makes itself, and signs nodes or client ports.
+//! A certificate authority that signs node and server certificates.
 
 use std::time::Duration;
 
@@ -10,29 +10,29 @@ use rcgen::{
 use super::certificate;
 use crate::{cli::init_tls::renewal, clock::SECS_PER_DAY};
 
-/// How long an authority is good: replacing one touches every node, so seldom.
+/// Lifetime of a CA, in days. It is long because replacing a CA affects every node.
 const CA_VALIDITY_DAYS: u64 = 3_650;
-/// How long what it signs is good at most. 397 days: the longest that common clients accept of a
-/// server.
+/// Maximum lifetime of a leaf certificate. Common clients reject server certificates valid for more
+/// than 397 days.
 pub(crate) const LEAF_VALIDITY_DAYS: u64 = 397;
-/// How far a certificate reaches back: clocks of machines differ.
+/// Time by which new certificates are backdated, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(3_600);
 
-/// A certificate and its key, PEM.
+/// A certificate and its private key, in PEM format.
 #[derive(Clone)]
 pub(crate) struct CertifiedKeyPem {
-    /// The certificate.
+    /// The PEM-encoded certificate.
     pub(crate) certificate: String,
-    /// The key.
+    /// The PEM-encoded private key.
     pub(crate) key: String,
 }
 
-/// From when on and how long a certificate is good.
+/// The validity period of a certificate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Validity {
-    /// Since the Unix epoch.
+    /// The start of the validity period, as time since the Unix epoch.
     pub(crate) start: Duration,
-    /// How many days.
+    /// The length of the validity period, in days.
     pub(crate) days: u64,
 }
 
@@ -45,19 +45,19 @@ impl From<Duration> for Validity {
 /// A certificate authority.
 pub(crate) struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
-    /// When it ends, since the Unix epoch: nothing that it signs is good for longer.
+    /// The CA's expiry, as time since the Unix epoch. Certificates that it signs expire no later.
     not_after: Duration,
 }
 
 impl CertificateAuthority {
-    /// Makes a new one, named `name`, at `now` (since the Unix epoch).
+    /// Creates a self-signed CA named `name`. `now` is the time since the Unix epoch.
     pub(crate) fn create(
         name: &str,
         now: Duration,
     ) -> Result<(Self, CertifiedKeyPem), rcgen::Error> {
         let not_after = now + Duration::from_secs(CA_VALIDITY_DAYS * SECS_PER_DAY);
         let mut params = base_params(name, Vec::new(), now, not_after)?;
-        // It signs leaves alone.
+        // A path length of 0 forbids intermediate CAs.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = generate_key()?;
@@ -67,7 +67,8 @@ impl CertificateAuthority {
         Ok((Self::load(&pair)?, pair))
     }
 
-    /// Takes an existing one: the first in its file, where a former one stands behind it.
+    /// Loads an existing CA. Uses the first certificate in the PEM text, which may also contain a
+    /// previous CA.
     pub(crate) fn load(pair: &CertifiedKeyPem) -> Result<Self, rcgen::Error> {
         let key = KeyPair::from_pem(&pair.key)?;
         let not_after = certificate::earliest_expiry(
@@ -78,19 +79,21 @@ impl CertificateAuthority {
         Ok(Self { issuer, not_after: Duration::from_secs(not_after) })
     }
 
-    /// Signs a node: it dials and it is dialled, so both usages.
+    /// Signs a node certificate for both server and client authentication, because nodes accept and
+    /// open connections.
     pub(crate) fn sign_node(
         &self,
         dns_name: String,
         validity: Validity,
     ) -> Result<CertifiedKeyPem, rcgen::Error> {
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        // A common name holds 64 characters, the DNS name has more: the first label is enough.
+        // The DNS name can exceed the 64-character limit of a common name, so use only its first
+        // label.
         let common_name = dns_name.split('.').next().unwrap_or_default().to_owned();
         self.sign(&common_name, vec![dns_name], usages, validity)
     }
 
-    /// Signs a client port that is reached by `hosts`.
+    /// Signs a server certificate for a client listener with the given host names.
     pub(crate) fn sign_server(
         &self,
         common_name: &str,
@@ -119,7 +122,7 @@ impl CertificateAuthority {
     }
 }
 
-/// P-256: rustls, browsers, curl and phones all take it; not all of them take Ed25519.
+/// Generates a P-256 key. Unlike Ed25519, P-256 works with rustls, browsers, curl and phones.
 fn generate_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }

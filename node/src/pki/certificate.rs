@@ -1,19 +1,20 @@
-//! Reads what certificates say: until when they are good, and for whom.
+//! Reads validity periods and host names from X.509 certificates.
 
 use std::net::IpAddr;
 
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
-/// From when on it is said that a certificate ends, in days before: time enough to renew it by hand, also in holidays.
+/// Number of days before expiry at which warnings start. Leaves time for a manual renewal, even
+/// during holidays.
 pub(crate) const EXPIRY_WARNING_DAYS: u64 = 30;
 
-/// Why a certificate cannot be read.
+/// Error returned when PEM data contains no valid certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("there is no certificate in PEM")]
+#[error("no valid PEM certificate found")]
 pub(crate) struct ParseCertificateError;
 
-/// When the first of the certificates in `pem` ends, in seconds since the Unix epoch.
+/// Returns the earliest expiry of the certificates in `pem`, in Unix seconds.
 pub(crate) fn earliest_expiry(pem: &[u8]) -> Result<u64, ParseCertificateError> {
     let mut earliest: Option<u64> = None;
     for certificate in CertificateDer::pem_slice_iter(pem) {
@@ -26,7 +27,7 @@ pub(crate) fn earliest_expiry(pem: &[u8]) -> Result<u64, ParseCertificateError> 
     earliest.ok_or(ParseCertificateError)
 }
 
-/// From when on the first certificate in `pem` is good, in seconds since the Unix epoch.
+/// Returns the start of validity of the first certificate in `pem`, in Unix seconds.
 pub(crate) fn not_before(pem: &[u8]) -> Result<u64, ParseCertificateError> {
     let certificate = CertificateDer::from_pem_slice(pem).map_err(|_| ParseCertificateError)?;
     let (_, certificate) =
@@ -34,7 +35,7 @@ pub(crate) fn not_before(pem: &[u8]) -> Result<u64, ParseCertificateError> {
     Ok(u64::try_from(certificate.validity().not_before.timestamp()).unwrap_or(0))
 }
 
-/// The host names and addresses of the first certificate in `pem`.
+/// Returns the DNS names and IP addresses of the first certificate in `pem`.
 pub(crate) fn hosts(pem: &[u8]) -> Result<Vec<String>, ParseCertificateError> {
     let certificate = CertificateDer::from_pem_slice(pem).map_err(|_| ParseCertificateError)?;
     let (_, certificate) =

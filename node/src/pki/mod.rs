@@ -1,8 +1,8 @@
-//! Certificates of a cluster: `heliograph init-tls`.
+//! Certificate authorities and certificates of a cluster.
 //!
-//! Two authorities, so that a certificate of the client port never passes for a node:
-//! the *cluster CA* signs nodes (peers prove themselves with mutual TLS), the *client CA* signs
-//! server certificates of the client port, for clusters that have no public name.
+//! A cluster has two CAs, so that a client listener's certificate can never authenticate a node.
+//! The *cluster CA* signs node certificates for mutual TLS between peers. The *client CA* signs
+//! server certificates for clusters without a public DNS name.
 
 pub(crate) mod ca;
 pub(crate) mod certificate;
@@ -12,7 +12,7 @@ pub(crate) use crate::cli::init_tls::args::{InitTlsArgs, NodeSpec};
 
 #[cfg(test)]
 mod tests {
-    //! The material of `init-tls`: proven by rustls handshakes, and refused where it must be.
+    //! Tests of the certificates created by `init-tls`, using rustls handshakes.
 
     use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc, time::Duration};
 
@@ -62,7 +62,7 @@ mod tests {
         Arc::new(rustls::crypto::ring::default_provider())
     }
 
-    /// A time `days` from now, for the verifiers.
+    /// A clock for certificate verification that is the given number of days ahead.
     #[derive(Debug)]
     struct FutureClock(u64);
 
@@ -78,7 +78,8 @@ mod tests {
         client: Arc<ClientConfig>,
     }
 
-    /// Node `server` answers, node `client` dials, `days` from now.
+    /// Builds TLS configurations for node `client` connecting to node `server`, `days` days from
+    /// now.
     fn peer_configs(dir: &Path, server: &str, client: &str, days: u64) -> TlsConfigs {
         let store = roots(dir, "cluster-ca");
         let verifier =
@@ -100,7 +101,8 @@ mod tests {
         TlsConfigs { server: Arc::new(server_config), client: Arc::new(client_config) }
     }
 
-    /// The client port of a node, and a client that trusts the client CA.
+    /// Builds TLS configurations for a node's client listener and a client that trusts the client
+    /// CA.
     fn client_port_configs(dir: &Path, server: &str) -> TlsConfigs {
         let server_config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
@@ -116,7 +118,7 @@ mod tests {
         TlsConfigs { server: Arc::new(server_config), client: Arc::new(client_config) }
     }
 
-    /// A handshake in memory; both sides must be content.
+    /// Performs an in-memory TLS handshake. Fails if either side rejects it.
     fn handshake(configs: &TlsConfigs, name: &str) -> Result<(), rustls::Error> {
         let name = ServerName::try_from(name.to_owned()).unwrap();
         let mut client = ClientConnection::new(configs.client.clone(), name)?;
@@ -177,7 +179,8 @@ mod tests {
         handshake(&configs, "10.0.0.1").unwrap();
         handshake(&configs, "10.0.0.2").unwrap_err();
         handshake(&client_port_configs(dir.path(), "node-2-https"), "::1").unwrap();
-        // The other authority's certificate is no front door, and a front door's is no node.
+        // A node certificate is not valid for the client listener, and a client listener's
+        // certificate is not valid for a node.
         handshake(&client_port_configs(dir.path(), "node-1"), "localhost").unwrap_err();
         let TlsConfigs { client, .. } = peer_configs(dir.path(), "node-1", "node-1-https", 0);
         let TlsConfigs { server, .. } = peer_configs(dir.path(), "node-1", "node-2", 0);
@@ -238,7 +241,7 @@ mod tests {
             handshake(&configs, &node_dns_name(NodeId(1), CLUSTER_ID)).unwrap();
             handshake(&client_port_configs(dir.path(), "node-1-https"), "localhost").unwrap();
         };
-        // Who was interrupted does it again.
+        // An interrupted CA rotation must be safe to run again.
         for _ in 0..2 {
             renewal::rotate_cas(dir.path(), clock::since_epoch()).unwrap();
             assert_handshakes_succeed();

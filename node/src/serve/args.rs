@@ -1,4 +1,4 @@
-//! The command line of `serve`.
+//! Command-line arguments of `serve`.
 
 use std::path::PathBuf;
 
@@ -6,17 +6,19 @@ use clap::Args;
 
 /// Arguments of `serve`.
 #[derive(Debug, Args)]
-#[command(after_help = "Every key of the file can be overridden from the environment: \
-    HELIOGRAPH_CLIENT__LISTEN=… sets client.listen, HELIOGRAPH_NODE__DATA_DIR=… sets \
-    node.data-dir. The keys are listed in docs/operations.md.")]
+#[command(
+    after_help = "Environment variables override any key in the file. For example, HELIOGRAPH_CLIENT__LISTEN \
+     sets client.listen and HELIOGRAPH_NODE__DATA_DIR sets node.data-dir. All keys are listed \
+     in docs/operations.md."
+)]
 pub(crate) struct ServeArgs {
-    /// The configuration file (TOML)
+    /// Path of the TOML configuration file
     #[arg(long, value_name = "FILE")]
     pub(crate) config: PathBuf,
-    /// Check the configuration and the files it names, then end
+    /// Validate the configuration and the files it references, then exit
     #[arg(long)]
     pub(crate) check: bool,
-    /// Shut down when standard input ends: how `dev` makes sure that no node outlives it
+    /// Shut down when standard input is closed (used by `dev` so that no node outlives it)
     #[arg(long, hide = true)]
     pub(crate) until_stdin_ends: bool,
 }

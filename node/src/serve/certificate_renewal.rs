@@ -1,4 +1,4 @@
-//! Renews this node's certificate long before it ends, where the cluster has the authority that signs nodes in its care.
+//! Automatic renewal of the node certificate, if the cluster CA is stored in the cluster.
 
 use std::{
     fs,
@@ -26,19 +26,22 @@ use crate::{
     },
 };
 
-/// In the data directory: the certificate that the node signed for itself, and its key.
+/// File in the data directory that holds the renewed certificate and its private key.
 const RENEWED_CERT_FILE: &str = "node.pem";
-/// With less than a third of its time left a certificate is renewed: months remain to mend what keeps that from happening.
+/// A certificate is renewed in the last third of its lifetime, which leaves months to fix a failing
+/// renewal.
 const RENEWAL_WINDOW_SECS: u64 = LEAF_VALIDITY_DAYS / 3 * SECS_PER_DAY;
-/// How often it is looked at, beside whenever the authority changes.
+/// Interval between certificate checks. A change of the stored CA also triggers a check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Between two looks for the cluster.
+/// Delay between attempts to watch the stored CA.
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// For a question to the cluster.
+/// Timeout for reading the stored CA from the cluster.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The files of this node's certificate and of its key: those that the configuration names or, if peers believe that and it
-/// is good for longer, what the node signed for itself.
+/// Returns the paths of the node's certificate and private key.
+///
+/// Prefers the automatically renewed certificate if it is trusted and expires later than the
+/// configured one.
 pub(super) fn peer_certificate_files(config: &Config) -> [PathBuf; 2] {
     let peer = &config.peer;
     let renewed_path = config.node.data_dir.join(RENEWED_CERT_FILE);
@@ -57,8 +60,8 @@ pub(super) fn peer_certificate_files(config: &Config) -> [PathBuf; 2] {
     }
 }
 
-/// Ends once certificates are to be read again: this node has signed itself one, the one it had is not good any more, or
-/// somebody has put other files in their place.
+/// Waits until the certificates must be reloaded, because the node renewed its certificate or the
+/// files changed.
 pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
     let mut watch = loop {
         match entities.watch(&ClusterCa::entity_id()) {
@@ -68,7 +71,7 @@ pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
     };
     let initial_mtimes = certificate_mtimes(config);
     loop {
-        // Whether it changed or not.
+        // Check the certificates both when the CA changes and when the interval passes.
         let _ = timeout(CHECK_INTERVAL, watch.changed()).await;
         if certificate_mtimes(config) != initial_mtimes {
             return;
@@ -78,16 +81,14 @@ pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => {
-                tracing::warn!(
-                    error = format!("{error:#}"),
-                    "cannot renew this node's certificate"
-                );
+                tracing::warn!(error = format!("{error:#}"), "failed to renew node certificate");
             }
         }
     }
 }
 
-/// The files that are read, the node's own certificate first, and since when they are as they are.
+/// Returns the certificate and key files with their modification times. The node certificate comes
+/// first.
 fn certificate_mtimes(config: &Config) -> Vec<(PathBuf, Option<SystemTime>)> {
     let [certificate, key] = peer_certificate_files(config);
     let client = [&config.client.certificate_file, &config.client.private_key_file];
@@ -97,7 +98,7 @@ fn certificate_mtimes(config: &Config) -> Vec<(PathBuf, Option<SystemTime>)> {
     files.map(|path| (path.clone(), mtime(&path))).collect()
 }
 
-/// Answers whether there is another one than `current`.
+/// Renews the certificate at `current` if it expires soon. Returns `true` if a new one was written.
 async fn renew_if_due(
     config: &Config,
     current: &Path,
@@ -112,37 +113,39 @@ async fn renew_if_due(
     let entity_id = ClusterCa::entity_id();
     let stored_ca =
         entities.read(&entity_id, Instant::now() + REQUEST_TIMEOUT, ClusterCa::load).await;
-    let Some(ClusterCa { certificate, key }) = stored_ca.context("the cluster does not answer")?
+    let Some(ClusterCa { certificate, key }) =
+        stored_ca.context("cannot read the stored CA from the cluster")?
     else {
         return Ok(false);
     };
-    // As long as the present one has been: peers whose clocks are right believe it also where this one is ahead.
+    // Keep the current certificate's start time, so that peers accept the new one even if this
+    // node's clock is ahead.
     let not_before = certificate::not_before(&current)?.min(now.as_secs());
     let days = LEAF_VALIDITY_DAYS + (now.as_secs() - not_before) / SECS_PER_DAY;
     let validity = Validity { start: Duration::from_secs(not_before), days };
     let name = node_dns_name(NodeId(config.node.id), ClusterFile::from(config).cluster_id);
     let signed = ca::CertificateAuthority::load(&CertifiedKeyPem { certificate, key })
         .and_then(|ca| ca.sign_node(name, validity))
-        .context("the authority in the cluster's care cannot be used")?;
-    // Of an authority that ends soon itself.
+        .context("cannot sign a certificate with the CA stored in the cluster")?;
+    // Renewal gains nothing if the CA itself expires soon.
     if certificate::earliest_expiry(signed.certificate.as_bytes())? < not_after + SECS_PER_DAY {
         return Ok(false);
     }
     let bundle = signed.certificate + &signed.key;
     ensure!(
         is_trusted(bundle.as_bytes(), &fs::read(&config.peer.ca_file)?),
-        "`peer.ca-file` does not have the authority that is in the cluster's care"
+        "`peer.ca-file` does not contain the CA that is stored in the cluster"
     );
     fs_util::write_atomic(
         &config.node.data_dir.join(RENEWED_CERT_FILE),
         bundle.as_bytes(),
         FileMode::Private,
     )?;
-    tracing::info!("this node has renewed its certificate");
+    tracing::info!("renewed node certificate");
     Ok(true)
 }
 
-/// Whether who believes the authorities in `roots` believes a certificate now; both PEM.
+/// Returns `true` if `certificate` is currently valid and signed by a CA in `roots`. Both are PEM.
 fn is_trusted(certificate: &[u8], roots: &[u8]) -> bool {
     let verify = || {
         let mut store = RootCertStore::empty();

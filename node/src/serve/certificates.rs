@@ -1,5 +1,7 @@
-//! The certificates that this process serves with, and until when: in a metric, in the log from a
-//! month before the first one ends, and for operators.
+//! Certificate reloading and expiry monitoring.
+//!
+//! Expiry times appear in a metric and in the cluster status. Log warnings start 30 days before a
+//! certificate expires.
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
@@ -23,7 +25,7 @@ use crate::{
     telemetry::metrics::CERTIFICATE_EXPIRY_TIME,
 };
 
-/// How often the log warns of one that ends soon.
+/// Interval between log warnings about certificates that expire soon.
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(SECS_PER_DAY);
 /// The interval at which the node checks that it has a valid client certificate.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +39,7 @@ const NOT_ISSUED_MESSAGE: &str = "The node has no certificate from the ACME cert
 const EXPIRED_MESSAGE: &str = "The client certificate has expired, so clients cannot connect. Check the \
     node's clock and renew the certificate: see docs/operations.md, Certificates.";
 
-/// The files with the certificates that a node serves with.
+/// Returns the kind and path of each certificate file that the node uses.
 pub(crate) fn certificate_files(config: &Config) -> Vec<(Kind, PathBuf)> {
     let [peer_certificate, _] = certificate_renewal::peer_certificate_files(config);
     let mut files = vec![(Kind::Peer, peer_certificate), (Kind::Ca, config.peer.ca_file.clone())];
@@ -47,12 +49,12 @@ pub(crate) fn certificate_files(config: &Config) -> Vec<(Kind, PathBuf)> {
     files
 }
 
-/// Until when the certificates are good.
+/// Tracks the expiry times of the node's certificates.
 #[derive(Debug, Default)]
 pub(super) struct CertificateMonitor {
-    /// Those that were read last.
+    /// Expiry times of the certificates most recently read from files.
     read: Mutex<Vec<CertificateExpiry>>,
-    /// Who gets the client port's; nobody where that is read.
+    /// The source of the client certificate, or `None` if ACME is not used.
     acme: Option<AcmeFrontend>,
 }
 
@@ -61,7 +63,7 @@ impl CertificateMonitor {
         Self { read: Mutex::default(), acme }
     }
 
-    /// Reads the ends of those that the configuration names.
+    /// Reads the expiry times of the configured certificate files.
     pub(super) fn read(&self, config: &Config) -> anyhow::Result<()> {
         let mut expiries = Vec::new();
         for (kind, path) in certificate_files(config) {
@@ -79,17 +81,17 @@ impl CertificateMonitor {
 
     fn update_metrics(&self) {
         for CertificateExpiry { kind, not_after } in self.expiries() {
-            // Alerts are about what clients are shown, whoever renews it.
+            // Label ACME certificates as client certificates, so that the same alerts cover both.
             let label = if kind == Kind::Acme { Kind::Client } else { kind }.to_string();
             metrics::gauge!(CERTIFICATE_EXPIRY_TIME, "certificate" => label).set(not_after as f64);
         }
     }
 
-    /// Reads all certificates again: the node's own, then those of the client port and the operators'
-    /// port.
+    /// Reloads the node certificate, then the certificates of the client and admin listeners.
     ///
     /// # Errors
-    /// With the first that cannot be used: it and those behind it stay as they were.
+    /// Stops at the first invalid certificate. That certificate and the remaining ones are not
+    /// replaced.
     pub(super) fn reload(
         &self,
         config: &Config,
@@ -107,7 +109,7 @@ impl CertificateMonitor {
         self.read(config).or_exit(ExitReason::Configuration)
     }
 
-    /// Those that were read, and the one that was issued.
+    /// Returns the expiry times of all certificates, including the one from ACME.
     pub(super) fn expiries(&self) -> Vec<CertificateExpiry> {
         let issued = self.acme.as_ref().and_then(|acme| *acme.expiry().borrow());
         let issued = issued.map(|not_after| CertificateExpiry { kind: Kind::Acme, not_after });
@@ -161,18 +163,18 @@ impl CertificateMonitor {
                 Some(remaining) => tracing::warn!(
                     certificate = %kind,
                     days = remaining / SECS_PER_DAY,
-                    "a certificate ends soon: renew it (docs/operations.md, Certificates)"
+                    "certificate expires soon, renew it (see docs/operations.md, Certificates)"
                 ),
                 None => tracing::error!(
                     certificate = %kind,
-                    "a certificate has ended: nobody new connects until it is renewed"
+                    "certificate has expired, new connections fail until it is renewed"
                 ),
             }
         }
     }
 }
 
-/// Waits until another certificate was issued; for ever where none is.
+/// Waits until ACME issues a new certificate. Never completes if ACME is not used.
 async fn wait_for_issuance(issued: &mut Option<watch::Receiver<Option<u64>>>) {
     let has_changed = match issued {
         Some(issued) => issued.changed().await.is_ok(),

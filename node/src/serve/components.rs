@@ -1,4 +1,4 @@
-//! Opens what a node is made of, each with its own way to fail.
+//! Opens a node's stores and network, and maps each failure to an exit code.
 
 use std::{fs, io::ErrorKind, panic, path::Path, sync::Arc, thread, time::Duration};
 
@@ -25,14 +25,14 @@ use crate::{
     pki::cluster_file::ClusterFile,
 };
 
-/// Checks the files that the configuration names, as far as that goes without serving.
+/// Validates the files that the configuration references, without starting the node.
 pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     load_identity(config)?;
     load_join_token(config)?;
     frontends::validate_config(config)
 }
 
-/// Reads this node's identity and checks that it is this node's.
+/// Loads the node's TLS identity and checks that it matches the configured node and cluster.
 pub(crate) fn load_identity(config: &Config) -> Result<Identity, ExitError> {
     let read = |key: &str, path: &Path| {
         fs::read(path)
@@ -61,17 +61,18 @@ pub(crate) fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
     DataDir::open(&config.node.data_dir, owner).or_exit(ExitReason::DataDirectory)
 }
 
-/// Opens the stores. Blocks, for long where there is much to read.
+/// Opens the log, state, snapshot and blob stores. Blocks, possibly for a long time on a large data
+/// directory.
 pub(crate) fn open_stores(config: &StorageSection, dir: &DataDir) -> Result<Stores, ExitError> {
     let keys = open_keyring(&config.key_dir.clone().unwrap_or_else(|| dir.keys_dir()))?;
     let snapshots = FileSnapshots::open_encrypted(&dir.snapshots_dir(), keys.clone())
         .context("cannot open the snapshot files")
         .or_exit(ExitReason::DataDirectory)?;
     let blobs = FileBlobStore::open(&dir.blobs_dir())
-        .context("cannot open the pieces of blobs")
+        .context("cannot open the blob store")
         .or_exit(ExitReason::DataDirectory)?;
     let mut salt = [0; 8];
-    getrandom::fill(&mut salt).context("the operating system gives no randomness")?;
+    getrandom::fill(&mut salt).context("cannot get random bytes from the operating system")?;
     let mut log = SegmentLogConfig::new(dir.log_dir(), u64::from_le_bytes(salt));
     log.keys = keys.clone();
     log.segment_bytes = config.log_segment_size.bytes();
@@ -90,15 +91,16 @@ pub(crate) fn open_stores(config: &StorageSection, dir: &DataDir) -> Result<Stor
             path = %corruption.path.display(),
             offset = corruption.offset,
             reason = corruption.reason,
-            "the log is damaged: replicas that lost something do not vote; check this disk"
+            "log is corrupt, replicas that lost entries will not vote; check this disk"
         );
     }
     let (log, snapshots, blobs) = (Arc::new(log), Arc::new(snapshots), Arc::new(blobs));
     Ok(Stores { log, state, snapshots, blobs, keys })
 }
 
-/// Opens rows and log at the same time: either may have much to read. The log is written to once
-/// the rows have said what it must hold.
+/// Opens the state store and the log in parallel, because both can be slow.
+///
+/// The log is not written until the state store has reported which entries the log must contain.
 fn open_state_and_log(
     config: &StorageSection,
     dir: &DataDir,
@@ -123,11 +125,12 @@ fn open_state_and_log(
         });
         Ok(result)
     })?;
-    // Why the rows did not open comes before that the log was not opened for it.
+    // Report a state store error first, because it also causes the log to fail.
     let state = state.transpose()?;
     let (log, report) = result.context("cannot open the log").or_exit(ExitReason::DataDirectory)?;
-    let state =
-        state.context("the log did not ask for the rows").or_exit(ExitReason::DataDirectory)?;
+    let state = state
+        .context("the log was opened without being checked against the state store")
+        .or_exit(ExitReason::DataDirectory)?;
     Ok((state, log, report))
 }
 
@@ -139,18 +142,18 @@ fn open_state(
     let cache_bytes = config.state_cache_size.bytes();
     let sled = SledConfig { cache_bytes, ..SledConfig::default() };
     let (state, outcome) = SledStore::open_encrypted(&dir.state_dir(), sled, keys)
-        .context("cannot open the state database")
+        .context("cannot open the state store")
         .or_exit(ExitReason::DataDirectory)?;
     if let StateOpenOutcome::Rebuilt { moved_to } = outcome {
         tracing::warn!(
             moved_to = %moved_to.display(),
-            "the state database was unreadable: it is rebuilt from snapshots and log"
+            "state store is unreadable, rebuilding it from snapshots and log"
         );
     }
     Ok(state)
 }
 
-/// Opens the storage keys of a stopped node, to read; nothing in the directory changes.
+/// Opens the storage keys of a stopped node without modifying the directory.
 pub(crate) fn open_keyring_read_only(dir: &Path) -> Result<Keyring, ExitError> {
     Keyring::inspect(dir, Box::new(fill_random))
         .context("cannot read the storage keys")
@@ -158,10 +161,10 @@ pub(crate) fn open_keyring_read_only(dir: &Path) -> Result<Keyring, ExitError> {
 }
 
 fn fill_random(bytes: &mut [u8]) {
-    getrandom::fill(bytes).expect("the operating system gives randomness after boot");
+    getrandom::fill(bytes).expect("the OS random number generator is available after boot");
 }
 
-/// Opens the storage keys in a directory, and draws one for this life of the process.
+/// Opens the storage keys in `dir` and generates a new key for this run of the process.
 pub(crate) fn open_keyring(dir: &Path) -> Result<Keyring, ExitError> {
     let now_ms = Env::system().clock.wall_ms();
     Keyring::open(dir, Box::new(fill_random), now_ms)
@@ -169,12 +172,13 @@ pub(crate) fn open_keyring(dir: &Path) -> Result<Keyring, ExitError> {
         .or_exit(ExitReason::DataDirectory)
 }
 
-/// Whether an address may be free a little later, or this machine's only then: as networks come up after a power cut.
+/// Returns `true` if a failed bind may succeed later, for example once the network is up after a
+/// reboot.
 pub(super) fn is_transient_bind_error(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable)
 }
 
-/// Binds the node's address for peers.
+/// Binds the listen address for peer connections.
 pub(super) fn bind_network(config: &Config, dir: &DataDir) -> Result<Arc<QuicNetwork>, ExitError> {
     let listen = config.peer.listen;
     let quic = QuicConfig {
@@ -198,14 +202,14 @@ pub(super) fn bind_network(config: &Config, dir: &DataDir) -> Result<Arc<QuicNet
     })
 }
 
-/// The token with which this node joins, while there is one.
+/// Loads the join token, if its file is configured and exists.
 fn load_join_token(config: &Config) -> Result<Option<JoinToken>, ExitError> {
     let Some(path) = &config.node.join_token_file else { return Ok(None) };
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
-        // It was checked that a node has it which could not be here without.
+        // Validation already rejected a missing file for nodes that need the token.
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            tracing::info!(path = %path.display(), "there is no token to join with: going on without");
+            tracing::info!(path = %path.display(), "join token file not found, starting without a token");
             return Ok(None);
         }
         Err(error) => return Err(ExitError::new(ExitReason::Configuration, error)),
@@ -217,7 +221,7 @@ fn load_join_token(config: &Config) -> Result<Option<JoinToken>, ExitError> {
         .or_exit(ExitReason::Configuration)
 }
 
-/// What the cluster is told.
+/// Builds the cluster crate's configuration from the node configuration.
 pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitError> {
     let cluster_id = ClusterFile::from(config).cluster_id;
     let members = config.cluster.members.iter().map(|member| cluster::InitialMember {
@@ -243,7 +247,7 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
     Ok(cluster)
 }
 
-/// Where the node is to be spoken to, and with which limits.
+/// Builds the configuration of the client, admin and health listeners.
 pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> server::ServerConfig {
     let client = &config.client;
     let mut client_listener = ListenerConfig::new(client.listen, client_security(config, acme));
@@ -266,11 +270,12 @@ pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> ser
     }
 }
 
-/// Operators never speak plain text off this machine.
+/// Returns the TLS settings of the admin listener. Plaintext is used only on loopback.
 pub(super) fn admin_security(config: &Config, acme: Option<&AcmeFrontend>) -> Security {
     match client_security(config, acme) {
         _ if config.admin.listen.ip().is_loopback() => Security::Plaintext,
-        // Operators get in also while clients have no certificate yet.
+        // Use the node certificate, so that the admin API works before a client certificate is
+        // issued.
         Security::Plaintext | Security::Acme(_) => {
             let [certificate, key] =
                 certificate_renewal::peer_certificate_files(config).map(PemSource::File);
@@ -280,20 +285,23 @@ pub(super) fn admin_security(config: &Config, acme: Option<&AcmeFrontend>) -> Se
     }
 }
 
-/// What each step of a clean shutdown may take of its deadline. Together three quarters: the rest
-/// is for closing handshakes and the last checkpoint.
+/// Time limits for the steps of a graceful shutdown.
+///
+/// The steps take at most 75% of the deadline. The rest is for closing handshakes and the final
+/// checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ShutdownBudget {
-    /// Moving leaderships: milliseconds, unless the heirs lag.
+    /// Time for transferring leaderships. A transfer takes milliseconds unless the target lags.
     pub(super) leadership_transfer: Duration,
-    /// Until proxies have noticed: as long as the next, at the same time.
+    /// Time for load balancers to notice that the node is not ready. Runs concurrently with
+    /// `connection_drain`.
     pub(super) readiness_propagation: Duration,
-    /// Sending WebSockets away in turn: 50,000 of them at the default deadline make 10,000 a
-    /// second on all other nodes together.
+    /// Time over which WebSockets are closed. With the default deadline, 50,000 connections
+    /// reconnect to other nodes at 10,000 per second.
     pub(super) connection_drain: Duration,
-    /// Finishing requests under way.
+    /// Time for in-flight requests to finish.
     pub(super) request_drain: Duration,
-    /// Leaderships that came late, and last acknowledgements.
+    /// Time for transferring leaderships acquired during the drain, and for final acknowledgments.
     pub(super) node_shutdown: Duration,
 }
 
@@ -309,7 +317,7 @@ impl ShutdownBudget {
     }
 }
 
-/// The certificate of the client port, or none on loopback.
+/// Returns the TLS settings of the client listener.
 pub(super) fn client_security(config: &Config, acme: Option<&AcmeFrontend>) -> Security {
     let client = &config.client;
     if let Some(acme) = acme {
@@ -320,7 +328,9 @@ pub(super) fn client_security(config: &Config, acme: Option<&AcmeFrontend>) -> S
             certificate: PemSource::File(certificate.clone()),
             key: PemSource::File(key.clone()),
         }),
-        (ClientTls::Required, ..) => unreachable!("the configuration was checked"),
+        (ClientTls::Required, ..) => {
+            unreachable!("the configuration was validated when it was loaded")
+        }
         (ClientTls::Off, ..) => Security::Plaintext,
     }
 }
@@ -368,6 +378,10 @@ mod tests {
         }
         let name = |extra| certificate_file_name(&admin_security_for(extra, "0.0.0.0:7401"));
         assert_eq!(name(with_tls).as_deref(), Some("s.crt"));
-        assert_eq!(name(without_tls).as_deref(), Some("n.crt"), "the node's own");
+        assert_eq!(
+            name(without_tls).as_deref(),
+            Some("n.crt"),
+            "should fall back to the node certificate"
+        );
     }
 }

@@ -1,9 +1,8 @@
-//! The disk: whether it is well, and what is done until it is.
+//! Recovery from disk failures.
 //!
-//! After a write error the process does not trust what it has in memory about its files, nor what
-//! the kernel's page cache has of them. Once the disk is well it begins anew, as the same process
-//! (`exec`), so that a supervisor sees no crash: opening the stores reads and writes again what may
-//! not have reached the disk.
+//! After a write error, neither the process's memory nor the kernel's page cache can be trusted to
+//! match the disk. Once the disk is healthy, the process restarts itself with `exec`, so a
+//! supervisor sees no crash. Reopening the stores rewrites data that may not have reached the disk.
 
 use std::{
     fs,
@@ -23,32 +22,33 @@ use crate::{
     exit::{ExitError, ExitReason},
 };
 
-/// The pause before the first try: an error that was a moment's (a path that failed over) is over.
+/// Delay before the first disk probe. Long enough for a transient error, such as a storage path
+/// failover, to clear.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// The longest pause: a disk that was repaired is noticed this soon.
+/// Maximum delay between disk probes, which limits the time to notice a repaired disk.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// A process that served this long begins counting its new beginnings anew.
+/// Uptime after which the count of consecutive restarts is reset.
 const RESTART_COUNT_RESET_AFTER: Duration = Duration::from_secs(600);
-/// What a try writes: more than fits into an inode.
+/// Size of the probe file. Too large to be stored inline in an inode.
 const PROBE_BYTES: usize = 64 << 10;
-/// The file it writes to, in the data directory.
+/// Name of the probe file in the data directory.
 const PROBE_FILE: &str = "probe";
-/// Tells the new beginning how many there were in a row.
+/// Environment variable that passes the number of consecutive restarts to the new process.
 const RESTART_COUNT_ENV: &str = "HELIOGRAPH_BEGUN_ANEW";
-/// A segment that is full and the next one, at least, must fit.
+/// Minimum free space, in log segments: one full segment and the next.
 const MIN_FREE_SEGMENTS: u64 = 2;
 
-/// How often in a row this process has begun anew.
+/// Returns the number of consecutive restarts after disk failures.
 pub(super) fn restart_count(uptime: Duration) -> u32 {
     let restarts = std::env::var(RESTART_COUNT_ENV).ok().and_then(|text| text.parse().ok());
     if uptime >= RESTART_COUNT_RESET_AFTER { 0 } else { restarts.unwrap_or(0) }
 }
 
-/// Runs `open` off the async threads; where the disk is what hinders it, waits until the disk is well
-/// and tries again.
+/// Runs `open` on a blocking thread. After a disk failure, waits until the disk is healthy and
+/// retries.
 ///
 /// # Errors
-/// What `open` answers, if it is not the disk's fault.
+/// Returns any error from `open` that is not a disk failure.
 pub(super) async fn open_when_healthy<T: Send + 'static>(
     config: &Config,
     open: impl Fn() -> Result<T, ExitError> + Send + Sync + 'static,
@@ -59,18 +59,19 @@ pub(super) async fn open_when_healthy<T: Send + 'static>(
         let result = tokio::task::spawn_blocking(move || open_fn()).await;
         match result.context("opening the stores panicked")? {
             Err(failure) if failure.is_disk_failure() => {
-                tracing::error!(%failure, "the disk is not well: the node starts once it is");
-                // Whoever waits for the start may have to mend the disk first.
-                systemd::notify_ready("waiting until the disk is well");
+                tracing::error!(%failure, "disk is unhealthy, delaying startup until it recovers");
+                // Report readiness to systemd, so that an operator waiting for startup can go on to
+                // repair the disk.
+                systemd::notify_ready("waiting for the disk to recover");
                 DiskProbe::new(config, attempts).wait_until_healthy().await;
             }
             result => return result,
         }
     }
-    unreachable!("the disk is tried without end")
+    unreachable!("the retry loop only exits by returning")
 }
 
-/// Tries the disk.
+/// A health check that tests the disk by writing and reading a file.
 #[derive(Clone, Debug)]
 pub(super) struct DiskProbe {
     dir: PathBuf,
@@ -79,8 +80,8 @@ pub(super) struct DiskProbe {
 }
 
 impl DiskProbe {
-    /// For the data directory of `config`; the more often it was tried in vain before, the longer it
-    /// waits.
+    /// Creates a probe for the data directory. The initial backoff doubles with each previous
+    /// failed attempt.
     pub(super) fn new(config: &Config, attempts: u32) -> Self {
         let storage = &config.storage;
         let segments = MIN_FREE_SEGMENTS * storage.log_segment_size.bytes();
@@ -91,13 +92,14 @@ impl DiskProbe {
         }
     }
 
-    /// Waits until the disk takes a file, makes it durable and gives it back, and has room.
+    /// Waits until the disk has enough free space and a file can be written, synced and read back.
     pub(super) async fn wait_until_healthy(mut self) {
         let mut last_logged = None;
         loop {
-            // Nodes on one storage system do not all come back at the same moment.
+            // Add jitter so that nodes on shared storage do not all restart at once.
             let mut jitter = [0];
-            getrandom::fill(&mut jitter).expect("the operating system gives randomness after boot");
+            getrandom::fill(&mut jitter)
+                .expect("the OS random number generator is available after boot");
             let jitter = 0.5 + f64::from(jitter[0]) / 256.0;
             tokio::time::sleep(self.backoff.mul_f64(jitter)).await;
             let probe = self.clone();
@@ -109,7 +111,7 @@ impl DiskProbe {
             };
             let error = error.to_string();
             if last_logged.as_ref() != Some(&error) {
-                tracing::warn!(%error, dir = %self.dir.display(), "the disk is not well yet");
+                tracing::warn!(%error, dir = %self.dir.display(), "disk is still unhealthy");
                 last_logged = Some(error);
             }
             self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
@@ -120,7 +122,8 @@ impl DiskProbe {
         let stats = rustix::fs::statvfs(&self.dir)?;
         let free = stats.f_bavail * stats.f_frsize;
         if free < self.min_free_bytes {
-            let text = format!("{free} bytes are free, {} are needed", self.min_free_bytes);
+            let text =
+                format!("only {free} bytes are free, but {} are required", self.min_free_bytes);
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
         let path = self.dir.join(PROBE_FILE);
@@ -140,19 +143,23 @@ fn write_and_read(path: &Path) -> io::Result<()> {
     file.rewind()?;
     let mut read = Vec::with_capacity(PROBE_BYTES);
     file.read_to_end(&mut read)?;
-    if read == written { Ok(()) } else { Err(io::Error::other("the disk gave back other bytes")) }
+    if read == written {
+        Ok(())
+    } else {
+        Err(io::Error::other("the probe file was read back with different content"))
+    }
 }
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
     fs::File::open(dir)?.sync_all()
 }
 
-/// Replaces this process by a new one of the same binary, arguments and id. Returns only when that
-/// does not work.
+/// Restarts the binary with `exec`, keeping the arguments and process id. Returns only on failure.
 pub(super) fn reexec(restarts: u32) -> ExitError {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_else(|| "heliograph".into());
-    // The path names the process; the link works where the binary was replaced meanwhile.
+    // Prefer the real path, which sets the process name. `/proc/self/exe` still works if the binary
+    // was replaced.
     let path = std::env::current_exe().ok().filter(|path| path.is_file());
     let path = path.unwrap_or_else(|| "/proc/self/exe".into());
     let error = Command::new(path)
@@ -160,7 +167,8 @@ pub(super) fn reexec(restarts: u32) -> ExitError {
         .args(arguments)
         .env(RESTART_COUNT_ENV, restarts.saturating_add(1).to_string())
         .exec();
-    let error = anyhow::Error::new(error).context("the disk is well, but cannot begin anew");
+    let error =
+        anyhow::Error::new(error).context("cannot restart the process after the disk recovered");
     ExitError::new(ExitReason::RuntimeFailure, error)
 }
 

@@ -39,7 +39,7 @@ pub(super) async fn watch(node: &Node, config: &Config) -> Infallible {
                 let data_dir = config.node.data_dir.clone();
                 let result = tokio::task::spawn_blocking(move || effective.save(&data_dir)).await;
                 if let Ok(Err(error)) = result {
-                    tracing::warn!(%error, "cannot save the values in force for `doctor`");
+                    tracing::warn!(%error, "failed to save the effective configuration for `doctor`");
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! What operators hear of the machine a node runs on.
+//! Host information for the cluster status: version, disk usage and certificates.
 
 use std::{
     path::{Path, PathBuf},
@@ -9,7 +9,7 @@ use heliograph_cluster_api::admin::{CertificateExpiry, DiskUsage, Host};
 
 use super::certificates::CertificateMonitor;
 
-/// This process and its data directory.
+/// Provides status information about this process and its data directory.
 #[derive(Debug)]
 pub(super) struct LocalHost {
     data_dir: PathBuf,
@@ -31,7 +31,7 @@ impl Host for LocalHost {
         let stats = rustix::fs::statvfs(&self.data_dir).ok()?;
         let log_bytes = dir_size(&self.data_dir.join("log")).unwrap_or(0);
         let bytes = |blocks: u64| blocks * stats.f_frsize;
-        // What is kept for others is neither free nor ours, as `df` counts.
+        // Like `df`, exclude reserved blocks from both the free and the total size.
         let used = stats.f_blocks.saturating_sub(stats.f_bfree);
         let (free_bytes, total_bytes) = (bytes(stats.f_bavail), bytes(used + stats.f_bavail));
         Some(DiskUsage { free_bytes, log_bytes, total_bytes })
@@ -46,11 +46,12 @@ impl Host for LocalHost {
     }
 }
 
-/// What the files of a directory take on disk: segments are preallocated.
+/// Returns the total size of the files in `dir`. Log segments are preallocated, so this equals
+/// their disk usage.
 fn dir_size(dir: &Path) -> std::io::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
-        // A file may vanish between the two calls.
+        // A file may be deleted between listing it and reading its metadata.
         bytes += entry?.metadata().map_or(0, |metadata| metadata.len());
     }
     Ok(bytes)

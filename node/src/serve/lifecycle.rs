@@ -1,4 +1,4 @@
-//! A node from its first to its last moment.
+//! Node startup, main loop and shutdown.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -28,20 +28,20 @@ use crate::{
     telemetry,
 };
 
-/// How often a node that is not ready says why.
+/// Interval at which a node logs why it is not ready.
 const NOT_READY_LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// How often it says so until a service manager may go on all the same: the first node of a cluster waits
-/// for others, which may be started after it.
+/// Number of not-ready warnings after which systemd is notified of readiness anyway. The first node
+/// of a cluster waits for peers that may be started after it.
 const WARNINGS_BEFORE_NOTIFY_READY: u32 = 3;
-/// How long a node that failed may take to close: nothing that was accepted depends on it.
+/// Shutdown timeout after a failure. Accepted messages do not depend on a clean shutdown.
 const FAILURE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why the node does not serve (any more).
+/// An error in the node's lifecycle.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 enum LifecycleError {
-    /// A second signal came during shutdown.
-    #[error("ended at once by a second signal")]
+    /// A second signal arrived during shutdown.
+    #[error("shutdown aborted by a second signal")]
     Interrupted,
 }
 
@@ -52,53 +52,53 @@ struct RunningNode {
     network: Arc<QuicNetwork>,
     certificates: Arc<CertificateMonitor>,
     server: Server,
-    /// Falls when the node goes away.
+    /// Canceled when the node shuts down.
     shutdown: CancellationToken,
     metrics_task: JoinHandle<()>,
-    /// Hands traces to a collector.
+    /// The task that exports traces to the collector.
     trace_exporter: Option<JoinHandle<()>>,
-    /// Held for as long as anything may write there.
+    /// Keeps the data directory locked while any component may write to it.
     _data_dir: Arc<DataDir>,
 }
 
-/// How long a stopping node waits for who takes its traces.
+/// Maximum time to wait for pending traces to be exported during shutdown.
 const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How serving ended.
+/// The reason that the node stopped serving.
 enum StopCause {
-    /// As it was asked.
+    /// A signal or the parent process's exit requested a shutdown.
     ShutdownRequested,
-    /// By itself.
+    /// The node failed.
     Failed(NodeFailure),
-    /// The disk failed, and is well again.
+    /// The disk failed and has recovered.
     DiskRecovered {
-        /// How often in a row the process has begun anew.
+        /// The number of consecutive restarts so far.
         restarts: u32,
     },
 }
 
-/// What the process does next.
+/// The action that the process takes after the node stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExitAction {
-    /// Ends.
+    /// Exit the process.
     Exit,
-    /// Begins anew: what was in memory is not trusted after a disk's error.
+    /// Restart with `exec`, because in-memory state cannot be trusted after a disk error.
     Reexec {
-        /// How often in a row it has done so.
+        /// The number of consecutive restarts so far.
         restarts: u32,
     },
 }
 
-/// Serves until a signal, the parent's end, or a failure.
+/// Runs the node until a shutdown signal arrives, the parent process exits, or the node fails.
 pub(super) async fn run(
     config: &Config,
     recorder: PrometheusHandle,
     parent: Option<CancellationToken>,
     reload_log_level: &dyn Fn(),
 ) -> Result<ExitAction, ExitError> {
-    let mut signals = Signals::listen().context("cannot listen for signals")?;
+    let mut signals = Signals::listen().context("cannot install signal handlers")?;
     let running = tokio::select! {
-        biased; // who is stopped while starting need not start
+        biased; // A shutdown request cancels startup.
         () = wait_for_shutdown_request(&mut signals, parent.as_ref()) => return Ok(ExitAction::Exit),
         running = start(config, recorder) => running?,
     };
@@ -119,15 +119,15 @@ pub(super) async fn run(
             Ok(ExitAction::Exit)
         }
         StopCause::DiskRecovered { restarts } => {
-            tracing::info!("the disk is well: beginning anew");
+            tracing::info!("disk recovered, restarting");
             running.shutdown.cancel();
-            // Clients are told to go on elsewhere meanwhile.
+            // Stopping the server redirects clients to other nodes during the restart.
             let close = async {
                 running.server.stopped().await;
                 running.node.shutdown(Duration::ZERO).await;
             };
             if tokio::time::timeout(FAILURE_SHUTDOWN_TIMEOUT, close).await.is_err() {
-                tracing::warn!("the node did not close in time");
+                tracing::warn!("timed out stopping the node");
             }
             Ok(ExitAction::Reexec { restarts })
         }
@@ -138,7 +138,7 @@ pub(super) async fn run(
                 running.node.shutdown(Duration::ZERO),
             );
             if close.await.is_err() {
-                tracing::warn!("the node did not close in time");
+                tracing::warn!("timed out stopping the node");
             }
             Err(map_node_failure(failure))
         }
@@ -152,7 +152,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         data_dir = %config.node.data_dir.display(),
         "starting"
     );
-    // The cheap and likely failures first: addresses, then the disk.
+    // Run the cheap steps that are likely to fail before opening the stores.
     let acme = frontends::build_acme(config)?;
     let frontends = frontends::build(config, recorder.clone(), acme.clone(), || {
         components::client_security(config, acme.as_ref())
@@ -214,7 +214,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     })
 }
 
-/// Serves; says when it is ready, and why while it is not.
+/// Runs the main loop, which handles signals, drains, certificate renewal and readiness reporting.
 async fn serve(
     running: &RunningNode,
     config: &Config,
@@ -234,7 +234,7 @@ async fn serve(
     let mut drain = None;
     loop {
         tokio::select! {
-            // The end goes before everything; failing before being ready.
+            // Check for shutdown first, and for failure before readiness.
             biased;
             event = signals.recv() => match event {
                 SignalEvent::Shutdown => return StopCause::ShutdownRequested,
@@ -259,7 +259,8 @@ async fn serve(
                 tracing::info!(address = %running.server.local_addr(), "ready");
                 systemd::notify_ready("ready");
             }
-            // As for a shutdown, without its end: the node keeps its replicas.
+            // A drain moves leaderships and clients away like a shutdown, but the node keeps
+            // running its replicas.
             () = running.node.drain_requested(), if !is_draining => {
                 is_draining = true;
                 systemd::notify_status("draining");
@@ -276,7 +277,7 @@ async fn serve(
             }
             () = await_if_some(&mut drain) => {
                 drain = None;
-                tracing::info!("drained: no leadership and no client is left");
+                tracing::info!("drained: no leaderships or clients remain");
                 systemd::notify_status("drained");
             }
             () = tokio::time::sleep_until(next_warning), if becoming_ready.is_some() => {
@@ -294,36 +295,37 @@ async fn serve(
     }
 }
 
-/// Waits until the disk has failed and is well again; answers how often in a row the process has
-/// begun anew.
+/// Waits until the disk fails and then recovers. Returns the number of consecutive restarts so far.
 async fn wait_for_disk_recovery(running: &RunningNode, config: &Config) -> u32 {
     let started = Instant::now();
     let reason = running.node.disk_failed().await;
-    tracing::error!(%reason, "fail-safe: clients are served through the other nodes");
+    tracing::error!(%reason, "disk failed, entering fail-safe mode: clients are served through the other nodes");
     let restarts = disk_recovery::restart_count(started.elapsed());
     DiskProbe::new(config, restarts).wait_until_healthy().await;
     restarts
 }
 
 impl RunningNode {
-    /// Reads all certificates again, for connections to come: nobody is disconnected.
+    /// Reloads all certificates for new connections. Existing connections stay open.
     fn reload_certificates(&self, config: &Config) {
         match self.certificates.reload(config, &self.network, &self.server) {
-            Ok(()) => tracing::info!("the certificates were read again"),
+            Ok(()) => tracing::info!("reloaded certificates"),
             Err(failure) => {
-                tracing::error!(%failure, "a certificate cannot be used: the old one stays")
+                tracing::error!(%failure, "failed to reload certificate, keeping the previous one")
             }
         }
     }
 
-    /// Not ready any more; leaderships move away; WebSockets are sent to other nodes one after the
-    /// other; requests under way are finished and the port closes; the rest is written. All
-    /// within the deadline: past it the process ends regardless, and what was accepted is on disk.
+    /// Shuts the node down gracefully.
+    ///
+    /// Fails readiness checks, transfers leaderships, moves WebSockets to other nodes, finishes
+    /// in-flight requests and flushes the stores. If the deadline passes, the process exits anyway.
+    /// Accepted messages are already on disk.
     async fn stop(self, config: &Config) {
         let budget = components::ShutdownBudget::new(config.shutdown.deadline);
         let stop = async {
-            // Who asks over HTTP is told with the next answer; the port stays open until the end,
-            // for balancers that have not noticed yet.
+            // HTTP clients learn of the drain from their next response. The listener stays open for
+            // load balancers that have not noticed yet.
             self.server.start_drain();
             self.node.drain(budget.leadership_transfer).await;
             tokio::join!(
@@ -334,20 +336,22 @@ impl RunningNode {
             self.server.stopped().await;
             self.node.shutdown(budget.node_shutdown).await;
             if let Err(error) = self.metrics_task.await {
-                tracing::warn!(%error, "the metrics' upkeep had ended before");
+                tracing::warn!(%error, "metrics upkeep task failed");
             }
             if let Some(trace_exporter) = self.trace_exporter {
-                // A collector that hangs has a stopping node wait for a moment.
+                // Limit the wait, so that an unresponsive collector cannot delay shutdown.
                 let _ = tokio::time::timeout(TRACE_FLUSH_TIMEOUT, trace_exporter).await;
             }
         };
         if tokio::time::timeout(config.shutdown.deadline, stop).await.is_err() {
-            tracing::warn!("the shutdown's deadline passed; what was accepted is on disk");
+            tracing::warn!(
+                "shutdown deadline exceeded, exiting anyway; accepted messages are on disk"
+            );
         }
     }
 }
 
-/// Waits for a stop signal or the parent's end; other signals mean nothing yet.
+/// Waits for a shutdown signal or the parent process's exit. Ignores other signals.
 async fn wait_for_shutdown_request(signals: &mut Signals, parent: Option<&CancellationToken>) {
     loop {
         tokio::select! {
@@ -357,10 +361,10 @@ async fn wait_for_shutdown_request(signals: &mut Signals, parent: Option<&Cancel
     }
 }
 
-/// Runs `work`; answers none when a signal to stop comes first.
+/// Runs `future`. Returns `None` if a shutdown signal arrives first.
 async fn unless_interrupted(signals: &mut Signals, future: impl Future<Output = ()>) -> Option<()> {
     tokio::select! {
-        biased; // a person's impatience first
+        biased; // A second signal has priority over the graceful shutdown.
         () = wait_for_shutdown_request(signals, None) => None,
         () = future => Some(()),
     }

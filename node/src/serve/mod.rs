@@ -1,16 +1,16 @@
-//! `heliograph serve`: one node of a cluster.
+//! The `heliograph serve` command, which runs one node of a cluster.
 //!
-//! - [`args`]: the command line.
-//! - [`components`]: opens what a node is made of, each with its own way to fail.
-//! - [`parent_watch`]: ends with the process that started it, where that was asked.
-//! - [`disk_recovery`]: whether the disk is well, and what is done until it is.
-//! - [`drift`]: reports configured values that are not in force.
-//! - [`resource_limits`]: what the system allows, and what of it is for clients.
-//! - [`certificates`]: until when they are good.
-//! - [`systemd`]: tells systemd.
-//! - [`certificate_renewal`]: of the node's own.
-//! - [`host`]: what operators hear of the machine.
-//! - [`lifecycle`]: from the first to the last moment.
+//! - [`args`]: command-line arguments.
+//! - [`lifecycle`]: startup, the main loop and shutdown.
+//! - [`components`]: opens the stores and the network, and builds their configurations.
+//! - [`certificates`]: certificate reloading and expiry monitoring.
+//! - [`certificate_renewal`]: automatic renewal of the node certificate.
+//! - [`disk_recovery`]: waits for a failed disk to recover, then restarts the process.
+//! - [`drift`]: reports configured values that the cluster does not use.
+//! - [`host`]: host information for the cluster status.
+//! - [`parent_watch`]: shuts down when the parent process exits.
+//! - [`resource_limits`]: fits client limits to the available file descriptors and memory.
+//! - [`systemd`]: status notifications for systemd.
 
 mod args;
 mod certificate_renewal;
@@ -42,14 +42,14 @@ use crate::{
     telemetry::{self, metrics},
 };
 
-/// Reads the configuration: the file and what overrides it.
+/// Loads the configuration file and applies environment overrides.
 pub(crate) fn load_config(path: &Path) -> Result<Config, ExitError> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     config::load(path, environment).or_exit(ExitReason::Configuration)
 }
 
-/// Runs the command until a signal or a failure ends it.
+/// Runs the node until it receives a shutdown signal or fails.
 pub(crate) fn run(args: &ServeArgs) -> Result<(), ExitError> {
     let config = load_config(&args.config)?;
     if args.check {
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), ExitError> {
     let reload_log_level = || match load_config(&args.config) {
         Ok(config) => level.set(&config.log),
         Err(failure) => {
-            tracing::error!(%failure, "the configuration cannot be read again: `log.level` stays");
+            tracing::error!(%failure, "failed to reload configuration, keeping the current log level");
         }
     };
     let config = resource_limits::apply_to_config(config).map_err(ExitError::log)?;
@@ -71,11 +71,11 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), ExitError> {
         runtime.worker_threads(usize::from(count));
     }
     let runtime = runtime.enable_all().thread_name("heliograph").build();
-    let runtime = runtime.context("cannot start the runtime")?;
+    let runtime = runtime.context("cannot start the Tokio runtime")?;
     let parent = args.until_stdin_ends.then(parent_watch::watch).transpose();
     let parent = parent.context("cannot watch standard input")?;
     let result = runtime.block_on(lifecycle::run(&config, recorder, parent, &reload_log_level));
-    // What still runs is blocking work that was told to end; it is not waited for.
+    // Any remaining blocking tasks were already canceled, so do not wait for them.
     runtime.shutdown_background();
     match result {
         Ok(lifecycle::ExitAction::Exit) => Ok(()),

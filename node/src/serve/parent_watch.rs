@@ -1,18 +1,19 @@
-//! Ends with the process that started it: that one holds the other end of our standard input, and
-//! whatever ends it closes it.
+//! Detects the exit of the parent process.
+//!
+//! The parent holds the other end of standard input, which closes however the parent exits.
 
 use std::io::{self, Read as _};
 
 use tokio_util::sync::CancellationToken;
 
-/// Answers a token that falls when standard input ends.
+/// Returns a token that is canceled when standard input closes.
 ///
 /// # Errors
-/// When no thread can be started.
+/// Returns an error if the reader thread cannot be spawned.
 pub(super) fn watch() -> io::Result<CancellationToken> {
     let closed = CancellationToken::new();
     let token = closed.clone();
-    // A thread of its own, never joined: nothing interrupts a blocking read.
+    // Use a detached thread, because a blocking read cannot be canceled.
     std::thread::Builder::new().name("stdin".to_owned()).spawn(move || {
         let mut buffer = [0; 64];
         let mut input = io::stdin().lock();

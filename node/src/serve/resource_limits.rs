@@ -1,7 +1,7 @@
-//! What the system allows this process, and what of it is for clients.
+//! Fits the client limits to the file descriptors and memory available to the process.
 //!
-//! Descriptors that the node needs for itself are set aside first: however many clients come, the next
-//! file of the log can be created. Memory is divided in the same way.
+//! The node's own file descriptors are reserved first, so clients can never prevent it from
+//! creating a log segment. Memory is divided in the same way.
 
 use std::{fs, path::Path};
 
@@ -15,31 +15,32 @@ use crate::{
     exit::{ExitError, ExitReason},
 };
 
-/// Standard streams, the runtime's own, signals, the data directory's lock, certificates that are read
-/// again, directories that are looked through.
+/// File descriptors reserved for standard streams, the runtime, signals, the lock file, certificate
+/// reloads and directory scans.
 const BASE_DESCRIPTORS: u64 = 32;
-/// With fewer places for clients a node is of no use to anybody.
+/// Minimum number of client connections that a node must be able to accept.
 const MIN_CLIENT_CONNECTIONS: u64 = 16;
-/// What a connection costs while it holds nothing: 10 KiB as a rule, and a TLS record that is not whole.
+/// Memory used by an idle connection: typically 10 KiB plus a partial TLS record.
 const CONNECTION_BYTES: u64 = 16 << 10;
-/// What clients may hold is so much of the memory that there is, and their connections as much again. The
-/// rest is for the log's tails, the rows and what is being replicated.
+/// Client buffers and idle connections may each use 25% of memory. The rest is for log tails, state
+/// and replication.
 const CLIENT_MEMORY_DIVISOR: u64 = 4;
-/// A node tells its clients to come again later before it fails; with less it would tell nothing else.
+/// Minimum client memory budget. With less, the node would reject every request as overloaded.
 const MIN_CLIENT_MEMORY_BYTES: u64 = server::MIN_MEMORY_BYTES as u64;
 
-/// Too few descriptors are allowed.
+/// Error returned when the file descriptor limit is too low.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the system allows this process {limit} open files, and it needs {required}: raise the limit \
-     (`ulimit -n`, `LimitNOFILE=` of a systemd unit)"
+    "the open file limit is {limit}, but at least {required} is required; raise it with `ulimit \
+     -n` or `LimitNOFILE=` in the systemd unit"
 )]
 struct TooFewDescriptors {
     limit: u64,
     required: u64,
 }
 
-/// Takes all that the system allows, and makes the configuration fit into it.
+/// Raises the file descriptor limit and reduces the client limits in `config` to fit the available
+/// resources.
 pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
     let capacity = max_client_connections(&config)?;
     let memory = memory_limit();
@@ -51,10 +52,10 @@ pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
         tracing::warn!(
             connections,
             configured = configured,
-            open_files_set_aside = reserved_descriptors(&config),
+            reserved_descriptors = reserved_descriptors(&config),
             memory_bytes = memory,
-            "fewer connections of clients than `client.connections-max`: raise the limit of open \
-             files (`ulimit -n`, `LimitNOFILE=`) or give the node more memory"
+            "connection limit reduced below `client.connections-max`; raise the open file limit \
+             (`ulimit -n`, `LimitNOFILE=`) or give the node more memory"
         );
     }
     config.client.connections_max = usize::try_from(connections).unwrap_or(usize::MAX);
@@ -64,25 +65,26 @@ pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
     Ok(config)
 }
 
-/// How many connections of clients the system allows, once it allows as much as it may.
+/// Raises the file descriptor limit and returns the number of client connections that it allows.
 pub(crate) fn max_client_connections(config: &Config) -> Result<u64, ExitError> {
     connection_capacity(raise_descriptor_limit(), reserved_descriptors(config))
         .map_err(|error| ExitError::new(ExitReason::Configuration, error))
 }
 
-/// Raises the limit of descriptors as far as that is allowed, and answers it.
+/// Raises the soft file descriptor limit to the hard limit, and returns the resulting limit.
 fn raise_descriptor_limit() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    // No limit is none.
+    // `None` means unlimited.
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
         Ok(()) => maximum.unwrap_or(u64::MAX),
         Err(_) => current.unwrap_or(u64::MAX),
     }
 }
 
-/// What a node has open beside its clients, at most.
+/// Returns the maximum number of file descriptors that the node needs apart from client
+/// connections.
 fn reserved_descriptors(config: &Config) -> u64 {
-    // One group more is meta.
+    // Add one for the metadata group.
     let groups = usize::from(config.cluster.shards) + 1;
     let storage = heliograph_storage::max_file_descriptors(groups);
     let peers = transport::quic::max_file_descriptors(config.cluster.members.len());
@@ -90,9 +92,9 @@ fn reserved_descriptors(config: &Config) -> u64 {
     BASE_DESCRIPTORS + (storage + peers + frontends) as u64
 }
 
-/// How many clients there is room for.
+/// Returns the number of client connections that fit within the file descriptor limit.
 fn connection_capacity(limit: u64, required: u64) -> Result<u64, TooFewDescriptors> {
-    // What grows with the cluster and its use.
+    // Keep headroom for file descriptors whose number grows with the cluster's size and load.
     let headroom = limit / 32;
     let required = required.saturating_add(headroom);
     match limit.checked_sub(required) {
@@ -104,8 +106,8 @@ fn connection_capacity(limit: u64, required: u64) -> Result<u64, TooFewDescripto
     }
 }
 
-/// The memory that this process may use: the machine's, or less where its control group has less.
-/// `None` where nothing tells.
+/// Returns the lower of physical memory and the cgroup memory limit, in bytes. Returns `None` if
+/// both are unknown.
 fn memory_limit() -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).ok();
     let total = read(Path::new("/proc/meminfo")).and_then(|text| parse_mem_total(&text));
@@ -119,8 +121,11 @@ fn parse_mem_total(meminfo: &str) -> Option<u64> {
     kibibytes.checked_mul(1024)
 }
 
-/// The least limit of the control groups that `groups` (`/proc/self/cgroup`) names and those above them,
-/// of either version. In a container the names may be the host's: then the limit is at the root.
+/// Returns the lowest memory limit of the cgroups (v1 or v2) listed in `cgroups` and their
+/// ancestors.
+///
+/// `cgroups` is the content of `/proc/self/cgroup`. In a container, it may list host paths, and the
+/// limit is then at the root.
 fn cgroup_memory_limit(cgroups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let root = Path::new("/sys/fs/cgroup");
     let limits = cgroups.lines().flat_map(|line| {
@@ -134,7 +139,7 @@ fn cgroup_memory_limit(cgroups: &str, read: impl Fn(&Path) -> Option<String>) ->
         let cgroups = Path::new(path.trim_start_matches('/')).ancestors();
         cgroups.filter_map(|group| read(&root.join(group).join(file))).collect()
     });
-    // "max" is no limit.
+    // The value "max" means unlimited and is skipped because it does not parse.
     limits.filter_map(|text| text.trim().parse().ok()).min()
 }
 

@@ -1,4 +1,4 @@
-//! What this crate measures, and how all metrics of the process begin.
+//! The node crate's metrics, and registration of the metrics of all crates.
 
 use std::time::Duration;
 
@@ -7,43 +7,47 @@ use metrics_process::Collector;
 
 use crate::frontends;
 
-/// 1, labelled with the version of the running binary.
+/// Gauge that is always 1, labeled with the version of the running binary.
 pub(crate) const BUILD_INFO: &str = "heliograph_node_build_info";
-/// When the process began to serve, seconds since the Unix epoch.
+/// Gauge of the process start time, in Unix seconds.
 pub(crate) const START_TIME: &str = "heliograph_node_start_time_seconds";
 
-/// When a certificate ends, seconds since the Unix epoch.
+/// Gauge of each certificate's expiry time, in Unix seconds.
 pub(crate) const CERTIFICATE_EXPIRY_TIME: &str = "heliograph_node_certificate_expiry_time_seconds";
 
-/// Configured values that are not in force, by configuration key.
+/// Gauge of configured values that differ from those the cluster uses, by configuration key.
 pub(crate) const CONFIG_DRIFT: &str = "heliograph_node_config_drift";
 
-/// How long a storage key seals, in seconds.
+/// Gauge of the storage key rotation interval, in seconds.
 pub(crate) const KEY_EPOCH: &str = "heliograph_node_key_rotation_interval_seconds";
 
-/// Counts spans of followed messages that no collector took.
+/// Counter of trace spans that were dropped instead of exported.
 pub(crate) const SPANS_DROPPED_TOTAL: &str = "heliograph_node_spans_dropped_total";
 
-/// What this crate measures.
+/// Descriptions and labels of this crate's metrics.
 const METRICS: MetricSet = MetricSet {
-    counters: &[(SPANS_DROPPED_TOTAL, "Spans of followed messages that no collector took")],
+    counters: &[(
+        SPANS_DROPPED_TOTAL,
+        "Trace spans dropped because the export queue was full or the export failed.",
+    )],
     gauges: &[
-        (BUILD_INFO, "1, labelled with the version of the running binary"),
-        (START_TIME, "When the process began to serve, since the Unix epoch"),
-        (CONFIG_DRIFT, "Configured values that are not in force in the cluster, by key"),
-        (KEY_EPOCH, "How long a storage key seals: storage.key-epoch"),
-        (CERTIFICATE_EXPIRY_TIME, "When a certificate ends, since the Unix epoch, by certificate"),
+        (BUILD_INFO, "Always 1, labeled with the version of the running binary."),
+        (START_TIME, "Start time of the process, in Unix seconds."),
+        (CONFIG_DRIFT, "Configured values that differ from those the cluster uses, by key."),
+        (KEY_EPOCH, "Configured rotation interval of the storage encryption key, in seconds."),
+        (CERTIFICATE_EXPIRY_TIME, "Expiry time of each certificate, in Unix seconds."),
     ],
     histograms: &[],
     labels: &[
         (BUILD_INFO, "version", &[env!("CARGO_PKG_VERSION")]),
         (CONFIG_DRIFT, "key", crate::config::drift::BOOTSTRAP_KEYS),
-        // Begun by whoever reads them: none has ended in 1970.
+        // Do not initialize these series, because 0 would look like a certificate that expired in
+        // 1970.
         (CERTIFICATE_EXPIRY_TIME, "certificate", &[]),
     ],
 };
 
-/// A crate's metrics, by its module for them.
+/// Builds a `MetricSet` from a crate's `metrics` module.
 macro_rules! metric_set {
     ($krate:ident, $labels:expr) => {
         MetricSet {
@@ -55,8 +59,8 @@ macro_rules! metric_set {
     };
 }
 
-/// Describes all metrics but those of doors, which do it themselves, and begins each. Sets what does not
-/// change while the process runs.
+/// Describes and initializes all metrics, and sets the constant gauges. Frontends register their
+/// own metrics.
 pub(crate) fn register(start_time_seconds: f64, key_epoch: Duration) {
     use {
         heliograph_cluster as cluster, heliograph_storage as storage,

@@ -1,4 +1,4 @@
-//! Logging and the metrics recorder: installed once, before anything else runs. And traces.
+//! Setup of logging, metrics and tracing.
 
 mod log_writer;
 pub(crate) mod metrics;
@@ -19,18 +19,20 @@ use crate::{
     frontends::LONG_DURATION_HISTOGRAMS,
 };
 
-/// How often the recorder folds what was measured into its buckets: often enough that nothing
-/// piles up between two scrapes that never come.
+/// Interval at which histogram samples are aggregated, so that they do not accumulate if metrics
+/// are never scraped.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// The buckets of every duration, in seconds: a sync on fast flash (0.1 ms) to the longest deadline.
+/// Histogram buckets for durations in seconds, from a sync on fast flash (0.1 ms) to the longest
+/// timeout.
 const DURATION_BUCKETS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0,
 ];
-/// The buckets of long waits, in seconds: a packet's time in the air to the day after which nothing waits any more.
+/// Histogram buckets for long waits in seconds, from a radio packet's airtime to the maximum wait
+/// of one day.
 const LONG_DURATION_BUCKETS: [f64; 13] =
     [1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 1_800.0, 3_600.0, 10_800.0, 43_200.0, 86_400.0];
-/// The buckets of every size, in bytes: a small frame to the largest batch.
+/// Histogram buckets for sizes in bytes, from a small frame to the largest batch.
 const SIZE_BUCKETS: [f64; 10] = [
     64.0,
     256.0,
@@ -43,13 +45,13 @@ const SIZE_BUCKETS: [f64; 10] = [
     4_194_304.0,
     16_777_216.0,
 ];
-/// The buckets of everything else that is counted: how many in a batch.
+/// Default histogram buckets, for counts such as batch sizes.
 const COUNT_BUCKETS: [f64; 11] =
     [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0];
 
-/// Reads a log filter.
+/// Parses a log filter. Returns `None` if it is invalid.
 pub(crate) fn parse_log_filter(level: &str) -> Option<Targets> {
-    // Any other word would be taken for a module, and nothing else be logged.
+    // Reject unknown words. They would be parsed as module names and disable all other logging.
     let is_valid = |part: &str| {
         part.contains('=') || part.starts_with("heliograph") || part.parse::<LevelFilter>().is_ok()
     };
@@ -59,21 +61,23 @@ pub(crate) fn parse_log_filter(level: &str) -> Option<Targets> {
     level.parse().ok()
 }
 
-/// What is logged, which may change while the process runs.
+/// A handle for changing the log filter at run time.
 pub(crate) struct LogLevelHandle(reload::Handle<Targets, Registry>);
 
 impl LogLevelHandle {
-    /// Logs that from now on.
+    /// Replaces the log filter with the one in `config`.
     pub(crate) fn set(&self, config: &LogSection) {
-        let filter = parse_log_filter(&config.level).expect("the configuration was checked");
-        // It is gone only where the process ends.
+        let filter = parse_log_filter(&config.level)
+            .expect("the configuration was validated when it was loaded");
+        // Reloading fails only if the subscriber was dropped, which happens at process exit.
         let _ = self.0.reload(filter);
     }
 }
 
 /// Starts logging to standard error.
 pub(crate) fn init_logging(config: &LogSection) -> LogLevelHandle {
-    let filter = parse_log_filter(&config.level).expect("the configuration was checked");
+    let filter = parse_log_filter(&config.level)
+        .expect("the configuration was validated when it was loaded");
     let (filter, handle) = reload::Layer::new(filter);
     let layer = tracing_subscriber::fmt::layer()
         .with_writer(log_writer::LogWriter::spawn(std::io::stderr()));
@@ -85,31 +89,32 @@ pub(crate) fn init_logging(config: &LogSection) -> LogLevelHandle {
     LogLevelHandle(handle)
 }
 
-/// Installs the process's metrics recorder.
+/// Installs the global metrics recorder.
 ///
 /// # Errors
-/// When one is installed already.
+/// Fails if a recorder is already installed.
 pub(crate) fn init_metrics() -> Result<PrometheusHandle, BuildError> {
     let mut builder = PrometheusBuilder::new()
         .set_buckets(&COUNT_BUCKETS)?
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &DURATION_BUCKETS)?
         .set_buckets_for_metric(Matcher::Suffix("_bytes".to_owned()), &SIZE_BUCKETS)?;
     for name in LONG_DURATION_HISTOGRAMS {
-        // A whole name counts before an ending.
+        // A full-name match takes precedence over a suffix match.
         builder = builder
             .set_buckets_for_metric(Matcher::Full((*name).to_owned()), &LONG_DURATION_BUCKETS)?;
     }
     builder.install_recorder()
 }
 
-/// Keeps the recorder tidy, and tells it of the process, until `stopping`.
+/// Periodically collects process metrics and runs the recorder's upkeep, until `shutdown` is
+/// canceled.
 pub(crate) async fn run_metrics_upkeep(recorder: PrometheusHandle, shutdown: CancellationToken) {
     let mut ticks = tokio::time::interval(METRICS_UPKEEP_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let process = metrics_process::Collector::default();
     loop {
         tokio::select! {
-            biased; // a stopping process needs none
+            biased; // Skip the upkeep during shutdown.
             () = shutdown.cancelled() => return,
             _ = ticks.tick() => {
                 process.collect();

@@ -1,4 +1,4 @@
-//! Hands what the cluster tells of messages on their way to a collector, by OTLP over HTTP.
+//! Exports message traces to an OpenTelemetry collector over OTLP/HTTP.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -28,19 +28,20 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{config::TracesSection, telemetry::metrics};
 
-/// What this module logs under: each span, at debug.
+/// Log target under which each span is logged at debug level.
 const LOG_TARGET: &str = "heliograph::traces";
-/// Spans that wait for the collector; further ones are dropped and counted. 16,384 take some 10 MB.
+/// Maximum number of spans queued for export, about 10 MB. Further spans are dropped and counted.
 const MAX_QUEUED_SPANS: usize = 16 * 1024;
-/// Spans in one request.
+/// Maximum number of spans in one export request.
 const MAX_BATCH_SPANS: usize = 512;
-/// How long the first of a batch waits for others.
+/// Maximum time to wait for a batch to fill after its first span.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 const REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 64 * 1024 };
 
-/// Follows messages as `config` says, until `stopping`, and has a task that ends once the collector has what there was
-/// by then; `None` where nobody wants to know.
+/// Starts the trace exporter. Returns `None` if no collector is configured.
+///
+/// After `shutdown` is canceled, the task exports the remaining spans and exits.
 pub(crate) fn spawn_exporter(
     config: &TracesSection,
     node: u16,
@@ -76,7 +77,7 @@ impl TraceSink for OtlpSink {
             span = span.stage.name(),
             took_ms = span.duration.as_secs_f64() * 1e3,
             facts = ?span.attributes,
-            "a message on its way"
+            "recorded message span"
         );
         if self.queue.try_send(to_span_data(trace, self.node, span)).is_err() {
             ::metrics::counter!(metrics::SPANS_DROPPED_TOTAL).increment(1);
@@ -84,15 +85,17 @@ impl TraceSink for OtlpSink {
     }
 }
 
-/// As OpenTelemetry has it. The span of a message's acceptance is the parent of all others, on whichever node they
-/// are: its id follows from the trace's.
+/// Converts a span to the OpenTelemetry format.
+///
+/// The span of a message's acceptance is the parent of all its other spans. Its id is derived from
+/// the trace id, so every node can refer to it.
 fn to_span_data(trace: TraceId, node: u16, span: Span) -> SpanData {
     let mut root_id = [0; 8];
     root_id.copy_from_slice(&trace.to_bytes()[8..]);
     let (root_id, no_parent) = (SpanId::from_bytes(root_id), SpanId::INVALID);
     let is_failed = span.attributes.iter().any(|(name, _)| *name == "error");
     let (id, parent) = match span.stage {
-        // One that failed may be tried again.
+        // A failed acceptance may be retried, so only a successful one gets the root span id.
         TraceStage::Accept if !is_failed => (root_id, no_parent),
         _ => (RandomIdGenerator::default().new_span_id(), root_id),
     };
@@ -106,7 +109,7 @@ fn to_span_data(trace: TraceId, node: u16, span: Span) -> SpanData {
         }
     });
     let node = KeyValue::new("heliograph.node", i64::from(node));
-    #[expect(clippy::disallowed_methods, reason = "a collector compares wall clocks")]
+    #[expect(clippy::disallowed_methods, reason = "trace collectors need wall-clock timestamps")]
     let end_time = std::time::SystemTime::now() - span.ended_ago;
     SpanData {
         span_context: SpanContext::new(trace, id, TraceFlags::SAMPLED, false, TraceState::NONE),
@@ -128,7 +131,7 @@ fn to_span_data(trace: TraceId, node: u16, span: Span) -> SpanData {
     }
 }
 
-/// Sends what there is, batch by batch. What a collector does not take is gone: nobody waits for it.
+/// Exports spans in batches. A batch that fails to export is dropped without a retry.
 async fn run_exporter(
     exporter: SpanExporter,
     mut spans: mpsc::Receiver<SpanData>,
@@ -146,10 +149,10 @@ async fn run_exporter(
         if let Err(error) = &result {
             ::metrics::counter!(metrics::SPANS_DROPPED_TOTAL).increment(count);
             if last_export_ok {
-                tracing::warn!(%error, "`traces.collector-url`: the collector takes no traces; they are dropped");
+                tracing::warn!(%error, "failed to export traces, dropping spans; check `traces.collector-url`");
             }
         } else if !last_export_ok {
-            tracing::info!("the collector takes traces again");
+            tracing::info!("trace export recovered");
         }
         last_export_ok = result.is_ok();
         if shutdown.is_cancelled() && !last_export_ok {
@@ -158,7 +161,8 @@ async fn run_exporter(
     }
 }
 
-/// Waits for spans, and a moment for more. A stopping node waits for none: what it has goes, and then nothing.
+/// Waits for spans and fills `batch` for up to `BATCH_DELAY`. During shutdown, takes only the spans
+/// already queued.
 async fn collect_batch(
     spans: &mut mpsc::Receiver<SpanData>,
     batch: &mut Vec<SpanData>,
@@ -176,7 +180,7 @@ async fn collect_batch(
         }
     };
     tokio::select! {
-        biased; // see above
+        biased; // Do not wait for more spans during shutdown.
         () = shutdown.cancelled() => {}
         () = fill => return,
     }
@@ -185,12 +189,12 @@ async fn collect_batch(
     }
 }
 
-/// The node's own client.
+/// Adapter that lets the OTLP exporter use the node's HTTP client.
 struct OtlpHttpClient(EgressClient);
 
 impl fmt::Debug for OtlpHttpClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Client")
+        f.write_str("OtlpHttpClient")
     }
 }
 

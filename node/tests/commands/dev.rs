@@ -129,7 +129,7 @@ fn nodes_exit_with_supervisor_and_lock_their_data_dir() {
     let second = support::heliograph(&["serve", "--config", &nodes[0].config]);
     assert_eq!(second.status.code(), Some(4));
     let log = String::from_utf8_lossy(&second.stderr).into_owned();
-    assert!(log.contains("is in use by another process; stop that one first"), "{log}");
+    assert!(log.contains("is in use by another process; stop that process"), "{log}");
 
     // The node ends with its supervisor: its directory is free. Somebody else takes it: a new node
     // ends early, and dev says why.

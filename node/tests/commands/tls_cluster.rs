@@ -123,7 +123,7 @@ impl TlsNode {
 
     /// SIGHUP, until the node says that it has read its certificates again.
     pub(crate) fn reload(&self) {
-        const RELOADED_MESSAGE: &str = "the certificates were read again";
+        const RELOADED_MESSAGE: &str = "reloaded certificates";
         let before = self.log().matches(RELOADED_MESSAGE).count();
         support::signal(self.child.id(), Signal::HUP);
         support::eventually(30, || match self.log().matches(RELOADED_MESSAGE).count() {

@@ -150,7 +150,7 @@ fn messages_survive_node_join_replacement_and_removal() {
     let log = dir.path().join("log-4");
     let (code, output) = NodeProcess::start(&log, &nodes[0].config, &fourth_env).wait_for_exit();
     assert_eq!(code, Some(3), "{output}");
-    assert!(output.contains("needs `node.join-token-file`"), "{output}");
+    assert!(output.contains("to join the cluster, set `node.join-token-file`"), "{output}");
 
     let token = operator.write_join_token(&["join", "4", "--address", &peer, "--zone", "b"]);
     let with_token = |settings: &[(&'static str, &str)]| -> Vec<(String, String)> {

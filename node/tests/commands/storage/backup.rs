@@ -126,7 +126,7 @@ fn restore_cluster(dir: &Path, nodes: u16, from: &Path, keys: &Path) -> (DevClus
     let rejected = run_restore(keys, &initial_nodes[0].config);
     assert_eq!(rejected.status.code(), Some(4));
     let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
-    assert!(stderr.contains("holds a node's data already"), "{stderr}");
+    assert!(stderr.contains("already contains a node's data"), "{stderr}");
     // Nor without the keys.
     let empty = dir.join("no-keys");
     fs::create_dir(&empty).unwrap();

@@ -43,9 +43,9 @@ fn sighup_reloads_log_level_and_enables_trace_ids() {
     let level = "level = \"info,heliograph::traces=debug\"\n";
     fs::write(&config, fs::read_to_string(&config).unwrap() + level).unwrap();
     support::signal(node.0.id(), Signal::HUP);
-    wait_for_log("were read again");
+    wait_for_log("reloaded certificates");
     send("after");
-    let line = wait_for_log("a message on its way");
+    let line = wait_for_log("recorded message span");
     let id = line["fields"]["trace_id"].as_str().unwrap();
     assert!(id.len() == 32 && u128::from_str_radix(id, 16).unwrap() > 0, "{line}");
 }

@@ -15,7 +15,7 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
         assert!((1.0..=2.0).contains(&node.days_left("peer")));
         assert!((1.0..=2.0).contains(&node.days_left("client")));
         assert!(node.days_left("ca") > 3_000.0);
-        assert!(node.log().contains("a certificate ends soon"), "{}", node.log());
+        assert!(node.log().contains("certificate expires soon"), "{}", node.log());
     }
     let url = format!("http://127.0.0.1:{}", nodes[0].admin);
     let token = dir.path().join("token");
