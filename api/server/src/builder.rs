@@ -1,4 +1,4 @@
-//! What doors declare that they answer, and where: each thing once.
+//! Registration of frontends' routes, protocols and listeners, with detection of duplicates.
 
 use std::{future::Future, net::SocketAddr, sync::Arc};
 
@@ -15,18 +15,18 @@ use crate::{
     },
 };
 
-/// The ports of a node that speak HTTP.
+/// One of a node's HTTP ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
-    /// For everybody.
+    /// The public port for clients.
     Client,
-    /// For those who run the cluster: who enters is decided by its guard.
+    /// The admin API port. Its guard authenticates requests.
     Admin,
-    /// For those who watch it.
+    /// The port for health probes and metrics.
     Health,
 }
 
-/// A port that a protocol has for itself, since it says nothing by which it could be told apart.
+/// A separate TCP listener for a protocol that cannot be identified on a shared port.
 pub(crate) struct DedicatedListener {
     pub(crate) name: &'static str,
     pub(crate) address: SocketAddr,
@@ -35,7 +35,7 @@ pub(crate) struct DedicatedListener {
     pub(crate) serve: StreamHandler,
 }
 
-/// The same for QUIC.
+/// A separate QUIC listener for one protocol.
 pub(crate) struct DedicatedQuicListener {
     pub(crate) protocol: &'static str,
     pub(crate) address: SocketAddr,
@@ -43,33 +43,33 @@ pub(crate) struct DedicatedQuicListener {
     pub(crate) serve: QuicHandler,
 }
 
-/// All that is answered.
+/// Everything that the frontends have registered.
 #[derive(Default)]
 pub(crate) struct Registrations {
     pub(crate) client_routes: Router,
     pub(crate) admin_routes: Router,
     pub(crate) health_routes: Router,
-    /// By their names in TLS (ALPN, RFC 7301), on the clients' port.
+    /// Stream handlers on the client port, keyed by ALPN protocol name (RFC 7301).
     pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
     pub(crate) quic_handlers: Vec<(&'static str, QuicHandler)>,
     pub(crate) dedicated: Vec<DedicatedListener>,
     pub(crate) dedicated_quic: Vec<DedicatedQuicListener>,
     pub(crate) openapi: OpenApiSpec,
-    /// See [`Limits::frontend_cpu_percent`](crate::Limits::frontend_cpu_percent).
+    /// The value of [`crate::ListenerLimits::frontend_cpu_percent`].
     pub(crate) frontend_cpu_percent: u8,
     conflict: Option<DuplicateRegistration>,
 }
 
 impl Registrations {
-    /// What one more door declares.
+    /// Returns a builder that records the registrations of the named frontend.
     pub(crate) fn builder_for(&mut self, frontend: &'static str) -> ServerBuilder<'_> {
         ServerBuilder { registrations: self, frontend, cpu: CpuBudget::default() }
     }
 
-    /// All of it.
+    /// Checks the registrations for duplicates.
     ///
     /// # Errors
-    /// When something was declared twice: the first such thing.
+    /// Returns the first resource that was registered twice.
     pub(crate) fn validate(self) -> Result<Self, DuplicateRegistration> {
         match self.conflict {
             Some(conflict) => Err(conflict),
@@ -78,7 +78,7 @@ impl Registrations {
     }
 }
 
-/// Where a door declares what it answers.
+/// The builder with which a frontend registers its routes, protocols and listeners.
 pub struct ServerBuilder<'a> {
     registrations: &'a mut Registrations,
     frontend: &'static str,
@@ -96,7 +96,7 @@ impl ServerBuilder<'_> {
         self.cpu.clone()
     }
 
-    /// The HTTP routes of a port.
+    /// Returns a builder for the HTTP routes of `port`.
     pub fn routes(&mut self, port: Port) -> Routes<'_> {
         let Registrations { client_routes, admin_routes, health_routes, conflict, .. } =
             &mut *self.registrations;
@@ -109,19 +109,20 @@ impl ServerBuilder<'_> {
         Routes { router, frontend: self.frontend, conflict, cpu, is_probe: false, is_public: false }
     }
 
-    /// Begins what the door measures.
+    /// Registers the frontend's metrics and initializes their series.
     pub fn register_metrics(&mut self, metrics: MetricSet) {
         metrics.register();
     }
 
-    /// Adds what it answers to the node's OpenAPI document: `paths`, `components`, `tags`, as JSON.
+    /// Merges a JSON fragment with `paths`, `components` and `tags` into the node's OpenAPI
+    /// document.
     pub fn add_openapi(&mut self, fragment: &str) {
         if let Err(resource) = self.registrations.openapi.add(fragment) {
             self.record_conflict(resource);
         }
     }
 
-    /// Streams whose client names this protocol in its TLS handshake, on the clients' port.
+    /// Serves TLS connections on the client port that negotiate `protocol` through ALPN.
     pub fn serve_tls_protocol<F>(
         &mut self,
         protocol: &'static str,
@@ -137,7 +138,8 @@ impl ServerBuilder<'_> {
         self.registrations.stream_handlers.push((protocol, box_stream_handler(&self.cpu, serve)));
     }
 
-    /// QUIC connections whose client names this protocol, at the address of the clients' port.
+    /// Serves QUIC connections that negotiate `protocol` through ALPN, on the address of the client
+    /// port.
     pub fn serve_quic_protocol<F>(
         &mut self,
         protocol: &'static str,
@@ -151,7 +153,7 @@ impl ServerBuilder<'_> {
         self.registrations.quic_handlers.push((protocol, box_quic_handler(&self.cpu, serve)));
     }
 
-    /// A port of its own for QUIC connections whose client names this protocol.
+    /// Opens a dedicated QUIC listener for connections that negotiate `protocol` through ALPN.
     pub fn listen_quic<F>(
         &mut self,
         protocol: &'static str,
@@ -162,7 +164,7 @@ impl ServerBuilder<'_> {
         F: Future<Output = ()> + Send + 'static,
     {
         if self.registrations.dedicated_quic.iter().any(|listener| listener.protocol == protocol) {
-            self.record_conflict(format!("a port for `{protocol}` over QUIC"));
+            self.record_conflict(format!("the QUIC listener for `{protocol}`"));
         }
         let serve = box_quic_handler(&self.cpu, serve);
         self.registrations.dedicated_quic.push(DedicatedQuicListener {
@@ -173,8 +175,10 @@ impl ServerBuilder<'_> {
         });
     }
 
-    /// A port of its own, for a protocol whose clients do not name it. `name` is for the log. Whoever comes from
-    /// `plaintext_networks` may leave TLS out, and nobody else; without it all or none do, as `security` says.
+    /// Opens a dedicated TCP listener for a protocol whose clients do not use ALPN.
+    ///
+    /// `name` appears in logs. If `plaintext_networks` is set, only clients in those networks may
+    /// connect without TLS. Otherwise `security` applies to all clients.
     pub fn listen<F>(
         &mut self,
         name: &'static str,
@@ -197,7 +201,7 @@ impl ServerBuilder<'_> {
         });
     }
 
-    /// Answers the document that all doors have added to.
+    /// Registers `/openapi.json`, which serves the merged OpenAPI document of all frontends.
     pub(crate) fn serve_openapi(&mut self) {
         let openapi = Arc::new(std::mem::take(&mut self.registrations.openapi).render());
         self.routes(Port::Client).get("/openapi.json", "openapi", &openapi, RenderedSpec::serve);
@@ -209,7 +213,7 @@ impl ServerBuilder<'_> {
     }
 }
 
-/// The name of HTTP/1.1 in TLS.
+/// The ALPN protocol name of HTTP/1.1.
 pub(crate) const ALPN_HTTP1: &str = "http/1.1";
 
 fn box_quic_handler<F: Future<Output = ()> + Send + 'static>(

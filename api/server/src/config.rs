@@ -1,4 +1,4 @@
-//! What can be set of a port.
+//! Configuration of listeners, TLS and connection limits.
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -7,39 +7,40 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Subnet;
 
-/// The ports of a node.
+/// Configuration of all of a node's HTTP ports.
 #[derive(Debug, Clone)]
 pub struct ServerConfig {
-    /// The port for everybody.
+    /// The public client port.
     pub client: ListenerConfig,
-    /// The operators' port, where it is open.
+    /// The admin API port, or `None` if it is disabled.
     pub admin: Option<ListenerConfig>,
-    /// Where those who watch the node ask how it does, in plain HTTP; port 0 takes any free one.
+    /// Plain HTTP address for health probes and metrics. Port 0 selects a free port.
     pub health: Option<SocketAddr>,
 }
 
-/// One port.
+/// Configuration of one listener.
 #[derive(Debug, Clone)]
 pub struct ListenerConfig {
-    /// Where to listen; port 0 takes any free one.
+    /// Address to listen on. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// TLS, or plain text where that was decided.
+    /// Whether the listener uses TLS, and with which certificate.
     pub security: Security,
-    /// Limits of connections and requests.
+    /// Limits on a listener's connections and requests.
     pub limits: ListenerLimits,
-    /// Proxies that are believed when they say where a client is and what it asked for.
+    /// Networks of proxies whose `Forwarded` and `X-Forwarded-*` headers are trusted.
     pub trusted_proxies: Vec<Subnet>,
 }
 
 impl ListenerConfig {
-    /// A port with defaults.
+    /// Creates a configuration with default limits that trusts proxies on loopback.
     pub fn new(listen: SocketAddr, security: Security) -> Self {
         let (limits, trusted_proxies) = (ListenerLimits::default(), Subnet::LOOPBACK.to_vec());
         Self { listen, security, limits, trusted_proxies }
     }
 
-    /// What a few people, their scripts and a dashboard need. Their memory is apart from what clients share, so
-    /// that those keep no operator out.
+    /// Creates a configuration with small limits for the admin or health port.
+    ///
+    /// The listener has its own memory budget, so client traffic cannot lock out operators.
     pub fn internal(listen: SocketAddr, security: Security) -> Self {
         let limits = ListenerLimits {
             max_connections: MAX_INTERNAL_CONNECTIONS,
@@ -51,28 +52,30 @@ impl ListenerConfig {
     }
 }
 
-/// Connections at once of a port that few use.
+/// Maximum concurrent connections on the admin port and on the health port.
 pub(crate) const MAX_INTERNAL_CONNECTIONS: usize = 32;
 
-/// Whether a port is encrypted.
+/// The transport security of a listener.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Security {
-    /// HTTPS and WSS.
+    /// TLS with a configured certificate, for HTTPS and WSS.
     Tls(TlsConfig),
-    /// The same, with certificates that somebody has issued while the port is open. Authorities look here for proofs
-    /// ([`ALPN_ACME_TLS`](crate::ALPN_ACME_TLS)).
+    /// TLS with certificates that are issued through ACME at run time. The listener also serves
+    /// TLS-ALPN-01 challenges ([`ALPN_ACME_TLS`](crate::ALPN_ACME_TLS)).
     Acme(Arc<dyn ResolvesServerCert>),
-    /// For protocols whose two ends know each other by keys of Ed25519 and by no name. Clients may show a certificate of
-    /// their own making: see [`Visitor::certificate`](crate::Visitor::certificate). Until the token falls there is no
-    /// certificate yet, and clients wait.
+    /// TLS for protocols whose peers identify each other by Ed25519 keys instead of DNS names.
+    ///
+    /// Clients may present a self-signed certificate, which is available from the
+    /// [`ConnectionContext`](crate::ConnectionContext). The token is canceled once the server's
+    /// certificate is ready. Clients wait until then.
     SelfSigned(Arc<dyn ResolvesServerCert>, CancellationToken),
-    /// HTTP and WS: for loopback, and behind a proxy that ends TLS.
+    /// Unencrypted HTTP and WS, for loopback or behind a proxy that terminates TLS.
     Plaintext,
 }
 
 impl Security {
-    /// Falls once there is a certificate.
+    /// Returns a token that is canceled once the listener's certificate is ready.
     pub(crate) fn cert_ready(&self) -> CancellationToken {
         if let Self::SelfSigned(_, cert_ready) = self {
             return cert_ready.clone();
@@ -83,21 +86,21 @@ impl Security {
     }
 }
 
-/// The server's certificate.
+/// The server's TLS certificate and private key.
 #[derive(Debug, Clone)]
 pub struct TlsConfig {
-    /// The certificate chain, PEM, the server's own first.
+    /// Certificate chain in PEM format, leaf certificate first.
     pub certificate: PemSource,
-    /// Its private key, PEM (PKCS #8, PKCS #1 or SEC1).
+    /// Private key in PEM format (PKCS #8, PKCS #1 or SEC1).
     pub key: PemSource,
 }
 
-/// Where PEM text comes from.
+/// A source of PEM data.
 #[derive(Clone)]
 pub enum PemSource {
-    /// A file, read at start and at each reload.
+    /// A file that is read at startup and on every reload.
     File(PathBuf),
-    /// The text itself.
+    /// PEM data held in memory.
     Bytes(Vec<u8>),
 }
 
@@ -116,36 +119,36 @@ impl std::fmt::Debug for PemSource {
     }
 }
 
-/// The least memory with which clients are served: the largest answer is allowed while as much again
-/// is free.
+/// Minimum memory budget for clients. The largest response is only allowed if the same amount of
+/// memory remains free.
 pub const MIN_MEMORY_BYTES: usize = 16 * 1024 * 1024;
 
-/// Limits of connections and requests.
+/// Limits on a listener's connections and requests.
 #[derive(Debug, Clone)]
 pub struct ListenerLimits {
-    /// Connections at once; more are answered 503 and closed.
+    /// Maximum concurrent connections. Further connections get a 503 response and are closed.
     pub max_connections: usize,
-    /// Bytes of request line and header fields.
+    /// Maximum size of the request line and headers, in bytes.
     pub max_head_bytes: usize,
-    /// Header fields.
+    /// Maximum number of request headers.
     pub max_headers: usize,
-    /// Bytes of a request body.
+    /// Maximum size of a request body, in bytes.
     pub max_body_bytes: usize,
-    /// How long a TLS handshake may take.
+    /// Timeout for the TLS handshake.
     pub tls_timeout: Duration,
-    /// How long a request's head may take; also how long a connection may idle between requests.
+    /// Timeout for reading the request head. Also the idle timeout between requests.
     pub head_timeout: Duration,
-    /// Bytes that all clients may hold together: unfinished requests, messages on their way, and what
-    /// slow readers have not taken. More is answered 503.
+    /// Memory budget for all clients together, in bytes. It covers incomplete requests, messages in
+    /// flight and unsent responses. Requests over the budget get a 503 response.
     pub max_memory_bytes: usize,
-    /// How long a request's body may take, beside a second for each KiB that came.
+    /// Timeout for reading a request body. It is extended by 1 second for each KiB received.
     pub body_timeout: Duration,
-    /// How long a client may take nothing of its response.
+    /// Maximum time that a response write may make no progress.
     pub write_timeout: Duration,
-    /// How long connections may take to end when the server stops.
+    /// Maximum time to wait for connections to close during shutdown.
     pub drain_timeout: Duration,
     /// Percentage of the worker threads that each frontend with a CPU limit may use. 100 means no
-    /// limit. See [`Answers::limit_cpu`](crate::Answers::limit_cpu).
+    /// limit. See [`ServerBuilder::limit_cpu`](crate::ServerBuilder::limit_cpu).
     pub frontend_cpu_percent: u8,
 }
 
@@ -154,19 +157,21 @@ impl Default for ListenerLimits {
         Self {
             // 50,000 idle connections take about 0.5 GB with TLS.
             max_connections: 50_000,
-            // Ids of 10 kB still get their own answer; headers of browsers take 1–2 KiB.
+            // A request with an oversized 10 kB id still gets a specific error. Browser headers
+            // take 1 to 2 KiB.
             max_head_bytes: 32 * 1024,
-            // Browsers and proxies send 10–30.
+            // Browsers and proxies send 10 to 30 headers.
             max_headers: 64,
-            // 1 MiB of content are 1.34 MiB of Base64; 1,000 ids of 128 bytes are 131 KiB.
+            // 1 MiB of content takes 1.34 MiB in Base64, and 1,000 ids of 128 bytes take 131 KiB.
             max_body_bytes: 1536 * 1024,
-            // What a node of 1 GiB can spare.
+            // A node with 1 GiB of RAM can spare this much.
             max_memory_bytes: 256 * 1024 * 1024,
             tls_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(15),
-            // A line that has to come back first; a slow one has more.
+            // Leaves time for an interrupted link to recover. Slow links get extra time per KiB.
             body_timeout: Duration::from_secs(30),
-            // At 12 kbit/s a client's TCP may take 44 s until it opens its window by 64 KiB at once.
+            // At 12 kbit/s, a client's TCP stack may take 44 s before it opens its window by 64
+            // KiB.
             write_timeout: Duration::from_secs(90),
             drain_timeout: Duration::from_secs(10),
             // Two frontends under attack leave half of the CPU to messages and replication.

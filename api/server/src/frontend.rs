@@ -1,4 +1,4 @@
-//! What a door is, and what it is given.
+//! The [`Frontend`] trait and the context that a frontend receives.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,41 +9,44 @@ use heliograph_cluster_api::{
 
 use crate::{ServerBuilder, listener::drain::DrainController};
 
-/// Between two looks for the cluster.
+/// Delay before retrying an entity watch while the cluster is not yet available.
 const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A protocol that a node speaks to the outside, with the domains behind it. It declares what it answers; no
-/// other place knows of it but the list of doors.
+/// A client-facing protocol and its application logic.
+///
+/// A frontend registers its own handlers. The rest of the node refers to it only in the list of
+/// frontends.
 pub trait Frontend: Send + Sync + 'static {
-    /// Its name, for errors.
+    /// Returns the frontend's name, for error messages.
     fn name(&self) -> &'static str;
 
-    /// Its kinds of entities: who receives what those are told. Asked for before there is a cluster.
+    /// Returns the handlers for the frontend's entity kinds. Called before the cluster starts.
     fn entity_handlers(&self) -> Vec<Arc<dyn EntityHandler>> {
         Vec::new()
     }
 
-    /// Declares what it answers, before any port opens.
+    /// Registers the frontend's routes and listeners. Called before any port opens.
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>);
 }
 
-/// What a node gives its doors.
+/// The node's services that are available to a frontend.
 #[derive(Clone)]
 pub struct FrontendContext {
-    /// The cluster.
+    /// Handle to the cluster.
     pub cluster: Cluster,
-    /// Tells when clients have to go.
+    /// Signals when client connections must close for a drain or shutdown.
     pub drain: Arc<DrainController>,
 }
 
 impl FrontendContext {
-    /// Runs something beside the door, until the server stops.
+    /// Spawns a background task that is canceled when the server shuts down.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let shutdown = self.drain.shutdown();
         tokio::spawn(async move { shutdown.run_until_cancelled(task).await });
     }
 
-    /// Has `look` done at first and whenever an entity changed, until the server stops.
+    /// Calls `on_change` once at the start and after every change to `entity`, until the server
+    /// shuts down.
     pub fn watch_entity<F: Future<Output = ()> + Send>(
         &self,
         entity: EntityId,
@@ -57,7 +60,7 @@ impl FrontendContext {
                         watch.changed().await;
                         on_change().await;
                     },
-                    // There is no cluster yet.
+                    // The cluster has not been formed yet.
                     Err(_) => tokio::time::sleep(WATCH_RETRY_INTERVAL).await,
                 }
             }

@@ -1,4 +1,7 @@
-//! How the node does, and what it measures: on a port of its own, and on the clients' port for those who may.
+//! Health probes and Prometheus metrics.
+//!
+//! Both are served on the health port and on the client port. On the client port, metrics are
+//! restricted to the monitoring networks.
 
 use std::sync::Arc;
 
@@ -13,14 +16,14 @@ use crate::{
     listener::{drain::DrainController, readiness_probers::ProberId},
 };
 
-/// Answers load balancers, orchestrators and Prometheus.
+/// The frontend that serves `/livez`, `/readyz` and `/metrics`.
 pub struct HealthFrontend {
     metrics: PrometheusHandle,
     monitoring_networks: Vec<Subnet>,
 }
 
 impl HealthFrontend {
-    /// Shows `metrics`; on the clients' port to `watchers` alone.
+    /// Creates the frontend. On the client port, only `monitoring_networks` may read the metrics.
     pub fn new(metrics: PrometheusHandle, monitoring_networks: Vec<Subnet>) -> Self {
         Self { metrics, monitoring_networks }
     }
@@ -71,7 +74,8 @@ impl HealthState {
         self.report_readiness(ctx.prober_id(), excludes_certificate(ctx))
     }
 
-    /// Strangers are told, and not remembered: they would hold up a restart, and take the places of proxies.
+    /// Serves `/readyz` on the client port. Untrusted callers are not tracked as probers, because
+    /// they could delay a restart and displace real proxies.
     async fn public_readyz(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let is_trusted = ctx.is_from_proxy() || ctx.is_from(&self.monitoring_networks);
         self.report_readiness(ctx.prober_id().filter(|_| is_trusted), excludes_certificate(ctx))

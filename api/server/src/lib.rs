@@ -1,9 +1,9 @@
-//! The ports of a node: TLS, HTTP, limits, and the doors that answer there.
+//! The listeners of a node: TLS, HTTP, resource limits and frontend registration.
 //!
-//! A [`Frontend`] is a protocol, or a part of one, with the domains behind it. It declares what it answers to
-//! [`ServerBuilder`]: HTTP routes, sub-protocols of WebSocket, streams over TLS, QUIC connections, ports of its own.
-//! [`Server::start`] opens the ports over all of them. Who enters is bounded before it is asked what they want: by
-//! connections, memory and time, and by where they come from.
+//! A [`Frontend`] implements a protocol or a part of one. It registers its handlers with a
+//! [`ServerBuilder`]: HTTP routes, WebSocket subprotocols, TLS streams, QUIC connections and
+//! dedicated ports. [`Server::start`] then opens the listeners for all frontends. Limits on
+//! connections, memory, time and client addresses apply before a request reaches a frontend.
 
 mod builder;
 pub mod codes;
@@ -56,9 +56,9 @@ pub use listener::{
 pub use metrics::MetricSet;
 pub use server::{Server, ServerStartError};
 
-/// What the ports have open beside the connections that they serve: their own sockets, and those that they
-/// refuse.
+/// Returns the number of file descriptors needed in addition to client connections. This covers
+/// listening sockets, connections being rejected, and admin and health connections.
 pub const fn reserved_file_descriptors() -> usize {
-    // Clients (TCP and QUIC), operators, health.
+    // The 4 listening sockets are client TCP, client QUIC, admin and health.
     4 + 3 * listener::accept::MAX_OVERFLOW_CONNECTIONS + 2 * config::MAX_INTERNAL_CONNECTIONS
 }

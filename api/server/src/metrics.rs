@@ -1,52 +1,56 @@
-//! The names of this crate's metrics, all in one place, and how those of a process begin.
+//! The server's metrics, and helpers that register the metrics of any crate.
 
 use std::sync::LazyLock;
 
 use metrics::{Gauge, Label, Unit, counter, gauge, histogram};
 
-/// Open client connections, WebSockets included.
+/// Open client connections, including WebSockets.
 pub const CONNECTIONS: &str = "heliograph_server_connections";
-/// Connections refused because the node is full.
+/// Connections rejected because of the connection limit.
 pub const CONNECTIONS_REJECTED: &str = "heliograph_server_connections_rejected_total";
-/// Failed `accept` calls (mostly: no file descriptors left).
+/// Failed `accept` calls, usually caused by running out of file descriptors.
 pub const ACCEPT_ERRORS: &str = "heliograph_server_accept_errors_total";
-/// TLS handshakes that failed or took too long.
+/// TLS handshakes that failed or timed out.
 pub const TLS_FAILURES: &str = "heliograph_server_tls_handshake_failures_total";
-/// Connection tasks that panicked; each is a defect.
+/// Connection tasks that panicked. Any panic is a bug.
 pub const PANICS: &str = "heliograph_server_panics_total";
-/// Requests by `route` and `status`.
+/// HTTP requests, by `route` and `status`.
 pub const REQUESTS: &str = "heliograph_server_requests_total";
-/// Time to answer a request, by `route`.
+/// HTTP request duration, by `route`.
 pub const REQUEST_DURATION: &str = "heliograph_server_request_duration_seconds";
-/// Requests and frames over a device's rate.
+/// Requests and frames that exceeded a rate limit.
 pub const RATE_LIMITED: &str = "heliograph_server_rate_limited_total";
 /// Times that a task or request was delayed by its frontend's CPU limit, by `frontend`.
 pub const THROTTLED: &str = "heliograph_server_cpu_throttled_total";
 
-/// Bytes that clients hold: unfinished requests, messages on their way, what slow readers have not taken.
+/// Bytes reserved for clients: incomplete requests, messages in flight and unsent responses.
 pub const MEMORY_BYTES: &str = "heliograph_server_client_memory_bytes";
-/// Requests, messages and pushes refused because clients hold too much.
+/// Requests, messages and pushes rejected because the client memory budget was exhausted.
 pub const MEMORY_REJECTIONS: &str = "heliograph_server_client_memory_rejections_total";
 
-/// What this crate measures.
+/// All metrics of the server crate.
 pub const METRICS: MetricSet = MetricSet {
     counters: &[
-        (CONNECTIONS_REJECTED, "Connections refused because the node is full"),
-        (ACCEPT_ERRORS, "Failed accepts, mostly for want of file descriptors"),
-        (TLS_FAILURES, "TLS handshakes that failed or took too long"),
-        (PANICS, "Connection tasks that panicked; each is a defect"),
-        (REQUESTS, "Requests, by route and status"),
-        (RATE_LIMITED, "Requests and frames over a device's rate"),
+        (CONNECTIONS_REJECTED, "Connections rejected because of the connection limit"),
+        (ACCEPT_ERRORS, "Failed accept calls, usually caused by running out of file descriptors"),
+        (TLS_FAILURES, "TLS handshakes that failed or timed out"),
+        (PANICS, "Connection tasks that panicked; any panic is a bug"),
+        (REQUESTS, "HTTP requests, by route and status"),
+        (RATE_LIMITED, "Requests and frames that exceeded a rate limit"),
         (THROTTLED, "Times that work was delayed by a frontend's CPU limit, by frontend"),
-        (MEMORY_REJECTIONS, "What was refused because clients hold too much"),
+        (
+            MEMORY_REJECTIONS,
+            "Requests, messages and pushes rejected because the client memory budget was \
+             exhausted",
+        ),
     ],
     gauges: &[
-        (CONNECTIONS, "Open client connections, WebSockets included"),
-        (MEMORY_BYTES, "Bytes that clients hold"),
+        (CONNECTIONS, "Open client connections, including WebSockets"),
+        (MEMORY_BYTES, "Bytes of memory reserved for client requests, messages and responses"),
     ],
-    histograms: &[(REQUEST_DURATION, "Time to answer a request, by route")],
+    histograms: &[(REQUEST_DURATION, "HTTP request duration, by route")],
     labels: &[
-        // Each route begins its own.
+        // Each route registers its own series.
         (REQUESTS, "route", &["none"]),
         (REQUESTS, "status", &["500", "503"]),
         (REQUEST_DURATION, "route", &["none"]),
@@ -55,26 +59,27 @@ pub const METRICS: MetricSet = MetricSet {
     ],
 };
 
-/// Metrics and what they mean.
+/// Pairs of metric name and help text.
 pub type Descriptions = &'static [(&'static str, &'static str)];
-/// Metrics, a label of theirs, and its values that are there from the start.
+/// Triples of metric name, label name and the label values to initialize at startup.
 pub type Labels = &'static [(&'static str, &'static str, &'static [&'static str])];
 
-/// What a crate measures.
+/// The metrics that one crate exports.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MetricSet {
-    /// Counters.
+    /// Names and help texts of the counters.
     pub counters: Descriptions,
-    /// Gauges.
+    /// Names and help texts of the gauges.
     pub gauges: Descriptions,
-    /// Histograms.
+    /// Names and help texts of the histograms.
     pub histograms: Descriptions,
-    /// Labels.
+    /// Label values whose series are initialized at startup.
     pub labels: Labels,
 }
 
 impl MetricSet {
-    /// Describes them and begins each: one that appeared with its first event would have no rate then.
+    /// Describes the metrics and initializes every series to zero. Otherwise Prometheus could not
+    /// compute a rate for a series' first event.
     pub fn register(&self) {
         let Self { counters, gauges, histograms, labels } = self;
         for &(name, description) in *counters {
@@ -98,7 +103,7 @@ impl MetricSet {
     }
 }
 
-/// The unit, by which each name ends.
+/// Derives a metric's unit from the suffix of its name.
 fn unit(name: &str) -> Unit {
     match name.trim_end_matches("_total").rsplit('_').next() {
         Some("seconds") => Unit::Seconds,
@@ -107,7 +112,8 @@ fn unit(name: &str) -> Unit {
     }
 }
 
-/// Every combination of the labels of `name`: one without any where it has none.
+/// Returns every combination of label values for the metric. A metric without labels has one empty
+/// combination.
 fn series(name: &str, labels: Labels) -> Vec<Vec<Label>> {
     let matching = labels.iter().filter(|(metric, ..)| *metric == name);
     matching.fold(vec![Vec::new()], |series, &(_, label, values)| {
@@ -123,12 +129,12 @@ fn series(name: &str, labels: Labels) -> Vec<Vec<Label>> {
     })
 }
 
-/// A gauge that counts holders: up while it lives.
+/// A guard that increments a gauge when created and decrements it when dropped.
 #[derive(Debug)]
 pub struct GaugeGuard(&'static str);
 
 impl GaugeGuard {
-    /// Counts one more holder of what `name` measures.
+    /// Increments the gauge `name` until the guard is dropped.
     pub fn new(name: &'static str) -> Self {
         gauge!(name).increment(1.0);
         Self(name)
@@ -141,20 +147,20 @@ impl Drop for GaugeGuard {
     }
 }
 
-// Resolved once, at the recorder installed by then.
+// The handle is resolved once, against the recorder that is installed at first use.
 static CLIENT_MEMORY: LazyLock<Gauge> = LazyLock::new(|| gauge!(MEMORY_BYTES));
 
-/// Clients hold so many bytes more.
+/// Adds `bytes` to the client memory gauge.
 pub(crate) fn record_memory_reserved(bytes: usize) {
     CLIENT_MEMORY.increment(bytes as f64);
 }
 
-/// Clients hold so many bytes less.
+/// Subtracts `bytes` from the client memory gauge.
 pub(crate) fn record_memory_released(bytes: usize) {
     CLIENT_MEMORY.decrement(bytes as f64);
 }
 
-/// A client got no memory.
+/// Counts a rejected memory reservation.
 pub(crate) fn record_memory_rejection() {
     counter!(MEMORY_REJECTIONS).increment(1);
 }
@@ -164,7 +170,8 @@ pub(crate) fn record_request(route: &'static str, status: u16, seconds: f64) {
     histogram!(REQUEST_DURATION, "route" => route).record(seconds);
 }
 
-/// A label without an allocation a request, and with few values.
+/// Returns a static label for an HTTP status. This avoids an allocation per request and bounds the
+/// cardinality.
 fn status_label(status: u16) -> &'static str {
     match status {
         101 => "101",

@@ -1,4 +1,4 @@
-//! The ports of a node over all of its doors.
+//! Starts, drains and stops the listeners for all frontends.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -22,46 +22,47 @@ use crate::{
     },
 };
 
-/// How long the last WebSocket that is sent away may take: its own last words and the closing
+/// Time allowed for the last drained WebSocket to send its final frames and complete the closing
 /// handshake.
 const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Why the server did not start.
+/// An error that prevents the server from starting.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServerStartError {
-    /// The address cannot be listened on.
+    /// Binding a listen address failed.
     #[error("cannot listen on {address}")]
     Listen {
-        /// The address.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// Why.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The certificate cannot be used.
+    /// The TLS certificate or key cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// QUIC has no plain text.
+    /// A QUIC protocol is enabled, but the client port has no TLS.
     #[error(
-        "the protocol `{0}` is spoken over QUIC alone, which needs a certificate of the clients' port"
+        "the protocol `{0}` runs only over QUIC, which requires a TLS certificate on the client \
+         port"
     )]
     QuicWithoutTls(&'static str),
-    /// Anybody could enter.
-    #[error("the operators' port has no guard: a door must check who enters")]
+    /// The admin port is enabled without authentication.
+    #[error("the admin port has no authentication guard; a frontend must register one")]
     MissingAdminGuard,
-    /// Two doors want the same.
+    /// Two frontends registered the same route, protocol or listener.
     #[error(transparent)]
     DuplicateRegistration(#[from] DuplicateRegistration),
 }
 
-/// The open ports of a node. They stop by the token they were started with.
+/// The running listeners of a node. They stop when the shutdown token is canceled.
 pub struct Server {
     client: ListenerHandle,
-    /// With what secures each; as clients' connections where nothing is said.
+    /// QUIC listeners with their TLS settings. `None` means the settings of the client port.
     quic: Vec<(QuicListener, Option<Security>)>,
     admin: Option<ListenerHandle>,
     health: Option<ListenerHandle>,
-    /// Of single doors, with what secures each.
+    /// Dedicated listeners of individual frontends, with their TLS settings.
     dedicated: Vec<(ListenerHandle, Security)>,
     drain: Arc<DrainController>,
 }
@@ -73,11 +74,14 @@ impl std::fmt::Debug for Server {
 }
 
 impl Server {
-    /// Opens the ports over these doors, until `shutdown` falls: then they close, WebSockets get 1012, requests
-    /// under way are finished. Must be called within a tokio runtime.
+    /// Opens the listeners and serves the frontends until `shutdown` is canceled.
+    ///
+    /// On shutdown, the listeners close, WebSockets get close code 1012, and requests in flight
+    /// finish. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// When a port or a certificate cannot be used, or two doors declare the same.
+    /// Fails if a port cannot be bound, a certificate cannot be loaded, or two frontends register
+    /// the same resource.
     pub fn start(
         config: ServerConfig,
         cluster: Cluster,
@@ -119,7 +123,8 @@ impl Server {
             ListenerHandle::bind("client port", &state, *listen, security, protocols, &drain)?;
         let mut quic = Vec::new();
         if !quic_handlers.is_empty() {
-            // Where clients were told to come, also where the system chose the port.
+            // Use the TCP listener's actual address, because the operating system may have chosen
+            // the port.
             let listen = client.local_addr;
             quic.push((QuicListener::bind(listen, security, &state, quic_handlers, &drain)?, None));
         }
@@ -164,12 +169,12 @@ impl Server {
         Ok(Self { client, quic, admin, health, dedicated, drain })
     }
 
-    /// Where clients are served.
+    /// Returns the local address of the client port.
     pub fn local_addr(&self) -> SocketAddr {
         self.client.local_addr
     }
 
-    /// Where a port listens; `None` where it is not open.
+    /// Returns the local address of `port`, or `None` if the port is disabled.
     pub fn address(&self, port: Port) -> Option<SocketAddr> {
         let port = match port {
             Port::Client => Some(&self.client),
@@ -179,16 +184,19 @@ impl Server {
         port.map(|port| port.local_addr)
     }
 
-    /// Tasks of clients' open connections, and the one that accepts them while it does.
+    /// Returns the number of tasks on the client port: one per connection, plus the accept loop
+    /// while it runs.
     pub fn task_count(&self) -> usize {
         self.client.task_count()
     }
 
-    /// Takes other certificates for connections to come: one for clients, one for operators, and for a door's own
-    /// port what is at its own place now. A port without TLS ignores its.
+    /// Reloads the TLS certificates for new connections.
+    ///
+    /// The client and admin ports use the given settings. Dedicated listeners reload from their
+    /// original sources. Listeners without TLS are not affected.
     ///
     /// # Errors
-    /// When a certificate cannot be used; the old one stays.
+    /// Fails if a certificate cannot be loaded. That listener keeps its previous certificate.
     pub fn reload_tls(&self, client: &Security, admin: &Security) -> Result<(), TlsError> {
         self.client.reload_tls(client)?;
         for (port, security) in &self.quic {
@@ -200,31 +208,31 @@ impl Server {
         self.admin.as_ref().map_or(Ok(()), |port| port.reload_tls(admin))
     }
 
-    /// Begins to go away: HTTP clients are asked with each answer to close their connection, long
-    /// polls are answered now. New requests and connections are still served.
+    /// Starts draining. HTTP responses carry `Connection: close`, and long polls return
+    /// immediately. New requests and connections are still served.
     pub fn start_drain(&self) {
         self.drain.start();
     }
 
-    /// Waits until those who ask again and again whether the node is ready have heard that it is not, as far as
-    /// they ask before `patience` ends: until then proxies bring it clients.
+    /// Waits until every regular readiness prober has seen that the node is not ready, or until
+    /// `timeout`. Proxies keep sending clients to the node until then.
     pub async fn wait_for_probers(&self, timeout: Duration) {
         self.drain.probers.wait_until_notified(timeout).await;
     }
 
-    /// Sends WebSockets away, each with 1012 and a hint where to go on, one after the other, the
-    /// last one after `over`. Answers once all are gone, or some time after that.
+    /// Closes all WebSockets with code 1012 and a reconnect hint, spread over `window`. Returns
+    /// when all are closed, or after a grace period.
     pub async fn close_connections(&self, window: Duration) {
         self.drain.close_connections(window, CLOSE_GRACE_PERIOD).await;
     }
 
-    /// Keeps clients again after [`Server::start_drain`]: the node stays.
+    /// Cancels a drain that was started by [`Server::start_drain`].
     pub fn cancel_drain(&self) {
         self.drain.cancel();
     }
 
-    /// Waits for the shutdown token, then until every connection has ended, at most the drain
-    /// timeout; what is left then is cut.
+    /// Waits for shutdown, then for all connections to close. Connections that remain after the
+    /// drain timeout are aborted.
     pub async fn stopped(self) {
         let ports = [Some(self.client), self.admin, self.health].into_iter().flatten();
         let ports = ports

@@ -1,17 +1,18 @@
-//! The token in a request's `Authorization` field (RFC 6750, section 2.1).
+//! Parses the bearer token in the `Authorization` header (RFC 6750, section 2.1).
 
 use heliograph_cluster_api::ApiKey;
 use http::{HeaderMap, header};
 
 use crate::{Problem, codes};
 
-/// The longest token looked at: keys of this cluster have 60 characters, tokens of others some thousand.
+/// Maximum token length. Heliograph's API keys have 60 characters, but third-party tokens can have
+/// several thousand.
 const MAX_TOKEN_BYTES: usize = 4096;
 
-/// The token of a request. Whether it is valid, the cluster knows.
+/// Extracts the bearer token from the request headers, without authenticating it.
 ///
 /// # Errors
-/// 401 where there is none.
+/// Returns a 401 problem if the token is missing or malformed.
 pub fn bearer_token(headers: &HeaderMap) -> Result<ApiKey, Problem> {
     let value = headers.get(header::AUTHORIZATION).ok_or(codes::TOKEN_MISSING)?;
     let text = value.to_str().map_err(|_| codes::TOKEN_INVALID)?;

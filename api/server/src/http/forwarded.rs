@@ -1,5 +1,4 @@
-//! Where a client found us, and from where it came: behind a proxy it is what the proxy says of the
-//! request that it got.
+//! Determines a request's origin and client IP address, using the headers of trusted proxies.
 
 use std::net::IpAddr;
 
@@ -11,18 +10,20 @@ static FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 static FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 static FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// What a client asked for.
+/// The scheme and host that the client used for its request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// Whether it speaks TLS.
+    /// Whether the client connected with TLS.
     pub scheme: Scheme,
-    /// The host, with its port where it is not the scheme's own.
+    /// The host, including the port if it is not the scheme's default.
     pub host: String,
 }
 
-/// As a request came from `peer` to a port with this `scheme`. Only `trusted` proxies are believed:
-/// `Forwarded` (RFC 7239) before `X-Forwarded-Proto` and `X-Forwarded-Host`. Where several proxies wrote,
-/// the first is the one that the client spoke to.
+/// Returns the origin of a request that `peer` sent to a listener with the given `scheme`.
+///
+/// Forwarding headers are used only if `peer` is a trusted proxy. `Forwarded` (RFC 7239) takes
+/// precedence over `X-Forwarded-Proto` and `X-Forwarded-Host`. In a list, the first value is used,
+/// because it comes from the proxy closest to the client.
 pub(crate) fn request_origin(
     headers: &HeaderMap,
     scheme: Scheme,
@@ -50,9 +51,11 @@ pub(crate) fn request_origin(
     Origin { scheme, host: host.unwrap_or("localhost").to_owned() }
 }
 
-/// Where a request came from that `peer` sent. Of what proxies say counts what those wrote that are
-/// `trusted`, from the last one on. `None` where nobody knows: somebody is said to stand behind a peer that is
-/// not trusted, or a proxy names nobody.
+/// Returns the client's IP address by following the forwarding headers backward through trusted
+/// proxies.
+///
+/// Returns `None` if the address is unknown. This happens if an untrusted peer sends forwarding
+/// headers, or if a proxy does not identify the client.
 pub(crate) fn client_ip(headers: &HeaderMap, peer: IpAddr, trusted: &[Subnet]) -> Option<IpAddr> {
     let forwarded = elements(headers, &header::FORWARDED);
     let forwarded = forwarded.map(|element| element.and_then(|text| parameter(text, "for")));
@@ -62,12 +65,15 @@ pub(crate) fn client_ip(headers: &HeaderMap, peer: IpAddr, trusted: &[Subnet]) -
     let Some(client_ip) = clients.next() else {
         return (!has_any(headers, [&FORWARDED_HOST, &FORWARDED_PROTO])).then_some(peer);
     };
-    // A proxy writes one of the two, and passes on what a stranger wrote into the other.
+    // A proxy sets one of the two headers and may pass on a forged value in the other, so both must
+    // agree.
     clients.all(|other| other == client_ip).then_some(client_ip).flatten()
 }
 
-/// The address that a request counts for, and whether a trusted proxy brings it that leaves unclear for whom: strangers
-/// can bring that about, so those count together, apart from what is the proxy's own.
+/// Returns the IP address for rate limiting, and whether a trusted proxy left the client ambiguous.
+///
+/// An attacker can cause this ambiguity. Ambiguous requests therefore share one limit, separate
+/// from the proxy's own.
 pub(crate) fn rate_limit_ip(
     headers: &HeaderMap,
     peer: IpAddr,
@@ -83,8 +89,10 @@ fn has_any(headers: &HeaderMap, names: [&HeaderName; 2]) -> bool {
     names.iter().any(|name| headers.contains_key(*name))
 }
 
-/// The elements of a field's list, over all of its lines; `None` for one that is no text. Such a one of a
-/// stranger must not take with it what a proxy wrote behind it.
+/// Returns the comma-separated elements of a header across all of its lines.
+///
+/// An element that is not UTF-8 yields `None`. A client's invalid element therefore cannot hide the
+/// elements that a proxy appended.
 fn elements<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -105,7 +113,7 @@ fn first_untrusted_hop(hops: &[Option<&str>], peer: IpAddr, trusted: &[Subnet]) 
     Some(client_ip)
 }
 
-/// An address as proxies write it: IPv6 in brackets, and maybe with a port.
+/// Parses an address from a forwarding header. IPv6 may be in brackets, and a port is optional.
 fn parse_address(text: &str) -> Option<IpAddr> {
     let in_brackets = text.strip_prefix('[').and_then(|text| text.split(']').next());
     let host = in_brackets.unwrap_or(text);
@@ -113,7 +121,8 @@ fn parse_address(text: &str) -> Option<IpAddr> {
     host.parse().ok().or_else(before_port)
 }
 
-/// The value of a parameter in an element of `Forwarded`. None of ours holds a semicolon.
+/// Returns a parameter's value from one element of `Forwarded`. The parameters used here never
+/// contain a semicolon.
 fn parameter<'a>(element: &'a str, name: &str) -> Option<&'a str> {
     element.split(';').find_map(|pair| {
         let (key, value) = pair.split_once('=')?;
@@ -175,7 +184,7 @@ mod tests {
         let client = |headers: &[(&'static str, &str)], peer: &str| {
             let mut map = HeaderMap::new();
             for (name, value) in headers {
-                // 'ÿ' stands for what is no text.
+                // The character 'ÿ' becomes the byte 0xff, which is not valid UTF-8.
                 let value: Vec<u8> = value.chars().map(|c| c as u8).collect();
                 map.append(*name, HeaderValue::from_bytes(&value).unwrap());
             }
@@ -192,19 +201,31 @@ mod tests {
             expect_ip("192.0.2.9")
         );
         assert_eq!(client(&x_forwarded("10.0.0.4"), "127.0.0.1"), expect_ip("10.0.0.4"));
-        assert_eq!(client(&x_forwarded("192.0.2.9"), "192.0.2.1"), None, "whoever says so");
+        assert_eq!(
+            client(&x_forwarded("192.0.2.9"), "192.0.2.1"),
+            None,
+            "headers from an untrusted peer should not identify a client"
+        );
         assert_eq!(client(&x_forwarded("unknown"), "127.0.0.1"), None);
         let rfc7239 = "for=\"[2001:db8::7]:4711\";proto=https, for=10.0.0.3:80";
         assert_eq!(client(&[("forwarded", rfc7239)], "127.0.0.1"), expect_ip("2001:db8::7"));
-        // What a stranger wrote, and the proxy passes on beside its own.
+        // The proxy passes on a value from the client and appends its own.
         assert_eq!(client(&x_forwarded("\u{ff}, 192.0.2.9"), "127.0.0.1"), expect_ip("192.0.2.9"));
         let lines = [("x-forwarded-for", "10.0.0.1"), ("x-forwarded-for", "192.0.2.9")];
         assert_eq!(client(&lines, "127.0.0.1"), expect_ip("192.0.2.9"));
         let both = [("forwarded", "for=127.0.0.1"), ("x-forwarded-for", "192.0.2.9")];
-        assert_eq!(client(&both, "127.0.0.1"), None, "one of them lies");
+        assert_eq!(
+            client(&both, "127.0.0.1"),
+            None,
+            "conflicting headers should not identify a client"
+        );
         let both = [("forwarded", "for=192.0.2.9"), ("x-forwarded-for", "192.0.2.9")];
         assert_eq!(client(&both, "127.0.0.1"), expect_ip("192.0.2.9"));
-        assert_eq!(client(&[("x-forwarded-proto", "https")], "127.0.0.1"), None, "who knows");
+        assert_eq!(
+            client(&[("x-forwarded-proto", "https")], "127.0.0.1"),
+            None,
+            "a proxied request without a client address should not identify a client"
+        );
     }
 
     #[test]
@@ -227,7 +248,11 @@ mod tests {
         assert_eq!(rate_limit_ip(&[("x-forwarded-for", "unknown")], PROXY), ambiguous);
         let both = [("forwarded", "for=1.1.1.1"), ("x-forwarded-for", "192.0.2.9")];
         assert_eq!(rate_limit_ip(&both, PROXY), ambiguous);
-        assert_eq!(rate_limit_ip(&[], PROXY), expect_ip(PROXY), "as any other address");
+        assert_eq!(
+            rate_limit_ip(&[], PROXY),
+            expect_ip(PROXY),
+            "the proxy's own request should count like any other address"
+        );
         assert_eq!(rate_limit_ip(&[("x-forwarded-proto", "https")], PROXY), ambiguous);
     }
 }

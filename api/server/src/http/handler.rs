@@ -1,4 +1,4 @@
-//! What a port asks for, and how it is answered.
+//! The interface between a listener and its HTTP handler, and helpers that build responses.
 
 use std::sync::Arc;
 
@@ -10,58 +10,62 @@ use serde::Serialize;
 
 use crate::{BodyError, ConnectionContext, Problem, ResponseBody, listener::stream::Stream};
 
-/// A response.
+/// An HTTP response with a [`ResponseBody`].
 pub type HttpResponse = Response<ResponseBody>;
 
-/// Owns a connection after its upgrade: gets the stream, and what was read beyond the request.
+/// Callback that takes over a connection after an upgrade. It receives the stream and any bytes
+/// read past the request.
 pub(crate) type OnUpgrade =
     Box<dyn FnOnce(Stream, Bytes, ConnectionContext) -> BoxFuture<'static, ()> + Send>;
 
-/// What becomes of a request.
+/// The result of handling an HTTP request.
 pub(crate) enum Reply {
-    /// A response.
+    /// A normal HTTP response.
     Response(HttpResponse),
-    /// `101 Switching Protocols`, then the connection belongs to another.
+    /// A `101 Switching Protocols` response and the callback that takes over the connection.
     Upgrade(HttpResponse, OnUpgrade),
 }
 
-/// Answers requests.
+/// Handles the HTTP requests of one listener.
 pub(crate) trait HttpHandler: Send + Sync + 'static {
-    /// Answers one request. The future is dropped when the client goes away.
+    /// Handles one request. The future is dropped if the client disconnects.
     fn handle(self: Arc<Self>, request: Request<Incoming>) -> BoxFuture<'static, Reply>;
 
-    /// Answers in place of [`HttpHandler::handle`]: for a request that does not get there, or whose answer is of no use.
+    /// Builds an error response for a request that never reached [`HttpHandler::handle`], or whose
+    /// response cannot be sent.
     fn reject(&self, problem: Problem) -> HttpResponse {
         problem.into_response()
     }
 
-    /// Whether this asks how the node does: answered although it has too many connections.
+    /// Returns `true` if the path is a health probe. Probes are served even above the connection
+    /// limit.
     fn is_probe(&self, _path: &str) -> bool {
         false
     }
 }
 
-/// A JSON answer.
+/// Builds a JSON response.
 pub fn json_response(status: StatusCode, value: &impl Serialize) -> HttpResponse {
     bytes_response(
         status,
         "application/json",
-        serde_json::to_vec(value).expect("answers are plain JSON"),
+        serde_json::to_vec(value).expect("response types serialize to JSON"),
     )
 }
 
-/// Server-Sent Events (WHATWG HTML, section 9.2) as they happen. Whoever hands them out counts what they hold.
+/// Builds a Server-Sent Events response (WHATWG HTML, section 9.2). The caller must account for the
+/// memory of the events.
 pub fn sse_response(
     events: impl futures_util::Stream<Item = Result<Bytes, BodyError>> + Send + 'static,
 ) -> HttpResponse {
     let mut response = bytes_response(StatusCode::OK, "text/event-stream", Bytes::new());
     *response.body_mut() = ResponseBody::from_stream(events);
-    // nginx would gather some kilobytes first.
+    // Without this header, nginx buffers several kilobytes before forwarding events.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }
 
-/// An answer of this media type, which nobody keeps.
+/// Builds a response with the given content type and `Cache-Control: no-store`.
 pub fn bytes_response(
     status: StatusCode,
     content_type: &'static str,

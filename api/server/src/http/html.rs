@@ -1,4 +1,4 @@
-//! What pages have in common, whichever door they are of.
+//! Helpers for frontends that serve web pages.
 
 use std::borrow::Cow;
 
@@ -8,15 +8,17 @@ use http::{HeaderValue, Response, header};
 use crate::{HttpResponse, RequestContext};
 
 impl RequestContext {
-    /// A field of the query.
+    /// Returns the decoded value of a query parameter.
     pub fn query_param(&self, name: &str) -> Option<Cow<'_, str>> {
         let query = self.parts.uri.query().unwrap_or_default();
         let mut params = form_urlencoded::parse(query.as_bytes());
         params.find(|(key, _)| key == name).map(|(_, value)| value)
     }
 
-    /// Which of these languages (BCP 47) whoever asks reads: the one that `language` in the query names, else the best of
-    /// those that their browser lists, else the first.
+    /// Selects one of the `supported` languages (BCP 47) for the response.
+    ///
+    /// Uses the `language` query parameter if present, and otherwise `Accept-Language`. Falls back
+    /// to the first supported language.
     pub fn preferred_language<'a>(&self, supported: &[&'a str]) -> &'a str {
         let accepted = self.parts.headers.get(header::ACCEPT_LANGUAGE);
         let accepted = accepted.and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -25,13 +27,13 @@ impl RequestContext {
 }
 
 fn negotiate_language<'a>(supported: &[&'a str], accepted: &str) -> &'a str {
-    // `de-CH;q=0.9` is German.
+    // Only the primary subtag matters, so `de-CH;q=0.9` matches `de`.
     let codes = accepted.split(',').filter_map(|range| range.trim().split(['-', ';']).next());
     let mut matches = codes.filter_map(|code| supported.iter().find(|language| **language == code));
     matches.next().unwrap_or(&supported[0])
 }
 
-/// A part of a page, which may load what `policy` says (Content-Security-Policy).
+/// Builds a response for a web page or asset, with `csp` as its `Content-Security-Policy`.
 pub fn page_response(
     content_type: &'static str,
     csp: &'static str,
@@ -40,7 +42,7 @@ pub fn page_response(
     let mut response = Response::new(content.into());
     for (name, value) in [
         (header::CONTENT_TYPE, content_type),
-        // It changes with the node's release.
+        // Browsers must revalidate, because the content changes when the node is upgraded.
         (header::CACHE_CONTROL, "no-cache"),
         (header::CONTENT_SECURITY_POLICY, csp),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -51,7 +53,7 @@ pub fn page_response(
     response
 }
 
-/// `text` as HTML shows it, also within quotes.
+/// Escapes `text` for use in HTML content or a double-quoted attribute.
 pub fn escape_html(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     text.replace('"', "&quot;")

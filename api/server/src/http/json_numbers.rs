@@ -1,15 +1,17 @@
-//! Whole numbers in JSON, which knows one kind of numbers: 7.0 is one, and some languages write it so.
+//! Accepts JSON numbers such as `7.0` as integers.
+//!
+//! JSON has only one number type, and some languages write integers with a decimal point.
 
 use serde_json::Value;
 
-/// The whole number that this one is; `None` for one with a fraction, and where a neighbour would be written the same.
+/// Converts a float to an integer. Returns `None` if it has a fraction or is too large to be exact.
 pub fn exact_integer(number: f64) -> Option<i64> {
-    /// Up to here each whole number is one of floating point, and none stands for its neighbour.
+    /// 2^53. Below this value, every integer has its own exact `f64` representation.
     const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
     (number.fract() == 0.0 && number.abs() < MAX_EXACT).then_some(number as i64)
 }
 
-/// Writes all whole numbers in `value` without a point.
+/// Recursively replaces floats in `value` that have no fraction with integers.
 pub(crate) fn normalize_integers(value: &mut Value) {
     match value {
         Value::Number(number) if number.is_f64() => {

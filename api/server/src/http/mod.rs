@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! HTTP routing, request and response types, problem documents and WebSocket upgrades.
 
 pub(crate) mod bearer;
 pub(crate) mod date;

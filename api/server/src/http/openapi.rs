@@ -1,4 +1,4 @@
-//! The OpenAPI document of a node: each door adds its part.
+//! The node's OpenAPI document, merged from one fragment per frontend.
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use crate::{HttpResponse, Problem, RequestContext, bytes_response};
 
-/// See the module.
+/// An OpenAPI document under construction.
 pub(crate) struct OpenApiSpec(Value);
 
 impl Default for OpenApiSpec {
@@ -14,7 +14,7 @@ impl Default for OpenApiSpec {
         let info = json!({
             "title": "Heliograph",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "What a node answers its clients. Any node answers any client.",
+            "description": "The client API of Heliograph. Any node can serve any client.",
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         });
         Self(json!({ "openapi": "3.1.0", "info": info }))
@@ -22,22 +22,25 @@ impl Default for OpenApiSpec {
 }
 
 impl OpenApiSpec {
-    /// Adds a door's part; answers what was there already.
+    /// Merges a frontend's fragment into the document. On a conflict, returns the location of the
+    /// duplicate entry.
     pub(crate) fn add(&mut self, fragment: &str) -> Result<(), String> {
         let fragment: Value =
-            serde_json::from_str(fragment).expect("doors describe themselves in JSON");
-        let Value::Object(fragment) = fragment else { panic!("a part of a document is an object") };
-        let target = self.0.as_object_mut().expect("it was made as one");
+            serde_json::from_str(fragment).expect("the OpenAPI fragment is valid JSON");
+        let Value::Object(fragment) = fragment else {
+            panic!("an OpenAPI fragment must be a JSON object")
+        };
+        let target = self.0.as_object_mut().expect("the document was created as a JSON object");
         merge(target, fragment, 0, "")
     }
 
-    /// As it is answered from now on.
+    /// Serializes the finished document.
     pub(crate) fn render(self) -> RenderedSpec {
         RenderedSpec(self.0.to_string().into())
     }
 }
 
-/// The whole document, written once.
+/// The serialized OpenAPI document, ready to serve.
 pub(crate) struct RenderedSpec(Bytes);
 
 impl RenderedSpec {
@@ -46,7 +49,8 @@ impl RenderedSpec {
     }
 }
 
-/// How deep parts are put together: `paths` and its paths, `components`, its kinds and their names.
+/// Depth to which objects are merged. Operations of a path and individual components must be
+/// unique.
 const MAX_MERGE_DEPTH: u8 = 2;
 
 fn merge(

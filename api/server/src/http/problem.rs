@@ -1,4 +1,4 @@
-//! What goes wrong, as clients learn it: RFC 9457 problem documents with stable codes.
+//! Error responses as RFC 9457 problem documents with stable codes.
 
 use std::borrow::Cow;
 
@@ -13,11 +13,13 @@ use serde_json::{Map, Value};
 
 use crate::{HttpResponse, LimitPolicy, ProblemCode, bytes_response, codes};
 
-/// Seconds a client should wait after 503: longer than an election (2–4 s) seldom takes.
+/// `Retry-After` for 503 responses, in seconds. A leader election takes 2 to 4 seconds.
 const RETRY_AFTER_SECONDS: u32 = 2;
-/// Seconds a sender should wait when something is full: somebody must read first.
+/// Default `Retry-After` for 429 responses, in seconds. A full mailbox frees up only when the
+/// recipient reads it.
 const RETRY_AFTER_FULL_SECONDS: u32 = 30;
-/// After these the connection closes: what is left of such a request is never read as the next one.
+/// Problem codes that close the connection, so that the unread rest of a request is never parsed as
+/// the next request.
 const CONNECTION_CLOSING_CODES: [ProblemCode; 5] = [
     codes::BODY_TOO_LARGE,
     codes::REQUEST_TIMEOUT,
@@ -26,18 +28,19 @@ const CONNECTION_CLOSING_CODES: [ProblemCode; 5] = [
     codes::INTERNAL,
 ];
 
-/// One field that is not valid.
+/// A validation error for one request field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct FieldError {
-    /// The field, parameter or header.
+    /// Name of the invalid field, parameter or header.
     pub field: &'static str,
-    /// `missing`, `wrong_type`, `invalid`, `too_long`, `out_of_range`, `too_many`, `unknown_value`.
+    /// The kind of error: `missing`, `wrong_type`, `invalid`, `too_long`, `out_of_range`,
+    /// `too_many` or `unknown_value`.
     pub code: &'static str,
-    /// What it must be.
+    /// Description of the requirement that the value violates.
     pub detail: Cow<'static, str>,
 }
 
-/// A problem on its way to a client.
+/// An error response for a client, rendered as an RFC 9457 problem document.
 #[derive(Debug, Clone)]
 pub struct Problem {
     code: ProblemCode,
@@ -102,7 +105,7 @@ impl From<&RelayError> for ProblemCode {
             RelayError::Overloaded => codes::OVERLOADED,
             RelayError::NoSpace => codes::NO_SPACE,
             RelayError::Storage => codes::STORAGE_FAILED,
-            // What is not known yet is as uncertain as a lost quorum.
+            // Treat any other error like a lost quorum, where the outcome is unknown.
             _ => codes::UNAVAILABLE,
         }
     }
@@ -113,7 +116,7 @@ impl From<BlobError> for Problem {
         match error {
             BlobError::NoSpace => codes::NO_SPACE.into(),
             BlobError::Gone => codes::NOT_FOUND.into(),
-            // Whoever asks again writes it again.
+            // A retry by the client writes the blob again.
             _ => codes::UNAVAILABLE.into(),
         }
     }
@@ -124,9 +127,9 @@ impl From<EntityError> for Problem {
         match error {
             EntityError::Overloaded => codes::OVERLOADED.into(),
             EntityError::Unavailable => codes::UNAVAILABLE.into(),
-            // Domains keep these bounds before they are met.
+            // Frontends check the entity limits beforehand, so any other error is a bug.
             error => {
-                tracing::error!(%error, "a domain asked for what cannot be done; this is a defect");
+                tracing::error!(%error, "invalid entity operation, this is a bug");
                 codes::INTERNAL.into()
             }
         }
@@ -155,62 +158,62 @@ impl From<Vec<FieldError>> for Problem {
 }
 
 impl Problem {
-    /// With words for this one case.
+    /// Replaces the code's default `detail` text.
     #[must_use]
     pub fn detail(mut self, detail: impl Into<Cow<'static, str>>) -> Self {
         self.detail = Some(detail.into());
         self
     }
 
-    /// With one more member (RFC 9457, section 3.2).
+    /// Adds an extension member (RFC 9457, section 3.2).
     #[must_use]
     pub fn extension(mut self, name: &'static str, value: impl Into<Value>) -> Self {
         self.extensions.insert(name.to_owned(), value.into());
         self
     }
 
-    /// With a `Retry-After`, in seconds.
+    /// Sets the `Retry-After` header, in seconds.
     #[must_use]
     pub fn retry_after(mut self, seconds: u32) -> Self {
         self.retry_after = Some(seconds);
         self
     }
 
-    /// With a header field.
+    /// Adds a response header.
     #[must_use]
     pub fn header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.push((name, value));
         self
     }
 
-    /// Since nothing is left of this limit, until the time of its `Retry-After`.
+    /// Adds `RateLimit` headers that report `limit` as exhausted until the `Retry-After` time.
     #[must_use]
     pub fn limit_exceeded(mut self, limit: LimitPolicy) -> Self {
         self.headers.extend(limit.to_headers(0, self.retry_after.unwrap_or_default()));
         self
     }
 
-    /// Its code.
+    /// Returns the problem code.
     pub fn code(&self) -> ProblemCode {
         self.code
     }
 
-    /// The fields that are not valid.
+    /// Returns the validation errors of individual fields.
     pub fn errors(&self) -> &[FieldError] {
         &self.errors
     }
 
-    /// What to do about it.
+    /// Returns the `detail` text, or the code's default if none was set.
     pub fn detail_text(&self) -> &str {
         self.detail.as_deref().unwrap_or(self.code.default_detail())
     }
 
-    /// Seconds after which to try again.
+    /// Returns the `Retry-After` value, in seconds.
     pub fn retry_after_seconds(&self) -> Option<u32> {
         self.retry_after
     }
 
-    /// The HTTP response.
+    /// Converts the problem into an HTTP response.
     pub fn into_response(self) -> HttpResponse {
         let status = self.code.status();
         let document = ProblemDocument {
@@ -222,7 +225,7 @@ impl Problem {
             errors: &self.errors,
             extensions: &self.extensions,
         };
-        let body = serde_json::to_vec(&document).expect("a problem document is plain JSON");
+        let body = serde_json::to_vec(&document).expect("a problem document serializes to JSON");
         let mut response = bytes_response(status, "application/problem+json", body);
         let headers = response.headers_mut();
         if let Some(seconds) = self.retry_after {

@@ -1,15 +1,17 @@
-//! Stable codes for what goes wrong, each with its status and words.
+//! Stable error codes, each with an HTTP status, a title and a default detail text.
 
 use std::fmt;
 
 use http::StatusCode;
 
-/// What goes wrong, as clients learn it over HTTP or in an error frame. Stable: codes are added, never
-/// renamed. A door adds its own by [`codes!`](crate::codes!).
+/// An error code that clients receive in an HTTP response or an error frame.
+///
+/// Codes are part of the public API, so clients can match on them. A frontend defines its own with
+/// [`codes!`](crate::codes!).
 #[derive(Clone, Copy)]
 pub struct ProblemCode(&'static ProblemCodeInfo);
 
-/// What a [`ProblemCode`] says.
+/// The static data behind a [`ProblemCode`].
 #[doc(hidden)]
 pub struct ProblemCodeInfo {
     code: &'static str,
@@ -20,7 +22,8 @@ pub struct ProblemCodeInfo {
 
 #[doc(hidden)]
 impl ProblemCodeInfo {
-    /// Only for constants, so that `status` is checked when it is compiled.
+    /// Creates the data for a code. Call it only in constants, so that `status` is checked at
+    /// compile time.
     pub const fn new(
         status: u16,
         code: &'static str,
@@ -29,7 +32,7 @@ impl ProblemCodeInfo {
     ) -> Self {
         match StatusCode::from_u16(status) {
             Ok(status) => Self { code, status, title, default_detail },
-            Err(_) => panic!("no status of HTTP"),
+            Err(_) => panic!("invalid HTTP status code"),
         }
     }
 }
@@ -40,22 +43,22 @@ impl ProblemCode {
         Self(info)
     }
 
-    /// The code on the wire.
+    /// Returns the code as it is sent to clients.
     pub const fn as_str(self) -> &'static str {
         self.0.code
     }
 
-    /// The HTTP status it comes with.
+    /// Returns the HTTP status for this code.
     pub const fn status(self) -> StatusCode {
         self.0.status
     }
 
-    /// What it is, the same each time.
+    /// Returns the short summary, which is the same for every occurrence of the problem.
     pub const fn title(self) -> &'static str {
         self.0.title
     }
 
-    /// What to do about it, where nothing more is known.
+    /// Returns the `detail` text that is used when a problem has no specific one.
     pub const fn default_detail(self) -> &'static str {
         self.0.default_detail
     }
@@ -75,7 +78,8 @@ impl fmt::Debug for ProblemCode {
     }
 }
 
-/// Constants for the codes of a door, and `ALL` of them: for a test that they are explained.
+/// Defines a frontend's problem codes as constants, plus an `ALL` list that tests compare with the
+/// documentation.
 #[macro_export]
 macro_rules! codes {
     ($($(#[doc = $doc:literal])+ $name:ident = $status:literal $code:literal, $title:literal, $advice:literal;)+) => {
@@ -85,7 +89,7 @@ macro_rules! codes {
             $crate::ProblemCode::new(&MEANING)
         };)+
 
-        /// All of them.
+        /// All problem codes defined in this module.
         pub const ALL: &[$crate::ProblemCode] = &[$($name),+];
     };
 }

@@ -1,4 +1,4 @@
-//! Reading a request's body: bounded in bytes, time and what all clients may hold together.
+//! Reads request bodies within limits on size, time and shared client memory.
 
 use std::time::Duration;
 
@@ -12,33 +12,34 @@ use crate::{
     Problem, Throttle, TrafficDirection, codes, listener::write_timeout::is_memory_exhausted,
 };
 
-/// The slowest line that is waited for: a body has its time-out, and a second more for so much of it
-/// that came. GSM's 9.6 kbit/s is a little faster.
+/// Minimum upload rate. The body timeout grows by 1 second each time this many bytes arrive. A 9.6
+/// kbit/s GSM link is slightly faster.
 const MIN_BYTES_PER_SECOND: usize = 1024;
 
 pub(crate) fn too_large(max_bytes: usize) -> Problem {
-    Problem::from(codes::BODY_TOO_LARGE).detail(format!("Send at most {max_bytes} bytes."))
+    Problem::from(codes::BODY_TOO_LARGE)
+        .detail(format!("The request body must not exceed {max_bytes} bytes."))
 }
 
-/// Refuses a declared length over the limit, before anything is read.
+/// Rejects a `Content-Length` above `max_bytes` before the body is read.
 pub(crate) fn check_content_length(headers: &HeaderMap, max_bytes: usize) -> Result<(), Problem> {
     let Some(length) = headers.get(header::CONTENT_LENGTH) else { return Ok(()) };
     let length = length.to_str().ok().and_then(|text| text.parse::<u64>().ok());
     match length {
         Some(bytes) if bytes <= max_bytes as u64 => Ok(()),
         Some(_) => Err(too_large(max_bytes)),
-        // hyper refuses such a request itself.
+        // hyper normally rejects an invalid `Content-Length` before this point.
         None => Err(codes::BAD_REQUEST.into()),
     }
 }
 
-/// Whether the request announces a body.
+/// Returns `true` if the headers indicate a request body.
 pub(crate) fn is_present(headers: &HeaderMap) -> bool {
     headers.contains_key(header::CONTENT_LENGTH) || headers.contains_key(header::TRANSFER_ENCODING)
 }
 
-/// Reads the whole body. It has `time_max` and, while it comes, as long as a slow line needs, beside what `pace` has it
-/// wait.
+/// Reads the whole body. The `timeout` is extended as data arrives, and by any time spent waiting
+/// for `throttle`.
 pub(crate) async fn read(
     mut body: Incoming,
     max_bytes: usize,
@@ -47,7 +48,7 @@ pub(crate) async fn read(
 ) -> Result<Bytes, Problem> {
     let mut start = Instant::now();
     let mut first: Option<Bytes> = None;
-    // Grows with what comes, never by what a header promises.
+    // The buffer grows with the received data, because `Content-Length` cannot be trusted.
     let mut buffer = BytesMut::new();
     let mut bytes = 0;
     loop {
@@ -78,7 +79,8 @@ pub(crate) async fn read(
     Ok(first.unwrap_or_else(|| buffer.freeze()))
 }
 
-/// Waits until more may come after so many bytes; answers for how long.
+/// Charges `bytes` to the throttle and waits until more data may be read. Returns the time spent
+/// waiting.
 async fn wait_for_bandwidth(throttle: &dyn Throttle, bytes: usize) -> Duration {
     let start = Instant::now();
     throttle.consume(TrafficDirection::Inbound, bytes);
@@ -90,9 +92,9 @@ async fn wait_for_bandwidth(throttle: &dyn Throttle, bytes: usize) -> Duration {
 
 fn read_error(error: &hyper::Error) -> Problem {
     if is_memory_exhausted(error) {
-        // What is left of the body is not read.
+        // Close the connection, because the rest of the body is not read.
         let close = HeaderValue::from_static("close");
         return Problem::from(codes::OVERLOADED).header(header::CONNECTION, close);
     }
-    Problem::from(codes::BAD_REQUEST).detail("The body ended early.")
+    Problem::from(codes::BAD_REQUEST).detail("The request body is incomplete.")
 }

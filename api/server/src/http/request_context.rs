@@ -1,4 +1,4 @@
-//! A request on its way through a door.
+//! The per-request context that route handlers receive.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -18,35 +18,35 @@ use crate::{
     listener::{readiness_probers::ProberId, state::ListenerState},
 };
 
-/// The client's name for what it asks for (draft-ietf-httpapi-idempotency-key-header).
+/// Name of the idempotency key header (draft-ietf-httpapi-idempotency-key-header).
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// The longest: UUIDs take 36.
+/// Maximum length of an idempotency key. A UUID takes 36 bytes.
 const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 
-/// Who is at the other end of a request's connection. Among the request's extensions.
+/// Information about the connection's peer, stored in the request's extensions.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerInfo {
-    /// The client's address, or the last proxy's before us.
+    /// IP address of the direct peer, which is the client or the nearest proxy.
     pub(crate) address: IpAddr,
-    /// What the connection may hold.
+    /// The connection's memory budget.
     pub(crate) budget: MemoryBudget,
 }
 
-/// What stands in a path for the names of its route, decoded; `None` where that is not UTF-8.
+/// Names and percent-decoded values of path parameters. A value is `None` if it is not UTF-8.
 pub(crate) type PathParams = Vec<(String, Option<String>)>;
 
-/// A request, and what becomes known on the way of it.
+/// An HTTP request and the state that its handler works with.
 pub struct RequestContext {
-    /// The request's head.
+    /// The request's method, URI and headers.
     pub parts: Parts,
-    /// Header fields of the answer, whichever it is.
+    /// Headers to add to the response, whether the handler succeeds or fails.
     pub response_headers: HeaderMap,
     path_params: PathParams,
     body: Option<Incoming>,
     /// The body, if [`RequestContext::buffer_body`] has read it.
     buffered: Bytes,
     listener: Arc<ListenerState>,
-    /// That of whoever asks, once that is known.
+    /// The client's bandwidth throttle, set once the client is identified.
     pub(crate) throttle: Option<Arc<dyn Throttle>>,
 }
 
@@ -69,25 +69,28 @@ impl RequestContext {
         }
     }
 
-    /// What stands in the path for `{name}` of the route, decoded; `None` where that is not UTF-8.
+    /// Returns the percent-decoded path parameter `name`, or `None` if it is missing or not UTF-8.
     pub fn path_param(&self, name: &str) -> Option<&str> {
         let param = self.path_params.iter().find(|(key, _)| key == name);
         param.and_then(|(_, value)| value.as_deref())
     }
 
-    /// The API key that came with it. Whether it is valid, the cluster knows.
+    /// Returns the request's bearer token, without authenticating it.
     ///
     /// # Errors
-    /// 401 where there is none.
+    /// Returns a 401 problem if the token is missing or malformed.
     pub fn bearer_token(&self) -> Result<ApiKey, Problem> {
         bearer::bearer_token(&self.parts.headers)
     }
 
-    /// Names what is to be done, for `who`: by the request's `Idempotency-Key`, its method and path, so that a
-    /// repeat of it is not done again, at whichever node; without a key by nothing.
+    /// Derives an idempotency key from `principal` and the request's method, path and
+    /// `Idempotency-Key` header.
+    ///
+    /// A retry on any node gets the same key and is not applied twice. Without the header, returns
+    /// a new unique key.
     ///
     /// # Errors
-    /// 400 for a key that is none, 503 while there is no cluster.
+    /// Returns a 400 problem if the header is invalid, or 503 if the cluster is not available yet.
     pub fn idempotency_key(
         &self,
         principal: &str,
@@ -103,13 +106,14 @@ impl RequestContext {
                 format!("must be 1 to {MAX_IDEMPOTENCY_KEY_BYTES} printable characters").into();
             vec![FieldError { field: "Idempotency-Key", code: "invalid", detail }]
         };
-        // A client that counts anew for each thing it does gets no answer to another one.
+        // Include the method and path, so that a key reused on another endpoint does not return the
+        // wrong result.
         let (method, path) = (&self.parts.method, self.parts.uri.path());
         let name = format!("{method} {path} {}", key.ok_or_else(invalid)?);
         Ok(entities.derive_idempotency_key(principal, &name)?)
     }
 
-    /// What the client asked for: as we give out addresses.
+    /// Returns the scheme and host that the client used, for building URLs in responses.
     pub fn origin(&self) -> Origin {
         forwarded::request_origin(
             &self.parts.headers,
@@ -119,39 +123,40 @@ impl RequestContext {
         )
     }
 
-    /// Where it comes from, for limits, as far as is known.
+    /// Returns the client's address for rate and connection limits, if known.
     pub fn client_addr(&self) -> Option<ClientAddr> {
         Some(self.listener.client_addr(&self.parts.headers, self.peer()?))
     }
 
-    /// Notes that a limit of its [`RequestContext::client_addr`] refused it: operators hear of it where that is a proxy.
+    /// Records that a per-address limit rejected the request. Operators are warned if the address
+    /// belongs to a proxy.
     pub fn record_rejection(&self) {
         if let Some(peer) = self.peer() {
             self.listener.record_rejection(&self.parts.headers, peer);
         }
     }
 
-    /// Whether a trusted proxy asks for itself.
+    /// Returns `true` if a trusted proxy sent the request on its own behalf.
     pub(crate) fn is_from_proxy(&self) -> bool {
         self.is_from(&self.listener.trusted_proxies)
     }
 
-    /// Waits until others need the connection's place, if this only waits for something to happen: its answer is to
-    /// end the connection then.
+    /// Waits until the connection's slot is needed for another client. A long poll should then
+    /// respond and close the connection.
     pub async fn eviction_requested(&self) {
         self.listener.eviction_requested(self.client_addr()).await;
     }
 
-    /// Whether it comes from one of `networks`, as far as is known.
+    /// Returns `true` if the client's IP address is known and is in one of `networks`.
     pub(crate) fn is_from(&self, networks: &[Subnet]) -> bool {
         let client =
             |peer| forwarded::client_ip(&self.parts.headers, peer, &self.listener.trusted_proxies);
         self.peer().and_then(client).is_some_and(|client| Subnet::any_contains(networks, client))
     }
 
-    /// Who asks, as far as that tells those apart who ask again and again.
+    /// Returns the peer address and user agent, which together identify a readiness prober.
     pub(crate) fn prober_id(&self) -> Option<ProberId> {
-        /// What they call themselves is a word and a version.
+        /// A prober's user agent is only a name and a version.
         const MAX_USER_AGENT_CHARS: usize = 64;
         let user_agent = self
             .parts
@@ -164,15 +169,20 @@ impl RequestContext {
         ))
     }
 
-    /// What the connection may hold.
+    /// Returns the connection's memory budget.
     pub fn budget(&self) -> &MemoryBudget {
-        &self.parts.extensions.get::<PeerInfo>().expect("every request has one").budget
+        &self
+            .parts
+            .extensions
+            .get::<PeerInfo>()
+            .expect("the listener adds PeerInfo to every request")
+            .budget
     }
 
-    /// Holds memory for what becomes of the request, until it is dropped.
+    /// Reserves `bytes` of the client memory budget until the reservation is dropped.
     ///
     /// # Errors
-    /// 503 where there is none.
+    /// Returns a 503 problem if the budget is exhausted.
     pub fn reserve_memory(&self, bytes: usize) -> Result<MemoryReservation, Problem> {
         let mut reservation = self.budget().reservation();
         reservation.try_resize(bytes).map_err(|_exhausted| codes::OVERLOADED)?;
@@ -183,36 +193,36 @@ impl RequestContext {
         self.parts.extensions.get::<PeerInfo>().map(|peer| peer.address)
     }
 
-    /// Has its body be read, and its answer written, at this pace.
+    /// Applies a bandwidth throttle to the request body and the response body.
     pub fn throttle(&mut self, throttle: Arc<dyn Throttle>) {
         self.throttle = Some(throttle);
     }
 
-    /// Whether it has a body that is not empty.
+    /// Returns `true` if the headers indicate a non-empty body.
     pub fn has_body(&self) -> bool {
         let headers = &self.parts.headers;
         request_body::is_present(headers)
             && headers.get(header::CONTENT_LENGTH).is_none_or(|length| length != "0")
     }
 
-    /// Bytes of a body that this port takes at most.
+    /// Returns the listener's maximum request body size, in bytes.
     pub fn max_body_bytes(&self) -> usize {
         self.listener.limits.max_body_bytes
     }
 
-    /// Refuses a declared length over `bytes_max`, before anything is read.
+    /// Checks `Content-Length` against `max_bytes` without reading the body.
     ///
     /// # Errors
-    /// 413, or 400 where the length is no number.
+    /// Returns a 413 problem if the length is too large, or 400 if it is not a number.
     pub fn check_content_length(&self, max_bytes: usize) -> Result<(), Problem> {
         request_body::check_content_length(&self.parts.headers, max_bytes)
     }
 
-    /// Reads the body, which must be there.
+    /// Reads a required request body.
     ///
     /// # Errors
-    /// 411 without one, 413 where it is larger than `bytes_max`, 408 where it takes too long, 503 where
-    /// there is no memory for it.
+    /// Returns a 411 problem if there is no body, 413 if it exceeds `max_bytes`, 408 on a timeout,
+    /// or 503 if the memory budget is exhausted.
     pub async fn body(&mut self, max_bytes: usize) -> Result<Bytes, Problem> {
         match request_body::is_present(&self.parts.headers) {
             true => self.body_or_empty(max_bytes).await,
@@ -220,10 +230,11 @@ impl RequestContext {
         }
     }
 
-    /// Reads the body; an empty one where there is none.
+    /// Reads the request body, or returns empty bytes if there is none.
     ///
     /// # Errors
-    /// See [`RequestContext::body`].
+    /// Returns a 413 problem if the body exceeds `max_bytes`, 408 on a timeout, or 503 if the
+    /// memory budget is exhausted.
     pub async fn body_or_empty(&mut self, max_bytes: usize) -> Result<Bytes, Problem> {
         self.check_content_length(max_bytes)?;
         let Some(body) = self.body.take() else {
@@ -235,20 +246,24 @@ impl RequestContext {
         request_body::read(body, max_bytes, self.body_timeout(), self.throttle.as_deref()).await
     }
 
-    /// Waits for the whole body and keeps it for the methods that read it. Credentials that are
-    /// checked after this call cannot be revoked while a slow client is still sending.
+    /// Reads the whole body and keeps it for later calls that read the body.
+    ///
+    /// Call this before checking credentials. Otherwise they could be revoked while a slow client
+    /// is still sending.
     ///
     /// # Errors
-    /// See [`RequestContext::body`].
+    /// Returns a 413 problem if the body is too large, 408 on a timeout, or 503 if the memory
+    /// budget is exhausted.
     pub async fn buffer_body(&mut self) -> Result<(), Problem> {
         self.buffered = self.body_or_empty(self.max_body_bytes()).await?;
         Ok(())
     }
 
-    /// Reads a body of JSON; `advice` says what to send instead of what is none.
+    /// Reads the body and parses it as JSON.
     ///
     /// # Errors
-    /// See [`RequestContext::body`]; 400 for what is no `T`.
+    /// Returns a 400 problem with `hint` as its detail if the body is not a valid `T`. Also fails
+    /// if the body is too large (413), times out (408) or exceeds the memory budget (503).
     pub async fn json<T: DeserializeOwned>(&mut self, hint: &'static str) -> Result<T, Problem> {
         let body = self.body_or_empty(self.max_body_bytes()).await?;
         let parsed = serde_json::from_slice(&body).and_then(|mut value| {

@@ -1,4 +1,4 @@
-//! What an answer says: all at once, or piece by piece, as the client takes it.
+//! HTTP response bodies, either buffered or streamed with backpressure.
 
 use std::{
     convert::Infallible,
@@ -18,28 +18,31 @@ use tokio::time::sleep_until;
 
 use crate::{MemoryExhausted, MemoryReservation, Throttle, TrafficDirection};
 
-/// The rest of an answer could not be read. Its connection ends, so that nobody takes a part for the whole.
+/// A streamed response body failed. The connection is closed, so the client cannot mistake the
+/// partial body for a complete one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the rest of the answer could not be read")]
+#[error("failed to read the rest of the response body")]
 pub struct BodyError;
 
-/// The body of an answer.
+/// The body of an HTTP response.
 pub struct ResponseBody(Kind);
 
 enum Kind {
     Full(Full<Bytes>),
     Stream {
-        /// Bytes that are still to come; `None` where nobody knows.
+        /// Bytes left to send, or `None` if the length is unknown.
         remaining: Option<u64>,
-        /// Bytes that are in memory meanwhile, at most.
+        /// Maximum number of body bytes in memory at one time.
         max_buffered: usize,
         chunks: BoxStream<'static, Result<Bytes, BodyError>>,
     },
 }
 
 impl ResponseBody {
-    /// So many bytes in all, in pieces. The next one is asked for once the client has taken enough of those
-    /// before; `memory` is how many bytes of them are in memory at once, at most.
+    /// Creates a streamed body with a total length of `bytes`.
+    ///
+    /// Chunks are polled as fast as the client reads them. `max_buffered` is the maximum number of
+    /// bytes in memory at one time.
     pub fn from_chunks(
         bytes: u64,
         max_buffered: usize,
@@ -48,14 +51,15 @@ impl ResponseBody {
         Self(Kind::Stream { remaining: Some(bytes), max_buffered, chunks: chunks.boxed() })
     }
 
-    /// What comes as it happens, until `pieces` end. Whoever hands them out counts what they hold.
+    /// Creates a streamed body of unknown length. The caller must account for the memory of the
+    /// chunks.
     pub fn from_stream(
         chunks: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static,
     ) -> Self {
         Self(Kind::Stream { remaining: None, max_buffered: 0, chunks: chunks.boxed() })
     }
 
-    /// The same, no faster than `pace` allows.
+    /// Limits the body's send rate with `throttle`.
     pub(crate) fn throttled(self, throttle: Arc<dyn Throttle>) -> Self {
         let (remaining, max_buffered, chunks) = match self.0 {
             Kind::Full(full) => {
@@ -89,7 +93,7 @@ impl ResponseBody {
         Self(Kind::Stream { remaining, max_buffered, chunks })
     }
 
-    /// Counts what it has in memory until the client has taken it.
+    /// Charges the body's buffered bytes to `reservation` until they have been sent.
     pub(crate) fn with_reservation(
         self,
         mut reservation: MemoryReservation,

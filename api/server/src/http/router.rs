@@ -1,4 +1,4 @@
-//! Dispatch at one port: from a request to its route, and what all answers have in common.
+//! Routes the requests of one listener and adds the headers common to all responses.
 
 use std::sync::Arc;
 
@@ -25,31 +25,31 @@ use crate::{
     metrics::{self as names, REQUESTS},
 };
 
-/// Browsers that came by TLS come by nothing else for a year (RFC 6797).
+/// `Strict-Transport-Security` value that makes browsers use only HTTPS for 1 year (RFC 6797).
 const HSTS_VALUE: &str = "max-age=31536000";
 
-/// Answers a call; also the header fields that it wants in the answer, whichever it is.
+/// A type-erased route handler. Returns its result and the headers to add on success or failure.
 type BoxedHandler = Box<
     dyn Fn(RequestContext) -> BoxFuture<'static, (Result<HttpResponse, Problem>, HeaderMap)>
         + Send
         + Sync,
 >;
 
-/// Checks whoever asks at a port.
+/// A function that authorizes requests before they are routed.
 pub(crate) type Guard = Box<dyn Fn(&Parts) -> Result<(), Problem> + Send + Sync>;
 
-/// A change that somebody asked for, and how that was answered.
+/// A state-changing request and its outcome, for the audit log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuditEvent {
-    /// The route's name in metrics.
+    /// The route name, as used in metrics.
     pub route: &'static str,
-    /// The node that the path names, where it has a part `{node}`.
+    /// The value of the `{node}` path parameter, if the route has one.
     pub node: Option<u16>,
-    /// The answer's status; `None` where whoever asked went away before, and what came of it is not known.
+    /// The response status, or `None` if the client disconnected first and the outcome is unknown.
     pub status: Option<u16>,
 }
 
-/// Tells the auditor once a change is answered, or will not be.
+/// Sends an audit event when dropped, so that canceled requests are recorded too.
 struct AuditGuard {
     dispatcher: Arc<Dispatcher>,
     event: AuditEvent,
@@ -63,24 +63,24 @@ impl Drop for AuditGuard {
     }
 }
 
-/// Hears of all changes that are asked for at a port.
+/// Receives an event for every state-changing request on a listener.
 pub(crate) type AuditSink = Box<dyn Fn(AuditEvent) + Send + Sync>;
 
-/// What is answered at a path.
+/// The handlers and WebSocket subprotocols registered for one path.
 pub(crate) struct Resource {
     path: String,
-    /// In metrics.
+    /// The route name, as used in metrics.
     name: &'static str,
     methods: Vec<(Method, BoxedHandler)>,
-    /// The first is spoken with clients who name none.
+    /// WebSocket subprotocols. The first is the default for clients that request none.
     protocols: Vec<SubProtocol>,
     pub(crate) is_probe: bool,
-    /// The port's guard is not asked.
+    /// Whether requests bypass the listener's guard.
     pub(crate) is_public: bool,
 }
 
 impl Resource {
-    /// Answers whether the method was free.
+    /// Adds a handler for `method`. Returns `false` if the method already had one.
     pub(crate) fn add_method(
         &mut self,
         method: Method,
@@ -96,7 +96,7 @@ impl Resource {
         is_new
     }
 
-    /// Answers whether the sub-protocol's name was free.
+    /// Adds a WebSocket subprotocol. Returns `false` if its name was already registered.
     pub(crate) fn add_protocol(&mut self, protocol: SubProtocol) -> bool {
         let is_new = self.protocols.iter().all(|existing| existing.name != protocol.name);
         self.protocols.push(protocol);
@@ -108,7 +108,7 @@ impl Resource {
         self.methods.iter().find(|(existing, _)| existing == effective).map(|(_, handler)| handler)
     }
 
-    /// The methods it takes, as in `Allow`.
+    /// Returns the supported methods as an `Allow` header value.
     fn allow_header(&self) -> HeaderValue {
         let mut names: Vec<&str> = self.methods.iter().map(|(method, _)| method.as_str()).collect();
         if names.contains(&"GET") {
@@ -119,11 +119,11 @@ impl Resource {
         if !self.methods.is_empty() {
             names.push("OPTIONS");
         }
-        HeaderValue::from_str(&names.join(", ")).expect("names of methods are header values")
+        HeaderValue::from_str(&names.join(", ")).expect("method names are valid header values")
     }
 }
 
-/// What is answered at a port.
+/// The routing table of one listener.
 #[derive(Default)]
 pub(crate) struct Router {
     paths: matchit::Router<usize>,
@@ -133,7 +133,8 @@ pub(crate) struct Router {
 }
 
 impl Router {
-    /// What is answered at `path`; `None` where another path is so like it that some requests would fit both.
+    /// Returns the resource for `path`, creating it if needed. Returns `None` if the pattern
+    /// conflicts with an existing one.
     pub(crate) fn resource_mut(&mut self, path: &str, name: &'static str) -> Option<&mut Resource> {
         let matched = self.resources.iter().position(|resource| resource.path == path);
         let index = match matched {
@@ -158,11 +159,12 @@ impl Router {
     }
 }
 
-/// Answers the requests of one port.
+/// Dispatches the HTTP requests of one listener to their routes.
 pub(crate) struct Dispatcher {
     router: Router,
     listener: Arc<ListenerState>,
-    /// Whether browsers may ask from any page: a key in a header is what authorises, and no cookie does.
+    /// Whether any origin may call the API. This is safe because requests are authorized by a
+    /// header, never by a cookie.
     cors_enabled: bool,
     entropy: Mutex<FastRng>,
 }
@@ -170,7 +172,7 @@ pub(crate) struct Dispatcher {
 impl Dispatcher {
     pub(crate) fn new(router: Router, listener: Arc<ListenerState>, cors_enabled: bool) -> Self {
         for resource in &router.resources {
-            // Of answers those are there from the start that alerts are made of.
+            // Initialize the status series that alerts depend on.
             for status in ["500", "503"] {
                 counter!(REQUESTS, "route" => resource.name, "status" => status).increment(0);
             }
@@ -179,7 +181,8 @@ impl Dispatcher {
     }
 
     fn match_path(&self, path: &str) -> Option<(&Resource, PathParams)> {
-        // Who types in an address that ends in a slash asks for `//api`.
+        // Collapse repeated slashes. A base URL with a trailing slash produces paths such as
+        // `//api`.
         if path.contains("//") {
             let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
             return self.match_path(&format!("/{}", parts.join("/")));
@@ -225,7 +228,8 @@ impl Dispatcher {
         reply
     }
 
-    /// Whoever needs no token changes nothing.
+    /// Returns an audit guard if the request can change state. Public routes never change state and
+    /// are not audited.
     fn audit_guard(
         self: &Arc<Self>,
         method: &Method,
@@ -238,9 +242,12 @@ impl Dispatcher {
         is_mutation.then(|| AuditGuard { dispatcher: Arc::clone(self), event })
     }
 
-    /// What the client asked for.
+    /// Returns the scheme and host that the client used.
     fn origin(&self, parts: &Parts) -> Origin {
-        let peer = parts.extensions.get::<PeerInfo>().expect("every request has one");
+        let peer = parts
+            .extensions
+            .get::<PeerInfo>()
+            .expect("the listener adds PeerInfo to every request");
         forwarded::request_origin(
             &parts.headers,
             self.listener.scheme,
@@ -261,13 +268,17 @@ impl Dispatcher {
             guard(&parts)?;
         }
         let (resource, params) = matched.ok_or(codes::NOT_FOUND)?;
-        let peer = parts.extensions.get::<PeerInfo>().expect("every request has one");
-        // Proxies ask for themselves how the node does: whatever their clients do, they are to hear it.
+        let peer = parts
+            .extensions
+            .get::<PeerInfo>()
+            .expect("the listener adds PeerInfo to every request");
+        // Probes bypass admission limits. A proxy's health check must succeed even if its clients
+        // exceed their limits.
         let permit = match resource.is_probe {
             true => None,
             false => self.listener.admit_request(&parts.headers, peer.address)?,
         };
-        // There may be a page as well.
+        // A path can serve both a web page and WebSocket upgrades.
         let is_upgrade = !resource.protocols.is_empty() && upgrade::is_requested(&parts.headers);
         if let Some(handler) = resource.handler(&parts.method).filter(|_| !is_upgrade) {
             let (result, headers) =
@@ -293,7 +304,10 @@ impl Dispatcher {
         let mut response = upgrade::accept(parts)?;
         let (protocol, is_negotiated) =
             upgrade::select_protocol(&parts.headers, &resource.protocols);
-        let peer = parts.extensions.get::<PeerInfo>().expect("every request has one");
+        let peer = parts
+            .extensions
+            .get::<PeerInfo>()
+            .expect("the listener adds PeerInfo to every request");
         let (budget, origin) = (peer.budget.clone(), self.origin(parts));
         let client_addr = self.listener.client_addr(&parts.headers, peer.address);
         let response_headers = response.headers_mut();
@@ -336,7 +350,7 @@ impl HttpHandler for Dispatcher {
     }
 }
 
-/// The part `{node}` of a path.
+/// Parses the `{node}` path parameter.
 fn node(params: &PathParams) -> Option<u16> {
     let (_, node_param) = params.iter().find(|(name, _)| name == "node")?;
     node_param.as_ref()?.parse().ok()
@@ -350,7 +364,7 @@ fn add_cors_headers(headers: &mut HeaderMap) {
         .insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED_HEADERS));
 }
 
-/// What a page may send: what its script wants to.
+/// Builds a CORS preflight response that allows all requested headers.
 fn preflight(resource: &Resource, request: &HeaderMap) -> HttpResponse {
     let mut response = Response::new(Bytes::new().into());
     *response.status_mut() = StatusCode::NO_CONTENT;

@@ -1,4 +1,4 @@
-//! The HTTP routes of a port, as doors declare them.
+//! The builder with which frontends register HTTP routes.
 
 use std::{future::Future, sync::Arc};
 
@@ -14,22 +14,23 @@ use crate::{
     },
 };
 
-/// Two doors want to answer the same.
+/// A route, protocol or listener was registered twice.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{resource} is declared by `{frontend}` and was declared before: each thing has one door")]
+#[error("frontend `{frontend}` cannot register {resource}: it is already registered")]
 pub struct DuplicateRegistration {
-    /// What, in words.
+    /// Description of the resource that was registered twice.
     pub resource: String,
-    /// Who came second.
+    /// Name of the frontend that made the second registration.
     pub frontend: &'static str,
 }
 
-/// What answers a call: an `async fn(&D, &mut Call) -> Result<Answer, Problem>`.
+/// A route handler of the form `async fn(&D, &mut RequestContext) -> Result<HttpResponse,
+/// Problem>`.
 pub trait RouteHandler<'a, D: 'a>: Send + Sync {
-    /// What it answers.
+    /// The future that the handler returns.
     type ResponseFuture: Future<Output = Result<HttpResponse, Problem>> + Send + 'a;
 
-    /// Answers.
+    /// Handles one request.
     fn call(&self, state: &'a D, ctx: &'a mut RequestContext) -> Self::ResponseFuture;
 }
 
@@ -45,22 +46,24 @@ where
     }
 }
 
-/// The HTTP routes of one port, as one door adds to them.
+/// A builder that adds one frontend's HTTP routes to one port.
 pub struct Routes<'a> {
     pub(crate) router: &'a mut Router,
     pub(crate) frontend: &'static str,
     pub(crate) conflict: &'a mut Option<DuplicateRegistration>,
-    /// The budget that these routes are charged to.
+    /// The CPU budget that these routes are charged to.
     pub(crate) cpu: CpuBudget,
-    /// See [`Routes::probes`].
+    /// Whether new routes are health probes. Set by [`Routes::probes`].
     pub(crate) is_probe: bool,
-    /// See [`Routes::public`].
+    /// Whether new routes bypass the guard. Set by [`Routes::public`].
     pub(crate) is_public: bool,
 }
 
 impl Routes<'_> {
-    /// Answers GET (and HEAD) of a path. `{name}` in it stands for one part: see [`RequestContext::path_param`]. `name`
-    /// is the route's in metrics.
+    /// Registers a handler for GET and HEAD requests to `path`.
+    ///
+    /// A `{param}` placeholder matches one path segment, which [`RequestContext::path_param`]
+    /// returns. `name` is the route's label in metrics.
     pub fn get<D, H>(
         &mut self,
         path: &str,
@@ -75,7 +78,8 @@ impl Routes<'_> {
         self.route(Method::GET, path, name, state, handler)
     }
 
-    /// Answers POST of a path; otherwise as [`Routes::get`].
+    /// Registers a handler for POST requests to `path`. The parameters are the same as for
+    /// [`Routes::get`].
     pub fn post<D, H>(
         &mut self,
         path: &str,
@@ -90,7 +94,8 @@ impl Routes<'_> {
         self.route(Method::POST, path, name, state, handler)
     }
 
-    /// Answers a method of a path; otherwise as [`Routes::get`].
+    /// Registers a handler for `method` requests to `path`. The other parameters are the same as
+    /// for [`Routes::get`].
     pub fn route<D, H>(
         &mut self,
         method: Method,
@@ -108,7 +113,8 @@ impl Routes<'_> {
             let (state, handler, cpu) = (Arc::clone(&state), Arc::clone(&handler), cpu.clone());
             Box::pin(async move {
                 let mut result = if cpu.is_limited() {
-                    // Boxed, so that routes without a limit do not reserve memory for it.
+                    // The future is boxed so that routes without a CPU limit do not pay for its
+                    // size.
                     Box::pin(cpu.limit_request(ctx.client_addr(), handler.call(&state, &mut ctx)))
                         .await
                 } else {
@@ -126,8 +132,8 @@ impl Routes<'_> {
         self.check_conflict(is_new, description)
     }
 
-    /// Speaks a sub-protocol of WebSocket at a path. The first one that is declared there is spoken with
-    /// clients who name none.
+    /// Registers a WebSocket subprotocol at `path`. The first one registered is the default for
+    /// clients that request none.
     pub fn websocket<D: Send + Sync + 'static>(
         &mut self,
         path: &str,
@@ -149,21 +155,21 @@ impl Routes<'_> {
         self.check_conflict(is_new, description)
     }
 
-    /// Has the routes that follow answered also when there are too many connections, and to no pages of others:
-    /// they are for those who watch the node.
+    /// Marks the following routes as health probes. Probes are served even above the connection
+    /// limit and get no CORS headers.
     pub(crate) fn probes(&mut self) -> &mut Self {
         self.is_probe = true;
         self
     }
 
-    /// Has the routes that follow answered without asking the port's guard.
+    /// Marks the following routes as public, so they bypass the port's guard.
     pub fn public(&mut self) -> &mut Self {
         self.is_public = true;
         self
     }
 
-    /// Checks everybody who asks at this port, whatever they ask for but what is [for
-    /// everybody](Self::public).
+    /// Sets the guard that authorizes every request on this port, except for [public](Self::public)
+    /// routes.
     pub fn guard<D: Send + Sync + 'static>(
         &mut self,
         state: &Arc<D>,
@@ -171,10 +177,11 @@ impl Routes<'_> {
     ) -> &mut Self {
         let state = Arc::clone(state);
         let previous = self.router.guard.replace(Box::new(move |parts| check(&state, parts)));
-        self.check_conflict(previous.is_none(), "the guard of a port".to_owned())
+        self.check_conflict(previous.is_none(), "the port's authentication guard".to_owned())
     }
 
-    /// Tells `hear` of each change that is asked for at this port, by whichever door it is made.
+    /// Calls `record` for every state-changing request on this port, regardless of which frontend
+    /// handles it.
     pub fn audit<D: Send + Sync + 'static>(
         &mut self,
         state: &Arc<D>,
@@ -182,7 +189,7 @@ impl Routes<'_> {
     ) -> &mut Self {
         let state = Arc::clone(state);
         let previous = self.router.audit_sink.replace(Box::new(move |event| record(&state, event)));
-        self.check_conflict(previous.is_none(), "the audit of a port".to_owned())
+        self.check_conflict(previous.is_none(), "the port's audit sink".to_owned())
     }
 
     fn resource(&mut self, path: &str, name: &'static str) -> Option<&mut Resource> {

@@ -1,18 +1,18 @@
-//! Whether a client speaks TLS.
+//! The scheme of a client connection: plaintext or TLS.
 
 use crate::Security;
 
-/// Whether a client speaks TLS.
+/// Whether a client connection uses TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scheme {
-    /// It does not.
+    /// The connection is unencrypted.
     Plaintext,
-    /// It does.
+    /// The connection uses TLS.
     Tls,
 }
 
 impl Scheme {
-    /// That of a port with this security.
+    /// Returns the scheme of a listener with the given security settings.
     pub(crate) fn from_security(security: &Security) -> Self {
         match security {
             Security::Plaintext => Self::Plaintext,

@@ -1,4 +1,4 @@
-//! From HTTP to WebSocket: the opening handshake of RFC 6455 section 4.2, and what a node grants the
+//! The WebSocket opening handshake (RFC 6455, section 4.2) and the server resources of an upgraded
 //! connection.
 
 use std::{
@@ -22,21 +22,21 @@ use crate::{
     Origin, Problem, codes, limits::connections::ConnectionPermit, listener::drain::DrainRound,
 };
 
-/// A request to change to WebSocket.
+/// A request to upgrade an HTTP connection to WebSocket.
 pub struct UpgradeRequest<'a> {
-    /// The request's head.
+    /// The request's method, URI and headers.
     pub request: &'a Parts,
-    /// Further header fields of the answer.
+    /// Headers to add to the handshake response.
     pub response_headers: &'a mut HeaderMap,
-    /// What the connection may hold.
+    /// The connection's memory budget.
     pub budget: MemoryBudget,
-    /// What the client asked for: as we give out addresses.
+    /// The scheme and host that the client used, for building URLs.
     pub origin: Origin,
-    /// Where it comes from, for limits.
+    /// The client's address for rate and connection limits.
     pub client_addr: ClientAddr,
 }
 
-/// A sub-protocol of WebSocket (RFC 6455, section 1.9).
+/// A WebSocket subprotocol (RFC 6455, section 1.9).
 pub(crate) struct SubProtocol {
     pub(crate) name: &'static str,
     pub(crate) config: Arc<websocket::WebSocketConfig>,
@@ -47,12 +47,12 @@ pub(crate) struct SubProtocol {
 pub(crate) type AcceptFn =
     Box<dyn Fn(UpgradeRequest<'_>) -> Result<Box<dyn websocket::Protocol>, Problem> + Send + Sync>;
 
-/// Whether a client asks for WebSocket; some ask for other things at the same place.
+/// Returns `true` if the request is a WebSocket upgrade and not a normal request to the same path.
 pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
     has_token(headers, &header::UPGRADE, "websocket")
 }
 
-/// Checks a handshake and answers `101 Switching Protocols`.
+/// Validates a WebSocket handshake and returns the `101 Switching Protocols` response.
 pub(crate) fn accept(parts: &Parts) -> Result<HttpResponse, Problem> {
     let headers = &parts.headers;
     if !is_requested(headers) {
@@ -65,7 +65,7 @@ pub(crate) fn accept(parts: &Parts) -> Result<HttpResponse, Problem> {
     }
     if headers.get(header::SEC_WEBSOCKET_VERSION).is_none_or(|version| version != "13") {
         let version = HeaderValue::from_static("13");
-        let problem = Problem::from(codes::UPGRADE_REQUIRED).detail("Speak WebSocket version 13.");
+        let problem = Problem::from(codes::UPGRADE_REQUIRED).detail("Use WebSocket version 13.");
         return Err(problem.header(header::SEC_WEBSOCKET_VERSION, version));
     }
     let key = headers.get(header::SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes);
@@ -73,11 +73,11 @@ pub(crate) fn accept(parts: &Parts) -> Result<HttpResponse, Problem> {
         base64::engine::general_purpose::STANDARD.decode(key).is_ok_and(|bytes| bytes.len() == 16)
     };
     let Some(key) = key.filter(is_key) else {
-        return Err(malformed("Send Sec-WebSocket-Key: 16 bytes in Base64."));
+        return Err(malformed("Send a Sec-WebSocket-Key header with 16 bytes in Base64."));
     };
     let mut response = Response::new(Bytes::new().into());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let accept = HeaderValue::from_str(&accept_key(key)).expect("Base64 is a header value");
+    let accept = HeaderValue::from_str(&accept_key(key)).expect("Base64 is a valid header value");
     let response_headers = response.headers_mut();
     response_headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
     response_headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -85,14 +85,14 @@ pub(crate) fn accept(parts: &Parts) -> Result<HttpResponse, Problem> {
     Ok(response)
 }
 
-/// Whether a comma-separated list holds `token`, in any case.
+/// Returns `true` if a comma-separated header contains `token`, ignoring case.
 fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     let fields = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     fields.flat_map(|field| field.split(',')).any(|item| item.trim().eq_ignore_ascii_case(token))
 }
 
-/// The sub-protocol that is spoken, and whether the client named it. The client's order counts; who names none
-/// that is known gets the first.
+/// Selects the first supported subprotocol in the client's list, or the default if there is none.
+/// The flag is `true` if the client requested the selected subprotocol.
 pub(crate) fn select_protocol<'a>(
     headers: &HeaderMap,
     protocols: &'a [SubProtocol],
@@ -106,12 +106,12 @@ pub(crate) fn select_protocol<'a>(
     }
 }
 
-/// A connection's place at this node.
+/// Connects a WebSocket to the server's memory budget, drain signal and connection limit.
 pub(crate) struct WebSocketHost {
     reservation: MemoryReservation,
     closing: Pin<Box<WaitForCancellationFutureOwned>>,
     round: Arc<DrainRound>,
-    /// Where a proxy brought the client.
+    /// The per-client connection permit, if the client connected through a proxy.
     _permit: Option<ConnectionPermit>,
 }
 

@@ -1,5 +1,7 @@
-//! Bytes a second, each way. Whoever is over their rate waits, and loses nothing: TCP tells the other side to go more
-//! slowly.
+//! Bandwidth limits in bytes per second, for each direction.
+//!
+//! A client over its rate is delayed, and no data is dropped. TCP backpressure slows the sender
+//! down.
 
 use std::{
     collections::HashMap,
@@ -10,45 +12,46 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// What may go at once: the rate of so long.
+/// Burst size, expressed as time at the configured rate.
 const BURST_WINDOW: Duration = Duration::from_secs(1);
-/// The least that is worth a turn, where the rate allows it.
+/// Minimum number of bytes granted at once, to avoid tiny transfers. Capped at the rate itself.
 const MIN_GRANT_BYTES: u64 = 1024;
-/// Locks are taken for well under a microsecond; 16 keep threads apart.
+/// Number of lock stripes. Locks are held for well under 1 µs, so 16 stripes keep contention low.
 const STRIPES: usize = 16;
-/// Those remembered a part. When it is full of such that are all over their rate, further ones pass uncounted.
+/// Maximum keys per stripe. If a stripe is full of active keys, further keys are not limited.
 const MAX_KEYS_PER_STRIPE: usize = 8_192;
 
-/// Where bytes go.
+/// The direction of client traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrafficDirection {
-    /// From the client.
+    /// Data received from the client.
     Inbound,
-    /// To the client.
+    /// Data sent to the client.
     Outbound,
 }
 
-/// How fast a client sends and gets.
+/// Limits a client's upload and download bandwidth.
 pub trait Throttle: Send + Sync {
-    /// How many bytes may go now.
+    /// Returns the number of bytes that may be transferred now.
     ///
     /// # Errors
-    /// From when on there may be some, where there may be none now.
+    /// If the allowance is exhausted, returns the time at which to try again.
     fn available(&self, direction: TrafficDirection) -> Result<usize, Instant>;
 
-    /// So many went.
+    /// Records that `bytes` were transferred.
     fn consume(&self, direction: TrafficDirection, bytes: usize);
 }
 
-/// What went lately: until when it takes its rate.
+/// A leaky bucket for bandwidth, stored as the time at which the bucket is empty again.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BandwidthBucket(Option<Instant>);
 
 impl BandwidthBucket {
-    /// How many bytes may go at `now`, at so many a second; 0 bounds nothing.
+    /// Returns the number of bytes that may be transferred at `now`. `rate` is in bytes per second,
+    /// and 0 means unlimited.
     ///
     /// # Errors
-    /// See [`Throttle::available`].
+    /// If the allowance is exhausted, returns the time at which to try again.
     pub fn available(self, rate: u64, now: Instant) -> Result<usize, Instant> {
         let Some(until) = self.0.filter(|_| rate > 0) else {
             return Ok(if rate == 0 { usize::MAX } else { bytes(BURST_WINDOW, rate) });
@@ -62,14 +65,14 @@ impl BandwidthBucket {
         }
     }
 
-    /// So many went at `now`.
+    /// Records that `bytes` were transferred at `now`.
     pub fn consume(&mut self, bytes: usize, rate: u64, now: Instant) {
         if rate > 0 {
             self.0 = Some(self.0.unwrap_or(now).max(now) + transfer_time(bytes as u64, rate));
         }
     }
 
-    /// Whether more than half of what may go at once went.
+    /// Returns `true` if more than half of the burst allowance is used.
     pub fn is_low(self, rate: u64, now: Instant) -> bool {
         rate > 0 && self.0.is_some_and(|until| until > now + BURST_WINDOW / 2)
     }
@@ -80,7 +83,7 @@ impl BandwidthBucket {
 }
 
 fn transfer_time(bytes: u64, rate: u64) -> Duration {
-    // Rounded up, so that who waits so long may go on.
+    // Round up, so that the bytes are available after waiting for the returned time.
     Duration::from_nanos((u128::from(bytes) * 1_000_000_000).div_ceil(rate.into()) as u64)
 }
 
@@ -88,15 +91,15 @@ fn bytes(duration: Duration, rate: u64) -> usize {
     usize::try_from(duration.as_nanos() * u128::from(rate) / 1_000_000_000).unwrap_or(usize::MAX)
 }
 
-/// What went of each `K` at this node, over all of its connections.
+/// Tracks bandwidth per key across all of the key's connections to this node.
 pub struct BandwidthLimiter<K> {
     hasher: RandomState,
     stripes: [Mutex<HashMap<K, [BandwidthBucket; 2]>>; STRIPES],
 }
 
 impl<K: Clone + Eq + Hash> BandwidthLimiter<K> {
-    /// One that has counted nothing.
-    #[expect(clippy::new_without_default, reason = "nobody makes one without thinking of it")]
+    /// Creates an empty limiter.
+    #[expect(clippy::new_without_default, reason = "a limiter should be created explicitly")]
     pub fn new() -> Self {
         Self {
             hasher: RandomState::new(),
@@ -108,10 +111,11 @@ impl<K: Clone + Eq + Hash> BandwidthLimiter<K> {
         &self.stripes[self.hasher.hash_one(key) as usize % STRIPES]
     }
 
-    /// See [`BandwidthBucket::available`].
+    /// Returns the number of bytes that `key` may transfer at `now`. `rate` is in bytes per second,
+    /// and 0 means unlimited.
     ///
     /// # Errors
-    /// See [`Throttle::available`].
+    /// If the allowance is exhausted, returns the time at which to try again.
     pub fn available(
         &self,
         key: &K,
@@ -123,7 +127,7 @@ impl<K: Clone + Eq + Hash> BandwidthLimiter<K> {
         bucket[direction as usize].available(rate, now)
     }
 
-    /// See [`BandwidthBucket::consume`].
+    /// Records that `key` transferred `bytes` at `now`.
     pub fn consume(
         &self,
         key: &K,
@@ -167,7 +171,7 @@ mod tests {
                     sent += bytes;
                 }
                 Err(retry_at) => {
-                    assert!(retry_at > now, "time goes on");
+                    assert!(retry_at > now, "the retry time should be in the future");
                     now = retry_at;
                 }
             }
@@ -176,13 +180,13 @@ mod tests {
         assert!((8.9..=10.1).contains(&elapsed), "{elapsed}");
         assert!(
             limiter.available(&"a", TrafficDirection::Outbound, RATE, now).is_ok(),
-            "the other way is free"
+            "the other direction should be unaffected"
         );
         assert!(limiter.available(&"b", TrafficDirection::Inbound, RATE, now).is_ok());
         assert_eq!(
             limiter.available(&"a", TrafficDirection::Inbound, 0, now),
             Ok(usize::MAX),
-            "it was taken back"
+            "a rate of 0 should remove the limit"
         );
     }
 

@@ -1,8 +1,8 @@
-//! Who stands behind an address, and what all connections from there hold together.
+//! Per-address connection limit and usage tracking.
 //!
-//! The fuller a port is, the fewer connections a source may have: the free part of those that are still free.
-//! So whoever opens one after the other has four tenths of an empty port and no more, and of a port of 50,000
-//! it takes 420 such sources to keep others out. Were it all that are free, 16 would do.
+//! An address may hold `free² / capacity + 1` connections, where `free` is the number of unused
+//! slots. One address can therefore take about 40% of an empty listener, and exhausting 50,000
+//! slots takes about 420 addresses. With a limit of `free`, 16 would be enough.
 
 use std::{
     collections::HashMap,
@@ -16,18 +16,20 @@ use tokio::sync::Notify;
 
 use crate::Rate;
 
-/// What one customer of a network has: an IPv4 address, or the first 48 bits of an IPv6 address. Many have
-/// fewer networks than those 65,536; whoever has them all is one source all the same.
+/// The key for per-address limits: an IPv4 address or an IPv6 /48 prefix.
+///
+/// A /48 is the largest block that one customer usually gets, so its 65,536 subnets count as one
+/// client.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClientAddr {
     network: IpAddr,
-    /// Whether many people share it, by what operators say.
+    /// Whether the operator has marked the address as shared by many users.
     is_shared: bool,
-    /// Whether it is those whom a proxy brings without saying clearly who they are.
+    /// Whether the key stands for the clients that a proxy did not clearly identify.
     is_ambiguous: bool,
 }
 
-/// How many times as much a source may that many people share: a school, or a mobile carrier's proxy.
+/// Multiplier for the limits of a shared address, such as a school or a mobile carrier's proxy.
 const SHARED_ADDRESS_FACTOR: u32 = 100;
 
 impl From<IpAddr> for ClientAddr {
@@ -44,68 +46,73 @@ impl From<IpAddr> for ClientAddr {
 }
 
 impl ClientAddr {
-    /// The same, where many people share it or not.
+    /// Returns a copy with the shared flag set to `is_shared`.
     pub(crate) fn with_shared(self, is_shared: bool) -> Self {
         Self { is_shared, ..self }
     }
 
-    /// The same, or those whom it brings as a proxy without saying clearly who they are.
+    /// Returns a copy that is marked as standing for a proxy's unidentified clients, if
+    /// `is_ambiguous` is set.
     pub(crate) fn with_ambiguous(self, is_ambiguous: bool) -> Self {
         Self { is_ambiguous, ..self }
     }
 
-    /// What it is called where a secret hides it: an address is an identity. Once many share it, it has another name:
-    /// what it had used up before does not count.
+    /// Returns the string that identifies this address in stored limits. Addresses are personal
+    /// data, so the caller must conceal it with a secret.
+    ///
+    /// The string changes when the address is marked as shared, which resets its earlier usage.
     pub fn limit_key(&self) -> String {
         let shared = if self.is_shared { " shared" } else { "" };
         let ambiguous = if self.is_ambiguous { " unclear" } else { "" };
         format!("{}{shared}{ambiguous}", self.network)
     }
 
-    /// How many it may have, where one may have so many that few people share.
+    /// Returns `count`, multiplied by 100 if the address is shared.
     pub fn scale_limit(&self, count: u32) -> u32 {
         if self.is_shared { count.saturating_mul(SHARED_ADDRESS_FACTOR) } else { count }
     }
 
-    /// The same of a rate.
+    /// Returns the rate and burst, each multiplied by 100 if the address is shared.
     pub fn scale_rate(&self, Rate { per_second, burst }: Rate) -> Rate {
         Rate { per_second: self.scale_limit(per_second), burst: self.scale_limit(burst) }
     }
 }
 
-/// Addresses are identities: they reach no log.
+/// Hides the IP address, because addresses are personal data and must not be logged.
 impl fmt::Debug for ClientAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Source(…)")
     }
 }
 
-/// How many connections one source may have, while `free` of all `places` are left beside its next one.
+/// Returns the connection limit for one address, given the `free` slots that remain after its next
+/// connection.
 pub(crate) fn per_client_limit(free: usize, capacity: usize) -> usize {
     free.saturating_mul(free) / capacity + 1
 }
 
-/// Whether so few places are left that somebody who only waits should make room. By [`per_client_limit`] the next connection may
-/// take two.
+/// Returns `true` if so few slots are free that long polls should be evicted. The margin is 2,
+/// because under [`per_client_limit`] one connection can use up two slots.
 pub(crate) fn is_nearly_full(free: usize, capacity: usize) -> bool {
     free <= capacity / 32 + 2
 }
 
-/// What all connections of a source have.
+/// Resources used by all connections of one client address.
 #[derive(Default)]
 struct ClientUsage {
     connections: usize,
     memory_usage: Arc<AtomicUsize>,
-    /// Told when few places are left for it.
+    /// Notified when the address is close to its connection limit.
     nearly_full: Arc<Notify>,
 }
 
-/// The sources that have connections at a port.
+/// Counts the connections of each client address on a listener.
 #[derive(Default)]
 pub(crate) struct ConnectionLimiter(Mutex<HashMap<ClientAddr, ClientUsage>>);
 
 impl ConnectionLimiter {
-    /// One more connection of `source`, or an unfinished request, where it has fewer than `most`.
+    /// Acquires a permit for a connection or a proxied request. Returns `None` if `client` already
+    /// holds `limit` permits.
     pub(crate) fn try_acquire(
         self: &Arc<Self>,
         client: ClientAddr,
@@ -117,7 +124,7 @@ impl ConnectionLimiter {
             usage.nearly_full.notify_one();
         }
         if usage.connections >= limit {
-            // One that has nothing is not kept.
+            // Remove the entry that was just created, because no permit will clean it up.
             if usage.connections == 0 {
                 clients.remove(&client);
             }
@@ -128,24 +135,24 @@ impl ConnectionLimiter {
         Some(ConnectionPermit { limiter: Arc::clone(self), client, memory_usage })
     }
 
-    /// Told when few places are left for a source that is here.
+    /// Returns the signal for when `client` nears its limit, or `None` if it has no connections.
     pub(crate) fn nearly_full(&self, client: ClientAddr) -> Option<Arc<Notify>> {
         self.0.lock().get(&client).map(|usage| Arc::clone(&usage.nearly_full))
     }
 }
 
-/// One connection of a source, while it lives.
+/// Counts one connection against a client address until dropped.
 pub(crate) struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
     client: ClientAddr,
-    /// What the source holds of the memory for clients.
+    /// Bytes of the client memory budget that the address holds.
     pub(crate) memory_usage: Arc<AtomicUsize>,
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut clients = self.limiter.0.lock();
-        let usage = clients.get_mut(&self.client).expect("it is there while a visit lasts");
+        let usage = clients.get_mut(&self.client).expect("the entry exists while a permit is held");
         usage.connections -= 1;
         if usage.connections == 0 {
             clients.remove(&self.client);
@@ -190,7 +197,10 @@ mod tests {
         assert_eq!(held_by(client("192.0.0.1")), 9_318);
         let limit = per_client_limit(CAPACITY - permits.len() - 1, CAPACITY);
         assert!(limiter.try_acquire(client("192.0.2.3"), limit).is_some());
-        assert!(limiter.try_acquire(client("192.0.0.1"), 200).is_none(), "whatever is left");
+        assert!(
+            limiter.try_acquire(client("192.0.0.1"), 200).is_none(),
+            "an explicit limit should apply even if slots are free"
+        );
         drop(permits);
         assert!(limiter.0.lock().is_empty());
     }

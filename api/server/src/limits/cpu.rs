@@ -41,8 +41,8 @@ struct FrontendBudget {
     throttled: Counter,
 }
 
-/// The addresses that have a task or have recently used the CPU. The limits on connections bound
-/// their number.
+/// CPU buckets of the addresses that have a task or recently used the CPU. The connection limits
+/// bound their number.
 #[derive(Default)]
 struct ClientBuckets {
     buckets: HashMap<ClientAddr, Arc<Bucket>>,
@@ -56,11 +56,11 @@ struct Bucket {
     threads: f64,
     /// The time at which the bucket is empty again.
     empty_at: Mutex<Instant>,
-    /// Delayed tasks wait here in FIFO order, so that only one of them sleeps on a timer.
+    /// FIFO queue of delayed tasks. Only the task at its head sleeps on a timer.
     queue: AsyncMutex<()>,
 }
 
-/// The two buckets that a task is charged to.
+/// The frontend and per-address CPU buckets that a task is charged to.
 struct Account {
     frontend: Arc<FrontendBudget>,
     client: Arc<Bucket>,
@@ -79,10 +79,12 @@ impl CpuBudget {
         Self(Some(Arc::new(FrontendBudget { bucket, clients: Mutex::default(), throttled })))
     }
 
-    /// Charges a task to this budget and to `source`, and pauses it while either is over its limit.
+    /// Charges a task to this budget and to `client`, and pauses the task while either is over its
+    /// limit.
     ///
     /// The returned future must be polled whenever it is woken, for example by spawning it. Do not
-    /// await it inside another limited task. It may hold a place that other tasks are waiting for.
+    /// await it inside another limited task, because it may hold a queue position that other tasks
+    /// wait for.
     pub fn limit(
         &self,
         client: ClientAddr,
@@ -126,7 +128,7 @@ impl CpuBudget {
         poll_fn(|cx| account.measure(|| handler.as_mut().poll(cx))).await
     }
 
-    /// Returns whether this budget has a limit.
+    /// Returns `true` if this budget has a limit.
     pub(crate) fn is_limited(&self) -> bool {
         self.0.is_some()
     }
@@ -135,7 +137,8 @@ impl CpuBudget {
         let frontend = self.0.as_ref()?;
         let mut clients = frontend.clients.lock();
         if clients.buckets.len() >= clients.sweep_at {
-            // An address keeps its debt when it reconnects.
+            // Keep buckets that are not yet empty, so that an address cannot reset its CPU usage by
+            // reconnecting.
             let now = Instant::now();
             clients
                 .buckets
@@ -189,8 +192,8 @@ impl Bucket {
         self.empty_at.lock().saturating_duration_since(limit)
     }
 
-    /// Waits for the head of the queue, then for the debt at that moment. Later debt delays the
-    /// next task instead, so that no task starves.
+    /// Waits to reach the head of the queue, then sleeps for the bucket's current delay. CPU time
+    /// charged during the sleep delays the next task instead, so that no task starves.
     async fn wait(&self) -> MutexGuard<'_, ()> {
         let head = self.queue.lock().await;
         let delay = self.delay();
@@ -269,7 +272,7 @@ mod tests {
         for _ in 0..200 {
             budget.limit_request(Some(client(1)), advance(POLL)).await;
         }
-        // One second of work at 10% takes ten seconds, less the burst.
+        // At a 10% share, 1 s of work takes 10 s, minus the burst allowance.
         assert!((8.5..9.5).contains(&start.elapsed().as_secs_f64()), "{:?}", start.elapsed());
     }
 

@@ -1,8 +1,8 @@
-//! The memory that the clients of a port share: what they sent and is not done with, and what they
-//! are sent and have not taken.
+//! The memory budget that all clients of a listener share.
 //!
-//! No source may hold more than is still free. So whoever holds much is refused first, and however many
-//! hold on to what they can, there is as much left for the next one as each of them has.
+//! It covers requests that are still being processed and responses that have not been sent. A
+//! client address may not hold more memory than is still free. Heavy users are therefore rejected
+//! first, and a new client can always get about as much as each of them holds.
 
 use std::sync::{
     Arc,
@@ -11,16 +11,16 @@ use std::sync::{
 
 use crate::metrics;
 
-/// What is counted is a multiple of this. Less costs no more than its connection does, and most
-/// requests and frames are less: they touch nothing that is shared.
+/// Reservations are rounded down to a multiple of this size. Smaller amounts cost no more than the
+/// connection itself, so most requests and frames never touch the shared counter.
 const GRANULARITY_BYTES: usize = 8 * 1024;
 
-/// There is no memory left for this client.
+/// The client's memory budget is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the memory for clients is used up")]
+#[error("client memory budget exhausted")]
 pub struct MemoryExhausted;
 
-/// What there is for all clients of a port.
+/// The total memory available to all clients of a listener.
 #[derive(Debug)]
 pub(crate) struct MemoryPool {
     max_bytes: usize,
@@ -32,39 +32,39 @@ impl MemoryPool {
         Arc::new(Self { max_bytes, used: AtomicUsize::new(0) })
     }
 
-    /// What a connection may have of it: with all others of its source, if it has one. Without, it counts
-    /// alone.
+    /// Returns a connection's budget. `client_usage` is shared by all connections of one address.
+    /// Without it, each reservation is limited on its own.
     pub(crate) fn budget(self: &Arc<Self>, client_usage: Option<Arc<AtomicUsize>>) -> MemoryBudget {
         MemoryBudget { pool: Arc::clone(self), client_usage }
     }
 }
 
-/// What a connection may have of the memory for clients.
+/// A connection's handle to the shared client memory pool.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
     pool: Arc<MemoryPool>,
-    /// What all connections of the source hold.
+    /// Bytes held by all connections of the same client address.
     client_usage: Option<Arc<AtomicUsize>>,
 }
 
 impl MemoryBudget {
-    /// That of a connection that shares `max_bytes` with nobody.
+    /// Creates a budget with its own pool of `max_bytes`.
     pub fn standalone(max_bytes: usize) -> Self {
         MemoryPool::new(max_bytes).budget(None)
     }
 
-    /// Whether more than half of all memory is used: time for everybody to hold back.
+    /// Returns `true` if more than half of the pool is in use. Callers should then buffer less.
     pub fn is_under_pressure(&self) -> bool {
         self.pool.used.load(Relaxed) > self.pool.max_bytes / 2
     }
 
-    /// A hold on nothing yet.
+    /// Creates an empty reservation.
     pub fn reservation(&self) -> MemoryReservation {
         MemoryReservation { budget: self.clone(), bytes: 0 }
     }
 }
 
-/// What one part of a connection holds, given back when this is dropped.
+/// Memory reserved from a [`MemoryBudget`]. It is released on drop.
 #[derive(Debug)]
 pub struct MemoryReservation {
     budget: MemoryBudget,
@@ -72,16 +72,16 @@ pub struct MemoryReservation {
 }
 
 impl MemoryReservation {
-    /// What it is a part of.
+    /// Returns the budget that this reservation draws from.
     pub fn budget(&self) -> &MemoryBudget {
         &self.budget
     }
 
-    /// Holds so many bytes from now on. A refusal leaves everything as it was; less than before is
-    /// never refused.
+    /// Resizes the reservation to `bytes`. Shrinking always succeeds.
     ///
     /// # Errors
-    /// When there is no memory for it.
+    /// Returns [`MemoryExhausted`] if the budget has too little memory. The reservation is then
+    /// unchanged.
     pub fn try_resize(&mut self, bytes: usize) -> Result<(), MemoryExhausted> {
         let (before, after) = (tracked_bytes(self.bytes), tracked_bytes(bytes));
         let MemoryBudget { pool, client_usage } = &self.budget;
@@ -113,31 +113,33 @@ impl MemoryReservation {
         Ok(())
     }
 
-    /// Holds so many bytes more.
+    /// Grows the reservation by `bytes`.
     ///
     /// # Errors
-    /// As [`MemoryReservation::try_resize`].
+    /// Returns [`MemoryExhausted`] if the budget has too little memory. The reservation is then
+    /// unchanged.
     pub fn try_grow(&mut self, bytes: usize) -> Result<(), MemoryExhausted> {
         self.try_resize(self.bytes.saturating_add(bytes))
     }
 
-    /// Holds so many bytes less.
+    /// Shrinks the reservation by `bytes`.
     ///
     /// # Panics
-    /// When it does not hold as many.
+    /// Panics if the reservation is smaller than `bytes`.
     pub fn shrink(&mut self, bytes: usize) {
-        let remaining = self.bytes.checked_sub(bytes).expect("nobody returns more than was taken");
-        self.try_resize(remaining).expect("less is never refused");
+        let remaining =
+            self.bytes.checked_sub(bytes).expect("callers never release more than they reserved");
+        self.try_resize(remaining).expect("shrinking a reservation always succeeds");
     }
 
-    /// Whether it is too little to be counted.
+    /// Returns `true` if the reservation is too small to be counted.
     pub(crate) fn is_untracked(&self) -> bool {
         tracked_bytes(self.bytes) == 0
     }
 
-    /// Holds nothing any more.
+    /// Releases all reserved memory.
     pub fn clear(&mut self) {
-        self.try_resize(0).expect("less is never refused");
+        self.try_resize(0).expect("shrinking a reservation always succeeds");
     }
 }
 
@@ -164,7 +166,7 @@ mod tests {
         let pool = MemoryPool::new(64 * MIB);
         let mut hoarders: Vec<MemoryReservation> =
             (0..99).map(|_| pool.budget(None).reservation()).collect();
-        // Each takes what it can get, in turns.
+        // Grow the reservations round-robin until none can grow further.
         while hoarders
             .iter_mut()
             .filter_map(|reservation| reservation.try_grow(GRANULARITY_BYTES).ok())
@@ -177,7 +179,7 @@ mod tests {
         assert_eq!(
             pool.budget(None).reservation().try_grow(largest - GRANULARITY_BYTES),
             Ok(()),
-            "a newcomer gets its share"
+            "a new client should get an equal share"
         );
         drop(hoarders);
         assert!(!pool.budget(None).is_under_pressure());
@@ -200,7 +202,7 @@ mod tests {
         };
         let (one, other) = (client_usage(), client_usage());
         let first = hoard(&one);
-        assert_eq!(one.load(Relaxed), 32 * MIB, "half of it");
+        assert_eq!(one.load(Relaxed), 32 * MIB, "one client should get half of the pool");
         let second = hoard(&other);
         assert_eq!(other.load(Relaxed), 16 * MIB);
         assert_eq!(pool.budget(Some(client_usage())).reservation().try_resize(16 * MIB), Ok(()));

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Limits on bandwidth, connections, CPU, memory and request rates.
 
 pub(crate) mod bandwidth;
 pub(crate) mod connections;

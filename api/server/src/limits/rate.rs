@@ -1,4 +1,5 @@
-//! Rates at this node, of devices and others: GCRA, one timestamp each.
+//! Node-local rate limiting with the generic cell rate algorithm (GCRA), which stores one timestamp
+//! per key.
 
 use std::{
     collections::HashMap,
@@ -14,18 +15,18 @@ use tokio::time::Instant;
 
 use crate::{Problem, codes, metrics::RATE_LIMITED};
 
-/// Locks are taken for well under a microsecond; 16 keep threads apart.
+/// Number of lock stripes. Locks are held for well under 1 µs, so 16 stripes keep contention low.
 const STRIPES: usize = 16;
-/// Devices remembered a part. When a part is full of devices that are all above their long-time
-/// rate, further ones pass uncounted: the limit guards against a few wild clients.
+/// Maximum keys per stripe. If a stripe is full of active keys, further keys are not limited. The
+/// limiter is meant to stop a few abusive clients.
 const MAX_KEYS_PER_STRIPE: usize = 8_192;
 
-/// How often one device may ask.
+/// A rate limit with a sustained rate and a burst size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rate {
-    /// Requests and frames a second over a long time; at least 1.
+    /// Sustained number of requests or frames per second. Must be at least 1.
     pub per_second: u32,
-    /// Requests and frames at once.
+    /// Maximum number of requests or frames in a burst.
     pub burst: u32,
 }
 
@@ -35,23 +36,23 @@ impl From<ClientPolicy> for Rate {
     }
 }
 
-/// What one request did to its device's allowance.
+/// The result of a rate limit check for one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RateLimitStatus {
-    /// Requests left at once.
+    /// Requests left in the burst allowance.
     remaining: u32,
-    /// Until everything is allowed again.
+    /// Time until the full burst allowance is restored.
     reset_after: Duration,
-    /// Until one more is allowed; zero when this one was.
+    /// Time until the request would be allowed, or zero if it was allowed.
     retry_after: Duration,
     rate: Rate,
 }
 
 impl RateLimitStatus {
-    /// Refuses what is over the rate.
+    /// Checks whether the request was within the rate limit.
     ///
     /// # Errors
-    /// 429.
+    /// Returns a 429 problem with `Retry-After` if the limit was exceeded.
     pub fn check(&self) -> Result<(), Problem> {
         if self.retry_after.is_zero() {
             return Ok(());
@@ -60,7 +61,7 @@ impl RateLimitStatus {
         Err(Problem::from(codes::RATE_LIMITED).retry_after(ceil_seconds(self.retry_after)))
     }
 
-    /// Adds `RateLimit` and `RateLimit-Policy`.
+    /// Adds the `RateLimit` and `RateLimit-Policy` headers.
     pub fn write_headers(&self, headers: &mut HeaderMap) {
         let Rate { per_second, burst } = self.rate;
         let limit = LimitPolicy {
@@ -72,19 +73,20 @@ impl RateLimitStatus {
     }
 }
 
-/// A limit as clients are told of it.
+/// A limit as it is reported in the `RateLimit-Policy` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LimitPolicy {
-    /// What it is called.
+    /// Name of the policy in the header.
     pub name: &'static str,
-    /// So many may be there at once …
+    /// Maximum count per window, or maximum concurrent count if there is no window.
     pub quota: u32,
-    /// … or come in as many seconds.
+    /// Length of the window in seconds, or `None` for a concurrency limit.
     pub window_secs: Option<u32>,
 }
 
 impl LimitPolicy {
-    /// `RateLimit-Policy` and `RateLimit` (draft-ietf-httpapi-ratelimit-headers) where so many are left, and until when.
+    /// Builds the `RateLimit-Policy` and `RateLimit` headers
+    /// (draft-ietf-httpapi-ratelimit-headers).
     pub(crate) fn to_headers(
         self,
         remaining: u32,
@@ -95,7 +97,7 @@ impl LimitPolicy {
         let policy = format!("\"{name}\";q={quota}{window}");
         let state = format!("\"{name}\";r={remaining};t={reset_secs}");
         [("ratelimit-policy", policy), ("ratelimit", state)].map(|(name, value)| {
-            let value = HeaderValue::from_str(&value).expect("digits and ASCII words");
+            let value = HeaderValue::from_str(&value).expect("the header value is ASCII");
             (HeaderName::from_static(name), value)
         })
     }
@@ -106,15 +108,15 @@ fn ceil_seconds(duration: Duration) -> u32 {
     u32::try_from(seconds).unwrap_or(u32::MAX)
 }
 
-/// Counts the requests of each `K`.
+/// A rate limiter with a separate allowance for each key.
 pub struct RateLimiter<K> {
     hasher: RandomState,
     stripes: [Mutex<HashMap<K, Instant>>; STRIPES],
 }
 
 impl<K: Clone + Eq + Hash> RateLimiter<K> {
-    /// One that has counted nothing.
-    #[expect(clippy::new_without_default, reason = "nobody makes one without thinking of it")]
+    /// Creates an empty limiter.
+    #[expect(clippy::new_without_default, reason = "a limiter should be created explicitly")]
     pub fn new() -> Self {
         Self {
             hasher: RandomState::new(),
@@ -122,12 +124,12 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
         }
     }
 
-    /// Takes one request from the allowance of `who` at this `rate`, if there is one.
+    /// Takes one request from the allowance of `key`, if the rate permits it.
     pub fn acquire(&self, key: &K, rate: Rate, now: Instant) -> RateLimitStatus {
         self.acquire_many(key, 1, rate, now)
     }
 
-    /// Returns whether [`RateLimiter::acquire_many`] would succeed, without taking anything.
+    /// Returns `true` if [`RateLimiter::acquire_many`] would succeed, without using any allowance.
     pub fn would_allow(&self, key: &K, count: u32, rate: Rate, now: Instant) -> bool {
         let interval = Duration::from_secs(1) / rate.per_second.max(1);
         let stripe = self.stripes[self.hasher.hash_one(key) as usize % STRIPES].lock();
@@ -135,7 +137,7 @@ impl<K: Clone + Eq + Hash> RateLimiter<K> {
         used + interval * count <= interval * rate.burst
     }
 
-    /// Takes so many at once, or none.
+    /// Takes `count` requests from the allowance of `key`, either all or none.
     pub fn acquire_many(&self, key: &K, count: u32, rate: Rate, now: Instant) -> RateLimitStatus {
         self.update(key, count, rate, now, false)
     }

@@ -1,4 +1,4 @@
-//! The accept loop: one task that admits, refuses and supervises connections.
+//! The TCP accept loop, which admits or rejects connections and spawns their tasks.
 
 use std::{
     io,
@@ -38,35 +38,38 @@ use crate::{
     metrics::{ACCEPT_ERRORS, CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS, TLS_FAILURES},
 };
 
-/// First and longest pause after `accept` failed for want of descriptors or memory.
+/// Initial backoff after `accept` fails for lack of file descriptors or memory.
 const INITIAL_ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
-/// Connections over the limit that are there at once, to be told so or to ask how the node does. The
-/// next one takes the place of the oldest: probes get through a crowd that says nothing.
+/// Maximum concurrent connections above the limit. They only get a 503 response or a health probe
+/// result.
+///
+/// A new one evicts the oldest, so idle connections cannot block probes.
 pub(crate) const MAX_OVERFLOW_CONNECTIONS: usize = 32;
-/// How long such a connection may take.
+/// Maximum lifetime of a connection that is over the connection limit.
 const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(3);
-/// A peer's machine that vanished is found by TCP after 60 + 4 × 15 s at the latest.
+/// Idle time before the first TCP keepalive probe. A dead peer is detected within 60 + 4 × 15 s.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_RETRIES: u32 = 4;
-/// A peer that takes nothing of what was sent to it is gone after as long: while something is on its way TCP asks no
-/// more whether it lives, and would try for a quarter of an hour. A phone that changed its network is one.
+/// Timeout for unacknowledged data, for example after a phone changes networks. TCP sends no
+/// keepalives while data is in flight, and would otherwise retransmit for about 15 minutes.
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(120);
-/// What a socket takes beyond what is on its way to the client. The kernel would take megabytes: of a
-/// client that reads slowly we would hear nothing for minutes, and one that stops would cost them.
+/// Maximum unsent bytes in a socket's buffer. The kernel's default of several megabytes would hide
+/// a slow reader for minutes and waste memory on stalled clients.
 #[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 64 * 1024;
 
-/// Accepts connections until the drain token falls.
+/// Accepts TCP connections until the server shuts down.
 pub(crate) struct AcceptLoop {
     pub(crate) socket: TcpListener,
     pub(crate) shared: Arc<Shared>,
-    /// For connections over the limit: answers probes, and 503 to all else.
+    /// State for connections over the limit. Its handler serves probes and returns 503 for
+    /// everything else.
     pub(crate) overflow_shared: Arc<Shared>,
     pub(crate) tls: Option<Arc<RwLock<TlsAcceptor>>>,
-    /// See [`ListenerProtocols`](crate::listener::tcp::ListenerProtocols).
+    /// Networks that may connect without TLS. If `None`, TLS is required whenever it is configured.
     pub(crate) plaintext_networks: Option<Vec<Subnet>>,
     pub(crate) connections: TaskTracker,
 }
@@ -77,7 +80,7 @@ impl AcceptLoop {
         let mut backoff = INITIAL_ACCEPT_BACKOFF;
         loop {
             let accepted = tokio::select! {
-                // Stopping comes first: a busy port must not keep the node up.
+                // Check for shutdown first, so that a busy listener cannot delay it.
                 biased;
                 () = self.shared.shutdown.cancelled() => break,
                 accepted = self.socket.accept() => accepted,
@@ -94,7 +97,8 @@ impl AcceptLoop {
                         continue;
                     }
                     counter!(CONNECTIONS_REJECTED).increment(1);
-                    // Where nobody can be told why, the connection just ends.
+                    // Without an HTTP handler, no error can be sent, so the connection is simply
+                    // closed.
                     if self.overflow_shared.handler.is_some() {
                         let admission = AdmissionPermit::overflow(overflow.acquire().await);
                         let overflow_shared = Arc::clone(&self.overflow_shared);
@@ -111,7 +115,7 @@ impl AcceptLoop {
                 Err(error) => {
                     counter!(ACCEPT_ERRORS).increment(1);
                     if backoff == INITIAL_ACCEPT_BACKOFF {
-                        tracing::warn!(%error, "cannot accept connections, pausing until it works");
+                        tracing::warn!(%error, "failed to accept connection, retrying with backoff");
                     }
                     sleep(backoff).await;
                     backoff = (backoff * 2).min(MAX_ACCEPT_BACKOFF);
@@ -147,16 +151,16 @@ impl AcceptLoop {
             };
             if result.is_err() {
                 counter!(PANICS).increment(1);
-                tracing::error!("a connection's task panicked; this is a defect");
+                tracing::error!("connection task panicked, this is a bug");
             }
         });
     }
 }
 
-/// The connections over the limit.
+/// A small pool of slots for connections that are over the limit.
 struct OverflowPool {
     permits: Arc<Semaphore>,
-    /// Wakes the one that waits longest.
+    /// Evicts the oldest overflow connection when notified.
     evict_oldest: Notify,
 }
 
@@ -170,13 +174,13 @@ impl Default for OverflowPool {
 }
 
 impl OverflowPool {
-    /// A place for one more, if need be that of the oldest.
+    /// Acquires a slot, evicting the oldest overflow connection if the pool is full.
     async fn acquire(&self) -> OwnedSemaphorePermit {
         let permits = Arc::clone(&self.permits);
         if permits.available_permits() == 0 {
             self.evict_oldest.notify_one();
         }
-        permits.acquire_owned().await.expect("never closed")
+        permits.acquire_owned().await.expect("the semaphore is never closed")
     }
 
     async fn run_until_evicted<E>(
@@ -184,7 +188,7 @@ impl OverflowPool {
         task: impl Future<Output = Result<(), E>>,
     ) -> Result<(), E> {
         tokio::select! {
-            biased; // who is done takes nobody's turn
+            biased; // A finished task must not consume an eviction.
             result = task => result,
             () = self.evict_oldest.notified() => Ok(()),
             () = sleep(OVERFLOW_TIMEOUT) => Ok(()),
@@ -192,7 +196,7 @@ impl OverflowPool {
     }
 }
 
-/// How a connection is secured.
+/// Whether a connection may use TLS, plaintext or either.
 struct TlsPolicy {
     acceptor: Option<TlsAcceptor>,
     allow_plaintext: bool,
@@ -211,7 +215,7 @@ impl TlsPolicy {
     }
 }
 
-/// Whether the client begins with a handshake's record (RFC 8446, 5.1).
+/// Returns `true` if the client's first byte starts a TLS handshake record (RFC 8446, section 5.1).
 async fn starts_with_tls_handshake(tcp: &TcpStream) -> io::Result<bool> {
     const HANDSHAKE: u8 = 22;
     let mut first = [0];
@@ -251,7 +255,7 @@ async fn handshake(tcp: TcpStream, tls: TlsPolicy, time_limit: Duration) -> Opti
     }
 }
 
-/// Best effort: a socket without these options still works.
+/// Sets TCP options. Failures are only logged, because the socket works without the options.
 fn set_socket_options(tcp: &TcpStream) {
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_TIME)
@@ -267,13 +271,14 @@ fn set_socket_options(tcp: &TcpStream) {
     }
 }
 
-/// Whether `accept` failed for the one connection only.
+/// Returns `true` if the `accept` error affects only one connection and not the listener.
 fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
-/// Answers 503 to everything but probes.
+/// HTTP handler for connections over the limit. Serves health probes and returns 503 for everything
+/// else.
 pub(crate) struct OverflowHandler(pub(crate) Arc<dyn HttpHandler>);
 
 impl HttpHandler for OverflowHandler {
@@ -289,9 +294,9 @@ impl HttpHandler for OverflowHandler {
     }
 }
 
-/// Binds the port, with room for a herd that reconnects after a failover.
+/// Binds a TCP listener with a backlog large enough for mass reconnects after a failover.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    /// As many as the kernel's usual `somaxconn` allows.
+    /// Listen backlog, equal to the kernel's usual `somaxconn`.
     const BACKLOG: i32 = 4096;
     let socket = socket2::Socket::new(
         socket2::Domain::for_address(address),

@@ -1,4 +1,4 @@
-//! Clients who are known by their keys, and by no name.
+//! Client certificate verification for protocols that identify clients by public key.
 
 use rustls::{
     DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
@@ -10,8 +10,8 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, UnixTime};
 
-/// Lets everybody in: who shows no certificate, and who shows one of any name that they have the key to. What that key may
-/// do its door decides.
+/// Accepts clients without a certificate, and any certificate whose private key the client holds.
+/// The frontend decides what each key may do.
 #[derive(Debug)]
 pub(crate) struct AnyClientCertVerifier(WebPkiSupportedAlgorithms);
 

@@ -1,4 +1,4 @@
-//! One client connection while it speaks HTTP; afterwards its new owner runs in the same task.
+//! Serves HTTP on one client connection. After an upgrade, the new protocol runs in the same task.
 
 use std::{
     convert::Infallible,
@@ -47,28 +47,30 @@ use crate::{
     metrics::PANICS,
 };
 
-/// hyper's own limits lie above ours, so that ours can answer in full.
+/// Header count limit for hyper. It is above the configured limit, so that clients get a full
+/// problem document.
 const HYPER_MAX_HEADERS: usize = 128;
-/// How long a refused upload may go on after its answer, so that the client reads the answer
-/// instead of a reset.
+/// Maximum time to keep reading a rejected upload, so that the client receives the response instead
+/// of a TCP reset.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long it may pause meanwhile.
+/// Maximum idle time while reading the rest of a rejected upload.
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much of it is thrown away: twice the 100 MB somebody may well try.
+/// Maximum bytes of a rejected upload to discard. This is twice the 100 MB that a user might
+/// plausibly try.
 const MAX_LINGER_BYTES: usize = 200 * 1024 * 1024;
 
-/// Counts, tokens and limits of all connections of a port.
+/// State shared by all connections of a TCP listener.
 pub(crate) struct Shared {
     pub(crate) state: Arc<ListenerState>,
-    /// Who answers HTTP, where that is spoken.
+    /// The HTTP handler, if the listener serves HTTP.
     pub(crate) handler: Option<Arc<dyn HttpHandler>>,
-    /// Who serves other protocols, by their names in TLS.
+    /// Handlers for other protocols, keyed by ALPN name.
     pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
-    /// Finish what is under way.
+    /// Canceled at shutdown. Connections finish their current request and close.
     pub(crate) shutdown: CancellationToken,
-    /// Who has to go before that.
+    /// Signals connections to close while the node drains.
     pub(crate) drain: Arc<DrainController>,
-    /// End now.
+    /// Canceled when the remaining connections must be aborted.
     pub(crate) kill: CancellationToken,
 }
 
@@ -140,14 +142,14 @@ async fn handle_request(
         }
         Err(_panic) => {
             counter!(PANICS).increment(1);
-            tracing::error!("a request handler panicked; this is a defect");
+            tracing::error!("request handler panicked, this is a bug");
             handler.reject(codes::INTERNAL.into())
         }
     };
     let (head, body) = response.into_parts();
     response = match body.with_reservation(reservation) {
         Ok(body) => HttpResponse::from_parts(head, body),
-        // The client may ask again: only what was read is so large.
+        // A retry is safe, because only read requests have responses this large.
         Err(_exhausted) => handler.reject(codes::OVERLOADED.into()),
     };
     let is_closing = response.headers().get(header::CONNECTION).is_some();
@@ -167,21 +169,21 @@ fn check_head(limits: &ListenerLimits, request: &Request<Incoming>) -> Result<()
         headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
     if headers.len() > limits.max_headers || line + query + fields > limits.max_head_bytes {
         return Err(Problem::from(codes::HEAD_TOO_LARGE).detail(format!(
-            "Send at most {} header fields and {} bytes of head.",
+            "Send at most {} headers, and at most {} bytes for the request line and headers.",
             limits.max_headers, limits.max_head_bytes
         )));
     }
     Ok(())
 }
 
-/// What is left to do when HTTP is over.
+/// The next step for a connection after HTTP has finished.
 enum NextStage {
     Close,
     Upgrade(Stream, Bytes, OnUpgrade),
     Linger(Stream),
 }
 
-/// Serves one connection to its end. `named` is the protocol that it named in its TLS handshake.
+/// Serves a connection until it closes. `alpn` is the protocol negotiated in the TLS handshake.
 pub(crate) fn serve(
     stream: Stream,
     alpn: Option<&[u8]>,
@@ -212,12 +214,12 @@ pub(crate) fn serve(
     }
 }
 
-/// The life of a connection that a door serves by itself.
+/// Creates the final stage for a connection that a frontend serves directly.
 fn frontend_stage(task: BoxFuture<'static, ()>, shared: &Shared) -> Stage {
     Stage::last(until_killed(task, shared.kill.clone(), shared.drain.track_connection()))
 }
 
-/// Runs `owner` until it ends or the server must.
+/// Runs `task` until it finishes or `kill` is canceled.
 async fn until_killed(
     mut task: BoxFuture<'static, ()>,
     kill: CancellationToken,
@@ -288,13 +290,13 @@ async fn serve_http(
         (Some(Err(error)), None) if is_memory_exhausted(&error) => {
             reject_incomplete_head(stream, handler.reject(codes::OVERLOADED.into())).await
         }
-        // hyper answered 400 or 431 itself; let the client read that.
+        // hyper has already sent a 400 or 431 response. Linger so that the client can read it.
         (Some(Err(error)), None) if error.is_parse() => NextStage::Linger(stream),
         _ => NextStage::Close,
     }
 }
 
-/// Answers a head that began and did not end.
+/// Sends an error response to a client whose request head is incomplete.
 async fn reject_incomplete_head(mut stream: Stream, response: HttpResponse) -> NextStage {
     match timeout(LINGER_IDLE_TIMEOUT, write_raw_response(&mut stream, response)).await {
         Ok(Ok(())) => NextStage::Linger(stream),
@@ -302,7 +304,7 @@ async fn reject_incomplete_head(mut stream: Stream, response: HttpResponse) -> N
     }
 }
 
-/// Writes a response to a connection that hyper has given up.
+/// Writes an HTTP response directly to a stream that hyper no longer serves.
 async fn write_raw_response(
     stream: &mut (impl AsyncWrite + Unpin),
     response: HttpResponse,
@@ -326,8 +328,8 @@ fn status_line(status: StatusCode) -> String {
     format!("{} {}", status.as_u16(), status.canonical_reason().unwrap_or(""))
 }
 
-/// Throws away what the client still sends, so that closing does not reset the connection before
-/// the client has read its answer.
+/// Discards incoming data, so that closing the socket does not reset the connection before the
+/// client has read the response.
 async fn linger(mut stream: impl AsyncRead + Unpin) {
     let mut discard_some = |cx: &mut Context<'_>| {
         with_read_buffer(|buffer| {
@@ -345,6 +347,6 @@ async fn linger(mut stream: impl AsyncRead + Unpin) {
             }
         }
     };
-    // Past the time the client has had its chance: closing is all that is left.
+    // After the timeout, close the connection even if the client is still sending.
     let _ = timeout(LINGER_TIMEOUT, discard).await;
 }

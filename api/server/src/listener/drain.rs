@@ -1,5 +1,7 @@
-//! How clients leave a node that goes away: HTTP clients with their next answer, WebSockets one
-//! after the other, so that their herd meets the other nodes at a bounded rate.
+//! Graceful draining of client connections.
+//!
+//! HTTP connections close after their next response. WebSockets close one at a time, so that
+//! clients reconnect to other nodes at a bounded rate.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -14,55 +16,55 @@ use tokio_util::{
 
 use crate::{ClientAddr, MemoryBudget, listener::readiness_probers::ReadinessProbers};
 
-/// The pause between two WebSockets that are sent away, where there is time: 100 a second are
-/// nothing to a node, and a few connections are gone at once.
+/// Maximum interval between closing two WebSockets. Other nodes easily absorb 100 reconnects per
+/// second, and a small drain still finishes quickly.
 const MAX_CLOSE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a long poll waits that comes to a node which is leaving. A removal takes minutes, and clients ask again as soon
-/// as they are answered, each time on a new connection.
+/// Timeout for long polls that start during a drain. It is not zero, because removing a node takes
+/// minutes and clients reconnect as soon as a poll returns.
 const DRAINING_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a request may wait for something to come: a long poll, or a stream of events.
+/// The time limit of a long poll or event stream. A drain ends the wait early.
 #[derive(Debug)]
 pub struct LongPoll {
-    /// At most.
+    /// Maximum time to wait.
     pub wait: Duration,
     started_at: Instant,
-    /// Falls when it is to be answered before that.
+    /// Canceled when the poll must return early.
     cancelled: CancellationToken,
 }
 
 impl LongPoll {
-    /// Waits until it is to be answered, with nothing, though its time is not over.
+    /// Waits until a drain or shutdown requires the poll to return early.
     pub async fn cancelled(&self) {
         self.cancelled.cancelled().await;
     }
 
-    /// Waits until it has ended, or its time is over.
+    /// Waits until the poll is canceled or times out.
     pub async fn finished(&self) {
         let _ =
             timeout(self.wait.saturating_sub(self.started_at.elapsed()), self.cancelled()).await;
     }
 
-    /// Whether [`Self::finished`] would not wait.
+    /// Returns `true` if the poll has been canceled or has timed out.
     pub fn is_finished(&self) -> bool {
         self.cancelled.is_cancelled() || self.started_at.elapsed() >= self.wait
     }
 }
 
-/// When the next WebSocket goes.
+/// Schedule that spreads WebSocket closes over time.
 struct CloseSchedule {
     next: Instant,
     interval: Duration,
 }
 
-/// One going away; a node that stays after all begins anew with the next.
+/// The state of one drain. Canceling a drain starts a new round.
 pub(crate) struct DrainRound {
-    /// HTTP clients are to go.
+    /// Canceled when HTTP connections must close.
     draining: CancellationToken,
-    /// WebSockets are to go.
+    /// Canceled when WebSockets must close.
     closing: CancellationToken,
-    /// None: all at once.
+    /// Schedule for closing WebSockets. If `None`, all close immediately.
     schedule: Mutex<Option<CloseSchedule>>,
 }
 
@@ -72,12 +74,12 @@ impl DrainRound {
         Arc::new(Self { draining, closing, schedule: Mutex::default() })
     }
 
-    /// Falls when WebSockets are to go, each at its turn.
+    /// Returns a future that completes when WebSockets must start closing.
     pub(crate) fn closing(&self) -> WaitForCancellationFutureOwned {
         self.closing.clone().cancelled_owned()
     }
 
-    /// The next turn, somewhere within its pause.
+    /// Claims the next slot in the close schedule and returns a random time within it.
     pub(crate) fn next_close_time(&self, entropy: &mut FastRng) -> Instant {
         let now = Instant::now();
         let mut schedule = self.schedule.lock();
@@ -89,7 +91,7 @@ impl DrainRound {
     }
 }
 
-/// A connection that a door serves by itself.
+/// Context of a connection that a frontend serves directly.
 pub struct ConnectionContext {
     pub(crate) address: IpAddr,
     pub(crate) client_addr: ClientAddr,
@@ -99,49 +101,51 @@ pub struct ConnectionContext {
 }
 
 impl ConnectionContext {
-    /// Where it comes from: the client's address, or the last proxy's before us.
+    /// Returns the IP address of the direct peer, which is the client or the nearest proxy.
     pub fn address(&self) -> IpAddr {
         self.address
     }
 
-    /// The same for limits.
+    /// Returns the peer's address for rate and connection limits.
     pub fn client_addr(&self) -> ClientAddr {
         self.client_addr
     }
 
-    /// What the connection may hold.
+    /// Returns the connection's memory budget.
     pub fn budget(&self) -> &MemoryBudget {
         &self.budget
     }
 
-    /// The certificate that it has shown to have the key of, where it was asked for one and has one.
+    /// Returns the client's TLS certificate, if the listener requested one and the client presented
+    /// it.
     pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
         self.certificate.as_ref()
     }
 
-    /// Waits until the connection has to go, because its node does: some have longer than others.
+    /// Returns a future that completes when the connection must close for a drain. Connections get
+    /// different times to spread out reconnects.
     pub fn drain_requested(&self) -> impl Future<Output = ()> + Send + use<> {
         let round = Arc::clone(&self.round);
         async move {
             round.closing.cancelled().await;
             let close_at = round.next_close_time(&mut FastRng::from_os_rng());
-            // In a box: idle connections keep no room for it.
+            // The timer is boxed so that idle connections do not pay for its size.
             Box::pin(tokio::time::sleep_until(close_at)).await;
         }
     }
 }
 
-/// Who is there and who has to go. Shared by all connections of a server.
+/// Tracks long-lived connections and coordinates draining across all listeners.
 pub struct DrainController {
     shutdown: CancellationToken,
     current: RwLock<Arc<DrainRound>>,
-    /// Who should know first.
+    /// Readiness probers that should see the node as not ready before it stops.
     pub(crate) probers: ReadinessProbers,
     connections: TaskTracker,
 }
 
 impl DrainController {
-    /// Once `stop` falls everybody leaves at once.
+    /// Creates a controller. Canceling `shutdown` closes all connections immediately.
     pub(crate) fn new(shutdown: CancellationToken) -> Arc<Self> {
         let current = RwLock::new(DrainRound::new(&shutdown));
         Arc::new(Self {
@@ -156,17 +160,18 @@ impl DrainController {
         Arc::clone(&self.current.read())
     }
 
-    /// Counts a WebSocket for as long as the token lives.
+    /// Tracks a long-lived connection until the returned token is dropped.
     pub(crate) fn track_connection(&self) -> TaskTrackerToken {
         self.connections.token()
     }
 
-    /// Whether HTTP clients are to go.
+    /// Returns `true` if the node is draining HTTP connections.
     pub fn is_draining(&self) -> bool {
         self.current.read().draining.is_cancelled()
     }
 
-    /// For a request that would `wait` so long: until HTTP clients are to go, and who comes after that for a moment.
+    /// Starts a long poll that lasts for `wait` or until a drain begins. During a drain, the wait
+    /// is limited to 1 second.
     pub fn long_poll(&self, wait: Duration) -> LongPoll {
         let draining = self.current.read().draining.clone();
         let (wait, cancelled) = match draining.is_cancelled() {
@@ -176,23 +181,23 @@ impl DrainController {
         LongPoll { wait, started_at: Instant::now(), cancelled }
     }
 
-    /// Falls when the server stops.
+    /// Returns the token that is canceled when the server shuts down.
     pub(crate) fn shutdown(&self) -> CancellationToken {
         self.shutdown.clone()
     }
 
-    /// Whether the server stops.
+    /// Returns `true` if the server is shutting down.
     pub fn is_shutting_down(&self) -> bool {
         self.shutdown.is_cancelled()
     }
 
-    /// Sends HTTP clients away.
+    /// Starts draining HTTP connections.
     pub(crate) fn start(&self) {
         self.current.read().draining.cancel();
     }
 
-    /// Sends WebSockets away, the last one after `over`; answers once all are gone, or `patience`
-    /// after that.
+    /// Closes WebSockets gradually over `window`. Returns when all are closed, or `grace_period`
+    /// after the last scheduled close.
     pub(crate) async fn close_connections(&self, window: Duration, grace_period: Duration) {
         let now = Instant::now();
         let current = self.current();
@@ -203,11 +208,14 @@ impl DrainController {
         self.connections.close();
         let deadline = now + interval * count + grace_period;
         if timeout_at(deadline, self.connections.wait()).await.is_err() {
-            tracing::warn!(left = self.connections.len(), "WebSockets that do not go in time");
+            tracing::warn!(
+                left = self.connections.len(),
+                "WebSockets did not close within the drain timeout"
+            );
         }
     }
 
-    /// The node stays after all: connections to come are kept.
+    /// Cancels the drain, so that new connections stay open.
     pub(crate) fn cancel(&self) {
         *self.current.write() = DrainRound::new(&self.shutdown);
     }
@@ -234,8 +242,14 @@ mod tests {
                 let interval = MAX_CLOSE_INTERVAL.min(window / count);
                 for (index, socket) in (0..count).zip(sockets) {
                     let close_at = round.next_close_time(&mut entropy);
-                    assert!(close_at >= start + interval * index, "not before its turn");
-                    assert!(close_at <= start + interval * (index + 1), "not after it");
+                    assert!(
+                        close_at >= start + interval * index,
+                        "the close time should not be before its slot"
+                    );
+                    assert!(
+                        close_at <= start + interval * (index + 1),
+                        "the close time should not be after its slot"
+                    );
                     latest = latest.max(close_at);
                     drop(socket);
                 }
@@ -243,7 +257,11 @@ mod tests {
             };
             let (last, ()) = tokio::join!(draining, drain.close_connections(window, SECOND));
             assert!(last <= start + Duration::from_millis(max_ms));
-            assert_eq!(Instant::now(), start, "over as soon as all are gone");
+            assert_eq!(
+                Instant::now(),
+                start,
+                "the drain should finish as soon as all connections are closed"
+            );
         }
     }
 

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! TCP and QUIC listeners: connection admission, TLS and graceful draining.
 
 pub(crate) mod accept;
 mod client_cert;

@@ -1,4 +1,4 @@
-//! Clients over QUIC: the protocol that they name decides who serves them.
+//! The QUIC listener for clients, which selects a handler by ALPN protocol.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -25,17 +25,18 @@ use crate::{
     metrics::{CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS},
 };
 
-/// Serves a QUIC connection to its end.
+/// A handler that serves a QUIC connection until it closes.
 pub(crate) type QuicHandler =
     Arc<dyn Fn(QuicConnection, ConnectionContext) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// Bytes of a connection that its door has not read, and as many that the client has not taken. A door cannot
-/// count them, so all are set aside for each connection.
+/// Size of a connection's receive window and of its send window. Frontends cannot track this
+/// memory, so both windows are reserved in full for each connection.
 const WINDOW_BYTES: u32 = 64 * 1024;
-/// Streams of a connection at a time. What little a door holds for each is not counted.
+/// Maximum concurrent streams per connection. The small per-stream state of a frontend is not
+/// counted.
 const MAX_STREAMS: u32 = 16;
-/// Who waits for something hears nothing for long: half of what ends a silent connection, and less than what home routers
-/// forget one after.
+/// Keep-alive interval for idle connections. It is half of the idle timeout and below the NAT
+/// timeout of home routers.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A client's QUIC connection.
@@ -43,25 +44,26 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 pub struct QuicConnection(quinn::Connection);
 
 impl QuicConnection {
-    /// The next stream in both directions that the client opens; `None` once the connection has ended.
+    /// Accepts the client's next bidirectional stream. Returns `None` if the connection is closed.
     pub async fn accept_bi(&self) -> Option<Box<dyn Io>> {
         let (send, recv) = self.0.accept_bi().await.ok()?;
         Some(Box::new(tokio::io::join(recv, send)))
     }
 
-    /// Opens one; `None` once the connection has ended. Waits while the client allows no more.
+    /// Opens a bidirectional stream, waiting if the client's stream limit is reached. Returns
+    /// `None` if the connection is closed.
     pub async fn open_bi(&self) -> Option<Box<dyn Io>> {
         let (send, recv) = self.0.open_bi().await.ok()?;
         Some(Box::new(tokio::io::join(recv, send)))
     }
 
-    /// Ends the connection, with a code of the protocol's own.
+    /// Closes the connection with an application error code and reason.
     pub fn close(&self, code: u32, reason: &str) {
         self.0.close(VarInt::from_u32(code), reason.as_bytes());
     }
 }
 
-/// The clients' port of QUIC.
+/// A QUIC listener for client connections.
 pub(crate) struct QuicListener {
     endpoint: Endpoint,
     protocols: Vec<&'static str>,
@@ -71,7 +73,7 @@ pub(crate) struct QuicListener {
     drain_timeout: Duration,
 }
 
-/// What all connections share.
+/// State shared by all connections of a QUIC listener.
 struct Shared {
     state: Arc<ListenerState>,
     handlers: Vec<(&'static str, QuicHandler)>,
@@ -80,7 +82,7 @@ struct Shared {
 }
 
 impl QuicListener {
-    /// Opens it. It stops when the departures do.
+    /// Binds the listener and accepts connections until the server shuts down.
     pub(crate) fn bind(
         address: SocketAddr,
         security: &Security,
@@ -110,17 +112,17 @@ impl QuicListener {
         Ok(Self { endpoint, protocols, connections, shutdown, kill, drain_timeout })
     }
 
-    /// Takes another certificate for connections to come.
+    /// Replaces the TLS certificate for new connections.
     pub(crate) fn reload_tls(&self, security: &Security) -> Result<(), TlsError> {
         self.endpoint.set_server_config(Some(config(security, &self.protocols)?));
         Ok(())
     }
 
-    /// Waits until the port is to stop, and then until doors have said goodbye in their protocol's own words, at most the
-    /// drain timeout. Who is left is cut.
+    /// Waits for shutdown, then for the frontends to close their connections gracefully.
+    /// Connections that remain after the drain timeout are aborted.
     pub(crate) async fn stopped(self) {
         self.shutdown.cancelled().await;
-        // Who comes now is refused at once.
+        // Refuse new connections immediately.
         self.endpoint.set_server_config(None);
         wait_for_connections(&self.connections, &self.kill, self.drain_timeout).await;
         self.endpoint.close(VarInt::from_u32(0), b"the node goes away");
@@ -136,7 +138,7 @@ fn config(security: &Security, protocols: &[&str]) -> Result<quinn::ServerConfig
         .receive_window(WINDOW_BYTES.into())
         .stream_receive_window(WINDOW_BYTES.into())
         .send_window(WINDOW_BYTES.into())
-        // Doors see streams in both directions alone.
+        // Frontends use only bidirectional streams.
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .max_concurrent_bidi_streams(VarInt::from_u32(MAX_STREAMS))
         .datagram_receive_buffer_size(None)
@@ -148,9 +150,9 @@ fn config(security: &Security, protocols: &[&str]) -> Result<quinn::ServerConfig
 
 async fn accept_loop(endpoint: Endpoint, shared: Arc<Shared>, connections: TaskTracker) {
     while let Some(incoming) = endpoint.accept().await {
-        // Whoever claims an address must show that it hears there, before it is counted.
+        // Validate the source address before counting it, because UDP addresses can be spoofed.
         if !incoming.remote_address_validated() {
-            // It fails for who was asked before, and that is validated.
+            // `retry` fails only for an address that is already validated.
             drop(incoming.retry());
             continue;
         }
@@ -170,13 +172,13 @@ async fn accept_loop(endpoint: Endpoint, shared: Arc<Shared>, connections: TaskT
             let task = AssertUnwindSafe(serve(incoming, conn, &shared)).catch_unwind();
             if task.await.is_err() {
                 counter!(PANICS).increment(1);
-                tracing::error!("a connection's task panicked; this is a defect");
+                tracing::error!("connection task panicked, this is a bug");
             }
         }));
     }
 }
 
-/// A place for a connection, and the memory for its windows.
+/// Acquires a connection slot and reserves memory for the flow control windows.
 fn admit(state: &ListenerState, address: IpAddr) -> Option<(AdmissionPermit, MemoryReservation)> {
     if state.is_banned(address) {
         return None;
@@ -196,7 +198,7 @@ async fn serve(incoming: quinn::Incoming, mut conn: ConnectionContext, shared: &
         handshake.and_then(|data| data.downcast::<quinn::crypto::rustls::HandshakeData>().ok());
     let alpn = handshake.and_then(|data| data.protocol);
     let handler = shared.handlers.iter().find(|(name, _)| Some(name.as_bytes()) == alpn.as_deref());
-    // rustls lets nobody in who names none of them.
+    // rustls has already rejected clients that offer no supported protocol.
     let Some((_, serve)) = handler else { return };
     let peer_certs = connection.peer_identity();
     let peer_certs = peer_certs

@@ -1,5 +1,7 @@
-//! Those who ask again and again whether the node is ready, such as proxies: before the node goes away they are to
-//! have heard that it does. Until then they bring it clients.
+//! Tracks proxies and other callers that probe `/readyz` regularly.
+//!
+//! They keep routing clients to the node until they see that it is not ready, so a shutdown waits
+//! for their next probe.
 
 use std::{collections::HashMap, net::IpAddr, time::Duration};
 
@@ -9,14 +11,14 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// Who is remembered at most: a few proxies, an orchestrator.
+/// Maximum number of tracked probers, enough for several proxies and an orchestrator.
 const MAX_PROBERS: usize = 64;
-/// Who is later than it used to be by more than this has stopped to ask.
+/// A prober is considered stopped once its probe is late by more than this.
 const PROBE_TOLERANCE: Duration = Duration::from_millis(250);
-/// Until whoever was told acts on it, and what it had sent before has come.
+/// Time for a prober to act on the result, and for requests that it already forwarded to arrive.
 const SETTLE_DELAY: Duration = Duration::from_millis(250);
 
-/// Who asks: an address, and the name that it gives itself.
+/// Identifies a prober by IP address and user agent.
 pub(crate) type ProberId = (IpAddr, String);
 
 struct ProbeHistory {
@@ -26,14 +28,15 @@ struct ProbeHistory {
 }
 
 impl ProbeHistory {
-    /// When it asks next, if it still does.
+    /// Returns the expected time of the next probe, or `None` if the prober is not probing
+    /// regularly.
     fn next_probe(&self, now: Instant) -> Option<Instant> {
         let next_probe = self.last_probe + self.interval?;
         (now < next_probe + PROBE_TOLERANCE).then_some(next_probe)
     }
 }
 
-/// See the module.
+/// The recent probe history of each readiness prober.
 #[derive(Default)]
 pub(crate) struct ReadinessProbers {
     probers: Mutex<HashMap<ProberId, ProbeHistory>>,
@@ -41,7 +44,7 @@ pub(crate) struct ReadinessProbers {
 }
 
 impl ReadinessProbers {
-    /// Somebody asked, and was told whether the node is ready.
+    /// Records a readiness probe and its result.
     pub(crate) fn record_probe(&self, prober: ProberId, is_ready: bool) {
         let now = Instant::now();
         let mut probers = self.probers.lock();
@@ -64,8 +67,8 @@ impl ReadinessProbers {
         self.probed.notify_waiters();
     }
 
-    /// Waits until all who ask regularly have heard that the node is not ready, as far as they ask before
-    /// `patience` ends.
+    /// Waits until every regular prober has seen that the node is not ready. Ignores probers whose
+    /// next probe is due after `timeout`.
     pub(crate) async fn wait_until_notified(&self, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         let mut has_waited = false;
@@ -75,7 +78,7 @@ impl ReadinessProbers {
             probed.as_mut().enable();
             let Some(next_probe) = self.last_pending_probe(deadline) else { break };
             has_waited = true;
-            // Whoever does not come in its time has stopped to ask.
+            // A prober that misses its expected time is treated as stopped.
             let _ = timeout_at((next_probe + PROBE_TOLERANCE).min(deadline), probed).await;
         }
         if has_waited {
@@ -83,7 +86,8 @@ impl ReadinessProbers {
         }
     }
 
-    /// When the last one asks who does not know it yet, and does before `end`.
+    /// Returns the latest expected probe before `deadline` among the probers that still consider
+    /// the node ready.
     fn last_pending_probe(&self, deadline: Instant) -> Option<Instant> {
         let now = Instant::now();
         let probers = self.probers.lock();
@@ -107,7 +111,7 @@ mod tests {
         ([127, 0, 0, 1].into(), name.to_owned())
     }
 
-    /// Asks `count` times, each second.
+    /// Probes `count` times at 1-second intervals.
     async fn probe(
         probers: Arc<ReadinessProbers>,
         name: &'static str,
@@ -139,7 +143,11 @@ mod tests {
         assert!(start.elapsed() <= 2 * SECOND, "{:?}", start.elapsed());
         let start = Instant::now();
         probers.wait_until_notified(5 * SECOND).await;
-        assert_eq!(start.elapsed(), Duration::ZERO, "they know");
+        assert_eq!(
+            start.elapsed(),
+            Duration::ZERO,
+            "probers that saw the node as not ready should not be awaited"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -153,12 +161,16 @@ mod tests {
         probe(Arc::clone(&probers), "caddy", 3, true).await;
         let start = Instant::now();
         probers.wait_until_notified(5 * SECOND).await;
-        assert!(start.elapsed() < SECOND, "it is late already");
+        assert!(start.elapsed() < SECOND, "a stopped prober should not delay the shutdown");
         probers.record_probe(prober("slow"), true);
         sleep(30 * SECOND).await;
         probers.record_probe(prober("slow"), true);
         let start = Instant::now();
         probers.wait_until_notified(5 * SECOND).await;
-        assert_eq!(start.elapsed(), Duration::ZERO, "it comes when we are gone");
+        assert_eq!(
+            start.elapsed(),
+            Duration::ZERO,
+            "a probe due after the timeout should not be awaited"
+        );
     }
 }

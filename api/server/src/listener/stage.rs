@@ -1,5 +1,7 @@
-//! The parts of a connection's life: handshake, HTTP, what comes after an upgrade. Each is boxed and
-//! gone when it is over, so that the task of a connection is as large as its present part.
+//! Splits a connection's task into stages: TLS handshake, HTTP and the upgraded protocol.
+//!
+//! Each stage is boxed and freed when it finishes, so a connection uses only the memory of its
+//! current stage.
 
 use std::{
     future::Future,
@@ -9,16 +11,16 @@ use std::{
 
 use futures_util::future::BoxFuture;
 
-/// A part, and in its turn what follows from it. As a future it is all of them.
+/// A future that runs one stage of a connection, followed by all later stages.
 pub(crate) struct Stage(BoxFuture<'static, Option<Stage>>);
 
 impl Stage {
-    /// The part that `future` is; it answers what follows.
+    /// Creates a stage from a future that returns the next stage, if any.
     pub(crate) fn new(future: impl Future<Output = Option<Self>> + Send + 'static) -> Self {
         Self(Box::pin(future))
     }
 
-    /// A last part.
+    /// Creates a final stage.
     pub(crate) fn last(future: impl Future<Output = ()> + Send + 'static) -> Self {
         Self::new(async move {
             future.await;

@@ -1,4 +1,4 @@
-//! What the connections of a port, or of several, are judged by and share.
+//! Admission control and shared limits for the connections of one or more listeners.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -21,36 +21,37 @@ use crate::{
     },
 };
 
-/// How long somebody may wait for something to happen who has a place that others need. Whoever is sent away comes
-/// back at once: more often would cost more than it gives.
+/// Minimum age of a long poll before it can be evicted. Evicted clients reconnect immediately, so
+/// earlier eviction would cost more than it saves.
 const MIN_WAIT_BEFORE_EVICTION: Duration = Duration::from_secs(10);
-/// Between two lines in the log that say the same.
+/// Minimum interval between repeats of the same warning.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-/// See the module.
+/// Connection limits, memory pool and proxy settings shared by a listener's connections.
 pub(crate) struct ListenerState {
     pub(crate) limits: ListenerLimits,
     pub(crate) scheme: Scheme,
     pub(crate) trusted_proxies: Vec<Subnet>,
     permits: Arc<Semaphore>,
-    /// Told when few places are left.
+    /// Notified when few connection slots are free.
     nearly_full: Notify,
     limiter: Arc<ConnectionLimiter>,
     memory: Arc<MemoryPool>,
-    /// Says how many connections an address may have, where operators do.
+    /// Source of the operator's per-address limits and bans. `None` on the admin and health ports.
     relay: Option<Arc<dyn Relay>>,
-    /// When it was said last that a proxy is refused as one client is, and how often it was since.
+    /// Time of the last warning about a rate-limited proxy, and the number of warnings suppressed
+    /// since.
     last_warning: Mutex<Option<(Instant, u64)>>,
 }
 
-/// A connection's right to be there, given back when it is dropped.
+/// A connection slot, released on drop.
 pub(crate) struct AdmissionPermit {
     _permit: OwnedSemaphorePermit,
     client_permit: Option<ConnectionPermit>,
 }
 
 impl ListenerState {
-    /// Those of a port, whose clients the terms of `relay` are for.
+    /// Creates the state of a listener. If `relay` is set, its client policy applies.
     pub(crate) fn new(config: &ListenerConfig, relay: Option<Arc<dyn Relay>>) -> Arc<Self> {
         let limits = config.limits.clone();
         Arc::new(Self {
@@ -66,8 +67,8 @@ impl ListenerState {
         })
     }
 
-    /// A place for one more connection from this address, if there is one for it. Proxies that are trusted
-    /// bring many clients: for them only the limit of all counts.
+    /// Acquires a connection slot for `address`, or returns `None` if a limit is reached. Trusted
+    /// proxies are subject only to the total limit.
     pub(crate) fn admit(&self, address: IpAddr) -> Option<AdmissionPermit> {
         let permit = Arc::clone(&self.permits).try_acquire_owned();
         let (free, capacity) = (self.permits.available_permits(), self.limits.max_connections);
@@ -86,7 +87,7 @@ impl ListenerState {
         Some(AdmissionPermit { _permit: permit, client_permit: Some(client_permit) })
     }
 
-    /// How many connections and unfinished requests a source may have.
+    /// Returns the operator's limit on connections and proxied requests for one address.
     fn max_connections(&self, client_addr: ClientAddr) -> usize {
         let max_connections = self
             .relay
@@ -99,32 +100,32 @@ impl ListenerState {
         }
     }
 
-    /// The source that a connection from there counts for.
+    /// Returns the limit key for a connection from `address`.
     pub(crate) fn client_addr_for_ip(&self, address: IpAddr) -> ClientAddr {
         let is_shared = self.relay.as_ref().is_some_and(|relay| relay.is_shared_address(address));
         ClientAddr::from(address).with_shared(is_shared)
     }
 
-    /// Whether operators let nobody in from an address.
+    /// Returns `true` if an operator has banned the address.
     pub(crate) fn is_banned(&self, address: IpAddr) -> bool {
         self.relay.as_ref().is_some_and(|relay| relay.is_banned_address(address))
     }
 
-    /// Whether a connection from an address ends before it costs anything. Those whom a proxy brings are judged by
-    /// request.
+    /// Returns `true` if a connection from `address` must be dropped before the TLS handshake. For
+    /// trusted proxies, bans are checked per request instead.
     pub(crate) fn should_drop(&self, address: IpAddr) -> bool {
         self.is_banned(address) && !Subnet::any_contains(&self.trusted_proxies, address)
     }
 
-    /// The source that a request counts for.
+    /// Returns the limit key for a request, taking forwarding headers into account.
     pub(crate) fn client_addr(&self, headers: &HeaderMap, peer: IpAddr) -> ClientAddr {
         let (address, is_ambiguous) =
             forwarded::rate_limit_ip(headers, peer, &self.trusted_proxies);
         self.client_addr_for_ip(address).with_ambiguous(is_ambiguous)
     }
 
-    /// A request met a limit of its source. Where that is a proxy many clients are refused as one, and the operator
-    /// alone can mend it.
+    /// Records that a request exceeded a per-address limit. Logs a warning if the address is a
+    /// trusted proxy, because many clients then share one limit and only the operator can fix that.
     pub(crate) fn record_rejection(&self, headers: &HeaderMap, peer: IpAddr) {
         let (address, _) = forwarded::rate_limit_ip(headers, peer, &self.trusted_proxies);
         if !Subnet::any_contains(&self.trusted_proxies, address) {
@@ -140,16 +141,18 @@ impl ListenerState {
         let suppressed = last_warning.replace((now, 0)).map_or(0, |(_, suppressed)| suppressed);
         tracing::warn!(
             suppressed,
-            "clients of a trusted proxy that does not say who they are were refused, as they have the limits of one \
-             address together: have it send `X-Forwarded-For`, or add its address to `shared-networks` \
-             (`heliograph cluster set`)"
+            "clients behind a trusted proxy were rejected because they share the limits of its \
+             address; configure the proxy to send `X-Forwarded-For`, or add its address to \
+             `shared-networks` with `heliograph cluster set`"
         );
     }
 
-    /// Counts an unfinished request, or a WebSocket, for whom a proxy brings: the connection is the proxy's.
+    /// Admits a request. A proxied request or WebSocket counts toward the connection limit of the
+    /// client behind the proxy.
     ///
     /// # Errors
-    /// 403 where nobody gets in from its address, 503 where that has too many.
+    /// Returns a 403 problem if the address is banned, or 503 if it has reached its connection
+    /// limit.
     pub(crate) fn admit_request(
         &self,
         headers: &HeaderMap,
@@ -177,8 +180,8 @@ impl ListenerState {
         }
     }
 
-    /// Waits until a connection of this source is worth more to others than to one who waits for something to happen:
-    /// those are cut short, the longest wait first, before anybody is refused.
+    /// Waits until a long poll should give up its connection slot. When slots run low, the oldest
+    /// long polls are evicted before any connection is rejected.
     pub(crate) async fn eviction_requested(&self, client_addr: Option<ClientAddr>) {
         sleep(MIN_WAIT_BEFORE_EVICTION).await;
         let client_nearly_full = client_addr
@@ -190,7 +193,7 @@ impl ListenerState {
         }
     }
 
-    /// What a connection may hold.
+    /// Returns the memory budget for an admitted connection.
     pub(crate) fn budget(&self, admission: &AdmissionPermit) -> MemoryBudget {
         self.memory.budget(
             admission
@@ -202,7 +205,7 @@ impl ListenerState {
 }
 
 impl AdmissionPermit {
-    /// One over the limit, which has this place for a moment.
+    /// Creates a permit for a short-lived connection that is over the limit.
     pub(crate) fn overflow(permit: OwnedSemaphorePermit) -> Self {
         Self { _permit: permit, client_permit: None }
     }
@@ -221,7 +224,7 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// Has connections of these addresses come in until somebody who waits makes room, or one is refused.
+    /// Admits connections from `addresses` until a long poll is evicted, and returns their number.
     async fn admit_until_eviction(addresses: impl Iterator<Item = u8>) -> usize {
         let mut config = ListenerConfig::new(([127, 0, 0, 1], 0).into(), Security::Plaintext);
         config.limits.max_connections = 64;
@@ -230,9 +233,16 @@ mod tests {
         let first = addresses.next().unwrap();
         let mut held = vec![state.admit(first).unwrap()];
         let mut eviction = pin!(state.eviction_requested(Some(first.into())));
-        assert!(timeout(HOUR, &mut eviction).await.is_err(), "nobody needs its place");
+        assert!(
+            timeout(HOUR, &mut eviction).await.is_err(),
+            "the long poll should not be evicted while slots are free"
+        );
         while eviction.as_mut().now_or_never().is_none() {
-            held.push(state.admit(addresses.next().unwrap()).expect("a wait ends before"));
+            held.push(
+                state
+                    .admit(addresses.next().unwrap())
+                    .expect("a long poll should be evicted before a connection is rejected"),
+            );
         }
         held.len()
     }
@@ -258,19 +268,29 @@ mod tests {
         assert_eq!(
             state.last_warning.lock().map(|(_, suppressed)| suppressed),
             Some(1),
-            "said once"
+            "the second warning should be suppressed"
         );
         assert!(state.admit_request(&HeaderMap::new(), proxy).is_ok());
-        assert!(state.should_drop([192, 0, 2, 1].into()), "before it costs anything");
+        assert!(
+            state.should_drop([192, 0, 2, 1].into()),
+            "a banned address should be dropped on accept"
+        );
         assert!(
             !state.should_drop([127, 0, 0, 1].into()),
-            "what a proxy brings is judged by request"
+            "a trusted proxy should not be dropped on accept"
         );
     }
 
     #[tokio::test(start_paused = true)]
     async fn long_poll_is_evicted_before_connections_are_rejected() {
-        assert_eq!(admit_until_eviction(0..=255).await, 60, "of 64 places");
-        assert!(admit_until_eviction(std::iter::repeat(7)).await < 32, "of one address");
+        assert_eq!(
+            admit_until_eviction(0..=255).await,
+            60,
+            "eviction should start at 60 of 64 slots"
+        );
+        assert!(
+            admit_until_eviction(std::iter::repeat(7)).await < 32,
+            "one address should trigger eviction before it holds half of the slots"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! What a client's bytes come through.
+//! Byte stream types for client connections.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use crate::ConnectionContext;
 /// A client's connection: TCP, with or without TLS.
 pub(crate) type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// A stream of bytes in both directions: TCP, TLS, or a stream within QUIC.
+/// A bidirectional byte stream: TCP, TLS or a QUIC stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// Serves a stream to its end.
+/// A handler that serves a stream until it closes.
 pub(crate) type StreamHandler =
     Arc<dyn Fn(Box<dyn Io>, ConnectionContext) -> BoxFuture<'static, ()> + Send + Sync>;

@@ -1,7 +1,7 @@
-//! A port that is open: it admits connections, serves them, and lets them go.
+//! A running TCP listener and its shutdown.
 //!
-//! Owns its tasks: one accepts, one a connection. Promises that no client can hold more than its
-//! bounded share (head, body, time, connection), and that stopping finishes what is under way.
+//! The listener owns one accept task and one task per connection. It limits each client's head
+//! size, body size, time and connections. On shutdown, requests in flight are allowed to finish.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -24,13 +24,14 @@ use crate::{
     },
 };
 
-/// What is spoken at a port.
+/// The protocols that a TCP listener serves.
 pub(crate) struct ListenerProtocols {
-    /// HTTP, where a client says nothing else.
+    /// The HTTP handler, used unless ALPN selects another protocol.
     pub(crate) http: Option<Arc<dyn HttpHandler>>,
-    /// By their names in TLS; the first one where nothing is said and HTTP is not spoken.
+    /// Stream handlers keyed by ALPN name. Without an HTTP handler, the first is the default.
     pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
-    /// From where it may be spoken without TLS; all or none do without, as the port is secured, where nothing is said.
+    /// Networks that may connect without TLS. If `None`, the listener's security setting applies to
+    /// all clients.
     pub(crate) plaintext_networks: Option<Vec<Subnet>>,
 }
 
@@ -41,7 +42,7 @@ impl ListenerProtocols {
     }
 }
 
-/// An open port.
+/// Handle to a running TCP listener.
 pub(crate) struct ListenerHandle {
     pub(crate) local_addr: SocketAddr,
     connections: TaskTracker,
@@ -53,7 +54,8 @@ pub(crate) struct ListenerHandle {
 }
 
 impl ListenerHandle {
-    /// Opens a port; `name` is for the log. It stops when the departures do.
+    /// Binds a listener and accepts connections until the server shuts down. `name` appears in
+    /// logs.
     pub(crate) fn bind(
         name: &str,
         state: &Arc<ListenerState>,
@@ -69,7 +71,8 @@ impl ListenerHandle {
         let listen_error = |source| ServerStartError::Listen { address: address, source };
         let socket = accept::bind(address).map_err(listen_error)?;
         let local_addr = socket.local_addr().map_err(listen_error)?;
-        // HTTP says why it refuses; what else is spoken just ends.
+        // Over the connection limit, HTTP clients get an error response. Other protocols are simply
+        // closed.
         let close: StreamHandler = Arc::new(|_, _| Box::pin(async {}));
         let closing_handlers =
             handlers.stream_handlers.iter().map(|(name, _)| (*name, Arc::clone(&close))).collect();
@@ -106,12 +109,12 @@ impl ListenerHandle {
         Ok(Self { local_addr, connections, kill, shutdown, tls, protocols, drain_timeout })
     }
 
-    /// Tasks of open connections, and the one that accepts them while it does.
+    /// Returns the number of tasks: one per connection, plus the accept loop while it runs.
     pub(crate) fn task_count(&self) -> usize {
         self.connections.len()
     }
 
-    /// Takes another certificate for connections to come. A port without TLS ignores it.
+    /// Replaces the TLS certificate for new connections. Does nothing on a plaintext listener.
     pub(crate) fn reload_tls(&self, security: &Security) -> Result<(), TlsError> {
         if let (Some(tls), Some(renewed)) =
             (&self.tls, tls::server_config(security, &self.protocols)?)
@@ -121,15 +124,15 @@ impl ListenerHandle {
         Ok(())
     }
 
-    /// Waits until the port is to stop, then until every connection has ended, at most the drain
-    /// timeout; what is left then is cut.
+    /// Waits for shutdown, then for all connections to close. Connections that remain after the
+    /// drain timeout are aborted.
     pub(crate) async fn stopped(self) {
         self.shutdown.cancelled().await;
         wait_for_connections(&self.connections, &self.kill, self.drain_timeout).await;
     }
 }
 
-/// Waits until all of these have ended; what is left after `patience` is cut by `kill`.
+/// Waits for all connections to finish. After `grace_period`, cancels `kill` to abort the rest.
 pub(crate) async fn wait_for_connections(
     connections: &TaskTracker,
     kill: &CancellationToken,

@@ -1,4 +1,4 @@
-//! The server's side of TLS.
+//! Builds the TLS configuration for listeners.
 
 use std::sync::Arc;
 
@@ -14,31 +14,32 @@ use crate::{
     listener::client_cert::AnyClientCertVerifier,
 };
 
-/// The protocol of certificate authorities that look whether a name is ours: the handshake is all there is (RFC 8737).
+/// ALPN name of the TLS-ALPN-01 challenge (RFC 8737). These connections close right after the
+/// handshake.
 pub const ALPN_ACME_TLS: &[u8] = b"acme-tls/1";
 
-/// Why the certificate cannot be used.
+/// An error while loading a listener's TLS certificate or key.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// A file cannot be read.
+    /// The certificate or key file cannot be read.
     #[error("cannot read {path}")]
     Read {
-        /// The file.
+        /// Path of the file.
         path: std::path::PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The certificate file is no PEM, or has no certificate.
-    #[error("the certificate file holds no usable PEM certificate")]
+    /// The certificate file is not PEM or contains no certificate.
+    #[error("the certificate file contains no valid PEM certificate")]
     InvalidCertificate,
-    /// The key file is no PEM, or has no private key.
-    #[error("the key file holds no usable PEM private key")]
+    /// The key file is not PEM or contains no private key.
+    #[error("the key file contains no valid PEM private key")]
     InvalidKey,
-    /// The provider of cryptography lacks what QUIC needs.
-    #[error("TLS 1.3 is missing, without which there is no QUIC")]
+    /// The TLS configuration does not support QUIC.
+    #[error("QUIC requires TLS 1.3, which is not available")]
     QuicUnsupported,
-    /// The two do not fit.
+    /// The private key does not match the certificate, or is not supported.
     #[error("the certificate and key cannot be used together")]
     KeyMismatch(#[from] rustls::Error),
 }
@@ -52,8 +53,8 @@ fn read_pem(pem: &PemSource) -> Result<Vec<u8>, TlsError> {
     }
 }
 
-/// What TLS needs for a server that speaks these protocols; nothing for one without it. Reads certificate and key, small
-/// files.
+/// Builds the TLS configuration for the given ALPN protocols, or returns `None` for plaintext.
+/// Reads the small certificate and key files with blocking I/O.
 pub(crate) fn server_config(
     security: &Security,
     protocols: &[&str],

@@ -1,4 +1,4 @@
-//! A stream that gives up on a peer that takes nothing, and counts what is not answered yet.
+//! A stream wrapper that times out stalled writes and tracks the memory of unanswered requests.
 
 use std::{
     future::Future,
@@ -15,11 +15,11 @@ use tokio::{
 
 use crate::limits::memory::{MemoryExhausted, MemoryReservation};
 
-/// A stream whose writes fail with `TimedOut` when the peer takes nothing for too long. The timer
-/// exists only while a write waits.
+/// A stream whose writes fail with `TimedOut` if the peer stops reading. The timer exists only
+/// while a write is pending.
 ///
-/// What was read since the last write is an unfinished request, wherever it is by now: a head, a body,
-/// a message on its way to the cluster. Reads fail with [`MemoryExhausted`] where there is no memory for it.
+/// Bytes read since the last write belong to a request in progress and are charged to the memory
+/// budget. Reads fail with [`MemoryExhausted`] if the budget is exhausted.
 #[derive(Debug)]
 pub(crate) struct WriteTimeoutStream<T> {
     stream: T,
@@ -89,7 +89,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<T> {
         this.on_write(cx, poll)
     }
 
-    /// Large answers go out of where they are, and are gone from there once they are written.
+    /// Vectored writes let large responses be sent without copying, and freed as soon as they are
+    /// written.
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -117,7 +118,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<T> {
     }
 }
 
-/// Whether an error is that of a client for which there is no memory left.
+/// Returns `true` if the error or one of its sources is [`MemoryExhausted`].
 pub(crate) fn is_memory_exhausted(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut next = Some(error);
     while let Some(error) = next {

@@ -1,5 +1,6 @@
-//! A door of a hundred lines: it echoes over HTTP, WebSocket, TCP, TLS and QUIC, and counts in an entity what it
-//! echoed. What it declares is all that a node has to know of it.
+//! A minimal frontend for tests.
+//!
+//! It echoes data over HTTP, WebSocket, TCP, TLS and QUIC, and counts the echoes in an entity.
 
 use std::{
     net::SocketAddr,
@@ -23,7 +24,7 @@ use tokio::{
     time::Instant,
 };
 
-/// The door, where it listens by itself, and how that is secured.
+/// The echo frontend, with the address and security settings of its dedicated listener.
 pub(crate) struct EchoFrontend(pub(crate) SocketAddr, pub(crate) Security);
 
 impl Frontend for EchoFrontend {
@@ -114,7 +115,7 @@ fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(5)
 }
 
-/// Echoes a message once it is counted.
+/// WebSocket protocol that counts each message and then echoes it.
 struct EchoProtocol {
     state: Arc<EchoState>,
     pending: Option<Pin<Box<dyn Future<Output = EchoMessage> + Send>>>,
@@ -126,7 +127,7 @@ enum EchoMessage {
 }
 
 impl EchoProtocol {
-    /// Takes no other message until then.
+    /// Starts counting a message, and pauses input until it has been echoed.
     fn count(&mut self, message: EchoMessage) -> Flow {
         let state = Arc::clone(&self.state);
         self.pending = Some(Box::pin(async move {

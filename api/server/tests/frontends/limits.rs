@@ -1,4 +1,4 @@
-//! What strangers hold on to, and what is left for others.
+//! Tests that untrusted clients cannot exhaust connections or memory, or delay a drain.
 
 use std::{
     net::SocketAddr,
@@ -38,7 +38,7 @@ async fn connection_over_limit_is_not_served() {
     excess.write_all(b"hello").await.unwrap();
     assert!(
         with_timeout(excess.read_exact(&mut [0; 5])).await.is_err(),
-        "there is no place for it"
+        "a connection over the limit should be closed"
     );
     assert_echoes(first).await;
 }
@@ -54,12 +54,12 @@ async fn untrusted_readiness_prober_does_not_delay_drain() {
     assert_eq!(
         node.server.wait_for_probers(timeout).now_or_never(),
         Some(()),
-        "nobody is waited for"
+        "the drain should not wait for an untrusted prober"
     );
 }
 
-/// Brings a client of QUIC to a node, and of the node's datagrams the first alone to the client: it says
-/// where it is, and no more.
+/// Proxies a QUIC client to a node, but forwards only the node's first datagram. The client passes
+/// address validation but never completes the handshake.
 async fn forward_partial_handshake(
     socket: UdpSocket,
     node: SocketAddr,
@@ -107,7 +107,7 @@ async fn unread_quic_data_is_bounded_by_flow_control() {
     let node = TestNode::start();
     let connection = node.connect_quic("echo").await.unwrap();
     let sent = Arc::new(AtomicUsize::new(0));
-    // The door reads the first stream alone, on which nothing comes.
+    // The frontend reads only the first stream, which stays empty.
     let _first = connection.open_bi().await.unwrap();
     for _ in 0..4 {
         let (mut stream, _) = connection.open_bi().await.unwrap();
@@ -120,7 +120,10 @@ async fn unread_quic_data_is_bounded_by_flow_control() {
     }
     with_timeout(async {
         while connection.stats().frame_tx.data_blocked == 0 {
-            assert!(sent.load(Relaxed) < MAX_EXPECTED_BYTES, "the node takes it all");
+            assert!(
+                sent.load(Relaxed) < MAX_EXPECTED_BYTES,
+                "flow control should limit unread data"
+            );
             yield_now().await;
         }
     })

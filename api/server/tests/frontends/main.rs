@@ -1,4 +1,4 @@
-//! Doors from outside: what one declares is answered, whatever it is spoken over.
+//! Tests that a frontend's handlers are reachable over HTTP, WebSocket, TCP, TLS and QUIC.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 const SERVER_NAME: &str = "relay.test";
 
-/// A node that has the echo door, and a client that trusts it.
+/// A server with the echo frontend, and the root certificate that clients need to trust it.
 struct TestNode {
     server: Server,
     root: CertificateDer<'static>,
@@ -100,7 +100,7 @@ impl TestNode {
         connector.connect(ServerName::try_from(SERVER_NAME).unwrap(), tcp).await
     }
 
-    /// A client of QUIC that names this protocol.
+    /// Returns a QUIC client endpoint that offers `protocol` through ALPN.
     fn quic_endpoint(&self, protocol: &str) -> quinn::Endpoint {
         let crypto =
             quinn::crypto::rustls::QuicClientConfig::try_from(self.client_tls_config(protocol))
@@ -119,7 +119,7 @@ impl TestNode {
         with_timeout(connecting.into_future()).await
     }
 
-    /// Status and body of a request.
+    /// Sends an HTTP request and returns the response's status and body.
     async fn request(&self, request: &str) -> (u16, String) {
         exchange(self.connect("http/1.1").await, request).await
     }
@@ -130,7 +130,7 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str
     let text = format!("{line} HTTP/1.1\r\nhost: {SERVER_NAME}\r\nconnection: close\r\n{rest}");
     stream.write_all(text.as_bytes()).await.unwrap();
     let mut response = Vec::new();
-    // TLS may end without a word.
+    // The server may close the connection without a TLS `close_notify`.
     let _ = with_timeout(stream.read_to_end(&mut response)).await;
     let response = String::from_utf8(response).unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
@@ -138,7 +138,7 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str
 }
 
 async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    timeout(Duration::from_secs(20), future).await.expect("in time")
+    timeout(Duration::from_secs(20), future).await.expect("the operation should finish within 20 s")
 }
 
 async fn assert_echoes(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
@@ -161,8 +161,16 @@ async fn http_routes_respond_and_idempotent_retry_counts_once() {
     assert_eq!(node.request(&other).await.0, 200);
     assert_eq!(node.request("GET /echo/me").await, (200, "2".into()));
     assert_eq!(node.request(&post.replace("POST", "PUT")).await.0, 200);
-    assert_eq!(node.request("GET /echo/me").await, (200, "3".into()), "another thing of that name");
-    assert_eq!(node.request("GET /echo/%6De").await, (200, "3".into()), "decoded");
+    assert_eq!(
+        node.request("GET /echo/me").await,
+        (200, "3".into()),
+        "the same idempotency key with another method should count separately"
+    );
+    assert_eq!(
+        node.request("GET /echo/%6De").await,
+        (200, "3".into()),
+        "the path parameter should be percent-decoded"
+    );
     assert_eq!(node.request("GET /echo/other").await, (200, "0".into()));
     let (status, body) = node.request("GET /nowhere").await;
     assert_eq!((status, body.contains("not_found")), (404, true));
@@ -192,7 +200,7 @@ async fn streams_are_routed_by_alpn_or_dedicated_port() {
     assert_eq!(node.request("GET /echo/stream").await, (200, "4".into()));
 }
 
-/// From a machine's second address, as somebody whom no plain text is taken from.
+/// Connects from 127.0.0.2, which is not allowed to use plaintext.
 async fn connect_from_other_ip(port: SocketAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
@@ -223,7 +231,10 @@ async fn quic_is_served_on_client_port() {
     let connection = node.connect_quic("echo").await.unwrap();
     let (send, recv) = connection.open_bi().await.unwrap();
     assert_echoes(tokio::io::join(recv, send)).await;
-    assert!(node.connect_quic("other").await.is_err(), "nobody speaks that");
+    assert!(
+        node.connect_quic("other").await.is_err(),
+        "an unregistered protocol should be rejected"
+    );
 }
 
 #[tokio::test]
@@ -232,7 +243,7 @@ async fn open_quic_connection_does_not_block_shutdown() {
         ListenerLimits { drain_timeout: Duration::from_millis(100), ..ListenerLimits::default() };
     let node = TestNode::with_limits(limits);
     let connection = node.connect_quic("patient").await.unwrap();
-    // Its door has it.
+    // Wait until the frontend is serving the connection.
     connection.accept_bi().await.unwrap();
     drop(node.stop);
     with_timeout(node.server.stopped()).await;
@@ -245,13 +256,25 @@ async fn health_routes_are_served_and_public_metrics_are_restricted() {
     for path in ["/livez", "/readyz", "/metrics"] {
         let stream = TcpStream::connect(address).await.unwrap();
         assert_eq!(exchange(stream, &format!("GET {path}")).await.0, 200, "{path}");
-        assert_eq!(node.request(&format!("GET {path}")).await.0, 200, "{path}: from this machine");
-        // A proxy on this machine brings somebody from the Internet.
+        assert_eq!(
+            node.request(&format!("GET {path}")).await.0,
+            200,
+            "{path}: request from loopback"
+        );
+        // Simulate a local proxy that forwards a request from the internet.
         let external = format!("GET {path}\nx-forwarded-for: 192.0.2.7\r\n\r\n");
         let expected = if path == "/metrics" { 403 } else { 200 };
-        assert_eq!(node.request(&external).await.0, expected, "{path}: from a stranger");
+        assert_eq!(
+            node.request(&external).await.0,
+            expected,
+            "{path}: request from an external address"
+        );
         let spoofed = external.replace("\r\n\r\n", "\r\nforwarded: for=127.0.0.1\r\n\r\n");
-        assert_eq!(node.request(&spoofed).await.0, expected, "{path}: from one who lies");
+        assert_eq!(
+            node.request(&spoofed).await.0,
+            expected,
+            "{path}: request with a spoofed header"
+        );
     }
     let stream = TcpStream::connect(address).await.unwrap();
     assert_eq!(exchange(stream, "GET /echo/me").await.0, 404);
