@@ -1,4 +1,4 @@
-//! What nodes know together: the certificate, the account with the authority, and who is about to ask for more.
+//! Replicated ACME state: the certificate, the account, pending challenges and the renewal lease.
 
 use std::{fmt, time::Duration};
 
@@ -8,42 +8,42 @@ use heliograph_cluster_api::entities::{
 };
 use serde::{Deserialize, Serialize};
 
-/// What a node may take to get a certificate; then another one may ask for it.
+/// Time that a node has to obtain a certificate before another node may try.
 pub(crate) const LEASE_DURATION: Duration = Duration::from_secs(2 * 60);
-/// The longest pause between two attempts.
+/// Maximum backoff between attempts to order a certificate.
 const MAX_BACKOFF: Duration = Duration::from_secs(12 * 60 * 60);
 
 const CERTIFICATES: EntityKind = EntityKind(8);
 const ACCOUNT_KEY: &str = "account";
 const LEASE_KEY: &str = "turn";
-/// Before and behind what is to be shown: '0' follows '/'.
+/// Start and end of the key range for challenge rows. In ASCII, '0' follows '/'.
 const CHALLENGE_KEY_RANGE: [&str; 2] = ["proof/", "proof0"];
 
-/// What a node is to see to.
+/// The certificate that this node's configuration requires.
 #[derive(Clone, Debug)]
 pub(crate) struct DesiredCert {
-    /// For these names.
+    /// DNS names that the certificate must cover.
     pub(crate) names: Vec<String>,
-    /// From this authority.
+    /// ACME directory URL of the CA that must issue the certificate.
     pub(crate) directory_url: String,
-    /// When the node was told so, in milliseconds since the Unix epoch.
+    /// Time at which the node loaded this configuration, in milliseconds since the Unix epoch.
     pub(crate) configured_at_ms: u64,
 }
 
-/// A certificate with its key, under "".
+/// A certificate and its private key, stored under the empty row key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CertificateRow {
-    /// For whom.
+    /// DNS names that the certificate covers.
     pub(crate) names: Vec<String>,
-    /// By whom.
+    /// ACME directory URL of the issuing CA.
     pub(crate) directory_url: String,
-    /// When somebody asked for it, in milliseconds since the Unix epoch.
+    /// Time at which the order completed, in milliseconds since the Unix epoch.
     pub(crate) requested_at_ms: u64,
-    /// PEM, the server's own first.
+    /// Certificate chain in PEM format, leaf certificate first.
     pub(crate) chain: String,
-    /// PEM.
+    /// Private key in PEM format.
     pub(crate) key: String,
-    /// From when until when it is good, in milliseconds since the Unix epoch.
+    /// Start and end of the validity period, in milliseconds since the Unix epoch.
     pub(crate) validity_ms: (u64, u64),
 }
 impl Row for CertificateRow {}
@@ -55,7 +55,7 @@ impl fmt::Debug for CertificateRow {
 }
 
 impl CertificateRow {
-    /// When it is to be renewed: once two thirds of its time are over, as authorities advise.
+    /// Returns the renewal time, which is two thirds into the validity period, as CAs recommend.
     fn renew_at_ms(&self) -> u64 {
         let (not_before, not_after) = self.validity_ms;
         not_after - not_after.saturating_sub(not_before) / 3
@@ -67,27 +67,27 @@ impl CertificateRow {
     }
 }
 
-/// The account with an authority.
+/// The cluster's ACME account.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AccountRow {
-    /// The authority.
+    /// ACME directory URL of the CA that holds the account.
     pub(crate) directory_url: String,
-    /// JSON, with the account's key.
+    /// Account credentials as JSON, including the private key.
     pub(crate) credentials: String,
 }
 impl Row for AccountRow {}
 
-/// What a node shows to the authority: only the account's owner can know it.
+/// The response to an ACME challenge. Only the account's owner can compute it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ChallengeResponse {
-    /// In TLS, under a name: a digest.
+    /// Digest of the key authorization for TLS-ALPN-01, stored by DNS name.
     Tls(#[serde(with = "serde_bytes")] [u8; 32]),
-    /// By plain HTTP, to who asks for a token.
+    /// Key authorization for HTTP-01, stored by token.
     Http(String),
 }
 impl Row for ChallengeResponse {}
 
-/// Until when nobody else asks, and how often in a row somebody has.
+/// The exclusive right to order a certificate, with the number of consecutive attempts.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct RenewalLease {
     expires_at_ms: u64,
@@ -95,13 +95,16 @@ struct RenewalLease {
 }
 impl Row for RenewalLease {}
 
-/// Where all that is.
+/// Returns the id of the entity that stores all ACME state.
 pub(crate) fn entity_id() -> EntityId {
-    EntityId::new(CERTIFICATES, "clients").expect("a word is a key")
+    EntityId::new(CERTIFICATES, "clients").expect("the constant is a valid entity key")
 }
 
-/// In how many milliseconds somebody is to ask for a certificate, and for which names. Who was told last what is wanted
-/// decides: nodes that were told different things would replace each other's certificates for ever.
+/// Returns the milliseconds until a certificate must be ordered, and the DNS names to order.
+///
+/// A node ignores its own configuration if the certificate was ordered after the node loaded that
+/// configuration. Otherwise, nodes with different configurations would replace each other's
+/// certificates forever.
 pub(crate) fn next_renewal(
     txn: &mut Transaction<'_>,
     desired: &DesiredCert,
@@ -126,7 +129,8 @@ pub(crate) fn next_renewal(
     ))
 }
 
-/// Takes the turn to ask, if it is time. Answers as [`next_renewal`] did before.
+/// Acquires the renewal lease if renewal is due. Returns the result of [`next_renewal`] from before
+/// the lease was acquired.
 pub(crate) fn acquire_lease(
     txn: &mut Transaction<'_>,
     desired: &DesiredCert,
@@ -134,7 +138,7 @@ pub(crate) fn acquire_lease(
     let (wait_ms, names) = next_renewal(txn, desired)?;
     if wait_ms == 0 {
         let RenewalLease { attempts, .. } = txn.get(LEASE_KEY)?.unwrap_or_default();
-        // Authorities bar whoever fails too often within an hour.
+        // Back off exponentially, because CAs block accounts that fail too often within an hour.
         let backoff = LEASE_DURATION.saturating_mul(1 << attempts.min(16)).min(MAX_BACKOFF);
         let expires_at_ms = txn.now()?.saturating_add(backoff.as_millis() as u64);
         txn.put(LEASE_KEY, &RenewalLease { expires_at_ms, attempts: attempts + 1 });
@@ -142,7 +146,7 @@ pub(crate) fn acquire_lease(
     Ok((wait_ms, names))
 }
 
-/// The account with this authority.
+/// Returns the stored ACME account if it belongs to the CA at `directory_url`.
 pub(crate) fn account(
     txn: &mut Transaction<'_>,
     directory_url: &str,
@@ -150,19 +154,19 @@ pub(crate) fn account(
     Ok(txn.get::<AccountRow>(ACCOUNT_KEY)?.filter(|account| account.directory_url == directory_url))
 }
 
-/// The authority does not know the account any more.
+/// Deletes the stored ACME account. Called when the CA no longer recognizes the account.
 pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     txn.delete(ACCOUNT_KEY);
     Ok(())
 }
 
-/// Remembers an account.
+/// Stores the ACME account.
 pub(crate) fn put_account(txn: &mut Transaction<'_>, account: &AccountRow) -> Result<(), TxnError> {
     txn.put(ACCOUNT_KEY, account);
     Ok(())
 }
 
-/// Has all nodes show these, and no others.
+/// Replaces the challenge responses that all nodes serve.
 pub(crate) fn set_challenges(
     txn: &mut Transaction<'_>,
     challenges: &[(String, ChallengeResponse)],
@@ -176,7 +180,7 @@ pub(crate) fn set_challenges(
     Ok(())
 }
 
-/// What nodes show, by name or token.
+/// Returns the pending challenge responses, keyed by DNS name or token.
 pub(crate) fn challenges(
     txn: &mut Transaction<'_>,
 ) -> Result<Vec<(String, ChallengeResponse)>, TxnError> {
@@ -187,7 +191,7 @@ pub(crate) fn challenges(
     Ok(entries.into_iter().map(|(key, challenge)| (name(&key), challenge)).collect())
 }
 
-/// Has all nodes serve with a certificate.
+/// Stores a new certificate for all nodes, and clears the challenges and the renewal lease.
 pub(crate) fn put_certificate(
     txn: &mut Transaction<'_>,
     certificate: &CertificateRow,
@@ -199,12 +203,12 @@ pub(crate) fn put_certificate(
     Ok(())
 }
 
-/// The certificate that all nodes serve with.
+/// Returns the cluster's current certificate, if one has been issued.
 pub(crate) fn certificate(txn: &mut Transaction<'_>) -> Result<Option<CertificateRow>, TxnError> {
     txn.get("")
 }
 
-/// Nobody tells it anything.
+/// Handler for the certificate entity, which receives no messages.
 pub(crate) struct CertificateHandler;
 
 impl EntityHandler for CertificateHandler {
@@ -286,8 +290,12 @@ mod tests {
         );
         assert_eq!(next_renewal(&mut entity, &desired(&["c.org"], 11)), (0, "c.org".into()));
         let other = DesiredCert { directory_url: "https://b".into(), ..desired(&["a.org"], 11) };
-        assert_eq!(next_renewal(&mut entity, &other), (0, "a.org".into()), "that was for trying");
-        // A node that was not told yet what is wanted by now.
+        assert_eq!(
+            next_renewal(&mut entity, &other),
+            (0, "a.org".into()),
+            "changing the CA should trigger a new order"
+        );
+        // A node with an outdated configuration must not replace the newer certificate.
         assert_eq!(
             next_renewal(&mut entity, &desired(&["c.org"], 9)),
             (renewal_wait_ms, "a.org b.org".into())
@@ -311,11 +319,19 @@ mod tests {
         entity.now_ms = DAY_MS;
         entity.transact(|txn| put_certificate(txn, &certificate(&["a.org"]))).unwrap();
         entity.offsets.jump_ms = 80 * DAY_MS.cast_signed();
-        assert_eq!(wait_ms(&mut entity), 0, "the cluster was stopped for 80 days");
+        assert_eq!(
+            wait_ms(&mut entity),
+            0,
+            "renewal should be due after the cluster was stopped for 80 days"
+        );
         entity.offsets.confirmed_ms = 365 * DAY_MS.cast_signed();
         entity.transact(|txn| acquire_lease(txn, &desired)).unwrap();
         assert!(wait_ms(&mut entity) > 0);
         entity.offsets.confirmed_ms = 0;
-        assert_eq!(wait_ms(&mut entity), 0, "the backoff from the future date is over");
+        assert_eq!(
+            wait_ms(&mut entity),
+            0,
+            "a backoff set while the clock was ahead should be ignored"
+        );
     }
 }

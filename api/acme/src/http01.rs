@@ -1,5 +1,6 @@
-//! The port for plain HTTP: it shows the authority what that looks for (HTTP-01, RFC 8555 section 8.3), and sends
-//! everybody else to HTTPS.
+//! Plain HTTP listener for HTTP-01 challenges (RFC 8555, section 8.3).
+//!
+//! All other requests are redirected to HTTPS.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -13,25 +14,25 @@ use tokio::time::timeout;
 
 use crate::resolver::CertResolver;
 
-/// Where authorities look.
+/// Path prefix under which the CA fetches HTTP-01 challenge responses.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
-/// How long a connection may take: there is one short answer on each.
+/// Maximum lifetime of a connection. Each connection carries one short response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// The least that hyper takes: a head of one request.
+/// Maximum size of the request head. This is the smallest buffer that hyper allows.
 const MAX_HEAD_BYTES: usize = 8 * 1024;
 
-/// What the port knows.
+/// State of the plain HTTP listener.
 #[derive(Debug)]
 pub(crate) struct Http01Server {
     pub(crate) resolver: Arc<CertResolver>,
-    /// Names of the gateway. Nobody is sent elsewhere.
+    /// The cluster's DNS names. Redirects never use any other host from the request.
     pub(crate) names: Vec<String>,
-    /// Where clients reach it, if the operator says so.
+    /// Public HTTPS URL of the cluster, if configured. Takes precedence in redirects.
     pub(crate) public_url: Option<String>,
 }
 
 impl Http01Server {
-    /// Answers one request.
+    /// Serves one request and closes the connection.
     pub(crate) async fn serve(self: Arc<Self>, io: Box<dyn Io>) {
         let service = service_fn(move |request: Request<Incoming>| {
             let response = self.respond(&request);
@@ -40,7 +41,7 @@ impl Http01Server {
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(CONNECTION_TIMEOUT);
         http.keep_alive(false).max_buf_size(MAX_HEAD_BYTES);
-        // How it ends is nobody's business.
+        // Connection errors and timeouts need no handling.
         let _ = timeout(CONNECTION_TIMEOUT, http.serve_connection(TokioIo::new(io), service)).await;
     }
 
@@ -59,19 +60,19 @@ impl Http01Server {
                 {
                     text(StatusCode::OK, key_authorization)
                 }
-                _ => text(StatusCode::NOT_FOUND, "Nobody asked for a certificate.\n".to_owned()),
+                _ => text(StatusCode::NOT_FOUND, "Unknown ACME challenge token.\n".to_owned()),
             };
         }
         let location = self.redirect_url(request);
-        let mut response = text(StatusCode::PERMANENT_REDIRECT, format!("It is at {location}\n"));
-        // A URI has nothing that a header cannot have.
+        let mut response = text(StatusCode::PERMANENT_REDIRECT, format!("Moved to {location}\n"));
+        // Every valid URI is also a valid header value.
         if let Ok(location) = HeaderValue::from_str(&location) {
             response.headers_mut().insert(header::LOCATION, location);
         }
         response
     }
 
-    /// The same by HTTPS.
+    /// Returns the HTTPS URL that the request is redirected to.
     fn redirect_url<B>(&self, request: &Request<B>) -> String {
         let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
         let host = host.and_then(|host| host.split(':').next()).unwrap_or_default();

@@ -1,9 +1,11 @@
-//! Certificates that renew themselves: one for all nodes, from an authority that speaks ACME (RFC 8555).
+//! Automatic TLS certificates from an ACME certificate authority (RFC 8555).
 //!
-//! Whichever node comes first asks for it. The authority looks at the clients' port itself (TLS-ALPN-01, RFC 8737),
-//! so no other port has to be open; or at one for plain HTTP (HTTP-01), for who has that port alone. Any node shows it
-//! what it wants to see: the certificate, the account and what is to be shown are rows of an entity, which all nodes
-//! follow.
+//! All nodes share one certificate. The first node to acquire the renewal lease orders it. By
+//! default the CA validates through the client port (TLS-ALPN-01, RFC 8737), so no other port must
+//! be open. HTTP-01 is available for deployments that can only expose a plain HTTP port.
+//!
+//! The certificate, the ACME account and the pending challenges are stored in an entity that every
+//! node watches. Any node can therefore respond to a challenge.
 
 mod entity;
 mod http01;
@@ -30,66 +32,69 @@ use crate::{
     resolver::CertResolver,
 };
 
-/// Between two looks for the cluster.
+/// Delay before retrying when the cluster is unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The longest sleep: clocks are set.
+/// Maximum sleep between renewal checks, because the wall clock may be changed during the sleep.
 const MAX_SLEEP: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// What an operator says.
+/// Configuration for ordering certificates through ACME.
 #[derive(Clone, Debug)]
 pub struct AcmeConfig {
-    /// Names under which clients reach the cluster.
+    /// DNS names that clients use to reach the cluster.
     pub names: Vec<String>,
-    /// The authority's directory, an HTTPS URL. Whoever names it agrees to its terms.
+    /// HTTPS URL of the CA's ACME directory. Setting it accepts the CA's terms of service.
     pub directory_url: String,
-    /// An e-mail address that the authority may write to.
+    /// Contact email address for the ACME account.
     pub contact: Option<String>,
-    /// Who signs the authority's own certificate, PEM; nothing for those that browsers believe.
+    /// PEM root certificates for verifying the ACME server. If empty, the public web roots are
+    /// used.
     pub roots_pem: Vec<u8>,
-    /// Where to speak plain HTTP, which is what port 80 of the names has to lead to: then the authority looks there.
+    /// Listen address for HTTP-01 challenges. Port 80 of every DNS name must be routed to this
+    /// address.
     pub http_listen: Option<SocketAddr>,
-    /// Where clients reach the cluster by HTTPS; under the names themselves when not given.
+    /// Public HTTPS URL of the cluster, used for redirects. Defaults to the configured DNS names.
     pub public_url: Option<String>,
 }
 
-/// Why there is no certificate.
+/// An error while ordering or loading an ACME certificate.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AcmeError {
-    /// The authorities that are named are no PEM.
-    #[error("the authority's own authorities are no PEM certificates")]
+    /// The configured root certificates are not valid PEM certificates.
+    #[error("the root certificates for the ACME server are not valid PEM certificates")]
     InvalidRoots,
-    /// The authority cannot be asked, or says no.
+    /// The ACME server is unreachable or rejected the request.
     #[error(transparent)]
     Ca(#[from] instant_acme::Error),
-    /// It looked, and did not find what it should.
+    /// The CA could not validate a challenge.
     #[error("{name}: {reason}")]
     ValidationFailed {
-        /// Where.
+        /// The DNS name that failed validation.
         name: String,
-        /// What it says.
+        /// The reason that the CA reported.
         reason: String,
     },
-    /// It looks in other ways alone.
+    /// The CA offers no challenge type that this configuration supports.
     #[error(
-        "the authority offers neither the challenge tls-alpn-01 nor, with `acme.http-listen`, http-01"
+        "the ACME server offers no supported challenge type (tls-alpn-01, or http-01 if \
+         `acme.http-listen` is set)"
     )]
     NoSupportedChallenge,
-    /// Nobody of the cluster answers.
-    #[error("the cluster does not answer")]
+    /// Reading or writing the ACME state in the cluster failed.
+    #[error("cannot access the ACME state in the cluster")]
     Cluster(#[from] ChangeError<TxnError>),
-    /// Something that was issued or kept is not what it should be.
-    #[error("what was issued cannot be read")]
+    /// An issued or stored certificate, key or account cannot be parsed.
+    #[error("cannot parse the ACME certificate, key or account")]
     Malformed,
-    /// TLS does not take it.
-    #[error("the certificate cannot be used")]
+    /// The TLS library rejected the certificate or its key.
+    #[error("cannot use the certificate for TLS")]
     Tls(#[from] rustls::Error),
-    /// A proof cannot be made.
-    #[error("cannot make the certificate that the authority looks for")]
+    /// Generating the TLS-ALPN-01 challenge certificate failed.
+    #[error("cannot generate the TLS-ALPN-01 challenge certificate")]
     ChallengeCert(#[from] rcgen::Error),
 }
 
-/// The door: it shows certificates, and sends who speaks plain HTTP to HTTPS.
+/// The frontend that renews and serves ACME certificates and redirects plain HTTP to HTTPS.
 #[derive(Clone)]
 pub struct AcmeFrontend(Arc<Inner>);
 
@@ -107,10 +112,10 @@ impl fmt::Debug for AcmeFrontend {
 }
 
 impl AcmeFrontend {
-    /// Asks nobody yet.
+    /// Creates the frontend without contacting the CA.
     ///
     /// # Errors
-    /// [`AcmeError::InvalidRoots`].
+    /// Returns [`AcmeError::InvalidRoots`] if the configured root certificates are not valid PEM.
     pub fn new(config: AcmeConfig) -> Result<Self, AcmeError> {
         let mut roots = RootCertStore::empty();
         if config.roots_pem.is_empty() {
@@ -132,18 +137,19 @@ impl AcmeFrontend {
         Ok(Self(Arc::new(Inner { config, https: HttpsClient::new(tls), resolver, expiry })))
     }
 
-    /// What ports are to show: nothing until there is a certificate.
+    /// Returns the certificate resolver for TLS listeners. It has no certificate until one is
+    /// issued.
     pub fn cert_resolver(&self) -> Arc<dyn ResolvesServerCert> {
         Arc::clone(&self.0.resolver) as _
     }
 
-    /// When the certificate ends, in seconds since the Unix epoch.
+    /// Returns a receiver for the certificate's expiry time, in seconds since the Unix epoch.
     pub fn expiry(&self) -> watch::Receiver<Option<u64>> {
         self.0.expiry.subscribe()
     }
 }
 
-/// Who receives what its entities are told: each node has them, also one without the door.
+/// Returns this crate's entity handlers. Every node must register them, even if ACME is disabled.
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     vec![Arc::new(entity::CertificateHandler)]
 }
@@ -165,7 +171,7 @@ impl Frontend for AcmeFrontend {
                 public_url: self.0.config.public_url.clone(),
             });
             let serve = move |io, _| Arc::clone(&http01).serve(io);
-            builder.listen("port for plain HTTP", listen, Security::Plaintext, None, serve);
+            builder.listen("plain HTTP port", listen, Security::Plaintext, None, serve);
         }
         let entities = context.cluster.entities.clone();
         let inner = Arc::clone(&self.0);
@@ -184,7 +190,7 @@ impl Frontend for AcmeFrontend {
 }
 
 impl Inner {
-    /// Shows what all nodes show.
+    /// Loads the current certificate and challenges from the cluster into this node's resolver.
     async fn reload(&self, entities: &Entities) {
         let state = |txn: &mut Transaction<'_>| {
             Ok::<_, TxnError>((entity::certificate(txn)?, entity::challenges(txn)?))
@@ -203,12 +209,12 @@ impl Inner {
                     .send_if_modified(|current| std::mem::replace(current, expiry) != expiry)
             }
             Err(error) => {
-                tracing::error!(error = %format_error_chain(&error), "what all nodes show cannot be shown here");
+                tracing::error!(error = %format_error_chain(&error), "failed to load ACME certificate");
             }
         }
     }
 
-    /// Has the certificate renewed in time, for ever.
+    /// Orders a certificate whenever renewal is due. Never returns.
     async fn run_renewal(&self, entities: &Entities, desired: &DesiredCert) {
         loop {
             let Ok((wait, names)) = self.poll_renewal(entities, desired).await else {
@@ -219,21 +225,22 @@ impl Inner {
                 sleep(wait.clamp(RETRY_INTERVAL, MAX_SLEEP)).await;
                 continue;
             }
-            tracing::info!(?names, "asking for a certificate");
-            // Less than a turn: nobody else asks meanwhile.
+            tracing::info!(?names, "ordering ACME certificate");
+            // Time out before the lease expires, so that two nodes never order at the same time.
             let result = order_certificate(&self.config, names, &self.https, entities);
             let result = timeout(LEASE_DURATION - RETRY_INTERVAL, result).await;
             match result {
-                Ok(Ok(())) => tracing::info!("all nodes have a new certificate"),
+                Ok(Ok(())) => tracing::info!("new ACME certificate issued and stored"),
                 Ok(Err(error)) => {
-                    tracing::warn!(error = %format_error_chain(&error), "got no certificate: trying again later");
+                    tracing::warn!(error = %format_error_chain(&error), "failed to obtain ACME certificate, will retry");
                 }
-                Err(_) => tracing::warn!("the authority does not answer: trying again later"),
+                Err(_) => tracing::warn!("ACME order timed out, will retry"),
             }
         }
     }
 
-    /// How long until it is time, zero where this node is to ask; and for which names.
+    /// Returns the time until renewal and the DNS names to order. A zero duration means that this
+    /// node has acquired the lease and must order now.
     async fn poll_renewal(
         &self,
         entities: &Entities,
@@ -252,7 +259,7 @@ impl Inner {
     }
 }
 
-/// An error with its causes.
+/// Formats an error and all of its sources on one line.
 fn format_error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")

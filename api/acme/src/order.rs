@@ -1,4 +1,4 @@
-//! How a certificate is ordered (RFC 8555).
+//! Orders a certificate from an ACME server (RFC 8555).
 
 use std::{pin::Pin, time::Duration};
 
@@ -22,14 +22,14 @@ use crate::{
     entity::{self, CertificateRow, ChallengeResponse, entity_id},
 };
 
-/// What the cluster may take for a change.
+/// Timeout for reading or writing the ACME state in the cluster.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Until all nodes have heard what they are to show: the authority asks any of them.
+/// Time for the challenge responses to reach all nodes, because the CA may connect to any node.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
-/// How long the authority may take to look, and again to sign.
+/// Polling policy for the CA. The timeout applies to validation and again to issuance.
 const POLL_POLICY: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(45));
 
-/// HTTPS to the authority.
+/// HTTPS client for requests to the ACME server.
 #[derive(Clone)]
 pub(crate) struct HttpsClient(Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>);
 
@@ -57,7 +57,7 @@ impl HttpClient for HttpsClient {
     }
 }
 
-/// Gets a certificate and has all nodes serve with it.
+/// Orders a certificate and stores it in the cluster, so that all nodes serve it.
 pub(crate) async fn order_certificate(
     config: &AcmeConfig,
     names: Vec<String>,
@@ -70,7 +70,7 @@ pub(crate) async fn order_certificate(
     if let Err(instant_acme::Error::Api(problem)) = &order
         && problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:accountDoesNotExist")
     {
-        // The next attempt makes one.
+        // The next attempt creates a new account.
         let delete = entity::delete_account;
         entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), delete).await?;
     }
@@ -91,7 +91,7 @@ pub(crate) async fn order_certificate(
     Ok(entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), store).await?)
 }
 
-/// The cluster's account, made where there is none.
+/// Loads the cluster's ACME account, or creates one if none is stored.
 async fn load_or_create_account(
     config: &AcmeConfig,
     https: &HttpsClient,
@@ -121,8 +121,8 @@ async fn load_or_create_account(
     Ok(account)
 }
 
-/// Where the authority is to look: at the port for plain HTTP where there is one, since the other may be behind
-/// somebody else's proxy then.
+/// Chooses the challenge type. Prefers HTTP-01 if a plain HTTP listener is configured, because the
+/// TLS port may then be behind a third-party proxy.
 fn select_challenge_type(
     has_http_listener: bool,
     offered: &[Challenge],
@@ -134,7 +134,7 @@ fn select_challenge_type(
     challenge_type.ok_or(AcmeError::NoSupportedChallenge)
 }
 
-/// Has all nodes show that the names are ours, and the authority look.
+/// Publishes the challenge responses to all nodes, then requests validation from the CA.
 async fn complete_challenges(
     order: &mut Order,
     has_http_listener: bool,
@@ -181,7 +181,7 @@ async fn complete_challenges(
     Ok(())
 }
 
-/// Why the authority did not find what it looked for.
+/// Fetches the reason for a failed validation from the CA.
 async fn validation_error(order: &mut Order) -> AcmeError {
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
@@ -192,10 +192,13 @@ async fn validation_error(order: &mut Order) -> AcmeError {
             return AcmeError::ValidationFailed { name, reason: reason.to_string() };
         }
     }
-    AcmeError::ValidationFailed { name: "the order".into(), reason: "no reason was given".into() }
+    AcmeError::ValidationFailed {
+        name: "ACME order".into(),
+        reason: "validation failed, and the CA gave no reason".into(),
+    }
 }
 
-/// From when until when a certificate is good, in milliseconds since the Unix epoch.
+/// Returns the leaf certificate's validity period, in milliseconds since the Unix epoch.
 fn validity_ms(chain: &str) -> Option<(u64, u64)> {
     let (_, leaf) = parse_x509_pem(chain.as_bytes()).ok()?;
     let leaf = leaf.parse_x509().ok()?;

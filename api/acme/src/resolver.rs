@@ -1,5 +1,7 @@
-//! What a node shows in TLS handshakes: the certificate to clients, and to the authority a proof that the name is ours
-//! (RFC 8737). And what it answers where the authority asks by plain HTTP.
+//! Selects the certificate for each TLS handshake.
+//!
+//! Clients get the issued certificate, and the CA gets a TLS-ALPN-01 challenge certificate (RFC
+//! 8737). The resolver also holds the responses to HTTP-01 challenges.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,21 +20,21 @@ use crate::{
     entity::{CertificateRow, ChallengeResponse},
 };
 
-/// See the module.
+/// This node's copy of the issued certificate and the pending challenge responses.
 #[derive(Debug, Default)]
 pub(crate) struct CertResolver(RwLock<ResolverState>);
 
 #[derive(Debug, Default)]
 struct ResolverState {
     certificate: Option<Arc<CertifiedKey>>,
-    /// By name.
+    /// TLS-ALPN-01 challenge certificates, keyed by DNS name.
     tls_alpn_certs: BTreeMap<String, Arc<CertifiedKey>>,
-    /// By token.
+    /// HTTP-01 key authorizations, keyed by token.
     http_responses: BTreeMap<String, String>,
 }
 
 impl CertResolver {
-    /// Shows these from now on.
+    /// Replaces the certificate and the challenge responses.
     pub(crate) fn update(
         &self,
         row: Option<&CertificateRow>,
@@ -53,7 +55,7 @@ impl CertResolver {
         Ok(())
     }
 
-    /// What the authority gets that asks for this token.
+    /// Returns the HTTP-01 key authorization for `token`.
     pub(crate) fn http_response(&self, token: &str) -> Option<String> {
         self.0.read().http_responses.get(token).cloned()
     }
@@ -62,7 +64,8 @@ impl CertResolver {
 impl ResolvesServerCert for CertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let state = self.0.read();
-        // Whoever names other protocols as well is a client.
+        // The CA offers only the ACME protocol in ALPN. A peer that offers others is a normal
+        // client.
         match hello.alpn().is_some_and(|mut names| names.all(|name| name == ALPN_ACME_TLS)) {
             true => state.tls_alpn_certs.get(&hello.server_name()?.to_ascii_lowercase()).cloned(),
             false => state.certificate.clone(),
@@ -77,14 +80,15 @@ fn load_certified_key(row: &CertificateRow) -> Result<CertifiedKey, AcmeError> {
     Ok(CertifiedKey::from_der(chain, key, &default_provider())?)
 }
 
-/// A certificate of our own making that says what the authority wants to see.
+/// Generates the self-signed certificate for a TLS-ALPN-01 challenge.
 fn challenge_certificate(name: &str, digest: &[u8; 32]) -> Result<CertifiedKey, AcmeError> {
     let mut params = CertificateParams::new([name.to_owned()])?;
     params.custom_extensions = vec![CustomExtension::new_acme_identifier(digest)];
     let key = KeyPair::generate()?;
     let certificate = params.self_signed(&key)?.der().clone();
     let key = any_supported_type(&PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
-    // Whether they fit cannot be checked here: rustls reads no certificate that says such things.
+    // Skip the check that the key matches the certificate, because rustls cannot parse the critical
+    // ACME extension.
     Ok(CertifiedKey::new(vec![certificate], key))
 }
 
@@ -96,7 +100,7 @@ mod tests {
     fn challenge_certificate_has_critical_acme_identifier_extension() {
         let key = challenge_certificate("relay.example.org", &[7; 32]).unwrap();
         let (_, certificate) = x509_parser::parse_x509_certificate(&key.cert[0]).unwrap();
-        // id-pe-acmeIdentifier, critical, an octet string of 32 bytes.
+        // The id-pe-acmeIdentifier extension must be critical and contain a 32-byte octet string.
         let extension = certificate
             .extensions()
             .iter()
