@@ -1,5 +1,7 @@
-//! The audit log: what operators asked of the cluster, at whichever node, and what they were answered. The last of it is
-//! kept as rows of an entity. Of what they sent it has nothing but the number of a node.
+//! Cluster-wide audit log of admin API changes and their response status.
+//!
+//! The most recent entries are stored as rows of an entity. An entry contains no request data other
+//! than a node id.
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{
@@ -14,37 +16,39 @@ use tokio::sync::mpsc;
 use crate::deadline::deadline;
 
 pub(crate) const AUDIT: EntityKind = EntityKind(41);
-/// The oldest go first. All of them are read to write one more.
+/// Maximum number of entries. The oldest are deleted first. Each append reads all entries, so the
+/// limit is small.
 const MAX_ENTRIES: usize = 500;
-/// What may wait to be written while nobody leads the entity. Above that the node's own log has it alone.
+/// Maximum number of events queued while the audit entity has no leader. Further events appear only
+/// in the node's own log.
 const QUEUE_CAPACITY: usize = 64;
-/// Before and behind all entries: '0' follows '/'.
+/// Start and end of the key range for audit entries. In ASCII, '0' follows '/'.
 const ENTRY_KEY_RANGE: [&str; 2] = ["entry/", "entry0"];
-/// Asked again and again while a backup is made, and nothing is changed by it.
+/// Routes that are not audited, because they are read-only and a backup calls them many times.
 const UNAUDITED_ROUTES: [&str; 3] = ["admin_copy", "admin_piece", "admin_blob"];
 
-/// One change that was asked for.
+/// An audit log entry for one requested change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct AuditRow {
-    /// When, in milliseconds since the Unix epoch.
+    /// Time of the entry, in milliseconds since the Unix epoch.
     time_ms: u64,
-    /// The route's name without what all have in common.
+    /// The route name without the `admin_` prefix.
     action: String,
-    /// Which node it is about.
+    /// The node that the request targeted, if any.
     node: Option<u16>,
-    /// What was answered, if anybody waited for it.
+    /// HTTP status of the response, or `None` if the client disconnected first.
     status: Option<u16>,
 }
 impl Row for AuditRow {}
 
-/// Where changes are noted.
+/// Handle for writing and listing audit log entries.
 pub(crate) struct AuditLog {
     entities: Entities,
     queue: mpsc::Sender<AuditEvent>,
 }
 
 impl AuditLog {
-    /// The log, and what is to run beside it.
+    /// Returns the audit log and its writer task, which the caller must spawn.
     pub(crate) fn new(entities: Entities) -> (Self, impl Future<Output = ()> + Send) {
         let (queue, mut event) = mpsc::channel::<AuditEvent>(QUEUE_CAPACITY);
         let writer = entities.clone();
@@ -55,26 +59,26 @@ impl AuditLog {
                     .transact(&entity_id(), writer.new_idempotency_key(), deadline(), append)
                     .await;
                 if let Err(error) = result {
-                    tracing::warn!(action = event.route, %error, "a change is missing in the audit log");
+                    tracing::warn!(action = event.route, %error, "failed to write audit log entry");
                 }
             }
         };
         (Self { entities, queue }, write)
     }
 
-    /// Notes what was asked and answered.
+    /// Queues an event to be written to the audit log.
     pub(crate) fn record(&self, event: AuditEvent) {
-        // Who has no token is no operator.
+        // Unauthenticated and rate-limited requests are not operator actions.
         let is_authorized = !matches!(event.status, Some(401 | 429));
         if is_authorized
             && !UNAUDITED_ROUTES.contains(&event.route)
             && let Err(error) = self.queue.try_send(event)
         {
-            tracing::warn!(%error, "a change is missing in the audit log");
+            tracing::warn!(%error, "failed to write audit log entry");
         }
     }
 
-    /// The last ones first.
+    /// Lists the audit log entries, newest first.
     pub(crate) async fn list(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let entries = self.entities.read(&entity_id(), deadline(), entries).await?;
         let entry = |(_, entry): &(Bytes, AuditRow)| {
@@ -87,7 +91,7 @@ impl AuditLog {
 }
 
 fn entity_id() -> EntityId {
-    EntityId::new(AUDIT, "operators").expect("a word is a key")
+    EntityId::new(AUDIT, "operators").expect("the constant is a valid entity key")
 }
 
 fn entries(txn: &mut Transaction<'_>) -> Result<Vec<(Bytes, AuditRow)>, TxnError> {

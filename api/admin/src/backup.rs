@@ -1,4 +1,4 @@
-//! What a backup asks for: copies of groups, and their bytes.
+//! Backup endpoints, which create snapshots of Raft groups and download snapshots and blobs.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 use crate::error::to_problem;
 
-/// How long a group's leader may take to write a copy: at 20 MB/s it is one of 12 GB.
+/// Maximum time for a group's leader to write a snapshot. Enough for 12 GB at 20 MB/s.
 pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The body of a request for a piece.
+/// Request body for reading one chunk of a snapshot.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ChunkRequest {
@@ -23,55 +23,63 @@ struct ChunkRequest {
     offset: u64,
 }
 
-/// Has the leaders of all groups begin copies.
+/// Starts a backup snapshot on the leader of every Raft group.
 pub(crate) async fn start_backup(admin: &dyn ClusterAdmin) -> Result<HttpResponse, Problem> {
     let pending =
         admin.start_backup(Instant::now() + SNAPSHOT_TIMEOUT).await.map_err(to_problem)?;
-    tracing::info!(groups = pending.len(), "copies for a backup are begun");
+    tracing::info!(groups = pending.len(), "backup snapshots started");
     Ok(json_response(StatusCode::OK, &pending))
 }
 
-/// Waits until a copy is written.
+/// Waits until a backup snapshot has been written.
 pub(crate) async fn wait_for_snapshot(
     admin: &dyn ClusterAdmin,
     ctx: &mut RequestContext,
 ) -> Result<HttpResponse, Problem> {
-    let pending: PendingSnapshot =
-        ctx.json("Send a copy that was begun, as it was answered.").await?;
+    let pending: PendingSnapshot = ctx
+        .json("Send one of the pending snapshots returned by POST /admin/v1/backup/cut, unchanged.")
+        .await?;
     let group = pending.group;
     match admin.wait_for_snapshot(pending, Instant::now() + SNAPSHOT_TIMEOUT).await {
         Ok(snapshot) => {
-            tracing::info!(group, node = %snapshot.node, bytes = snapshot.bytes, "copied for a backup");
+            tracing::info!(group, node = %snapshot.node, bytes = snapshot.bytes, "backup snapshot written");
             Ok(json_response(StatusCode::OK, &snapshot))
         }
         Err(error) => {
-            tracing::warn!(group, %error, "a copy for a backup was not made");
+            tracing::warn!(group, %error, "failed to write backup snapshot");
             Err(to_problem(error))
         }
     }
 }
 
-/// Reads a piece of a copy.
+/// Reads one chunk of a backup snapshot.
 pub(crate) async fn read_snapshot_chunk(
     admin: &dyn ClusterAdmin,
     ctx: &mut RequestContext,
     deadline: Instant,
 ) -> Result<HttpResponse, Problem> {
-    let ChunkRequest { snapshot: wait_for_snapshot, offset } =
-        ctx.json("Send {\"copy\": …, \"offset\": …} with a copy as it was answered.").await?;
+    let ChunkRequest { snapshot: wait_for_snapshot, offset } = ctx
+        .json(
+            "Send {\"copy\": …, \"offset\": …}, where `copy` is the response of POST \
+             /admin/v1/backup/copies.",
+        )
+        .await?;
     let chunk =
         admin.read_snapshot_chunk(wait_for_snapshot, offset, deadline).await.map_err(to_problem)?;
     Ok(binary_response(chunk))
 }
 
-/// Reads a piece of a blob.
+/// Reads one chunk of a blob.
 pub(crate) async fn read_blob_chunk(
     admin: &dyn ClusterAdmin,
     ctx: &mut RequestContext,
     deadline: Instant,
 ) -> Result<HttpResponse, Problem> {
     let chunk: BlobChunkRef = ctx
-        .json("Send {\"group\": 1, \"blob\": \"…\", \"piece\": 0} with a name from a copy.")
+        .json(
+            "Send {\"group\": 1, \"blob\": \"…\", \"piece\": 0}, where `blob` is a blob name \
+             from a snapshot.",
+        )
         .await?;
     Ok(binary_response(admin.read_blob_chunk(chunk, deadline).await.map_err(to_problem)?))
 }

@@ -1,5 +1,6 @@
-//! The authority that signs the cluster's nodes, where an operator has put it into the cluster's care: then each node
-//! renews its own certificate, long before that ends.
+//! Optional storage of the cluster CA inside the cluster.
+//!
+//! If an operator stores the CA, each node renews its own certificate well before it expires.
 
 use std::fmt;
 
@@ -15,13 +16,13 @@ use crate::deadline::deadline;
 
 pub(crate) const CLUSTER_CA: EntityKind = EntityKind(40);
 
-/// Signs nodes. Kept sealed, as all rows are.
+/// The CA that signs node certificates. Like all entity rows, it is encrypted at rest.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterCa {
-    /// Its certificate, PEM.
+    /// The CA certificate in PEM format.
     pub certificate: String,
-    /// The certificate's key, PEM.
+    /// The CA's private key in PEM format.
     pub key: String,
 }
 impl Row for ClusterCa {}
@@ -33,21 +34,21 @@ impl fmt::Debug for ClusterCa {
 }
 
 impl ClusterCa {
-    /// The entity that has it.
+    /// Returns the id of the entity that stores the CA.
     pub fn entity_id() -> EntityId {
-        EntityId::new(CLUSTER_CA, "nodes").expect("a word is a key")
+        EntityId::new(CLUSTER_CA, "nodes").expect("the constant is a valid entity key")
     }
 
-    /// What the cluster has in its care, in the rows of that entity.
+    /// Reads the stored CA, if any, in a transaction on [`ClusterCa::entity_id`].
     ///
     /// # Errors
-    /// As all reading of rows.
+    /// Returns a [`TxnError`] if the row cannot be read or decoded.
     pub fn load(txn: &mut Transaction<'_>) -> Result<Option<Self>, TxnError> {
         txn.get("")
     }
 }
 
-/// Takes it into the cluster's care, and out of it.
+/// Request handlers that store, delete and report on the cluster CA.
 pub(crate) struct CaStore(pub(crate) Entities);
 
 impl CaStore {
@@ -57,7 +58,8 @@ impl CaStore {
     }
 
     pub(crate) async fn store(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let hint = "Send {\"certificate\": PEM, \"key\": PEM}: `heliograph cluster certificates --keep` does.";
+        let hint = "Send {\"certificate\": PEM, \"key\": PEM}, or run `heliograph cluster certificates \
+             --keep`.";
         let ca: ClusterCa = ctx.json(hint).await?;
         self.put(Some(&ca)).await
     }

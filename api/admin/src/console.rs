@@ -1,10 +1,12 @@
-//! The console: the page at the operators' port that says whether the cluster is well, and what to do where it is not.
-//! Static files in the binary. It asks as `heliograph cluster` does, with the token that its reader gives it.
+//! The web console on the admin port, which shows cluster health and suggests fixes.
+//!
+//! The console is a set of static files embedded in the binary. It calls the same API as
+//! `heliograph cluster`, with a token that the user enters.
 
 use bytes::Bytes;
 use heliograph_server::{HttpResponse, Problem, RequestContext, codes, page_response};
 
-/// The browser loads, runs and asks this port alone.
+/// Restricts the console to scripts, resources and requests from its own origin.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -18,7 +20,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "verdict.js" "words.js"
 };
 
-/// The door's part that needs no token: there is nothing in it but what the program's source has.
+/// Serves the console's static files. They contain no secrets, so no token is required.
 pub(crate) struct Console;
 
 impl Console {

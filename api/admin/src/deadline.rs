@@ -1,13 +1,13 @@
-//! How long the cluster may take for what operators ask.
+//! The deadline for admin API requests.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// An election and a little.
+/// Request timeout, long enough to outlast a leader election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Until when a request that comes now may take.
+/// Returns the deadline for a request that starts now.
 pub(crate) fn deadline() -> Instant {
     Instant::now() + REQUEST_TIMEOUT
 }

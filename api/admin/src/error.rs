@@ -1,4 +1,4 @@
-//! What operators are told when the cluster refuses.
+//! Converts admin errors into HTTP problem responses.
 
 use heliograph_cluster_api::admin::AdminError;
 use heliograph_server::{FieldError, Problem, codes};

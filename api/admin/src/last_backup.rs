@@ -1,4 +1,6 @@
-//! When the cluster was last backed up, as who did it told: so that all nodes know, and somebody hears if it ends.
+//! Records the time of the last backup, as reported by the backup client.
+//!
+//! Every node exports the time as a metric, so an alert can fire when backups stop.
 
 use std::time::Duration;
 
@@ -14,34 +16,38 @@ use tokio::time::sleep;
 use crate::{deadline::deadline, metrics::LAST_BACKUP_TIME};
 
 pub(crate) const LAST_BACKUP: EntityKind = EntityKind(42);
-/// Between two questions to a cluster that does not answer.
+/// Delay before retrying a read when the cluster is unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A whole backup, where the next one will be put beside it.
+/// The last completed backup of a recurring series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BackupRow {
-    /// When it was begun, in milliseconds since the Unix epoch.
+    /// Start time of the backup, in milliseconds since the Unix epoch.
     #[serde(rename = "begun_ms")]
     started_ms: u64,
 }
 impl Row for BackupRow {}
 
 fn entity_id() -> EntityId {
-    EntityId::new(LAST_BACKUP, "last").expect("a word is a key")
+    EntityId::new(LAST_BACKUP, "last").expect("the constant is a valid entity key")
 }
 
 fn last_backup(txn: &mut Transaction<'_>) -> Result<Option<BackupRow>, TxnError> {
     txn.get("")
 }
 
-/// Hears of backups, and tells of the last one.
+/// Request handlers that record and return the last backup.
 pub(crate) struct LastBackupStore(pub(crate) Entities);
 
 impl LastBackupStore {
     pub(crate) async fn record(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let backup: BackupRow =
-            ctx.json("Send {\"begun_ms\": …}: `heliograph backup` does.").await?;
+        let backup: BackupRow = ctx
+            .json(
+                "Send {\"begun_ms\": …} with the start time of the backup. `heliograph backup` \
+                 does this automatically.",
+            )
+            .await?;
         let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
             txn.put("", &backup);
             Ok(())
@@ -56,7 +62,7 @@ impl LastBackupStore {
     }
 }
 
-/// Keeps the metric at what the cluster knows.
+/// Spawns a task that keeps the last-backup metric in sync with the stored value.
 pub(crate) fn spawn_metric_updater(context: &FrontendContext) {
     let entities = context.cluster.entities.clone();
     context.watch_entity(entity_id(), move || {

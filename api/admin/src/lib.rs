@@ -1,12 +1,13 @@
-//! The door for those who run the cluster: JSON over HTTP on a port of its own, with a token.
+//! The admin API: JSON over HTTP on a separate port, authenticated by a bearer token.
 //!
-//! - `door`: routes, and what all answers have in common.
-//! - `console`: a page for people, on the same port.
-//! - [`ClusterCa`]: signs nodes that renew their certificates.
-//! - `audit`: what was asked.
-//! - [`AdminToken`]: who may enter.
+//! - `routes`: routes, authentication and rate limits.
+//! - `console`: the web console, served on the same port.
+//! - `backup` and `last_backup`: backup endpoints and the time of the last backup.
+//! - `audit`: the audit log.
+//! - [`ClusterCa`]: the CA that nodes use to renew their certificates.
+//! - [`AdminToken`]: the token that operators authenticate with.
 //!
-//! The paths are in `docs/reference/admin-http.md`.
+//! The endpoints are documented in `docs/reference/admin-http.md`.
 
 mod audit;
 mod backup;

@@ -1,16 +1,17 @@
-//! What this crate measures.
+//! Metrics of the admin API.
 
 use heliograph_server::MetricSet;
 
-/// When the last backup of a series was begun, seconds since the Unix epoch.
+/// Start time of the last recurring backup, in seconds since the Unix epoch.
 pub(crate) const LAST_BACKUP_TIME: &str = "heliograph_admin_last_backup_time_seconds";
 
-/// Begun by the node, also where it has no port for operators.
+/// The admin API's metrics. The node registers them even if the admin port is disabled.
 pub const METRICS: MetricSet = MetricSet {
     counters: &[],
     gauges: &[(
         LAST_BACKUP_TIME,
-        "When the last backup of a series was begun, since the Unix epoch; 0 before the first",
+        "Start time of the last recurring backup in seconds since the Unix epoch, or 0 if there \
+         is none",
     )],
     histograms: &[],
     labels: &[],

@@ -1,4 +1,4 @@
-//! Routes of the operators' port.
+//! Routes and authentication of the admin API.
 
 use std::{str::FromStr, sync::Arc};
 
@@ -31,21 +31,22 @@ use crate::{
     last_backup::{self, LAST_BACKUP, LastBackupStore},
 };
 
-/// What one person with a dashboard and a script does not reach.
+/// Admin API rate limit, well above the needs of one operator with a dashboard and a script.
 const RATE: Rate = Rate { per_second: 20, burst: 60 };
 
-/// The door, before it is opened.
+/// The frontend that serves the admin API and the web console.
 #[derive(Debug)]
 pub struct AdminFrontend(AdminToken);
 
 impl AdminFrontend {
-    /// Lets in who has `token`.
+    /// Creates a frontend that accepts requests authenticated with `token`.
     pub fn new(token: AdminToken) -> Self {
         Self(token)
     }
 }
 
-/// Who receives what its entities are told: each node has them, also one without the door.
+/// Returns this crate's entity handlers. Every node must register them, even if the admin port is
+/// disabled.
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     [CLUSTER_CA, AUDIT, LAST_BACKUP]
         .map(|kind| Arc::new(NoopHandler(kind)) as Arc<dyn EntityHandler>)
@@ -141,21 +142,21 @@ impl Frontend for AdminFrontend {
     }
 }
 
-/// Who may ask.
+/// Rate limiter key that separates authenticated from unauthenticated requests.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Caller {
     Operator,
     Unauthenticated,
 }
 
-/// Answers the operators of one node.
+/// Shared state of the admin API handlers.
 struct AdminState {
     token: AdminToken,
     admin: Arc<dyn ClusterAdmin>,
     limiter: RateLimiter<Caller>,
 }
 
-/// The body of an invitation.
+/// Request body for inviting a node.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct InviteRequest {
@@ -164,7 +165,7 @@ struct InviteRequest {
     zone: String,
 }
 
-/// The body of a drain; may be left out.
+/// Optional request body for draining a node.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct DrainRequest {
@@ -172,14 +173,14 @@ struct DrainRequest {
     until: DrainUntil,
 }
 
-/// The body of a salvage request.
+/// Request body for salvaging a quarantined replica.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SalvageRequest {
     action: SalvageAction,
 }
 
-/// The body of a quota.
+/// Request body for setting a device's quota.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct QuotaRequest {
@@ -200,7 +201,7 @@ impl AdminState {
     async fn invite(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let node = node(ctx)?;
         let InviteRequest { address, zone } = ctx
-            .json("Send {\"address\": \"host:port\", \"zone\": \"…\"}; zone may be left out.")
+            .json("Send {\"address\": \"host:port\", \"zone\": \"…\"}. The zone is optional.")
             .await?;
         self.execute(AdminCommand::Invite { node, address, zone }).await
     }
@@ -210,7 +211,7 @@ impl AdminState {
     }
 
     async fn drain(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        const HINT: &str = "Send nothing, or {\"until\": …} with \"restart\" or \"undrain\".";
+        const HINT: &str = "Send an empty body, or {\"until\": …} with \"restart\" or \"undrain\".";
         let node = node(ctx)?;
         let DrainRequest { until } =
             if ctx.has_body() { ctx.json(HINT).await? } else { DrainRequest::default() };
@@ -263,7 +264,7 @@ impl AdminState {
             .resolve_dead_letters(message, resolution, deadline())
             .await
             .map_err(to_problem)?;
-        tracing::info!(action = ?resolution, count, "an operator decided about messages that were set aside");
+        tracing::info!(action = ?resolution, count, "operator resolved dead letters");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
     }
 
@@ -283,13 +284,13 @@ impl AdminState {
 
     async fn adjust_clock(&self, action: ClockAction) -> Result<HttpResponse, Problem> {
         let count = self.admin.adjust_clock(action, deadline()).await.map_err(to_problem)?;
-        tracing::info!(action = action.name(), count, "an operator adjusted the cluster's date");
+        tracing::info!(action = action.name(), count, "operator adjusted the cluster clock");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done", "count": count })))
     }
 
     async fn rebalance(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
         self.admin.rebalance(deadline()).await.map_err(to_problem)?;
-        tracing::info!(action = "rebalance", "an operator changed the cluster");
+        tracing::info!(action = "rebalance", "admin command accepted");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "begun" })))
     }
 
@@ -324,12 +325,12 @@ impl AdminState {
         backup::read_blob_chunk(self.admin.as_ref(), ctx, deadline()).await
     }
 
-    /// Each change leaves a line in the log: what, which node, what came of it.
+    /// Executes an admin command and logs its action, target node and outcome.
     async fn execute(&self, command: AdminCommand) -> Result<HttpResponse, Problem> {
         let (action, node) = (command.name(), command.node());
         match self.admin.execute(command, deadline()).await {
             Ok(outcome) => {
-                tracing::info!(action, node, "an operator changed the cluster");
+                tracing::info!(action, node, "admin command accepted");
                 let body = match outcome {
                     AdminOutcome::Token(token) => {
                         json!({ "outcome": "done", "token": token.expose() })
@@ -340,25 +341,30 @@ impl AdminState {
                 Ok(json_response(StatusCode::OK, &body))
             }
             Err(error) => {
-                tracing::info!(action, node, %error, "an operator's change was not made");
+                tracing::info!(action, node, %error, "admin command failed");
                 Err(to_problem(error))
             }
         }
     }
 
-    /// Refuses who does not have the token. Strangers have an allowance of their own, so that
-    /// guessing neither goes on for long nor keeps operators out.
+    /// Rejects requests without a valid admin token.
+    ///
+    /// Unauthenticated requests have a separate rate limit. This slows down token guessing without
+    /// locking out operators.
     fn authorize(&self, parts: &Parts) -> Result<(), Problem> {
         let now = Instant::now();
         let rejection = match heliograph_server::bearer_token(&parts.headers) {
             Ok(token) if self.token.verify(token.expose()) => {
                 return self.limiter.acquire(&Caller::Operator, RATE, now).check();
             }
-            Ok(_) => Problem::from(codes::TOKEN_INVALID)
-                .detail("Send the token of the node's `admin.token-file`."),
-            Err(problem) => {
-                problem.detail("Send `Authorization: Bearer` and the token of `admin.token-file`.")
-            }
+            Ok(_) => Problem::from(codes::TOKEN_INVALID).detail(
+                "The admin token is not valid. Send the token from the node's \
+                     `admin.token-file`.",
+            ),
+            Err(problem) => problem.detail(
+                "Send `Authorization: Bearer <TOKEN>` with the token from the node's \
+                     `admin.token-file`.",
+            ),
         };
         self.limiter.acquire(&Caller::Unauthenticated, RATE, now).check()?;
         let realm = HeaderValue::from_static("Bearer realm=\"heliograph-admin\"");
@@ -370,12 +376,15 @@ fn node(ctx: &RequestContext) -> Result<NodeNumber, Problem> {
     numeric_param(ctx, "node")
 }
 
-/// A number in the path, in its plain form: "+4" and "04" are none.
+/// Parses a numeric path parameter. Rejects non-canonical forms such as "+4" and "04".
 fn numeric_param<N: FromStr + ToString>(ctx: &RequestContext, name: &str) -> Result<N, Problem> {
     let text = ctx.path_param(name).unwrap_or_default();
     let number = text.parse().ok().filter(|number: &N| number.to_string() == text);
     let not_found = || {
-        Problem::from(codes::NOT_FOUND).detail("See docs/reference/admin-http.md for the paths.")
+        Problem::from(codes::NOT_FOUND).detail(
+            "The path contains an invalid number. See docs/reference/admin-http.md for valid \
+             paths.",
+        )
     };
     number.ok_or_else(not_found)
 }
@@ -407,6 +416,10 @@ mod tests {
         assert_eq!(authorize(Some(&secret)), Ok(()));
         let operator = (0..1_000).map(|_| authorize(Some(&secret)));
         assert!(operator.into_iter().any(|result| result == Err(codes::RATE_LIMITED)));
-        assert_eq!(authorize(Some("guess")), Err(codes::RATE_LIMITED), "still");
+        assert_eq!(
+            authorize(Some("guess")),
+            Err(codes::RATE_LIMITED),
+            "token guesses should still be rate limited"
+        );
     }
 }

@@ -1,29 +1,30 @@
-//! The operators' token: a secret out of a file, kept as its hash.
+//! The admin token, which is read from a file and kept in memory only as a hash.
 
 use std::fmt;
 
 use subtle::ConstantTimeEq as _;
 
-/// The least length of a token: 32 characters of hexadecimal digits are 128 bits.
+/// Minimum token length. 32 hexadecimal digits hold 128 bits.
 const MIN_TOKEN_CHARS: usize = 32;
-/// The greatest.
+/// Maximum token length.
 const MAX_TOKEN_CHARS: usize = 512;
 
-/// Why a text is no token.
+/// The reason that a string is not a valid admin token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminTokenError {
-    /// It is too short to be a secret, or too long.
+    /// The token is too short to be secure, or too long.
     #[error(
-        "an admin token has {MIN_TOKEN_CHARS} to {MAX_TOKEN_CHARS} characters; make one with `openssl rand -hex 32`"
+        "the admin token must have {MIN_TOKEN_CHARS} to {MAX_TOKEN_CHARS} characters; generate \
+         one with `openssl rand -hex 32`"
     )]
     InvalidLength,
-    /// It has characters that no header field carries.
-    #[error("an admin token is one line of printable ASCII without spaces")]
+    /// The token contains characters that cannot be sent in an HTTP header.
+    #[error("the admin token must be one line of printable ASCII without spaces")]
     InvalidCharacters,
 }
 
-/// The operators' token, of which only the hash is kept.
+/// The bearer token for the admin API. Only its hash is kept in memory.
 #[derive(Clone)]
 pub struct AdminToken(blake3::Hash);
 
@@ -34,10 +35,10 @@ impl fmt::Debug for AdminToken {
 }
 
 impl AdminToken {
-    /// Reads what a token file holds; white space around it does not count.
+    /// Parses the contents of a token file, ignoring surrounding whitespace.
     ///
     /// # Errors
-    /// When that is no token.
+    /// Returns an [`AdminTokenError`] if the token has an invalid length or invalid characters.
     pub fn from_text(text: &str) -> Result<Self, AdminTokenError> {
         let text = text.trim();
         if !(MIN_TOKEN_CHARS..=MAX_TOKEN_CHARS).contains(&text.len()) {
@@ -49,7 +50,7 @@ impl AdminToken {
         Ok(Self(blake3::hash(text.as_bytes())))
     }
 
-    /// Whether `offered` is it; takes as long for a near miss as for any other.
+    /// Returns `true` if `candidate` matches the token. The comparison takes constant time.
     pub(crate) fn verify(&self, candidate: &str) -> bool {
         blake3::hash(candidate.as_bytes()).as_bytes().ct_eq(self.0.as_bytes()).into()
     }
