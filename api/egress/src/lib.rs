@@ -1,6 +1,9 @@
-//! Requests that a node sends out: push services, billing, webhooks, issuers of keys. Some addresses are named by
-//! strangers, who could have a node call anything that it reaches: what [`EgressPolicy`] allows is connected to, under the
-//! address that was looked at, and no redirect is followed.
+//! Outbound HTTP client with protection against server-side request forgery (SSRF).
+//!
+//! Nodes use it to call push services, billing servers, webhooks and token issuers. Some URLs come
+//! from untrusted users, who could otherwise make a node call internal services. The client
+//! connects only to the resolved addresses that [`EgressPolicy`] has checked, and it never follows
+//! redirects.
 
 mod policy;
 
@@ -19,47 +22,51 @@ use tokio::sync::Semaphore;
 
 pub use policy::EgressPolicy;
 
-/// How long a connection may take to open.
+/// Maximum time to wait for a TCP connection to open.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Calls of a node at a time where strangers may have named the address: hundreds a second, where endpoints answer.
-/// Those that hang have each other wait …
+/// Maximum concurrent requests per node to URLs from untrusted users. This allows hundreds of
+/// requests per second to responsive endpoints. Hanging endpoints delay only other untrusted
+/// requests.
 const MAX_UNTRUSTED_REQUESTS: usize = 64;
 static UNTRUSTED_PERMITS: Semaphore = Semaphore::const_new(MAX_UNTRUSTED_REQUESTS);
-/// … and not what the operator needs, such as the server where plans are paid.
+/// Maximum concurrent requests per node to services that the operator depends on, such as the
+/// billing server. Untrusted requests cannot use these permits.
 const MAX_TRUSTED_REQUESTS: usize = 8;
 static TRUSTED_PERMITS: Semaphore = Semaphore::const_new(MAX_TRUSTED_REQUESTS);
 
-/// How many sockets the calls of a node have open at most: one each, and a look-up that nobody waits for any more.
+/// Returns the maximum number of sockets that outbound requests can hold. Each request counts
+/// twice: its connection, and a DNS lookup that may outlive the request.
 pub const fn max_file_descriptors() -> usize {
     2 * (MAX_UNTRUSTED_REQUESTS + MAX_TRUSTED_REQUESTS)
 }
 
-/// Why there is no answer.
+/// The reason that an outbound request got no response.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
-    /// It must not be called: nothing was sent.
-    #[error("this address must not be called")]
+    /// The egress policy forbids the URL. Nothing was sent.
+    #[error("the egress policy does not allow this address")]
     Forbidden,
-    /// It cannot be reached, says nonsense, or too much.
-    #[error("it cannot be reached ({0})")]
+    /// The server is unreachable, or its response is malformed or too large.
+    #[error("request failed ({0})")]
     Transport(String),
-    /// It took too long: what was asked for may be done.
-    #[error("it did not answer in time")]
+    /// The request timed out. The server may have processed it.
+    #[error("request timed out")]
     Timeout,
 }
 
-/// How much an answer may take.
+/// Time and size limits for one outbound request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimits {
-    /// Until the last byte has come, its turn included.
+    /// Maximum time until the last byte of the response, including the wait for a concurrency
+    /// permit.
     pub timeout: Duration,
-    /// Bytes of its body.
+    /// Maximum size of the response body, in bytes.
     pub max_body_bytes: usize,
 }
 
-/// Sends requests out. Cloning shares it.
+/// HTTP client that enforces an [`EgressPolicy`]. Clones share the underlying client.
 #[derive(Clone)]
 pub struct EgressClient {
     client: Client<HttpsConnector<HttpConnector<EgressPolicy>>, Full<Bytes>>,
@@ -74,44 +81,48 @@ impl fmt::Debug for EgressClient {
 }
 
 impl EgressClient {
-    /// One that calls where it `may`. Certificates are those that browsers take.
+    /// Creates a client that enforces `policy` and trusts the public web root certificates.
     pub fn new(policy: EgressPolicy) -> Self {
         let mut roots = RootCertStore::empty();
         roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
         let tls = rustls::ClientConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()
-            .expect("ring speaks TLS")
+            .expect("the ring provider supports the default TLS versions")
             .with_root_certificates(roots)
             .with_no_client_auth();
         let mut http = HttpConnector::new_with_resolver(policy.clone());
         http.enforce_http(false);
         http.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        // One socket at a time.
+        // Disable Happy Eyeballs so that a request holds only one socket at a time.
         http.set_happy_eyeballs_timeout(None);
         let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
         let connector = https.enable_http1().wrap_connector(http);
-        // Whoever names hosts could collect connections that stay open.
+        // Disable pooling, or an attacker who supplies many hosts could accumulate idle
+        // connections.
         let client =
             Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector);
         let permits = if policy.is_trusted { &TRUSTED_PERMITS } else { &UNTRUSTED_PERMITS };
         Self { client, policy, permits }
     }
 
-    /// The same for what the operator needs: no address that strangers name has it wait.
+    /// Switches the client to the concurrency pool for the operator's services, so that untrusted
+    /// requests cannot delay it.
     #[must_use]
     pub fn with_trusted_permits(self) -> Self {
         Self { permits: &TRUSTED_PERMITS, ..self }
     }
 
-    /// Whether it may call there, as far as it can be seen without asking for the name.
+    /// Returns `true` if the policy allows the URI, as far as can be checked without a DNS lookup.
     pub fn is_allowed(&self, uri: &Uri) -> bool {
         self.policy.allows_uri(uri)
     }
 
-    /// Sends a request, once. While as many are under way as a node may have it waits for its turn.
+    /// Sends a request without retries. Waits for a permit if the node is at its concurrency limit.
     ///
     /// # Errors
-    /// See [`RequestError`].
+    /// Returns [`RequestError::Forbidden`] if the policy rejects the URI, in which case nothing was
+    /// sent. After [`RequestError::Transport`] or [`RequestError::Timeout`], the server may have
+    /// processed the request.
     pub async fn send(
         &self,
         request: Request<Full<Bytes>>,
@@ -121,7 +132,7 @@ impl EgressClient {
             return Err(RequestError::Forbidden);
         }
         let exchange = tokio::time::timeout(limits.timeout, async {
-            let _permit = self.permits.acquire().await.expect("never closed");
+            let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
             let response = self.client.request(request).await;
             let response = response.map_err(|error| RequestError::Transport(error.to_string()))?;
             let (head, body) = response.into_parts();
@@ -157,15 +168,17 @@ mod tests {
             hanging.push(endpoint.accept().await.unwrap());
         }
         let next = || timeout(Duration::from_millis(50), endpoint.accept());
-        assert!(next().await.is_err(), "the others wait");
+        assert!(next().await.is_err(), "requests over the concurrency limit should wait");
         let short_limits = RequestLimits { timeout: Duration::from_millis(10), ..limits };
         let result =
             untrusted.send(Request::get(&url).body(Full::default()).unwrap(), short_limits);
-        let result = timeout(Duration::from_secs(10), result).await.expect("nobody waits longer");
+        let result = timeout(Duration::from_secs(10), result)
+            .await
+            .expect("the timeout should include the wait for a permit");
         assert!(matches!(result, Err(RequestError::Timeout)));
         requests.spawn(send(trusted));
-        endpoint.accept().await.expect("the operator's own server is called");
+        endpoint.accept().await.expect("the trusted request should connect");
         drop(hanging);
-        endpoint.accept().await.expect("it is their turn");
+        endpoint.accept().await.expect("a waiting request should connect once a permit is free");
     }
 }

@@ -1,4 +1,4 @@
-//! Which addresses are called: what the Internet reaches, too, and what an operator allows.
+//! The egress policy, which allows public IP addresses and an operator's allowlist.
 
 use std::{
     future::Future,
@@ -13,14 +13,15 @@ use http::Uri;
 use hyper_util::client::legacy::connect::dns::Name;
 use tower_service::Service;
 
-/// Tells whether an address may be called that is not of the Internet.
+/// Predicate that returns `true` for non-public addresses that may be called.
 type AllowlistFn = dyn Fn(IpAddr) -> bool + Send + Sync;
 
-/// Which addresses are called: resolves names, and leaves out what must not be.
+/// Decides which addresses a node may call. Also acts as a DNS resolver that omits forbidden
+/// addresses.
 #[derive(Clone)]
 pub struct EgressPolicy {
     allowlist: Arc<AllowlistFn>,
-    /// Whether an operator names all hosts.
+    /// Whether all URLs come from the operator and not from untrusted users.
     pub(crate) is_trusted: bool,
 }
 
@@ -31,12 +32,13 @@ impl std::fmt::Debug for EgressPolicy {
 }
 
 impl EgressPolicy {
-    /// Those of the Internet, and what `allowed` says.
+    /// Creates a policy that allows public addresses and any address that `allowlist` accepts.
     pub fn new(allowlist: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> Self {
         Self { allowlist: Arc::new(allowlist), is_trusted: false }
     }
 
-    /// Whatever is named, also without TLS: for addresses of the operator's own.
+    /// Creates a policy that allows every address, even without TLS. Use it only for URLs that the
+    /// operator configured.
     pub fn allow_all() -> Self {
         Self { allowlist: Arc::new(|_| true), is_trusted: true }
     }
@@ -45,8 +47,10 @@ impl EgressPolicy {
         is_public(address.to_canonical()) || (self.allowlist)(address)
     }
 
-    /// Whether this may be connected to, as far as it can be seen: addresses in it are not resolved, and plain text is
-    /// for networks of one's own.
+    /// Returns `true` if the URI passes the checks that need no DNS lookup.
+    ///
+    /// IP literals are checked here because they bypass the resolver. Plain HTTP requires an
+    /// allowlisted address or a trusted policy.
     pub(crate) fn allows_uri(&self, uri: &Uri) -> bool {
         let host = uri.host().unwrap_or_default();
         match host.trim_matches(['[', ']']).parse::<IpAddr>() {
@@ -57,7 +61,7 @@ impl EgressPolicy {
     }
 }
 
-/// Whether it is an address of the Internet: RFC 6890 lists those that are not.
+/// Returns `true` if the address is globally routable. RFC 6890 lists the ranges that are not.
 fn is_public(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => {
@@ -74,7 +78,8 @@ fn is_public(address: IpAddr) -> bool {
                 || (a, b, c) == (192, 0, 0)
                 || (a, b & 0xfe) == (198, 18))
         }
-        // Global unicast alone, without what embeds IPv4 or is for documents.
+        // Allow only global unicast, excluding ranges that embed IPv4 or are reserved for
+        // documentation.
         IpAddr::V6(address) => {
             let [a, b, ..] = address.segments();
             a & 0xe000 == 0x2000 && a != 0x2002 && !(a == 0x2001 && (b < 0x200 || b == 0xdb8))
@@ -98,7 +103,7 @@ impl Service<Name> for EgressPolicy {
             let permitted: Vec<_> =
                 resolved.filter(|resolved| policy.allows_address(resolved.ip())).collect();
             if permitted.is_empty() {
-                let text = "the name leads to no address that may be called";
+                let text = "the host name resolves to no address that the egress policy allows";
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
             }
             Ok(permitted.into_iter())
