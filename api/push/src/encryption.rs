@@ -1,4 +1,4 @@
-//! What is sent, sealed for one device: RFC 8291, in the coding `aes128gcm` of RFC 8188.
+//! Web Push payload encryption (RFC 8291) with the `aes128gcm` content coding (RFC 8188).
 
 use ring::{
     aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey},
@@ -7,14 +7,15 @@ use ring::{
     rand::{SecureRandom, SystemRandom},
 };
 
-/// Bytes of a P-256 public key: an uncompressed point.
+/// Size of a P-256 public key as an uncompressed point, in bytes.
 pub(crate) const PUBLIC_KEY_BYTES: usize = 65;
-/// The size of a record; what is sent is one of them.
+/// Record size declared in the header. A payload always fits in one record.
 const RECORD_BYTES: u32 = 4096;
-/// What ends the last record.
+/// Padding delimiter that marks the last record.
 const LAST_RECORD_DELIMITER: u8 = 2;
 
-/// Seals `plain` for the device with this public key and secret; `None` where its key is none.
+/// Encrypts `plaintext` for the device with the given public key and authentication secret. Returns
+/// `None` if the public key is invalid.
 pub(crate) fn encrypt(
     plaintext: &[u8],
     ua_public: &[u8],
@@ -33,7 +34,7 @@ pub(crate) fn encrypt(
 
 fn hmac(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
     let tag = sign(&Key::new(HMAC_SHA256, key), &parts.concat());
-    tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
+    tag.as_ref().try_into().expect("a SHA-256 tag has 32 bytes")
 }
 
 fn encrypt_with(
@@ -43,19 +44,20 @@ fn encrypt_with(
     auth_secret: &[u8],
     salt: [u8; 16],
 ) -> Vec<u8> {
-    // RFC 8291 section 3.4; none of it is longer than one block of the hash.
+    // Key derivation from RFC 8291, section 3.4. Every output fits in one HKDF block.
     let ikm =
         hmac(&hmac(auth_secret, &[ecdh_secret]), &[b"WebPush: info\0", ua_public, as_public, &[1]]);
     let prk = hmac(&salt, &[&ikm]);
     let key = hmac(&prk, &[b"Content-Encoding: aes128gcm\0\x01"]);
     let nonce = hmac(&prk, &[b"Content-Encoding: nonce\0\x01"]);
-    let key = UnboundKey::new(&AES_128_GCM, &key[..16]).expect("16 bytes are a key");
-    let nonce = Nonce::try_assume_unique_for_key(&nonce[..12]).expect("12 bytes are a nonce");
+    let key = UnboundKey::new(&AES_128_GCM, &key[..16]).expect("an AES-128 key has 16 bytes");
+    let nonce =
+        Nonce::try_assume_unique_for_key(&nonce[..12]).expect("an AES-GCM nonce has 12 bytes");
     let mut record = [plaintext, &[LAST_RECORD_DELIMITER]].concat();
     LessSafeKey::new(key)
         .seal_in_place_append_tag(nonce, Aad::empty(), &mut record)
-        .expect("one byte is not too long");
-    let length = [u8::try_from(as_public.len()).expect("a point has 65 bytes")];
+        .expect("the payload is far below the AES-GCM size limit");
+    let length = [u8::try_from(as_public.len()).expect("a P-256 public key has 65 bytes")];
     [&salt[..], &RECORD_BYTES.to_be_bytes(), &length, as_public, &record].concat()
 }
 
@@ -71,7 +73,7 @@ mod tests {
 
     #[test]
     fn matches_rfc_8291_test_vector() {
-        // RFC 8291 appendix A.
+        // The test vector comes from RFC 8291, appendix A.
         let ua_public = decode(
             "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4",
         );

@@ -1,9 +1,12 @@
-//! Wakes phones that sleep: by Web Push (RFC 8030), which browsers and iPhones have, and UnifiedPush, which is the same
-//! for phones without Google. Whoever carries it learns that a device has something, and nothing else: what is sent is
-//! one constant byte, sealed for the device (RFC 8291), from a server that shows who it is (RFC 8292).
+//! Push notifications that wake sleeping phones.
 //!
-//! A well-kept crate does the same (`web-push-native`), and brings 160 others; what it adds to `ring` is the two small
-//! files here.
+//! This crate implements Web Push (RFC 8030), which browsers and iPhones support. UnifiedPush uses
+//! the same protocol for phones without Google services. The push service learns only that a device
+//! has something waiting. The payload is one constant byte, encrypted for the device (RFC 8291),
+//! and the server identifies itself with VAPID (RFC 8292).
+//!
+//! The `web-push-native` crate does the same, but adds 160 dependencies. Two small modules on top
+//! of `ring` replace it.
 
 mod encryption;
 mod vapid;
@@ -19,29 +22,31 @@ use serde::{Deserialize, Serialize};
 pub use heliograph_egress::{EgressClient, EgressPolicy};
 pub use vapid::{VAPID_KEY, VapidKey};
 
-/// How long a push service may keep the call for a phone that is away: a day. The message waits longer.
+/// Seconds that a push service may keep a notification for an offline phone (1 day). The message
+/// itself stays in the mailbox for longer.
 const TTL: &str = "86400";
-/// What a push service may take. What it says beside its status is for people.
+/// Limits for a request to a push service. Only the response status is used.
 const REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 64 * 1024 };
-/// What is sent: that there is something.
+/// The constant notification payload, which only signals that something is waiting.
 const PAYLOAD: &[u8] = b"1";
-/// The longest endpoint.
+/// Maximum length of an endpoint URL, in bytes.
 const MAX_ENDPOINT_BYTES: usize = 2048;
 
-/// How a device is called: what its browser or distributor gave it.
+/// A device's push subscription, as issued by its browser or UnifiedPush distributor.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushSubscription {
-    /// The push service's address for it. Whoever has it can call the device.
+    /// The device's URL at the push service. It is a secret, because it allows notifying the
+    /// device.
     endpoint: String,
-    /// Its P-256 public key, an uncompressed point (65 bytes).
+    /// The device's P-256 public key as an uncompressed point (65 bytes).
     key: Vec<u8>,
-    /// Its authentication secret (16 bytes).
+    /// The device's authentication secret (16 bytes).
     secret: Vec<u8>,
 }
 
 impl PushSubscription {
-    /// The push service's address for it, for nobody but the device itself.
+    /// Returns the endpoint URL. The URL is a secret and must be shown only to the device itself.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
@@ -53,25 +58,26 @@ impl fmt::Debug for PushSubscription {
     }
 }
 
-/// What is wrong with a [`PushSubscription`].
+/// The field that makes a [`PushSubscription`] invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidSubscription {
-    /// The endpoint.
-    #[error("must be the https:// address that the push service gave")]
+    /// The endpoint is not an HTTP or HTTPS URL, or is too long.
+    #[error("must be the https:// URL issued by the push service")]
     Endpoint,
-    /// The key.
+    /// The key is not a Base64-encoded, uncompressed P-256 point.
     #[error("must be the subscription's P-256 public key: 65 bytes in Base64")]
     Key,
-    /// The secret.
+    /// The secret is not 16 Base64-encoded bytes.
     #[error("must be the subscription's secret: 16 bytes in Base64")]
     Secret,
 }
 
 impl PushSubscription {
-    /// As a browser's `PushSubscription` names it; key and secret in Base64 of either alphabet.
+    /// Parses the fields of a browser's `PushSubscription`. The key and secret may use standard or
+    /// URL-safe Base64.
     ///
     /// # Errors
-    /// With the first that cannot be.
+    /// Returns an [`InvalidSubscription`] for the first invalid field.
     pub fn new(endpoint: &str, key: &str, secret: &str) -> Result<Self, InvalidSubscription> {
         let uri: Uri = endpoint.parse().map_err(|_| InvalidSubscription::Endpoint)?;
         let is_http = matches!(uri.scheme_str(), Some("https" | "http")) && uri.host().is_some();
@@ -91,41 +97,46 @@ impl PushSubscription {
     }
 }
 
-/// Why a device was not called.
+/// The reason that a push notification was not sent.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PushError {
-    /// The device does not want to be called there any more: forget the target.
-    #[error("the subscription has ended")]
+    /// The subscription is no longer valid. The caller should delete it.
+    #[error("the push subscription is no longer valid")]
     Gone,
-    /// The push service is busy or away: try again later.
-    #[error("the push service does not take it now ({0})")]
+    /// The push service is overloaded or unreachable. The caller should retry later.
+    #[error("the push service is temporarily unavailable ({0})")]
     Unavailable(String),
-    /// It never will.
-    #[error("the push service refuses it ({0})")]
+    /// The notification was rejected permanently. A retry will not help.
+    #[error("the push service rejected the notification ({0})")]
     Rejected(StatusCode),
 }
 
-/// Calls devices.
+/// Sends Web Push notifications to devices.
 #[derive(Clone, Debug)]
 pub struct PushClient(EgressClient);
 
 impl PushClient {
-    /// One that calls push services where `outgoing` may.
+    /// Creates a client that sends its requests through `egress`.
     pub fn new(egress: EgressClient) -> Self {
         Self(egress)
     }
 
-    /// Whether it may call there, as far as it can be seen without asking for the name.
+    /// Returns `true` if the egress policy allows the endpoint, as far as can be checked without a
+    /// DNS lookup.
     pub fn is_allowed(&self, subscription: &PushSubscription) -> bool {
         subscription.endpoint.parse().is_ok_and(|uri| self.0.is_allowed(&uri))
     }
 
-    /// Calls a device. `now` is in seconds since the Unix epoch, `contact` a `mailto:` or `https:` address at which the
-    /// push service reaches who runs this; some (Apple's) call nobody without.
+    /// Sends a wake-up notification to a device.
+    ///
+    /// `now` is in seconds since the Unix epoch. `contact` is the operator's `mailto:` or `https:`
+    /// URL. Some push services, such as Apple's, require it.
     ///
     /// # Errors
-    /// See [`PushError`].
+    /// Returns [`PushError::Gone`] if the subscription is no longer valid,
+    /// [`PushError::Unavailable`] for temporary failures, and [`PushError::Rejected`] for permanent
+    /// ones.
     pub async fn send(
         &self,
         subscription: &PushSubscription,
@@ -143,7 +154,7 @@ impl PushClient {
         let payload = payload.ok_or(PushError::Gone)?;
         let authorization = vapid_key.authorization_header(&uri, contact, now);
         let authorization =
-            HeaderValue::from_str(&authorization).expect("Base64 is a header value");
+            HeaderValue::from_str(&authorization).expect("Base64 is a valid header value");
         let request = Request::builder()
             .method(Method::POST)
             .uri(uri)
@@ -152,10 +163,11 @@ impl PushClient {
             .header(header::CONTENT_TYPE, "application/octet-stream")
             .header("ttl", TTL)
             .header("urgency", "high")
-            // A phone that was away is called once.
+            // Notifications with the same topic replace each other, so an offline phone gets only
+            // one.
             .header("topic", "waiting")
             .body(Full::from(payload))
-            .expect("all parts were checked");
+            .expect("all parts of the request were validated");
         match self.0.send(request, REQUEST_LIMITS).await {
             Err(RequestError::Forbidden) => Err(PushError::Rejected(StatusCode::FORBIDDEN)),
             Err(error) => Err(PushError::Unavailable(error.to_string())),

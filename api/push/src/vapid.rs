@@ -1,4 +1,4 @@
-//! Who calls: the key by which a push service knows a server again (VAPID, RFC 8292).
+//! VAPID (RFC 8292): the key and tokens that identify this server to push services.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use heliograph_cluster_api::entities::{
@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
 
-/// By what push services know a cluster: one key for all nodes and all that is pushed, since a browser subscribes with
-/// one.
+/// Entity kind that stores the cluster's VAPID key. All nodes and frontends share one key, because
+/// a browser subscription is bound to a single key.
 pub const VAPID_KEY: EntityKind = EntityKind(10);
-/// How long a token counts; a day at most is allowed.
+/// Lifetime of a VAPID token. RFC 8292 allows at most 24 hours.
 const TOKEN_TTL_SECS: u64 = 12 * 60 * 60;
 
-/// A server's key pair, P-256.
+/// The P-256 key pair that identifies the cluster to push services.
 pub struct VapidKey(EcdsaKeyPair);
 
 impl std::fmt::Debug for VapidKey {
@@ -28,21 +28,23 @@ impl std::fmt::Debug for VapidKey {
     }
 }
 
-/// The row of the key: PKCS#8.
+/// The stored VAPID private key in PKCS #8 format.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct KeyRow(#[serde(with = "serde_bytes")] Vec<u8>);
 impl Row for KeyRow {}
 
 impl VapidKey {
-    /// That of the cluster, which the first node that needs it draws.
+    /// Loads the cluster's VAPID key, and generates it on first use.
     ///
     /// # Errors
-    /// As all reads of entities.
+    /// Fails if the cluster is unavailable until `deadline` or the stored key is malformed. A retry
+    /// is safe.
     pub async fn load_or_generate(
         entities: &Entities,
         deadline: Instant,
     ) -> Result<Self, ChangeError<TxnError>> {
-        let entity = EntityId::new(VAPID_KEY, "gateway").expect("it is short");
+        let entity =
+            EntityId::new(VAPID_KEY, "gateway").expect("the constant is a valid entity key");
         let KeyRow(pkcs8) = entities.get_or_init(&entity, deadline, KeyRow::generate).await?;
         Self::from_pkcs8(&pkcs8).ok_or(ChangeError::Failed(EntityError::from(TxnError::Malformed)))
     }
@@ -52,12 +54,13 @@ impl VapidKey {
         EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &rng).ok().map(Self)
     }
 
-    /// What clients subscribe with: the public key, an uncompressed point in Base64 for URLs (`applicationServerKey`).
+    /// Returns the public key that clients subscribe with (`applicationServerKey`), as an
+    /// uncompressed point in URL-safe Base64.
     pub fn public_key(&self) -> String {
         URL_SAFE_NO_PAD.encode(self.0.public_key())
     }
 
-    /// The `Authorization` of a call.
+    /// Returns the `Authorization` header value for a request to `endpoint`.
     pub(crate) fn authorization_header(
         &self,
         endpoint: &Uri,
@@ -73,7 +76,7 @@ impl VapidKey {
         let header = URL_SAFE_NO_PAD.encode(r#"{"typ":"JWT","alg":"ES256"}"#);
         let signing_input = format!("{header}.{}", URL_SAFE_NO_PAD.encode(claims.to_string()));
         let signature = self.0.sign(&SystemRandom::new(), signing_input.as_bytes());
-        let signature = signature.expect("the operating system has randomness");
+        let signature = signature.expect("the operating system provides random bytes");
         let signature = URL_SAFE_NO_PAD.encode(signature);
         format!("vapid t={signing_input}.{signature}, k={}", self.public_key())
     }
@@ -83,7 +86,7 @@ impl KeyRow {
     fn generate() -> Self {
         let rng = SystemRandom::new();
         let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &rng);
-        Self(key.expect("the operating system has randomness").as_ref().to_vec())
+        Self(key.expect("the operating system provides random bytes").as_ref().to_vec())
     }
 }
 
