@@ -1,6 +1,9 @@
-//! The page at a node's address: what this is, whether it is well, where to point a phone, and two phones in the
-//! browser that talk over two nodes. Where the relay reaches radios, a second page writes to them. Static files in the
-//! binary; no build step, nothing from elsewhere.
+//! The web app served at a node's root URL.
+//!
+//! The home page describes the relay, shows its health and explains how to connect a phone. It also
+//! runs a demo in which two simulated phones talk through two nodes. If the mesh frontend is
+//! enabled, a second page sends messages to radios. All files are embedded in the binary, with no
+//! build step and no third-party resources.
 
 mod localization;
 mod operator;
@@ -18,17 +21,18 @@ use qrcodegen::{QrCode, QrCodeEcc};
 use self::localization::LocalizedPage;
 pub use self::operator::{OperatorInfo, OperatorInfoError};
 
-/// Browsers load and run what is ours alone; the phones speak to other nodes of the cluster.
+/// Allows only same-origin scripts and resources. `connect-src` is open because the demo phones
+/// connect to other nodes.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; \
                       connect-src *; manifest-src 'self'; worker-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
-/// Where of that images may come from: a map's from elsewhere, too.
+/// The image directive of the policy. The map's tile server is appended to it.
 const IMG_SRC_DIRECTIVE: &str = "img-src 'self' blob:";
-/// The longest text of a code: an address with an invitation takes a hundred. One of 512 takes strangers nothing
-/// and a processor milliseconds.
+/// Maximum length of a QR code's text. An invitation URL takes about 100 bytes. Encoding 512 bytes
+/// would give any anonymous request milliseconds of CPU time.
 const MAX_QR_TEXT_BYTES: usize = 200;
 
-/// Name, type and content of what is the same for all readers. A browser keeps them all.
+/// Name, content type and content of the language-independent assets. Browsers cache all of them.
 const ASSETS: &[Asset] = &[
     ("style.css", "text/css; charset=utf-8", include_bytes!("../files/style.css")),
     ("main.js", JAVASCRIPT, include_bytes!("../files/main.js")),
@@ -42,10 +46,10 @@ const ASSETS: &[Asset] = &[
     ("icon.svg", "image/svg+xml", include_bytes!("../files/icon.svg")),
     ("icon-192.png", "image/png", include_bytes!("../files/icon-192.png")),
     ("icon-512.png", "image/png", include_bytes!("../files/icon-512.png")),
-    // Without round corners: phones cut their own.
+    // This icon has square corners, because phones apply their own mask.
     ("icon-full.png", "image/png", include_bytes!("../files/icon-full.png")),
 ];
-/// What the messaging page has beyond them.
+/// Additional assets of the messaging page.
 const MESSAGING_ASSETS: &[Asset] = &[
     (
         "messages/style.css",
@@ -64,7 +68,7 @@ const MESSAGING_ASSETS: &[Asset] = &[
     ("messages/store.js", JAVASCRIPT, include_bytes!("../files/messages/store.js")),
     ("messages/talk.js", JAVASCRIPT, include_bytes!("../files/messages/talk.js")),
     ("messages/words.js", JAVASCRIPT, include_bytes!("../files/messages/words.js")),
-    // The English list of BIP 39, as the crate `bip39` has it (CC0).
+    // The English BIP 39 word list, taken from the `bip39` crate (CC0).
     (
         "messages/words.txt",
         "text/plain; charset=utf-8",
@@ -74,12 +78,12 @@ const MESSAGING_ASSETS: &[Asset] = &[
 type Asset = (&'static str, &'static str, &'static [u8]);
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The door.
+/// The frontend that serves the web app.
 #[derive(Debug)]
 pub struct WebFrontend {
     pages: Vec<LocalizedPage>,
     mesh_enabled: bool,
-    /// [`CONTENT_SECURITY_POLICY`] with the server that has the map's tiles.
+    /// [`CONTENT_SECURITY_POLICY`] extended with the map's tile server.
     map_csp: HeaderValue,
 }
 
@@ -94,7 +98,8 @@ impl Frontend for WebFrontend {
         routes
             .get("/", "page", &page, Self::index)
             .get("/invited/{invite}", "page", &page, Self::redirect_invitation)
-            // Here, since it answers for the whole page: browsers let it do so for what lies beside it.
+            // The service worker is served at the root, because its scope is limited to its own
+            // directory.
             .get("/worker.js", "page_worker", &page, Self::service_worker)
             .get("/page/manifest.json", "page_manifest", &page, Self::manifest)
             .get("/page/code.svg", "page_code", &page, Self::qr_code)
@@ -106,23 +111,26 @@ impl Frontend for WebFrontend {
 }
 
 impl WebFrontend {
-    /// The page of this operator, with the one that writes to radios where the relay reaches them.
+    /// Renders the web app in all languages. Includes the messaging page if `mesh_enabled` is set.
     ///
     /// # Errors
-    /// When nobody is reached at the operator's contact, or no map can be where its tiles are to be.
+    /// Returns an [`OperatorInfoError`] if the operator's contact or map tile URL is invalid.
     pub fn new(operator: &OperatorInfo, mesh_enabled: bool) -> Result<Self, OperatorInfoError> {
         let pages = LocalizedPage::render_all(operator, mesh_enabled)?;
         let server = operator.tile_origin()?.unwrap_or_default();
         let policy = CONTENT_SECURITY_POLICY
             .replace(IMG_SRC_DIRECTIVE, &format!("{IMG_SRC_DIRECTIVE} {server}"));
-        let map_csp = HeaderValue::try_from(policy).expect("a server's name is ASCII");
+        let map_csp = HeaderValue::try_from(policy).expect("the tile server's host name is ASCII");
         Ok(Self { pages, mesh_enabled, map_csp })
     }
 
     fn localized_page(&self, ctx: &RequestContext) -> &LocalizedPage {
         let languages: Vec<_> = self.pages.iter().map(|page| page.language).collect();
         let language = ctx.preferred_language(&languages);
-        self.pages.iter().find(|page| page.language == language).expect("it is one of them")
+        self.pages
+            .iter()
+            .find(|page| page.language == language)
+            .expect("the language was chosen from these pages")
     }
 
     async fn index(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
@@ -144,14 +152,17 @@ impl WebFrontend {
         Ok(asset_response(JAVASCRIPT, self.localized_page(ctx).service_worker.clone()))
     }
 
-    /// Somebody has opened an invitation in a browser: its token goes behind the `#`, which is sent to nobody.
+    /// Redirects an invitation link to the home page. The token moves into the URL fragment, which
+    /// browsers never send to a server.
     async fn redirect_invitation(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let token = ctx.path_param("invite").unwrap_or_default();
         let token: String = form_urlencoded::byte_serialize(token.as_bytes()).collect();
         let mut response = asset_response("text/plain; charset=utf-8", Bytes::new());
         *response.status_mut() = StatusCode::SEE_OTHER;
         let location = HeaderValue::try_from(format!("../#invited={token}"));
-        response.headers_mut().insert(header::LOCATION, location.expect("encoded text is ASCII"));
+        response
+            .headers_mut()
+            .insert(header::LOCATION, location.expect("percent-encoded text is ASCII"));
         Ok(response)
     }
 
@@ -162,7 +173,7 @@ impl WebFrontend {
         Ok(asset_response(content_type, Bytes::from_static(content)))
     }
 
-    /// `text` of the query as a QR code.
+    /// Renders the `text` query parameter as a QR code in SVG format.
     async fn qr_code(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let text = ctx.query_param("text");
         let text = text.filter(|text| text.len() <= MAX_QR_TEXT_BYTES).ok_or(codes::BAD_REQUEST)?;
@@ -172,12 +183,12 @@ impl WebFrontend {
     }
 }
 
-/// All that browsers fetch beside the pages.
+/// Returns all static assets for the enabled pages.
 fn assets(mesh_enabled: bool) -> impl Iterator<Item = &'static Asset> {
     ASSETS.iter().chain(MESSAGING_ASSETS.iter().filter(move |_| mesh_enabled))
 }
 
-/// Dark modules as one path, with the quiet zone that the standard asks for.
+/// Renders a QR code as one SVG path, with the quiet zone that the standard requires.
 fn render_qr_svg(qr_code: &QrCode) -> String {
     const QUIET_ZONE: i32 = 4;
     let size = qr_code.size() + 2 * QUIET_ZONE;
@@ -187,7 +198,8 @@ fn render_qr_svg(qr_code: &QrCode) -> String {
     );
     let modules = (0..qr_code.size()).flat_map(|y| (0..qr_code.size()).map(move |x| (x, y)));
     for (x, y) in modules.filter(|(x, y)| qr_code.get_module(*x, *y)) {
-        write!(svg, "M{} {}h1v1h-1z", x + QUIET_ZONE, y + QUIET_ZONE).expect("a string takes it");
+        write!(svg, "M{} {}h1v1h-1z", x + QUIET_ZONE, y + QUIET_ZONE)
+            .expect("writing to a string cannot fail");
     }
     svg + "\"/></svg>"
 }

@@ -1,4 +1,4 @@
-//! The page in one language. Each has a file in `files/texts`, named here; a node makes all editions when it starts.
+//! Renders the web app in each language at startup. Translations are in `files/texts`.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::{OperatorInfo, OperatorInfoError, assets};
 
-/// Languages by their codes (BCP 47), with their texts. Who reads none of them gets the first.
+/// Language codes (BCP 47) and their translations. The first is the default.
 const TRANSLATIONS: [(&str, &str); 5] = [
     ("en", include_str!("../files/texts/en.json")),
     ("de", include_str!("../files/texts/de.json")),
@@ -16,27 +16,27 @@ const TRANSLATIONS: [(&str, &str); 5] = [
     ("fr", include_str!("../files/texts/fr.json")),
     ("uk", include_str!("../files/texts/uk.json")),
 ];
-/// What the page is called where its operator gives it no name.
+/// The page title if the operator has not configured a name.
 const DEFAULT_NAME: &str = "Heliograph";
 const INDEX_TEMPLATE: &str = include_str!("../files/index.html");
 const MESSAGES_TEMPLATE: &str = include_str!("../files/messages/index.html");
 const SERVICE_WORKER_JS: &str = include_str!("../files/worker.js");
 
-/// What differs from language to language.
+/// The rendered files of the web app for one language.
 #[derive(Debug)]
 pub(crate) struct LocalizedPage {
     pub(crate) language: &'static str,
     pub(crate) index: Bytes,
-    /// The page that writes to radios.
+    /// The page for sending messages to radios.
     pub(crate) messages: Bytes,
-    /// By which browsers install the page.
+    /// The web app manifest, which lets browsers install the app.
     pub(crate) manifest: Bytes,
-    /// The service worker.
+    /// The service worker script.
     pub(crate) service_worker: Bytes,
 }
 
 impl LocalizedPage {
-    /// One for each language.
+    /// Renders the web app in every supported language.
     pub(crate) fn render_all(
         operator: &OperatorInfo,
         mesh_enabled: bool,
@@ -57,7 +57,7 @@ impl LocalizedPage {
             ("code", language.to_owned()),
             ("name", escape_html(name)),
             ("links", language_links(language)),
-            // Nothing in it ends the script.
+            // Escape `<` so that a translation cannot close the `<script>` element.
             ("texts", file.replace('<', "\\u003c")),
             ("operator", operator.render_html(&texts["contact"], &texts["terms"])?),
             ("tiles", data_attribute("tiles", operator.map_tiles.as_deref())),
@@ -99,22 +99,22 @@ impl LocalizedPage {
 }
 
 fn parse_translations(file: &str) -> BTreeMap<String, String> {
-    serde_json::from_str(file).expect("a test reads all of them")
+    serde_json::from_str(file).expect("a test checks that all translation files are valid")
 }
 
-/// An attribute that scripts read, where there is something to say.
+/// Returns an HTML `data-*` attribute, or an empty string if there is no value.
 fn data_attribute(name: &str, value: Option<&str>) -> String {
     value.map(|value| format!(" data-{name}=\"{}\"", escape_html(value))).unwrap_or_default()
 }
 
-/// The front page's part that leads to the one for radios.
+/// Renders the home page section that links to the messaging page.
 fn messaging_section(language: &str, texts: &BTreeMap<String, String>) -> String {
     let [title, text] = ["messages", "messages_text"].map(|key| escape_html(&texts[key]));
     let link = format!("<a href=\"messages?language={language}\">{title}</a>");
     format!("<section><h2>{link}</h2><p>{text}</p></section>")
 }
 
-/// To the page in each language, by the language's own name.
+/// Renders a link to each translation, labeled with the language's native name.
 fn language_links(current: &str) -> String {
     let link = |(language, file): &(&str, &str)| {
         let is_current = if *language == current { " aria-current=\"true\"" } else { "" };
@@ -126,7 +126,7 @@ fn language_links(current: &str) -> String {
     TRANSLATIONS.iter().map(link).collect::<Vec<_>>().join(" ")
 }
 
-/// `template` with a value in the place of each `{{key}}`.
+/// Replaces each `{{key}}` placeholder in `template` with `value(key)`.
 fn render_template(template: &str, value: impl Fn(&str) -> String) -> String {
     let mut segments = template.split("{{");
     let mut output = segments.next().unwrap_or_default().to_owned();
@@ -151,7 +151,7 @@ mod tests {
         std::str::from_utf8(bytes).unwrap()
     }
 
-    /// What stands between `begin` and `end`, wherever they are.
+    /// Returns every substring of `text` between `start` and the next `end`.
     fn between<'a>(text: &'a str, start: &'a str, end: char) -> impl Iterator<Item = &'a str> {
         text.split(start).skip(1).filter_map(move |rest| rest.split(end).next())
     }

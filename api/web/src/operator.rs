@@ -1,38 +1,43 @@
-//! Who runs the gateway, and what the page says of them.
+//! Information about the relay's operator that the web app displays.
 
 use serde::{Deserialize, Serialize};
 
 use heliograph_server::escape_html;
 
-/// Who runs the gateway, as far as they want it told.
+/// Optional operator details and map settings for the web app.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct OperatorInfo {
-    /// What stands over the page, in place of the program's name.
+    /// Page heading, shown instead of "Heliograph".
     pub name: Option<String>,
-    /// Where they are reached: an e-mail address, or a page that begins with `https://`.
+    /// The operator's email address, or an `https://` URL of a contact page.
     pub contact: Option<String>,
-    /// Under which terms they serve: a text, or a page that begins with `https://`.
+    /// Terms of service, as plain text or an `https://` URL.
     pub terms: Option<String>,
-    /// Where a map's tiles are, such as `https://tiles.example.org/{z}/{x}/{y}.png`; without it there is no map.
+    /// URL template for map tiles, such as `https://tiles.example.org/{z}/{x}/{y}.png`. The map is
+    /// disabled if this is not set.
     pub map_tiles: Option<String>,
-    /// Whose map that is: what the server's terms want said beside it.
+    /// Attribution shown next to the map, as required by the tile server's terms.
     pub map_credit: Option<String>,
 }
 
-/// What an operator says of themselves cannot be shown.
+/// An invalid value in [`OperatorInfo`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OperatorInfoError {
-    /// The contact is nothing that a link can lead to.
-    #[error("`contact` must be an e-mail address, or begin with \"https://\"")]
+    /// The contact is neither an email address nor an HTTPS URL.
+    #[error("`contact` must be an email address or a URL that begins with \"https://\"")]
     InvalidContact,
-    /// No tiles can be found there.
-    #[error("`map-tiles` must be like \"https://tiles.example.org/{{z}}/{{x}}/{{y}}.png\"")]
+    /// The map tile URL is not an HTTPS template with `{z}`, `{x}` and `{y}`.
+    #[error(
+        "`map-tiles` must be a URL template such as \
+         \"https://tiles.example.org/{{z}}/{{x}}/{{y}}.png\""
+    )]
     InvalidMapTiles,
 }
 
 impl OperatorInfo {
-    /// Their part of the page, with the reader's words: `contact` around `{address}`, and what `terms` are called.
+    /// Renders the operator's section of the page. `contact` is a translated text with an
+    /// `{address}` placeholder, and `terms` is the translated label for the terms.
     pub(crate) fn render_html(
         &self,
         contact: &str,
@@ -58,13 +63,14 @@ impl OperatorInfo {
         Ok(html)
     }
 
-    /// The server that has the map's tiles, with its scheme; none where there is no map.
+    /// Returns the scheme and host of the tile server, or `None` if no map is configured.
     pub(crate) fn tile_origin(&self) -> Result<Option<&str>, OperatorInfoError> {
         let Some(tiles) = &self.map_tiles else { return Ok(None) };
         let has_placeholders =
             ["{z}", "{x}", "{y}"].iter().all(|placeholder| tiles.contains(placeholder));
         let host = tiles.strip_prefix("https://").and_then(|rest| rest.split_once('/'));
-        // It stands in a header beside others.
+        // The host is inserted into the Content-Security-Policy header, so it must contain no
+        // separators.
         let is_host = |host: &str| {
             !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-:".contains(c))
         };
@@ -86,7 +92,8 @@ fn is_https_url(text: &str) -> bool {
         && !text.contains(char::is_whitespace)
 }
 
-/// What leads to a mail and to nothing else: without a `?`, which would begin its subject and more recipients.
+/// Returns `true` for a plain email address. Rejects `?`, which could add a subject or recipients
+/// to a `mailto:` link.
 fn is_email(text: &str) -> bool {
     let is_allowed = |c: char| c.is_alphanumeric() || ".+-_".contains(c);
     text.split_once('@').is_some_and(|(name, host)| {
