@@ -1,5 +1,7 @@
-//! How many allocations frames cost on their way through a lane. The same work gives the same count on
-//! every machine: a regression guard, since times on shared machines mean nothing.
+//! Counts the allocations needed to encode and decode frames.
+//!
+//! Unlike timings, allocation counts are the same on every machine, so they make a reliable
+//! regression test.
 
 use allocation_counter::measure;
 use bytes::Bytes;
@@ -29,6 +31,6 @@ fn encoding_never_allocates_and_decoding_allocates_at_most_twice_per_frame() {
         }
     });
     assert_eq!(frames.len(), FRAMES);
-    // The payload's own, and what counts the references to it.
+    // Each frame may allocate its payload and the payload's reference count.
     assert!(reading.count_total <= 2 * FRAMES as u64, "{reading:?}");
 }

@@ -1,36 +1,36 @@
-//! How long to wait before the next attempt to reach a peer. Pure; randomness is passed in.
+//! Exponential backoff for reconnecting to a peer. The caller supplies the randomness.
 
 use std::time::Duration;
 
 use rand::Rng;
 
-/// The first pause. 50 ms: a process that was just restarted listens again by then, and a dead one
-/// costs little.
+/// Initial backoff. A restarted process listens again within 50 ms, and redialing a dead one is
+/// cheap.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The longest pause. 2 s: a node that comes back after a long absence is joined again within the
-/// time an election takes.
+/// Maximum backoff. With 2 s, a node that returns after a long outage reconnects within the time of
+/// one election.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Doubling pauses, each jittered down to as little as half, so that nodes that lost the same peer
-/// do not return to it in step.
+/// Exponential backoff with jitter of 50% to 100%, so that nodes do not reconnect to a peer at the
+/// same moment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backoff {
     attempts: u32,
 }
 
 impl Backoff {
-    /// The pause before the next attempt.
+    /// Returns the delay before the next attempt.
     pub(crate) fn next_delay(&mut self, rng: &mut impl Rng) -> Duration {
-        // 2^6 × 50 ms is past the longest pause.
+        // Cap the exponent, because 2^6 × 50 ms already exceeds the maximum backoff.
         let doubled = INITIAL_BACKOFF * 2u32.pow(self.attempts.min(6));
         self.attempts = self.attempts.saturating_add(1);
         let ceiling = doubled.min(MAX_BACKOFF);
         rng.random_range(ceiling / 2..=ceiling)
     }
 
-    /// Tells that a connection was lost that had stood for `stood`. One that stood longer than the
-    /// longest pause was good: the next pause is the first again. One that broke at once was not.
+    /// Records a disconnect. Resets the backoff only if the connection lasted longer than the
+    /// maximum backoff.
     pub(crate) fn on_disconnect(&mut self, uptime: Duration) {
         if uptime > MAX_BACKOFF {
             self.attempts = 0;
@@ -51,7 +51,10 @@ mod tests {
         for ceiling_ms in [50, 100, 200, 400, 800, 1_600, 2_000, 2_000, 2_000] {
             let ceiling = Duration::from_millis(ceiling_ms);
             let delay = backoff.next_delay(&mut rng);
-            assert!(ceiling / 2 <= delay && delay <= ceiling, "{delay:?} under {ceiling:?}");
+            assert!(
+                ceiling / 2 <= delay && delay <= ceiling,
+                "{delay:?} should be between 50% and 100% of {ceiling:?}"
+            );
         }
     }
 

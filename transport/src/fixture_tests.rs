@@ -1,4 +1,4 @@
-//! The bytes of this crate's formats that releases wrote.
+//! Checks the wire formats against fixtures recorded from earlier releases.
 
 #[path = "../../fixtures/compat.rs"]
 mod compat;

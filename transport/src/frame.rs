@@ -1,49 +1,49 @@
-//! The frames on a lane: layout, encoder, incremental decoder. Pure; owned by `quic::lane`.
+//! Encodes and incrementally decodes the frames on a lane. This module does no I/O.
 //!
-//! Layout in `docs/reference/node-protocol.md`; every integer is big-endian:
+//! The layout is specified in `docs/reference/node-protocol.md`. All integers are big-endian:
 //!
 //! ```text
 //! u32 length of what follows │ u8 version │ u8 kind │ u64 request id │ u32 deadline ms │ payload
 //! ```
 //!
-//! The decoder takes bytes in any portions, allocates at most one payload at a time, and never
-//! more than [`MAX_FRAME_BYTES`] for it.
+//! The decoder accepts input in chunks of any size. It allocates one payload at a time, of at most
+//! [`MAX_FRAME_BYTES`].
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::network::MAX_FRAME_BYTES;
 
-/// The version of the frame layout. 1: the first.
+/// Version of the frame layout.
 pub(crate) const FRAME_VERSION: u8 = 1;
 
-/// Bytes of the length field.
+/// Size of the length field, in bytes.
 const PREFIX_BYTES: usize = 4;
 
-/// Bytes between the length field and the payload: version, kind, request id, deadline.
+/// Size of the fields between the length and the payload: version, kind, request id and deadline.
 const FIELDS_BYTES: usize = 1 + 1 + 8 + 4;
 
-/// Bytes of a frame before its payload.
+/// Total size of a frame header, in bytes.
 pub(crate) const HEADER_BYTES: usize = PREFIX_BYTES + FIELDS_BYTES;
 
-/// The payload of a refusal by the handler.
+/// Rejection reason: the handler declined the request.
 pub(crate) const REJECT_DECLINED: u8 = 0;
 
-/// The payload of a refusal because too many calls of this peer are under way.
+/// Rejection reason: the caller has too many calls in flight.
 pub(crate) const REJECT_BUSY: u8 = 1;
 
-/// The payload of a refusal after the handler failed: it may have acted, and there is no answer.
+/// Rejection reason: the handler failed, and may have processed the request.
 pub(crate) const REJECT_FAILED: u8 = 2;
 
-/// What a frame is.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FrameKind {
-    /// Wants an answer or a refusal with the same request id.
+    /// A request that expects a response or rejection with the same request id.
     Request,
-    /// Answers a request.
+    /// The response to a request.
     Response,
-    /// Tells that a request gets no answer; the payload is one reason byte.
+    /// Reports that a request will get no response. The payload is one reason byte.
     Rejection,
-    /// Wants nothing.
+    /// A one-way message that gets no response.
     Notification,
 }
 
@@ -68,20 +68,20 @@ impl FrameKind {
     }
 }
 
-/// All of a frame but its payload.
+/// The fields of a frame that precede its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHeader {
-    /// What it is.
+    /// The frame type.
     pub(crate) kind: FrameKind,
-    /// Which request it is or answers; 0 in notices.
+    /// Id that matches a response to its request. Always 0 in notifications.
     pub(crate) id: u64,
-    /// How many milliseconds the caller still waits; 0 in all but requests.
+    /// Milliseconds until the caller's deadline. Always 0 except in requests.
     pub(crate) deadline_ms: u32,
 }
 
 impl FrameHeader {
-    /// The bytes before a payload of `payload_bytes`, which the caller has checked against
-    /// [`MAX_FRAME_BYTES`].
+    /// Encodes the header for a payload of `payload_bytes`. The caller must have checked the size
+    /// against [`MAX_FRAME_BYTES`].
     pub(crate) fn encode(&self, payload_bytes: usize) -> [u8; HEADER_BYTES] {
         assert!(payload_bytes <= MAX_FRAME_BYTES, "the limit is checked before a frame is queued");
         let length = (FIELDS_BYTES + payload_bytes) as u32;
@@ -95,30 +95,30 @@ impl FrameHeader {
     }
 }
 
-/// One frame.
+/// A decoded frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Frame {
-    /// All but the payload.
+    /// The frame's header.
     pub(crate) header: FrameHeader,
-    /// The payload, in an allocation of its own: keeping it does not keep packets alive.
+    /// The payload. It has its own allocation, so holding it does not keep packet buffers alive.
     pub(crate) payload: Bytes,
 }
 
-/// Why bytes on a lane are no frames. The lane cannot be read on from there.
+/// A frame decoding error. The lane cannot be read any further after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
-    /// The length field exceeds the limit, or does not cover the fixed fields.
-    #[error("a frame of impossible length")]
+    /// The length field exceeds the limit or is too small for the header.
+    #[error("invalid frame length")]
     InvalidLength,
-    /// The version is not ours.
-    #[error("a frame of unknown version")]
+    /// The frame has an unsupported version.
+    #[error("unknown frame version")]
     UnknownVersion,
-    /// The kind is none of ours.
-    #[error("a frame of unknown kind")]
+    /// The frame has an unknown type.
+    #[error("unknown frame kind")]
     UnknownKind,
 }
 
-/// Turns bytes into frames.
+/// Incremental decoder that turns a byte stream into frames.
 #[derive(Debug, Default)]
 pub(crate) struct FrameDecoder {
     header: [u8; HEADER_BYTES],
@@ -126,7 +126,7 @@ pub(crate) struct FrameDecoder {
     partial: Option<PartialFrame>,
 }
 
-/// A payload under way.
+/// A frame whose payload has not fully arrived.
 #[derive(Debug)]
 struct PartialFrame {
     header: FrameHeader,
@@ -135,8 +135,8 @@ struct PartialFrame {
 }
 
 impl FrameDecoder {
-    /// Takes from `input` and returns the next frame; `None` once `input` is used up. After an
-    /// error the decoder is of no further use.
+    /// Consumes bytes from `input` and returns the next frame, or `None` if more input is needed.
+    /// The decoder must not be used after an error.
     pub(crate) fn decode(&mut self, input: &mut Bytes) -> Result<Option<Frame>, FrameError> {
         loop {
             if let Some(partial) = &mut self.partial {
@@ -147,7 +147,7 @@ impl FrameDecoder {
                 if partial.remaining > 0 {
                     return Ok(None);
                 }
-                let partial = self.partial.take().expect("checked above");
+                let partial = self.partial.take().expect("a partial frame was matched above");
                 return Ok(Some(Frame {
                     header: partial.header,
                     payload: partial.payload.freeze(),
@@ -167,8 +167,8 @@ impl FrameDecoder {
         }
     }
 
-    /// Refuses what is known to be wrong before the head is whole: a sender of garbage must not
-    /// hold a lane by sending slowly.
+    /// Validates the length and version as soon as they arrive, so that a peer cannot occupy a lane
+    /// by sending garbage slowly.
     fn check_prefix(&self) -> Result<(), FrameError> {
         if self.header_filled >= PREFIX_BYTES {
             payload_bytes(&self.header)?;

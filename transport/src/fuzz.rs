@@ -1,11 +1,14 @@
-//! What fuzzers feed: each function takes any bytes as a stranger would send them, and panics where a
-//! promise is broken. `fuzz/` runs them under libFuzzer, the tests below on a kept corpus.
+//! Fuzz targets for the wire formats.
+//!
+//! Each function accepts arbitrary bytes and panics if an invariant is violated. `fuzz/` runs them
+//! under libFuzzer, and the tests below run them on the saved corpus.
 
 use bytes::Bytes;
 
 use crate::frame::{Frame, FrameDecoder, FrameError};
 
-/// Decodes the input as frames of a lane: however it is cut, the same frames come out.
+/// Decodes the input as lane frames, and checks that the result does not depend on how the input is
+/// chunked.
 pub fn frame(input: &[u8]) {
     let Some((chunk_size, bytes)) = input.split_first() else { return };
     let decode = |chunk_size: usize| -> Result<Vec<Frame>, FrameError> {
@@ -16,7 +19,7 @@ pub fn frame(input: &[u8]) {
             while let Some(frame) = decoder.decode(&mut chunk)? {
                 frames.push(frame);
             }
-            assert!(chunk.is_empty(), "a decoder that wants more has taken all");
+            assert!(chunk.is_empty(), "the decoder should consume all input before it needs more");
         }
         Ok(frames)
     };
@@ -28,10 +31,14 @@ pub fn frame(input: &[u8]) {
         encoded.extend_from_slice(&frame.header.encode(frame.payload.len()));
         encoded.extend_from_slice(&frame.payload);
     }
-    assert_eq!(encoded, bytes[..encoded.len()], "frames are what their bytes were");
+    assert_eq!(
+        encoded,
+        bytes[..encoded.len()],
+        "re-encoding the frames should reproduce the input"
+    );
 }
 
-/// Decodes the input as a handshake frame without its length, in every version.
+/// Decodes the input as the body of a handshake frame, in every handshake version.
 pub fn hello(input: &[u8]) {
     crate::quic::fuzz_hello(input);
 }

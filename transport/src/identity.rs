@@ -1,8 +1,8 @@
-//! Who a node is: a certificate, signed by the cluster's CA, with one name of the form
-//! `n<id>.<cluster id in hex>.heliograph.internal` among its subject alternative names.
+//! Node identities, based on certificates signed by the cluster CA.
 //!
-//! rustls' own verifiers check chain, validity and key usage; [`node_id_from_certificate`] then reads the node
-//! id from a certificate they let pass.
+//! A node certificate has exactly one subject alternative name of the form
+//! `n<id>.<cluster id in hex>.heliograph.internal`. rustls verifies the chain, validity period and
+//! key usage. `node_id_from_certificate` then reads the node id from the verified certificate.
 
 use std::fmt::Write;
 
@@ -11,11 +11,11 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use crate::network::NodeId;
 
-/// The domain of node names. `.internal` is reserved for private use (ICANN, 2024): no public CA
-/// signs a name under it.
+/// Domain of node names. ICANN reserved `.internal` for private use in 2024, so no public CA signs
+/// names under it.
 const DOMAIN: &str = "heliograph.internal";
 
-/// The DNS name that identifies `node` of the cluster in its certificate.
+/// Returns the DNS name that identifies `node` in its certificate.
 pub fn node_dns_name(node: NodeId, cluster_id: [u8; 16]) -> String {
     format!("n{}{}", node.0, name_suffix(cluster_id))
 }
@@ -31,48 +31,47 @@ fn name_suffix(cluster_id: [u8; 16]) -> String {
     suffix
 }
 
-/// Why an identity cannot be used.
+/// An error while loading or verifying a node's identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
-    /// There is no certificate in the chain file.
+    /// The chain file contains no PEM certificate.
     #[error("the certificate chain is empty or not PEM")]
     InvalidChain,
-    /// There is no private key in the key file.
+    /// The key file contains no PEM private key.
     #[error("the private key is missing or not PEM")]
     InvalidKey,
-    /// There is no CA certificate in the CA file.
+    /// The CA file contains no PEM certificate.
     #[error("the CA certificate is missing or not PEM")]
     InvalidRoots,
-    /// A certificate is not X.509.
+    /// A certificate is not valid X.509.
     #[error("the certificate cannot be parsed")]
     Malformed,
     /// The certificate names no node of this cluster, or more than one.
     #[error("the certificate does not name exactly one node of this cluster")]
     NoNodeName,
-    /// The certificate is another node's.
-    #[error("the certificate is that of node {found}, not of node {expected}")]
+    /// The certificate belongs to a different node.
+    #[error("the certificate belongs to node {found}, but this is node {expected}")]
     NodeMismatch {
-        /// The node it should be.
+        /// The expected node id.
         expected: NodeId,
-        /// The node it is.
+        /// The node id in the certificate.
         found: NodeId,
     },
 }
 
-/// What a node proves itself with, and whom it believes.
+/// A node's certificate and private key, and the CA certificates that it trusts.
 pub struct Identity {
-    /// The node's certificate, then intermediates.
+    /// The node's certificate, followed by any intermediate certificates.
     pub chain: Vec<CertificateDer<'static>>,
     /// The private key of the node's certificate.
     pub key: PrivateKeyDer<'static>,
-    /// The cluster's CA certificates; several while a CA is being replaced.
+    /// The cluster's CA certificates. There is more than one during a CA rotation.
     pub roots: Vec<CertificateDer<'static>>,
 }
 
 impl Identity {
-    /// Reads an identity from PEM text: the certificate chain, its private key, the CA
-    /// certificates.
+    /// Parses an identity from the PEM certificate chain, private key and CA certificates.
     pub fn from_pem(chain: &[u8], key: &[u8], roots: &[u8]) -> Result<Self, IdentityError> {
         let certificates = |pem, error: IdentityError| {
             let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
@@ -88,7 +87,7 @@ impl Identity {
         })
     }
 
-    /// Checks that the certificate is that of `node` in the cluster.
+    /// Checks that the certificate belongs to `node` in the given cluster.
     pub fn verify_node(&self, node: NodeId, cluster_id: [u8; 16]) -> Result<(), IdentityError> {
         let certificate = self.chain.first().ok_or(IdentityError::InvalidChain)?;
         let found = node_id_from_certificate(certificate, cluster_id)?;
@@ -105,8 +104,8 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// The node that `certificate` names. Other names beside it (of hosts, of other clusters) do not
-/// matter; two nodes of this cluster do.
+/// Returns the node id in `certificate`. Ignores unrelated names, but fails unless exactly one node
+/// of this cluster is named.
 pub(crate) fn node_id_from_certificate(
     certificate: &CertificateDer<'_>,
     cluster_id: [u8; 16],
@@ -131,7 +130,7 @@ pub(crate) fn node_id_from_certificate(
 fn parse_name(name: &str, suffix: &str) -> Option<NodeId> {
     let digits = name.strip_suffix(suffix)?.strip_prefix('n')?;
     let node: u16 = digits.parse().ok()?;
-    // One spelling a node: "n01" and "n+1" are nobody.
+    // Accept only the canonical spelling, so "n01" and "n+1" are rejected.
     (node.to_string() == digits).then_some(NodeId(node))
 }
 

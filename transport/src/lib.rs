@@ -1,8 +1,7 @@
-//! Calls between the nodes of a cluster.
+//! RPC transport between the nodes of a cluster.
 //!
-//! `transport` knows nodes, lanes and bytes. It does not know what the bytes mean.
-//! [`Network`] is the contract; it has a QUIC implementation and a simulated one, and both pass
-//! the same contract suite.
+//! This crate carries opaque payloads between nodes over ordered lanes. The [`Network`] trait has a
+//! QUIC implementation and a simulated one. Both pass the same contract tests.
 
 #[cfg(test)]
 mod allocation_tests;

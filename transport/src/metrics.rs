@@ -1,4 +1,4 @@
-//! The metrics of this crate: names, descriptions, and handles resolved once.
+//! Names, descriptions and cached handles of the transport's metrics.
 
 use metrics::{Counter, Gauge, Histogram};
 
@@ -22,32 +22,34 @@ const REJECTED_HANDSHAKES: &str = "heliograph_transport_rejected_handshakes_tota
 const VIOLATIONS: &str = "heliograph_transport_protocol_violations_total";
 const TRIPWIRES_BROKEN: &str = "heliograph_transport_tripwires_broken_total";
 
-/// Counters and what they mean.
+/// Names and help texts of the counters.
 pub const COUNTERS: &[(&str, &str)] = &[
-    (CALLS, "Calls made, by outcome"),
-    (NOTIFICATIONS_DROPPED, "Notices not taken by a lane"),
-    (HANDLER_PANICS, "Calls and notices of peers at which this node panicked; each is a defect"),
-    (SENT_BYTES, "Bytes of frames handed to QUIC, by lane"),
-    (RECEIVED_BYTES, "Bytes of frames taken from QUIC, by lane"),
-    (CONNECTS, "Connections made, by connection (control, bulk)"),
-    (DIALS_FAILED, "Attempts to reach a peer that failed"),
-    (REJECTED_HANDSHAKES, "Handshakes refused here, by reason"),
-    (VIOLATIONS, "Connections closed for breaking the protocol"),
-    (TRIPWIRES_BROKEN, "Peer processes seen to end by their tripwire"),
+    (CALLS, "Calls to peers, by outcome"),
+    (NOTIFICATIONS_DROPPED, "Notifications dropped before they could be queued on a lane"),
+    (HANDLER_PANICS, "Panics while handling a peer's call or notification; any panic is a bug"),
+    (SENT_BYTES, "Frame bytes written to QUIC, by lane"),
+    (RECEIVED_BYTES, "Frame bytes read from QUIC, by lane"),
+    (CONNECTS, "Peer connections established, by connection type (control, bulk)"),
+    (DIALS_FAILED, "Failed attempts to connect to a peer"),
+    (REJECTED_HANDSHAKES, "Handshakes rejected by this node, by reason"),
+    (VIOLATIONS, "Peer connections closed because of a protocol violation"),
+    (TRIPWIRES_BROKEN, "Peer process exits detected by a tripwire connection"),
 ];
-/// Gauges and what they mean.
+/// Names and help texts of the gauges.
 pub const GAUGES: &[(&str, &str)] = &[
-    (SERVED_CALLS, "Calls of peers being served"),
-    (LANE_QUEUE_FRAMES, "Frames queued and not yet handed to QUIC, by lane"),
-    (CONNECTED_PEERS, "Peers whose control connection stands"),
+    (SERVED_CALLS, "Calls from peers currently being served"),
+    (LANE_QUEUE_FRAMES, "Frames queued and not yet written to QUIC, by lane"),
+    (CONNECTED_PEERS, "Peers with an established control connection"),
 ];
-/// Histograms and what they mean.
-pub const HISTOGRAMS: &[(&str, &str)] =
-    &[(CALL_DURATION, "From queueing a request to its answer, by lane; answered calls only")];
-/// How a call ends, as labels.
+/// Names and help texts of the histograms.
+pub const HISTOGRAMS: &[(&str, &str)] = &[(
+    CALL_DURATION,
+    "Time from queuing a request to receiving its response, by lane; successful calls only",
+)];
+/// Label values for the outcome of a call.
 const OUTCOMES: [&str; 7] =
     ["ok", "not_connected", "overloaded", "too_large", "lost", "deadline", "rejected"];
-/// Why a handshake is refused here, as labels: what its close code says.
+/// Label values for rejected handshakes, taken from the close codes' reasons.
 const REJECTION_REASONS: [&str; 8] = [
     CloseCode::NotAPeer.reason(),
     CloseCode::UnknownHandshakeVersion.reason(),
@@ -58,10 +60,11 @@ const REJECTION_REASONS: [&str; 8] = [
     CloseCode::NoCommonProtocol.reason(),
     CloseCode::DuplicateIdentity.reason(),
 ];
-/// The lane kinds, as labels. Keys are not labels: their number is not bounded.
+/// Label values for lane kinds. Lane keys are not used as labels, because their number is
+/// unbounded.
 const LANES: [&str; 3] = ["urgent", "shared", "bulk"];
 
-/// The labels of metrics that have some, with values that are there from the start.
+/// Label values whose series are initialized at startup.
 pub const LABELS: &[(&str, &str, &[&str])] = &[
     (CALL_DURATION, "lane", &LANES),
     (LANE_QUEUE_FRAMES, "lane", &LANES),
@@ -72,8 +75,8 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
     (REJECTED_HANDSHAKES, "reason", &REJECTION_REASONS),
 ];
 
-/// Handles of the process-wide recorder, resolved once per network: a look-up on the path of each
-/// frame would cost as much as the frame.
+/// Metric handles, resolved once per network. A lookup for each frame would cost as much as the
+/// frame itself.
 pub(crate) struct Metrics {
     call_duration: [Histogram; 3],
     lane_queue_frames: [Gauge; 3],
@@ -98,7 +101,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Resolves the handles at the recorder installed now.
+    /// Resolves the handles against the currently installed recorder.
     pub(crate) fn new() -> Self {
         let outcome = |outcome: &'static str| metrics::counter!(CALLS, "outcome" => outcome);
         let connects = |kind: &'static str| metrics::counter!(CONNECTS, "connection" => kind);
@@ -126,12 +129,12 @@ impl Metrics {
         }
     }
 
-    /// Counts a refused handshake; `reason` is one of a fixed set.
+    /// Counts a rejected handshake. `reason` must come from a fixed set.
     pub(crate) fn record_rejected_handshake(&self, reason: &'static str) {
         metrics::counter!(REJECTED_HANDSHAKES, "reason" => reason).increment(1);
     }
 
-    /// Counts how a call ended, and how long an answered one took.
+    /// Counts a call's outcome, and records its duration if it succeeded.
     pub(crate) fn record_call<T>(&self, lane: Lane, seconds: f64, result: &Result<T, CallError>) {
         match result {
             Ok(_) => {
@@ -147,17 +150,17 @@ impl Metrics {
         }
     }
 
-    /// Frames queued on `lane`.
+    /// Returns the gauge of frames queued on `lane`.
     pub(crate) fn lane_queue_frames(&self, lane: Lane) -> &Gauge {
         &self.lane_queue_frames[lane_index(lane)]
     }
 
-    /// Bytes sent on `lane`.
+    /// Returns the counter of bytes sent on `lane`.
     pub(crate) fn sent_bytes(&self, lane: Lane) -> &Counter {
         &self.sent_bytes[lane_index(lane)]
     }
 
-    /// Bytes received on `lane`.
+    /// Returns the counter of bytes received on `lane`.
     pub(crate) fn received_bytes(&self, lane: Lane) -> &Counter {
         &self.received_bytes[lane_index(lane)]
     }
@@ -179,7 +182,7 @@ mod tests {
 
     use super::*;
 
-    /// Writes down what is registered.
+    /// A recorder that collects the names of registered metrics.
     #[derive(Default)]
     struct NameRecorder(Mutex<BTreeSet<String>>);
 

@@ -1,4 +1,4 @@
-//! The contract between a node and the network that joins it to its peers.
+//! The [`Network`] and [`Handler`] traits, and the types that they use.
 
 use std::{fmt, future::Future, pin::Pin, sync::Arc};
 
@@ -8,16 +8,16 @@ use tokio::time::Instant;
 
 use crate::protocol::PeerInfo;
 
-/// The largest payload of one call, answer or notice, in bytes.
+/// Maximum payload of a request, response or notification, in bytes.
 ///
-/// 4 MiB: one Raft append of a full batch, or one snapshot chunk with room to spare; small enough
-/// that a peer cannot make a node allocate without bound.
+/// 4 MiB easily holds a full Raft append batch or a snapshot chunk. It also bounds how much memory
+/// a peer can make a node allocate.
 pub const MAX_FRAME_BYTES: usize = 4 * 1024 * 1024;
 
 /// A boxed future that can move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// The identity of a node: assigned by the operator, certified by the cluster's CA, never reused.
+/// A node's id. The operator assigns it, the cluster CA certifies it, and it is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u16);
@@ -34,31 +34,31 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// How many lanes [`Lane::Shared`] keys are spread over.
+/// Number of lanes that [`Lane::Shared`] keys are spread over.
 ///
-/// 8: enough that one Raft group's full append does not hold up the others, few enough that a
-/// lane's writer still finds several frames to put into one packet.
+/// With 8 lanes, one Raft group's large append does not block the others, and a lane's writer can
+/// still batch several frames per packet.
 pub const SHARED_LANES: u32 = 8;
 
-/// Which road a payload takes to a peer. Payloads on one lane keep their order; lanes do not wait
-/// for each other.
+/// The lane that carries a payload to a peer. Payloads on one lane stay in order, and lanes do not
+/// block each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
-    /// Lane 0 of the control connection: votes, beats, leadership transfers.
+    /// Lane 0 of the control connection, for votes, heartbeats and leadership transfers.
     Urgent,
-    /// A shared lane of the control connection, chosen by `key` (the Raft group). The receiver
-    /// sees the lane's number, `key % SHARED_LANES`, not the key.
+    /// A shared lane of the control connection, selected by a key such as the Raft group. The
+    /// receiver sees only `key % SHARED_LANES`.
     Shared(u32),
-    /// The bulk connection: snapshots, later blobs. Never delays the control connection. Raises no
-    /// [`PeerEvent`]: it may stand a moment later than the control connection, or break alone.
+    /// The separate connection for snapshots and blobs, which never delays the control connection.
+    /// It emits no [`PeerEvent`], and it may connect later or fail independently.
     Bulk,
 }
 
 impl Lane {
-    /// How many lane numbers there are: urgent, the shared ones, bulk.
+    /// Total number of lanes: one urgent, the shared lanes and one bulk.
     pub(crate) const COUNT: u8 = SHARED_LANES as u8 + 2;
 
-    /// The lane's number: 0 is urgent, the shared ones follow, the last is bulk.
+    /// Returns the lane's number. The urgent lane is 0, the shared lanes follow, and bulk is last.
     pub(crate) fn number(self) -> u8 {
         match self {
             Self::Urgent => 0,
@@ -67,7 +67,7 @@ impl Lane {
         }
     }
 
-    /// The lane with this number, which is below [`Self::COUNT`].
+    /// Returns the lane with the given number, which must be below [`Self::COUNT`].
     pub(crate) fn from_number(number: u8) -> Self {
         match number {
             0 => Self::Urgent,
@@ -77,38 +77,39 @@ impl Lane {
     }
 }
 
-/// Why a call has no answer.
+/// The reason that a call to a peer got no response.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// The payload never left this node: the peer is unknown or not connected. Safe to retry
+    /// The peer is unknown or not connected. The request was not sent, so it is safe to retry
     /// elsewhere.
     #[error("node {0} is not connected")]
     NotConnected(NodeId),
-    /// The lane's queue is full and the payload never left this node, or the peer has as many
-    /// calls of this node under way as it takes and did not begin this one. Retry after a pause.
+    /// The lane's queue is full, or the peer is at its limit of concurrent calls. The request was
+    /// not processed. Retry after a backoff.
     #[error("the lane to node {0} is full")]
     Overloaded(NodeId),
-    /// The payload exceeds [`MAX_FRAME_BYTES`]: it never left this node.
+    /// The payload exceeds [`MAX_FRAME_BYTES`] and was not sent.
     #[error("payload of {bytes} bytes exceeds the limit of {MAX_FRAME_BYTES}")]
     TooLarge {
-        /// The size of the refused payload.
+        /// Size of the rejected payload, in bytes.
         bytes: usize,
     },
-    /// The connection broke after the payload may have left, or the peer's handler failed: the peer
-    /// may or may not have acted.
-    #[error("the connection to node {0} broke while waiting")]
+    /// The connection was lost or the peer's handler failed. The peer may have processed the
+    /// request.
+    #[error("lost the connection to node {0} while waiting for a response")]
     ConnectionLost(NodeId),
-    /// The deadline passed: the peer may or may not have acted.
-    #[error("node {0} did not answer in time")]
+    /// The deadline passed. The peer may have processed the request.
+    #[error("node {0} did not respond before the deadline")]
     DeadlineExceeded(NodeId),
-    /// The peer refused the request without acting on it (unknown version, shutting down).
-    #[error("node {0} refused the request")]
+    /// The peer rejected the request without processing it, for example because of an unknown
+    /// version or a shutdown.
+    #[error("node {0} rejected the request")]
     Rejected(NodeId),
 }
 
 impl CallError {
-    /// Whether the peer certainly did not act on the request.
+    /// Returns `true` if the peer definitely did not process the request.
     pub fn is_unprocessed(&self) -> bool {
         matches!(
             self,
@@ -117,7 +118,7 @@ impl CallError {
     }
 }
 
-/// Why a notice was dropped at the sender.
+/// The reason that a notification was not sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotifyError {
@@ -132,26 +133,29 @@ pub enum NotifyError {
     TooLarge,
 }
 
-/// A change in what this node knows of a peer. `Connected` and `Disconnected` of a peer alternate;
-/// none come once [`Network::shutdown`] was called.
+/// A change in a peer's connection state.
+///
+/// For each peer, `Connected` and `Disconnected` alternate. No events are emitted after
+/// [`Network::shutdown`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerEvent {
-    /// The control connection to the peer stands.
+    /// The control connection to the peer is established.
     Connected(NodeId),
-    /// The control connection is gone; calls under way ended with [`CallError::ConnectionLost`].
+    /// The control connection closed. Calls in flight failed with [`CallError::ConnectionLost`].
     Disconnected(NodeId),
-    /// The peer's process has ended: its kernel closed the tripwire. Comes within milliseconds of
-    /// a `kill -9`, long before QUIC notices.
+    /// The peer's process exited, and its kernel closed the tripwire. This arrives within
+    /// milliseconds of a `kill -9`, long before QUIC times out.
     TripwireBroken(NodeId),
 }
 
-/// What a node does with what its peers send. Called on the network's tasks: a handler hands work
-/// on and returns soon.
+/// Handles calls, notifications and events from peers. The methods run on the network's tasks and
+/// must return quickly.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers a call. `None` refuses it ([`CallError::Rejected`] at the caller).
-    /// `from` is the TLS-proven identity of the peer. Calls of one peer on one lane are begun
-    /// (first polled) in order, among its notices; they end in any order. The future is dropped at
-    /// the deadline.
+    /// Handles a call from the TLS-authenticated peer `from`. Returning `None` fails the call with
+    /// [`CallError::Rejected`].
+    ///
+    /// A peer's calls on one lane are first polled in the order of its calls and notifications, but
+    /// may complete in any order. The future is dropped at the deadline.
     fn call(
         self: Arc<Self>,
         from: NodeId,
@@ -160,35 +164,36 @@ pub trait Handler: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'static, Option<Bytes>>;
 
-    /// Takes a notice. Notices of one peer on one lane arrive in order.
+    /// Handles a notification. A peer's notifications on one lane arrive in order.
     fn notify(&self, from: NodeId, lane: Lane, payload: Bytes);
 
-    /// Takes a change of a peer's state.
+    /// Handles a change in a peer's connection state.
     fn on_peer_event(&self, event: PeerEvent);
 }
 
-/// The network as one node sees it.
+/// A node's interface for sending calls and notifications to its peers.
 pub trait Network: Send + Sync + 'static {
-    /// This node.
+    /// Returns this node's id.
     fn local_id(&self) -> NodeId;
 
-    /// Starts to reach peers and to answer them with `handler`. Called once; before it, peers are
-    /// neither dialled nor taken in. The handler is let go at [`Network::shutdown`].
+    /// Starts dialing and accepting peers, and passes their traffic to `handler`. Must be called
+    /// only once. The handler is dropped at [`Network::shutdown`].
     fn serve(&self, handler: Arc<dyn Handler>);
 
-    /// Sets where the peers are: (node, "host:port"). Peers not in the list are disconnected and
-    /// refused; new ones are dialled in the background with jittered, capped back-off.
+    /// Sets the peers and their `host:port` addresses. Unlisted peers are disconnected and
+    /// rejected. New peers are dialed in the background with exponential backoff.
     fn set_peers(&self, peers: Vec<(NodeId, String)>);
 
-    /// Whether the control connection to `peer` stands.
+    /// Returns `true` if the control connection to `peer` is established.
     fn is_connected(&self, peer: NodeId) -> bool;
 
-    /// What is known of `peer`, while the control connection to it stands.
+    /// Returns the protocol version and capabilities of `peer`, if it is connected.
     fn peer_info(&self, peer: NodeId) -> Option<PeerInfo>;
 
-    /// Asks `to` and waits for the answer, until `deadline` at the latest. The request is queued
-    /// before this returns: requests of one task on one lane keep their order. Dropping the future
-    /// forgets the call; the peer may still act on it.
+    /// Sends a request to `to` and waits for the response until `deadline`.
+    ///
+    /// The request is queued before this method returns, so one task's requests on a lane stay in
+    /// order. Dropping the future abandons the call, but the peer may still process it.
     fn call(
         &self,
         to: NodeId,
@@ -197,9 +202,10 @@ pub trait Network: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, CallError>>;
 
-    /// Sends `payload` without waiting. It may be lost; in order if it arrives.
+    /// Sends a one-way notification. Notifications may be lost, but are never reordered within a
+    /// lane.
     fn notify(&self, to: NodeId, lane: Lane, payload: Bytes) -> Result<(), NotifyError>;
 
-    /// Closes all connections; calls under way end with [`CallError::ConnectionLost`].
+    /// Closes all connections. Calls in flight fail with [`CallError::ConnectionLost`].
     fn shutdown(&self) -> BoxFuture<'static, ()>;
 }

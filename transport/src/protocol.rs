@@ -1,37 +1,36 @@
-//! What processes of different releases say of themselves in the handshake, and what two of them
-//! agree on. Pure; the bytes are in `quic::hello`.
+//! Protocol version negotiation and capabilities. The wire format is in `quic::hello`.
 
 use std::{fmt, sync::Arc};
 
-/// The oldest protocol this release speaks: its predecessor's.
+/// The oldest supported protocol version, which the previous release uses.
 pub const MIN_PROTOCOL: u16 = 1;
 
-/// The newest protocol this release speaks. 1: the first. 2: a handshake with announcements.
+/// The newest supported protocol version. Version 2 added capabilities to the handshake.
 pub const MAX_PROTOCOL: u16 = 2;
 
-/// The protocol from which on a handshake carries an [`Capabilities`].
+/// The first protocol version whose handshake includes [`Capabilities`].
 pub(crate) const PROTOCOL_WITH_CAPABILITIES: u16 = 2;
 
-/// The longest name of a build, in bytes. 32: a version, and a word behind it.
+/// Maximum length of a build name in bytes, enough for a version number and a short suffix.
 pub(crate) const MAX_BUILD_BYTES: usize = 32;
 
-/// The protocols a process speaks, from the oldest to the newest.
+/// An inclusive range of supported protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProtocolRange {
-    /// The oldest.
+    /// The oldest supported version.
     pub min: u16,
-    /// The newest.
+    /// The newest supported version.
     pub max: u16,
 }
 
 impl ProtocolRange {
-    /// What this release speaks.
+    /// The protocol versions that this release supports.
     pub const CURRENT: Self = Self { min: MIN_PROTOCOL, max: MAX_PROTOCOL };
 
-    /// What the first release speaks, whose handshake does not say it.
+    /// The range of the first release, whose handshake does not include one.
     pub const V1: Self = Self { min: 1, max: 1 };
 
-    /// The newest protocol that both speak.
+    /// Returns the newest version in both ranges, or `None` if they do not overlap.
     pub fn negotiate(self, other: Self) -> Option<u16> {
         let newest = self.max.min(other.max);
         (newest >= self.min.max(other.min)).then_some(newest)
@@ -44,50 +43,50 @@ impl fmt::Display for ProtocolRange {
     }
 }
 
-/// What a process says of itself in the handshake.
+/// The versions and features that a process advertises in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capabilities {
-    /// The protocols it speaks.
+    /// The supported protocol versions.
     pub protocols: ProtocolRange,
-    /// What it knows beyond them, a bit each. The layer above says what the bits mean.
+    /// Bit set of supported features. The layer above the transport defines the bits.
     pub features: u64,
-    /// A random number of this process: two processes that claim one identity are told apart by it.
-    /// 0 where the handshake does not say it.
+    /// Random id of the process, which distinguishes two processes that claim the same node id. It
+    /// is 0 if the handshake does not include one.
     pub boot_id: u64,
-    /// The build's version, for people. Printable ASCII, at most 32 bytes; more is cut off.
+    /// Human-readable build version in printable ASCII. It is truncated to 32 bytes.
     pub build: Arc<str>,
 }
 
 impl Capabilities {
-    /// What a process of this release says that has drawn `boot` and knows `features`.
+    /// Returns this release's capabilities with the given boot id and features.
     pub fn new(boot_id: u64, features: u64) -> Self {
         let build = env!("CARGO_PKG_VERSION").into();
         Self { protocols: ProtocolRange::CURRENT, features, boot_id, build }
     }
 
-    /// What a process of the first release would say.
+    /// Returns the implied capabilities of a peer that uses protocol version 1.
     pub(crate) fn v1() -> Self {
         Self { protocols: ProtocolRange::V1, features: 0, boot_id: 0, build: "".into() }
     }
 
-    /// The build's name as it goes over the wire.
+    /// Returns the build name, truncated for the wire.
     pub(crate) fn build_bytes(&self) -> &[u8] {
         let bytes = self.build.as_bytes();
         &bytes[..bytes.len().min(MAX_BUILD_BYTES)]
     }
 }
 
-/// What is known of a connected peer.
+/// The result of the handshake with a connected peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
-    /// The protocol both sides agreed on.
+    /// The negotiated protocol version.
     pub protocol: u16,
-    /// What the peer said of itself.
+    /// The capabilities that the peer advertised.
     pub capabilities: Capabilities,
 }
 
 impl PeerInfo {
-    /// What a process that announces `ours` knows of one that announces `theirs`.
+    /// Negotiates a protocol version between the `local` and `remote` capabilities.
     pub(crate) fn negotiate(
         local: &Capabilities,
         remote: Capabilities,
@@ -100,18 +99,19 @@ impl PeerInfo {
         Ok(Self { protocol, capabilities })
     }
 
-    /// Whether a process that announces `newcomer` under the same identity is another one.
+    /// Returns `true` if `other` has a different boot id than the connected peer. Returns `false`
+    /// if either boot id is unknown.
     pub(crate) fn is_other_process(&self, other: &Capabilities) -> bool {
         let (current, new) = (self.capabilities.boot_id, other.boot_id);
         current != 0 && new != 0 && current != new
     }
 }
 
-/// Two processes speak no protocol in common: their releases are not neighbours.
+/// Two nodes have no protocol version in common, because their releases are too far apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "no protocol in common: one side speaks {local}, the other {remote}; \
-     upgrade by way of a release that speaks both"
+    "no protocol in common: one node supports versions {local}, the other {remote}; upgrade \
+     through a release that supports both"
 )]
 pub(crate) struct ProtocolMismatch {
     pub(crate) local: ProtocolRange,
@@ -140,7 +140,7 @@ mod tests {
         assert_eq!(
             ProtocolRange::CURRENT.negotiate(ProtocolRange::V1),
             Some(1),
-            "the release before"
+            "the previous release should be supported"
         );
     }
 
@@ -156,9 +156,16 @@ mod tests {
         let pinned = Capabilities { protocols: ProtocolRange::V1, ..Capabilities::new(7, 7) };
         let info = PeerInfo::negotiate(&Capabilities::new(8, 0), pinned.clone()).unwrap();
         assert_eq!(info, PeerInfo { protocol: 1, capabilities: Capabilities::v1() });
-        assert!(!info.is_other_process(&Capabilities::new(9, 0)), "it cannot be told");
+        assert!(
+            !info.is_other_process(&Capabilities::new(9, 0)),
+            "protocol 1 has no boot id to distinguish processes"
+        );
         let info = PeerInfo::negotiate(&pinned, Capabilities::new(8, 3)).unwrap();
-        assert_eq!(info.capabilities, Capabilities::v1(), "nor has it heard anything");
+        assert_eq!(
+            info.capabilities,
+            Capabilities::v1(),
+            "protocol 1 should carry no capabilities in either direction"
+        );
     }
 
     #[test]

@@ -1,12 +1,11 @@
-//! The tripwire: an idle TCP connection beside QUIC, one per pair of nodes.
+//! Fast crash detection with an idle TCP connection between each pair of nodes.
 //!
-//! When a process ends, however it ends, its kernel closes its sockets: the other end of a TCP
-//! connection reads that within milliseconds, while QUIC would wait for its idle timeout. The wire
-//! carries nothing else. It is bound to its QUIC control connection by a random token that was
-//! exchanged inside it; strangers are dropped.
+//! When a process exits for any reason, the kernel closes its sockets. The TCP peer sees this
+//! within milliseconds, while QUIC would wait for its idle timeout. A tripwire carries no data. It
+//! is authenticated by a random token that was exchanged over the QUIC control connection.
 //!
-//! A side that ends the wire for any other reason than its own end says so first ([`send_bye`]): what
-//! ends without a word has died.
+//! A node that closes a tripwire while it keeps running calls [`send_bye`] first. A close without
+//! that byte means that the process exited.
 
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -21,49 +20,49 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// What the dialling side says first, before its token. The last byte is the version.
+/// Bytes that the dialer sends before its token. The last byte is the version.
 const PREFACE: &[u8; 5] = b"HGTW\x01";
 
-/// What the accepting side answers to a token it knows.
+/// Byte that the acceptor sends to confirm a valid token.
 const ACCEPTED: u8 = b'K';
 
-/// What a side says before it ends the wire and lives on.
+/// Byte that a node sends before closing a tripwire while it keeps running.
 const BYE: u8 = b'B';
 
-/// How long a stranger may take to say its token, and we to connect. 2 s: two round trips on any
-/// network a cluster runs on.
+/// Timeout for connecting and authenticating a tripwire. 2 s covers two round trips on any cluster
+/// network.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Strangers that may be at the door at once; more are dropped. 64: several times the nodes that
-/// reconnect at the same time.
+/// Maximum concurrent unauthenticated connections. Further ones are dropped. 64 is several times
+/// the number of nodes that reconnect at once.
 pub(crate) const MAX_PENDING_HANDSHAKES: usize = 64;
 
-/// When the kernel first probes an idle wire. 30 s: below the time after which firewalls forget.
+/// TCP keepalive interval. 30 s is below the idle timeout of firewalls.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The pause after a failed accept (out of file descriptors): it would fail again at once.
+/// Delay after a failed accept. Without free file descriptors, an immediate retry would fail again.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// What proves that a TCP connection belongs to a QUIC connection. Never logged.
+/// A secret that ties a tripwire to its QUIC connection. It is never logged.
 #[derive(Clone)]
 pub(crate) struct Token([u8; Self::BYTES]);
 
 impl Token {
-    /// 32: cannot be guessed.
+    /// Token length. 32 random bytes cannot be guessed.
     pub(crate) const BYTES: usize = 32;
 
     pub(crate) fn new(bytes: [u8; Self::BYTES]) -> Self {
         Self(bytes)
     }
 
-    /// A fresh one, from the operating system's randomness.
+    /// Generates a token from the operating system's random number generator.
     pub(crate) fn random() -> Result<Self, getrandom::Error> {
         let mut bytes = [0; Self::BYTES];
         getrandom::fill(&mut bytes)?;
         Ok(Self(bytes))
     }
 
-    /// The bytes, for the wire.
+    /// Returns the secret bytes for sending to the peer.
     pub(crate) fn expose(&self) -> &[u8; Self::BYTES] {
         &self.0
     }
@@ -83,23 +82,24 @@ impl fmt::Debug for Token {
     }
 }
 
-/// How a wire ended.
+/// The way in which a tripwire closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TripwireEnd {
-    /// The peer's kernel closed it without a word from the process: the process has ended.
+    /// The connection closed without a goodbye byte, so the peer's process has exited.
     Broken,
-    /// The peer said it would, or the way was lost: nothing is known of the process.
+    /// The peer closed the tripwire deliberately, or the network failed. The process may still be
+    /// running.
     Lost,
 }
 
-/// Waits for wires of tokens that are expected.
+/// Accepts tripwire connections that present a registered token.
 pub(crate) struct Listener {
     listener: TcpListener,
     expected: Mutex<Vec<(Token, mpsc::Sender<TcpStream>)>>,
     handshake_permits: Arc<Semaphore>,
 }
 
-/// A token that is expected, for as long as this lives.
+/// Keeps a token registered with the listener until dropped.
 pub(crate) struct TokenRegistration {
     listener: Arc<Listener>,
     token: Token,
@@ -107,7 +107,7 @@ pub(crate) struct TokenRegistration {
 }
 
 impl Listener {
-    /// Listens on `address`; must be called within a tokio runtime.
+    /// Binds the listener. Must be called within a Tokio runtime.
     pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
@@ -118,14 +118,14 @@ impl Listener {
         })
     }
 
-    /// Lets the peer that knows `token` in, one wire at a time.
+    /// Registers `token`, so that a peer that presents it can connect one tripwire at a time.
     pub(crate) fn register(self: &Arc<Self>, token: Token) -> TokenRegistration {
         let (sender, streams) = mpsc::channel(1);
         self.expected.lock().push((token.clone(), sender));
         TokenRegistration { listener: Arc::clone(self), token, streams }
     }
 
-    /// Greets who connects, until `stop`.
+    /// Accepts and authenticates connections until `shutdown` is canceled.
     pub(crate) async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
             let accepted = tokio::select! {
@@ -143,13 +143,13 @@ impl Listener {
                         let result =
                             timeout(HANDSHAKE_TIMEOUT, listener.authenticate(stream)).await;
                         if !matches!(result, Ok(Ok(()))) {
-                            tracing::debug!("dropped a stranger at the tripwire");
+                            tracing::debug!("dropped unauthenticated tripwire connection");
                         }
                         drop(permit);
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept tripwires");
+                    tracing::warn!(%error, "failed to accept tripwire connection");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
@@ -160,7 +160,7 @@ impl Listener {
         let mut hello = [0; PREFACE.len() + Token::BYTES];
         stream.read_exact(&mut hello).await?;
         let (preface, token) = hello.split_at(PREFACE.len());
-        let token = Token(token.try_into().expect("the array's length"));
+        let token = Token(token.try_into().expect("the buffer ends with exactly one token"));
         let streams = {
             let expected = self.expected.lock();
             expected
@@ -168,7 +168,7 @@ impl Listener {
                 .find(|(registered, _)| *registered == token)
                 .map(|(_, streams)| streams.clone())
         };
-        // A second wire for a token that has one finds the channel full.
+        // Reserving fails if another tripwire for this token is already queued.
         let slot = streams.as_ref().and_then(|streams| streams.try_reserve().ok());
         let (true, Some(slot)) = (preface == PREFACE, slot) else {
             return Err(io::ErrorKind::PermissionDenied.into());
@@ -181,7 +181,7 @@ impl Listener {
 }
 
 impl TokenRegistration {
-    /// The next wire that presents the token.
+    /// Waits for the next tripwire that presents the token.
     pub(crate) async fn accept(&mut self) -> Option<TcpStream> {
         self.streams.recv().await
     }
@@ -193,8 +193,10 @@ impl Drop for TokenRegistration {
     }
 }
 
-/// Lays a wire to a listener that expects `token`, from the address of `local` where that is one: on
-/// a machine with several, firewalls know the peer by the one that it is configured with.
+/// Connects a tripwire and authenticates it with `token`.
+///
+/// Uses the IP address of `local` as the source if it is specific. On a host with several
+/// addresses, firewalls expect the configured one.
 pub(crate) async fn dial(
     address: SocketAddr,
     local: SocketAddr,
@@ -223,24 +225,25 @@ async fn connect(address: SocketAddr, local: SocketAddr) -> io::Result<TcpStream
     socket.connect(address).await
 }
 
-/// Waits for the wire's end.
+/// Waits until the tripwire closes and returns how it closed.
 pub(crate) async fn wait_for_close(stream: &mut TcpStream) -> TripwireEnd {
     match stream.read_u8().await {
-        // Its last word, or nonsense.
+        // The peer sent the goodbye byte or unexpected data.
         Ok(_) => TripwireEnd::Lost,
         Err(error) => match error.kind() {
             io::ErrorKind::UnexpectedEof
             | io::ErrorKind::ConnectionReset
             | io::ErrorKind::BrokenPipe => TripwireEnd::Broken,
-            // Timeouts and unreachable hosts tell of the way, not of the process.
+            // Timeouts and unreachable hosts indicate a network problem, not a process exit.
             _ => TripwireEnd::Lost,
         },
     }
 }
 
-/// Tells the peer that the wire's end is not the process's.
+/// Notifies the peer that the tripwire is closing although this process keeps running.
 pub(crate) async fn send_bye(stream: &mut TcpStream) {
-    // The send buffer is empty, so this does not wait; if the wire is gone, nobody listens.
+    // The send buffer is empty, so the write does not block. An error means that the tripwire is
+    // already closed.
     let _ = stream.write_all(&[BYE]).await;
 }
 
@@ -258,7 +261,7 @@ mod tests {
     const UNSPECIFIED_ADDR: SocketAddr =
         SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
-    /// A listener, and the wire of a token at both ends.
+    /// Returns a listener and both ends of an authenticated tripwire.
     async fn connected_pair() -> (Arc<Listener>, SocketAddr, TokenRegistration, TcpStream, TcpStream)
     {
         let listener = Arc::new(Listener::bind(([127, 0, 0, 1], 0).into()).unwrap());

@@ -1,50 +1,51 @@
-//! Why one side closes a connection, as it tells the other.
+//! Application close codes of node-to-node QUIC connections.
 
 use quinn::{Connection, ConnectionError, VarInt};
 
-/// Where QUIC's error codes for TLS alerts begin (RFC 9000, section 20.1).
+/// First QUIC error code of the range for TLS alerts (RFC 9000, section 20.1).
 const TLS_ALERT_BASE: u64 = 0x100;
 
-/// Application close codes. Numbers are part of the protocol: they are never reused.
+/// The reason for closing a connection. The numeric codes are part of the protocol and are never
+/// reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseCode {
-    /// The process shuts down.
+    /// The process is shutting down.
     Shutdown,
-    /// A newer connection from the same peer took its place.
+    /// A newer connection from the same peer replaced this connection.
     Replaced,
-    /// The peer is not (or no longer) in the list of peers.
+    /// The remote node is not in the peer list.
     NotAPeer,
-    /// The peer's process has ended, as its tripwire told.
+    /// The tripwire showed that the peer's process has exited.
     ProcessExited,
-    /// The handshake's version is unknown.
+    /// The handshake version is unknown.
     UnknownHandshakeVersion,
     /// The peer belongs to another cluster.
     ClusterMismatch,
-    /// The node id claimed is not the one the certificate proves, or not the one dialled.
+    /// The claimed node id does not match the certificate or the node that was dialed.
     IdentityMismatch,
-    /// A later incarnation of the peer was seen before.
+    /// A newer incarnation of the peer has already connected.
     StaleIncarnation,
-    /// The higher node id dialled.
+    /// The node with the higher id dialed. Only the lower id may dial.
     WrongDirection,
-    /// The handshake is not one.
+    /// The handshake is malformed.
     BadHandshake,
-    /// The handshake took too long.
+    /// The handshake timed out.
     HandshakeTimeout,
-    /// The two sides speak no protocol in common.
+    /// The two nodes have no protocol version in common.
     NoCommonProtocol,
-    /// Another process is connected under this identity.
+    /// Another process is already connected with the same node id.
     DuplicateIdentity,
-    /// A frame of impossible length.
+    /// A frame has an invalid length.
     InvalidFrameLength,
-    /// A frame of unknown version.
+    /// A frame has an unknown version.
     UnknownFrameVersion,
-    /// A frame of unknown kind.
+    /// A frame has an unknown type.
     UnknownFrameKind,
-    /// A lane was ended or reset.
+    /// The peer finished or reset a lane's stream.
     LaneClosed,
-    /// More streams than lanes.
+    /// The peer opened more streams than there are lanes.
     TooManyStreams,
-    /// This node failed.
+    /// An internal error occurred on this node.
     Internal,
 }
 
@@ -73,12 +74,12 @@ impl CloseCode {
         }
     }
 
-    /// What the code says, for people.
+    /// Returns the human-readable reason, which is also used as a metric label.
     pub(crate) const fn reason(self) -> &'static str {
         self.to_wire().1
     }
 
-    /// Whether `error` is that the other end closed the connection with this code.
+    /// Returns `true` if `error` shows that the peer closed the connection with this code.
     pub(crate) fn matches(self, error: &ConnectionError) -> bool {
         match error {
             ConnectionError::ApplicationClosed(close) => {
@@ -88,31 +89,32 @@ impl CloseCode {
         }
     }
 
-    /// Whether the peer broke the protocol on a standing connection.
+    /// Returns `true` if the code reports a protocol violation on an established connection.
     pub(crate) fn is_violation(self) -> bool {
         (32..48).contains(&self.to_wire().0)
     }
 
-    /// Closes the connection with this code. The first code given is the one that counts.
+    /// Closes the connection with this code. Only the first close of a connection takes effect.
     pub(crate) fn close(self, connection: &Connection) {
         self.close_with_reason(connection, self.reason());
     }
 
-    /// Closes the connection with this code and a reason that says more.
+    /// Closes the connection with this code and a custom reason.
     pub(crate) fn close_with_reason(self, connection: &Connection, reason: &str) {
         connection.close(VarInt::from_u32(self.to_wire().0), reason.as_bytes());
     }
 }
 
-/// Whether a handshake failed because the two sides do not agree (on certificates, cluster,
-/// version), and not because one of them is not there yet or no more.
+/// Returns `true` if a handshake failed because of a certificate, cluster or version mismatch, and
+/// not because a node is unavailable.
 pub(crate) fn is_handshake_rejection(error: &ConnectionError) -> bool {
     match error {
-        // It said why.
+        // The peer closed the connection with an application close code.
         ConnectionError::ApplicationClosed(_) => true,
-        // Its certificate is not good enough for us.
+        // This node rejected the peer's certificate.
         ConnectionError::TransportError(_) => true,
-        // Ours is not good enough for it. Below are refusals, of a node that is about to serve.
+        // A TLS alert means that the peer rejected this node's certificate. Lower codes come from a
+        // node that is not serving yet.
         ConnectionError::ConnectionClosed(close) => u64::from(close.error_code) >= TLS_ALERT_BASE,
         _ => false,
     }

@@ -1,4 +1,4 @@
-//! What a QUIC network is made from, and why it may not be made.
+//! Configuration and startup errors of the QUIC network.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -10,37 +10,40 @@ use crate::{
     protocol::Capabilities,
 };
 
-/// When a connection on which nothing is heard is given up. 5 s: above any pause of a healthy node;
-/// process death is told by the tripwire, hangs by the beats of the layer above.
+/// QUIC idle timeout. 5 s exceeds any pause of a healthy node. Crashes are detected sooner by the
+/// tripwire, and hangs by heartbeats.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Frames queued on one lane. 16,384: more than the calls all shards of a node keep under way.
+/// Maximum frames queued on one lane. 16,384 exceeds the calls that all shards of a node have in
+/// flight.
 pub(crate) const MAX_LANE_FRAMES: usize = 16_384;
 
-/// Bytes queued on one lane. 16 MiB: four of the largest frames.
+/// Maximum bytes queued on one lane. 16 MiB holds four frames of the maximum size.
 const MAX_LANE_BYTES: usize = 16 * 1024 * 1024;
 
-/// Calls of one peer being served. 32,768: what clients may have under way at a node (some 25,000, most of
-/// them reads that wait) leaves a quarter for the nodes' own, or a crowd of clients would stop Raft.
+/// Maximum concurrent calls served for one peer.
+///
+/// Clients can have about 25,000 calls in flight per node, mostly waiting reads. The remaining 25%
+/// is left for internal calls, so that client load cannot stall Raft.
 pub const MAX_CALLS_PER_PEER: usize = 32_768;
 
-/// Size of the UDP socket's buffers. 4 MiB: some 30 ms at 1 Gbit/s, during which the process may
-/// not run. The kernel caps it at `net.core.rmem_max` and `wmem_max`.
+/// Size of the UDP socket buffers. 4 MiB covers a 30 ms process pause at 1 Gbit/s. The kernel caps
+/// it at `net.core.rmem_max` and `wmem_max`.
 const UDP_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
-/// The bounds of a network.
+/// Timeouts and resource limits of a QUIC network.
 #[derive(Clone, Debug)]
 pub struct QuicLimits {
-    /// When a connection on which nothing is heard is given up. A fifth of it is the keep-alive
-    /// interval.
+    /// Time without packets after which a connection closes. The keep-alive interval is 20% of this
+    /// value.
     pub idle_timeout: Duration,
-    /// Frames queued on one lane; more are [`crate::CallError::Overloaded`].
+    /// Maximum frames queued on one lane. Further calls fail with [`crate::CallError::Overloaded`].
     pub max_lane_frames: usize,
-    /// Bytes queued on one lane; more are [`crate::CallError::Overloaded`].
+    /// Maximum bytes queued on one lane. Further calls fail with [`crate::CallError::Overloaded`].
     pub max_lane_bytes: usize,
-    /// Calls of one peer being served at once; more are refused as overloaded.
+    /// Maximum concurrent calls served for one peer. Further calls are rejected as overloaded.
     pub max_calls_per_peer: usize,
-    /// Size asked of the kernel for the UDP socket's receive and send buffers.
+    /// Requested size of the UDP socket's receive and send buffers, in bytes.
     pub udp_buffer_bytes: usize,
 }
 
@@ -56,50 +59,51 @@ impl Default for QuicLimits {
     }
 }
 
-/// What a QUIC network is made from.
+/// Configuration of a QUIC network.
 #[derive(Debug)]
 pub struct QuicConfig {
-    /// This node.
+    /// The id of this node.
     pub node: NodeId,
-    /// The cluster: part of every certificate name and handshake.
+    /// The cluster id, which appears in every node certificate and handshake.
     pub cluster_id: [u8; 16],
-    /// Counts the lives of this node's disk; peers refuse a lower one than they have seen.
+    /// Counter that increases when the node's disk is replaced. Peers reject an incarnation lower
+    /// than one they have seen.
     pub incarnation: u32,
-    /// Where to listen, UDP and TCP; port 0 takes one that is free for both.
+    /// UDP and TCP listen address. Port 0 selects a port that is free for both.
     pub listen: SocketAddr,
-    /// Certificate, key and CA.
+    /// The node's certificate, private key and CA certificates.
     pub identity: Identity,
-    /// The bounds.
+    /// Timeouts and resource limits.
     pub limits: QuicLimits,
-    /// What this process says of itself.
+    /// The capabilities to advertise in handshakes.
     pub capabilities: Capabilities,
 }
 
-/// Why a network cannot be made.
+/// An error while starting a QUIC network or changing its identity.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BindError {
-    /// The certificate is not that of this node.
-    #[error("the node's identity: {0}")]
+    /// The certificate is invalid or does not belong to this node.
+    #[error("invalid node identity: {0}")]
     Identity(#[from] IdentityError),
-    /// Key, certificate and CA do not fit together, or are not supported.
-    #[error("TLS: {0}")]
+    /// The key, certificate and CA do not match or are not supported.
+    #[error("invalid TLS configuration: {0}")]
     Tls(#[from] rustls::Error),
-    /// The CA certificates are of no use.
-    #[error("the CA: {0}")]
+    /// The CA certificates cannot be used for verification.
+    #[error("invalid CA certificate: {0}")]
     Roots(#[from] VerifierBuilderError),
-    /// The TLS provider lacks the cipher suite QUIC begins with.
-    #[error("no cipher suite for QUIC")]
+    /// The TLS provider lacks the cipher suite for QUIC's initial packets.
+    #[error("the TLS provider has no cipher suite for QUIC")]
     CipherSuite,
-    /// The idle timeout is longer than QUIC can say.
+    /// The idle timeout exceeds the maximum that QUIC can encode.
     #[error("the idle timeout is out of range")]
     IdleTimeout,
-    /// The address cannot be used.
+    /// A socket operation failed.
     #[error("{operation}: {source}")]
     Socket {
-        /// What was tried.
+        /// The operation that failed.
         operation: &'static str,
-        /// The operating system's answer.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }

@@ -1,5 +1,4 @@
-//! From an address, or from somebody at the door, to a connection whose other end has proven who it
-//! is and whose lanes are open.
+//! Establishes outgoing and incoming connections: authenticates the peer and opens the lanes.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -24,37 +23,38 @@ use crate::{
     tripwire::{self, Token, TokenRegistration},
 };
 
-/// The first byte on each lane: its version. The lane's index follows.
+/// Version byte at the start of each lane. The lane's index follows it.
 const LANE_VERSION: u8 = 1;
 
-/// How long a new connection waits for its tripwire; it is laid later then. 500 ms: where TCP is
-/// blocked, each new connection pays it once.
+/// Time that a new connection waits for its tripwire before continuing without it. The tripwire is
+/// retried later. If TCP is blocked, each new connection is delayed by this much.
 const TRIPWIRE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A connection that is ready for use.
+/// An authenticated connection with all lanes open.
 pub(super) struct Established {
     pub(super) connection: Connection,
     pub(super) kind: LinkKind,
     pub(super) streams: Vec<(SendStream, RecvStream)>,
     pub(super) info: PeerInfo,
-    /// For control connections.
+    /// The source of the tripwire. Only control connections have one.
     pub(super) tripwire_source: Option<TripwireSource>,
 }
 
-/// Where the tripwire comes from.
+/// Determines which side connects the tripwire.
 pub(super) enum TripwireSource {
-    /// The peer lays it.
+    /// The peer connects the tripwire to this node.
     Accept(TokenRegistration),
-    /// We lay it; the first is laid already, if all went well.
+    /// This node connects the tripwire. Includes the first stream if it connected during the
+    /// handshake.
     Dial(SocketAddr, Token, Option<TcpStream>),
 }
 
-/// Why there is no connection.
+/// The reason that a connection could not be established.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HandshakeError {
-    #[error("the address does not resolve")]
+    #[error("cannot resolve the peer's address")]
     Resolve(#[source] io::Error),
-    #[error("the address resolves to nothing")]
+    #[error("the peer's host name resolves to no usable IP address")]
     NoAddress,
     #[error("cannot dial: {0}")]
     Dial(#[from] quinn::ConnectError),
@@ -62,15 +62,15 @@ pub(super) enum HandshakeError {
     Connection(#[from] quinn::ConnectionError),
     #[error("timeout")]
     Timeout,
-    #[error("refused: {}", .0.reason())]
+    #[error("handshake rejected: {}", .0.reason())]
     Rejected(CloseCode),
-    #[error("refused: {0}")]
+    #[error("handshake rejected: {0}")]
     Protocol(#[from] ProtocolMismatch),
     #[error("a handshake stream ended early")]
     Stream,
-    #[error("no randomness for a token")]
+    #[error("cannot generate a random tripwire token")]
     Randomness,
-    #[error("a peer asks to be dialled")]
+    #[error("the peer requested a dial-back")]
     DialBackRequested,
 }
 
@@ -89,7 +89,7 @@ impl From<HelloError> for HandshakeError {
     }
 }
 
-/// Dials `peer` at `address` ("host:port").
+/// Connects to `peer` at a `host:port` address and performs the handshake.
 pub(super) async fn dial(
     shared: &Shared,
     peer: &Peer,
@@ -108,8 +108,8 @@ pub(super) async fn dial(
     close_on_error(shared, &connection, with_deadline(deadline, handshake).await)
 }
 
-/// Has `peer`, which is the one to dial, do so at once: it refuses a connection from here for that
-/// reason, which tells that it has heard.
+/// Prompts a peer with a lower id to dial this node immediately. The peer acknowledges by closing
+/// the connection with `WrongDirection`.
 pub(super) async fn request_dial_back(
     shared: &Shared,
     peer: &Peer,
@@ -124,7 +124,7 @@ pub(super) async fn request_dial_back(
     }
 }
 
-/// Takes in whoever comes to the door: an established connection and its peer.
+/// Performs the handshake for an incoming connection, and returns the peer and the connection.
 pub(super) async fn accept(
     shared: &Shared,
     incoming: Incoming,
@@ -142,7 +142,7 @@ async fn with_deadline<T>(
     timeout_at(deadline, future).await.unwrap_or(Err(HandshakeError::Timeout))
 }
 
-/// Tells the other end why, if it was refused.
+/// Closes the connection with the matching close code if the handshake failed.
 fn close_on_error<T>(
     shared: &Shared,
     connection: &Connection,
@@ -171,7 +171,7 @@ async fn resolve(shared: &Shared, address: &str) -> Result<SocketAddr, Handshake
     let mut usable = addresses.filter(|address| local.is_ipv6() || address.is_ipv4());
     let address = usable.next().ok_or(HandshakeError::NoAddress)?;
     Ok(match address {
-        // A dual-stack socket speaks IPv4 in IPv6 form.
+        // A dual-stack socket needs IPv4 addresses in IPv4-mapped IPv6 form.
         SocketAddr::V4(v4) if local.is_ipv6() => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
         address => address,
     })
@@ -198,7 +198,8 @@ async fn client_handshake(
     }
     let info = PeerInfo::negotiate(&shared.capabilities, server_hello.capabilities)?;
     peer.admit(server_hello.incarnation, &info.capabilities)?;
-    // Before the lanes: when either side is told of the connection, the wire stands.
+    // Connect the tripwire before opening the lanes, so that it exists when either side reports the
+    // connection.
     let tripwire = match server_hello.tripwire {
         Some((port, token)) => {
             let address = (connection.remote_address().ip(), port).into();
@@ -275,7 +276,7 @@ async fn server_handshake(
     Ok((peer, established))
 }
 
-/// The node the other end's certificate is of. rustls has checked the chain.
+/// Returns the node id in the peer's certificate. rustls has already verified the chain.
 fn authenticated_node(shared: &Shared, connection: &Connection) -> Result<NodeId, HandshakeError> {
     let identity = connection.peer_identity().ok_or(CloseCode::IdentityMismatch)?;
     let chain = identity
@@ -287,7 +288,7 @@ fn authenticated_node(shared: &Shared, connection: &Connection) -> Result<NodeId
     Ok(node)
 }
 
-/// Checks what every handshake frame must say.
+/// Checks the cluster id and node id of a handshake frame.
 fn validate_hello(shared: &Shared, hello: &Hello, node: NodeId) -> Result<(), CloseCode> {
     if hello.cluster_id != shared.cluster_id {
         return Err(CloseCode::ClusterMismatch);
@@ -316,7 +317,7 @@ async fn read_exact(
     bytes: &mut [u8],
 ) -> Result<(), HandshakeError> {
     stream.read_exact(bytes).await.map_err(|_| match connection.close_reason() {
-        // The other end refused: its reason is the one to report.
+        // If the peer closed the connection, report its reason instead of the stream error.
         Some(reason) => HandshakeError::Connection(reason),
         None => HandshakeError::Stream,
     })

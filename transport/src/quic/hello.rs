@@ -1,16 +1,16 @@
-//! The handshake frame: the first thing either side says on a new connection. Pure.
+//! Encodes and decodes the handshake frame that each side sends first on a new connection.
 //!
-//! Layout in `docs/reference/node-protocol.md`; every integer is big-endian:
+//! The layout is specified in `docs/reference/node-protocol.md`. All integers are big-endian:
 //!
 //! ```text
 //! u16 length of what follows │ u8 version │ 16 bytes cluster id │ u16 node │ u32 incarnation
 //! │ u8 connection (0 control, 1 bulk) │ u16 tripwire port (0: none) │ 32 bytes tripwire token
 //! from version 2 on:
 //! │ u16 oldest protocol │ u16 newest protocol │ u64 features │ u64 boot │ u8 length │ build
-//! │ whatever later releases append
+//! │ fields appended by later releases
 //! ```
 //!
-//! Which version is spoken TLS has negotiated (ALPN) before the first frame: the newest both know.
+//! ALPN selects the newest frame version that both sides support.
 
 use bytes::Buf;
 
@@ -20,17 +20,17 @@ use crate::{
     tripwire::Token,
 };
 
-/// The versions of the handshake frame.
+/// The version of the handshake frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HelloVersion {
-    /// The first release's: of a fixed length, without an announcement.
+    /// The original format, with a fixed length and no capabilities.
     V1,
-    /// With an announcement, and with room for more: what is appended is skipped.
+    /// Adds capabilities. Unknown trailing bytes are ignored, so the format can be extended.
     V2,
 }
 
 impl HelloVersion {
-    /// The version byte.
+    /// Returns the version byte.
     fn to_wire(self) -> u8 {
         match self {
             Self::V1 => 1,
@@ -39,29 +39,29 @@ impl HelloVersion {
     }
 }
 
-/// Bytes of the length field.
+/// Size of the length field, in bytes.
 pub(super) const PREFIX_BYTES: usize = 2;
 
-/// Bytes after the length field in the first version, which all later ones begin with.
+/// Size of a version 1 body. Later versions start with the same fields.
 const V1_BODY_BYTES: usize = 1 + 16 + 2 + 4 + 1 + 2 + Token::BYTES;
 
-/// Bytes of an announcement before the build's name.
+/// Size of the capability fields that precede the build name.
 const CAPABILITIES_BYTES: usize = 2 + 2 + 8 + 8 + 1;
 
-/// The largest length any version may have: what a stranger can make us wait for.
+/// Maximum body size in any version. This bounds how much a peer can make this node read.
 const MAX_BODY_BYTES: usize = 256;
 
-/// Which of a pair's two connections this is.
+/// The type of connection between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkKind {
-    /// Urgent and shared lanes.
+    /// The connection for the urgent and shared lanes.
     Control,
-    /// The bulk lanes.
+    /// The connection for the bulk lanes.
     Bulk,
 }
 
 impl LinkKind {
-    /// The name in logs.
+    /// Returns the name used in logs.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Control => "control",
@@ -77,13 +77,13 @@ pub(super) struct Hello {
     pub(super) node: NodeId,
     pub(super) incarnation: u32,
     pub(super) kind: LinkKind,
-    /// Where the acceptor of a control connection waits for the tripwire, and with which token.
+    /// Tripwire port and token, sent by the acceptor of a control connection.
     pub(super) tripwire: Option<(u16, Token)>,
-    /// What the process says of itself; in the first version, what that release would say.
+    /// The sender's capabilities. For a version 1 frame, these are the implied defaults.
     pub(super) capabilities: Capabilities,
 }
 
-/// Why bytes are no handshake.
+/// An error while decoding a handshake frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HelloError {
     UnknownVersion,
@@ -91,7 +91,7 @@ pub(super) enum HelloError {
 }
 
 impl Hello {
-    /// The frame's bytes in this version.
+    /// Encodes the frame in the given version.
     pub(super) fn encode(&self, version: HelloVersion) -> Vec<u8> {
         let build = self.capabilities.build_bytes();
         let body_bytes = match version {
@@ -127,7 +127,7 @@ impl Hello {
         bytes
     }
 
-    /// How many bytes follow the length field.
+    /// Parses and validates the length field.
     pub(super) fn body_bytes(prefix: [u8; PREFIX_BYTES]) -> Result<usize, HelloError> {
         match usize::from(u16::from_be_bytes(prefix)) {
             0 => Err(HelloError::Malformed),
@@ -136,8 +136,8 @@ impl Hello {
         }
     }
 
-    /// Reads what follows the length field of a frame in the version that was negotiated. The
-    /// version comes first: another version's frame is told from garbage.
+    /// Decodes a frame body in the negotiated version. The version byte is checked first, to
+    /// distinguish a version mismatch from garbage.
     pub(super) fn decode(version: HelloVersion, mut body: &[u8]) -> Result<Self, HelloError> {
         let bytes = body.len();
         if body.try_get_u8().map_err(|_| HelloError::Malformed)? != version.to_wire() {
@@ -171,7 +171,8 @@ impl Hello {
     }
 }
 
-/// Reads an announcement whose fixed fields are there; what is behind it belongs to later releases.
+/// Decodes the capabilities and ignores trailing bytes. The caller must have checked that the
+/// fixed-size fields are present.
 fn decode_capabilities(mut body: &[u8]) -> Result<Capabilities, HelloError> {
     let protocols = ProtocolRange { min: body.get_u16(), max: body.get_u16() };
     let (features, boot_id) = (body.get_u64(), body.get_u64());
@@ -189,7 +190,7 @@ fn decode_capabilities(mut body: &[u8]) -> Result<Capabilities, HelloError> {
     Ok(Capabilities { protocols, features, boot_id, build })
 }
 
-/// Decodes `body` in every version; what is a frame encodes to the same again.
+/// Decodes `body` in every version, and checks that valid frames survive a round trip.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(body: &[u8]) {
     for version in [HelloVersion::V1, HelloVersion::V2] {
@@ -197,7 +198,7 @@ pub(crate) fn fuzz(body: &[u8]) {
         let bytes = hello.encode(version);
         let (prefix, reencoded) = bytes.split_at(PREFIX_BYTES);
         assert_eq!(Hello::body_bytes([prefix[0], prefix[1]]), Ok(reencoded.len()));
-        // Behind it may be what later releases append.
+        // The input may be longer, because trailing bytes are ignored.
         assert!(reencoded.len() <= body.len());
         assert_eq!(Hello::decode(version, reencoded), Ok(hello));
     }
@@ -231,10 +232,10 @@ pub(super) mod tests {
         }
     }
 
-    /// A fixture: its name, its bytes, and whether bytes read as it.
+    /// A fixture's name, its bytes and a function that checks whether bytes decode to it.
     pub(crate) type Sample = (&'static str, Vec<u8>, fn(&[u8]) -> bool);
 
-    /// The handshakes that are kept of each release.
+    /// Returns the handshake frames that are saved as fixtures for each release.
     pub(crate) fn samples() -> [Sample; 2] {
         [
             ("hello-first", sample(Capabilities::v1()).encode(HelloVersion::V1), |bytes| {
@@ -288,7 +289,7 @@ pub(super) mod tests {
         let mut bytes = sample(Capabilities::v1()).encode(HelloVersion::V1);
         bytes.push(0);
         let decoded = Hello::decode(HelloVersion::V1, &bytes[PREFIX_BYTES..]);
-        assert_eq!(decoded, Err(HelloError::Malformed), "the first release has a fixed length");
+        assert_eq!(decoded, Err(HelloError::Malformed), "version 1 should reject trailing bytes");
     }
 
     #[test]

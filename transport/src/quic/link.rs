@@ -1,5 +1,6 @@
-//! A standing connection to a peer: its lanes, the calls under way on it, and the tasks that move
-//! its bytes. Owned by the peer's actor; shared with whoever is sending.
+//! An established connection to a peer, with its lanes, pending calls and I/O tasks.
+//!
+//! The peer's actor owns the link and shares it with senders.
 
 use std::sync::Arc;
 
@@ -26,14 +27,14 @@ use crate::{
     protocol::PeerInfo,
 };
 
-/// Lanes of a control connection: urgent, then the shared ones.
+/// Number of lanes on a control connection: one urgent lane plus the shared lanes.
 const CONTROL_LANES: usize = 1 + SHARED_LANES as usize;
 
-/// Lanes of a bulk connection. 2: answers have their own, so that one does not wait behind
-/// megabytes of requests going the same way.
+/// Number of lanes on a bulk connection. Responses have their own lane, so they do not queue behind
+/// megabytes of requests.
 const BULK_LANES: usize = 2;
 
-/// How many lanes a connection of this kind has.
+/// Returns the number of lanes on a connection of the given kind.
 pub(super) fn lane_count(kind: LinkKind) -> usize {
     match kind {
         LinkKind::Control => CONTROL_LANES,
@@ -41,7 +42,7 @@ pub(super) fn lane_count(kind: LinkKind) -> usize {
     }
 }
 
-/// The connection that carries `lane`, and the index of the lane in it.
+/// Returns the kind of connection that carries `lane`, and the lane's index on it.
 pub(super) fn locate_lane(lane: Lane) -> (LinkKind, usize) {
     match lane {
         Lane::Bulk => (LinkKind::Bulk, 0),
@@ -49,7 +50,7 @@ pub(super) fn locate_lane(lane: Lane) -> (LinkKind, usize) {
     }
 }
 
-/// What the lane at `index` is.
+/// Returns the lane at `index` on a connection of the given kind.
 pub(super) fn lane_at(kind: LinkKind, index: usize) -> Lane {
     match kind {
         LinkKind::Control => Lane::from_number(index as u8),
@@ -57,7 +58,7 @@ pub(super) fn lane_at(kind: LinkKind, index: usize) -> Lane {
     }
 }
 
-/// The index of the lane that carries answers to requests of the lane at `index`.
+/// Returns the index of the lane that carries responses to requests on lane `index`.
 fn reply_lane_index(kind: LinkKind, index: usize) -> usize {
     match kind {
         LinkKind::Control => index,
@@ -65,15 +66,15 @@ fn reply_lane_index(kind: LinkKind, index: usize) -> usize {
     }
 }
 
-/// One standing connection.
+/// An established QUIC connection to a peer.
 pub(super) struct Link {
-    /// Tells connections to the same peer apart.
+    /// Unique id that distinguishes connections to the same peer.
     pub(super) id: u64,
     pub(super) peer: NodeId,
     pub(super) kind: LinkKind,
-    /// Ends with the connection.
+    /// Canceled when the connection closes.
     pub(super) closed: CancellationToken,
-    /// What the process at the other end said of itself.
+    /// The peer's negotiated protocol version and capabilities.
     pub(super) info: PeerInfo,
     connection: Connection,
     lanes: Vec<LaneQueue>,
@@ -81,7 +82,7 @@ pub(super) struct Link {
     metrics: Arc<Metrics>,
 }
 
-/// How large a lane's queue may become.
+/// Size limits for a lane's send queue.
 #[derive(Clone, Copy)]
 pub(super) struct LaneLimits {
     pub(super) max_frames: usize,
@@ -114,7 +115,7 @@ impl Link {
         }
     }
 
-    /// Closes the connection; calls under way end as lost.
+    /// Closes the connection. Calls in flight fail with `ConnectionLost`.
     pub(super) fn close(&self, code: CloseCode) {
         code.close(&self.connection);
         for lane in &self.lanes {
@@ -124,17 +125,17 @@ impl Link {
         self.closed.cancel();
     }
 
-    /// The lanes, by index.
+    /// Returns the send queues in lane index order.
     pub(super) fn lanes(&self) -> &[LaneQueue] {
         &self.lanes
     }
 
-    /// The lane for replies to what came on the lane at `index`.
+    /// Returns the send queue for responses to requests on lane `index`.
     pub(super) fn reply_lane(&self, index: usize) -> &LaneQueue {
         &self.lanes[reply_lane_index(self.kind, index)]
     }
 
-    /// Queues a notice on the lane at `index`.
+    /// Queues a notification on the lane at `index`.
     pub(super) fn notify(&self, index: usize, payload: Bytes) -> Result<(), NotifyError> {
         let header = FrameHeader { kind: FrameKind::Notification, id: 0, deadline_ms: 0 };
         self.lanes[index].push(header, payload, &self.metrics).map_err(|error| match error {
@@ -143,7 +144,7 @@ impl Link {
         })
     }
 
-    /// Queues a request on the lane at `index`; the future waits for its reply.
+    /// Queues a request on the lane at `index` and returns a future for the response.
     pub(super) fn call(
         self: Arc<Self>,
         index: usize,
@@ -176,7 +177,8 @@ impl Link {
         }))
     }
 
-    /// Moves the connection's bytes until it ends; then all of it has ended.
+    /// Runs the connection's readers and writers until it closes. All of its tasks have finished
+    /// when this returns.
     pub(super) async fn run(
         self: &Arc<Self>,
         streams: Vec<(SendStream, RecvStream)>,
@@ -193,7 +195,7 @@ impl Link {
         tasks.spawn(Arc::clone(self).write_lanes(send_streams));
         let link = Arc::clone(self);
         tasks.spawn(async move {
-            // All lanes are open: one more stream is one too many.
+            // All lanes are already open, so any further stream is a protocol violation.
             match link.connection.accept_bi().await {
                 Ok(_) => Some(CloseCode::TooManyStreams),
                 Err(_) => None,
@@ -201,7 +203,7 @@ impl Link {
         });
         let code = match tasks.join_next().await {
             Some(Ok(code)) => code,
-            // A panic in a handler ends its lane.
+            // A lane task panicked, so the connection must close.
             Some(Err(_)) | None => Some(CloseCode::Internal),
         };
         if let Some(code) = code {
@@ -212,7 +214,7 @@ impl Link {
                 peer = self.peer.0,
                 connection = self.kind.name(),
                 reason = code.reason(),
-                "closing a connection to a peer"
+                "closing peer connection after an error"
             );
             code.close(&self.connection);
         }
@@ -223,11 +225,11 @@ impl Link {
             peer = self.peer.0,
             connection = self.kind.name(),
             reason = reason.map(tracing::field::display),
-            "connection to a peer ended"
+            "peer connection closed"
         );
     }
 
-    /// Writes all lanes until the first of them ends.
+    /// Runs the writers of all lanes until one of them stops.
     async fn write_lanes(self: Arc<Self>, streams: Vec<SendStream>) -> Option<CloseCode> {
         let lanes = self.lanes.iter().zip(streams);
         let mut writers: FuturesUnordered<_> =
@@ -236,12 +238,12 @@ impl Link {
     }
 }
 
-/// Whole milliseconds, rounded up: a deadline is never shortened to nothing.
+/// Converts a duration to milliseconds, rounding up so that a short deadline does not become zero.
 fn deadline_ms(remaining: std::time::Duration) -> u32 {
     u32::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX)
 }
 
-/// Forgets the call when its caller does.
+/// Removes the pending call when the caller's future is dropped.
 struct PendingCallGuard {
     link: Arc<Link>,
     id: u64,

@@ -1,8 +1,8 @@
-//! The network over QUIC with mutual TLS, and a TCP tripwire beside it.
+//! The [`Network`] implementation over QUIC with mutual TLS, plus a TCP tripwire.
 //!
-//! [`QuicNetwork`] owns the endpoint and the table of peers. Each peer has an actor (`peer`) that
-//! owns its two connections (`link`), each of which has lanes (`lane` writes, `reader` reads).
-//! `handshake` makes connections, `hello` is their first frame. The protocol is described in
+//! [`QuicNetwork`] owns the endpoint and the peer table. Each peer has an actor (`peer`) that owns
+//! two connections (`link`). Their lanes are written by `writer` and read by `reader`. `handshake`
+//! establishes connections, and `hello` defines their first frame. The protocol is specified in
 //! `docs/reference/node-protocol.md`.
 
 mod close_code;
@@ -54,29 +54,29 @@ use crate::{
     tripwire::{self, Token},
 };
 
-/// How long a connection may take from the first packet to open lanes, at either end. 3 s: four
-/// round trips and two signatures, on a machine that does much else.
+/// Timeout from the first packet until all lanes are open. 3 s covers four round trips and two
+/// signatures on a busy machine.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How many sockets a node has open at most for so many others: the two that it listens on, a tripwire
-/// to each with the one that takes its place, and strangers who have not said yet who they are.
+/// Returns the maximum number of sockets needed for `peers` peers. This covers two listening
+/// sockets, a tripwire and its replacement per peer, and unauthenticated tripwire connections.
 pub const fn max_file_descriptors(peers: usize) -> usize {
     2 + 2 * peers + tripwire::MAX_PENDING_HANDSHAKES
 }
 
-/// Handshakes of strangers under way at once; more are refused. 64: several times the nodes that
-/// reconnect at the same time.
+/// Maximum concurrent incoming handshakes. Further ones are refused. 64 is several times the number
+/// of nodes that reconnect at once.
 const MAX_CONCURRENT_HANDSHAKES: usize = 64;
 
-/// How long a shutdown waits for the peers to hear of it.
+/// Maximum time that a shutdown waits for peers to receive the connection close.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A node's network over QUIC.
+/// A [`Network`] that connects nodes over QUIC.
 pub struct QuicNetwork {
     shared: Arc<Shared>,
 }
 
-/// What the network's tasks share.
+/// State shared by the network's tasks.
 pub(crate) struct Shared {
     node: NodeId,
     cluster_id: [u8; 16],
@@ -85,22 +85,22 @@ pub(crate) struct Shared {
     capabilities: Capabilities,
     local_addr: SocketAddr,
     endpoint: Endpoint,
-    /// How to dial.
+    /// QUIC and TLS configuration for outgoing connections.
     client_config: RwLock<ClientConfig>,
     tripwires: Arc<tripwire::Listener>,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     handler: watch::Sender<Option<Arc<dyn Handler>>>,
-    /// Ends with the network.
+    /// Canceled when the network shuts down.
     shutdown: CancellationToken,
     tasks: TaskTracker,
-    /// For jitter.
+    /// Random number generator for backoff jitter.
     rng: Mutex<StdRng>,
     metrics: Arc<Metrics>,
 }
 
 impl QuicNetwork {
-    /// Binds the UDP socket and, on the same port, the tripwire's TCP listener. Must be called
-    /// within a tokio runtime, after the process's metrics recorder is installed.
+    /// Binds the UDP socket and the tripwire's TCP listener on the same port. Must be called within
+    /// a Tokio runtime, after the metrics recorder is installed.
     pub fn bind(config: QuicConfig) -> Result<Arc<Self>, BindError> {
         config.identity.verify_node(config.node, config.cluster_id)?;
         let QuicConfig { identity, limits, capabilities, .. } = &config;
@@ -112,7 +112,7 @@ impl QuicNetwork {
             udp,
             Arc::new(quinn::TokioRuntime),
         )
-        .map_err(|source| BindError::Socket { operation: "set up", source })?;
+        .map_err(|source| BindError::Socket { operation: "create the QUIC endpoint", source })?;
         let shared = Arc::new(Shared {
             node: config.node,
             cluster_id: config.cluster_id,
@@ -136,11 +136,12 @@ impl QuicNetwork {
         Ok(Arc::new(Self { shared }))
     }
 
-    /// Proves itself by `identity` from now on, and believes whom it names: on connections to come.
-    /// Those that stand are left alone.
+    /// Uses the certificate and CA certificates of `identity` for new connections. Existing
+    /// connections are not affected.
     ///
     /// # Errors
-    /// When it is not this node's, or cannot be used; the former one stays.
+    /// Fails if the identity is invalid or belongs to another node. The previous identity then
+    /// stays in use.
     pub fn renew_identity(&self, identity: &Identity) -> Result<(), BindError> {
         let shared = &self.shared;
         identity.verify_node(shared.node, shared.cluster_id)?;
@@ -150,7 +151,7 @@ impl QuicNetwork {
         Ok(())
     }
 
-    /// The address the network listens on, with the port that was chosen for port 0.
+    /// Returns the listen address, including the actual port if port 0 was configured.
     pub fn local_addr(&self) -> SocketAddr {
         self.shared.local_addr
     }
@@ -170,7 +171,7 @@ impl Network for QuicNetwork {
     fn serve(&self, handler: Arc<dyn Handler>) {
         if !self.shared.shutdown.is_cancelled() {
             let previous = self.shared.handler.send_replace(Some(handler));
-            assert!(previous.is_none(), "serve is called once");
+            assert!(previous.is_none(), "serve must be called only once");
         }
     }
 
@@ -246,7 +247,7 @@ impl Network for QuicNetwork {
                 shared.endpoint.wait_idle().await;
             });
             if closed.await.is_err() {
-                tracing::debug!("peers may not have heard of the shutdown");
+                tracing::debug!("timed out waiting for peer connections to close");
             }
         })
     }
@@ -290,7 +291,7 @@ impl Shared {
         link.call(index, request, now, deadline)
     }
 
-    /// Starts the tasks of a peer; they wait until the network serves.
+    /// Spawns a peer's tasks. They stay idle until `serve` is called.
     fn spawn_peer(self: &Arc<Self>, node: NodeId, address: String) -> Arc<Peer> {
         let removed = self.shutdown.child_token();
         let (peer, commands) = Peer::new(node, address, self.limits.max_calls_per_peer, removed);
@@ -311,10 +312,10 @@ impl Shared {
         peer
     }
 
-    /// The handler, once there is one; `None` when `end` comes first.
+    /// Waits until the handler is set. Returns `None` if `cancel` is canceled first.
     async fn wait_for_handler(&self, cancel: &CancellationToken) -> Option<Arc<dyn Handler>> {
         let mut handler = self.handler.subscribe();
-        // The end first: nothing is started after it.
+        // Check cancellation first, so that nothing starts after a shutdown.
         tokio::select! {
             biased;
             () = cancel.cancelled() => None,
@@ -330,13 +331,13 @@ impl Shared {
         }
         drop(peers);
         self.tasks.close();
-        // The handler may own this network: the circle ends here.
+        // Drop the handler to break the reference cycle, because it may own this network.
         self.handler.send_replace(None);
         self.endpoint.close(VarInt::from_u32(0), CloseCode::Shutdown.reason().as_bytes());
     }
 }
 
-/// Takes in whoever comes to the door, until the network ends.
+/// Accepts incoming connections until the network shuts down.
 async fn accept_loop(shared: Arc<Shared>) {
     let handshakes = Arc::new(Semaphore::new(MAX_CONCURRENT_HANDSHAKES));
     loop {
@@ -352,11 +353,11 @@ async fn accept_loop(shared: Arc<Shared>) {
             incoming.refuse();
             continue;
         };
-        // Under a flood, who comes must first show that its address is its own.
+        // Under load, require address validation to defend against floods from spoofed addresses.
         if handshakes.available_permits() < MAX_CONCURRENT_HANDSHAKES / 2
             && !incoming.remote_address_validated()
         {
-            // It fails only for addresses that are validated.
+            // `retry` fails only for an address that is already validated.
             let _ = incoming.retry();
             continue;
         }
@@ -371,13 +372,14 @@ async fn accept_loop(shared: Arc<Shared>) {
 async fn accept_connection(shared: &Shared, incoming: Incoming) {
     match handshake::accept(shared, incoming).await {
         Ok((peer, established)) => peer.send(PeerCommand::LinkUp(established)).await,
-        // It has a certificate of ours, and yet does not belong here: somebody should look.
+        // The peer has a certificate from the cluster CA but was rejected, which an operator should
+        // investigate.
         Err(HandshakeError::Rejected(code)) => {
-            tracing::warn!(reason = code.reason(), "refused a connection");
+            tracing::warn!(reason = code.reason(), "rejected peer connection");
         }
         Err(HandshakeError::Protocol(mismatch)) => {
-            tracing::warn!(reason = %mismatch, "refused a connection");
+            tracing::warn!(reason = %mismatch, "rejected peer connection");
         }
-        Err(error) => tracing::debug!(%error, "a stranger's handshake failed"),
+        Err(error) => tracing::debug!(%error, "incoming handshake failed"),
     }
 }

@@ -1,8 +1,8 @@
-//! What this node keeps of one peer, and the actor that owns it.
+//! Per-peer state and the actor that manages a peer's connections.
 //!
-//! [`Peer`] is read by whoever sends. One task ([`run`]) puts new connections in and takes ended
-//! ones out, and is the only one that tells the handler of it: events come in order. The node with
-//! the lower id has two more tasks that dial, the other one has one that knocks.
+//! Senders read [`Peer`] directly. Only the actor ([`run`]) adds and removes connections and emits
+//! peer events, so the events are ordered. The node with the lower id runs two dial tasks. The
+//! other node runs one task that requests a dial-back.
 
 use std::{
     net::SocketAddr,
@@ -35,24 +35,24 @@ use crate::{
     tripwire::{self, TripwireEnd},
 };
 
-/// Inputs waiting for a peer's actor. 16: each comes from a task that waits for room.
+/// Capacity of a peer actor's command queue. It can be small, because all senders wait for space.
 const COMMAND_QUEUE_CAPACITY: usize = 16;
 
-/// How long a tripwire is watched after its connection was closed by the peer: a process that
-/// shuts down closes both. 1 s: its exit may take that long.
+/// Time to keep watching a tripwire after the peer closed the QUIC connection. A process that shuts
+/// down may take 1 s to exit.
 const TRIPWIRE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// After a knock that was heard, how long the peer has to dial: as long as that may take.
+/// Time that a peer has to dial after it acknowledged a dial-back request. This equals the
+/// handshake timeout.
 const DIAL_BACK_INTERVAL: Duration = HANDSHAKE_TIMEOUT;
 
-/// One peer.
+/// The address and connections of one peer.
 pub(super) struct Peer {
     pub(super) node: NodeId,
-    /// Ends when the peer is removed or the network shuts down.
+    /// Canceled when the peer is removed or the network shuts down.
     pub(super) removed: CancellationToken,
     address: Mutex<String>,
-    /// Tells who dials or knocks to begin anew at once: the peer is at another address, or has just
-    /// shown that it is there.
+    /// Restarts dialing immediately when the peer changes its address or requests a dial-back.
     redial: Notify,
     incarnation: AtomicU32,
     control: RwLock<Option<Arc<Link>>>,
@@ -61,7 +61,7 @@ pub(super) struct Peer {
     commands: mpsc::Sender<PeerCommand>,
 }
 
-/// What a peer's actor is told.
+/// A message to a peer's actor.
 pub(super) enum PeerCommand {
     LinkUp(Established),
     LinkDown(Arc<Link>),
@@ -91,7 +91,7 @@ impl Peer {
         (Arc::new(peer), receiver)
     }
 
-    /// Changes where the peer is; a dial that waits starts at once.
+    /// Updates the peer's address. If it changed, dialing restarts immediately.
     pub(super) fn set_address(&self, address: String) {
         let mut current = self.address.lock();
         if *current != address {
@@ -100,14 +100,16 @@ impl Peer {
         }
     }
 
-    /// The peer, which is dialled from here, is there and waits for it.
+    /// Restarts dialing, because the peer has requested a dial-back.
     pub(super) fn on_dial_back_request(&self) {
         self.redial.notify_waiters();
     }
 
-    /// Whether a process may connect: of no older incarnation than one seen before, and no other
-    /// than the one that is connected. One that ended breaks its tripwire, or times out; its
-    /// successor waits for that.
+    /// Checks whether a process may connect as this peer.
+    ///
+    /// Rejects an incarnation older than one seen before. Also rejects a second process while the
+    /// first is connected. A restarted process must wait until the old connection's tripwire breaks
+    /// or it times out.
     pub(super) fn admit(
         &self,
         incarnation: u32,
@@ -122,18 +124,18 @@ impl Peer {
         }
     }
 
-    /// What is known of the process at the other end of the control connection.
+    /// Returns the peer's protocol version and capabilities, if it is connected.
     pub(super) fn info(&self) -> Option<PeerInfo> {
         self.control.read().as_ref().map(|link| link.info.clone())
     }
 
-    /// Hands an event to the actor.
+    /// Sends a command to the peer's actor.
     pub(super) async fn send(&self, command: PeerCommand) {
-        // The actor may have ended with the peer: then the connection in the input is dropped.
+        // If the peer was removed, the actor has stopped and the command's connection is dropped.
         let _ = self.commands.send(command).await;
     }
 
-    /// The connection that carries `lane`, and the lane's index in it.
+    /// Returns the connection that carries `lane`, and the lane's index on it.
     pub(super) fn link(&self, lane: Lane) -> Option<(Arc<Link>, usize)> {
         let (kind, index) = locate_lane(lane);
         Some((self.slot(kind).read().clone()?, index))
@@ -143,7 +145,7 @@ impl Peer {
         self.control.read().is_some()
     }
 
-    /// Closes the connections at once; the actor finds them closed.
+    /// Closes both connections immediately. The actor cleans them up later.
     pub(super) fn disconnect(&self, code: CloseCode) {
         for slot in [&self.control, &self.bulk] {
             if let Some(link) = &*slot.read() {
@@ -160,7 +162,7 @@ impl Peer {
     }
 }
 
-/// The actor: runs until the peer is removed.
+/// Runs the peer's actor until the peer is removed.
 pub(super) async fn run(
     shared: Arc<Shared>,
     peer: Arc<Peer>,
@@ -170,7 +172,7 @@ pub(super) async fn run(
     let mut actor =
         PeerActor { shared: Arc::clone(&shared), peer: Arc::clone(&peer), handler, control_id: 0 };
     loop {
-        // Removal first: nothing that comes after it matters.
+        // Check for removal first, because later commands are irrelevant.
         let command = tokio::select! {
             biased;
             () = peer.removed.cancelled() => break,
@@ -197,7 +199,7 @@ struct PeerActor {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
     handler: Arc<dyn Handler>,
-    /// The last control connection there was.
+    /// Id of the most recent control connection.
     control_id: u64,
 }
 
@@ -222,7 +224,7 @@ impl PeerActor {
             connection = kind.name(),
             protocol = link.info.protocol,
             build = &*link.info.capabilities.build,
-            "connected to a peer"
+            "connected to peer"
         );
         match kind {
             LinkKind::Control => {
@@ -264,11 +266,12 @@ impl PeerActor {
     }
 
     fn on_tripwire_broken(&mut self, id: u64) {
-        // A newer connection is with a newer process.
+        // Ignore the tripwire of an old connection, because the current one belongs to a newer
+        // process.
         if id != self.control_id {
             return;
         }
-        tracing::warn!(peer = self.peer.node.0, "the process of a peer has ended");
+        tracing::warn!(peer = self.peer.node.0, "peer process exited");
         self.shared.metrics.tripwires_broken.increment(1);
         self.handler.on_peer_event(PeerEvent::TripwireBroken(self.peer.node));
         self.close_link(LinkKind::Bulk, CloseCode::ProcessExited);
@@ -277,7 +280,7 @@ impl PeerActor {
         }
     }
 
-    /// Takes a connection out and closes it; whether there was one.
+    /// Removes and closes the connection of the given kind. Returns `true` if there was one.
     fn close_link(&self, kind: LinkKind, code: CloseCode) -> bool {
         let Some(link) = self.peer.slot(kind).write().take() else { return false };
         link.close(code);
@@ -288,13 +291,14 @@ impl PeerActor {
     }
 }
 
-/// Keeps a connection of one kind to the peer up, from the side that dials.
+/// Dials the peer and redials whenever the connection closes. Runs on the node with the lower id.
 pub(super) async fn dial_loop(shared: Arc<Shared>, peer: Arc<Peer>, kind: LinkKind) {
     let mut backoff = Backoff::default();
     while !peer.removed.is_cancelled() {
         let address = peer.address.lock().clone();
         let dial = handshake::dial(&shared, &peer, &address, kind);
-        // The packets of an attempt that is given up may have come before there was anybody.
+        // Restart an interrupted attempt, because its packets may have arrived before the peer was
+        // listening.
         let Some(result) = run_until_redial(&peer, dial).await else { continue };
         match result {
             Ok(established) => {
@@ -319,8 +323,10 @@ pub(super) async fn dial_loop(shared: Arc<Shared>, peer: Arc<Peer>, kind: LinkKi
     }
 }
 
-/// Asks the peer, which is the one to dial, to do so now. While nobody was here it has come to try
-/// seldom, and an attempt into the void takes seconds.
+/// Requests a dial-back while the peer is disconnected. Runs on the node with the higher id.
+///
+/// This speeds up reconnection after an outage, when the peer's backoff is long and each failed
+/// dial takes seconds.
 pub(super) async fn dial_back_loop(shared: Arc<Shared>, peer: Arc<Peer>) {
     let mut backoff = Backoff::default();
     while !peer.removed.is_cancelled() {
@@ -340,7 +346,7 @@ pub(super) async fn dial_back_loop(shared: Arc<Shared>, peer: Arc<Peer>) {
             match result {
                 Ok(()) => DIAL_BACK_INTERVAL,
                 Err(error) => {
-                    tracing::debug!(peer = peer.node.0, %error, "a knock was not heard");
+                    tracing::debug!(peer = peer.node.0, %error, "dial-back request failed");
                     backoff.next_delay(&mut *shared.rng.lock())
                 }
             }
@@ -349,7 +355,7 @@ pub(super) async fn dial_back_loop(shared: Arc<Shared>, peer: Arc<Peer>) {
     }
 }
 
-/// What `step` comes to; `None` where there was reason to begin anew, or none to go on.
+/// Runs `future`, or returns `None` if a redial is requested or the peer is removed first.
 async fn run_until_redial<T>(peer: &Peer, future: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
@@ -359,7 +365,7 @@ async fn run_until_redial<T>(peer: &Peer, future: impl Future<Output = T>) -> Op
     }
 }
 
-/// A peer that is down is no news; one that is up and does not agree with us is.
+/// Logs a rejected handshake as a warning. An unreachable peer is logged only at debug level.
 fn log_dial_failure(peer: &Peer, kind: LinkKind, error: &HandshakeError) {
     let (node, connection) = (peer.node.0, kind.name());
     let is_rejection = match error {
@@ -368,13 +374,13 @@ fn log_dial_failure(peer: &Peer, kind: LinkKind, error: &HandshakeError) {
         _ => false,
     };
     if is_rejection {
-        tracing::warn!(peer = node, connection, %error, "no connection to a peer");
+        tracing::warn!(peer = node, connection, %error, "handshake with peer was rejected");
     } else {
-        tracing::debug!(peer = node, connection, %error, "no connection to a peer");
+        tracing::debug!(peer = node, connection, %error, "failed to connect to peer");
     }
 }
 
-/// Keeps the tripwire that belongs to a control connection, for as long as that stands.
+/// Maintains and watches the tripwire of a control connection until that connection closes.
 async fn monitor_tripwire(
     shared: Arc<Shared>,
     peer: Arc<Peer>,
@@ -383,7 +389,8 @@ async fn monitor_tripwire(
 ) {
     let mut backoff = Backoff::default();
     loop {
-        // The wire first: one that is there tells how the connection ended.
+        // Poll the tripwire first, because an existing one can show whether the peer's process
+        // exited.
         let connected = tokio::select! {
             biased;
             connected = connect_tripwire(&mut source, shared.local_addr) => connected,
@@ -407,7 +414,7 @@ async fn monitor_tripwire(
         if link.closed.is_cancelled() {
             return;
         }
-        tracing::debug!(peer = peer.node.0, "no tripwire to a peer");
+        tracing::debug!(peer = peer.node.0, "tripwire to peer is not connected, retrying");
         let delay = backoff.next_delay(&mut *shared.rng.lock());
         tokio::select! {
             biased;
@@ -427,8 +434,8 @@ async fn connect_tripwire(source: &mut TripwireSource, local: SocketAddr) -> Opt
     }
 }
 
-/// The connection is gone and the wire stands: unless this process ends, the peer is told that it
-/// does not; and the peer's end may still be seen.
+/// Closes a tripwire after its QUIC connection has closed. Unless this node is shutting down, sends
+/// the goodbye byte and watches briefly for the peer's exit.
 async fn close_tripwire(shared: &Shared, stream: &mut TcpStream) -> TripwireEnd {
     if shared.shutdown.is_cancelled() {
         return TripwireEnd::Lost;
@@ -459,7 +466,10 @@ mod tests {
         });
         assert!(slept.is_none());
         assert_eq!(start.elapsed(), Duration::ZERO);
-        assert!(run_until_redial(&peer, sleep(delay)).await.is_some(), "a knock counts once");
+        assert!(
+            run_until_redial(&peer, sleep(delay)).await.is_some(),
+            "a dial-back request should interrupt only one wait"
+        );
         assert_eq!(start.elapsed(), delay);
     }
 
@@ -468,7 +478,7 @@ mod tests {
         let peer = peer();
         let attempt = run_until_redial(&peer, std::future::pending::<()>());
         let (result, ()) = tokio::join!(attempt, async { peer.on_dial_back_request() });
-        assert!(result.is_none(), "the dialler begins anew");
+        assert!(result.is_none(), "the pending dial should be canceled");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Calls under way on one connection, by request id.
+//! Tracks the calls in flight on one connection by request id.
 
 use std::collections::HashMap;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// What came back.
+/// The peer's reply to a call.
 #[derive(Debug)]
 pub(super) enum Reply {
     Response(Bytes),
@@ -15,7 +15,7 @@ pub(super) enum Reply {
     Failed,
 }
 
-/// The table of calls under way. Bounded by the callers: each waits for its call.
+/// Table of calls in flight. Its size is bounded by the number of waiting callers.
 #[derive(Default)]
 pub(super) struct PendingCalls {
     state: Mutex<State>,
@@ -29,8 +29,8 @@ struct State {
 }
 
 impl PendingCalls {
-    /// A new request id and where its reply will come; the receiver ends without a reply when the
-    /// connection does. `None` when it has ended.
+    /// Allocates a request id and a receiver for the reply. The receiver fails if the connection
+    /// closes. Returns `None` if it is already closed.
     pub(super) fn register(&self) -> Option<(u64, oneshot::Receiver<Reply>)> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
@@ -43,21 +43,21 @@ impl PendingCalls {
         Some((id, receiver))
     }
 
-    /// Hands a reply to its caller. One that comes for nobody (late, twice, made up) is dropped.
+    /// Delivers a reply to its caller. Late, duplicate and unsolicited replies are dropped.
     pub(super) fn complete(&self, id: u64, reply: Reply) {
         let caller = self.state.lock().calls.remove(&id);
         if let Some(caller) = caller {
-            // The caller may have given up in this instant.
+            // The caller may have just dropped its receiver.
             let _ = caller.send(reply);
         }
     }
 
-    /// Forgets a call its caller no longer waits for.
+    /// Removes a call whose caller has stopped waiting.
     pub(super) fn cancel(&self, id: u64) {
         self.state.lock().calls.remove(&id);
     }
 
-    /// Ends all calls without a reply, and refuses new ones.
+    /// Fails all pending calls and rejects new ones.
     pub(super) fn close(&self) {
         let calls = {
             let mut state = self.state.lock();

@@ -1,8 +1,7 @@
 //! Checks from outside a running node that a peer completes a QUIC handshake.
 //!
-//! The probe uses a socket of its own and never sends the first frame of the node protocol. The
-//! peer therefore does not take it for the node whose certificate it presents, and keeps its
-//! connections to that node.
+//! The probe uses its own socket and never sends a handshake frame. The peer therefore does not
+//! mistake it for the node whose certificate it presents, and keeps its connections to that node.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -18,14 +17,14 @@ use crate::{
     protocol::Capabilities,
 };
 
-/// Why a probe failed.
+/// The reason that a handshake probe failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProbeError {
     /// The local certificate or socket is unusable.
     #[error(transparent)]
     Local(#[from] BindError),
-    /// The address is not one that QUIC can connect to.
+    /// QUIC cannot connect to the address.
     #[error(transparent)]
     Address(#[from] quinn::ConnectError),
     /// The peer is down, frozen or behind a firewall.
@@ -34,12 +33,12 @@ pub enum ProbeError {
     /// The peer responded, but does not accept connections at the moment.
     #[error(transparent)]
     Unavailable(ConnectionError),
-    /// One side rejected the other's certificate or protocol. Retrying does not help.
+    /// The certificate or protocol was rejected by either side. Retrying does not help.
     #[error(transparent)]
     Rejected(ConnectionError),
 }
 
-/// Completes a handshake with mutual TLS with the node `peer` at `address`.
+/// Performs a mutual TLS handshake with the node `peer` at `address`.
 ///
 /// # Errors
 /// Returns a [`ProbeError`] unless both sides accepted each other's certificate within 3 s.
@@ -58,8 +57,9 @@ pub async fn probe(
     let endpoint = Endpoint::client(local)
         .map_err(|source| BindError::Socket { operation: "bind the UDP socket", source })?;
     let connecting = endpoint.connect_with(client, address, &node_dns_name(peer, cluster_id))?;
-    // In TLS 1.3 the client finishes before the server has checked the client's certificate. The
-    // proof of acceptance is that the peer goes on to read an empty stream, and objects to it.
+    // In TLS 1.3, the client finishes before the server has checked the client's certificate. If
+    // the peer rejects an empty stream as a malformed handshake, it must have accepted the
+    // certificate.
     let exchange = async {
         let connection = connecting.await?;
         drop(connection.open_bi().await?);

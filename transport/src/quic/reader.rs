@@ -1,5 +1,7 @@
-//! The receiving end of a lane: decodes frames, hands notices and calls to the handler, replies to
-//! their callers. A handler that panics at one of them loses that one alone.
+//! The receiving side of a lane.
+//!
+//! Decodes frames, passes calls and notifications to the handler, and delivers replies to callers.
+//! A handler panic affects only the frame that caused it.
 
 use std::{
     any::Any,
@@ -26,21 +28,22 @@ use crate::{
     network::{BoxFuture, Handler, Lane},
 };
 
-/// Chunks taken from QUIC at a time. 32: about one batch of received packets.
+/// Maximum chunks per QUIC read. 32 is about one batch of received packets.
 const READ_BATCH_CHUNKS: usize = 32;
 
-/// A handler's answer on its way, a panic included.
+/// A handler's response future, with panics caught.
 type ResponseFuture = CatchUnwind<AssertUnwindSafe<BoxFuture<'static, Option<Bytes>>>>;
 
-/// What answers a peer.
+/// The state needed to serve a peer's requests.
 pub(super) struct InboundContext {
     pub(super) handler: Arc<dyn Handler>,
-    /// One permit per call being served for this peer, over all its connections.
+    /// Limits the concurrent calls served for this peer across all of its connections.
     pub(super) call_permits: Arc<Semaphore>,
     pub(super) metrics: Arc<Metrics>,
 }
 
-/// Reads the lane at `index` until its connection ends; the code is that of a violation.
+/// Reads the lane at `index` until the connection closes. Returns a close code if the peer violated
+/// the protocol.
 pub(super) async fn read_loop(
     link: &Arc<Link>,
     index: usize,
@@ -93,7 +96,8 @@ async fn dispatch_frame(
             let reply = match frame.payload.first() {
                 Some(&REJECT_DECLINED) => Reply::Declined,
                 Some(&REJECT_BUSY) => Reply::Busy,
-                // What a later version may say: all that is certain is that no answer comes.
+                // Treat an unknown reason from a newer version as a failure with an unknown
+                // outcome.
                 _ => Reply::Failed,
             };
             link.pending.complete(frame.header.id, reply);
@@ -102,8 +106,8 @@ async fn dispatch_frame(
     }
 }
 
-/// Begins a call here, so that calls of a lane begin in order; one that does not end at once goes
-/// on in a task of its own.
+/// Starts a call on the reader's task, so that calls on a lane start in order. A call that does not
+/// complete immediately continues in its own task.
 async fn serve_call(
     link: &Arc<Link>,
     index: usize,
@@ -114,7 +118,7 @@ async fn serve_call(
     let FrameHeader { id, deadline_ms, .. } = frame.header;
     let Ok(permit) = Arc::clone(&context.call_permits).try_acquire_owned() else {
         let (header, payload) = rejection_frame(id, REJECT_BUSY);
-        // With a full queue too, the caller is left to its deadline.
+        // If the reply queue is also full, the caller will time out.
         let _ = link.reply_lane(index).push(header, payload, &context.metrics);
         return;
     };
@@ -139,7 +143,7 @@ async fn serve_call(
         }
         return;
     }
-    // Not the connection itself: a call that outlives it must not keep its socket open.
+    // Hold a weak reference, so that a slow call does not keep a closed connection's socket open.
     let (link, metrics) = (Arc::downgrade(link), Arc::clone(&context.metrics));
     metrics.served_calls.increment(1.0);
     tokio::spawn(async move {
@@ -162,7 +166,8 @@ async fn complete_call(
     send_reply(&link, index, reply_frame(id, response, metrics), deadline, metrics).await;
 }
 
-/// Ends a call once there is room for its answer. Where too many wait for that, its caller learns that none comes.
+/// Queues a reply as soon as the lane has space. Sends a failure instead if too many replies are
+/// already waiting.
 async fn send_reply(
     link: &Link,
     index: usize,
@@ -177,8 +182,8 @@ async fn send_reply(
     }
 }
 
-/// The frame that ends a call. An answer over the limit cannot be sent: the handler broke its
-/// contract, and all its caller can learn is that none will come.
+/// Builds the reply frame for a handler's result. A panic or an oversized response becomes a
+/// failure.
 fn reply_frame(
     id: u64,
     response: Result<Option<Bytes>, Box<dyn Any + Send>>,
@@ -193,7 +198,7 @@ fn reply_frame(
             (FrameHeader { kind: FrameKind::Response, id, deadline_ms: 0 }, payload)
         }
         Some(payload) => {
-            tracing::error!(bytes = payload.len(), "an answer exceeds the frame limit");
+            tracing::error!(bytes = payload.len(), "response exceeds the frame size limit");
             rejection_frame(id, REJECT_FAILED)
         }
         None => rejection_frame(id, REJECT_DECLINED),
@@ -202,7 +207,7 @@ fn reply_frame(
 
 fn record_panic(metrics: &Metrics) {
     metrics.handler_panics.increment(1);
-    tracing::error!("serving a peer panicked; this is a defect");
+    tracing::error!("peer request handler panicked, this is a bug");
 }
 
 fn rejection_frame(id: u64, reason: u8) -> (FrameHeader, Bytes) {

@@ -1,4 +1,4 @@
-//! The network's sockets: UDP for QUIC, TCP on the same port for tripwires.
+//! Binds the UDP socket for QUIC and the TCP tripwire listener on the same port.
 
 use std::{
     io,
@@ -10,10 +10,10 @@ use socket2::{Domain, Socket, Type};
 use super::{BindError, QuicLimits};
 use crate::tripwire;
 
-/// How often a free UDP port may turn out to be taken in TCP before we give up.
+/// Maximum attempts to find a port that is free for both UDP and TCP.
 const MAX_BIND_ATTEMPTS: u32 = 16;
 
-/// Binds both sockets; must be called within a tokio runtime.
+/// Binds the UDP and TCP sockets. Must be called within a Tokio runtime.
 pub(super) fn bind(
     listen: SocketAddr,
     limits: &QuicLimits,
@@ -50,7 +50,8 @@ fn bind_udp(listen: SocketAddr, limits: &QuicLimits) -> io::Result<UdpSocket> {
         tracing::info!(
             granted,
             wanted = limits.udp_buffer_bytes,
-            "the kernel caps UDP buffers: raise net.core.rmem_max and wmem_max"
+            "UDP buffers are smaller than requested, raise net.core.rmem_max and \
+             net.core.wmem_max"
         );
     }
     socket.set_nonblocking(true)?;

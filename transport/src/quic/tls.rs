@@ -26,12 +26,12 @@ use crate::{
     protocol::{PROTOCOL_WITH_CAPABILITIES, ProtocolRange},
 };
 
-/// What is negotiated in TLS: the version of the handshake frame, the newest first. Later protocols
-/// are announced in that frame and need no name here.
+/// ALPN names of the handshake frame versions, newest first. Later protocol versions are negotiated
+/// inside that frame and need no new name.
 const ALPN: [(&[u8], HelloVersion); 2] =
     [(b"heliograph/2", HelloVersion::V2), (b"heliograph/1", HelloVersion::V1)];
 
-/// The names of the handshake frames that a process of these protocols speaks.
+/// Returns the ALPN names to offer for the given protocol versions.
 fn alpn_protocols(protocols: ProtocolRange) -> Vec<Vec<u8>> {
     let supported = ALPN.iter().filter(|(_, version)| match version {
         HelloVersion::V2 => protocols.max >= PROTOCOL_WITH_CAPABILITIES,
@@ -40,64 +40,65 @@ fn alpn_protocols(protocols: ProtocolRange) -> Vec<Vec<u8>> {
     supported.map(|(name, _)| name.to_vec()).collect()
 }
 
-/// The version of the handshake frame that TLS has negotiated on this connection.
+/// Returns the handshake frame version that ALPN selected.
 pub(super) fn negotiated_version(connection: &Connection) -> Option<HelloVersion> {
     let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
     let name = data.protocol?;
     ALPN.iter().find(|(protocol, _)| *protocol == name).map(|(_, version)| *version)
 }
 
-/// The largest UDP payload to send and take. 6,550 bytes: quinn hands the kernel up to ten datagrams
-/// in one call, and what such a call may carry is bounded like a single datagram. Where it is more, the
-/// kernel refuses all ten, quinn takes that for a loss, and a connection with much to say says nothing
-/// any more. Path discovery settles on what the way carries.
+/// Maximum UDP payload size. Path MTU discovery may settle on less.
+///
+/// quinn sends up to 10 datagrams per system call, and the whole batch must fit within the size
+/// limit of one datagram. The kernel rejects a larger batch. quinn treats that as packet loss, and
+/// a busy connection stalls.
 const MAX_UDP_PAYLOAD_BYTES: u16 = 6_550;
 
-/// Datagrams that quinn sends in one call at most (its `MAX_TRANSMIT_SEGMENTS`).
+/// Maximum datagrams that quinn sends per system call (its `MAX_TRANSMIT_SEGMENTS`).
 const MAX_GSO_SEGMENTS: usize = 10;
 
-/// What one call may carry: a datagram of IPv4 without its headers.
+/// Maximum bytes per system call: the largest IPv4 packet minus the IP and UDP headers.
 const MAX_GSO_BATCH_BYTES: usize = 65_535 - 20 - 8;
 
 const _: () = assert!(MAX_UDP_PAYLOAD_BYTES as usize * MAX_GSO_SEGMENTS <= MAX_GSO_BATCH_BYTES);
 
-/// What the round trip is taken for before the first measurement. 20 ms: a lost first packet in a
-/// data centre is repeated in 60 ms instead of a second.
+/// Round-trip time assumed before the first measurement. With 20 ms, a lost first packet is
+/// retransmitted after 60 ms instead of 1 s.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
 
-/// How much may be sent before the first acknowledgement, and after idling. 256 KiB: nodes sit on
-/// fast networks; the default of 14 KiB costs a bulk transfer several round trips.
+/// Congestion window at the start and after idle periods. Nodes use fast networks, and the default
+/// of 14 KiB costs a bulk transfer several round trips.
 const INITIAL_WINDOW_BYTES: u64 = 256 * 1024;
 
-/// How many packets the peer may take in before it acknowledges. 10: with coalesced frames most
-/// acknowledgements ride on answers anyway, and each one alone costs a system call.
+/// Number of packets that a peer may receive before it must send an ACK. Most ACKs are piggybacked
+/// on responses, and each separate ACK costs a system call.
 const ACK_ELICITING_THRESHOLD: u32 = 10;
 
-/// How long the peer may sit on an acknowledgement. 5 ms: below it retransmission would be slow
-/// to notice a loss.
+/// Maximum time that a peer may delay an ACK. A longer delay would slow down loss detection.
 const MAX_ACK_DELAY: Duration = Duration::from_millis(5);
 
-/// How much one lane may have under way unread. 8 MiB: two of the largest frames.
+/// Receive window per lane. 8 MiB holds two frames of the maximum size.
 const LANE_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
-/// How much one connection may have under way unread. 32 MiB: some lanes stalled, the others move.
+/// Receive window per connection. With 32 MiB, a few stalled lanes do not block the others.
 const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
 
-/// How much written and not yet acknowledged data QUIC keeps. 16 MiB: 10 Gbit/s at 12 ms.
+/// Maximum unacknowledged data per connection. 16 MiB sustains 10 Gbit/s at a round-trip time of 12
+/// ms.
 const SEND_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Handshakes of strangers QUIC holds before they are looked at.
+/// Maximum incoming connections that quinn queues before they are accepted.
 const MAX_INCOMING: usize = 256;
 
-/// The endpoint's settings: server and client side.
+/// The endpoint, server and client configurations for quinn.
 pub(super) struct EndpointConfigs {
     pub(super) endpoint: EndpointConfig,
     pub(super) server: ServerConfig,
     pub(super) client: ClientConfig,
 }
 
-/// Makes the settings for an identity. The provider is always named: what else the process installs
-/// as its default does not matter.
+/// Builds the QUIC configurations for an identity. The crypto provider is set explicitly, so the
+/// process-wide default has no effect.
 pub(super) fn build_configs(
     identity: &Identity,
     limits: &QuicLimits,
@@ -144,7 +145,7 @@ fn server_crypto(
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain.clone(), identity.key.clone_key())?;
-    // No resumption: each connection proves its certificate anew.
+    // Disable session resumption, so that every connection verifies the certificate again.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
@@ -174,8 +175,8 @@ fn transport_config(limits: &QuicLimits) -> Result<TransportConfig, BindError> {
     mtu.upper_bound(MAX_UDP_PAYLOAD_BYTES);
     let mut congestion = CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW_BYTES);
-    // The handshake's stream, the lanes of a control connection (the larger of the two kinds), and
-    // one more: who opens it is seen to break the protocol, not just held back.
+    // Allow the handshake stream, all control lanes and one extra stream. The extra stream turns an
+    // excess stream into a detectable violation instead of a blocked sender.
     let streams = 1 + link::lane_count(LinkKind::Control) + 1;
     let mut config = TransportConfig::default();
     config

@@ -1,8 +1,7 @@
-//! The sending end of a lane: a bounded queue and the one task that writes it.
+//! The sending side of a lane: a bounded queue and its writer.
 //!
-//! Whoever sends appends to the queue and is gone; the writer takes all that is queued at once and
-//! hands it to QUIC in one call, so that frames share packets and system calls while the previous
-//! batch is on its way.
+//! Senders append to the queue and return immediately. The writer passes everything queued to QUIC
+//! in one call, so that frames share packets and system calls.
 
 use std::{
     mem,
@@ -24,21 +23,21 @@ use crate::{
     network::Lane,
 };
 
-/// Payloads up to this size are copied behind their head into a shared buffer, larger ones are
-/// queued as they are. 4 KiB: copying that costs about what one more chunk costs in QUIC.
+/// Payloads up to this size are copied into a shared buffer, and larger ones are queued without
+/// copying. Copying 4 KiB costs about as much as an extra QUIC chunk.
 const MAX_COPY_BYTES: usize = 4 * 1024;
 
-/// How much the shared buffer grows at a time. 16 KiB: some hundred small frames.
+/// Growth step of the shared buffer. 16 KiB holds a few hundred small frames.
 const TAIL_RESERVE_BYTES: usize = 16 * 1024;
 
-/// Why a frame was not queued; the payload comes back.
+/// The reason that a frame was not queued. `Full` returns the payload.
 #[derive(Debug)]
 pub(super) enum PushError {
     Full(Bytes),
     Closed,
 }
 
-/// The queue of a lane.
+/// The bounded send queue of one lane.
 pub(super) struct LaneQueue {
     lane: Lane,
     max_frames: usize,
@@ -46,7 +45,7 @@ pub(super) struct LaneQueue {
     state: Mutex<State>,
     not_empty: Notify,
     drained: Notify,
-    /// Bytes of large frames that wait for room.
+    /// Total size of the large frames that are waiting for queue space.
     blocked_bytes: AtomicUsize,
 }
 
@@ -70,8 +69,8 @@ impl LaneQueue {
         self.lane
     }
 
-    /// Queues a frame. An empty queue takes any frame, so that a limit below the largest frame
-    /// cannot block it for ever.
+    /// Queues a frame. An empty queue accepts a frame of any size, so that a low byte limit cannot
+    /// block a large frame forever.
     pub(super) fn push(
         &self,
         header: FrameHeader,
@@ -110,9 +109,11 @@ impl LaneQueue {
         Ok(())
     }
 
-    /// Queues a frame, waiting for room until `deadline`; then it is dropped. Answers `false` where nothing is
-    /// queued, since as much as the lane takes waits already: thousands of large answers would else be kept
-    /// that nobody can send in time. Small frames may always wait.
+    /// Queues a frame, waiting for space until `deadline`. The frame is dropped at the deadline.
+    ///
+    /// Returns `false` without waiting if a full queue's worth of large frames is already waiting.
+    /// This avoids holding thousands of large responses that cannot be sent in time. Small frames
+    /// may always wait.
     pub(super) async fn push_until(
         &self,
         header: FrameHeader,
@@ -142,7 +143,7 @@ impl LaneQueue {
         }
     }
 
-    /// Refuses all frames from now on and drops what is queued.
+    /// Closes the queue, drops its frames and rejects new ones.
     pub(super) fn close(&self, metrics: &Metrics) {
         let dropped = {
             let mut state = self.state.lock();
@@ -155,8 +156,8 @@ impl LaneQueue {
         self.drained.notify_waiters();
     }
 
-    /// Waits for frames and takes all there are into `batch`, which must be empty. `None` once the
-    /// queue is closed.
+    /// Waits for frames and moves all of them into `batch`, which must be empty. Returns their size
+    /// in bytes, or `None` if the queue is closed.
     async fn next_batch(&self, batch: &mut Vec<Bytes>, metrics: &Metrics) -> Option<usize> {
         loop {
             {
@@ -178,15 +179,14 @@ impl LaneQueue {
                 }
             }
             self.not_empty.notified().await;
-            // Whoever filled the queue woke this task, which would run next: all that is ready to run
-            // has its say first. What that costs is a turn of the scheduler; what it saves is packets
-            // and system calls.
+            // Yield so that other ready tasks can queue their frames first. One scheduler turn
+            // saves packets and system calls.
             tokio::task::yield_now().await;
         }
     }
 }
 
-/// A frame that waits for room, and what it counts.
+/// Subtracts a waiting frame's size from the blocked byte count when dropped.
 struct BlockedBytesGuard<'a>(&'a AtomicUsize, usize);
 
 impl Drop for BlockedBytesGuard<'_> {
@@ -195,8 +195,8 @@ impl Drop for BlockedBytesGuard<'_> {
     }
 }
 
-/// Writes the lane until its queue is closed or its connection ends. The writers of a connection run
-/// in one task, so that what several lanes write in one turn shares packets.
+/// Writes a lane until its queue or connection closes. All writers of a connection run in one task,
+/// so that frames from different lanes share packets.
 pub(super) async fn write_loop(
     queue: &LaneQueue,
     mut stream: SendStream,
@@ -229,7 +229,7 @@ mod tests {
         queue.push(header(id), Bytes::from(vec![id as u8; bytes]), &Metrics::new())
     }
 
-    /// The ids of the frames in a batch.
+    /// Returns the ids of the frames in a batch.
     fn ids(batch: &[Bytes]) -> Vec<u64> {
         let mut decoder = FrameDecoder::default();
         let mut ids = Vec::new();
@@ -264,7 +264,9 @@ mod tests {
         for queue in [by_count, by_bytes] {
             push(&queue, 1, 10).unwrap();
             push(&queue, 2, 10).unwrap();
-            let Err(PushError::Full(payload)) = push(&queue, 3, 10) else { panic!("not full") };
+            let Err(PushError::Full(payload)) = push(&queue, 3, 10) else {
+                panic!("the queue should be full")
+            };
             assert_eq!(payload, vec![3; 10]);
             let mut batch = Vec::new();
             queue.next_batch(&mut batch, &metrics).await.unwrap();
@@ -309,7 +311,7 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(1);
         let wait =
             |id, bytes| queue.push_until(header(id), vec![0; bytes].into(), deadline, &metrics);
-        assert!(wait(1, 2 * LARGE).await, "it is empty");
+        assert!(wait(1, 2 * LARGE).await, "an empty queue should accept the frame");
         let (first, second, third, small) =
             tokio::join!(wait(2, LARGE), wait(3, LARGE), wait(4, LARGE), wait(5, 10));
         assert_eq!((first, second, third, small), (true, true, false, true));

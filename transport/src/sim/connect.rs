@@ -1,4 +1,4 @@
-//! How simulated connections come and go: dialling, replacing, closing, timing out.
+//! The lifecycle of simulated connections: dialing, replacement, closing and timeouts.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,7 +18,8 @@ impl State {
         }
     }
 
-    /// Starts a dial, unless one is under way or there is no need.
+    /// Schedules a dial, unless the nodes are already connected, a dial is pending, or `high` is
+    /// not a peer.
     pub(super) fn schedule_dial(&mut self, low: NodeId, high: NodeId, delay: Duration) {
         let Some(node) = self.nodes.get(&low) else { return };
         let should_dial = node.handler.is_some() && node.peers.contains(&high);
@@ -52,7 +53,7 @@ impl State {
                     && self.negotiate(low, high).is_some() =>
             {
                 let connection = self.next_id();
-                // Two round trips: the TLS handshake, then ours.
+                // Connecting takes two round trips: the TLS handshake and the node handshake.
                 let delay = self.sample_delay()
                     + self.sample_delay()
                     + self.sample_delay()
@@ -95,8 +96,8 @@ impl State {
         self.dialing.remove(&(low, high));
         self.streams
             .retain(|(from, to, _), _| (*from, *to) != (low, high) && (*from, *to) != (high, low));
-        // The acceptor is ready when the dialler's first lane frame has come: no later one is there
-        // before.
+        // The acceptor is ready when the dialer's first lane frame arrives. No other frame may
+        // arrive earlier.
         let ready = Instant::now() + self.sample_delay();
         self.open(low, high, connection, ready);
         self.schedule(ready, Event::Accepted { low, high, connection });
@@ -117,7 +118,7 @@ impl State {
 
     fn open(&mut self, local: NodeId, peer: NodeId, connection: u64, not_before: Instant) {
         let connected_at = Instant::now();
-        // The other process may have died in this instant: then there is nothing to open.
+        // The peer may have just crashed, in which case there is no connection to open.
         let Some(info) = self.negotiate(local, peer) else { return };
         let conn = ConnectionHalf {
             connection,
@@ -131,8 +132,8 @@ impl State {
         self.emit_peer_event(local, PeerEvent::Connected(peer));
     }
 
-    /// `local` closes its side and its peer learns of it, unless the way is cut. Calls under way
-    /// end as their senders are dropped.
+    /// Closes `local`'s side of a connection and notifies the peer, unless they are partitioned.
+    /// Calls in flight fail because their senders are dropped.
     pub(super) fn close(&mut self, local: NodeId, peer: NodeId, cause: CloseCause) -> bool {
         let Some(conn) = self.connections.remove(&(local, peer)) else { return false };
         let connection = conn.connection;
@@ -170,7 +171,7 @@ impl State {
 
     pub(super) fn on_idle_timeout(&mut self, local: NodeId, peer: NodeId) {
         let Some(connection) = self.disconnect(local, peer) else { return };
-        // QUIC gives an idle connection up without a word: the other side finds out the same way.
+        // QUIC closes idle connections silently, so the peer must reach its own idle timeout.
         let at = Instant::now() + self.config.idle_timeout;
         self.schedule(at, Event::IdleTimeout { local: peer, peer: local, connection });
     }

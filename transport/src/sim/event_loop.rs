@@ -1,5 +1,5 @@
-//! The one task that makes time pass in the simulated network: it does what is due, in order, and
-//! tells handlers what happened.
+//! The event loop of the simulated network, which processes due events in order and calls the
+//! handlers.
 
 use std::{
     future::poll_fn,
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::network::{BoxFuture, MAX_FRAME_BYTES};
 
-/// Runs until the last [`super::SimFabric`] and [`super::SimNetwork`] are gone.
+/// Runs until every [`super::SimFabric`] and [`super::SimNetwork`] has been dropped.
 pub(super) async fn run(inner: Weak<Inner>, wake: Arc<Notify>) {
     loop {
         let due = match inner.upgrade() {
@@ -28,7 +28,7 @@ pub(super) async fn run(inner: Weak<Inner>, wake: Arc<Notify>) {
             None => return,
         };
         match due {
-            // Whether the clock or a change comes first does not matter: both lead here.
+            // Wake on the next due event or on a state change, whichever comes first.
             Some(due) => {
                 let mut changed = pin!(wake.notified());
                 let mut clock = pin!(sleep_until(due));
@@ -44,7 +44,7 @@ pub(super) async fn run(inner: Weak<Inner>, wake: Arc<Notify>) {
     }
 }
 
-/// Does all that is due and returns when the next thing is.
+/// Processes all due events and returns the time of the next one.
 async fn process_due_events(inner: &Arc<Inner>) -> Option<Instant> {
     loop {
         let action = {
@@ -70,7 +70,7 @@ async fn execute(inner: &Arc<Inner>, action: Action) {
         }
         Action::Call { to, call, lane, request, deadline } if !to.alive.is_cancelled() => {
             let mut response = to.handler.call(call.from, lane, request, deadline);
-            // Begun here, so that calls of a lane begin in order.
+            // Poll the call once here, so that calls on a lane start in order.
             match futures_util::poll!(&mut response) {
                 Poll::Ready(response) => complete_call(inner, call, Some(response)),
                 Poll::Pending => {
@@ -81,7 +81,7 @@ async fn execute(inner: &Arc<Inner>, action: Action) {
                 }
             }
         }
-        // The process died between the decision and now.
+        // The target process crashed after the action was queued.
         Action::Peer { .. } | Action::Notify { .. } | Action::Call { .. } => {}
     }
 }
@@ -98,7 +98,8 @@ async fn serve_call(
     }
 }
 
-/// `None`: the deadline passed; `Some(None)`: the handler declined.
+/// Completes a served call. `response` is `None` if the deadline passed, and `Some(None)` if the
+/// handler declined.
 fn complete_call(inner: &Arc<Inner>, call: InboundCall, response: Option<Option<Bytes>>) {
     inner.update(|state| match response {
         Some(Some(response)) if response.len() > MAX_FRAME_BYTES => {

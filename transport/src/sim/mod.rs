@@ -1,18 +1,19 @@
-//! The simulated network: many nodes in one runtime, one seed for everything that is random.
+//! A deterministic simulated network that runs many nodes in one runtime.
 //!
-//! [`SimFabric`] is what joins the nodes and what a test pulls strings on; [`SimNetwork`] is one
-//! node's [`crate::Network`]. It behaves as the QUIC implementation does, where the difference
-//! could be observed: payloads of a lane arrive in order or not at all, a lost packet delays what
-//! is behind it, a partition delays frames until it heals or the connection times out, a crashed
-//! process breaks its peers' tripwires unless a partition is in the way, a restarted one is dialled
-//! with the same back-off.
+//! [`SimFabric`] connects the nodes and injects faults. [`SimNetwork`] is one node's
+//! [`crate::Network`]. Its observable behavior matches the QUIC implementation:
 //!
-//! A node's handler lives until the node crashes, is shut down, or its [`SimNetwork`] is dropped:
-//! where the handler owns the network, that takes one of the first two.
+//! - Payloads on a lane arrive in order or not at all, and a lost packet delays later ones.
+//! - A partition delays frames until it heals or the connection times out.
+//! - A crash breaks the peers' tripwires, unless they are partitioned from the node.
+//! - A restarted node is redialed with the same backoff.
 //!
-//! All time is tokio's: under `start_paused` in a current-thread runtime the same seed and the same
-//! program give the same run, event by event. Frames are not encoded; that is what the codec's own
-//! tests are for.
+//! A node's handler lives until the node crashes, shuts down or drops its [`SimNetwork`]. If the
+//! handler owns the network, only a crash or shutdown releases it.
+//!
+//! The simulation uses Tokio's clock. With `start_paused` on a current-thread runtime, the same
+//! seed and program produce the same events. Frames are not encoded, because the codec has its own
+//! tests.
 
 mod connect;
 mod event_loop;
@@ -29,33 +30,35 @@ pub use self::network::SimNetwork;
 use self::state::State;
 use crate::{network::NodeId, protocol::Capabilities};
 
-/// How the simulated network behaves when nothing is broken.
+/// Latency, packet loss and limits of the simulated network.
 #[derive(Clone, Debug)]
 pub struct SimConfig {
-    /// The shortest one-way delay.
+    /// Minimum one-way delay.
     pub min_delay: Duration,
-    /// The longest ordinary one-way delay; delays are uniform between the two.
+    /// Maximum normal one-way delay. Delays are uniformly distributed between the minimum and this
+    /// value.
     pub max_delay: Duration,
-    /// How likely a packet takes a much longer way, 0 to 1.
+    /// Probability of a latency spike for a packet, from 0 to 1.
     pub spike_probability: f64,
-    /// The longest delay of such a packet.
+    /// Maximum delay of a packet during a latency spike.
     pub max_spike_delay: Duration,
-    /// How likely a transmission is lost, 0 to 1: it is repeated after `retransmit_timeout`, doubled
-    /// each time, and what is behind it on the lane waits.
+    /// Probability that a transmission is lost, from 0 to 1. A lost packet is retransmitted with
+    /// exponential backoff and delays later frames on its lane.
     pub loss_probability: f64,
-    /// When a lost transmission is repeated.
+    /// Delay before the first retransmission of a lost packet.
     pub retransmit_timeout: Duration,
-    /// When a side that hears nothing gives a connection up.
+    /// Time without packets after which a connection closes.
     pub idle_timeout: Duration,
-    /// Frames that may be on their way on one lane; more are [`crate::CallError::Overloaded`].
+    /// Maximum frames in flight on one lane. Further calls fail with
+    /// [`crate::CallError::Overloaded`].
     pub max_lane_frames: usize,
-    /// Calls of one peer that a node serves at once.
+    /// Maximum concurrent calls that a node serves for one peer.
     pub max_calls_per_peer: usize,
 }
 
 impl Default for SimConfig {
-    /// A rack with a bad cable: fractions of a millisecond, now and then a long way, one packet in
-    /// a thousand lost.
+    /// Models a slightly unreliable LAN: delays of 0.1 to 2 ms, occasional spikes and 0.1% packet
+    /// loss.
     fn default() -> Self {
         Self {
             min_delay: Duration::from_micros(100),
@@ -71,21 +74,21 @@ impl Default for SimConfig {
     }
 }
 
-/// What the fabric and its nodes share.
+/// State shared by the fabric and its nodes.
 pub(crate) struct Inner {
     state: Mutex<State>,
-    /// Tells the pump that something is due earlier than it thinks.
+    /// Wakes the event loop when an earlier event may have been scheduled.
     wake: Arc<Notify>,
 }
 
 impl Inner {
-    /// Changes the state, then lets the pump look at what is due.
+    /// Applies `f` to the state, then wakes the event loop.
     fn update<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
         let (result, dead_handlers) = {
             let mut state = self.state.lock();
             (f(&mut state), std::mem::take(&mut state.dead_handlers))
         };
-        // Without the lock: what a handler owns may use the network while it is dropped.
+        // Drop handlers outside the lock, because their destructors may use the network.
         drop(dead_handlers);
         self.wake.notify_one();
         result
@@ -98,19 +101,19 @@ impl Drop for Inner {
     }
 }
 
-/// Joins simulated nodes, and breaks what joins them.
+/// Connects simulated nodes and injects crashes and partitions.
 #[derive(Clone)]
 pub struct SimFabric {
     inner: Arc<Inner>,
 }
 
 impl SimFabric {
-    /// A fabric with the default behaviour. Must be called within a tokio runtime.
+    /// Creates a fabric with the default configuration. Must be called within a Tokio runtime.
     pub fn new(seed: u64) -> Self {
         Self::with_config(seed, SimConfig::default())
     }
 
-    /// A fabric with the given behaviour. Must be called within a tokio runtime.
+    /// Creates a fabric with the given configuration. Must be called within a Tokio runtime.
     pub fn with_config(seed: u64, config: SimConfig) -> Self {
         let wake = Arc::new(Notify::new());
         let state = Mutex::new(State::new(seed, config));
@@ -119,25 +122,25 @@ impl SimFabric {
         Self { inner }
     }
 
-    /// A process of node `id`. One that still lives under this id crashes first.
+    /// Starts a simulated process for node `id`. Any running process with that id is crashed first.
     pub fn start_node(&self, id: NodeId) -> Arc<SimNetwork> {
-        // Nobody's boot: what is random comes from outside.
+        // Use boot id 0 (unknown), because a random id would make runs nondeterministic.
         self.start_node_with(id, Capabilities::new(0, 0))
     }
 
-    /// A process of node `id` that says this of itself: of another release, say.
+    /// Starts a simulated process with custom capabilities, for example those of another release.
     pub fn start_node_with(&self, id: NodeId, capabilities: Capabilities) -> Arc<SimNetwork> {
         let generation = self.inner.update(|state| state.start_node(id, capabilities));
         Arc::new(SimNetwork::new(id, generation, Arc::clone(&self.inner)))
     }
 
-    /// Ends the process of node `id` as `kill -9` would: its calls end, what it serves stops, its
-    /// peers' tripwires break. Its [`SimNetwork`] is dead from then on.
+    /// Kills node `id` as `kill -9` would. Its calls and handlers stop, its peers' tripwires break,
+    /// and its [`SimNetwork`] no longer works.
     pub fn crash(&self, id: NodeId) {
         self.inner.update(|state| state.crash(id));
     }
 
-    /// Cuts both ways between two nodes.
+    /// Blocks traffic between two nodes in both directions.
     pub fn partition(&self, a: NodeId, b: NodeId) {
         self.inner.update(|state| {
             state.block(a, b);
@@ -145,22 +148,22 @@ impl SimFabric {
         });
     }
 
-    /// Cuts the way from one node to another; the way back stays.
+    /// Blocks traffic from `from` to `to`. The reverse direction is not affected.
     pub fn partition_one_way(&self, from: NodeId, to: NodeId) {
         self.inner.update(|state| state.block(from, to));
     }
 
-    /// Cuts a node off from all others, also from those that start later.
+    /// Partitions a node from all other nodes, including those that start later.
     pub fn isolate(&self, id: NodeId) {
         self.inner.update(|state| state.isolate(id));
     }
 
-    /// Mends everything.
+    /// Removes all partitions.
     pub fn heal(&self) {
         self.inner.update(State::heal);
     }
 
-    /// Mends both ways between two nodes.
+    /// Removes the partition between two nodes in both directions.
     pub fn heal_between(&self, a: NodeId, b: NodeId) {
         self.inner.update(|state| {
             state.unblock(a, b);
@@ -168,13 +171,12 @@ impl SimFabric {
         });
     }
 
-    /// Changes how the network behaves, for packets sent from now on.
+    /// Changes the configuration for packets that are sent from now on.
     pub fn reconfigure(&self, update: impl FnOnce(&mut SimConfig)) {
         self.inner.update(|state| update(&mut state.config));
     }
 
-    /// A number that is equal for two runs as long as the same things happened in the same order:
-    /// for tests that a run can be repeated from its seed.
+    /// Returns a hash of all events so far. Tests compare it to check that a seed reproduces a run.
     pub fn trace_hash(&self) -> u64 {
         self.inner.state.lock().trace_hash()
     }

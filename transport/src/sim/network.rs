@@ -1,4 +1,4 @@
-//! One simulated node's view of the network.
+//! The [`Network`] implementation for one simulated node.
 
 use std::{future::ready, sync::Arc};
 
@@ -14,8 +14,8 @@ use crate::{
     protocol::PeerInfo,
 };
 
-/// A process on the simulated network. Dead once its node crashed, was shut down, or started again:
-/// then it is connected to nobody. Dropping it shuts it down.
+/// One process on the simulated network. It loses all connections when its node crashes, shuts down
+/// or restarts. Dropping it shuts it down.
 pub struct SimNetwork {
     id: NodeId,
     generation: u64,
@@ -113,7 +113,7 @@ impl Drop for SimNetwork {
     }
 }
 
-/// Forgets the call when its caller does.
+/// Removes the pending call when the caller's future is dropped.
 struct PendingCallGuard {
     inner: Arc<Inner>,
     id: NodeId,

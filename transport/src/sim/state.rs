@@ -1,6 +1,7 @@
-//! The state of the simulated network: who lives, who is connected, what is on its way. Changed
-//! under one lock by the nodes' calls and by the pump as time passes; what handlers are to be told
-//! is collected in [`State::actions`] and told by the pump, in order, without the lock.
+//! The state of the simulated network: running nodes, connections and packets in flight.
+//!
+//! Nodes and the event loop change the state under one lock. Handler calls are collected in
+//! [`State::actions`], and the event loop makes them in order outside the lock.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -21,10 +22,10 @@ use crate::{
     protocol::{Capabilities, PeerInfo},
 };
 
-/// How often one transmission is lost at most: keeps a delay bounded at any loss probability.
+/// Maximum retransmissions of one packet. This bounds the delay at any loss probability.
 const MAX_RETRANSMISSIONS: u32 = 6;
 
-/// How a call ends that did not end with its connection.
+/// The peer's reply to a simulated call.
 pub(crate) enum Reply {
     Response(Bytes),
     Declined,
@@ -32,28 +33,28 @@ pub(crate) enum Reply {
     Failed,
 }
 
-/// What travels on a lane.
+/// A frame on a simulated lane.
 pub(crate) enum Packet {
     Request { id: u64, remaining: Duration, payload: Bytes },
     Reply { id: u64, reply: Reply },
     Notification(Bytes),
 }
 
-/// What the pump does without the lock.
+/// A handler call that the event loop makes outside the lock.
 pub(crate) enum Action {
     Peer { to: Process, event: PeerEvent },
     Notify { to: Process, from: NodeId, lane: Lane, payload: Bytes },
     Call { to: Process, call: InboundCall, lane: Lane, request: Bytes, deadline: Instant },
 }
 
-/// The handler of a living process. `alive` ends with the process.
+/// The handler of a running process. `alive` is canceled when the process exits.
 #[derive(Clone)]
 pub(crate) struct Process {
     pub(crate) handler: Arc<dyn Handler>,
     pub(crate) alive: CancellationToken,
 }
 
-/// A call being served: where its reply goes.
+/// The reply address of a call that is being served.
 #[derive(Clone, Copy)]
 pub(crate) struct InboundCall {
     pub(crate) local: NodeId,
@@ -63,13 +64,13 @@ pub(crate) struct InboundCall {
     pub(super) stream: u8,
 }
 
-/// Why a frame was not taken.
+/// The reason that a frame could not be sent.
 pub(crate) enum SendError {
     NotConnected,
     Full,
 }
 
-/// (from, to, lane number)
+/// Identifies a simulated stream by sender, receiver and lane number.
 pub(super) type StreamKey = (NodeId, NodeId, u8);
 
 pub(super) struct Node {
@@ -80,13 +81,13 @@ pub(super) struct Node {
     pub(super) capabilities: Capabilities,
 }
 
-/// One node's side of a connection.
+/// A node's side of a simulated connection.
 pub(super) struct ConnectionHalf {
     pub(super) connection: u64,
     pub(super) connected_at: Instant,
-    /// What is known of the other side.
+    /// The peer's negotiated protocol version and capabilities.
     pub(super) info: PeerInfo,
-    /// Nothing sent on it arrives earlier.
+    /// Earliest arrival time of any frame sent on this connection.
     pub(super) not_before: Instant,
     pub(super) calls: BTreeMap<u64, oneshot::Sender<Reply>>,
     pub(super) inbound_calls: usize,
@@ -100,19 +101,20 @@ pub(super) struct InFlight {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
-    /// The first frame of a stream may have arrived.
+    /// The frame at the head of a stream may be ready for delivery.
     Stream(StreamKey),
-    /// The lower node tries to reach the higher one.
+    /// The node with the lower id dials the node with the higher id.
     Dial { low: NodeId, high: NodeId, generation: u64 },
-    /// The answer to a handshake reaches the dialler.
+    /// The handshake response reaches the dialer.
     ServerHello { low: NodeId, high: NodeId, generations: (u64, u64), connection: u64 },
-    /// The dialler's first lane frames reach the acceptor.
+    /// The dialer's first lane frames reach the acceptor.
     Accepted { low: NodeId, high: NodeId, connection: u64 },
-    /// `local` has heard nothing for the idle timeout, if the way from `peer` is cut since then.
+    /// The idle timeout of `local` expires, if traffic from `peer` has been blocked since
+    /// `blocked_at`.
     PartitionTimeout { local: NodeId, peer: NodeId, blocked_at: Instant },
-    /// `local` has heard nothing for the idle timeout, since the other side is gone.
+    /// The idle timeout of `local` expires, because the peer's side of the connection is gone.
     IdleTimeout { local: NodeId, peer: NodeId, connection: u64 },
-    /// The other side closed; its process ended, if `CloseCause::ProcessExit`.
+    /// The peer's close reaches `local`. `cause` records whether the peer's process exited.
     Closed { local: NodeId, peer: NodeId, connection: u64, cause: CloseCause },
 }
 
@@ -125,20 +127,20 @@ pub(super) enum CloseCause {
 pub(crate) struct State {
     pub(crate) config: SimConfig,
     pub(crate) actions: VecDeque<Action>,
-    /// Handlers of ended processes, to be dropped without the lock.
+    /// Handlers of stopped processes, which must be dropped outside the lock.
     pub(crate) dead_handlers: Vec<Arc<dyn Handler>>,
     pub(super) rng: StdRng,
     pub(super) nodes: BTreeMap<NodeId, Node>,
     pub(super) connections: BTreeMap<(NodeId, NodeId), ConnectionHalf>,
     pub(super) streams: BTreeMap<StreamKey, VecDeque<InFlight>>,
-    /// Ways that are cut, and since when.
+    /// Blocked (sender, receiver) paths and the time at which each was blocked.
     blocked: BTreeMap<(NodeId, NodeId), Instant>,
     isolated: BTreeSet<NodeId>,
-    /// Pairs (low, high) with a dial under way.
+    /// Pairs of (lower id, higher id) with a dial in progress, mapped to the dialer's generation.
     pub(super) dialing: BTreeMap<(NodeId, NodeId), u64>,
     pub(super) backoffs: BTreeMap<(NodeId, NodeId), Backoff>,
     events: BTreeMap<(Instant, u64), Event>,
-    /// Source of lives, connections, call ids and event numbers: never the same twice.
+    /// Source of unique ids for process generations, connections, calls and events.
     counter: u64,
     start: Instant,
     pub(super) trace_hash: std::hash::DefaultHasher,
@@ -161,7 +163,7 @@ impl State {
             events: BTreeMap::new(),
             counter: 0,
             start: Instant::now(),
-            // Fixed keys: the same in every run.
+            // `DefaultHasher::new` uses fixed keys, so the hash is reproducible.
             trace_hash: std::hash::DefaultHasher::new(),
         }
     }
@@ -218,7 +220,7 @@ impl State {
         }
     }
 
-    /// Ends the process `life` of `id`, if it still lives.
+    /// Stops node `id` if the given generation of its process is still running.
     pub(crate) fn stop(&mut self, id: NodeId, generation: u64) {
         if self.live_node(id, generation).is_some() {
             self.crash(id);
@@ -242,7 +244,7 @@ impl State {
 
     pub(crate) fn serve(&mut self, id: NodeId, generation: u64, handler: Arc<dyn Handler>) {
         let Some(node) = self.live_node(id, generation) else { return };
-        assert!(node.handler.is_none(), "serve is called once");
+        assert!(node.handler.is_none(), "serve must be called only once");
         node.handler = Some(handler);
         self.dial_missing(id);
     }
@@ -301,7 +303,8 @@ impl State {
         if self.blocked.remove(&(from, to)).is_none() {
             return;
         }
-        // What the partition swallowed is repeated, as long as its sender still tries.
+        // Retransmit the frames that the partition blocked, if the sender's connection is still
+        // open.
         let connection = self.connections.get(&(from, to)).map(|conn| conn.connection);
         let keys: Vec<_> =
             self.streams.range((from, to, 0)..=(from, to, u8::MAX)).map(|(key, _)| *key).collect();
@@ -322,7 +325,8 @@ impl State {
         self.blocked.contains_key(&(from, to))
     }
 
-    /// What node `id` knows of `peer`.
+    /// Returns the protocol version and capabilities of `peer` as seen by node `id`, if they are
+    /// connected.
     pub(crate) fn peer_info(&self, id: NodeId, generation: u64, peer: NodeId) -> Option<PeerInfo> {
         let conn = self.connections.get(&(id, peer))?;
         self.nodes
@@ -331,18 +335,19 @@ impl State {
             .then(|| conn.info.clone())
     }
 
-    /// What node `local` would know of `peer` once they are connected; none if they cannot agree.
+    /// Negotiates the protocol between two nodes. Returns `None` if one is down or they have no
+    /// common version.
     pub(super) fn negotiate(&self, local: NodeId, peer: NodeId) -> Option<PeerInfo> {
         let (local_node, peer_node) = (self.nodes.get(&local)?, self.nodes.get(&peer)?);
         PeerInfo::negotiate(&local_node.capabilities, peer_node.capabilities.clone()).ok()
     }
 
-    /// When something is due next.
+    /// Returns the time of the next scheduled event.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.events.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Does the next thing that is due at `now`; false when nothing is.
+    /// Processes the next event that is due at `now`. Returns `false` if none is due.
     pub(crate) fn step(&mut self, now: Instant) -> bool {
         let Some(entry) = self.events.first_entry() else { return false };
         if entry.key().0 > now {
@@ -350,7 +355,7 @@ impl State {
         }
         let (at, seq) = *entry.key();
         let elapsed = at - self.start;
-        tracing::trace!(seq, ?elapsed, event = ?entry.get(), "a step of the simulated network");
+        tracing::trace!(seq, ?elapsed, event = ?entry.get(), "processing simulated network event");
         self.trace_hash.write_u64(seq);
         self.trace_hash.write_u128(elapsed.as_nanos());
         match entry.remove() {

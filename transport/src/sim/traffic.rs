@@ -1,4 +1,4 @@
-//! How frames travel on simulated lanes: sent, delayed, delivered in order, answered.
+//! Sends, delays and delivers frames in order on simulated lanes.
 
 use std::{collections::VecDeque, hash::Hasher, sync::Arc, time::Duration};
 
@@ -16,7 +16,8 @@ impl State {
             && self.connections.contains_key(&(id, peer))
     }
 
-    /// Puts a request on its way; the receiver ends with the reply or with the connection.
+    /// Sends a request and returns its id and a receiver for the reply. The receiver fails if the
+    /// connection closes.
     pub(crate) fn send_request(
         &mut self,
         (id, generation): (NodeId, u64),
@@ -28,7 +29,8 @@ impl State {
         let call = self.next_id();
         self.send((id, generation), to, lane, Packet::Request { id: call, remaining, payload })?;
         let (sender, receiver) = oneshot::channel();
-        let conn = self.connections.get_mut(&(id, to)).expect("a frame was just sent on it");
+        let conn =
+            self.connections.get_mut(&(id, to)).expect("a frame was just sent on this connection");
         conn.calls.insert(call, sender);
         Ok((call, receiver))
     }
@@ -58,7 +60,8 @@ impl State {
         Ok(())
     }
 
-    /// Ends a served call. Replies are bounded by the calls a peer may have under way.
+    /// Sends the reply to a served call. Replies skip the lane limit, because the peer's call limit
+    /// already bounds them.
     pub(crate) fn reply(&mut self, call: InboundCall, reply: Reply) {
         if self.release_call(call) {
             let packet = Packet::Reply { id: call.id, reply };
@@ -85,9 +88,10 @@ impl State {
         if stream.front().is_none_or(|frame| frame.arrives_at > now) {
             return;
         }
-        let frame = stream.pop_front().expect("checked above");
+        let frame = stream.pop_front().expect("the stream was checked to be non-empty");
         self.deliver(from, to, lane_number, frame, now);
-        // Frames that were ready behind a late one have lost their own event's turn.
+        // Frames that were blocked behind a late frame have missed their own events, so schedule
+        // another.
         if self.streams[&key].front().is_some_and(|frame| frame.arrives_at <= now) {
             self.schedule(now, Event::Stream(key));
         }
@@ -121,7 +125,7 @@ impl State {
             }
             Packet::Reply { id, reply } => {
                 if let Some(caller) = conn.calls.remove(&id) {
-                    // The caller may have given up in this instant.
+                    // The caller may have just dropped its receiver.
                     let _ = caller.send(reply);
                 }
             }
@@ -141,7 +145,8 @@ impl State {
         }
     }
 
-    /// Ends a served call without a reply: its deadline passed. False if its connection is gone.
+    /// Releases the slot of a served call without sending a reply. Returns `false` if the call's
+    /// connection is closed.
     pub(crate) fn release_call(&mut self, call: InboundCall) -> bool {
         match self.connections.get_mut(&(call.local, call.from)) {
             Some(conn) if conn.connection == call.connection => {

@@ -1,4 +1,4 @@
-//! What every network does: one suite, run on the QUIC network and on the simulated one.
+//! Contract tests that run against both the QUIC network and the simulated network.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use heliograph_transport::{
 };
 use tokio::time::Instant;
 
-/// Enough for every test that is not about this limit.
+/// Concurrent call limit, high enough for all tests that do not target it.
 const MAX_CALLS: usize = 1_000;
 
 const LANES: [Lane; 4] =
@@ -57,7 +57,7 @@ contract!(
     peer_info_reports_remote_capabilities,
 );
 
-/// Waits until calls on every lane pass: bulk connections raise no event.
+/// Waits until a call on the bulk lane succeeds, because bulk connections emit no peer event.
 async fn wait_for_bulk_lane(node: &support::harness::TestNode, peer: NodeId) {
     loop {
         let call =
@@ -79,7 +79,7 @@ async fn call_succeeds_on_every_lane<H: Harness>() {
             let response = from.network.call(to, lane, request.clone(), test_deadline()).await;
             assert_eq!(response.unwrap(), request);
         }
-        // Skips what `settle` asked.
+        // Skip the calls made by `wait_for_bulk_lane`.
         let call = Observed::Call(one.id, lane, Bytes::from(format!("{lane:?}")));
         wait_for(&mut two.observed, |observed| *observed == call).await;
     }
@@ -90,7 +90,7 @@ async fn notifications_on_one_lane_arrive_in_order<H: Harness>() {
     wait_for_bulk_lane(&one, two.id).await;
     for lane in LANES {
         for number in 0..500u32 {
-            // Sizes on both sides of the writer's copy limit.
+            // Use payload sizes both below and above the writer's copy limit.
             let mut payload = vec![0; if number % 50 == 0 { 20_000 } else { 4 }];
             payload[..4].copy_from_slice(&number.to_be_bytes());
             one.network.notify(two.id, lane, payload.into()).unwrap();
@@ -233,7 +233,7 @@ async fn responses_match_requests_despite_dropped_calls<H: Harness>() {
         if number % 2 == 0 {
             retained.push((request, call));
         } else {
-            // Forgotten: its answer must reach nobody.
+            // The response to a dropped call must not reach another caller.
             drop(call);
         }
     }
@@ -284,7 +284,7 @@ async fn removed_peer_stays_disconnected_until_added_again<H: Harness>() {
         one.network.call(two.id, Lane::Urgent, Bytes::from_static(b"wait"), test_deadline());
     harness.set_peers(&two, &[]);
     for (node, peer) in [(&mut one, two.id), (&mut two, NodeId(1))] {
-        // Not the tripwire: the process lives.
+        // The process is still running, so the tripwire must not break.
         let event =
             wait_for(&mut node.observed, |observed| matches!(observed, Observed::Peer(_))).await;
         assert_eq!(event, Observed::Peer(PeerEvent::Disconnected(peer)));
@@ -303,7 +303,7 @@ async fn no_peer_connects_before_serve<H: Harness>() {
     let two = harness.network(NodeId(2));
     let mut one = harness.start_node(1, &[2]);
     two.set_peers(vec![(NodeId(1), harness.address(NodeId(1)))]);
-    // Long enough for several attempts; under paused time it takes none.
+    // Wait long enough for several dial attempts. With paused time, this is instant.
     let attempts = tokio::time::timeout(Duration::from_millis(500), one.observed.recv());
     assert_eq!(attempts.await.ok(), None);
     let (handler, _observed) = support::TestHandler::new();
@@ -335,7 +335,7 @@ async fn peer_info_reports_remote_capabilities<H: Harness>() {
     );
 }
 
-/// Node 1 or node 2 is of the first release: the one dials, the other is dialled.
+/// Runs twice, with the older release first as the dialer and then as the acceptor.
 async fn adjacent_releases_negotiate_older_protocol<H: Harness>() {
     for older in [1, 2] {
         let mut harness = H::new(MAX_CALLS);

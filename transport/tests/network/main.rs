@@ -1,6 +1,6 @@
-//! What a network promises, on QUIC and simulated.
+//! Integration tests for the QUIC and simulated networks.
 
-#![allow(missing_docs, clippy::unwrap_used, reason = "helpers of tests are tests")]
+#![allow(missing_docs, clippy::unwrap_used, reason = "test helpers may panic and need no docs")]
 
 mod contract;
 mod protocol_violations;

@@ -1,5 +1,5 @@
-//! What happens to those who do not keep to the protocol: they are told why and are gone, and
-//! nobody else notices.
+//! Tests that a misbehaving peer is disconnected with the right close code, and that other peers
+//! are not affected.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use tokio::{
     time::timeout,
 };
 
-/// The node under attack, an honest peer of it, and the id the attacker's certificate is of.
+/// The id of the node under attack.
 const TARGET: NodeId = NodeId(3);
 const HONEST: u16 = 2;
 const ATTACKER: u16 = 1;
@@ -48,7 +48,7 @@ impl Fixture {
         Self { harness, target, honest }
     }
 
-    /// Connects with the certificate of node `id`.
+    /// Opens a raw connection to the target with the certificate of node `id`.
     async fn connect_raw(&self, id: u16) -> RawPeer {
         let identity = self.harness.ca().issue_for_node(NodeId(id), CLUSTER);
         RawPeer::connect(&identity, Some(&identity), TARGET, self.harness.socket_address(TARGET))
@@ -56,7 +56,7 @@ impl Fixture {
             .unwrap()
     }
 
-    /// How a handshake of the second version is refused: the code and what it says.
+    /// Sends a version 2 handshake and returns the close code and reason of its rejection.
     async fn rejection_with_reason(&self, id: u16, hello: &[u8]) -> (u64, String) {
         let identity = self.harness.ca().issue_for_node(NodeId(id), CLUSTER);
         let address = self.harness.socket_address(TARGET);
@@ -72,14 +72,14 @@ impl Fixture {
         raw.closed().await
     }
 
-    /// The code with which a handshake is refused.
+    /// Sends a handshake and returns the close code of its rejection.
     async fn rejection_code(&self, id: u16, hello: &[u8]) -> u64 {
         let raw = self.connect_raw(id).await;
         let _server_hello = raw.send_hello(hello).await;
         raw.close_code().await
     }
 
-    /// The honest peer is still served, on the connection it had.
+    /// Asserts that the honest peer is still served on its original connection.
     async fn assert_honest_peer_unaffected(&mut self) {
         let request = Bytes::from_static(b"still there");
         for lane in [Lane::Urgent, Lane::Shared(1)] {
@@ -101,7 +101,7 @@ async fn invalid_hello_is_rejected_with_close_code() {
     let cases = [
         ("version", ATTACKER, RawHello { version: 2, ..valid }.encode(), 16),
         ("cluster", ATTACKER, RawHello { cluster_id: [0; 16], ..valid }.encode(), 17),
-        ("claimed id", ATTACKER, RawHello::new(HONEST).encode(), 18),
+        ("wrong node id", ATTACKER, RawHello::new(HONEST).encode(), 18),
         ("knock", DIALED_PEER, RawHello::new(DIALED_PEER).encode(), 20),
         ("direction", 5, RawHello::new(5).encode(), 20),
         ("own id", TARGET.0, RawHello::new(TARGET.0).encode(), 20),
@@ -122,15 +122,18 @@ async fn invalid_capabilities_are_rejected_with_close_code() {
     let hello = RawHello { version: 2, ..RawHello::new(ATTACKER) };
     let (code, reason) = fixture.rejection_with_reason(ATTACKER, &hello.encode_v2(7, 9, 1)).await;
     assert_eq!(code, 23);
-    assert!(reason.contains("1 to 2") && reason.contains("7 to 9"), "both ranges: {reason}");
+    assert!(
+        reason.contains("1 to 2") && reason.contains("7 to 9"),
+        "the reason should name both ranges: {reason}"
+    );
     let duplicate = RawHello { version: 2, ..RawHello::new(HONEST) };
     let (code, reason) =
         fixture.rejection_with_reason(HONEST, &duplicate.encode_v2(1, 2, u64::MAX)).await;
     assert_eq!(code, 24, "{reason}");
     for (name, hello) in [
-        ("no announcement", hello.encode()),
+        ("missing capabilities", hello.encode()),
         ("first version", RawHello { version: 1, ..hello }.encode()),
-        ("upside down", hello.encode_v2(2, 1, 1)),
+        ("inverted version range", hello.encode_v2(2, 1, 1)),
     ] {
         let (code, _) = fixture.rejection_with_reason(ATTACKER, &hello).await;
         assert!([16, 21].contains(&code), "{name}: {code}");
@@ -158,7 +161,8 @@ async fn missing_untrusted_or_misnamed_certificate_is_rejected() {
     for identity in [None, Some(&foreign)] {
         let error = match RawPeer::connect(&roots, identity, TARGET, address).await {
             Err(error) => error,
-            // In TLS 1.3 the client is done before the server has looked at its certificate.
+            // In TLS 1.3, the client finishes before the server has checked the client's
+            // certificate.
             Ok(raw) => timeout(TEST_TIMEOUT, raw.connection.closed()).await.unwrap(),
         };
         assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
@@ -181,7 +185,7 @@ async fn dial_to_wrong_node_does_not_connect() {
     let mut harness = QuicHarness::new(10);
     let mut one = harness.start_node(1, &[]);
     let _two = harness.start_node(2, &[1]);
-    // Node 3 is said to be where node 2 is.
+    // Configure node 3 with the address of node 2.
     one.network.set_peers(vec![(NodeId(3), harness.address(NodeId(2)))]);
     let connected = timeout(Duration::from_millis(500), one.observed.recv()).await;
     assert!(connected.is_err(), "{connected:?}");
@@ -241,7 +245,7 @@ async fn finished_lane_or_extra_stream_closes_connection() {
             extra_streams.push((send, recv));
         }
     };
-    timeout(TEST_TIMEOUT, flood).await.expect("the flood is stopped");
+    timeout(TEST_TIMEOUT, flood).await.expect("the target should close the connection");
     assert_eq!(raw.close_code().await, 36);
     fixture.assert_honest_peer_unaffected().await;
 }
@@ -275,12 +279,13 @@ async fn random_garbage_does_not_affect_other_peers() {
         let raw = fixture.connect_raw(ATTACKER).await;
         if rng.random_bool(0.3) {
             let mut hello = RawHello::new(ATTACKER).encode();
-            // Not the incarnation: who holds the certificate may shut its own past out.
+            // Leave the incarnation intact, because a higher value would lock out the later rounds.
             let offset = rng.random_range(0..hello.len() - 4);
             let offset = if offset < 21 { offset } else { offset + 4 };
             hello[offset] ^= rng.random_range(1..=255u8);
             let mut server_hello = raw.send_hello(&hello).await;
-            // Refused, welcomed, or left to the timeout: the next round must not care.
+            // The hello may be rejected, accepted or time out. None of these may affect the next
+            // round.
             let _ = timeout(Duration::from_millis(50), server_hello.read_to_end(1_000)).await;
             continue;
         }
@@ -290,7 +295,7 @@ async fn random_garbage_does_not_affect_other_peers() {
             let mut bytes = vec![0; rng.random_range(1..3_000)];
             rng.fill(&mut bytes[..]);
             if rng.random_bool(0.7) {
-                // A sound head, so that the payload, ids and replies are what is odd.
+                // Write a valid header, so that the random payloads, ids and replies get processed.
                 let length = (bytes.len().max(18) - 4) as u32;
                 bytes.resize(length as usize + 4, 0);
                 bytes[..4].copy_from_slice(&length.to_be_bytes());
@@ -328,10 +333,12 @@ async fn unauthenticated_tripwire_connections_are_dropped() {
     }
     silent.extend([garbage, unknown_token]);
     for mut stream in silent {
-        let result = timeout(TEST_TIMEOUT, stream.read_u8()).await.expect("it is dropped");
+        let result = timeout(TEST_TIMEOUT, stream.read_u8())
+            .await
+            .expect("the target should drop the connection");
         assert!(result.is_err());
     }
-    // And a peer that comes when they are gone gets its wire: its end is seen there.
+    // A real peer must still get a working tripwire afterward.
     let late = fixture.harness.start_node(ATTACKER, &[TARGET.0]);
     fixture.target.wait_for_event(PeerEvent::Connected(late.id)).await;
     late.network.shutdown().await;

@@ -1,4 +1,4 @@
-//! What only the QUIC network does: addresses, names, and letting go.
+//! Tests specific to the QUIC network: addresses, identities and shutdown.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ async fn peer_connects_by_hostname_and_after_address_change() {
     two.network.shutdown().await;
     one.wait_for_event(PeerEvent::Disconnected(two.id)).await;
 
-    // The same node elsewhere: another process has its port.
+    // Restart node 2 on a different port.
     let mut other_harness = QuicHarness::with_ca(harness.into_ca(), 10);
     let mut two = other_harness.start_node(2, &[]);
     two.network.set_peers(vec![(one.id, "127.0.0.1:9".to_owned())]);
@@ -45,14 +45,14 @@ async fn renewed_identity_applies_only_to_new_connections() {
     renewed.set_peers(peers.clone());
     old.wait_for_event(PeerEvent::Connected(NodeId(5))).await;
 
-    // Signed by another authority, and believing that one alone.
+    // The new identity is signed by another CA and trusts only that CA.
     let mut new_ca_harness = QuicHarness::new(10);
     let other_identity = new_ca_harness.ca().issue_for_node(NodeId(9), CLUSTER);
     let error = renewed.renew_identity(&other_identity).unwrap_err();
     assert!(matches!(error, BindError::Identity(IdentityError::NodeMismatch { .. })), "{error}");
     renewed.renew_identity(&new_ca_harness.ca().issue_for_node(NodeId(5), CLUSTER)).unwrap();
 
-    // Whoever is met now is of the successor's: one dials, the other is dialled.
+    // New peers use the new CA. Node 3 dials node 5, and node 5 dials node 7.
     for id in [3, 7] {
         let mut new = new_ca_harness.start_node(id, &[]);
         new.network.set_peers(vec![(NodeId(5), harness.address(NodeId(5)))]);
@@ -60,7 +60,7 @@ async fn renewed_identity_applies_only_to_new_connections() {
         renewed.set_peers(peers.clone());
         new.wait_for_event(PeerEvent::Connected(NodeId(5))).await;
         let call = renewed.call(old.id, Lane::Urgent, Bytes::new(), test_deadline()).await;
-        assert!(call.is_ok(), "the old connection stands: {call:?}");
+        assert!(call.is_ok(), "the old connection should stay open: {call:?}");
     }
 }
 
@@ -73,7 +73,7 @@ async fn shutdown_releases_handler_and_port() {
     drop(one);
     assert!(handler.upgrade().is_none());
     drop(two);
-    // Binds again, or panics.
+    // Binding panics if the ports were not released.
     harness.network(NodeId(1));
     harness.network(NodeId(2));
 }
@@ -82,7 +82,7 @@ async fn shutdown_releases_handler_and_port() {
 async fn handler_panic_fails_only_that_call() {
     let (one, mut two) = connected_pair(&mut QuicHarness::new(10)).await;
     let lane = Lane::Shared(3);
-    // Of as many calls as may be under way at once: none keeps its place.
+    // Exceed the concurrent call limit, to check that a panic releases its permit.
     for _ in 0..20 {
         one.network.notify(two.id, lane, Bytes::from_static(b"panic")).unwrap();
         let call = one.network.call(two.id, lane, Bytes::from_static(b"panic"), test_deadline());
@@ -95,7 +95,7 @@ async fn handler_panic_fails_only_that_call() {
     while let Ok(observed) = two.observed.try_recv() {
         assert!(
             !matches!(observed, Observed::Peer(PeerEvent::Disconnected(_))),
-            "the connection stood"
+            "the connection should stay open"
         );
     }
 }
@@ -181,14 +181,14 @@ async fn duplicate_identity_connects_only_after_first_process_exits() {
     two.wait_for_event(PeerEvent::Connected(one.id)).await;
 }
 
-/// More than the kernel takes in one call is on its way in both directions: every call of quinn is
-/// filled. A batch that the kernel refuses is lost to quinn, and with it the next one, and the next.
+/// Saturates the connection in both directions, so that every UDP batch has the maximum size. If
+/// the kernel rejected such batches, the connection would stall.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saturated_connection_makes_progress() {
     const CALLS: u32 = 64;
     const BYTES: usize = 1 << 20;
     let (one, two) = connected_pair(&mut QuicHarness::new(CALLS as usize)).await;
-    // Path discovery has gone as far as it will.
+    // Send enough traffic for path MTU discovery to finish.
     for _ in 0..200 {
         one.network
             .call(two.id, Lane::Urgent, Bytes::from_static(b"a"), test_deadline())
@@ -219,12 +219,12 @@ async fn probe_verifies_both_certificates_and_keeps_existing_connections() {
 
     let wrong_node = probe(&identity, CLUSTER, NodeId(9), address).await;
     assert!(matches!(wrong_node, Err(ProbeError::Rejected(_))), "{wrong_node:?}");
-    // This client trusts the peer, so only the peer can object.
+    // This client trusts the peer's CA, so only the peer can reject the handshake.
     let foreign =
         Identity { roots: identity.roots, ..TestCa::new().issue_for_node(one.id, CLUSTER) };
     let untrusted = probe(&foreign, CLUSTER, two.id, address).await;
     assert!(matches!(untrusted, Err(ProbeError::Rejected(_))), "{untrusted:?}");
 
     assert!(one.network.is_connected(two.id));
-    assert!(two.observed.try_recv().is_err(), "the peer saw a connection change");
+    assert!(two.observed.try_recv().is_err(), "the probe should not cause a peer event");
 }

@@ -1,4 +1,4 @@
-//! What only the simulated network does: partitions, crashes, and the same run again.
+//! Tests specific to the simulated network: partitions, crashes and determinism.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use tokio::time::{Instant, advance, sleep};
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 
-/// Ends a process's part of its node's log.
+/// Marks a crash in a node's event log.
 const CRASHED: &str = "crashed";
 
 fn bytes(text: &'static str) -> Bytes {
@@ -27,7 +27,7 @@ fn bytes(text: &'static str) -> Bytes {
 async fn next_peer_event(node: &mut TestNode) -> PeerEvent {
     match wait_for(&mut node.observed, |observed| matches!(observed, Observed::Peer(_))).await {
         Observed::Peer(event) => event,
-        _ => unreachable!("only events match"),
+        _ => unreachable!("the predicate matches only peer events"),
     }
 }
 
@@ -83,7 +83,7 @@ async fn one_way_partition_allows_reverse_traffic() {
     })
     .await;
     one.network.notify(TWO, Lane::Urgent, bytes("stays")).unwrap();
-    // Node 2 hears nothing and gives up first; node 1 hears nothing from then on.
+    // Node 2 receives nothing and times out first. Node 1 then stops receiving and times out too.
     assert_eq!(next_peer_event(&mut two).await, PeerEvent::Disconnected(ONE));
     assert!(one.network.is_connected(TWO));
     assert_eq!(next_peer_event(&mut one).await, PeerEvent::Disconnected(TWO));
@@ -111,7 +111,7 @@ async fn crash_breaks_tripwires_and_cancels_calls() {
     let mut restarted = harness.start_node(2, &[1]);
     assert_eq!(next_peer_event(&mut one).await, PeerEvent::Connected(TWO));
     assert_eq!(next_peer_event(&mut restarted).await, PeerEvent::Connected(ONE));
-    // The former life stays dead, and its end does not touch the new one.
+    // Operations on the crashed process must not affect the restarted one.
     two.network.shutdown().await;
     two.network.set_peers(Vec::new());
     restarted.network.call(ONE, Lane::Urgent, bytes("alive"), test_deadline()).await.unwrap();
@@ -127,7 +127,7 @@ async fn crash_behind_partition_does_not_break_tripwire() {
     let restarted = harness.start_node(2, &[1]);
     assert_eq!(next_peer_event(&mut one).await, PeerEvent::Disconnected(TWO));
     sleep(Duration::from_secs(20)).await;
-    assert!(one.observed.try_recv().is_err(), "isolation outlives the process");
+    assert!(one.observed.try_recv().is_err(), "the node should stay isolated after a restart");
     harness.fabric.heal();
     assert_eq!(next_peer_event(&mut one).await, PeerEvent::Connected(TWO));
     drop(restarted);
@@ -173,7 +173,8 @@ async fn packet_loss_delays_frames_and_preserves_order() {
     assert!(start.elapsed() > SimConfig::default().retransmit_timeout);
 }
 
-/// Three nodes, random traffic, random faults: what every node saw, and the fabric's trace.
+/// Runs three nodes with random traffic and faults. Returns each node's event log and the fabric's
+/// trace hash.
 async fn run_random_faults(seed: u64) -> (Vec<Vec<String>>, u64) {
     let mut harness = SimHarness { fabric: SimFabric::new(seed) };
     let mut rng = StdRng::seed_from_u64(seed);

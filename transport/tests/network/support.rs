@@ -1,4 +1,4 @@
-//! What the transport's integration tests share.
+//! Shared helpers for the transport's integration tests.
 #![allow(unreachable_pub)]
 
 pub mod certs;
@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long anything may take in a test. Far above what it takes: reached only in failure.
+/// Timeout for any step of a test. It is generous and only reached on failure.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A deadline that is not the point of the test.
+/// Returns a generous deadline for calls that should not time out.
 pub fn test_deadline() -> Instant {
     Instant::now() + TEST_TIMEOUT
 }

@@ -1,4 +1,4 @@
-//! A process that is killed is missed at once.
+//! Tests that the tripwire detects a killed process immediately.
 
 use std::{
     env,
@@ -20,26 +20,27 @@ use heliograph_transport::{
 };
 use tokio::time::Instant;
 
-/// The id of the node in the child process, and where its peer is: set by the parent.
+/// Environment variable through which the parent passes the node id to the child process.
 const NODE_ENV: &str = "TRIPWIRE_NODE";
 const PEER_ENV: &str = "TRIPWIRE_PEER";
 const PEM_ENV: &str = "TRIPWIRE_PEM";
 
-/// Far above the milliseconds it takes, far below QUIC's idle timeout of 5 s.
+/// Maximum detection time. It is far above the expected milliseconds and below QUIC's 5 s idle
+/// timeout.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Kills the child also when the test fails.
+/// Kills the child process on drop, even if the test fails.
 struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // It may be dead already.
+        // The child may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Starts node `id` in a process of its own; the port it listens on.
+/// Starts node `id` in a child process, and returns the process and its port.
 fn spawn_node(id: u16, peer: &TestNode, harness: &QuicHarness) -> (KillOnDrop, u16) {
     let names = vec![node_dns_name(NodeId(id), CLUSTER)];
     let pem = harness.ca().issue_pem(names).join("|");
@@ -55,7 +56,7 @@ fn spawn_node(id: u16, peer: &TestNode, harness: &QuicHarness) -> (KillOnDrop, u
     let port = lines
         .map_while(Result::ok)
         .find_map(|line| line.split_once("port=").map(|(_, port)| port.parse().unwrap()))
-        .expect("the child says its port");
+        .expect("the child process should print its port");
     (KillOnDrop(child), port)
 }
 
@@ -65,7 +66,7 @@ async fn assert_kill_is_detected(parent: u16, child: u16) {
     let (mut process, port) = spawn_node(child, &node, &harness);
     node.network.set_peers(vec![(NodeId(child), format!("127.0.0.1:{port}"))]);
     node.wait_for_event(PeerEvent::Connected(NodeId(child))).await;
-    // Its answer shows that both sides stand.
+    // A successful call shows that both sides are connected.
     let call = |payload: &'static str| {
         let request = Bytes::from_static(payload.as_bytes());
         node.network.call(NodeId(child), Lane::Urgent, request, test_deadline())
@@ -101,7 +102,7 @@ async fn acceptor_detects_killed_process() {
 }
 
 #[tokio::test]
-#[ignore = "not a test: the tests above run it as their victim"]
+#[ignore = "not a test: other tests run it as the child process that they kill"]
 async fn node_in_a_child_process() {
     let Ok(id) = env::var(NODE_ENV) else { return };
     let pem = env::var(PEM_ENV).unwrap();
@@ -123,7 +124,7 @@ async fn node_in_a_child_process() {
     network.set_peers(vec![(NodeId(peer.parse().unwrap()), address.to_owned())]);
     println!("\nport={}", network.local_addr().port());
     std::io::stdout().flush().unwrap();
-    // Until it is killed, or orphaned: then its peer's tripwire ends it.
+    // Run until killed. If the parent exits first, its tripwire breaks and this process exits too.
     while let Some(observed) = observed.recv().await {
         if matches!(observed, Observed::Peer(PeerEvent::TripwireBroken(_))) {
             return;

@@ -6,7 +6,7 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
-/// Signs node certificates.
+/// A test CA that signs node certificates.
 pub struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
@@ -20,18 +20,19 @@ impl TestCa {
         Self { issuer: CertifiedIssuer::self_signed(params, key).unwrap() }
     }
 
-    /// The identity of `node`.
+    /// Issues an identity for `node`.
     pub fn issue_for_node(&self, node: NodeId, cluster_id: [u8; 16]) -> Identity {
         self.issue(vec![node_dns_name(node, cluster_id)])
     }
 
-    /// An identity with these names.
+    /// Issues an identity with the given DNS names.
     pub fn issue(&self, names: Vec<String>) -> Identity {
         let [chain, key, roots] = self.issue_pem(names);
         Identity::from_pem(chain.as_bytes(), key.as_bytes(), roots.as_bytes()).unwrap()
     }
 
-    /// Chain, key and CA of an identity with these names.
+    /// Issues a certificate with the given DNS names. Returns the PEM chain, key and CA
+    /// certificate.
     pub fn issue_pem(&self, names: Vec<String>) -> [String; 3] {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(names).unwrap();

@@ -1,4 +1,4 @@
-//! A handler that records what it sees and does what the request says.
+//! A test handler that records its input and behaves according to the request payload.
 
 use std::sync::Arc;
 
@@ -11,19 +11,22 @@ use tokio::{
 
 use super::TEST_TIMEOUT;
 
-/// What a handler saw, in order.
+/// An event that the test handler recorded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Observed {
     Peer(PeerEvent),
     Notification(NodeId, Lane, Bytes),
     Call(NodeId, Lane, Bytes),
-    /// The future of a call was dropped before it was done.
+    /// A call's future was dropped before it completed.
     Dropped(Bytes),
 }
 
-/// Answers by the first word of the request:
-/// `wait…` when the test releases it, `refuse…` not at all, `huge…` over the limit, else at once
-/// with the request itself.
+/// Echoes requests, with special behavior for these payload prefixes:
+///
+/// - `wait`: responds when the test releases the call.
+/// - `refuse`: declines the call.
+/// - `huge`: returns an oversized response.
+/// - `panic`: panics.
 pub struct TestHandler {
     observed: mpsc::UnboundedSender<Observed>,
     release: Arc<Semaphore>,
@@ -35,13 +38,13 @@ impl TestHandler {
         (Arc::new(Self { observed, release: Arc::new(Semaphore::new(0)) }), receiver)
     }
 
-    /// Lets `calls` waiting calls answer.
+    /// Lets the given number of waiting calls respond.
     pub fn release(&self, calls: usize) {
         self.release.add_permits(calls);
     }
 
     fn record(&self, observed: Observed) {
-        // Nobody listens once the test is done.
+        // The receiver is dropped when the test finishes.
         let _ = self.observed.send(observed);
     }
 }
@@ -56,7 +59,7 @@ impl Handler for TestHandler {
     ) -> BoxFuture<'static, Option<Bytes>> {
         Box::pin(async move {
             self.record(Observed::Call(from, lane, request.clone()));
-            assert!(!request.starts_with(b"panic"), "as it was asked to");
+            assert!(!request.starts_with(b"panic"), "panic requested by the test");
             if request.starts_with(b"refuse") {
                 return None;
             }
@@ -73,7 +76,7 @@ impl Handler for TestHandler {
     }
 
     fn notify(&self, from: NodeId, lane: Lane, payload: Bytes) {
-        assert!(!payload.starts_with(b"panic"), "as it was asked to");
+        assert!(!payload.starts_with(b"panic"), "panic requested by the test");
         self.record(Observed::Notification(from, lane, payload));
     }
 
@@ -92,7 +95,7 @@ impl Drop for DropGuard {
     }
 }
 
-/// The next thing seen for which `matches` holds; what comes before it is skipped.
+/// Returns the next recorded event that matches `predicate`, skipping earlier ones.
 pub async fn wait_for(
     observed: &mut mpsc::UnboundedReceiver<Observed>,
     predicate: impl Fn(&Observed) -> bool,
@@ -100,7 +103,7 @@ pub async fn wait_for(
     let mut skipped = Vec::new();
     let found = timeout(TEST_TIMEOUT, async {
         loop {
-            let next = observed.recv().await.expect("the handler lives");
+            let next = observed.recv().await.expect("the handler should still be alive");
             if predicate(&next) {
                 return next;
             }
@@ -108,5 +111,5 @@ pub async fn wait_for(
         }
     })
     .await;
-    found.unwrap_or_else(|_| panic!("not seen; instead {skipped:?}"))
+    found.unwrap_or_else(|_| panic!("timed out waiting for an event; skipped {skipped:?}"))
 }

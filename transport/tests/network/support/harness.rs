@@ -1,4 +1,4 @@
-//! Two ways to make networks, for the contract suite.
+//! Harnesses that create QUIC and simulated networks for the contract tests.
 
 use std::{
     collections::BTreeMap,
@@ -29,35 +29,36 @@ pub struct TestNode {
 }
 
 impl TestNode {
-    /// Waits for an event of a peer.
+    /// Waits until the node receives the given peer event.
     pub async fn wait_for_event(&mut self, event: PeerEvent) {
         wait_for(&mut self.observed, |observed| *observed == Observed::Peer(event)).await;
     }
 }
 
-/// Makes networks of one implementation.
+/// Creates test networks of one implementation.
 pub trait Harness {
-    /// How many calls of a peer a node serves at once.
+    /// Creates a harness whose nodes serve at most `max_calls_per_peer` concurrent calls per peer.
     fn new(max_calls_per_peer: usize) -> Self;
 
-    /// A network of node `id`, again if the former has ended. It does not serve yet.
+    /// Creates a network for node `id` that is not serving yet. An id may be reused after its
+    /// network has stopped.
     fn network(&mut self, id: NodeId) -> Arc<dyn Network> {
         let capabilities = test_capabilities();
         self.network_with(id, capabilities)
     }
 
-    /// The same, of a process that says this of itself.
+    /// Creates a network for node `id` with custom capabilities. It is not serving yet.
     fn network_with(&mut self, id: NodeId, capabilities: Capabilities) -> Arc<dyn Network>;
 
-    /// Where node `id` listens.
+    /// Returns the listen address of node `id`.
     fn address(&self, id: NodeId) -> String;
 
-    /// A node that serves and knows these peers.
+    /// Starts a serving node with the given peers.
     fn start_node(&mut self, id: u16, peers: &[u16]) -> TestNode {
         self.start_node_with(id, peers, test_capabilities())
     }
 
-    /// The same, of a process that says this of itself.
+    /// Starts a serving node with the given peers and custom capabilities.
     fn start_node_with(&mut self, id: u16, peers: &[u16], capabilities: Capabilities) -> TestNode {
         let id = NodeId(id);
         let network = self.network_with(id, capabilities);
@@ -75,13 +76,13 @@ pub trait Harness {
     }
 }
 
-/// What a new process of this release says, with features 5.
+/// Returns this release's capabilities with a new boot id and feature bits `0b101`.
 pub fn test_capabilities() -> Capabilities {
     static NEXT_BOOT_ID: AtomicU64 = AtomicU64::new(1);
     Capabilities::new(NEXT_BOOT_ID.fetch_add(1, Ordering::Relaxed), 5)
 }
 
-/// Nodes 1 and 2, connected both ways on both connections.
+/// Starts nodes 1 and 2 and waits until each reports the other as connected.
 pub async fn connected_pair<H: Harness>(harness: &mut H) -> (TestNode, TestNode) {
     let mut one = harness.start_node(1, &[]);
     let mut two = harness.start_node(2, &[1]);
@@ -98,7 +99,7 @@ pub struct QuicHarness {
 }
 
 impl QuicHarness {
-    /// A network with this identity and these limits, of a process that says this of itself.
+    /// Binds a QUIC network with the given incarnation, limits and capabilities.
     pub fn bind_with(
         &mut self,
         id: NodeId,
@@ -120,7 +121,7 @@ impl QuicHarness {
             };
             match QuicNetwork::bind(config) {
                 Ok(network) => break network,
-                // The node's former network is shut down; its sockets close a moment later.
+                // The sockets of the node's previous network close shortly after its shutdown.
                 Err(BindError::Socket { source, .. })
                     if source.kind() == ErrorKind::AddrInUse && Instant::now() < deadline =>
                 {
@@ -133,7 +134,8 @@ impl QuicHarness {
         network
     }
 
-    /// A harness whose certificates the nodes of another one accept.
+    /// Creates a harness with an existing CA, so that its nodes can connect to those of another
+    /// harness.
     pub fn with_ca(ca: TestCa, max_calls_per_peer: usize) -> Self {
         Self { ca, addresses: BTreeMap::new(), max_calls_per_peer }
     }

@@ -1,5 +1,6 @@
-//! A peer that speaks the protocol by hand, from its description in
-//! `docs/reference/node-protocol.md`, and may therefore break it.
+//! A hand-written peer that can violate the protocol on purpose.
+//!
+//! It follows `docs/reference/node-protocol.md` and does not use the crate's encoder.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -13,10 +14,10 @@ use tokio::time::timeout;
 
 use super::{TEST_TIMEOUT, harness::CLUSTER};
 
-/// Lanes of a control connection.
+/// Number of lanes on a control connection.
 pub const CONTROL_LANES: u8 = 9;
 
-/// What a handshake says.
+/// The fields of a hand-built handshake frame.
 #[derive(Clone, Copy)]
 pub struct RawHello {
     pub version: u8,
@@ -30,7 +31,7 @@ impl RawHello {
         Self { version: 1, cluster_id: CLUSTER, node, incarnation: 1 }
     }
 
-    /// The frame, for a control connection.
+    /// Encodes the handshake frame for a control connection.
     pub fn encode(self) -> Vec<u8> {
         let mut body = vec![self.version];
         body.extend(self.cluster_id);
@@ -41,7 +42,7 @@ impl RawHello {
         with_length_prefix(body)
     }
 
-    /// The frame of the second version, with a field no release knows yet.
+    /// Encodes a version 2 frame with an unknown trailing field.
     pub fn encode_v2(self, min: u16, max: u16, boot_id: u64) -> Vec<u8> {
         let mut body = self.encode().split_off(2);
         body.extend(min.to_be_bytes());
@@ -60,14 +61,14 @@ fn with_length_prefix(body: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// A connection made by hand.
+/// A raw QUIC connection to a node.
 pub struct RawPeer {
     pub connection: Connection,
     _endpoint: Endpoint,
 }
 
 impl RawPeer {
-    /// Connects with TLS alone; with `None` without a certificate.
+    /// Completes only the TLS handshake. If `identity` is `None`, no client certificate is sent.
     pub async fn connect(
         roots: &Identity,
         identity: Option<&Identity>,
@@ -77,7 +78,7 @@ impl RawPeer {
         Self::connect_with_alpn(b"heliograph/1", roots, identity, target, address).await
     }
 
-    /// The same, with a handshake frame of this version.
+    /// Completes only the TLS handshake, offering the given ALPN name.
     pub async fn connect_with_alpn(
         alpn: &[u8],
         roots: &Identity,
@@ -108,15 +109,15 @@ impl RawPeer {
         Ok(Self { connection, _endpoint: endpoint })
     }
 
-    /// Says hello; the stream on which the welcome comes.
+    /// Sends a handshake frame and returns the stream on which the response arrives.
     pub async fn send_hello(&self, hello: &[u8]) -> RecvStream {
         let (mut send, recv) = self.connection.open_bi().await.unwrap();
-        // The other end may refuse before all is said.
+        // The peer may close the connection before the write completes.
         let _ = send.write_all(hello).await;
         recv
     }
 
-    /// Says hello as it should be, and opens the lanes.
+    /// Performs a valid handshake and opens the lanes.
     pub async fn establish(&self, node: u16) -> Vec<(SendStream, RecvStream)> {
         let mut server_hello = self.send_hello(&RawHello::new(node).encode()).await;
         let mut bytes = [0; 60];
@@ -130,14 +131,16 @@ impl RawPeer {
         lanes
     }
 
-    /// The code with which the other end closes.
+    /// Waits for the peer to close the connection and returns the close code.
     pub async fn close_code(&self) -> u64 {
         self.closed().await.0
     }
 
-    /// The code with which the other end closes, and what it says.
+    /// Waits for the peer to close the connection and returns the close code and reason.
     pub async fn closed(&self) -> (u64, String) {
-        let error = timeout(TEST_TIMEOUT, self.connection.closed()).await.expect("a close");
+        let error = timeout(TEST_TIMEOUT, self.connection.closed())
+            .await
+            .expect("the peer should close the connection");
         match error {
             ConnectionError::ApplicationClosed(close) => {
                 let reason = String::from_utf8_lossy(&close.reason).into_owned();
