@@ -58,14 +58,13 @@ pub(crate) async fn read_snapshot_chunk(
     ctx: &mut RequestContext,
     deadline: Instant,
 ) -> Result<HttpResponse, Problem> {
-    let ChunkRequest { snapshot: wait_for_snapshot, offset } = ctx
+    let ChunkRequest { snapshot, offset } = ctx
         .json(
             "Send {\"copy\": …, \"offset\": …}, where `copy` is the response of POST \
              /admin/v1/backup/copies.",
         )
         .await?;
-    let chunk =
-        admin.read_snapshot_chunk(wait_for_snapshot, offset, deadline).await.map_err(to_problem)?;
+    let chunk = admin.read_snapshot_chunk(snapshot, offset, deadline).await.map_err(to_problem)?;
     Ok(binary_response(chunk))
 }
 

@@ -76,7 +76,7 @@ pub struct EgressClient {
 
 impl fmt::Debug for EgressClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Outgoing")
+        f.write_str("EgressClient")
     }
 }
 

@@ -27,7 +27,7 @@ pub struct EgressPolicy {
 
 impl std::fmt::Debug for EgressPolicy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("May")
+        f.write_str("EgressPolicy")
     }
 }
 

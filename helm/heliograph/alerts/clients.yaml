@@ -68,4 +68,4 @@ groups:
         annotations:
           summary: A node has no valid client certificate, so clients cannot connect to it
           runbook: docs/runbooks.md#heliographcertificatemissing
-          action: Run `heliograph cluster status` and search the logs for `got no certificate`.
+          action: Run `heliograph cluster status` and search the logs for `failed to obtain ACME certificate`.

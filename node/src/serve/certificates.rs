@@ -34,7 +34,7 @@ const ALARM_INTERVAL: Duration = Duration::from_secs(1);
 const ACME_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 const NOT_ISSUED_MESSAGE: &str = "The node has no certificate from the ACME certificate authority, so \
-    clients cannot connect. Search the logs of all nodes for `got no certificate`, and check that \
+    clients cannot connect. Search the logs of all nodes for `failed to obtain ACME certificate`, and check that \
     `acme.names` resolve to the cluster.";
 const EXPIRED_MESSAGE: &str = "The client certificate has expired, so clients cannot connect. Check the \
     node's clock and renew the certificate: see docs/operations.md, Certificates.";

@@ -102,7 +102,7 @@ async fn invalid_hello_is_rejected_with_close_code() {
         ("version", ATTACKER, RawHello { version: 2, ..valid }.encode(), 16),
         ("cluster", ATTACKER, RawHello { cluster_id: [0; 16], ..valid }.encode(), 17),
         ("wrong node id", ATTACKER, RawHello::new(HONEST).encode(), 18),
-        ("knock", DIALED_PEER, RawHello::new(DIALED_PEER).encode(), 20),
+        ("dial-back", DIALED_PEER, RawHello::new(DIALED_PEER).encode(), 20),
         ("direction", 5, RawHello::new(5).encode(), 20),
         ("own id", TARGET.0, RawHello::new(TARGET.0).encode(), 20),
         ("not a peer", 0, RawHello::new(0).encode(), 2),

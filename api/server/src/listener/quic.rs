@@ -125,7 +125,7 @@ impl QuicListener {
         // Refuse new connections immediately.
         self.endpoint.set_server_config(None);
         wait_for_connections(&self.connections, &self.kill, self.drain_timeout).await;
-        self.endpoint.close(VarInt::from_u32(0), b"the node goes away");
+        self.endpoint.close(VarInt::from_u32(0), b"node is shutting down");
         self.endpoint.wait_idle().await;
     }
 }

@@ -72,7 +72,7 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     let rejected = support::heliograph(&args);
     assert_eq!(rejected.status.code(), Some(8));
     let stderr = utf8(&rejected.stderr);
-    assert!(stderr.contains("Send the token of the node's `admin.token-file`."), "{stderr}");
+    assert!(stderr.contains("Send the token from the node's `admin.token-file`."), "{stderr}");
     let admin_client = support::HttpClient::new(url);
     let (code, problem) = admin_client.get("/admin/v1/status", "").unwrap();
     assert_eq!((code, problem["code"].as_str()), (401, Some("token_missing")));
@@ -194,7 +194,7 @@ fn join_drain_and_remove_change_node_state() {
     assert_eq!(dev.wait_for_exit(), Some(0), "{}", dev.output());
     let log = |id: u8| fs::read_to_string(dir.path().join(format!("node-{id}/log"))).unwrap();
     let logs: String = (1..=3).map(log).collect();
-    assert!(logs.contains("an operator changed the cluster"), "{logs}");
+    assert!(logs.contains("admin command accepted"), "{logs}");
     assert!(!logs.contains("hgj1_") && !logs.contains(first["token"].as_str().unwrap()));
 }
 

@@ -170,7 +170,7 @@ fn node_out_of_file_descriptors_accepts_again_after_restart() {
     let zero_limit = Rlimit { current: Some(0), maximum: Some(0) };
     prlimit(Some(Pid::from_child(&node.process.0)), Resource::Nofile, zero_limit).unwrap();
     let _unaccepted = TcpStream::connect(node.client.address()).unwrap();
-    node.wait_for_log("cannot accept connections");
+    node.wait_for_log("failed to accept connection");
     node.wait_for_log("Too many open files");
     established.set_read_timeout(Some(Duration::from_secs(TIMEOUT_SECONDS))).unwrap();
     established

@@ -108,7 +108,7 @@ fn start_acme_cluster(
         assert!(node.days_left("client") > 1.0);
     }
     let order_counts =
-        nodes.iter().map(|node| node.log().matches("asking for a certificate").count());
+        nodes.iter().map(|node| node.log().matches("ordering ACME certificate").count());
     assert_eq!(order_counts.sum::<usize>(), 1, "once for all");
     (nodes, ca_processes)
 }
