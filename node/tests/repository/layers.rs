@@ -192,7 +192,7 @@ fn violations(graph: &DependencyGraph) -> Vec<String> {
 }
 
 /// What cargo says of the workspace.
-fn metadata() -> Value {
+pub(crate) fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))

@@ -10,3 +10,4 @@ mod helm_template;
 mod helm_values;
 mod layers;
 mod metrics;
+mod module_cycles;

@@ -1,0 +1,195 @@
+//! Checks that the modules of a crate do not import each other in a cycle.
+//!
+//! The check compares sibling modules at every level of the module tree. A module depends on a
+//! sibling if the module, or any module below it, names an item that is defined in or below the
+//! sibling. Re-exports are followed to the definition. Test code is ignored, and so are
+//! dependencies between a module and its own ancestors.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+};
+
+use syn::{Item, UseTree, visit::Visit};
+
+/// A path as a list of segments. The path of the crate root is empty.
+type Segments = Vec<String>;
+
+/// The modules of one crate, by path.
+type Modules = BTreeMap<Segments, Module>;
+
+#[derive(Default)]
+struct Module {
+    /// The paths that the module's `use` declarations import, by local name.
+    imports: BTreeMap<String, Segments>,
+    /// Every qualified path in the module, including the imports.
+    paths: Vec<Segments>,
+}
+
+impl Module {
+    fn add_imports(&mut self, mut prefix: Segments, tree: &UseTree) {
+        let (name, alias) = match tree {
+            UseTree::Path(path) => {
+                prefix.push(path.ident.to_string());
+                return self.add_imports(prefix, &path.tree);
+            }
+            UseTree::Group(group) => {
+                return group.items.iter().for_each(|tree| self.add_imports(prefix.clone(), tree));
+            }
+            UseTree::Glob(_) => return self.paths.push(prefix),
+            UseTree::Name(name) => (&name.ident, None),
+            UseTree::Rename(rename) => (&rename.ident, Some(rename.rename.to_string())),
+        };
+        if name != "self" {
+            prefix.push(name.to_string());
+        }
+        self.imports
+            .insert(alias.unwrap_or_else(|| prefix.last().unwrap().clone()), prefix.clone());
+        self.paths.push(prefix);
+    }
+}
+
+impl Visit<'_> for Module {
+    fn visit_item_use(&mut self, item: &syn::ItemUse) {
+        self.add_imports(Vec::new(), &item.tree);
+    }
+
+    fn visit_path(&mut self, path: &syn::Path) {
+        if path.segments.len() > 1 {
+            self.paths.push(path.segments.iter().map(|part| part.ident.to_string()).collect());
+        }
+        syn::visit::visit_path(self, path);
+    }
+}
+
+/// Returns `true` if the item has a `cfg` attribute that limits it to tests or fuzzing.
+fn is_test_only(item: &Item) -> bool {
+    let attributes = match item {
+        Item::Fn(item) => &item.attrs,
+        Item::Impl(item) => &item.attrs,
+        Item::Mod(item) => &item.attrs,
+        Item::Use(item) => &item.attrs,
+        _ => return false,
+    };
+    let lists = attributes.iter().filter_map(|attribute| attribute.meta.require_list().ok());
+    let mut conditions = lists.filter(|list| list.path.is_ident("cfg"));
+    conditions.any(|list| {
+        let condition = list.tokens.to_string().replace(' ', "");
+        condition == "test" || condition.starts_with("any(test,")
+    })
+}
+
+fn parse(file: &Path) -> Vec<Item> {
+    let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{file:?}: {error}"));
+    syn::parse_file(&text).unwrap().items
+}
+
+/// Adds the module at `path` and all modules below it. `src` is the crate's source folder.
+fn load(modules: &mut Modules, src: &Path, path: Segments, items: &[Item]) {
+    let mut module = Module::default();
+    for item in items.iter().filter(|item| !is_test_only(item)) {
+        let Item::Mod(child) = item else {
+            module.visit_item(item);
+            continue;
+        };
+        let path = [path.as_slice(), &[child.ident.to_string()]].concat();
+        if let Some((_, items)) = &child.content {
+            load(modules, src, path, items);
+        } else {
+            let folder = src.join(path.join("/"));
+            let file = folder.with_extension("rs");
+            let items = parse(&if file.exists() { file } else { folder.join("mod.rs") });
+            load(modules, src, path, &items);
+        }
+    }
+    modules.insert(path, module);
+}
+
+/// Returns the module that defines the item which `path` names in the module `from`.
+///
+/// A path into another crate resolves to `from`, or to the module that re-exports the item.
+fn resolve(modules: &Modules, from: &Segments, path: &[String], depth: usize) -> Segments {
+    /// Ends the search at imports that refer to themselves, such as `use bytes::bytes`.
+    const MAX_DEPTH: usize = 8;
+    let mut current = from.clone();
+    for (index, segment) in path.iter().enumerate() {
+        let child = [current.as_slice(), std::slice::from_ref(segment)].concat();
+        match segment.as_str() {
+            "crate" => current.clear(),
+            "self" => {}
+            "super" => drop(current.pop()),
+            _ if modules.contains_key(&child) => current = child,
+            _ => {
+                return match modules[&current].imports.get(segment) {
+                    Some(import) if depth < MAX_DEPTH => {
+                        let path = [import, &path[index + 1..]].concat();
+                        resolve(modules, &current, &path, depth + 1)
+                    }
+                    _ => current,
+                };
+            }
+        }
+    }
+    current
+}
+
+/// Returns every dependency between sibling modules that is part of a cycle.
+fn cyclic_dependencies(modules: &Modules) -> Vec<String> {
+    let mut edges = BTreeSet::new();
+    for (from, module) in modules {
+        for path in &module.paths {
+            let to = resolve(modules, from, path, 0);
+            if let Some(fork) = from.iter().zip(&to).position(|(a, b)| a != b) {
+                edges.insert((from[..=fork].join("::"), to[..=fork].join("::")));
+            }
+        }
+    }
+    let reaches = |start: &String, goal: &String| {
+        let (mut seen, mut pending) = (BTreeSet::new(), vec![start]);
+        while let Some(module) = pending.pop() {
+            let targets = edges.iter().filter(|(from, _)| from == module).map(|(_, to)| to);
+            pending.extend(targets.filter(|to| seen.insert(*to)));
+        }
+        seen.contains(goal)
+    };
+    let cyclic = edges.iter().filter(|(from, to)| reaches(to, from));
+    cyclic.map(|(from, to)| format!("{from} -> {to}")).collect()
+}
+
+#[test]
+fn modules_have_no_import_cycles() {
+    let metadata = crate::layers::metadata();
+    let packages = metadata["packages"].as_array().unwrap();
+    let targets = packages.iter().flat_map(|package| package["targets"].as_array().unwrap());
+    let mut found = Vec::new();
+    let mut module_count = 0;
+    for target in targets.filter(|target| target["kind"][0] == "lib" || target["kind"][0] == "bin")
+    {
+        let root = Path::new(target["src_path"].as_str().unwrap());
+        let mut modules = Modules::new();
+        load(&mut modules, root.parent().unwrap(), Vec::new(), &parse(root));
+        module_count += modules.len();
+        let edges = cyclic_dependencies(&modules).into_iter();
+        found.extend(edges.map(|edge| format!("{}: {edge}", target["name"].as_str().unwrap())));
+    }
+    assert!(module_count > 500, "only {module_count} modules were checked");
+    assert!(found.is_empty(), "these imports form cycles:\n{}", found.join("\n"));
+}
+
+#[test]
+fn cycles_are_detected_at_every_level() {
+    let check = |source: &str| {
+        let mut modules = Modules::new();
+        load(&mut modules, Path::new(""), Vec::new(), &syn::parse_file(source).unwrap().items);
+        cyclic_dependencies(&modules)
+    };
+    let direct = "mod a { use crate::b::B; } mod b { fn f() { super::a::g() } }";
+    assert_eq!(check(direct), ["a -> b", "b -> a"]);
+    let reexported = "pub use a::A; mod a { mod x { use crate::b; } } mod b { use crate::A; }";
+    assert_eq!(check(reexported), ["a -> b", "b -> a"]);
+    let nested = "mod m { mod a { use super::{b::B}; } mod b { use crate::m::a::*; } }";
+    assert_eq!(check(nested), ["m::a -> m::b", "m::b -> m::a"]);
+    let test_only = "mod a { use crate::b::B; } mod b { #[cfg(test)] mod t { use crate::a; } }";
+    assert_eq!(check(test_only), Vec::<String>::new());
+}
