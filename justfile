@@ -1,8 +1,8 @@
-# Everything that is checked before a change lands: the same script that CI runs.
+# Run every check that CI runs.
 verify:
     .ci/run
 
-# A cluster of three nodes on this machine.
+# Start a three-node cluster on this machine.
 dev *ARGS:
     cargo run -- dev {{ARGS}}
 
@@ -19,35 +19,35 @@ test *ARGS:
 docs:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 
-# Start, talk across nodes, kill one, stop, start again.
+# Start a cluster, send messages, kill a node and restart.
 smoke:
     .ci/smoke
 
-# A minute of faults on a real cluster; other profiles: just chaos standard --minutes 10
+# Inject faults into a real cluster for a minute. Other profiles: just chaos standard --minutes 10
 chaos PROFILE="smoke" *ARGS:
     cargo build --bin heliograph
     cargo run -p heliograph-chaos-tests --bin chaos -- run --profile {{PROFILE}} {{ARGS}}
 
-# Clients for TypeScript and Python, made of what a node says of itself, in target/clients.
+# Generate TypeScript and Python clients from a node's OpenAPI document into target/clients.
 clients URL="http://127.0.0.1:8080":
     mkdir -p target/clients
     npx -y -p typescript@5 -p openapi-typescript openapi-typescript {{URL}}/openapi.json -o target/clients/heliograph.ts
     PYTHONPATH=target/interop/python PATH=$PWD/target/interop/python/bin:$PATH python3 -m openapi_python_client \
         generate --url {{URL}}/openapi.json --overwrite --output-path target/clients/python
 
-# What is released, in target/package: slow to build, quicker to run.
+# Build the release artifacts in target/package.
 dist:
     .ci/dist
 
-# Puts load on a cluster of released nodes: just load closed --in-flight 128
+# Run a load test against a release build, for example: just load closed --in-flight 128
 load *ARGS:
     cargo build --profile dist --locked -p heliograph-node --features jemalloc
     cargo run --profile dist --locked -p heliograph-chaos-tests --features jemalloc --bin load -- {{ARGS}}
 
-# What takes hours: run it green before a release.
+# Run the checks that take hours. They must pass before a release.
 night:
     .ci/night
 
-# The simulation, for a night: a thousand seeds.
+# Run the deterministic simulation with many seeds.
 simulate SEEDS="0..1000":
     SIM_SEEDS={{SEEDS}} cargo test --release -p heliograph-cluster --test sim -- --nocapture

@@ -20,7 +20,7 @@ fn thread_cpu_time() -> Duration {
     Duration::from_nanos(schedstat.split(' ').next().unwrap().parse().unwrap())
 }
 
-/// `cargo test -p heliograph-cluster --test delivery -- --ignored --nocapture costs`
+/// `cargo test -p heliograph-cluster --test delivery -- --ignored --nocapture cpu_cost`
 #[test]
 #[ignore = "measures; asserts nothing that a load on the machine could not break"]
 fn cpu_cost_of_entity_changes_and_messages() {

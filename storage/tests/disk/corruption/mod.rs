@@ -1,7 +1,7 @@
 //! Damage to any file of a node's data: what a start then reads is exactly right, or the groups
 //! concerned are named. Never other data, never less, no panic, no endless wait.
 //!
-//! `DAMAGE_TRIALS` multiplies the number of trials of each kind.
+//! `CORRUPTION_ROUNDS` multiplies the number of trials of each kind.
 
 mod node;
 mod sled_segments;
@@ -182,7 +182,7 @@ fn verify_recovery(
 }
 
 fn iteration_multiplier() -> u64 {
-    std::env::var("DAMAGE_TRIALS")
+    std::env::var("CORRUPTION_ROUNDS")
         .ok()
         .and_then(|iteration_multiplier| iteration_multiplier.parse().ok())
         .unwrap_or(1)
