@@ -1,7 +1,7 @@
 //! The shard actor, which batches commands into Raft entries.
 //!
 //! At most one entry is in flight. Commands that arrive meanwhile go into the next entry, which may
-//! wait briefly for more (`docs/adr/0005-company.md`).
+//! wait briefly for more (`docs/adr/0005-group-commit.md`).
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 

@@ -1,6 +1,6 @@
 //! How far the log is synced, noted in a file beside the segments: it tells a write that never finished
 //! from damage to one that was answered. `docs/reference/log-format.md` tells the layout, and
-//! `docs/adr/0002-tear-or-damage.md` why it is a file of its own.
+//! `docs/adr/0002-torn-write-or-corruption.md` why it is a file of its own.
 //!
 //! A note is written after the sync it tells of, so it may be behind what is durable and never ahead of
 //! it, whichever of its bytes a power cut leaves. Nobody who is answered waits for it.
