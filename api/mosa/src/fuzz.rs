@@ -5,10 +5,7 @@
 
 use heliograph_cluster_api::ClientPolicy;
 
-use crate::{
-    auth::routes,
-    wire::{fields::JsonObject, message},
-};
+use crate::{auth::registration, wire::{fields::JsonObject, message}};
 
 /// Parses the input as each type of request body. Checks that accepted requests are within the
 /// limits and that the fields survive a serialization round trip.
@@ -22,7 +19,7 @@ pub fn request(input: &[u8]) {
     if let Ok(items) = message::parse_acknowledgement(&object) {
         assert!(items.len() <= message::MAX_ACK_ITEMS);
     }
-    routes::fuzz(&object);
+    registration::fuzz(&object);
     let mut encoded = vec![b'{'];
     for (index, (name, value)) in object.fields().enumerate() {
         if index > 0 {

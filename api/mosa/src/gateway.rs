@@ -16,17 +16,7 @@ use http::Method;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{
-    auth::takeover_requests,
-    bandwidth::DeviceBandwidth,
-    codes,
-    config::MosaConfig,
-    devices::push::PushNotifier,
-    files::{self, FileStore, UploadMatcher},
-    messages::metadata::{self, MessageMetadata},
-    public_urls::PublicUrls,
-    wire::{headers, message::MessageRequest},
-};
+use crate::{auth::takeover_requests, bandwidth::DeviceBandwidth, codes, config::MosaConfig, devices::push::PushNotifier, files::{self, FileStore, UploadMatcher}, wire::{metadata::{self, MessageMetadata}, headers, message::MessageRequest}, public_urls::PublicUrls};
 
 /// Rate limit for registration requests per IP address. The burst lets a village behind one address
 /// register at once. At the sustained rate, claiming every name would take years.

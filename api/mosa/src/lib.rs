@@ -30,6 +30,7 @@ mod routes;
 mod socket;
 mod status;
 mod wire;
+mod admin;
 
 pub use config::{MosaConfig, MosaConfigError, PushConfig, SocketConfig};
 pub use ice_servers::TurnSecret;

@@ -9,5 +9,5 @@ pub(crate) mod invitations;
 pub(crate) mod public_key;
 mod recovery_codes;
 pub(crate) mod registration_limit;
-pub(crate) mod routes;
+pub(crate) mod registration;
 pub(crate) mod takeover_requests;

@@ -19,12 +19,7 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::{
-    codes,
-    gateway::Gateway,
-    messages::metadata,
-    wire::fields::{self, JsonObject, field_error},
-};
+use crate::{codes, gateway::Gateway, wire::{metadata, fields::{self, JsonObject, field_error}}};
 
 /// Entity kind of a link offer. The key is the hash of the link code.
 const LINK_OFFER_KIND: EntityKind = EntityKind(12);

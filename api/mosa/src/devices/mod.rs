@@ -3,8 +3,6 @@
 //! Devices manage their contacts, links and push subscriptions. Operators list, ban and import
 //! devices.
 
-mod admin;
 pub(crate) mod contacts;
-mod import;
 pub(crate) mod links;
 pub(crate) mod push;

@@ -29,10 +29,7 @@ use super::{
     upload_matcher::MatchCandidates,
     usage::{MAX_FILES_PER_SENDER, read_usage},
 };
-use crate::{
-    codes,
-    messages::metadata::{self, MessageMetadata},
-};
+use crate::{codes, wire::metadata::{self, MessageMetadata}};
 
 /// Maximum number of attempts to finish a blob upload when the replica set keeps changing.
 const MAX_FINISH_ATTEMPTS: usize = 3;

@@ -1,5 +1,4 @@
 //! REST endpoints for messages, with the mailbox cursor and the format of stored message metadata.
 
 pub(crate) mod cursor;
-pub(crate) mod metadata;
 pub(crate) mod routes;

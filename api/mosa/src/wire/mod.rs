@@ -4,3 +4,4 @@ pub(crate) mod base64;
 pub(crate) mod fields;
 pub(crate) mod headers;
 pub(crate) mod message;
+pub(crate) mod metadata;

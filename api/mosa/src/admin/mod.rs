@@ -1,0 +1,4 @@
+//! TODO: describe this module.
+
+mod devices;
+mod import;
