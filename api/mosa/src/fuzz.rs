@@ -5,7 +5,11 @@
 
 use heliograph_cluster_api::ClientPolicy;
 
-use crate::{auth::registration, wire::{fields::JsonObject, message}};
+use crate::{
+    auth::registration::parse_registration,
+    devices::api_keys::parse_scope,
+    wire::{fields::JsonObject, message},
+};
 
 /// Parses the input as each type of request body. Checks that accepted requests are within the
 /// limits and that the fields survive a serialization round trip.
@@ -19,7 +23,8 @@ pub fn request(input: &[u8]) {
     if let Ok(items) = message::parse_acknowledgement(&object) {
         assert!(items.len() <= message::MAX_ACK_ITEMS);
     }
-    registration::fuzz(&object);
+    let _ = parse_registration(&object);
+    let _ = parse_scope(&object);
     let mut encoded = vec![b'{'];
     for (index, (name, value)) in object.fields().enumerate() {
         if index > 0 {

@@ -1,18 +1,40 @@
 //! MOSA frontend: a gateway for phones, over REST and WebSocket.
 //!
-//! - `routes`, `gateway`: the route table, and the state and checks that all handlers share.
-//! - `auth`: registration, API keys, challenges, invitations and account recovery.
+//! - `routes`, `services`: the route table, and the construction of the services behind it.
+//! - `authorizer`, `bandwidth`: API key checks, and per-device request and bandwidth limits.
+//! - `auth`: registration, challenges, invitations and account recovery.
 //! - `messages`, `files`: REST endpoints for messages and for file transfers.
 //! - `socket`: WebSocket connections and Server-Sent Events.
-//! - `devices`: contacts, linked devices, push notifications and device administration.
-//! - `status`, `ice_servers`: the status endpoint and the STUN and TURN servers that it lists.
-//! - `bandwidth`: per-device bandwidth limits.
-//! - `wire`: parsing and serialization of headers and JSON.
+//! - `devices`: API key rotation, contacts, linked devices and push notifications.
+//! - `admin`: endpoints that list, ban and import devices.
+//! - `status`, `ice_servers`, `public_urls`: the status endpoint and the URLs that it lists.
+//! - `wire`: parsing and serialization of headers, JSON and message metadata.
+//! - `config`, [`codes`], `metrics`: configuration, error codes and metric names.
+//! - `entity_list`, `timeout`: helpers for replicated lists and for request deadlines.
 //!
 //! MOSA is a published protocol. Heliograph's extensions to it are described in
 //! `docs/reference/mosa-http.md`.
+//!
+//! # Example
+//!
+//! Create the frontend to pass to [`heliograph_server::Server::start`]. The cluster needs the
+//! frontend's entity handlers first.
+//!
+//! ```
+//! use heliograph_cluster_api::entities::HandlerRegistry;
+//! use heliograph_mosa::{MosaConfig, MosaFrontend};
+//! use heliograph_server::Frontend;
+//!
+//! let public_url = Some("https://relay.example.org".to_owned());
+//! let frontend = MosaFrontend::new(MosaConfig { public_url, ..MosaConfig::default() })?;
+//! let handlers = HandlerRegistry::new(frontend.entity_handlers())?;
+//! assert_eq!(frontend.name(), "mosa");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
+mod admin;
 mod auth;
+mod authorizer;
 mod bandwidth;
 pub mod codes;
 mod config;
@@ -21,16 +43,16 @@ mod entity_list;
 mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-mod gateway;
 mod ice_servers;
 mod messages;
 mod metrics;
 mod public_urls;
 mod routes;
+mod services;
 mod socket;
 mod status;
+mod timeout;
 mod wire;
-mod admin;
 
 pub use config::{MosaConfig, MosaConfigError, PushConfig, SocketConfig};
 pub use ice_servers::TurnSecret;

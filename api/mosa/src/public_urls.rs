@@ -1,8 +1,9 @@
 //! Public URLs that the gateway advertises to clients.
 
-use heliograph_server::{Origin, Scheme};
+use std::sync::Arc;
 
-use crate::config::MosaConfig;
+use heliograph_server::{Origin, Scheme};
+use parking_lot::Mutex;
 
 /// The gateway's public URLs, taken from the configuration or else from the client's request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -14,14 +15,14 @@ pub(crate) struct PublicUrls {
 }
 
 impl PublicUrls {
-    pub(crate) fn new(config: &MosaConfig, origin: &Origin) -> Self {
-        let http = match (&config.public_url, &config.websocket_url) {
+    fn new(public_url: Option<&str>, websocket_url: Option<&str>, origin: &Origin) -> Self {
+        let http = match (public_url, websocket_url) {
             (Some(url), _) => url.trim_end_matches('/').to_owned(),
             // `MosaConfig::validate` has checked the URL schemes, so slicing off the prefix is
             // safe.
             (None, Some(url)) => {
                 let http = format!("http{}", url["ws".len()..].trim_end_matches("/ws"));
-                return Self { http, websocket: url.clone() };
+                return Self { http, websocket: url.to_owned() };
             }
             (None, None) => {
                 let scheme = match origin.scheme {
@@ -38,5 +39,29 @@ impl PublicUrls {
     /// Returns the download URL of a file.
     pub(crate) fn file_url(&self, id: &str) -> String {
         format!("{}/api/v1/files/{id}", self.http)
+    }
+}
+
+/// The most recently computed public URLs, cached because most clients get the same ones.
+pub(crate) struct PublicUrlCache {
+    public_url: Option<String>,
+    websocket_url: Option<String>,
+    latest: Mutex<Arc<PublicUrls>>,
+}
+
+impl PublicUrlCache {
+    pub(crate) fn new(public_url: Option<String>, websocket_url: Option<String>) -> Self {
+        Self { public_url, websocket_url, latest: Mutex::default() }
+    }
+
+    /// Returns the public URLs to advertise to a client that connected through `origin`.
+    pub(crate) fn get(&self, origin: &Origin) -> Arc<PublicUrls> {
+        let urls =
+            PublicUrls::new(self.public_url.as_deref(), self.websocket_url.as_deref(), origin);
+        let mut cached = self.latest.lock();
+        if **cached != urls {
+            *cached = Arc::new(urls);
+        }
+        Arc::clone(&cached)
     }
 }

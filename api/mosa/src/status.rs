@@ -1,21 +1,24 @@
 //! Handler for `GET /api/v1/gateway/status`.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    ClientPolicy,
+    ClientPolicy, Cluster, Env, Relay,
+    entities::Entities,
     model::{MAX_DEVICE_ID_BYTES, MAX_MESSAGE_ID_BYTES},
 };
-use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use heliograph_server::{DrainController, HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::{
-    JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL, files,
-    gateway::Gateway,
-    ice_servers::IceServers,
+    JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL,
+    config::{MosaConfig, SocketConfig},
+    files,
+    ice_servers::{IceServers, TurnSecret},
     messages::routes::{MAX_RECEIVE_LIMIT, MAX_RECEIVE_WAIT},
+    public_urls::PublicUrlCache,
     wire::{headers, message::MAX_ACK_ITEMS},
 };
 
@@ -25,7 +28,35 @@ const API_VERSION: &str = "1.0";
 /// while the cluster is unavailable.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Gateway {
+/// Reports the gateway's health, capabilities and limits.
+pub(crate) struct StatusService {
+    relay: Arc<dyn Relay>,
+    entities: Entities,
+    env: Env,
+    turn_secret: Option<TurnSecret>,
+    socket: SocketConfig,
+    public_urls: Arc<PublicUrlCache>,
+    drain: Arc<DrainController>,
+}
+
+impl StatusService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        public_urls: &Arc<PublicUrlCache>,
+        drain: &Arc<DrainController>,
+    ) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            entities: cluster.entities.clone(),
+            env: cluster.env.clone(),
+            turn_secret: config.turn_secret.clone(),
+            socket: config.socket.clone(),
+            public_urls: Arc::clone(public_urls),
+            drain: Arc::clone(drain),
+        }
+    }
+
     pub(crate) async fn get_status(
         &self,
         ctx: &mut RequestContext,
@@ -37,10 +68,10 @@ impl Gateway {
         } else {
             status.health
         };
-        let now_ms = self.now_ms();
-        let urls = self.public_urls(&ctx.origin());
+        let now_ms = self.env.clock.wall_ms();
+        let urls = self.public_urls.get(&ctx.origin());
         let [stun_urls, turn_urls] = self.relay.ice_server_urls();
-        let turn_secret = self.config.turn_secret.as_ref();
+        let turn_secret = self.turn_secret.as_ref();
         let ice_servers = IceServers { stun_urls, turn_urls, turn_secret };
         let pseudonym = if ice_servers.has_turn() { self.turn_pseudonym(ctx).await } else { None };
         let body = json!({
@@ -74,7 +105,7 @@ impl Gateway {
         json!({
             "body_bytes_max": max_body_bytes,
             "content_bytes_max": policy.max_content_bytes,
-            "frame_bytes_max": self.config.socket.websocket.max_message_bytes,
+            "frame_bytes_max": self.socket.websocket.max_message_bytes,
             "mailbox_messages_max": policy.max_mailbox_messages,
             "mailbox_bytes_max": policy.max_mailbox_bytes,
             "device_id_bytes_max": MAX_DEVICE_ID_BYTES,
@@ -86,7 +117,7 @@ impl Gateway {
             "file_bytes_max": files::MAX_FILE_BYTES,
             "file_chunks_max": files::MAX_CHUNKS,
             "files_bytes_max": policy.max_sender_file_bytes,
-            "in_flight_max": self.config.socket.max_in_flight,
+            "in_flight_max": self.socket.max_in_flight,
             "requests_per_second": policy.requests_per_second,
             "requests_burst": policy.requests_burst,
             "device_bytes_per_second": policy.device_rate,

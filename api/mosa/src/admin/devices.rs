@@ -1,9 +1,11 @@
 //! Admin endpoints that list, inspect and ban devices.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use heliograph_cluster_api::{DeviceCursor, DeviceInfo, SenderUsage, model::DeviceId};
+use heliograph_cluster_api::{
+    Cluster, DeviceCursor, DeviceInfo, Relay, SenderUsage, model::DeviceId,
+};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
@@ -12,7 +14,9 @@ use tokio::time::Instant;
 
 use crate::{
     codes,
-    gateway::Gateway,
+    config::MosaConfig,
+    files::SentFiles,
+    timeout::RequestTimeout,
     wire::fields::{self, field_error},
 };
 
@@ -29,7 +33,22 @@ struct BanRequest {
     banned: bool,
 }
 
-impl Gateway {
+/// Lists, inspects and bans devices.
+pub(crate) struct DeviceAdminService {
+    relay: Arc<dyn Relay>,
+    timeout: RequestTimeout,
+    sent_files: Arc<SentFiles>,
+}
+
+impl DeviceAdminService {
+    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig, sent_files: &Arc<SentFiles>) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            timeout: RequestTimeout(config.request_timeout),
+            sent_files: Arc::clone(sent_files),
+        }
+    }
+
     /// Lists devices by pseudonym. The `names` query parameter adds their ids, and `after` takes
     /// the `next` cursor of the previous page.
     pub(crate) async fn list_devices(
@@ -54,7 +73,7 @@ impl Gateway {
                 _ => {}
             }
         }
-        let page = self.relay.list_devices(cursor, self.deadline()).await?;
+        let page = self.relay.list_devices(cursor, self.timeout.deadline()).await?;
         let devices = self.describe_devices(&page.devices, include_ids).await?;
         let next = page.next.map(|next| hex::encode(next.0));
         Ok(json_response(StatusCode::OK, &json!({ "devices": devices, "next": next })))
@@ -77,7 +96,7 @@ impl Gateway {
                  see device ids next to their pseudonyms.";
             Problem::from(codes::NOT_FOUND).detail(detail)
         };
-        self.relay.device(device, self.deadline()).await?.ok_or_else(not_found)
+        self.relay.device(device, self.timeout.deadline()).await?.ok_or_else(not_found)
     }
 
     /// Bans or unbans a device.
@@ -91,21 +110,19 @@ impl Gateway {
         self.require_device(&device).await?;
         let deadline = Instant::now() + BAN_TIMEOUT;
         let dropped = self.relay.set_banned(&device, banned, deadline).await?;
-        let files = self.ban_files(&device, banned, deadline).await?;
+        let files = self.sent_files.ban_files(&device, banned, deadline).await?;
         tracing::info!(banned, dropped, files, "device ban status updated");
         let response = json!({ "outcome": "done", "dropped": dropped, "dropped_files": files });
         Ok(json_response(StatusCode::OK, &response))
     }
-}
 
-impl Gateway {
     async fn describe_devices(
         &self,
         infos: &[DeviceInfo],
         include_ids: bool,
     ) -> Result<Vec<Value>, Problem> {
         let devices: Vec<_> = infos.iter().map(|info| info.device.clone()).collect();
-        let usage = self.relay.sender_usage(&devices, self.deadline()).await?;
+        let usage = self.relay.sender_usage(&devices, self.timeout.deadline()).await?;
         let json = infos
             .iter()
             .zip(usage)
@@ -121,7 +138,7 @@ impl Gateway {
         include_id: bool,
     ) -> Result<Value, Problem> {
         let mut json = device_summary(info, include_id);
-        let (files, file_bytes) = self.file_usage(&info.device).await?;
+        let (files, file_bytes) = self.sent_files.file_usage(&info.device).await?;
         json["stored_messages"] = usage.messages.into();
         json["stored_bytes"] = usage.bytes.into();
         json["files"] = files.into();

@@ -3,8 +3,10 @@
 //! Imports device ids and public keys from a previous gateway, which reserves the ids until their
 //! owners register.
 
+use std::sync::Arc;
+
 use futures_util::{StreamExt as _, stream};
-use heliograph_cluster_api::{RelayError, model::DeviceId};
+use heliograph_cluster_api::{Cluster, Relay, RelayError, model::DeviceId};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
@@ -12,10 +14,11 @@ use serde_json::{Value, json};
 
 use crate::{
     auth::{
-        confusables::ConfusableCheck,
+        confusables::{ConfusableCheck, ConfusableIds},
         public_key::{self, PublicKey},
     },
-    gateway::Gateway,
+    config::MosaConfig,
+    timeout::RequestTimeout,
     wire::fields::{self, field_error},
 };
 
@@ -48,7 +51,22 @@ enum ImportOutcome {
     Rejected(&'static str, String),
 }
 
-impl Gateway {
+/// Imports device ids from a previous gateway.
+pub(crate) struct ImportService {
+    relay: Arc<dyn Relay>,
+    timeout: RequestTimeout,
+    confusables: ConfusableIds,
+}
+
+impl ImportService {
+    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            timeout: RequestTimeout(config.request_timeout),
+            confusables: ConfusableIds::new(cluster),
+        }
+    }
+
     /// Reserves device ids for their public keys. The call is idempotent.
     pub(crate) async fn import_devices(
         &self,
@@ -95,13 +113,15 @@ impl Gateway {
         let Some(public_key) = PublicKey::parse(&entry.public_key) else {
             return invalid("the key", public_key::INVALID_KEY_DETAIL);
         };
-        let deadline = self.deadline();
+        let deadline = self.timeout.deadline();
         match self.relay.reserve_device(&device, public_key.id(), deadline).await {
             Ok(false) => Ok(ImportOutcome::AlreadyImported),
             Ok(true) => {
                 // Look-alike ids are not rejected on import, because they already existed on the
                 // previous gateway.
-                self.reserve_skeletons(&device, ConfusableCheck::default(), deadline).await?;
+                self.confusables
+                    .reserve_skeletons(&device, ConfusableCheck::default(), deadline)
+                    .await?;
                 Ok(ImportOutcome::Imported)
             }
             Err(RelayError::DeviceTaken) => Ok(ImportOutcome::Rejected(

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Admin endpoints with which operators list, inspect, ban and import devices.
 
-mod devices;
-mod import;
+pub(crate) mod devices;
+pub(crate) mod import;

@@ -6,26 +6,45 @@
 //! A challenge is a hex string of the issue time, a random nonce, a MAC and, optionally, the
 //! requested host. Because the host is included, any node can verify a challenge that another node
 //! issued under its own host name.
+//!
+//! # Encrypted challenges
+//!
+//! Some keys, such as X25519 keys, cannot sign.
+//!
+//! The device proves that it owns the key by decrypting the challenge. Encryption uses HPKE
+//! (RFC 9180) in Base mode with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and AES-256-GCM.
+//!
+//! The plaintext is the normal text to sign, followed by a secret line. That line is derived from a
+//! cluster secret, so any node can verify it.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use ::base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::{
+    Cluster, Env,
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
-        TxnError,
+        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row,
+        Transaction, TxnError,
     },
     model::DeviceId,
 };
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
+use hpke::{
+    Deserializable as _, Kem, OpModeS, Serializable as _, aead::AesGcm256, kdf::HkdfSha256,
+    kem::X25519HkdfSha256, single_shot_seal_with_rng,
+};
 use http::{StatusCode, Uri, uri::Authority};
+use rand10::{SeedableRng as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::{
     auth::public_key::{self, PublicKey},
+    authorizer::Authorizer,
     codes,
-    gateway::Gateway,
+    config::MosaConfig,
+    timeout::RequestTimeout,
     wire::fields,
 };
 
@@ -35,6 +54,12 @@ const CHALLENGE_TTL: Duration = Duration::from_secs(5 * 60);
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Offset of the host within a challenge, in hex digits.
 const HOST_OFFSET: usize = 64;
+/// HPKE `info` parameter. The client must use the same value.
+const HPKE_INFO: &[u8] = b"heliograph challenge 1";
+
+/// Zero-based index of the plaintext line that contains the challenge.
+const CHALLENGE_LINE: usize = 2;
+
 /// Entity kind that records a used challenge. The entity key is the challenge.
 const USED_CHALLENGE_KIND: EntityKind = EntityKind(6);
 
@@ -83,12 +108,37 @@ fn parse_query_key(text: &str) -> Result<PublicKey, Problem> {
     key.ok_or_else(invalid)
 }
 
-impl Gateway {
+/// Issues and verifies single-use challenges.
+pub(crate) struct ChallengeService {
+    entities: Entities,
+    env: Env,
+    timeout: RequestTimeout,
+    public_url: Option<String>,
+    hosts: Vec<String>,
+    authorizer: Arc<Authorizer>,
+}
+
+impl ChallengeService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        authorizer: &Arc<Authorizer>,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            env: cluster.env.clone(),
+            timeout: RequestTimeout(config.request_timeout),
+            public_url: config.public_url.clone(),
+            hosts: config.hosts.clone(),
+            authorizer: Arc::clone(authorizer),
+        }
+    }
+
     pub(crate) async fn get_challenge(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        self.check_headers(ctx, 0)?;
+        self.authorizer.check_headers(ctx, 0)?;
         let query = ctx.parts.uri.query().unwrap_or_default().as_bytes();
         let query_param =
             |param: &str| form_urlencoded::parse(query).find(|(name, _)| name == param);
@@ -97,13 +147,13 @@ impl Gateway {
         let device = fields::parse_device_id("device_id", &device).map_err(|error| vec![error])?;
         let key = query_param("public_key").map(|(_, text)| parse_query_key(&text)).transpose()?;
         // A node that has just started may not have joined the cluster yet.
-        let deadline = self.deadline();
+        let deadline = self.timeout.deadline();
         while self.gateway_name().is_err() && Instant::now() < deadline {
             tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
         }
         let mut nonce = [0; 8];
         self.env.entropy.fill(&mut nonce);
-        let nonce = format!("{:016x}{}", self.now_ms(), hex::encode(nonce));
+        let nonce = format!("{:016x}{}", self.env.clock.wall_ms(), hex::encode(nonce));
         let host = self.verified_host(ctx).map(hex::encode).unwrap_or_default();
         let challenge = self.build_challenge(&device, &nonce, &host)?;
         let mut body = json!({
@@ -130,7 +180,8 @@ impl Gateway {
             return Ok(None);
         };
         let issued_ms = u64::from_str_radix(issued_ms, 16).unwrap_or_default();
-        let is_unexpired = self.now_ms().abs_diff(issued_ms) <= CHALLENGE_TTL.as_millis() as u64;
+        let is_unexpired =
+            self.env.clock.wall_ms().abs_diff(issued_ms) <= CHALLENGE_TTL.as_millis() as u64;
         let host = challenge.get(HOST_OFFSET..).unwrap_or_default();
         if !is_unexpired || self.build_challenge(device, nonce, host)? != challenge {
             return Ok(None);
@@ -148,12 +199,77 @@ impl Gateway {
             .expect("hex digits are a valid entity key");
         match self
             .entities
-            .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), mark_used)
+            .transact(
+                &entity,
+                self.entities.new_idempotency_key(),
+                self.timeout.deadline(),
+                mark_used,
+            )
             .await?
         {
             true => Ok(()),
             false => Err(codes::SIGNATURE_INVALID.into()),
         }
+    }
+
+    /// Encrypts a challenge to `key` and returns the encapsulated key and the ciphertext in Base64.
+    /// Returns `None` if `key` is not a usable X25519 key.
+    fn encrypt_challenge(
+        &self,
+        device: &DeviceId,
+        key: &[u8; 32],
+        challenge: &str,
+    ) -> Result<Option<String>, Problem> {
+        let Ok(recipient) = <X25519HkdfSha256 as Kem>::PublicKey::from_bytes(key) else {
+            return Ok(None);
+        };
+        let plaintext = self.challenge_plaintext(device, key, challenge)?;
+        let mut seed = [0; 32];
+        self.env.entropy.fill(&mut seed);
+        let encrypted = single_shot_seal_with_rng::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
+            &OpModeS::Base,
+            &recipient,
+            HPKE_INFO,
+            plaintext.as_bytes(),
+            b"",
+            &mut StdRng::from_seed(seed),
+        );
+        // Encryption fails for low-order keys, which would produce a predictable shared secret.
+        Ok(encrypted.ok().map(|(encapsulated, ciphertext)| {
+            STANDARD.encode([&encapsulated.to_bytes()[..], &ciphertext].concat())
+        }))
+    }
+
+    /// Verifies a decrypted challenge as proof that the device owns `key`.
+    ///
+    /// # Errors
+    /// Returns a 401 problem if the text is wrong, or if the challenge has expired or was already
+    /// used.
+    pub(crate) async fn verify_decrypted_challenge(
+        &self,
+        device: &DeviceId,
+        key: &[u8; 32],
+        decrypted: &str,
+    ) -> Result<(), Problem> {
+        let challenge = decrypted.lines().nth(CHALLENGE_LINE).unwrap_or_default();
+        self.validate_challenge(device, challenge)?.ok_or(codes::SIGNATURE_INVALID)?;
+        let expected = self.challenge_plaintext(device, key, challenge)?;
+        // Comparing BLAKE3 hashes takes constant time, which prevents timing attacks.
+        if blake3::hash(decrypted.trim_end().as_bytes()) != blake3::hash(expected.as_bytes()) {
+            return Err(codes::SIGNATURE_INVALID.into());
+        }
+        self.consume_challenge(challenge).await
+    }
+
+    fn challenge_plaintext(
+        &self,
+        device: &DeviceId,
+        key: &[u8; 32],
+        challenge: &str,
+    ) -> Result<String, Problem> {
+        let name = format!("opened\n{challenge}\n{}", hex::encode(key));
+        let secret = hex::encode(self.entities.derive_idempotency_key(device.as_str(), &name)?.0);
+        Ok(format!("{}\n{secret}", self.text_to_sign(device, challenge)?))
     }
 
     /// Returns the requested host if it is one of this node's names and no public URL is set. The
@@ -162,8 +278,8 @@ impl Gateway {
         let authority: Authority = ctx.origin().host.parse().ok()?;
         let hostname = authority.host().trim_matches(['[', ']']);
         let is_configured =
-            self.config.hosts.iter().any(|configured| configured.eq_ignore_ascii_case(hostname));
-        (is_configured && self.config.public_url.is_none()).then(|| authority.host().to_owned())
+            self.hosts.iter().any(|configured| configured.eq_ignore_ascii_case(hostname));
+        (is_configured && self.public_url.is_none()).then(|| authority.host().to_owned())
     }
 
     /// Builds a challenge from the nonce, the host and a MAC that binds both to the device.
@@ -179,11 +295,7 @@ impl Gateway {
         Ok(format!("{nonce}{}{host}", hex::encode(mac.0)))
     }
 
-    pub(crate) fn text_to_sign(
-        &self,
-        device: &DeviceId,
-        challenge: &str,
-    ) -> Result<String, Problem> {
+    fn text_to_sign(&self, device: &DeviceId, challenge: &str) -> Result<String, Problem> {
         let name = match challenge.get(HOST_OFFSET..).map(hex::decode) {
             Some(Ok(host)) if !host.is_empty() => String::from_utf8_lossy(&host).into_owned(),
             _ => self.gateway_name()?,
@@ -194,7 +306,7 @@ impl Gateway {
     fn gateway_name(&self) -> Result<String, Problem> {
         // This fails until the node has joined a cluster, so no challenge is issued before then.
         let name = self.entities.derive_idempotency_key("gateway", "name")?.0;
-        let public_uri = self.config.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
+        let public_uri = self.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
         Ok(match public_uri.as_ref().and_then(Uri::host) {
             Some(host) => host.to_owned(),
             // Without a public URL, use a name that is unique to this cluster. Clients that know

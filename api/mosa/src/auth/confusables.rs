@@ -4,11 +4,11 @@
 //! are rejected. Each id is reduced to normalized forms called skeletons. An entity per skeleton
 //! records the device that owns it.
 
-use std::iter::once;
+use std::{iter::once, sync::Arc};
 
 use heliograph_cluster_api::{
-    Feature,
-    entities::{EntityId, EntityKind, Row, Transaction, TxnError, time_until},
+    Cluster, Feature, Relay,
+    entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError, time_until},
     model::DeviceId,
 };
 use heliograph_server::Problem;
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_security::skeleton;
 
-use crate::{gateway::Gateway, wire::fields::field_error};
+use crate::wire::fields::field_error;
 
 /// Entity kind that records the owner of a skeleton (the normalized form of a device id). The
 /// entity key is the skeleton.
@@ -187,7 +187,17 @@ fn skeleton_entities(device: &DeviceId) -> Vec<EntityId> {
         .collect()
 }
 
-impl Gateway {
+/// Cluster-wide index of skeletons, used to detect look-alike device ids.
+pub(crate) struct ConfusableIds {
+    relay: Arc<dyn Relay>,
+    entities: Entities,
+}
+
+impl ConfusableIds {
+    pub(crate) fn new(cluster: &Cluster) -> Self {
+        Self { relay: Arc::clone(&cluster.relay), entities: cluster.entities.clone() }
+    }
+
     /// Rejects a new id that looks like another device's id.
     ///
     /// The check is read-only, so a rejected registration leaves no state. Pass the result to

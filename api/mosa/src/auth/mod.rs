@@ -1,13 +1,14 @@
 //! Device registration and authentication.
 //!
-//! Covers API keys, proof of key ownership, invitations, recovery codes and registration limits.
+//! Covers proof of key ownership, invitations, recovery codes and registration limits.
 
 pub(crate) mod challenge;
+pub(crate) mod code_attempts;
 pub(crate) mod confusables;
-mod encrypted_challenge;
 pub(crate) mod invitations;
+pub(crate) mod key_proof;
 pub(crate) mod public_key;
-mod recovery_codes;
-pub(crate) mod registration_limit;
+pub(crate) mod recovery_codes;
 pub(crate) mod registration;
+pub(crate) mod registration_limit;
 pub(crate) mod takeover_requests;

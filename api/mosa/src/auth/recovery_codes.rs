@@ -2,25 +2,24 @@
 //!
 //! `PUT /api/v1/auth/recovery` sets the code, and `POST /api/v1/auth/register` accepts it.
 
+use std::sync::Arc;
+
 use heliograph_cluster_api::{
-    ApiKey, RecoveryCode, RecoveryProof, Registration, RelayError, model::DeviceId,
+    ApiKey, Cluster, RecoveryCode, RecoveryProof, Registration, Relay, RelayError,
 };
-use heliograph_server::{FieldError, HttpResponse, Problem, Rate, RequestContext, json_response};
+use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::{
+    auth::{code_attempts::CodeAttemptLimiter, key_proof::KeyVerifier},
+    authorizer::Authorizer,
     codes,
-    gateway::Gateway,
+    config::MosaConfig,
+    timeout::RequestTimeout,
     wire::fields::{FieldErrors, JsonObject, field_error, missing_field},
 };
-
-/// Rate limit for code attempts, per device and client address.
-///
-/// A 128-bit code cannot be guessed, so the limit only bounds the cost of failed attempts. It is
-/// per address so that an attacker cannot lock out the real owner.
-const CODE_ATTEMPT_RATE: Rate = Rate { per_second: 1, burst: 10 };
 
 /// Parses an optional recovery code from the JSON field `name`.
 pub(crate) fn parse_recovery_code(
@@ -32,13 +31,38 @@ pub(crate) fn parse_recovery_code(
     RecoveryCode::from_text(&text).map(Some).ok_or_else(|| field_error(name, "invalid", detail))
 }
 
-impl Gateway {
+/// Sets recovery codes and recovers devices with them.
+pub(crate) struct RecoveryService {
+    relay: Arc<dyn Relay>,
+    timeout: RequestTimeout,
+    authorizer: Arc<Authorizer>,
+    key_verifier: Arc<KeyVerifier>,
+    code_attempts: Arc<CodeAttemptLimiter>,
+}
+
+impl RecoveryService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        authorizer: &Arc<Authorizer>,
+        key_verifier: &Arc<KeyVerifier>,
+        code_attempts: &Arc<CodeAttemptLimiter>,
+    ) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            timeout: RequestTimeout(config.request_timeout),
+            authorizer: Arc::clone(authorizer),
+            key_verifier: Arc::clone(key_verifier),
+            code_attempts: Arc::clone(code_attempts),
+        }
+    }
+
     /// Handles `PUT auth/recovery`: sets or replaces the device's recovery code.
     pub(crate) async fn set_recovery_code(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let (principal, body) = self.authorize_body(ctx).await?;
+        let (principal, body) = self.authorizer.authorize_body(ctx).await?;
         let device = principal.device;
         let object = JsonObject::parse(&body)?;
         let mut errors = FieldErrors::default();
@@ -52,12 +76,18 @@ impl Gateway {
         };
         let proof = match current_code {
             Some(current_code) => {
-                self.check_code_attempt_rate(ctx, &device)?;
+                self.code_attempts.check(ctx, &device)?;
                 RecoveryProof::Code(current_code)
             }
-            None => RecoveryProof::PublicKey(self.verify_key_ownership(&device, &object).await?),
+            None => RecoveryProof::PublicKey(
+                self.key_verifier.verify_key_ownership(&device, &object).await?,
+            ),
         };
-        match self.relay.set_recovery_code(&device, &new_code, &proof, self.deadline()).await {
+        match self
+            .relay
+            .set_recovery_code(&device, &new_code, &proof, self.timeout.deadline())
+            .await
+        {
             // The challenge was signed with a key other than the device's registered key.
             Err(RelayError::DeviceTaken) => Err(codes::SIGNATURE_INVALID.into()),
             result => {
@@ -77,18 +107,7 @@ impl Gateway {
         registration: Registration,
         deadline: Instant,
     ) -> Result<ApiKey, Problem> {
-        self.check_code_attempt_rate(ctx, &registration.device)?;
+        self.code_attempts.check(ctx, &registration.device)?;
         Ok(self.relay.recover_device(registration, code, deadline).await?)
-    }
-
-    pub(crate) fn check_code_attempt_rate(
-        &self,
-        ctx: &RequestContext,
-        device: &DeviceId,
-    ) -> Result<(), Problem> {
-        let Some(client_addr) = ctx.client_addr() else { return Ok(()) };
-        self.code_attempt_limiter
-            .acquire(&(device.clone(), client_addr), CODE_ATTEMPT_RATE, Instant::now())
-            .check()
     }
 }

@@ -1,26 +1,30 @@
-//! Rate limit on new devices per IP address.
+//! Rate limits on registration requests and on new devices, per IP address.
 //!
-//! The counters are replicated, so the limit applies across nodes and survives restarts.
+//! The device counters are replicated, so that limit applies across nodes and survives restarts.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    ClientPolicy, Feature,
+    ClientPolicy, Cluster, Feature, Relay,
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
-        TxnError,
+        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row,
+        Transaction, TxnError,
     },
     model::DeviceId,
 };
-use heliograph_server::{ClientAddr, LimitPolicy, Problem, RequestContext};
+use heliograph_server::{ClientAddr, LimitPolicy, Problem, Rate, RateLimiter, RequestContext};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::{codes, gateway::Gateway};
+use crate::codes;
 
 /// Entity kind for the registration counter of one IP address. The key is a keyed hash, so it does
 /// not reveal the address.
 const REGISTRATION_LIMIT_KIND: EntityKind = EntityKind(16);
+/// Rate limit for registration requests per IP address. The burst lets a village behind one address
+/// register at once. At the sustained rate, claiming every name would take years.
+const REGISTRATION_REQUEST_RATE: Rate = Rate { per_second: 1, burst: 200 };
+
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
 /// Time at which an address regains its full registration burst, in milliseconds since the Unix
@@ -100,9 +104,9 @@ fn consume(txn: &mut Transaction<'_>, rate: RegistrationRate) -> Result<(), Limi
 }
 
 /// Entity handler that deletes an address's registration counter once the limit has reset.
-pub(crate) struct RegistrationLimiter;
+pub(crate) struct RegistrationLimitHandler;
 
-impl EntityHandler for RegistrationLimiter {
+impl EntityHandler for RegistrationLimitHandler {
     fn kind(&self) -> EntityKind {
         REGISTRATION_LIMIT_KIND
     }
@@ -118,10 +122,37 @@ impl EntityHandler for RegistrationLimiter {
     }
 }
 
-impl Gateway {
+/// Limits registration requests and new devices per IP address.
+pub(crate) struct RegistrationLimiter {
+    relay: Arc<dyn Relay>,
+    entities: Entities,
+    request_limiter: RateLimiter<ClientAddr>,
+}
+
+impl RegistrationLimiter {
+    pub(crate) fn new(cluster: &Cluster) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            entities: cluster.entities.clone(),
+            request_limiter: RateLimiter::new(),
+        }
+    }
+
+    /// Counts one registration request against the rate limit of the client's IP address.
+    pub(crate) fn check_request_rate(&self, ctx: &RequestContext) -> Result<(), Problem> {
+        let is_limited = self.relay.client_policy().registrations_per_hour > 0;
+        let Some(client_addr) = ctx.client_addr().filter(|_| is_limited) else { return Ok(()) };
+        let rate_limit = self.request_limiter.acquire(
+            &client_addr,
+            client_addr.scale_rate(REGISTRATION_REQUEST_RATE),
+            Instant::now(),
+        );
+        rate_limit.check().inspect_err(|_| ctx.record_rejection())
+    }
+
     /// Counts a new device against its IP address's registration limit, and fails if the limit is
     /// exceeded. Devices that are already registered are not counted.
-    pub(crate) async fn check_registration_limit(
+    pub(crate) async fn count_new_device(
         &self,
         ctx: &RequestContext,
         device: &DeviceId,
@@ -199,7 +230,7 @@ mod tests {
         assert_eq!(register(&mut state), Ok(()));
         assert!(register(&mut state).is_err());
         let expiry = EntityMessage::new(entity, encode(&ResetTime(0)));
-        state.transact(|state| RegistrationLimiter.on_message(state, &expiry)).unwrap();
+        state.transact(|state| RegistrationLimitHandler.on_message(state, &expiry)).unwrap();
         assert_eq!(register(&mut state), Ok(()), "expiry should reset the limit");
     }
 }

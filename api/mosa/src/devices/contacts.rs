@@ -1,33 +1,54 @@
 //! Handlers for `/api/v1/contacts/…`, which control the senders that may message or call a device.
 
+use std::sync::Arc;
+
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    AcceptPolicy, ContactChange, ContactState, Principal, model::DeviceId,
+    AcceptPolicy, Cluster, ContactChange, ContactState, Principal, Relay, model::DeviceId,
 };
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde_json::json;
 
 use crate::{
-    gateway::Gateway,
-    wire::fields::{self, JsonObject, field_error},
+    authorizer::Authorizer,
+    config::MosaConfig,
+    timeout::RequestTimeout,
+    wire::fields::{self, JsonObject, POLICY_PATH_SEGMENT, field_error},
 };
 
-/// Path segment that selects the default accept policy instead of a single contact.
-pub(crate) const POLICY_PATH_SEGMENT: &str = "policy";
 /// Maximum number of ids in the `written_to` list. Most users have fewer contacts.
 const MAX_WRITTEN_TO: usize = 1_000;
 /// Maximum number of contacts that are approved concurrently.
 const APPROVAL_CONCURRENCY: usize = 16;
 
-impl Gateway {
+/// Reads and changes a device's contacts and accept policy.
+pub(crate) struct ContactService {
+    relay: Arc<dyn Relay>,
+    timeout: RequestTimeout,
+    authorizer: Arc<Authorizer>,
+}
+
+impl ContactService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        authorizer: &Arc<Authorizer>,
+    ) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            timeout: RequestTimeout(config.request_timeout),
+            authorizer: Arc::clone(authorizer),
+        }
+    }
+
     /// Handles `PUT contacts/policy` (with `accept`) and `PUT contacts/{device}` (with `state`). A
     /// body with `state` always refers to a device, even one named `policy`.
     pub(crate) async fn set_contact(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let (owner, body) = self.authorize_body(ctx).await?;
+        let (owner, body) = self.authorizer.authorize_body(ctx).await?;
         let contact = parse_contact_param(ctx)?;
         let object = JsonObject::parse(&body)?;
         let (change, response) = if contact.as_str() == POLICY_PATH_SEGMENT && !object.has("state")
@@ -55,9 +76,10 @@ impl Gateway {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let device = self.authorize(ctx).await?.device;
+        let device = self.authorizer.authorize(ctx).await?.device;
         let contact = parse_contact_param(ctx)?;
-        let (accept_policy, state) = self.relay.contact(&device, &contact, self.deadline()).await?;
+        let (accept_policy, state) =
+            self.relay.contact(&device, &contact, self.timeout.deadline()).await?;
         let response =
             json!({ "device_id": contact.as_str(), "state": state, "accept": accept_policy });
         Ok(json_response(StatusCode::OK, &response))
@@ -69,7 +91,7 @@ impl Gateway {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let owner = self.authorize(ctx).await?;
+        let owner = self.authorizer.authorize(ctx).await?;
         let contact = parse_contact_param(ctx)?;
         let response = if contact.as_str() == POLICY_PATH_SEGMENT {
             let accept_policy = AcceptPolicy::default();
@@ -92,7 +114,10 @@ impl Gateway {
         change: ContactChange,
     ) -> Result<(), Problem> {
         let Principal { device, key_id, .. } = owner;
-        Ok(self.relay.update_contacts(device, change, Some(*key_id), self.deadline()).await?)
+        Ok(self
+            .relay
+            .update_contacts(device, change, Some(*key_id), self.timeout.deadline())
+            .await?)
     }
 
     /// Approves each of the given contacts that is not yet approved or blocked.
@@ -107,7 +132,7 @@ impl Gateway {
     }
 
     async fn approve_contact(&self, owner: &Principal, contact: DeviceId) -> Result<(), Problem> {
-        if self.relay.contact(&owner.device, &contact, self.deadline()).await?.1.is_none() {
+        if self.relay.contact(&owner.device, &contact, self.timeout.deadline()).await?.1.is_none() {
             let change = ContactChange::Set(contact, Some(ContactState::Approved));
             self.update_contacts(owner, change).await?;
         }

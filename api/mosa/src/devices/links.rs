@@ -3,14 +3,14 @@
 //! One device creates a link code and the other redeems it. After that, each device receives a copy
 //! of every message sent to the other.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    DeviceLink, RelayError,
+    Cluster, DeviceLink, Env, Relay, RelayError,
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, Transaction,
-        TxnError,
+        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row,
+        Transaction, TxnError,
     },
     model::DeviceId,
 };
@@ -19,7 +19,17 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::{codes, gateway::Gateway, wire::{metadata, fields::{self, JsonObject, field_error}}};
+use crate::{
+    auth::{code_attempts::CodeAttemptLimiter, key_proof::KeyVerifier},
+    authorizer::Authorizer,
+    codes,
+    config::MosaConfig,
+    timeout::RequestTimeout,
+    wire::{
+        fields::{self, JsonObject, field_error},
+        metadata,
+    },
+};
 
 /// Entity kind of a link offer. The key is the hash of the link code.
 const LINK_OFFER_KIND: EntityKind = EntityKind(12);
@@ -98,7 +108,36 @@ struct LinkParty {
     peer_data: String,
 }
 
-impl Gateway {
+/// Links, lists and unlinks the devices of one user.
+pub(crate) struct LinkService {
+    relay: Arc<dyn Relay>,
+    entities: Entities,
+    env: Env,
+    timeout: RequestTimeout,
+    authorizer: Arc<Authorizer>,
+    key_verifier: Arc<KeyVerifier>,
+    code_attempts: Arc<CodeAttemptLimiter>,
+}
+
+impl LinkService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        authorizer: &Arc<Authorizer>,
+        key_verifier: &Arc<KeyVerifier>,
+        code_attempts: &Arc<CodeAttemptLimiter>,
+    ) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            entities: cluster.entities.clone(),
+            env: cluster.env.clone(),
+            timeout: RequestTimeout(config.request_timeout),
+            authorizer: Arc::clone(authorizer),
+            key_verifier: Arc::clone(key_verifier),
+            code_attempts: Arc::clone(code_attempts),
+        }
+    }
+
     /// Handles `POST devices/link`: creates a link code, or redeems another device's code.
     ///
     /// The caller must prove that it owns the device key. Otherwise, a briefly stolen API key would
@@ -107,7 +146,7 @@ impl Gateway {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let (principal, body) = self.authorize_body(ctx).await?;
+        let (principal, body) = self.authorizer.authorize_body(ctx).await?;
         let device = principal.device;
         let object = JsonObject::parse(&body)?;
         let text = |name| object.string(name).map_err(|error| vec![error]);
@@ -116,11 +155,11 @@ impl Gateway {
             let detail = format!("must have at most {MAX_PEER_DATA_CHARS} characters");
             return Err(vec![field_error("keys", "too_long", detail)].into());
         }
-        let public_key = self.verify_key_ownership(&device, &object).await?;
+        let public_key = self.key_verifier.verify_key_ownership(&device, &object).await?;
         let party = LinkParty { device, public_key, peer_data: peer_data.into() };
         match code {
             Some(code) => {
-                self.check_code_attempt_rate(ctx, &party.device)?;
+                self.code_attempts.check(ctx, &party.device)?;
                 self.redeem_link_offer(party, &code).await
             }
             None => self.create_link_offer(party).await,
@@ -145,7 +184,7 @@ impl Gateway {
             .transact(
                 &offer_entity(&code),
                 self.entities.new_idempotency_key(),
-                self.deadline(),
+                self.timeout.deadline(),
                 store_op,
             )
             .await?;
@@ -159,7 +198,7 @@ impl Gateway {
         code: &str,
     ) -> Result<HttpResponse, Problem> {
         let LinkParty { device, public_key, peer_data } = party;
-        let deadline = self.deadline();
+        let deadline = self.timeout.deadline();
         let redeem_op = |txn: &mut Transaction<'_>| redeem(txn, &device);
         let other = self
             .entities
@@ -184,7 +223,7 @@ impl Gateway {
         {
             // The rollback is best effort. A one-sided link is harmless, because no messages are
             // copied over it.
-            let _ = self.relay.unlink(&device, id, self.deadline()).await;
+            let _ = self.relay.unlink(&device, id, self.timeout.deadline()).await;
             return Err(match error {
                 // The offering device was banned, or its id was reassigned, after it created the
                 // code.
@@ -202,7 +241,7 @@ impl Gateway {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let device = self.authorize(ctx).await?.device;
+        let device = self.authorizer.authorize(ctx).await?.device;
         let links = self.mutual_links(&device).await?;
         let links = links.iter().map(|link| {
             json!({ "device_id": link.device.as_str(), "keys": String::from_utf8_lossy(&link.peer_data) })
@@ -213,8 +252,8 @@ impl Gateway {
     /// Returns the device's links that are also recorded by the device at the other end.
     pub(crate) async fn mutual_links(&self, device: &DeviceId) -> Result<Vec<DeviceLink>, Problem> {
         let mut mutual = Vec::new();
-        for link in self.relay.links(device, self.deadline()).await? {
-            let peer_links = self.relay.links(&link.device, self.deadline()).await?;
+        for link in self.relay.links(device, self.timeout.deadline()).await? {
+            let peer_links = self.relay.links(&link.device, self.timeout.deadline()).await?;
             if peer_links.iter().any(|peer_link| peer_link.id == link.id) {
                 mutual.push(link);
             }
@@ -228,10 +267,10 @@ impl Gateway {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let device = self.authorize(ctx).await?.device;
+        let device = self.authorizer.authorize(ctx).await?.device;
         let other = ctx.path_param("device").unwrap_or_default();
         let other = fields::parse_device_id("device_id", other).map_err(|error| vec![error])?;
-        let deadline = self.deadline();
+        let deadline = self.timeout.deadline();
         let links = self.relay.links(&device, deadline).await?;
         for link in links.iter().filter(|link| link.device == other) {
             self.relay.unlink(&device, link.id, deadline).await?;

@@ -1,8 +1,6 @@
-//! Endpoints for device settings and administration.
-//!
-//! Devices manage their contacts, links and push subscriptions. Operators list, ban and import
-//! devices.
+//! Endpoints with which a device manages its API keys, contacts, links and push subscription.
 
+pub(crate) mod api_keys;
 pub(crate) mod contacts;
 pub(crate) mod links;
 pub(crate) mod push;

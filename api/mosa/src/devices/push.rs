@@ -5,8 +5,8 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    ContactChange, Feature,
-    entities::{EntityId, EntityKind, Row, Transaction, TxnError},
+    Cluster, ContactChange, Env, Feature, Relay,
+    entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError},
     model::DeviceId,
 };
 use heliograph_push::{
@@ -20,9 +20,11 @@ use serde_json::json;
 use tokio::sync::{OnceCell, Semaphore};
 
 use crate::{
+    authorizer::Authorizer,
     codes,
-    config::PushConfig,
-    gateway::Gateway,
+    config::{MosaConfig, PushConfig},
+    devices::contacts::ContactService,
+    timeout::RequestTimeout,
     wire::fields::{FieldErrors, JsonObject, field_error},
 };
 
@@ -43,36 +45,49 @@ fn subscription_entity(device: &DeviceId) -> EntityId {
     EntityId::for_device(PUSH_SUBSCRIPTION_KIND, device)
 }
 
-/// State for sending push notifications to devices.
-pub(crate) struct PushNotifier {
+/// Stores push subscriptions and sends push notifications.
+pub(crate) struct PushService {
+    relay: Arc<dyn Relay>,
+    entities: Entities,
+    env: Env,
+    timeout: RequestTimeout,
     client: PushClient,
     contact: Option<String>,
     vapid_key: OnceCell<VapidKey>,
     permits: Semaphore,
+    authorizer: Arc<Authorizer>,
+    contacts: Arc<ContactService>,
 }
 
-impl PushNotifier {
-    pub(crate) fn new(config: &PushConfig) -> Self {
-        let networks = config.networks.clone();
-        let egress_policy = EgressPolicy::new(move |address| {
-            networks.iter().any(|network| network.contains(address))
-        });
-        let (client, contact) =
-            (PushClient::new(EgressClient::new(egress_policy)), config.contact.clone());
-        let permits = Semaphore::new(MAX_CONCURRENT_PUSHES);
-        Self { client, contact, vapid_key: OnceCell::new(), permits }
+impl PushService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        authorizer: &Arc<Authorizer>,
+        contacts: &Arc<ContactService>,
+    ) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            entities: cluster.entities.clone(),
+            env: cluster.env.clone(),
+            timeout: RequestTimeout(config.request_timeout),
+            client: push_client(&config.push),
+            contact: config.push.contact.clone(),
+            vapid_key: OnceCell::new(),
+            permits: Semaphore::new(MAX_CONCURRENT_PUSHES),
+            authorizer: Arc::clone(authorizer),
+            contacts: Arc::clone(contacts),
+        }
     }
-}
 
-impl Gateway {
-    async fn vapid_key<'a>(&self, push: &'a PushNotifier) -> Result<&'a VapidKey, Problem> {
-        let load = || VapidKey::load_or_generate(&self.entities, self.deadline());
-        Ok(push.vapid_key.get_or_try_init(load).await?)
+    async fn vapid_key(&self) -> Result<&VapidKey, Problem> {
+        let load = || VapidKey::load_or_generate(&self.entities, self.timeout.deadline());
+        Ok(self.vapid_key.get_or_try_init(load).await?)
     }
 
-    fn require_push_enabled(&self) -> Result<&PushNotifier, Problem> {
+    fn require_push_enabled(&self) -> Result<(), Problem> {
         match self.relay.client_policy().push_enabled {
-            true => Ok(&self.push),
+            true => Ok(()),
             false => Err(Problem::from(codes::SWITCHED_OFF).detail(
                 "Push notifications are disabled on this gateway. Poll for messages instead.",
             )),
@@ -84,14 +99,17 @@ impl Gateway {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let device = self.authorize(ctx).await?.device;
-        let key = self.vapid_key(self.require_push_enabled()?).await?.public_key();
+        let device = self.authorizer.authorize(ctx).await?.device;
+        self.require_push_enabled()?;
+        let key = self.vapid_key().await?.public_key();
         let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
-        let mut stored =
-            self.entities.read(&subscription_entity(&device), self.deadline(), read).await?;
+        let mut stored = self
+            .entities
+            .read(&subscription_entity(&device), self.timeout.deadline(), read)
+            .await?;
         if stored.is_some() && self.entities.has_feature(Feature::OwnerChangeReset) {
             // Hide a subscription left by a previous owner of the id, because it is no longer used.
-            let info = self.relay.device(&device, self.deadline()).await?;
+            let info = self.relay.device(&device, self.timeout.deadline()).await?;
             stored = stored.filter(|_| info.is_some_and(|info| info.is_push_enabled));
         }
         let endpoint = stored.as_ref().map(|SubscriptionRow(subscription)| subscription.endpoint());
@@ -103,10 +121,10 @@ impl Gateway {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let (owner, body) = self.authorize_body(ctx).await?;
-        let push = self.require_push_enabled()?;
+        let (owner, body) = self.authorizer.authorize_body(ctx).await?;
+        self.require_push_enabled()?;
         let subscription = parse_subscription(&JsonObject::parse(&body)?)?;
-        if !push.client.is_allowed(&subscription) {
+        if !self.client.is_allowed(&subscription) {
             let detail = "must be an https:// URL on the public Internet";
             return Err(validation_problem(field_error("endpoint", "invalid", detail)));
         }
@@ -117,11 +135,12 @@ impl Gateway {
             txn.put("", &SubscriptionRow(subscription.clone()));
             Ok(())
         };
-        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
+        let (idempotency_key, deadline) =
+            (self.entities.new_idempotency_key(), self.timeout.deadline());
         self.entities
             .transact(&subscription_entity(&owner.device), idempotency_key, deadline, store_op)
             .await?;
-        self.update_contacts(&owner, ContactChange::SetPushEnabled(true)).await?;
+        self.contacts.update_contacts(&owner, ContactChange::SetPushEnabled(true)).await?;
         Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
@@ -130,14 +149,19 @@ impl Gateway {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let device = self.authorize(ctx).await?.device;
+        let device = self.authorizer.authorize(ctx).await?.device;
         self.disable_push(&device).await?;
         Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
     pub(crate) async fn disable_push(&self, device: &DeviceId) -> Result<(), Problem> {
         self.relay
-            .update_contacts(device, ContactChange::SetPushEnabled(false), None, self.deadline())
+            .update_contacts(
+                device,
+                ContactChange::SetPushEnabled(false),
+                None,
+                self.timeout.deadline(),
+            )
             .await?;
         let delete_op = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
             txn.delete("");
@@ -146,30 +170,34 @@ impl Gateway {
         let idempotency_key = self.entities.new_idempotency_key();
         Ok(self
             .entities
-            .transact(&subscription_entity(device), idempotency_key, self.deadline(), delete_op)
+            .transact(
+                &subscription_entity(device),
+                idempotency_key,
+                self.timeout.deadline(),
+                delete_op,
+            )
             .await?)
     }
 
     /// Sends a push notification to each device that this node is asked to wake. Never returns.
-    pub(crate) async fn run_push_notifier(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         loop {
             let device = self.relay.next_device_to_wake().await;
             if !self.relay.client_policy().push_enabled {
                 continue;
             }
-            let gateway = Arc::clone(&self);
-            tokio::spawn(async move { gateway.notify_with_retries(&device).await });
+            let notifier = Arc::clone(&self);
+            tokio::spawn(async move { notifier.notify_with_retries(&device).await });
         }
     }
 
     async fn notify_with_retries(&self, device: &DeviceId) {
-        let push = &self.push;
         for backoff in [Duration::ZERO].into_iter().chain(RETRY_BACKOFFS) {
             // Sleep before acquiring a permit, so that the backoff does not block other
             // notifications.
             tokio::time::sleep(backoff).await;
-            let Ok(_permit) = push.permits.acquire().await else { return };
-            match self.try_notify(push, device).await {
+            let Ok(_permit) = self.permits.acquire().await else { return };
+            match self.try_notify(device).await {
                 Ok(true) => return,
                 Ok(false) => {}
                 // While the cluster is unavailable, the device could not fetch its messages anyway.
@@ -184,15 +212,20 @@ impl Gateway {
     }
 
     /// Makes one attempt to send a push notification. Returns `false` if it should be retried.
-    async fn try_notify(&self, push: &PushNotifier, device: &DeviceId) -> Result<bool, Problem> {
+    async fn try_notify(&self, device: &DeviceId) -> Result<bool, Problem> {
         let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
         let stored =
-            self.entities.read(&subscription_entity(device), self.deadline(), read).await?;
+            self.entities.read(&subscription_entity(device), self.timeout.deadline(), read).await?;
         let Some(SubscriptionRow(subscription)) = stored else { return Ok(true) };
-        let vapid_key = self.vapid_key(push).await?;
-        match push
+        let vapid_key = self.vapid_key().await?;
+        match self
             .client
-            .send(&subscription, vapid_key, push.contact.as_deref(), self.now_ms() / 1000)
+            .send(
+                &subscription,
+                vapid_key,
+                self.contact.as_deref(),
+                self.env.clock.wall_ms() / 1000,
+            )
             .await
         {
             Ok(()) => Ok(true),
@@ -232,4 +265,12 @@ fn parse_subscription(object: &JsonObject<'_>) -> Result<PushSubscription, Probl
 
 fn validation_problem(error: heliograph_server::FieldError) -> Problem {
     vec![error].into()
+}
+
+/// Creates a push client that may reach the public Internet and the configured private networks.
+fn push_client(config: &PushConfig) -> PushClient {
+    let networks = config.networks.clone();
+    let egress_policy =
+        EgressPolicy::new(move |address| networks.iter().any(|network| network.contains(address)));
+    PushClient::new(EgressClient::new(egress_policy))
 }

@@ -14,9 +14,9 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{
-    Feature, Principal,
+    Cluster, Feature, Principal,
     blobs::BlobError,
-    entities::{EntityId, Transaction},
+    entities::{Entities, EntityId, Transaction},
     model::{Blob, CHUNK_BYTES, DeviceId},
 };
 use heliograph_server::{BodyError, HttpResponse, Problem, RequestContext, ResponseBody};
@@ -29,17 +29,45 @@ use super::{
     rows,
     store::FileStore,
 };
-use crate::{codes, gateway::Gateway};
+use crate::{
+    authorizer::Authorizer, codes, config::MosaConfig, devices::links::LinkService,
+    timeout::RequestTimeout,
+};
 
 /// Timeout for reading one chunk. It covers two leader elections and a node restart.
 const CHUNK_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Gateway {
+/// Serves file downloads.
+pub(crate) struct DownloadService {
+    entities: Entities,
+    timeout: RequestTimeout,
+    authorizer: Arc<Authorizer>,
+    links: Arc<LinkService>,
+    file_store: FileStore,
+}
+
+impl DownloadService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        authorizer: &Arc<Authorizer>,
+        links: &Arc<LinkService>,
+        file_store: FileStore,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            timeout: RequestTimeout(config.request_timeout),
+            authorizer: Arc::clone(authorizer),
+            links: Arc::clone(links),
+            file_store,
+        }
+    }
+
     pub(crate) async fn download_file(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let principal = self.authenticate(ctx).await?;
+        let principal = self.authorizer.authenticate(ctx).await?;
         let device = &principal.device;
         let not_found = || {
             Problem::from(codes::NOT_FOUND).detail(
@@ -50,7 +78,7 @@ impl Gateway {
         let entity = ctx.path_param("file").and_then(rows::file_entity).ok_or_else(not_found)?;
         let found = self
             .entities
-            .read(&entity, self.deadline(), |txn| find_downloadable(txn, device))
+            .read(&entity, self.timeout.deadline(), |txn| find_downloadable(txn, device))
             .await?;
         let found = match found {
             None => self.find_file_via_link(&entity, device).await?,
@@ -99,16 +127,7 @@ impl Gateway {
             HttpResponse::new(ResponseBody::from_chunks(bytes, 2 * CHUNK_BYTES, chunks));
         *response.status_mut() = status;
         let headers = response.headers_mut();
-        let mime = HeaderValue::from_str(&file.mime).ok().filter(|mime| !mime.is_empty());
-        let mime = mime.unwrap_or(HeaderValue::from_static("application/octet-stream"));
-        headers.insert(header::CONTENT_TYPE, mime);
-        // The file is untrusted, so browsers must not render it as a page from this origin.
-        headers.insert(header::CONTENT_DISPOSITION, content_disposition(&file.name));
-        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-        headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("private, no-store"));
-        headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        headers.insert(header::ETAG, etag);
+        write_file_headers(headers, &file, etag);
         if status == StatusCode::PARTIAL_CONTENT {
             let range = format!("bytes {}-{}/{}", range.start, range.end - 1, file.bytes);
             let range =
@@ -117,9 +136,7 @@ impl Gateway {
         }
         Ok(response)
     }
-}
 
-impl Gateway {
     /// Reads the first chunk before the response starts, so that a lost file gets an error status.
     /// Returns `None` if the range is empty or the chunk is temporarily unavailable.
     async fn read_first_part(
@@ -130,7 +147,7 @@ impl Gateway {
     ) -> Result<Option<Bytes>, Problem> {
         let read = async |part: Option<(Blob, Range<u64>, u64)>| {
             let Some((blob, part, _)) = part else { return Ok(None) };
-            match self.file_store.blobs.read(entity, &blob, part, self.deadline()).await {
+            match self.file_store.blobs.read(entity, &blob, part, self.timeout.deadline()).await {
                 Err(BlobError::Lost) => Err(Problem::from(codes::FILE_LOST)),
                 read => Ok(read.ok()),
             }
@@ -157,9 +174,11 @@ impl Gateway {
         if !self.entities.has_feature(Feature::SenderControls) {
             return Ok(None);
         }
-        for link in self.mutual_links(device).await? {
+        for link in self.links.mutual_links(device).await? {
             let find = |txn: &mut Transaction<'_>| find_downloadable(txn, &link.device);
-            if let Some((file, _)) = self.entities.read(entity, self.deadline(), find).await? {
+            if let Some((file, _)) =
+                self.entities.read(entity, self.timeout.deadline(), find).await?
+            {
                 return Ok(Some((file, false)));
             }
         }
@@ -221,6 +240,20 @@ fn split_range(
             .filter(|part| !part.is_empty())
             .map(move |part| (blob.clone(), part.clone(), start + part.end))
     })
+}
+
+/// Writes the headers that describe a file and control how browsers handle it.
+fn write_file_headers(headers: &mut HeaderMap, file: &rows::FileRow, etag: HeaderValue) {
+    let mime = HeaderValue::from_str(&file.mime).ok().filter(|mime| !mime.is_empty());
+    let mime = mime.unwrap_or(HeaderValue::from_static("application/octet-stream"));
+    headers.insert(header::CONTENT_TYPE, mime);
+    // The file is untrusted, so browsers must not render it as a page from this origin.
+    headers.insert(header::CONTENT_DISPOSITION, content_disposition(&file.name));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("private, no-store"));
+    headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    headers.insert(header::ETAG, etag);
 }
 
 /// Returns the `Content-Disposition` value that makes a browser save the file under `name`.

@@ -14,10 +14,12 @@ mod upload;
 mod upload_matcher;
 mod usage;
 
+pub(crate) use download::DownloadService;
 pub(crate) use entity::{FileHandler, MAX_FILE_BYTES};
+pub(crate) use sender::SentFiles;
 pub(crate) use store::FileStore;
 pub(crate) use unaddressed::{SenderListHandler, SenderUploadsHandler, sender_list_entity};
 pub(crate) use unregistered_quota::UnregisteredQuota;
-pub(crate) use upload::{MAX_CHUNKS, MAX_UPLOAD_BYTES};
+pub(crate) use upload::{MAX_CHUNKS, MAX_UPLOAD_BYTES, UploadService};
 pub(crate) use upload_matcher::UploadMatcher;
 pub(crate) use usage::FileUsageHandler;

@@ -118,6 +118,9 @@ pub(super) fn recipient_key(device: &DeviceId) -> String {
     format!("{}{}", RECIPIENT_RANGE[0], &hash[..32])
 }
 
+/// Binary form of a file id.
+pub(super) type FileId = [u8; 16];
+
 /// Returns the entity id for a file id, or `None` if the file id is malformed.
 pub(super) fn file_entity(id: &str) -> Option<EntityId> {
     let is_id = id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));

@@ -1,8 +1,10 @@
 //! Operations on a sender's files: status queries, cancellation, usage and deletion after a ban.
 
+use std::sync::Arc;
+
 use heliograph_cluster_api::{
-    MessageRef, MessageStatus,
-    entities::{EntityId, Transaction},
+    Cluster, MessageRef, MessageStatus, Relay,
+    entities::{Entities, EntityId, Transaction},
     model::{DeviceId, MessageId},
 };
 use heliograph_server::Problem;
@@ -15,9 +17,24 @@ use super::{
     upload_matcher::chunked_file_id,
     usage::{DROP_BATCH_SIZE, read_usage, set_banned},
 };
-use crate::gateway::Gateway;
+use crate::{config::MosaConfig, timeout::RequestTimeout};
 
-impl Gateway {
+/// Looks up, cancels and deletes the files that devices have sent.
+pub(crate) struct SentFiles {
+    relay: Arc<dyn Relay>,
+    entities: Entities,
+    timeout: RequestTimeout,
+}
+
+impl SentFiles {
+    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            entities: cluster.entities.clone(),
+            timeout: RequestTimeout(config.request_timeout),
+        }
+    }
+
     /// Returns the files that a message id may refer to, either as a file id or as the sender's
     /// upload id.
     fn candidate_files(&self, message: &MessageRef) -> Vec<EntityId> {
@@ -38,7 +55,7 @@ impl Gateway {
         for file in self.candidate_files(message) {
             let status = self
                 .relay
-                .message_status(notification_ref(&file, message), self.deadline())
+                .message_status(notification_ref(&file, message), self.timeout.deadline())
                 .await?;
             if status.is_some() {
                 return Ok(status);
@@ -56,18 +73,19 @@ impl Gateway {
         let mut result = None;
         for file in self.candidate_files(message) {
             let read = |txn: &mut Transaction<'_>| txn.get::<FileRow>("");
-            let found = self.entities.read(&file, self.deadline(), read).await?;
+            let found = self.entities.read(&file, self.timeout.deadline(), read).await?;
             if found.is_none_or(|found| found.sender != message.sender) {
                 continue;
             }
-            let cancel = || self.relay.cancel(notification_ref(&file, message), self.deadline());
+            let cancel =
+                || self.relay.cancel(notification_ref(&file, message), self.timeout.deadline());
             let mut status = cancel().await?;
             if matches!(status, None | Some(MessageStatus::Cancelled)) {
                 let op = |txn: &mut Transaction<'_>| {
                     cancel_for_recipient(txn, &message.sender, &message.recipient)
                 };
                 let (idempotency_key, deadline) =
-                    (self.entities.new_idempotency_key(), self.deadline());
+                    (self.entities.new_idempotency_key(), self.timeout.deadline());
                 if self.entities.transact(&file, idempotency_key, deadline, op).await? {
                     // Cancel the notification again, because it may have been sent since the first
                     // attempt.
@@ -82,8 +100,10 @@ impl Gateway {
 
     /// Returns the number of files that a device has stored, and their total size in bytes.
     pub(crate) async fn file_usage(&self, device: &DeviceId) -> Result<(u64, u64), Problem> {
-        let (bytes, files) =
-            self.entities.read(&rows::usage_entity(device), self.deadline(), read_usage).await?;
+        let (bytes, files) = self
+            .entities
+            .read(&rows::usage_entity(device), self.timeout.deadline(), read_usage)
+            .await?;
         Ok((files, bytes))
     }
 

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Env, Feature, NewMessage, QuotaCheck, Relay, RelayError,
+    Cluster, Env, Feature, NewMessage, QuotaCheck, Relay, RelayError,
     blobs::{BlobError, BlobService, Upload},
     entities::{ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction},
     is_new_device,
@@ -24,12 +24,14 @@ use super::{
         add_recipients, find_new_recipients, list_blobs, mark_notified, pending_notifications,
         remove_rejecting_recipient,
     },
-    rows,
+    rows::{self, FileId},
     unaddressed::{record_messages, register_file, uploads_entity},
-    upload_matcher::MatchCandidates,
     usage::{MAX_FILES_PER_SENDER, read_usage},
 };
-use crate::{codes, wire::metadata::{self, MessageMetadata}};
+use crate::{
+    codes,
+    wire::metadata::{self, MessageMetadata},
+};
 
 /// Maximum number of attempts to finish a blob upload when the replica set keeps changing.
 const MAX_FINISH_ATTEMPTS: usize = 3;
@@ -39,6 +41,9 @@ const BLOB_LIST_CACHE_CAPACITY: usize = 100_000;
 /// Maximum number of lost chunks that a node remembers. Clients retry within seconds, so a short
 /// list is enough.
 const MAX_LOST_CHUNKS: usize = 1024;
+
+/// Messages of one sender that may match files, as pairs of file id and recipient.
+pub(super) type MatchCandidates = VecDeque<(FileId, DeviceId)>;
 
 /// Error that occurs while storing a chunk's blob or adding it to the file.
 #[derive(Debug, thiserror::Error)]
@@ -122,6 +127,18 @@ impl LostChunks {
 }
 
 impl FileStore {
+    pub(crate) fn new(cluster: &Cluster, step_timeout: Duration) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            blobs: Arc::clone(&cluster.blobs),
+            relay: Arc::clone(&cluster.relay),
+            env: cluster.env.clone(),
+            step_timeout,
+            blob_list_cache: Arc::default(),
+            lost_chunks: Arc::default(),
+        }
+    }
+
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.step_timeout
     }
@@ -635,13 +652,13 @@ mod tests {
         let (first_id, first) = upload("first");
         upload_unaddressed(&first).await;
         assert_eq!(fixture.relay.pending("bob"), 0);
-        let matcher = UploadMatcher::default();
-        matcher.refresh_senders(store).await;
-        matcher.on_message_sent(store, &alice, (&first_id, &bob));
+        let matcher = UploadMatcher::new(store.clone());
+        matcher.refresh_senders().await;
+        matcher.on_message_sent(&alice, (&first_id, &bob));
         fixture.relay.wait_until(|relay| relay.pending("bob") == 1).await;
 
         let (second_id, second) = upload("second");
-        matcher.on_message_sent(store, &alice, (&second_id, &bob));
+        matcher.on_message_sent(&alice, (&second_id, &bob));
         let read = |txn: &mut Transaction<'_>| register_file(txn, second.key.as_str());
         while store
             .entities
@@ -674,13 +691,13 @@ mod tests {
             store.persist_chunk(file, incoming, vec![7; bytes as usize].into()).await.unwrap();
             store.match_unaddressed_file(file, &alice).await.unwrap();
         }
-        let matcher = UploadMatcher::default();
-        matcher.refresh_senders(store).await;
+        let matcher = UploadMatcher::new(store.clone());
+        matcher.refresh_senders().await;
         let start = Instant::now();
         // The large file exceeds the mailbox quota of an unregistered id.
-        matcher.on_message_sent(store, &alice, (&uploads[0].0, &device("nobody")));
+        matcher.on_message_sent(&alice, (&uploads[0].0, &device("nobody")));
         tokio::time::sleep(Duration::from_secs(10)).await;
-        matcher.on_message_sent(store, &alice, (&uploads[1].0, &device("carol")));
+        matcher.on_message_sent(&alice, (&uploads[1].0, &device("carol")));
         fixture.relay.wait_until(|relay| relay.pending("carol") == 1).await;
         assert!(start.elapsed() < Duration::from_secs(60), "{:?}", start.elapsed());
         assert_eq!(fixture.relay.pending("nobody"), 0);

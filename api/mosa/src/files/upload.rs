@@ -2,8 +2,11 @@
 //!
 //! Chunks may arrive out of order, more than once, concurrently and through different nodes.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
 use heliograph_cluster_api::{
-    ClientPolicy,
+    ClientPolicy, Cluster, Env, Feature, Principal, Relay,
     entities::{Entities, EntityId, Transaction},
     model::{DeviceId, MessageId},
 };
@@ -13,15 +16,19 @@ use serde_json::{Value, json};
 
 use super::{
     entity::{FileAttributes, FileError, IncomingChunk, UploadProgress, missing_chunks},
-    rows,
-    upload_matcher::{FileId, chunked_file_id},
+    rows::{self, FileId},
+    upload_matcher::chunked_file_id,
 };
 use crate::{
+    authorizer::Authorizer,
     codes,
-    gateway::Gateway,
+    config::MosaConfig,
+    devices::contacts::ContactService,
+    files::FileStore,
+    timeout::RequestTimeout,
     wire::{
         base64,
-        fields::{FieldErrors, JsonObject, field_error, missing_field as is_missing},
+        fields::{FieldErrors, JsonObject, field_error, missing_field},
         message::parse_ttl,
     },
 };
@@ -36,21 +43,50 @@ pub(crate) const MAX_CHUNKS: u32 = 32 * 1024;
 /// Maximum length of a file name or media type, in bytes.
 const MAX_TEXT_FIELD_BYTES: usize = 1024;
 
-impl Gateway {
+/// Accepts file uploads.
+pub(crate) struct UploadService {
+    relay: Arc<dyn Relay>,
+    entities: Entities,
+    env: Env,
+    timeout: RequestTimeout,
+    authorizer: Arc<Authorizer>,
+    contacts: Arc<ContactService>,
+    file_store: FileStore,
+}
+
+impl UploadService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        authorizer: &Arc<Authorizer>,
+        contacts: &Arc<ContactService>,
+        file_store: FileStore,
+    ) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            entities: cluster.entities.clone(),
+            env: cluster.env.clone(),
+            timeout: RequestTimeout(config.request_timeout),
+            authorizer: Arc::clone(authorizer),
+            contacts: Arc::clone(contacts),
+            file_store,
+        }
+    }
+
     /// Handles `POST files/send`: uploads a whole file in one request.
     pub(crate) async fn upload_file(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let (principal, body) = self.authorize_upload(ctx, MAX_UPLOAD_BODY_BYTES).await?;
+        let (principal, body) = self.authorize_upload(ctx).await?;
         let object = JsonObject::parse(&body)?;
         let mut errors = FieldErrors::default();
         let recipient = errors.check(object.device_id("recipient_id"));
         let request = parse_upload(&object, "file_data", &self.relay.client_policy(), errors)?;
         let recipient =
             recipient.expect("`parse_upload` fails if the recipient is missing or invalid");
-        self.auto_approve_recipient(&principal, Some(&recipient)).await?;
-        let is_new_device = principal.is_new_device(self.now_ms());
+        self.contacts.auto_approve_recipient(&principal, Some(&recipient)).await?;
+        let is_new_device = principal.is_new_device(self.env.clock.wall_ms());
         let sender = principal.device;
         let message_id = request.message_id;
         let id = single_upload_file_id(&self.entities, &sender, &recipient, &message_id);
@@ -72,7 +108,7 @@ impl Gateway {
             "success": true,
             "message_id": message_id.as_str(),
             "status": "queued",
-            "timestamp": self.now_ms() / 1000,
+            "timestamp": self.env.clock.wall_ms() / 1000,
             "file_id": id,
         });
         if progress.is_duplicate {
@@ -86,7 +122,7 @@ impl Gateway {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let (principal, body) = self.authorize_upload(ctx, MAX_UPLOAD_BODY_BYTES).await?;
+        let (principal, body) = self.authorize_upload(ctx).await?;
         let object = JsonObject::parse(&body)?;
         let mut errors = FieldErrors::default();
         let total = errors.check(parse_in_range(&object, "total_chunks", 1, MAX_CHUNKS));
@@ -103,8 +139,8 @@ impl Gateway {
         else {
             unreachable!("`errors.finish()` fails if any field is missing or invalid")
         };
-        self.auto_approve_recipient(&principal, recipient.as_ref()).await?;
-        let is_new_device = principal.is_new_device(self.now_ms());
+        self.contacts.auto_approve_recipient(&principal, recipient.as_ref()).await?;
+        let is_new_device = principal.is_new_device(self.env.clock.wall_ms());
         let sender = principal.device;
         let upload_id = request.message_id.as_str().to_owned();
         let id = chunked_file_id(&self.entities, &sender, &request.message_id);
@@ -126,7 +162,8 @@ impl Gateway {
         let progress = self.store_chunk(ctx, &id, chunk, request.data).await?;
         if is_last == Some(true) && !progress.is_complete {
             let op = |txn: &mut Transaction<'_>| missing_chunks(txn, total_chunks, index);
-            let missing = self.entities.read(&expect_file_entity(&id), self.deadline(), op).await?;
+            let missing =
+                self.entities.read(&expect_file_entity(&id), self.timeout.deadline(), op).await?;
             return Err(Problem::from(codes::CHUNKS_MISSING).extension("missing", missing));
         }
         let body = json!({
@@ -138,6 +175,25 @@ impl Gateway {
             "file_id": id,
         });
         Ok(json_response(StatusCode::OK, &body))
+    }
+
+    /// Authorizes a file upload, and returns the caller and a body of at most [`MAX_UPLOAD_BODY_BYTES`].
+    async fn authorize_upload(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<(Principal, Bytes), Problem> {
+        self.authorizer.check_headers(ctx, MAX_UPLOAD_BODY_BYTES)?;
+        self.authorizer.authenticate(ctx).await?;
+        if !self.relay.client_policy().files_enabled {
+            let detail = "File transfers are disabled on this gateway. Send messages instead.";
+            return Err(Problem::from(codes::SWITCHED_OFF).detail(detail));
+        }
+        match self.entities.has_feature(Feature::MessageMetadata) {
+            true => self.authorizer.read_body(ctx, MAX_UPLOAD_BODY_BYTES).await,
+            false => Err(Problem::from(codes::UNAVAILABLE).detail(
+                "File transfers are unavailable until all nodes of the cluster are upgraded.",
+            )),
+        }
     }
 
     async fn store_chunk(
@@ -183,8 +239,9 @@ fn parse_upload(
     policy: &ClientPolicy,
     mut errors: FieldErrors,
 ) -> Result<UploadRequest, Problem> {
-    let message_id =
-        object.message_id("message_id").and_then(|id| id.ok_or_else(|| is_missing("message_id")));
+    let message_id = object
+        .message_id("message_id")
+        .and_then(|id| id.ok_or_else(|| missing_field("message_id")));
     let message_id = errors.check(message_id);
     let name = errors.check(parse_short_text(object, "file_name"));
     let mime = errors.check(parse_short_text(object, "mime_type"));
@@ -234,7 +291,7 @@ fn parse_in_range(
     max: u32,
 ) -> Result<u32, FieldError> {
     let number = object.integer(name, "must be a whole number")?;
-    let number = number.ok_or_else(|| is_missing(name))?;
+    let number = number.ok_or_else(|| missing_field(name))?;
     let detail = || format!("must be between {min} and {max}");
     (min..=max)
         .contains(&number)

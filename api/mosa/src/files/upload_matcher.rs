@@ -23,7 +23,8 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, task::JoinSet, time::Instant};
 
 use super::{
-    store::FileStore,
+    rows::FileId,
+    store::{FileStore, MatchCandidates},
     unaddressed::{MAX_TRACKED_PER_SENDER, list_senders, sender_key, sender_list_entity},
 };
 
@@ -35,9 +36,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// Binary form of a file id.
-pub(super) type FileId = [u8; 16];
-
 /// Derives the id of a chunked file from its sender and upload id. All nodes derive the same id.
 pub(super) fn chunked_file_id(
     entities: &Entities,
@@ -48,15 +46,12 @@ pub(super) fn chunked_file_id(
     entities.derive_idempotency_key(sender.as_str(), &name).ok().map(|id| id.0)
 }
 
-/// Messages of one sender that may match files, as pairs of file id and recipient.
-pub(super) type MatchCandidates = VecDeque<(FileId, DeviceId)>;
-
 /// A buffered message: its sender, its id and recipient, and its arrival time.
 type RecentMessage = (DeviceId, (MessageId, DeviceId), Instant);
 
 /// Per-node state for matching sent messages with files that have no recipient.
-#[derive(Default)]
 pub(crate) struct UploadMatcher {
+    store: FileStore,
     /// Keys of the senders known to upload files without a recipient.
     tracked_senders: Mutex<HashSet<String>>,
     /// Recent messages from senders that are not tracked yet.
@@ -160,10 +155,18 @@ where
 }
 
 impl UploadMatcher {
+    pub(crate) fn new(store: FileStore) -> Self {
+        Self {
+            store,
+            tracked_senders: Mutex::default(),
+            recent: Mutex::default(),
+            pending: Arc::default(),
+        }
+    }
+
     /// Records a sent message, so that a file uploaded with the same id goes to the same recipient.
     pub(crate) fn on_message_sent(
         &self,
-        store: &FileStore,
         sender: &DeviceId,
         (message_id, recipient): (&MessageId, &DeviceId),
     ) {
@@ -171,7 +174,7 @@ impl UploadMatcher {
         // cannot miss it.
         let tracked_senders = self.tracked_senders.lock();
         if !tracked_senders.is_empty() && tracked_senders.contains(&sender_key(sender.as_str())) {
-            return self.pending.add(store, sender, (message_id, recipient));
+            return self.pending.add(&self.store, sender, (message_id, recipient));
         }
         let mut recent = self.recent.lock();
         if recent.len() == MAX_RECENT_MESSAGES {
@@ -181,7 +184,8 @@ impl UploadMatcher {
     }
 
     /// Reloads the sender list and processes the buffered messages of newly listed senders.
-    pub(crate) async fn refresh_senders(&self, store: &FileStore) {
+    pub(crate) async fn refresh_senders(&self) {
+        let store = &self.store;
         let current: HashSet<String> = loop {
             match store.entities.read(&sender_list_entity(), store.deadline(), list_senders).await {
                 Ok(names) => break names.into_iter().collect(),

@@ -1,4 +1,5 @@
-//! REST endpoints for messages, with the mailbox cursor and the format of stored message metadata.
+//! REST endpoints for messages, and the mailbox cursor.
 
+pub(crate) mod builder;
 pub(crate) mod cursor;
 pub(crate) mod routes;

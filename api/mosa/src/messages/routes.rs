@@ -1,23 +1,27 @@
 //! Handlers for `/api/v1/messages/…`: send, receive, acknowledge, status and cancel.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    FetchOptions, MessageRef, MessageStatus, RelayError,
+    Cluster, FetchOptions, MessageRef, MessageStatus, Relay, RelayError,
     model::{DeviceId, Message, Priority},
 };
 use heliograph_server::{
-    FieldError, HttpResponse, LimitPolicy, Problem, RequestContext, bytes_response, json_response,
+    DrainController, FieldError, HttpResponse, LimitPolicy, Problem, RequestContext,
+    bytes_response, json_response,
 };
 use http::{HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::{
+    authorizer::Authorizer,
     codes,
-    gateway::Gateway,
-    messages::cursor::Cursor,
-    public_urls::PublicUrls,
+    config::MosaConfig,
+    files::SentFiles,
+    messages::{builder::MessageBuilder, cursor::Cursor},
+    public_urls::{PublicUrlCache, PublicUrls},
+    timeout::RequestTimeout,
     wire::{
         fields::{self, FieldErrors, JsonObject, field_error, missing_field, parse_priority},
         message::{MessageRequest, parse_acknowledgement, write_message},
@@ -37,19 +41,50 @@ const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
 /// unacknowledged ones. The cluster can only wait for messages after a single position.
 const PRIORITY_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Gateway {
+/// Sends, receives, acknowledges and cancels messages over REST.
+pub(crate) struct MessageService {
+    relay: Arc<dyn Relay>,
+    timeout: RequestTimeout,
+    authorizer: Arc<Authorizer>,
+    public_urls: Arc<PublicUrlCache>,
+    sent_files: Arc<SentFiles>,
+    message_builder: Arc<MessageBuilder>,
+    drain: Arc<DrainController>,
+}
+
+impl MessageService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        authorizer: &Arc<Authorizer>,
+        public_urls: &Arc<PublicUrlCache>,
+        sent_files: &Arc<SentFiles>,
+        message_builder: &Arc<MessageBuilder>,
+        drain: &Arc<DrainController>,
+    ) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            timeout: RequestTimeout(config.request_timeout),
+            authorizer: Arc::clone(authorizer),
+            public_urls: Arc::clone(public_urls),
+            sent_files: Arc::clone(sent_files),
+            message_builder: Arc::clone(message_builder),
+            drain: Arc::clone(drain),
+        }
+    }
+
     pub(crate) async fn send_message(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let (sender, body) = self.authorize_body(ctx).await?;
+        let (sender, body) = self.authorizer.authorize_body(ctx).await?;
         let object = JsonObject::parse(&body)?;
         let request = MessageRequest::parse(&object, &self.relay.client_policy())?;
         let Some(message_id) = request.message_id.clone() else {
             return Err(vec![missing_field("message_id")].into());
         };
-        let message = self.build_message(&sender, message_id.clone(), request);
-        let result = self.relay.send(message, self.deadline()).await;
+        let message = self.message_builder.build(&sender, message_id.clone(), request);
+        let result = self.relay.send(message, self.timeout.deadline()).await;
         let accepted = result.map_err(|error| self.send_error_to_problem(error))?;
         let mut body = json!({
             "success": true,
@@ -78,7 +113,7 @@ impl Gateway {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let principal = self.authorize(ctx).await?;
+        let principal = self.authorizer.authorize(ctx).await?;
         let device = principal.device.clone();
         let Some(user) = ctx.path_param("user") else {
             return Err(
@@ -93,7 +128,7 @@ impl Gateway {
         let poll = self.drain.long_poll(options.wait);
         options.wait = poll.wait;
         let is_long_poll = !options.wait.is_zero();
-        let deadline = Instant::now() + options.wait + self.config.request_timeout;
+        let deadline = Instant::now() + options.wait + self.timeout.0;
         let messages = tokio::select! {
             // Return available messages even if the poll is being cancelled at the same time.
             biased;
@@ -106,9 +141,9 @@ impl Gateway {
         };
         if is_long_poll && !messages.is_empty() {
             // The API key may have been revoked during the long poll.
-            self.relay.verify_principal(&principal, self.deadline()).await?;
+            self.relay.verify_principal(&principal, self.timeout.deadline()).await?;
         }
-        let body = write_messages(&messages, cursor, &device, &self.public_urls(&ctx.origin()));
+        let body = write_messages(&messages, cursor, &device, &self.public_urls.get(&ctx.origin()));
         Ok(bytes_response(StatusCode::OK, "application/json", body))
     }
 
@@ -151,13 +186,13 @@ impl Gateway {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let (principal, body) = self.authorize_body(ctx).await?;
+        let (principal, body) = self.authorizer.authorize_body(ctx).await?;
         let device = principal.device;
         let items = parse_acknowledgement(&JsonObject::parse(&body)?)?;
         let acknowledged = if items.is_empty() {
             0
         } else {
-            self.relay.acknowledge(&device, items, self.deadline()).await?
+            self.relay.acknowledge(&device, items, self.timeout.deadline()).await?
         };
         let body = json!({ "success": true, "acknowledged": acknowledged });
         Ok(json_response(StatusCode::OK, &body))
@@ -169,10 +204,11 @@ impl Gateway {
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let message = self.parse_message_ref(ctx).await?;
-        let status = match self.relay.message_status(message.clone(), self.deadline()).await? {
-            None => self.file_status(&message).await?,
-            status => status,
-        };
+        let status =
+            match self.relay.message_status(message.clone(), self.timeout.deadline()).await? {
+                None => self.sent_files.file_status(&message).await?,
+                status => status,
+            };
         status_response(ctx, status)
     }
 
@@ -182,14 +218,14 @@ impl Gateway {
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
         let message = self.parse_message_ref(ctx).await?;
-        let status = self.relay.cancel(message.clone(), self.deadline()).await?;
-        let file_status = self.cancel_file(&message).await?;
+        let status = self.relay.cancel(message.clone(), self.timeout.deadline()).await?;
+        let file_status = self.sent_files.cancel_file(&message).await?;
         status_response(ctx, status.or(file_status))
     }
 
     /// Authorizes the request and parses the message id and recipient from its URL.
     async fn parse_message_ref(&self, ctx: &mut RequestContext) -> Result<MessageRef, Problem> {
-        let sender = self.authorize(ctx).await?.device;
+        let sender = self.authorizer.authorize(ctx).await?.device;
         let mut errors = FieldErrors::default();
         let message_id = ctx.path_param("message").unwrap_or_default();
         let message_id = errors.check(fields::parse_message_id("message_id", message_id));

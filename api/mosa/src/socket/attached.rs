@@ -15,7 +15,7 @@ use heliograph_cluster_api::{
 use heliograph_server::{MemoryExhausted, MemoryReservation};
 use tokio::time::Instant;
 
-use super::send_queue::{SendQueue, StalledDevice};
+use super::send_queue::{AttachedDevice, SendQueue, StalledDevice};
 
 /// Maximum number of devices attached to one connection, enough for a village on one uplink.
 pub(super) const MAX_ATTACHED_DEVICES: usize = 1_000;
@@ -30,18 +30,6 @@ const UNACKED_ENTRY_BYTES: usize = 192;
 const RESUME_BATCH: (usize, Duration) = (16, Duration::from_millis(250));
 /// Minimum time for which delivery pauses when the memory budget for clients is exhausted.
 const MEMORY_PRESSURE_BACKOFF: Duration = Duration::from_secs(2);
-
-/// Identity of a device for the duration of one attachment. Queued items refer to it.
-#[derive(Debug)]
-pub(super) struct AttachedDevice {
-    pub(super) principal: Principal,
-}
-
-impl AttachedDevice {
-    pub(super) fn device(&self) -> &DeviceId {
-        &self.principal.device
-    }
-}
 
 /// Sink that forwards an attached device's messages to the connection's send queue.
 struct AttachedSink {

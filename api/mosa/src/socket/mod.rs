@@ -8,6 +8,7 @@ mod frames;
 mod msgpack;
 mod protocol;
 mod send_queue;
+mod service;
 mod sse;
 
 use std::sync::Arc;
@@ -15,25 +16,25 @@ use std::sync::Arc;
 use heliograph_server::{Problem, UpgradeRequest};
 use heliograph_websocket::Protocol;
 
-use crate::gateway::Gateway;
-use protocol::DeviceProtocol;
+use self::protocol::DeviceProtocol;
+pub(crate) use self::{service::SocketService, sse::SseService};
 
 /// Accepts a WebSocket connection that uses JSON frames. The client authenticates in its first
 /// frame.
 pub(crate) fn accept_json(
-    gateway: &Arc<Gateway>,
+    service: &Arc<SocketService>,
     upgrade: UpgradeRequest<'_>,
 ) -> Result<Box<dyn Protocol>, Problem> {
-    Ok(Box::new(DeviceProtocol::new(gateway, upgrade, false)))
+    Ok(Box::new(DeviceProtocol::new(service, upgrade, false)))
 }
 
 /// Accepts a WebSocket connection that uses MessagePack frames. The client authenticates in its
 /// first frame.
 pub(crate) fn accept_msgpack(
-    gateway: &Arc<Gateway>,
+    service: &Arc<SocketService>,
     upgrade: UpgradeRequest<'_>,
 ) -> Result<Box<dyn Protocol>, Problem> {
-    Ok(Box::new(DeviceProtocol::new(gateway, upgrade, true)))
+    Ok(Box::new(DeviceProtocol::new(service, upgrade, true)))
 }
 
 #[cfg(test)]

@@ -23,8 +23,8 @@ use super::{
 };
 use crate::{
     codes,
-    gateway::Gateway,
     public_urls::PublicUrls,
+    socket::service::SocketService,
     wire::{fields::JsonObject, message::parse_received},
 };
 
@@ -54,7 +54,7 @@ struct AuthOptions {
 
 /// The MOSA protocol handler for one WebSocket connection.
 pub(super) struct DeviceProtocol {
-    gateway: Arc<Gateway>,
+    service: Arc<SocketService>,
     budget: MemoryBudget,
     /// Public URLs to advertise to this client.
     urls: Arc<PublicUrls>,
@@ -64,15 +64,15 @@ pub(super) struct DeviceProtocol {
 
 impl DeviceProtocol {
     pub(super) fn new(
-        gateway: &Arc<Gateway>,
+        service: &Arc<SocketService>,
         upgrade: UpgradeRequest<'_>,
         is_msgpack: bool,
     ) -> Self {
-        let deadline = Instant::now() + gateway.config.socket.auth_timeout;
-        let urls = gateway.public_urls(&upgrade.origin);
-        let (gateway, budget) = (Arc::clone(gateway), upgrade.budget);
+        let deadline = Instant::now() + service.config.auth_timeout;
+        let urls = service.public_urls.get(&upgrade.origin);
+        let (service, budget) = (Arc::clone(service), upgrade.budget);
         Self {
-            gateway,
+            service,
             budget,
             urls,
             state: ConnectionState::AwaitingAuth { deadline },
@@ -103,7 +103,7 @@ impl DeviceProtocol {
         // If the resume ticket is invalid, fall back to the API key.
         let ticket = object.string("ticket").ok().flatten();
         let resumed = ticket
-            .map(|ticket| self.gateway.relay.redeem_ticket(&ResumeTicket::from_text(&ticket)));
+            .map(|ticket| self.service.relay.redeem_ticket(&ResumeTicket::from_text(&ticket)));
         if let Some(Ok(principal)) = resumed {
             self.on_authenticated((principal, AuthMethod::Ticket), &options, out);
             return;
@@ -117,8 +117,8 @@ impl DeviceProtocol {
             }
         };
         let key = ApiKey::from_text(&token);
-        let relay = Arc::clone(&self.gateway.relay);
-        let deadline = self.gateway.deadline();
+        let relay = Arc::clone(&self.service.relay);
+        let deadline = self.service.timeout.deadline();
         let future = Box::pin(async move { relay.authenticate(&key, deadline).await });
         self.state = ConnectionState::Authenticating(Box::new(PendingAuth { future, options }));
     }
@@ -128,7 +128,7 @@ impl DeviceProtocol {
         let ack_mode = if explicit {
             Acknowledgement::Explicit
         } else {
-            self.gateway.relay.client_policy().acknowledgement
+            self.service.relay.client_policy().acknowledgement
         };
         Ok(AuthOptions { ack_mode, received: parse_received(object)? })
     }
@@ -143,16 +143,16 @@ impl DeviceProtocol {
             Acknowledgement::Pong => "pong",
             Acknowledgement::Explicit => "explicit",
         };
-        let server_time = self.gateway.now_ms() / 1000;
+        let server_time = self.service.env.clock.wall_ms() / 1000;
         send_frame(
             out,
             self.is_msgpack,
             &frames::auth_success(&identity.0.device, ack, server_time, identity.1),
         );
-        let gateway = Arc::clone(&self.gateway);
+        let service = Arc::clone(&self.service);
         let AuthOptions { ack_mode, received } = options;
         let connection = DeviceConnection::new(
-            gateway,
+            service,
             &self.budget,
             identity,
             *ack_mode,

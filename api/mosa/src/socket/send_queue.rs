@@ -9,14 +9,13 @@ use std::{collections::VecDeque, sync::Arc, task::Context};
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use heliograph_cluster_api::{
-    CloseReason, Push, PushSink,
-    model::{Message, PRIORITY_COUNT, Priority},
+    CloseReason, Principal, Push, PushSink,
+    model::{DeviceId, Message, PRIORITY_COUNT, Priority},
 };
 use heliograph_server::MemoryReservation;
 use metrics::counter;
 use parking_lot::Mutex;
 
-use super::attached::AttachedDevice;
 use crate::metrics::PUSHES_REJECTED;
 
 /// Maximum number of queued messages and skipped ranges. This is twice the default delivery window.
@@ -89,6 +88,18 @@ impl PriorityQueues {
             }
             _ => {}
         }
+    }
+}
+
+/// Identity of a device for the duration of one attachment. Queued items refer to it.
+#[derive(Debug)]
+pub(super) struct AttachedDevice {
+    pub(super) principal: Principal,
+}
+
+impl AttachedDevice {
+    pub(super) fn device(&self) -> &DeviceId {
+        &self.principal.device
     }
 }
 

@@ -10,15 +10,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::Stream;
-use futures_util::future::BoxFuture;
+use futures_util::{Stream, future::BoxFuture};
 use heliograph_cluster_api::{
-    DeliveryWindow, Principal, Session,
+    Cluster, DeliveryWindow, Principal, Relay, Session,
     model::{Message, Priority},
 };
 use heliograph_server::{
-    BodyError, HttpResponse, MemoryBudget, Problem, RequestContext, metrics::GaugeGuard,
-    sse_response,
+    BodyError, DrainController, HttpResponse, MemoryBudget, Problem, RequestContext,
+    metrics::GaugeGuard, sse_response,
 };
 use tokio::time::{Interval, interval};
 
@@ -27,29 +26,55 @@ use super::{
     send_queue::{QueueItem, SendQueue},
 };
 use crate::{
-    gateway::Gateway,
+    authorizer::Authorizer,
+    config::{MosaConfig, SocketConfig},
     messages::cursor::Cursor,
     metrics::{self, CONNECTED_DEVICES},
-    public_urls::PublicUrls,
+    public_urls::{PublicUrlCache, PublicUrls},
     wire::message::write_message,
 };
 
 /// Interval between keepalive comments. Proxies commonly close a response that is idle for 60 s.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 
-impl Gateway {
+/// Opens event streams for authenticated devices.
+pub(crate) struct SseService {
+    relay: Arc<dyn Relay>,
+    socket: SocketConfig,
+    authorizer: Arc<Authorizer>,
+    public_urls: Arc<PublicUrlCache>,
+    drain: Arc<DrainController>,
+}
+
+impl SseService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        authorizer: &Arc<Authorizer>,
+        public_urls: &Arc<PublicUrlCache>,
+        drain: &Arc<DrainController>,
+    ) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            socket: config.socket.clone(),
+            authorizer: Arc::clone(authorizer),
+            public_urls: Arc::clone(public_urls),
+            drain: Arc::clone(drain),
+        }
+    }
+
     pub(crate) async fn stream_messages(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let principal = self.authenticate(ctx).await?;
+        let principal = self.authorizer.authenticate(ctx).await?;
         let last_event_id = ctx
             .parts
             .headers
             .get("last-event-id")
             .and_then(|last_event_id| last_event_id.to_str().ok());
         let cursor = last_event_id.and_then(Cursor::parse).unwrap_or_default();
-        let urls = self.public_urls(&ctx.origin());
+        let urls = self.public_urls.get(&ctx.origin());
         Ok(sse_response(EventStream::new(self, ctx.budget(), principal, cursor, urls)))
     }
 }
@@ -70,19 +95,19 @@ struct EventStream {
 
 impl EventStream {
     fn new(
-        gateway: &Gateway,
+        service: &SseService,
         budget: &MemoryBudget,
         principal: Principal,
         cursor: Cursor,
         urls: Arc<PublicUrls>,
     ) -> Self {
         let send_queue = Arc::new(SendQueue::new(budget.reservation()));
-        let socket = &gateway.config.socket;
+        let socket = &service.socket;
         let window =
             DeliveryWindow { messages: socket.window_messages, bytes: socket.window_bytes };
         let session =
-            gateway.relay.connect(&principal, &[], window, Arc::clone(&send_queue) as Arc<_>);
-        let poll = gateway.drain.long_poll(Duration::MAX);
+            service.relay.connect(&principal, &[], window, Arc::clone(&send_queue) as Arc<_>);
+        let poll = service.drain.long_poll(Duration::MAX);
         Self {
             principal,
             urls,

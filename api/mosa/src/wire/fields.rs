@@ -13,6 +13,9 @@ use heliograph_server::{FieldError, Problem, exact_integer};
 
 use crate::codes;
 
+/// Path segment that selects the default accept policy instead of a single contact.
+pub(crate) const POLICY_PATH_SEGMENT: &str = "policy";
+
 /// Maximum number of fields in a JSON object. Phones typically send fewer than 10.
 const MAX_FIELDS: usize = 256;
 

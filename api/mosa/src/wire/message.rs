@@ -10,7 +10,15 @@ use heliograph_cluster_api::{
 use heliograph_server::{FieldError, Problem};
 use serde_json::value::RawValue;
 
-use crate::{codes, wire::{metadata, base64, fields::{FieldErrors, JsonObject, field_error, missing_field, parse_delivered_message_id}}, public_urls::PublicUrls};
+use crate::{
+    codes,
+    public_urls::PublicUrls,
+    wire::{
+        base64,
+        fields::{FieldErrors, JsonObject, field_error, missing_field, parse_delivered_message_id},
+        metadata,
+    },
+};
 
 /// Maximum number of messages per acknowledgement. It equals the maximum size of a receive
 /// response.

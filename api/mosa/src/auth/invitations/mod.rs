@@ -9,4 +9,4 @@ mod routes;
 mod rows;
 
 pub(crate) use entity::{InvitationHandler, InvitationListHandler, redeem, undo_redemption};
-pub(crate) use routes::presented_invitation;
+pub(crate) use routes::{InvitationService, presented_invitation};

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::EntityId;
+use heliograph_cluster_api::{
+    Cluster, Env,
+    entities::{Entities, EntityId},
+};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
@@ -14,7 +17,8 @@ use super::{
 };
 use crate::{
     codes,
-    gateway::Gateway,
+    config::MosaConfig,
+    timeout::RequestTimeout,
     wire::fields::{JsonObject, field_error},
 };
 
@@ -66,8 +70,24 @@ fn default_devices() -> u32 {
     1
 }
 
-/// Admin API handlers for invitations.
-impl Gateway {
+/// Creates, lists and revokes invitations.
+pub(crate) struct InvitationService {
+    entities: Entities,
+    env: Env,
+    timeout: RequestTimeout,
+    public_url: Option<String>,
+}
+
+impl InvitationService {
+    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            env: cluster.env.clone(),
+            timeout: RequestTimeout(config.request_timeout),
+            public_url: config.public_url.clone(),
+        }
+    }
+
     /// Creates an invitation. The token appears only in this response.
     pub(crate) async fn create_invitation(
         &self,
@@ -106,14 +126,17 @@ impl Gateway {
         let entity = invitation_entity(&id).expect("`invitation_id` returns a valid id");
         let invitation = self
             .entities
-            .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), |txn| {
-                entity::create(txn, devices, ttl, &note)
-            })
+            .transact(
+                &entity,
+                self.entities.new_idempotency_key(),
+                self.timeout.deadline(),
+                |txn| entity::create(txn, devices, ttl, &note),
+            )
             .await?;
         tracing::info!(devices, "invitation created");
         let mut body = invitation_json(&id, &invitation);
         body["token"] = token.into();
-        if let Some(url) = &self.config.public_url {
+        if let Some(url) = &self.public_url {
             body["gateway"] = url.as_str().into();
         }
         Ok(json_response(StatusCode::OK, &body))
@@ -124,7 +147,8 @@ impl Gateway {
         &self,
         _: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let entries = self.entities.read(&list_entity(), self.deadline(), entity::list_all).await?;
+        let entries =
+            self.entities.read(&list_entity(), self.timeout.deadline(), entity::list_all).await?;
         let entries: Vec<_> =
             entries.iter().map(|(id, invitation)| invitation_json(id, invitation)).collect();
         Ok(json_response(StatusCode::OK, &json!({ "invitations": entries })))
@@ -143,7 +167,7 @@ impl Gateway {
         let idempotency_key = self.entities.new_idempotency_key();
         let existed = self
             .entities
-            .transact(&entity, idempotency_key, self.deadline(), entity::revoke)
+            .transact(&entity, idempotency_key, self.timeout.deadline(), entity::revoke)
             .await?;
         match existed {
             true => Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" }))),

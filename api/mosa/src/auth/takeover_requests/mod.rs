@@ -7,3 +7,4 @@ mod entity;
 mod routes;
 
 pub(crate) use entity::{TakeoverListHandler, list_entity};
+pub(crate) use routes::TakeoverService;

@@ -1,7 +1,15 @@
 //! Handlers that create, list and approve requests to take over a device id.
 
-use heliograph_cluster_api::{Registration, entities::Transaction, model::DeviceId};
-use heliograph_server::{HttpResponse, Problem, Rate, RequestContext, json_response};
+use std::sync::Arc;
+
+use heliograph_cluster_api::{
+    Cluster, Registration, Relay,
+    entities::{Entities, Transaction},
+    model::DeviceId,
+};
+use heliograph_server::{
+    ClientAddr, HttpResponse, Problem, Rate, RateLimiter, RequestContext, json_response,
+};
 use http::StatusCode;
 use metrics::gauge;
 use serde::Deserialize;
@@ -9,7 +17,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::entity::{self, TakeoverRequest, add_request, list_entity, remove_for_device};
-use crate::{codes, gateway::Gateway, metrics::TAKEOVER_REQUESTS};
+use crate::{codes, config::MosaConfig, metrics::TAKEOVER_REQUESTS, timeout::RequestTimeout};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -22,7 +30,24 @@ struct ReleaseRequest {
 /// evict legitimate requests.
 const TAKEOVER_REQUEST_RATE: Rate = Rate { per_second: 1, burst: 20 };
 
-impl Gateway {
+/// Records, lists and approves requests to take over a device id.
+pub(crate) struct TakeoverService {
+    relay: Arc<dyn Relay>,
+    entities: Entities,
+    timeout: RequestTimeout,
+    takeover_limiter: RateLimiter<ClientAddr>,
+}
+
+impl TakeoverService {
+    pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            entities: cluster.entities.clone(),
+            timeout: RequestTimeout(config.request_timeout),
+            takeover_limiter: RateLimiter::new(),
+        }
+    }
+
     /// Records a takeover request for an id that is bound to another key. Returns the error for the
     /// client, including a release code if the request was recorded.
     pub(crate) async fn reject_taken_id(
@@ -80,7 +105,9 @@ impl Gateway {
         let ReleaseRequest { code, device } = ctx.json(usage_hint).await?;
         let code: String = code.chars().filter(char::is_ascii_digit).collect();
         let find = |txn: &mut Transaction<'_>| txn.get::<TakeoverRequest>(&code);
-        let Some(request) = self.entities.read(&list_entity(), self.deadline(), find).await? else {
+        let Some(request) =
+            self.entities.read(&list_entity(), self.timeout.deadline(), find).await?
+        else {
             let detail = "No pending request has this release code. Ask the user to register the phone \
                  again.";
             return Err(Problem::from(codes::NOT_FOUND).detail(detail));
@@ -90,11 +117,21 @@ impl Gateway {
             return Err(Problem::from(codes::CONFLICT).detail(detail));
         }
         self.relay
-            .reassign_device(&device, request.public_key, request.requested_ms, self.deadline())
+            .reassign_device(
+                &device,
+                request.public_key,
+                request.requested_ms,
+                self.timeout.deadline(),
+            )
             .await?;
         let code = |txn: &mut Transaction<'_>| remove_for_device(txn, &device);
         self.entities
-            .transact(&list_entity(), self.entities.new_idempotency_key(), self.deadline(), code)
+            .transact(
+                &list_entity(),
+                self.entities.new_idempotency_key(),
+                self.timeout.deadline(),
+                code,
+            )
             .await?;
         tracing::info!("device id released by operator");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
@@ -103,7 +140,7 @@ impl Gateway {
     /// Updates the gauge of pending takeover requests.
     pub(crate) async fn update_takeover_gauge(&self) {
         if let Ok(requests) =
-            self.entities.read(&list_entity(), self.deadline(), entity::list_requests).await
+            self.entities.read(&list_entity(), self.timeout.deadline(), entity::list_requests).await
         {
             gauge!(TAKEOVER_REQUESTS).set(u32::try_from(requests.len()).unwrap_or(u32::MAX));
         }
@@ -114,8 +151,10 @@ impl Gateway {
         &self,
         _: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let requests =
-            self.entities.read(&list_entity(), self.deadline(), entity::list_requests).await?;
+        let requests = self
+            .entities
+            .read(&list_entity(), self.timeout.deadline(), entity::list_requests)
+            .await?;
         let requests = requests.iter().map(|(code, request)| {
             json!({
                 "code": format!("{}-{}", &code[..4], &code[4..]),

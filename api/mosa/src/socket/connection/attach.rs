@@ -14,10 +14,10 @@ use crate::{
     codes,
     public_urls::PublicUrls,
     socket::{
-        attached::{AttachedDevice, AttachedDevices, Attachment},
+        attached::{AttachedDevices, Attachment},
         frames,
         msgpack::send_frame,
-        send_queue::QueueItem,
+        send_queue::{AttachedDevice, QueueItem},
     },
     wire::{fields::JsonObject, message::parse_received},
 };
@@ -55,7 +55,7 @@ impl DeviceConnection {
             .map_err(into_errors)?;
         let received = parse_received(object)?;
         let key = ApiKey::from_text(&token);
-        let (relay, deadline) = (Arc::clone(&self.gateway.relay), self.gateway.deadline());
+        let (relay, deadline) = (Arc::clone(&self.service.relay), self.service.timeout.deadline());
         let bytes = self.reserve_memory(size_of_val(&received[..]))?;
         self.attached_devices_mut().pending_attaches += 1;
         let future = Box::pin(async move {
@@ -93,7 +93,7 @@ impl DeviceConnection {
         if principal.device == self.principal.device {
             return Err(codes::ALREADY_AUTHENTICATED.into());
         }
-        let (relay, send_queue) = (Arc::clone(&self.gateway.relay), Arc::clone(&self.send_queue));
+        let (relay, send_queue) = (Arc::clone(&self.service.relay), Arc::clone(&self.send_queue));
         let device = principal.device.clone();
         let devices = self.attached_devices_mut();
         if !devices.can_attach(&principal.device) {

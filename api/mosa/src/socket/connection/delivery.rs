@@ -51,9 +51,11 @@ impl DeviceConnection {
     /// The grace period uses the monotonic clock. A wrong wall clock therefore cannot affect
     /// messages that are written during the grace period.
     fn is_pong_final(&self, message: &Message) -> bool {
-        let grace = self.gateway.config.socket.pong_grace;
+        let grace = self.service.config.pong_grace;
         let since_grace = self.authenticated_at.elapsed().checked_sub(grace);
-        let age = Duration::from_millis(self.gateway.now_ms().saturating_sub(message.accepted_ms));
+        let age = Duration::from_millis(
+            self.service.env.clock.wall_ms().saturating_sub(message.accepted_ms),
+        );
         since_grace.is_some_and(|since_grace| age <= since_grace)
     }
 

@@ -10,7 +10,7 @@ use heliograph_cluster_api::{AckItem, Principal, RelayError};
 use heliograph_websocket::{SendBuffer, codec::CloseCode};
 
 use super::DeviceConnection;
-use crate::gateway::Gateway;
+use crate::socket::service::SocketService;
 
 /// A pending check that verifies the API key behind a resume ticket, or finds out why a key was
 /// revoked.
@@ -22,11 +22,11 @@ pub(super) struct KeyCheck {
 
 impl KeyCheck {
     pub(super) fn for_ticket(
-        gateway: &Gateway,
+        service: &SocketService,
         principal: &Principal,
         implicit_acks: Vec<AckItem>,
     ) -> Box<Self> {
-        let (relay, deadline) = (Arc::clone(&gateway.relay), gateway.deadline());
+        let (relay, deadline) = (Arc::clone(&service.relay), service.timeout.deadline());
         let principal = principal.clone();
         let future = Box::pin(async move { relay.verify_principal(&principal, deadline).await });
         Box::new(Self { future, implicit_acks })
@@ -37,7 +37,7 @@ impl DeviceConnection {
     /// Checks whether the key was revoked because of a ban. A banned client gets a different close
     /// code, so that it does not retry with a new key.
     pub(super) fn check_revocation_reason(&mut self) {
-        let (relay, deadline) = (Arc::clone(&self.gateway.relay), self.gateway.deadline());
+        let (relay, deadline) = (Arc::clone(&self.service.relay), self.service.timeout.deadline());
         let device = self.principal.device.clone();
         let future = Box::pin(async move {
             match relay.device(&device, deadline).await {

@@ -40,9 +40,9 @@ use super::{
 };
 use crate::{
     codes,
-    gateway::Gateway,
     metrics::CONNECTED_DEVICES,
     public_urls::PublicUrls,
+    socket::service::SocketService,
     wire::{
         fields::JsonObject,
         message::{MessageRequest, parse_acknowledgement},
@@ -97,7 +97,7 @@ enum DrainPhase {
 
 /// State of an authenticated WebSocket connection.
 pub(super) struct DeviceConnection {
-    gateway: Arc<Gateway>,
+    service: Arc<SocketService>,
     principal: Principal,
     session: Arc<dyn Session>,
     send_queue: Arc<SendQueue>,
@@ -125,7 +125,7 @@ impl DeviceConnection {
     /// Subscribes the connection to the device's mailbox. `received` lists the messages that the
     /// device got on an earlier connection.
     pub(super) fn new(
-        gateway: Arc<Gateway>,
+        service: Arc<SocketService>,
         budget: &MemoryBudget,
         (principal, auth_method): (Principal, AuthMethod),
         ack_mode: Acknowledgement,
@@ -134,11 +134,11 @@ impl DeviceConnection {
     ) -> Self {
         let send_queue = Arc::new(SendQueue::new(budget.reservation()));
         let reservation = budget.reservation();
-        let socket = &gateway.config.socket;
+        let socket = &service.config;
         let window =
             DeliveryWindow { messages: socket.window_messages, bytes: socket.window_bytes };
         let sink = Arc::clone(&send_queue) as Arc<_>;
-        let session = gateway.relay.connect(&principal, received, window, sink);
+        let session = service.relay.connect(&principal, received, window, sink);
         let implicit_acks: Vec<AckItem> = match ack_mode {
             // The app itself reported these messages as received, so they count as acknowledged.
             Acknowledgement::Pong => {
@@ -151,10 +151,10 @@ impl DeviceConnection {
                 session.acknowledge(&implicit_acks);
                 None
             }
-            AuthMethod::Ticket => Some(KeyCheck::for_ticket(&gateway, &principal, implicit_acks)),
+            AuthMethod::Ticket => Some(KeyCheck::for_ticket(&service, &principal, implicit_acks)),
         };
         Self {
-            gateway,
+            service,
             principal,
             session,
             send_queue,
@@ -180,8 +180,7 @@ impl DeviceConnection {
         // Under memory pressure, allow only one request per connection. Further frames wait in the
         // socket.
         let is_under_pressure = self.reservation.budget().is_under_pressure();
-        let max_in_flight =
-            if is_under_pressure { 1 } else { self.gateway.config.socket.max_in_flight };
+        let max_in_flight = if is_under_pressure { 1 } else { self.service.config.max_in_flight };
         let has_deferred = self
             .attached_devices
             .as_ref()
@@ -224,7 +223,7 @@ impl DeviceConnection {
 
     fn finish_drain(&mut self, out: &mut SendBuffer) {
         self.drain_phase = DrainPhase::Closed;
-        if let Some(hint) = self.gateway.relay.resume_hint(&self.principal) {
+        if let Some(hint) = self.service.relay.resume_hint(&self.principal) {
             send_frame(out, self.is_msgpack, &frames::resume(&hint));
         }
         out.close(CloseCode::Restart);
@@ -291,7 +290,7 @@ impl DeviceConnection {
     fn check_rate_limit(&self, attached_sender: Option<&Attachment>) -> Result<(), Problem> {
         let device = attached_sender
             .map_or(&self.principal.device, |attached_sender| attached_sender.attached.device());
-        self.gateway.consume_rate_limit(device).check()
+        self.service.authorizer.consume_rate_limit(device).check()
     }
 
     fn on_message(
@@ -302,18 +301,18 @@ impl DeviceConnection {
     ) -> Result<(), Problem> {
         let attached_sender = self.attached_sender(object)?;
         self.check_rate_limit(attached_sender.as_ref())?;
-        let request = MessageRequest::parse(object, &self.gateway.relay.client_policy())?;
+        let request = MessageRequest::parse(object, &self.service.relay.client_policy())?;
         let id = request.message_id.clone().unwrap_or_else(MessageId::random);
         let principal = attached_sender
             .as_ref()
             .map_or(&self.principal, |attached_sender| &attached_sender.attached.principal);
-        let message = self.gateway.build_message(principal, id.clone(), request);
+        let message = self.service.message_builder.build(principal, id.clone(), request);
         let (sender, session) = match attached_sender {
             Some(Attachment { attached, session }) => (Some(attached.device().clone()), session),
             None => (None, Arc::clone(&self.session)),
         };
         let throttled = self.throttle_send(sender.as_ref())?;
-        let deadline = self.gateway.deadline();
+        let deadline = self.service.timeout.deadline();
         let bytes = self.reserve_memory(message.content.len())?;
         let future: RequestFuture = match throttled {
             Some(throttled) => {
@@ -339,7 +338,7 @@ impl DeviceConnection {
         let recipient = object.device_id("recipient_id").map_err(|error| vec![error])?;
         let attached_sender =
             attached_sender.map(|attached_sender| attached_sender.attached.device().clone());
-        if !self.gateway.relay.client_policy().ephemeral_frames_enabled {
+        if !self.service.relay.client_policy().ephemeral_frames_enabled {
             // A call sends about 50 frames per second, so report the error only once per second.
             return match self.should_notify_unavailable((attached_sender, recipient)) {
                 true => Err(codes::SWITCHED_OFF.into()),
@@ -355,7 +354,7 @@ impl DeviceConnection {
         if frame.payload.len() > MAX_EPHEMERAL_FRAME_BYTES {
             return Err(codes::CONTENT_TOO_LARGE.into());
         }
-        let relay = Arc::clone(&self.gateway.relay);
+        let relay = Arc::clone(&self.service.relay);
         let deadline = Instant::now() + EPHEMERAL_TIMEOUT;
         let bytes = self.reserve_memory(frame.payload.len())?;
         let future = Box::pin(async move {

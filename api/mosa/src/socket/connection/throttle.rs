@@ -12,7 +12,9 @@ use heliograph_server::{Problem, TrafficDirection};
 use tokio::time::Instant;
 
 use super::DeviceConnection;
-use crate::{bandwidth::device_rate, codes, gateway::Gateway, socket::attached::SendLock};
+use crate::{
+    bandwidth::device_rate, codes, socket::attached::SendLock, socket::service::SocketService,
+};
 
 /// Maximum number of messages per attached device that may wait for bandwidth. More are rejected,
 /// because all devices share the connection's limit on in-flight requests.
@@ -20,7 +22,7 @@ const MAX_THROTTLED_MESSAGES: usize = 16;
 
 /// State for sending a message once its sender's bandwidth limit allows it.
 pub(super) struct ThrottledSend {
-    pub(super) gateway: Arc<Gateway>,
+    pub(super) service: Arc<SocketService>,
     pub(super) send_lock: SendLock,
     pub(super) rate: u64,
 }
@@ -31,10 +33,10 @@ impl DeviceConnection {
         &self,
         direction: TrafficDirection,
     ) -> Result<usize, Instant> {
-        if !self.gateway.bandwidth.is_enabled() {
+        if !self.service.bandwidth.is_enabled() {
             return Ok(usize::MAX);
         }
-        let (policy, now) = (self.gateway.relay.client_policy(), Instant::now());
+        let (policy, now) = (self.service.relay.client_policy(), Instant::now());
         let link_allowance =
             self.link_buckets[direction as usize].available(policy.link_rate, now)?;
         let device_allowance = match &self.attached_devices {
@@ -42,8 +44,8 @@ impl DeviceConnection {
             Some(_) => usize::MAX,
             None => {
                 let device = &self.principal.device;
-                let rate = device_rate(&*self.gateway.relay, device, &policy);
-                self.gateway.bandwidth.limiter.available(device, direction, rate, now)?
+                let rate = device_rate(&*self.service.relay, device, &policy);
+                self.service.bandwidth.limiter.available(device, direction, rate, now)?
             }
         };
         Ok(link_allowance.min(device_allowance))
@@ -51,15 +53,15 @@ impl DeviceConnection {
 
     /// Counts bytes read or written against the bandwidth limits.
     pub(crate) fn consume_bandwidth(&mut self, direction: TrafficDirection, bytes: usize) {
-        if !self.gateway.bandwidth.is_enabled() {
+        if !self.service.bandwidth.is_enabled() {
             return;
         }
-        let (policy, now) = (self.gateway.relay.client_policy(), Instant::now());
+        let (policy, now) = (self.service.relay.client_policy(), Instant::now());
         self.link_buckets[direction as usize].consume(bytes, policy.link_rate, now);
         if self.attached_devices.is_none() {
             let device = &self.principal.device;
-            let rate = device_rate(&*self.gateway.relay, device, &policy);
-            self.gateway.bandwidth.limiter.consume(device, direction, bytes, rate, now);
+            let rate = device_rate(&*self.service.relay, device, &policy);
+            self.service.bandwidth.limiter.consume(device, direction, bytes, rate, now);
         }
     }
 
@@ -75,11 +77,11 @@ impl DeviceConnection {
         let Some(attached_devices) = &mut self.attached_devices else { return Ok(None) };
         let send_lock = attached_devices.send_lock(sender);
         let mut rate = 0;
-        if self.gateway.bandwidth.is_enabled() {
-            let (policy, now) = (self.gateway.relay.client_policy(), Instant::now());
+        if self.service.bandwidth.is_enabled() {
+            let (policy, now) = (self.service.relay.client_policy(), Instant::now());
             let active_senders = attached_devices.record_sender(sender, now);
             let device = sender.unwrap_or(&self.principal.device);
-            rate = device_rate(&*self.gateway.relay, device, &policy);
+            rate = device_rate(&*self.service.relay, device, &policy);
             if self.link_buckets[TrafficDirection::Inbound as usize].is_low(policy.link_rate, now) {
                 let share = (policy.link_rate / active_senders).max(1);
                 rate = if rate == 0 { share } else { rate.min(share) };
@@ -93,7 +95,7 @@ impl DeviceConnection {
         }
         let is_throttled = rate > 0 || waiting > 0;
         Ok(is_throttled.then(|| ThrottledSend {
-            gateway: Arc::clone(&self.gateway),
+            service: Arc::clone(&self.service),
             send_lock,
             rate,
         }))
@@ -109,8 +111,8 @@ impl ThrottledSend {
         message: NewMessage,
     ) -> BoxFuture<'static, Result<Accepted, RelayError>> {
         Box::pin(async move {
-            let Self { gateway, send_lock, rate } = self;
-            let (limiter, device) = (&gateway.bandwidth.limiter, message.sender.clone());
+            let Self { service, send_lock, rate } = self;
+            let (limiter, device) = (&service.bandwidth.limiter, message.sender.clone());
             let guard = send_lock.lock().await;
             while let Err(until) =
                 limiter.available(&device, TrafficDirection::Inbound, rate, Instant::now())
@@ -126,7 +128,7 @@ impl ThrottledSend {
             );
             // Poll once while holding the lock, because the cluster orders messages by their first
             // poll.
-            let mut sending = session.send(message, gateway.deadline());
+            let mut sending = session.send(message, service.timeout.deadline());
             let first_poll = poll_fn(|cx| Poll::Ready(sending.as_mut().poll(cx))).await;
             drop(guard);
             match first_poll {

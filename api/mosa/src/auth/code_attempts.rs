@@ -1,0 +1,26 @@
+//! Rate limit on attempts to enter a recovery code or a link code.
+
+use heliograph_cluster_api::model::DeviceId;
+use heliograph_server::{ClientAddr, Problem, Rate, RateLimiter, RequestContext};
+use tokio::time::Instant;
+
+/// Rate limit for code attempts, per device and client address.
+///
+/// A 128-bit code cannot be guessed, so the limit only bounds the cost of failed attempts. It is
+/// per address so that an attacker cannot lock out the real owner.
+const CODE_ATTEMPT_RATE: Rate = Rate { per_second: 1, burst: 10 };
+
+/// Rate limiter for code attempts. Recovery codes and link codes share one limit.
+pub(crate) struct CodeAttemptLimiter(RateLimiter<(DeviceId, ClientAddr)>);
+
+impl CodeAttemptLimiter {
+    pub(crate) fn new() -> Self {
+        Self(RateLimiter::new())
+    }
+
+    /// Counts one attempt, and fails if the limit is exceeded.
+    pub(crate) fn check(&self, ctx: &RequestContext, device: &DeviceId) -> Result<(), Problem> {
+        let Some(client_addr) = ctx.client_addr() else { return Ok(()) };
+        self.0.acquire(&(device.clone(), client_addr), CODE_ATTEMPT_RATE, Instant::now()).check()
+    }
+}

@@ -1,0 +1,61 @@
+//! Conversion of send requests into stored messages, for both REST and WebSocket.
+
+use std::sync::Arc;
+
+use heliograph_cluster_api::{
+    Cluster, Env, Feature, NewMessage, Principal, entities::Entities, model::MessageId,
+};
+
+use crate::{
+    files::UploadMatcher,
+    wire::{
+        message::MessageRequest,
+        metadata::{self, MessageMetadata},
+    },
+};
+
+/// Builds the messages that the cluster stores, and matches them with uploaded files.
+pub(crate) struct MessageBuilder {
+    entities: Entities,
+    env: Env,
+    upload_matcher: Arc<UploadMatcher>,
+}
+
+impl MessageBuilder {
+    pub(crate) fn new(cluster: &Cluster, upload_matcher: &Arc<UploadMatcher>) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            env: cluster.env.clone(),
+            upload_matcher: Arc::clone(upload_matcher),
+        }
+    }
+
+    /// Converts a client's send request into the message that the cluster stores.
+    pub(crate) fn build(
+        &self,
+        sender: &Principal,
+        message_id: MessageId,
+        request: MessageRequest,
+    ) -> NewMessage {
+        self.upload_matcher.on_message_sent(&sender.device, (&message_id, &request.recipient));
+        let mut metadata = MessageMetadata::default();
+        // Nodes without this feature would treat the metadata as part of the content.
+        if !request.extra_fields.is_empty() && self.entities.has_feature(Feature::MessageMetadata) {
+            metadata.extra_fields = request.extra_fields.into();
+        }
+        let (content, metadata_bytes) = metadata.prepend_to(request.content);
+        let receipt = request.wants_receipt.then(|| metadata::build_receipts(&message_id));
+        NewMessage {
+            sender: sender.device.clone(),
+            is_new_device: sender.is_new_device(self.env.clock.wall_ms()),
+            auto_approves_contacts: sender.auto_approves_contacts,
+            recipient: request.recipient,
+            message_id,
+            priority: request.priority,
+            ttl: request.ttl,
+            content,
+            metadata_bytes,
+            receipt,
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Creates the services and connects them to each other.
+
+use std::sync::Arc;
+
+use heliograph_server::FrontendContext;
+
+use crate::{
+    admin::{devices::DeviceAdminService, import::ImportService},
+    auth::{
+        challenge::ChallengeService,
+        code_attempts::CodeAttemptLimiter,
+        invitations::InvitationService,
+        key_proof::KeyVerifier,
+        recovery_codes::RecoveryService,
+        registration::RegistrationService,
+        takeover_requests::{self, TakeoverService},
+    },
+    authorizer::Authorizer,
+    bandwidth::DeviceBandwidth,
+    config::MosaConfig,
+    devices::{
+        api_keys::ApiKeyService, contacts::ContactService, links::LinkService, push::PushService,
+    },
+    files::{self, DownloadService, FileStore, SentFiles, UploadMatcher, UploadService},
+    messages::{builder::MessageBuilder, routes::MessageService},
+    public_urls::PublicUrlCache,
+    socket::{SocketService, SseService},
+    status::StatusService,
+};
+
+/// The services that have routes. Only the route table uses this type.
+pub(crate) struct Services {
+    pub(crate) status: Arc<StatusService>,
+    pub(crate) challenges: Arc<ChallengeService>,
+    pub(crate) registration: Arc<RegistrationService>,
+    pub(crate) recovery: Arc<RecoveryService>,
+    pub(crate) invitations: Arc<InvitationService>,
+    pub(crate) takeovers: Arc<TakeoverService>,
+    pub(crate) api_keys: Arc<ApiKeyService>,
+    pub(crate) contacts: Arc<ContactService>,
+    pub(crate) links: Arc<LinkService>,
+    pub(crate) push: Arc<PushService>,
+    pub(crate) messages: Arc<MessageService>,
+    pub(crate) uploads: Arc<UploadService>,
+    pub(crate) downloads: Arc<DownloadService>,
+    pub(crate) sse: Arc<SseService>,
+    pub(crate) sockets: Arc<SocketService>,
+    pub(crate) device_admin: Arc<DeviceAdminService>,
+    pub(crate) imports: Arc<ImportService>,
+}
+
+impl Services {
+    /// Creates the services and starts their background tasks, which run until the server stops.
+    pub(crate) fn start(config: &MosaConfig, context: &FrontendContext) -> Self {
+        let FrontendContext { cluster, drain } = context;
+        let bandwidth = Arc::new(DeviceBandwidth::new(cluster.relay.clone()));
+        let attempts = Arc::new(CodeAttemptLimiter::new());
+        let store = FileStore::new(cluster, config.request_timeout);
+        let upload_matcher = Arc::new(UploadMatcher::new(store.clone()));
+        let auth = Arc::new(Authorizer::new(cluster, config, &bandwidth));
+        let urls =
+            Arc::new(PublicUrlCache::new(config.public_url.clone(), config.websocket_url.clone()));
+        let challenges = Arc::new(ChallengeService::new(cluster, config, &auth));
+        let verifier = Arc::new(KeyVerifier::new(config, &challenges));
+        let recovery = Arc::new(RecoveryService::new(cluster, config, &auth, &verifier, &attempts));
+        let takeovers = Arc::new(TakeoverService::new(cluster, config));
+        let contacts = Arc::new(ContactService::new(cluster, config, &auth));
+        let links = Arc::new(LinkService::new(cluster, config, &auth, &verifier, &attempts));
+        let push = Arc::new(PushService::new(cluster, config, &auth, &contacts));
+        let sent = Arc::new(SentFiles::new(cluster, config));
+        let builder = Arc::new(MessageBuilder::new(cluster, &upload_matcher));
+
+        watch_entity_lists(context, upload_matcher, takeovers.clone());
+        context.spawn(push.clone().run());
+        context.spawn(bandwidth.clone().watch_policy());
+
+        Self {
+            status: StatusService::new(cluster, config, &urls, drain).into(),
+            registration: RegistrationService::new(
+                cluster, config, &auth, &verifier, &recovery, &takeovers,
+            )
+            .into(),
+            invitations: InvitationService::new(cluster, config).into(),
+            api_keys: ApiKeyService::new(cluster, config, &auth, &push).into(),
+            messages: MessageService::new(cluster, config, &auth, &urls, &sent, &builder, drain)
+                .into(),
+            uploads: UploadService::new(cluster, config, &auth, &contacts, store.clone()).into(),
+            downloads: DownloadService::new(cluster, config, &auth, &links, store).into(),
+            sse: SseService::new(cluster, config, &auth, &urls, drain).into(),
+            sockets: SocketService::new(cluster, config, &auth, &bandwidth, &urls, &builder).into(),
+            device_admin: DeviceAdminService::new(cluster, config, &sent).into(),
+            imports: ImportService::new(cluster, config).into(),
+            challenges,
+            recovery,
+            takeovers,
+            contacts,
+            links,
+            push,
+        }
+    }
+}
+
+/// Starts watching the replicated lists that every node tracks: senders of unaddressed files, and
+/// takeover requests.
+fn watch_entity_lists(
+    context: &FrontendContext,
+    upload_matcher: Arc<UploadMatcher>,
+    takeovers: Arc<TakeoverService>,
+) {
+    context.watch_entity(files::sender_list_entity(), move || {
+        let upload_matcher = Arc::clone(&upload_matcher);
+        async move { upload_matcher.refresh_senders().await }
+    });
+    context.watch_entity(takeover_requests::list_entity(), move || {
+        let takeovers = Arc::clone(&takeovers);
+        async move { takeovers.update_takeover_gauge().await }
+    });
+}

@@ -1,0 +1,48 @@
+//! State that all WebSocket connections of a node share.
+
+use std::sync::Arc;
+
+use heliograph_cluster_api::{Cluster, Env, Relay};
+
+use crate::{
+    authorizer::Authorizer,
+    bandwidth::DeviceBandwidth,
+    config::{MosaConfig, SocketConfig},
+    messages::builder::MessageBuilder,
+    public_urls::PublicUrlCache,
+    timeout::RequestTimeout,
+};
+
+/// Configuration and services that every WebSocket connection uses.
+pub(crate) struct SocketService {
+    pub(super) relay: Arc<dyn Relay>,
+    pub(super) env: Env,
+    pub(super) timeout: RequestTimeout,
+    pub(super) config: SocketConfig,
+    pub(super) authorizer: Arc<Authorizer>,
+    pub(super) bandwidth: Arc<DeviceBandwidth>,
+    pub(super) public_urls: Arc<PublicUrlCache>,
+    pub(super) message_builder: Arc<MessageBuilder>,
+}
+
+impl SocketService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaConfig,
+        authorizer: &Arc<Authorizer>,
+        bandwidth: &Arc<DeviceBandwidth>,
+        public_urls: &Arc<PublicUrlCache>,
+        message_builder: &Arc<MessageBuilder>,
+    ) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            env: cluster.env.clone(),
+            timeout: RequestTimeout(config.request_timeout),
+            config: config.socket.clone(),
+            authorizer: Arc::clone(authorizer),
+            bandwidth: Arc::clone(bandwidth),
+            public_urls: Arc::clone(public_urls),
+            message_builder: Arc::clone(message_builder),
+        }
+    }
+}
