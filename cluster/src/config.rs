@@ -11,7 +11,7 @@ use heliograph_storage::{BlobStore, Keyring, LogStore, SnapshotStore, StateStore
 use heliograph_transport::NodeId;
 
 use crate::{
-    metadata::{features::SUPPORTED_FEATURES, topology::ClusterSettings},
+    metadata::{features::SUPPORTED_FEATURES, settings::ClusterSettings},
     node::traces::Tracer,
     raft::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL},
 };

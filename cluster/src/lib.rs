@@ -3,15 +3,14 @@
 //! This crate implements the traits of `heliograph_cluster_api`, which is all that frontends depend
 //! on. Start with [`Node`] and [`Config`].
 //!
+//! The deterministic code is in `heliograph_cluster_state`: the shard and metadata state machines
+//! and the placement planner. Its [`machine`] and [`model`] modules are re-exported here.
+//!
 //! - `node`: startup, supervision, readiness and draining of one node.
-//! - `metadata`: state machine of the metadata group (members, placement and settings).
 //! - `membership`: bootstrap, failure detection, elections and Raft membership changes.
-//! - `placement`: the planner that assigns replicas to nodes.
 //! - `raft`: openraft on top of our log, state store and network.
 //! - `rpc`: dispatch of requests between nodes.
 //! - `shard`: batching of commands into Raft proposals.
-//! - [`machine`]: the deterministic state machine of a shard.
-//! - [`model`]: keys and other basic types.
 //! - `relay` and `mailbox`: routing, sessions and message delivery.
 //! - `entities`: entity transactions, outboxes and watches.
 //! - `blobs`: replication of large data outside the Raft log.
@@ -33,10 +32,8 @@ mod integrity;
 mod mailbox;
 mod maintenance;
 mod membership;
-mod metadata;
 pub mod metrics;
 mod node;
-mod placement;
 pub mod quorum_recovery;
 mod raft;
 mod relay;
@@ -47,6 +44,7 @@ mod tests;
 pub mod watch;
 
 pub use heliograph_cluster_state::{machine, model};
+use heliograph_cluster_state::{metadata, placement};
 pub use heliograph_transport::NodeId;
 
 pub use config::{
@@ -54,20 +52,23 @@ pub use config::{
 };
 pub use integrity::inspect::{ReplicaDigest, applied_index, group_name, replica_digests};
 pub use metadata::{
-    client_limits::ClientLimits,
     features::{Feature, SUPPORTED_FEATURES},
     group_placement::{Placement, Replica},
     member::{Member, MemberState},
-    runtime_settings::RuntimeSettings,
-    topology::{ClusterSettings, LeaderTable, LocalShards, Topology},
+    settings::{ClientLimits, ClusterSettings, RuntimeSettings},
+    topology::Topology,
 };
 pub use node::{
     Node, StartError,
     failure::{JoinRejection, NodeFailure},
     traces::Tracer,
 };
-pub use shard::handle::{
-    Fence, Leadership, ProposeError, Role, ShardBackend, ShardHandle, ShardObserver, ShardUsage,
+pub use shard::{
+    handle::{
+        Fence, Leadership, ProposeError, Role, ShardBackend, ShardHandle, ShardObserver, ShardUsage,
+    },
+    leader_table::LeaderTable,
+    local_shards::LocalShards,
 };
 
 /// Hooks for deterministic simulation tests.

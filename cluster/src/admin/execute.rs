@@ -15,8 +15,7 @@ use super::{
 use crate::{
     membership::metadata_client::{self, ProposeResult},
     metadata::{
-        MetadataOutcome, features::Feature, member::MemberState, runtime_settings,
-        topology::Topology,
+        MetadataOutcome, features::Feature, member::MemberState, settings, topology::Topology,
     },
     node::context::Context,
 };
@@ -43,7 +42,7 @@ pub(super) async fn execute_command(
         }
     }
     if let AdminCommand::SetQuota { quota, .. } = &command {
-        runtime_settings::validate_quota(quota).map_err(AdminError::Setting)?;
+        settings::validate_quota(quota).map_err(AdminError::Setting)?;
         if !topology.has_feature(Feature::RuntimeSettings) {
             return Err(AdminError::SettingUnsupported);
         }

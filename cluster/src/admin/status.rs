@@ -257,7 +257,7 @@ mod tests {
     use heliograph_cluster_api::admin::{AdminError, Alarm, AlarmKind, UpgradeStatus};
 
     use super::*;
-    use crate::{metadata::topology::ClusterSettings, raft::raft_id};
+    use crate::{metadata::settings::ClusterSettings, raft::raft_id};
 
     fn topology() -> Topology {
         let member = |id| Member {

@@ -338,7 +338,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{InitialMember, backup::BackupStats, metadata::topology::ClusterSettings};
+    use crate::{InitialMember, backup::BackupStats, metadata::settings::ClusterSettings};
 
     const OLD_CLUSTER_ID: [u8; 16] = [1; 16];
     const NEW_CLUSTER_ID: [u8; 16] = [2; 16];

@@ -10,11 +10,8 @@ use crate::{
     config::Config,
     membership::metadata_client,
     metadata::{
-        MetadataCommand, MetadataOutcome,
-        group_ids::METADATA_GROUP,
-        group_placement::Placement,
-        member::Member,
-        topology::{ClusterSettings, Topology},
+        MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, group_placement::Placement,
+        member::Member, settings::ClusterSettings, topology::Topology,
     },
     node::{
         context::Context,

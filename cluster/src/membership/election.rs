@@ -251,7 +251,7 @@ pub(crate) async fn retry_transfers(context: &Context) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::{member::MemberState, topology::ClusterSettings};
+    use crate::metadata::{member::MemberState, settings::ClusterSettings};
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);

@@ -18,6 +18,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    LeaderTable, LocalShards,
     admin::BackupSnapshots,
     backup::barrier::BackupBarrier,
     blobs::BlobRepairer,
@@ -28,11 +29,7 @@ use crate::{
         failure_detector::FailureDetector,
         peer_table::{HeartbeatInfo, PeerStatus, PeerTable},
     },
-    metadata::{
-        features::Feature,
-        member::MemberState,
-        topology::{LeaderTable, LocalShards, Topology},
-    },
+    metadata::{features::Feature, member::MemberState, topology::Topology},
     node::{
         disk_health::DiskHealth,
         failure::{NodeFailure, OpenError},

@@ -37,6 +37,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
+    LeaderTable, LocalShards,
     admin::AdminService,
     blobs::{self, ClusterBlobs},
     config::{Config, ConfigError, Stores},
@@ -44,11 +45,7 @@ use crate::{
     membership::{
         bootstrap, controller_handle::ControllerHandle, failure_detector::FailureDetector,
     },
-    metadata::{
-        features,
-        group_ids::METADATA_GROUP,
-        topology::{LeaderTable, LocalShards, Topology},
-    },
+    metadata::{features, group_ids::METADATA_GROUP, topology::Topology},
     node::{
         actor::{NodeActor, NodeArguments},
         context::Context,
@@ -395,8 +392,9 @@ async fn watch_topology(context: Arc<Context>, actor: ActorRef<NodeMessage>) {
     let mut topology = context.topology.subscribe();
     loop {
         if let Some(topology) = context.topology() {
-            if let Err(failure) = features::check_supported(context.config.features, &topology) {
-                context.fail(failure);
+            let missing = features::missing(context.config.features, &topology);
+            if missing != 0 {
+                context.fail(NodeFailure::FeaturesMissing { missing });
                 return;
             }
             context.network.set_peers(context.peers());

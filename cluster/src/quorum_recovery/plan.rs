@@ -162,9 +162,8 @@ mod tests {
     use super::*;
     use crate::{
         metadata::{
-            group_placement::Placement,
-            member::Member,
-            topology::{ClusterSettings, Topology},
+            group_placement::Placement, member::Member, settings::ClusterSettings,
+            topology::Topology,
         },
         raft::raft_id,
     };

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     machine::Outcome,
-    metadata::{features::Feature, runtime_settings::RuntimeSettings},
+    metadata::{features::Feature, settings::RuntimeSettings},
     model::{DeviceId, MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, Message, Priority},
     node::context::Context,
 };

@@ -15,10 +15,8 @@ use crate::{
         peer_table::{HeartbeatInfo, PeerStatus},
     },
     metadata::{
-        MetadataCommand, MetadataOutcome, MetadataStateMachine,
-        group_placement::Placement,
-        member::Member,
-        topology::{ClusterSettings, Topology},
+        MetadataCommand, MetadataOutcome, MetadataStateMachine, group_placement::Placement,
+        member::Member, settings::ClusterSettings, topology::Topology,
     },
     model::ShardId,
     placement::{

@@ -26,7 +26,10 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-storage", &[]),
     // What doors see of the cluster.
     ("heliograph-cluster-api", &[]),
-    ("heliograph-cluster-state", &["heliograph-cluster-api", "heliograph-storage"]),
+    (
+        "heliograph-cluster-state",
+        &["heliograph-cluster-api", "heliograph-storage", "heliograph-transport"],
+    ),
     (
         "heliograph-cluster",
         &[

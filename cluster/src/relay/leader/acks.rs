@@ -8,7 +8,7 @@ use crate::{
     ProposeError, ShardHandle,
     machine::{Command, Outcome, SubscriptionId},
     mailbox::handle::MailboxEvent,
-    metadata::runtime_settings::RuntimeSettings,
+    metadata::settings::RuntimeSettings,
     model::{MailboxKey, ShardId},
     relay::wire::{LeaderError, MessagePosition, RelayResponse, UpdateEntry, UpdateResult},
 };

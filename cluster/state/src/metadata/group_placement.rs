@@ -36,7 +36,7 @@ pub struct Placement {
 
 /// The reason why a replica cannot be re-seeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReseedError {
+pub enum ReseedError {
     /// Too few healthy replicas would remain to preserve all committed entries.
     WouldLoseMajority,
     /// The node is not assigned a replica of the group.
@@ -86,7 +86,7 @@ impl Placement {
     }
 
     /// Returns whether `node` is a voter in the last reported membership.
-    pub(crate) fn is_voter(&self, node: NodeId) -> bool {
+    pub fn is_voter(&self, node: NodeId) -> bool {
         contains_node(&self.voters, node)
     }
 
@@ -100,12 +100,11 @@ impl Placement {
 
     /// Sets the target nodes. Existing replicas keep their incarnation, and new replicas get one
     /// that the group has never used.
-    pub(crate) fn retarget(&mut self, target_nodes: &[NodeId]) {
+    pub fn retarget(&mut self, target_nodes: &[NodeId]) {
         self.version += 1;
         let incarnation = self.next_incarnation();
-        let replica = |node: &NodeId| {
-            self.replica_of(*node).unwrap_or(Replica { node: *node, incarnation: incarnation })
-        };
+        let replica =
+            |node: &NodeId| self.replica_of(*node).unwrap_or(Replica { node: *node, incarnation });
         let target: Vec<_> = target_nodes.iter().map(replica).collect();
         let old = std::mem::replace(&mut self.target, target);
         self.abandoned.extend(old);
@@ -118,7 +117,7 @@ impl Placement {
 
     /// Sets the target nodes like [`Placement::retarget`], but keeps demoted voters as learners.
     /// The metadata group needs this because every node replicates it.
-    pub(crate) fn retarget_voters(&mut self, target_nodes: &[NodeId]) {
+    pub fn retarget_voters(&mut self, target_nodes: &[NodeId]) {
         self.retarget(target_nodes);
         let leaving = [&self.voters[..], &self.abandoned[..]].concat();
         for replica in leaving {
@@ -132,7 +131,7 @@ impl Placement {
     }
 
     /// Adds a learner on `node`, unless the node already has a replica.
-    pub(crate) fn add_learner(&mut self, node: NodeId) {
+    pub fn add_learner(&mut self, node: NodeId) {
         if self.replica_of(node).is_none() {
             self.version += 1;
             self.learners.push(Replica { node, incarnation: self.next_incarnation() });
@@ -140,7 +139,7 @@ impl Placement {
     }
 
     /// Replaces the replica on `node` with an empty one that has a new incarnation.
-    pub(crate) fn reseed(&mut self, node: NodeId) -> Result<Replica, ReseedError> {
+    pub fn reseed(&mut self, node: NodeId) -> Result<Replica, ReseedError> {
         if !contains_node(&self.target, node) && !contains_node(&self.learners, node) {
             return Err(ReseedError::NotTargeted);
         }
@@ -167,13 +166,13 @@ impl Placement {
     }
 
     /// Records that the Raft membership matches the target.
-    pub(crate) fn settle(&mut self) {
+    pub fn settle(&mut self) {
         self.voters.clone_from(&self.target);
         self.abandoned.clear();
         self.reseeding.clear();
     }
 
-    /// Overwrites the voters and the target without consensus. Used by [`crate::quorum_recovery`].
+    /// Overwrites the voters and the target without consensus. Used by quorum recovery.
     pub(crate) fn force_voters(&mut self, voters: Vec<Replica>) {
         self.version += 1;
         self.abandoned.clear();

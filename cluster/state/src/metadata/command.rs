@@ -18,7 +18,7 @@ const VERSION: u8 = 2;
 
 /// A change to the cluster metadata. Append new variants at the end.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum MetadataCommand {
+pub enum MetadataCommand {
     /// Creates the initial topology. Has no effect if the cluster is already bootstrapped.
     Bootstrap(Box<Topology>),
     /// Allows a node to join. Inviting it again before it has joined replaces its token.
@@ -109,7 +109,7 @@ pub(crate) enum MetadataCommand {
         /// The node's new zone.
         zone: String,
     },
-    /// Forces new voter sets after a loss of quorum. Only the offline [`crate::quorum_recovery`]
+    /// Forces new voter sets after a loss of quorum. Only the offline quorum recovery
     /// writes this command.
     Recover {
         /// The nodes that are permanently lost.
@@ -147,7 +147,7 @@ pub(crate) enum MetadataCommand {
 
 /// The result of applying a [`MetadataCommand`]. Append new variants at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum MetadataOutcome {
+pub enum MetadataOutcome {
     /// The command succeeded or had already taken effect.
     Done,
     /// The cluster is already bootstrapped.
@@ -198,7 +198,7 @@ pub(crate) enum MetadataOutcome {
 
 impl MetadataCommand {
     /// Encodes the command as the payload of a log entry.
-    pub(crate) fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::new().writer();
         bytes.get_mut().put_u8(VERSION);
         rmp_serde::encode::write(&mut bytes, self)
@@ -207,7 +207,7 @@ impl MetadataCommand {
     }
 
     /// Decodes the payload of a log entry. Returns `None` if this build does not recognize it.
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes.split_first()? {
             (1, body) => v1::decode_command(body),
             (&VERSION, body) => rmp_serde::from_slice(body).ok(),

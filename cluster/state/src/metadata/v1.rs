@@ -7,9 +7,7 @@ use serde::Deserialize;
 
 use super::MetadataCommand;
 use crate::metadata::{
-    group_placement::Placement,
-    member::Member,
-    topology::{ClusterSettings, Topology},
+    group_placement::Placement, member::Member, settings::ClusterSettings, topology::Topology,
 };
 
 #[derive(Deserialize)]

@@ -7,45 +7,40 @@
 pub use heliograph_cluster_api::{Feature, SUPPORTED_FEATURES};
 use heliograph_transport::NodeId;
 
-use crate::{
-    metadata::{member::MemberState, topology::Topology},
-    node::failure::NodeFailure,
-};
+use super::{member::MemberState, topology::Topology};
 
 /// Returns `true` if the cluster has not enabled its first features yet. Every release supports at
 /// least one.
-pub(crate) fn is_bootstrapping(topology: &Topology) -> bool {
+pub fn is_bootstrapping(topology: &Topology) -> bool {
     topology.features == 0
 }
 
 /// Returns the nodes that must support a feature before it is enabled. Invited nodes are excluded,
 /// because their features are checked when they join.
-pub(crate) fn required_nodes(topology: &Topology) -> impl Iterator<Item = NodeId> {
+pub fn required_nodes(topology: &Topology) -> impl Iterator<Item = NodeId> {
     let joined = topology.members.iter().filter(|member| member.state != MemberState::Invited);
     joined.map(|member| member.id)
 }
 
 /// Returns the features to enable automatically: those that all members of a new cluster announce.
 /// `announced` must return 0 for a node whose features are unknown.
-pub(crate) fn auto_enabled(topology: &Topology, announced: impl Fn(NodeId) -> u64) -> u64 {
+pub fn auto_enabled(topology: &Topology, announced: impl Fn(NodeId) -> u64) -> u64 {
     match is_bootstrapping(topology) {
         true => required_nodes(topology).fold(u64::MAX, |bits, node| bits & announced(node)),
         false => 0,
     }
 }
 
-/// Checks that this process supports all enabled features.
-pub(crate) fn check_supported(supported: u64, topology: &Topology) -> Result<(), NodeFailure> {
-    match topology.features & !supported {
-        0 => Ok(()),
-        missing => Err(NodeFailure::FeaturesMissing { missing }),
-    }
+/// Returns the enabled features that are not in `supported`. A process may run only if there are
+/// none.
+pub fn missing(supported: u64, topology: &Topology) -> u64 {
+    topology.features & !supported
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::{group_placement::Placement, member::Member, topology::ClusterSettings};
+    use crate::metadata::{group_placement::Placement, member::Member, settings::ClusterSettings};
 
     fn topology(features: u64) -> Topology {
         let ids = [NodeId(1), NodeId(2), NodeId(3)];
@@ -81,8 +76,7 @@ mod tests {
 
     #[test]
     fn node_without_enabled_feature_fails_check() {
-        assert_eq!(check_supported(0b111, &topology(0b101)), Ok(()));
-        let missing = check_supported(0b001, &topology(0b101));
-        assert_eq!(missing, Err(NodeFailure::FeaturesMissing { missing: 0b100 }));
+        assert_eq!(missing(0b111, &topology(0b101)), 0);
+        assert_eq!(missing(0b001, &topology(0b101)), 0b100);
     }
 }

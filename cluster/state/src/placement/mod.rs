@@ -1,6 +1,6 @@
 //! The placement planner, which assigns replicas to nodes. It performs no I/O.
 //!
-//! The controller on the metadata leader (`membership/controller.rs`) builds a [`ClusterView`] and
+//! The controller on the metadata leader builds a [`ClusterView`] and
 //! commits the resulting [`PlacementStep`]s.
 //!
 //! The planner guarantees the following, and its tests check each point:
@@ -12,8 +12,7 @@
 //! - Every step improves the placement, so planning terminates and a balanced cluster needs no
 //!   steps.
 
-mod balance_leaders;
-mod balance_replicas;
+mod balance;
 mod initial;
 mod observe;
 mod planner;
@@ -21,12 +20,12 @@ mod planner_state;
 mod repair;
 mod view;
 
-pub(crate) use initial::initial_placement;
-pub(crate) use observe::{NodeLiveness, observe};
-pub(crate) use planner::{count_remaining_moves, plan};
-pub(crate) use view::{ClusterView, PlacementStatus, PlacementStep, PlannerLimits};
-#[cfg(test)]
-pub(crate) use view::{GroupView, NodeView};
+pub use initial::initial_placement;
+pub use observe::{NodeLiveness, observe};
+pub use planner::{count_remaining_moves, plan};
+pub use view::{
+    ClusterView, GroupView, MoveReason, NodeView, PlacementStatus, PlacementStep, PlannerLimits,
+};
 
 #[cfg(test)]
 mod planner_tests;

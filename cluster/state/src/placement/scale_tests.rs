@@ -1,6 +1,6 @@
 //! Planner tests with 100 nodes and 4,096 groups, using a simple model instead of Raft.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Instant};
 
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
@@ -146,14 +146,15 @@ fn large_cluster_repairs_and_rebalances_after_multiple_failures() {
 }
 
 /// Measures planning time for `docs/benchmarks.md`. Run it with `cargo test --release -p
-/// heliograph-cluster --lib -- --ignored --nocapture planning_time`.
+/// heliograph-cluster-state --lib -- --ignored --nocapture planning_time`.
 #[test]
 #[ignore = "benchmark whose timings depend on machine load"]
+#[expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 fn measure_planning_time_at_scale() {
     let measure = |label: &str, view: &ClusterView, limits: PlannerLimits| {
         let mut times: Vec<_> = (0..21)
             .map(|_| {
-                let started = tokio::time::Instant::now();
+                let started = Instant::now();
                 let steps = plan(view, limits).len();
                 (started.elapsed(), steps)
             })
@@ -162,7 +163,7 @@ fn measure_planning_time_at_scale() {
         let (median, steps) = times[10];
         println!("{label}: {steps} steps, median {median:?}, longest {:?}", times[20].0);
     };
-    let started = tokio::time::Instant::now();
+    let started = Instant::now();
     let mut view = large_cluster();
     println!("placing a new cluster: {:?}", started.elapsed());
     measure("nothing to do", &view, PlannerLimits::BACKGROUND);

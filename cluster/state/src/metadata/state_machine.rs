@@ -11,7 +11,7 @@ use crate::metadata::{
     group_ids::{METADATA_GROUP, shard_of},
     group_placement::{Placement, Replica, ReseedError},
     member::{Member, MemberState},
-    runtime_settings::{self, MAX_DEVICE_QUOTAS},
+    settings::{self, MAX_DEVICE_QUOTAS},
     topology::Topology,
 };
 
@@ -25,13 +25,13 @@ const MAX_REPLICAS: usize = 7;
 
 /// The metadata group's state machine, which keeps the decoded topology in memory.
 #[derive(Debug, Default)]
-pub(crate) struct MetadataStateMachine {
+pub struct MetadataStateMachine {
     topology: Option<Topology>,
 }
 
 impl MetadataStateMachine {
     /// Loads the state machine from stored rows.
-    pub(crate) fn load(rows: &impl RowsRead) -> Result<Self, Error> {
+    pub fn load(rows: &impl RowsRead) -> Result<Self, Error> {
         let parts = rows.scan(TOPOLOGY_KEY, &[TOPOLOGY_KEY, &[u8::MAX]].concat(), usize::MAX)?;
         let bytes: Vec<u8> = parts.iter().flat_map(|(_, part)| part.iter().copied()).collect();
         let topology = match bytes.split_first() {
@@ -43,17 +43,17 @@ impl MetadataStateMachine {
     }
 
     /// Returns the topology, or `None` before the cluster is bootstrapped.
-    pub(crate) fn topology(&self) -> Option<&Topology> {
+    pub fn topology(&self) -> Option<&Topology> {
         self.topology.as_ref()
     }
 
     /// Replaces the topology from a backup with the topology of the restored cluster.
-    pub(crate) fn overwrite(rows: &mut impl RowsWrite, topology: &Topology) {
+    pub fn overwrite(rows: &mut impl RowsWrite, topology: &Topology) {
         write_topology(rows, topology);
     }
 
     /// Applies one command. A rejected command leaves the topology unchanged.
-    pub(crate) fn apply(
+    pub fn apply(
         &mut self,
         rows: &mut impl RowsWrite,
         command: MetadataCommand,
@@ -118,8 +118,8 @@ impl MetadataStateMachine {
                 } else {
                     quotas.insert(mailbox, quota);
                 }
-                let is_valid = quotas.len() <= MAX_DEVICE_QUOTAS
-                    && runtime_settings::validate_quota(&quota).is_ok();
+                let is_valid =
+                    quotas.len() <= MAX_DEVICE_QUOTAS && settings::validate_quota(&quota).is_ok();
                 if is_valid { Ok(()) } else { Err(MetadataOutcome::BadSetting) }
             }
             C::Restarted { node, boot_id } => {

@@ -24,15 +24,15 @@ const SMALL_CLUSTER_METADATA_VOTERS: usize = 3;
 
 /// A node's liveness according to the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NodeLiveness {
+pub struct NodeLiveness {
     /// Time since the node's last heartbeat.
-    pub(crate) silent_for: Duration,
+    pub silent_for: Duration,
     /// Whether the node sends heartbeats and is not suspected.
-    pub(crate) is_live: bool,
+    pub is_live: bool,
 }
 
 /// Builds the planner's view of the cluster.
-pub(crate) fn observe(
+pub fn observe(
     topology: &Topology,
     liveness: &BTreeMap<NodeId, NodeLiveness>,
     replace_after: Duration,
@@ -106,7 +106,7 @@ fn group(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::topology::ClusterSettings;
+    use crate::metadata::settings::ClusterSettings;
 
     const REPLACE_AFTER: Duration = Duration::from_secs(600);
 

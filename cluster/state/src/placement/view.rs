@@ -17,7 +17,7 @@ const MAX_LEADER_CHANGES: usize = 8;
 
 /// A node's eligibility to host replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PlacementStatus {
+pub enum PlacementStatus {
     /// The node keeps its replicas and accepts new ones.
     Available,
     /// The node keeps its replicas but accepts no new ones, for example because it is draining or
@@ -39,70 +39,75 @@ impl PlacementStatus {
 
 /// The planner's view of a node.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeView {
-    pub(crate) id: NodeId,
-    pub(crate) zone: String,
-    pub(crate) status: PlacementStatus,
+pub struct NodeView {
+    /// The node's id.
+    pub id: NodeId,
+    /// The node's availability zone, which may be empty.
+    pub zone: String,
+    /// Whether the node may keep and receive replicas.
+    pub status: PlacementStatus,
     /// Whether the node is currently sending heartbeats.
-    pub(crate) is_live: bool,
+    pub is_live: bool,
 }
 
 /// The planner's view of a Raft group.
 #[derive(Clone, Debug)]
-pub(crate) struct GroupView {
-    pub(crate) group: GroupId,
+pub struct GroupView {
+    /// The group's id.
+    pub group: GroupId,
     /// Desired number of replicas, if the cluster has enough nodes.
-    pub(crate) desired_replicas: usize,
+    pub desired_replicas: usize,
     /// The load that one replica adds to its node. It is 0 for the metadata group, which is not
     /// balanced.
-    pub(crate) weight: usize,
+    pub weight: usize,
     /// The nodes that should host the group, with the preferred leader first.
-    pub(crate) target: Vec<NodeId>,
+    pub target: Vec<NodeId>,
     /// The group's last reported voters.
-    pub(crate) voters: Vec<NodeId>,
+    pub voters: Vec<NodeId>,
     /// Target nodes whose replica is not a voter yet, including nodes on which an older incarnation
     /// still is.
-    pub(crate) joining: Vec<NodeId>,
+    pub joining: Vec<NodeId>,
     /// Whether the voters are known to match the target.
-    pub(crate) is_settled: bool,
+    pub is_settled: bool,
 }
 
 /// The planner's input: all nodes and all Raft groups.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ClusterView {
-    pub(crate) nodes: Vec<NodeView>,
-    pub(crate) groups: Vec<GroupView>,
+pub struct ClusterView {
+    /// The nodes that have joined the cluster.
+    pub nodes: Vec<NodeView>,
+    /// The metadata group and the shards.
+    pub groups: Vec<GroupView>,
 }
 
 /// Limits on concurrent placement changes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PlannerLimits {
+pub struct PlannerLimits {
     /// Maximum number of groups that move concurrently.
-    pub(crate) max_moving: usize,
+    pub max_moving: usize,
     /// Balancing moves start only while fewer than this many groups are moving.
-    pub(crate) max_balancing: usize,
+    pub max_balancing: usize,
     /// Maximum number of replicas moving to one node concurrently.
-    pub(crate) max_incoming: usize,
+    pub max_incoming: usize,
     /// Maximum number of preferred leader changes per plan.
-    pub(crate) max_leader_changes: usize,
+    pub max_leader_changes: usize,
 }
 
 impl PlannerLimits {
     /// Default limits, which repair quickly and balance slowly.
-    pub(crate) const BACKGROUND: Self = Self {
+    pub const BACKGROUND: Self = Self {
         max_moving: MAX_MOVING_GROUPS,
         max_balancing: MAX_BALANCING_MOVES,
         max_incoming: MAX_INCOMING_REPLICAS,
         max_leader_changes: MAX_LEADER_CHANGES,
     };
     /// Limits for a rebalance that an operator has requested.
-    pub(crate) const REBALANCE: Self =
-        Self { max_balancing: MAX_MOVING_GROUPS, ..Self::BACKGROUND };
+    pub const REBALANCE: Self = Self { max_balancing: MAX_MOVING_GROUPS, ..Self::BACKGROUND };
     /// Limits that allow repairs but no balancing.
-    pub(crate) const REPAIRS_ONLY: Self =
+    pub const REPAIRS_ONLY: Self =
         Self { max_balancing: 0, max_leader_changes: 0, ..Self::BACKGROUND };
     /// No limits. Used to place a new cluster and to count the remaining moves.
-    pub(crate) const UNLIMITED: Self = Self {
+    pub const UNLIMITED: Self = Self {
         max_moving: usize::MAX,
         max_balancing: usize::MAX,
         max_incoming: usize::MAX,
@@ -112,7 +117,7 @@ impl PlannerLimits {
 
 /// The reason for a change of a group's placement target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum MoveReason {
+pub enum MoveReason {
     /// A replica is on a lost node.
     Replace,
     /// A replica is on a node that is being removed.
@@ -131,12 +136,12 @@ pub(crate) enum MoveReason {
 
 impl MoveReason {
     /// Returns `true` if the change moves replicas instead of only changing the preferred leader.
-    pub(crate) fn moves_replicas(self) -> bool {
+    pub fn moves_replicas(self) -> bool {
         self != Self::BalanceLeaders
     }
 
     /// Returns the value for the `reason` metric label.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Replace => "replace",
             Self::Evacuate => "evacuate",
@@ -151,8 +156,11 @@ impl MoveReason {
 
 /// A new placement target for one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PlacementStep {
-    pub(crate) group: GroupId,
-    pub(crate) target: Vec<NodeId>,
-    pub(crate) reason: MoveReason,
+pub struct PlacementStep {
+    /// The group's id.
+    pub group: GroupId,
+    /// The nodes that should host the group, with the preferred leader first.
+    pub target: Vec<NodeId>,
+    /// The reason for the change.
+    pub reason: MoveReason,
 }

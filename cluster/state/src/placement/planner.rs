@@ -10,7 +10,7 @@ use super::{
 const MAX_ROUNDS: usize = 64;
 
 /// Returns the next placement steps, with the most urgent first.
-pub(crate) fn plan(view: &ClusterView, limits: PlannerLimits) -> Vec<PlacementStep> {
+pub fn plan(view: &ClusterView, limits: PlannerLimits) -> Vec<PlacementStep> {
     let mut planner = PlannerState::new(view, limits);
     plan_repairs(&mut planner);
     plan_zone_spread(&mut planner);
@@ -21,7 +21,7 @@ pub(crate) fn plan(view: &ClusterView, limits: PlannerLimits) -> Vec<PlacementSt
 
 /// Returns the number of moves still needed after those in progress, assuming that the cluster does
 /// not change.
-pub(crate) fn count_remaining_moves(view: &ClusterView) -> usize {
+pub fn count_remaining_moves(view: &ClusterView) -> usize {
     let mut view = view.clone();
     settle_all(&mut view);
     run_to_completion(&mut view)

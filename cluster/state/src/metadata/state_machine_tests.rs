@@ -13,7 +13,8 @@ use crate::{
         group_ids::METADATA_GROUP,
         group_placement::{Placement, Replica},
         member::{Member, MemberState},
-        topology::{ClusterSettings, Topology},
+        settings::ClusterSettings,
+        topology::Topology,
     },
 };
 
@@ -112,18 +113,21 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn v1_topology_and_commands_decode() {
     let mut rows = MemoryRows::default();
-    let row = unhex(include_str!("../../fixtures/topology-v1.hex"));
+    let row = unhex(include_str!("../../../fixtures/topology-v1.hex"));
     rows.put(TOPOLOGY_KEY, row.into());
     let machine = MetadataStateMachine::load(&rows).unwrap();
     assert_eq!(machine.topology(), Some(&topology()));
     let commands = [
-        (include_str!("../../fixtures/meta-bootstrap-v1.hex"), C::Bootstrap(Box::new(topology()))),
         (
-            include_str!("../../fixtures/meta-admit-v1.hex"),
+            include_str!("../../../fixtures/meta-bootstrap-v1.hex"),
+            C::Bootstrap(Box::new(topology())),
+        ),
+        (
+            include_str!("../../../fixtures/meta-admit-v1.hex"),
             C::Admit { node: C3, incarnation: 2, storage_id: None, token_hash: None },
         ),
         (
-            include_str!("../../fixtures/meta-join-v1.hex"),
+            include_str!("../../../fixtures/meta-join-v1.hex"),
             C::Invite { node: D, address: "node-4:7400".into(), zone: "".into(), token_hash: None },
         ),
     ];
@@ -138,7 +142,7 @@ fn v2_encoding_matches_fixture() {
     assert_eq!(hex(&admit(C3, 2, None).encode()), expected);
     let harness = Harness::with_node_d();
     let row = harness.rows.get(TOPOLOGY_KEY).unwrap().unwrap();
-    assert_eq!(hex(&row), include_str!("../../fixtures/topology-v2.hex").trim());
+    assert_eq!(hex(&row), include_str!("../../../fixtures/topology-v2.hex").trim());
     assert_eq!(C::decode(&[]), None);
     assert_eq!(C::decode(&[9, 1, 2]), None);
 }
@@ -153,7 +157,7 @@ fn features_accumulate_and_are_encoded_only_once_enabled() {
     assert_eq!(harness.apply(C::ActivateFeatures { features: 0b01 }), O::Done);
     assert_eq!((harness.topology().features, harness.topology().version), (0b11, version));
     let row = harness.rows.get(TOPOLOGY_KEY).unwrap().unwrap();
-    let fixture = include_str!("../../fixtures/topology-v2.hex").trim();
+    let fixture = include_str!("../../../fixtures/topology-v2.hex").trim();
     // Enabling a feature grows the MessagePack array from five fields to six.
     assert!(hex(&row).starts_with("0296") && fixture.starts_with("0295"));
     assert_eq!(

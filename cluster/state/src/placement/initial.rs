@@ -13,7 +13,7 @@ use super::{
 /// `nodes` lists each node with its zone. Shards get fewer than `replicas` replicas if there are
 /// not enough nodes. Replicas, leaders and failover successors are spread as evenly as the zones
 /// allow.
-pub(crate) fn initial_placement(
+pub fn initial_placement(
     nodes: &[(NodeId, String)],
     shards: u16,
     replicas: u8,

@@ -1,0 +1,16 @@
+//! The metadata group (Raft group 0), which stores members, shard placement and cluster settings.
+
+mod command;
+pub mod features;
+pub mod group_ids;
+pub mod group_placement;
+pub mod member;
+pub mod settings;
+mod state_machine;
+#[cfg(test)]
+mod state_machine_tests;
+pub mod topology;
+mod v1;
+
+pub use command::{MetadataCommand, MetadataOutcome};
+pub use state_machine::MetadataStateMachine;

@@ -1,0 +1,175 @@
+//! The cluster topology: members, the shard map and settings.
+
+use heliograph_cluster_api::{Feature, Quota, Setting};
+use heliograph_storage::GroupId;
+use heliograph_transport::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    group_ids::{METADATA_GROUP, group_of, shard_of},
+    group_placement::{Placement, Replica},
+    member::Member,
+    settings::ClusterSettings,
+};
+use crate::{
+    machine::QuotaOverrides,
+    model::{MailboxKey, RoutingHasher, SLOT_COUNT, ShardId, Slot},
+};
+
+/// The complete state of the metadata group: members, placement and settings.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Topology {
+    /// Version number, incremented on every change.
+    pub version: u64,
+    /// All member and invited nodes.
+    pub members: Vec<Member>,
+    /// Placement of the metadata group. Members that are not voters are learners.
+    pub metadata: Placement,
+    /// Placement of each shard, indexed by shard id.
+    pub shards: Vec<Placement>,
+    /// Cluster-wide settings.
+    pub settings: ClusterSettings,
+    /// Bit set of the enabled features. It is omitted from the encoding while 0, so that the
+    /// previous release can read the topology.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub features: u64,
+}
+
+fn is_zero(features: &u64) -> bool {
+    *features == 0
+}
+
+impl Topology {
+    /// Returns `true` if any group has not reached its placement target.
+    pub fn is_moving(&self) -> bool {
+        !self.shards.iter().chain([&self.metadata]).all(Placement::is_settled)
+    }
+
+    /// Returns every Raft group with its placement, the metadata group first.
+    pub fn placements(&self) -> impl Iterator<Item = (GroupId, &Placement)> {
+        let shards = self.shards().map(group_of).zip(&self.shards);
+        std::iter::once((METADATA_GROUP, &self.metadata)).chain(shards)
+    }
+
+    /// Returns `true` if the feature is enabled in the cluster.
+    pub fn has_feature(&self, feature: Feature) -> bool {
+        self.features & feature.bit() != 0
+    }
+
+    /// Returns the shard that owns `slot`. Shards own contiguous slot ranges of nearly equal size.
+    pub fn shard_of(&self, slot: Slot) -> ShardId {
+        let shards = self.shards.len() as u32;
+        let shard = u32::from(slot.0) * shards / u32::from(SLOT_COUNT);
+        ShardId(u16::try_from(shard).expect("slot < SLOT_COUNT, so shard < shards ≤ 256"))
+    }
+
+    /// Returns the lowest slot that [`Self::shard_of`] maps to `shard`.
+    pub fn first_slot(&self, shard: ShardId) -> Slot {
+        let slot = (usize::from(shard.0) * usize::from(SLOT_COUNT)).div_ceil(self.shards.len());
+        Slot(u16::try_from(slot).expect("shard < shards, so slot < SLOT_COUNT"))
+    }
+
+    /// Returns the placement of `shard`, or `None` if the shard does not exist.
+    pub fn placement(&self, shard: ShardId) -> Option<&Placement> {
+        self.shards.get(usize::from(shard.0))
+    }
+
+    /// Returns the placement of the metadata group or of a shard's Raft group.
+    pub fn placement_of(&self, group: GroupId) -> Option<&Placement> {
+        match group {
+            METADATA_GROUP => Some(&self.metadata),
+            shard => self.shards.get(usize::from(shard_of(shard)?.0)),
+        }
+    }
+
+    /// Returns the voter nodes of `shard`, with the preferred leader first. The list is empty for
+    /// an unknown shard.
+    pub fn replicas(&self, shard: ShardId) -> Vec<NodeId> {
+        self.placement(shard).map(Placement::voter_nodes).unwrap_or_default()
+    }
+
+    /// Returns the preferred leader of `shard`: the first node in its target that may lead.
+    pub fn preferred_leader(&self, shard: ShardId) -> Option<NodeId> {
+        self.first_eligible_leader(self.placement(shard)?)
+    }
+
+    /// Returns the preferred leader of the metadata group.
+    pub fn preferred_metadata_leader(&self) -> Option<NodeId> {
+        self.first_eligible_leader(&self.metadata)
+    }
+
+    fn first_eligible_leader(&self, placement: &Placement) -> Option<NodeId> {
+        let mut nodes = placement.target.iter().map(|replica| replica.node);
+        nodes.find(|node| self.member(*node).is_some_and(Member::can_lead))
+    }
+
+    /// Returns the replica of `shard` that `node` should run, if any.
+    pub fn replica_of(&self, node: NodeId, shard: ShardId) -> Option<Replica> {
+        self.placement(shard)?.replica_of(node)
+    }
+
+    /// Returns the shards of which `node` should run a replica.
+    pub fn shards_of(&self, node: NodeId) -> impl Iterator<Item = ShardId> {
+        self.shards().filter(move |shard| self.replica_of(node, *shard).is_some())
+    }
+
+    /// Returns the ids of all shards.
+    pub fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
+        (0..u16::try_from(self.shards.len()).unwrap_or(u16::MAX)).map(ShardId)
+    }
+
+    /// Returns the member with the given id, if there is one.
+    pub fn member(&self, node: NodeId) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == node)
+    }
+
+    /// Returns the hasher that maps device ids to mailbox keys.
+    pub fn key_hasher(&self) -> RoutingHasher {
+        RoutingHasher::new(self.settings.routing_key)
+    }
+
+    /// Returns whether the feature that a setting requires is enabled.
+    pub fn supports(&self, setting: &Setting) -> bool {
+        match setting {
+            Setting::PongRetentionMs(_) => self.has_feature(Feature::RetainedMessages),
+            _ => is_baseline_setting(setting) || self.has_feature(Feature::RuntimeSettings),
+        }
+    }
+
+    /// Returns the settings for the cluster status.
+    ///
+    /// `pong-retention` is left out until it is in force, because the command line of release 0.2
+    /// rejects a status with a setting that it does not know.
+    pub fn visible_settings(&self) -> Vec<Setting> {
+        let mut all = self.settings.all();
+        all.retain(|item| !matches!(item, Setting::PongRetentionMs(_)) || self.supports(item));
+        all
+    }
+
+    /// Returns the quota overrides for the mailboxes in `shard`.
+    pub fn quota_overrides(&self, shard: ShardId) -> QuotaOverrides {
+        let shard_quotas = self.settings.shard_quotas();
+        let quotas = self.settings.runtime.quotas.iter();
+        let in_shard = quotas.filter(|(mailbox, quota)| {
+            (quota.mailbox_messages.is_some() || quota.mailbox_bytes.is_some())
+                && self.shard_of(mailbox.slot()) == shard
+        });
+        let to_override = |(mailbox, quota): (&MailboxKey, &Quota)| {
+            let messages = quota.mailbox_messages.unwrap_or(shard_quotas.max_mailbox_messages);
+            (*mailbox, (messages, quota.mailbox_bytes.unwrap_or(shard_quotas.max_mailbox_bytes)))
+        };
+        QuotaOverrides(in_shard.map(to_override).collect())
+    }
+}
+
+/// Returns `true` if the setting is available without `Feature::RuntimeSettings`.
+fn is_baseline_setting(setting: &Setting) -> bool {
+    matches!(
+        setting,
+        Setting::MessageBytes(_)
+            | Setting::TtlDefaultMs(_)
+            | Setting::TtlMaxMs(_)
+            | Setting::RequestsPerSecond(_)
+            | Setting::RequestsBurst(_)
+    )
+}
