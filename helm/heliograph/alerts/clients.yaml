@@ -1,9 +1,9 @@
-# What somebody has to know of how clients are served: rules for Prometheus. What to do is in docs/runbooks.md.
+# Prometheus alerts for client traffic. Each alert has a runbook in docs/runbooks.md.
 groups:
   - name: heliograph-clients
     rules:
-      # Probes of a node that is not ready are no failures, and operators see their own. A handful of failures is nobody's
-      # share.
+      # Health probes and admin requests are excluded. The minimum rate keeps a few errors on an
+      # idle cluster from firing the alert.
       - alert: HeliographHighRequestErrorRate
         expr: >-
           sum by (namespace, job) (rate(heliograph_server_requests_total{status=~"5..",route!~"readyz|livez|admin_.*"}[5m]))
@@ -13,26 +13,27 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: More than one request in twenty fails for our fault
+          summary: More than 5% of requests fail with a server error
           runbook: docs/runbooks.md#heliographhighrequesterrorrate
-          action: "`heliograph cluster status` says what is wrong. Other alerts that fire now are the likely cause."
-      # Also counts single addresses that want more than their part, which is as it should be: those seldom go on for long.
+          action: Run `heliograph cluster status`. Any other firing alert is the likely cause.
+      # The counter includes normal rejections by the per-address limit, but those rarely last 15
+      # minutes.
       - alert: HeliographConnectionsRejected
         expr: rate(heliograph_server_connections_rejected_total[5m]) > 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: A node turns clients away, since it is full or one address wants too much
+          summary: A node rejects connections because its total or per-address limit is reached
           runbook: docs/runbooks.md#heliographconnectionsrejected
           action: >-
-            Compare its connections with `client.connections-max`. If they are far below it, look for a proxy that does not
-            say who comes by it.
+            Compare the node's connection count with `client.connections-max`. If the count is far
+            lower, look for a proxy that does not forward client addresses.
       - alert: HeliographClientMemoryFull
         expr: rate(heliograph_server_client_memory_rejections_total[5m]) > 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Clients hold as much memory as they may, and those that hold most are refused
+          summary: A node's client memory limit is reached, and the heaviest clients are rejected
           runbook: docs/runbooks.md#heliographclientmemoryfull
           action: Give the nodes more memory, or add a node.
       - alert: HeliographAcceptErrors
@@ -40,26 +41,27 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: A node cannot take new connections
+          summary: A node fails to accept new connections
           runbook: docs/runbooks.md#heliographaccepterrors
-          action: It mostly wants for open files. Raise `LimitNOFILE`, and restart it.
+          action: >-
+            The usual cause is too few file descriptors. Raise `LimitNOFILE` and restart the node.
       - alert: HeliographPanics
         expr: >-
           increase(heliograph_server_panics_total[1h]) + increase(heliograph_cluster_session_panics_total[1h])
           + increase(heliograph_transport_handler_panics_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: A node met a defect of its own; the connection that did ended, all others go on
+          summary: A task on a node panicked and its connection was closed
           runbook: docs/runbooks.md#heliographpanics
-          action: Report it with the lines around `panicked` in its log.
+          action: Report the bug, and include the log lines around `panicked`.
       - alert: HeliographTakeoverRequestsPending
         expr: max by (namespace, job) (heliograph_mosa_takeover_requests) > 0
         for: 10m
         labels: {severity: info}
         annotations:
-          summary: Somebody with a new phone waits to be let in under their old id
+          summary: A new phone needs an operator's approval to take over its old device id
           runbook: docs/runbooks.md#heliographtakeoverrequestspending
-          action: "`heliograph devices waiting` lists them. Let in whom you know."
+          action: Run `heliograph devices waiting`, and approve the requests that you can verify.
       # The second ACME attempt comes after 2 minutes and may succeed.
       - alert: HeliographCertificateMissing
         expr: heliograph_cluster_alarms{kind="certificate-missing"} > 0

@@ -1,10 +1,13 @@
-# What somebody has to know of the nodes and what they say to each other: rules for Prometheus. What to do is in
-# docs/runbooks.md. `critical` is worth waking somebody for, `warning` waits for the morning, `info` for a quiet hour.
-# Several clusters may be in one Prometheus: each is a `job` whose name has `heliograph` in it, as the chart's has.
+# Prometheus alerts for nodes and replication. Each alert has a runbook in docs/runbooks.md.
+#
+# Severities: `critical` should page an operator, `warning` can wait until the morning, and `info`
+# is not urgent. One Prometheus may monitor several clusters. Each cluster must be a `job` whose
+# name contains `heliograph`, as it is with this chart.
 groups:
   - name: heliograph-cluster
     rules:
-      # Of a node that is cut off the others know better. Where all are away nobody is left to tell.
+      # `min` ignores a single partitioned node. The second term covers the case that all nodes are
+      # down.
       - alert: HeliographShardsWithoutLeader
         expr: >-
           min by (namespace, job) (heliograph_cluster_shards_without_leader) > 0
@@ -12,9 +15,11 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: Some mailboxes have no leader, so nothing is accepted for them or delivered from them
+          summary: Some shards have no leader, so their mailboxes cannot accept or deliver messages
           runbook: docs/runbooks.md#heliographshardswithoutleader
-          action: Bring the nodes back that are away, with their disks. `heliograph cluster status` names what is missing.
+          action: >-
+            Run `heliograph cluster status`, and restart the missing nodes with their original
+            disks.
       # A node that is cut off raises the alarm while the others still have a quorum. The alert
       # therefore requires the alarm on every node that Prometheus reaches.
       - alert: HeliographQuorumLost
@@ -25,7 +30,7 @@ groups:
           summary: A Raft group has lost the majority of its voters and accepts nothing
           runbook: docs/runbooks.md#heliographquorumlost
           action: Run `heliograph cluster status` and bring back the nodes that it names.
-      # A pod without a place has no address that could fail to answer: of such nodes the others tell.
+      # An unscheduled pod has no scrape target, so the second term uses the other nodes' report.
       - alert: HeliographNodeDown
         expr: >-
           up{job=~".*heliograph.*"} == 0
@@ -33,35 +38,40 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: A node has been away for ten minutes; the others do its work
+          summary: A node has been down for 10 minutes
           runbook: docs/runbooks.md#heliographnodedown
-          action: Start it again with its disk. Until then the cluster bears one failure less.
+          action: >-
+            Restart the node with its original disk. Until then, the cluster tolerates one failure
+            fewer.
       - alert: HeliographNodeNotReady
         expr: heliograph_cluster_ready == 0
         for: 20m
         labels: {severity: warning}
         annotations:
-          summary: A node runs, but has not been ready for clients for twenty minutes
+          summary: A node is running but has not been ready for 20 minutes
           runbook: docs/runbooks.md#heliographnodenotready
-          action: Ask its `/readyz` why. A node that was drained says so, and waits for `heliograph cluster undrain`.
+          action: >-
+            Read the reason from the node's `/readyz`. If the node is drained, run `heliograph
+            cluster undrain`.
       # The delay leaves time to run the commands that belong to a change of the configuration.
       - alert: HeliographConfigDrift
         expr: heliograph_cluster_alarms{kind="config-drift"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: A value in a node's configuration is not in force in the cluster
+          summary: A value in a node's configuration is not in effect in the cluster
           runbook: docs/runbooks.md#heliographconfigdrift
           action: Run `heliograph doctor` on the node. It lists each value with its fix.
-      # Each start may last too short for any of the alerts above.
+      # A node in a crash loop may never run long enough for the alerts above to fire.
       - alert: HeliographNodeRestartLoop
         expr: changes(heliograph_node_start_time_seconds[1h]) > 5
         labels: {severity: warning}
         annotations:
-          summary: A node starts again and again
+          summary: A node has restarted more than 5 times in 1 hour
           runbook: docs/runbooks.md#heliographnoderestartloop
-          action: The last lines of its log before each end say why.
-      # Every node is connected to every other one. Those that do not answer Prometheus are left out: they are down.
+          action: Read the last log lines before each exit.
+      # Every node should be connected to every other node. Nodes that Prometheus cannot scrape are
+      # not counted, because HeliographNodeDown covers them.
       - alert: HeliographPeersDisconnected
         expr: >-
           heliograph_transport_connected_peers
@@ -69,37 +79,41 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Nodes that run do not reach each other
+          summary: Some running nodes are not connected to each other
           runbook: docs/runbooks.md#heliographpeersdisconnected
           action: >-
-            Look at UDP and TCP port 7400 between them, and at their certificates. Their logs say whom they miss, and why.
-      # A node that dies costs an election or two a shard, within a second; a rolling restart some for each node.
+            Check UDP and TCP port 7400 between the nodes, and check their certificates. The logs
+            name the unreachable peer and the error.
+      # A crash or restart causes 1 or 2 elections per shard within a second, so only a sustained
+      # rate fires the alert.
       - alert: HeliographFrequentElections
         expr: sum by (namespace, job) (increase(heliograph_cluster_elections_total[5m])) > 10
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: Shards have changed their leaders for half an hour
+          summary: Shard leaders have been changing frequently for 30 minutes
           runbook: docs/runbooks.md#heliographfrequentelections
-          action: A node or a link comes and goes, or a machine has too much to do. `heliograph cluster status` shows which.
+          action: >-
+            Run `heliograph cluster status` to find an unstable node, an unstable link or an
+            overloaded machine.
       - alert: HeliographRebalanceStalled
         expr: max by (namespace, job) (heliograph_cluster_groups_moving) > 0
         for: 6h
         labels: {severity: warning}
         annotations:
-          summary: Replicas have been moving for six hours without a pause
+          summary: Replicas have been moving continuously for 6 hours
           runbook: docs/runbooks.md#heliographrebalancestalled
           action: >-
-            `heliograph cluster status` shows what moves, and how far it is. If that does not change, look at the node that
-            it moves to.
+            Run `heliograph cluster status` to see the progress. If there is none, check the
+            destination node.
       - alert: HeliographMetadataLag
         expr: heliograph_cluster_metadata_lag_changes > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: A node does not hear of changes to the cluster
+          summary: A node is not applying changes to the cluster metadata
           runbook: docs/runbooks.md#heliographmetadatalag
-          action: Restart that node, once all others are ready.
+          action: Wait until all other nodes are ready, then restart this node.
       # Critical, because the cluster follows a wrong clock after 24 hours and then deletes data.
       - alert: HeliographClockJump
         expr: max by (namespace, job) (heliograph_cluster_alarms{kind="clock-jump"}) > 0
@@ -109,39 +123,40 @@ groups:
           summary: The wall clock differs from the cluster's date by more than 1 hour
           runbook: docs/runbooks.md#heliographclockjump
           action: Check the nodes' clocks. Correct them within 24 hours, or run `heliograph cluster clock confirm` or `heliograph cluster clock reset`.
-      # Short disks have an alert of their own.
+      # Low disk space has its own alert.
       - alert: HeliographDeadLetters
         expr: sum by (namespace, job, reason) (heliograph_cluster_pending_issues{reason!="disk-space"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Something was set aside and waits for a person
+          summary: Messages between entities keep failing and were dead-lettered
           runbook: docs/runbooks.md#heliographdeadletters
-          action: "`heliograph cluster stuck` lists it, with what to do."
-      # Of series alone: whoever takes one by hand promises no other.
+          action: Run `heliograph cluster stuck` to list them, then retry or drop them.
+      # Only backups with `--into` set this metric, because a one-off backup implies no schedule.
       - alert: HeliographBackupMissing
         expr: max by (namespace, job) (heliograph_admin_last_backup_time_seconds) > 0 < time() - 2 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: The last backup is more than two days old
+          summary: The last backup is more than 2 days old
           runbook: docs/runbooks.md#heliographbackupmissing
-          action: Take one, and see what became of those before.
-      # Authorities such as Let's Encrypt issue client ports' certificates for so short a time that 30 days are nothing
-      # unusual. Those of `init-tls` end together with the node's own.
+          action: Create a backup now, and find out why the scheduled backups failed.
+      # Client certificates are excluded, because ACME certificates are short-lived and often have
+      # less than 30 days left. Client certificates from `init-tls` expire together with the node
+      # certificate.
       - alert: HeliographCertificateExpiring
         expr: heliograph_node_certificate_expiry_time_seconds{certificate!="client"} - time() < 30 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: A node's certificate, or its authority, ends within 30 days
+          summary: A node certificate or the cluster CA expires within 30 days
           runbook: docs/runbooks.md#heliographcertificateexpiring
-          action: Renew it with `heliograph init-tls`. Nobody is disconnected.
+          action: Renew it with `heliograph init-tls`. Renewal does not close any connection.
       - alert: HeliographCertificateExpiryImminent
         expr: heliograph_node_certificate_expiry_time_seconds - time() < 7 * 86400
         for: 1h
         labels: {severity: critical}
         annotations:
-          summary: A certificate ends within a week, and nobody new can connect then
+          summary: A certificate expires within 7 days, after which new connections will fail
           runbook: docs/runbooks.md#heliographcertificateexpiryimminent
-          action: Renew it today. If the cluster gets it by itself, its log says what its authority did not find.
+          action: Renew it today. If it is an ACME certificate, the log shows why renewal fails.

@@ -1,17 +1,18 @@
-# What somebody has to know of the nodes' disks: rules for Prometheus. What to do is in docs/runbooks.md.
+# Prometheus alerts for disks. Each alert has a runbook in docs/runbooks.md.
 groups:
   - name: heliograph-disks
     rules:
-      # The process begins anew by itself once the disk works, and may fail again: what was is kept for a while.
+      # The node restarts itself when the disk works again and may fail repeatedly, so the alert
+      # looks back 15 minutes.
       - alert: HeliographDiskFailed
         expr: max_over_time(heliograph_cluster_fail_safe[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: A node's disk failed; other nodes do its work
+          summary: A node's disk failed, and other nodes took over its work
           runbook: docs/runbooks.md#heliographdiskfailed
           action: >-
-            Look at the disk: `dmesg`, free space, whether it can be written to. The node comes back by itself once it is
-            well.
+            Check `dmesg`, the free space and whether the volume is writable. The node recovers
+            automatically once the disk works.
       # A disk that stalls repeatedly may be working at each scrape, so the alert looks back.
       - alert: HeliographDiskStalled
         expr: max_over_time(heliograph_cluster_alarms{kind="disk-stalled"}[15m]) > 0
@@ -20,17 +21,19 @@ groups:
           summary: A node's disk stopped completing syncs, and other nodes took over its work
           runbook: docs/runbooks.md#heliographdiskstalled
           action: Check the volume and the kernel log. Do not stop any other node meanwhile.
-      # All nodes hold about as much, so where one is short the others soon are, and then nothing is accepted.
+      # All nodes store about the same amount. If one is low on space, the others soon will be, and
+      # the cluster then rejects all messages.
       - alert: HeliographDiskSpaceLow
         expr: heliograph_cluster_pending_issues{reason="disk-space"} > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: A node is short of disk space, takes no new messages and leads nothing
+          summary: A node is low on disk space, so it rejects new messages and leads no shards
           runbook: docs/runbooks.md#heliographdiskspacelow
-          action: Enlarge its volume, or free some space. It goes on by itself.
-      # Below 1.5 GiB, three times `storage.disk-free-min`, nothing large is taken any more. A day tells the trend without
-      # the tides of day and night, an hour tells of a disk that fills up now.
+          action: Enlarge the volume or free some space. The node recovers automatically.
+      # Below 1.5 GiB (3 times `storage.disk-free-min`), a node rejects large messages. The 1-day
+      # window averages out the daily cycle, and the 1-hour window detects a disk that is filling
+      # quickly.
       - alert: HeliographDiskFillingUp
         expr: >-
           (predict_linear(heliograph_cluster_disk_free_bytes[1d], 3 * 86400) < 1.5 * 2^30
@@ -39,10 +42,13 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: A node's disk will be short of space, within hours or three days
+          summary: A node is predicted to run low on disk space within 3 days
           runbook: docs/runbooks.md#heliographdiskfillingup
-          action: Enlarge the volumes of all nodes, or find out who stores so much with `heliograph devices list`.
-      # What a start finds was counted before Prometheus looked: there is nothing yet that it could have increased from.
+          action: >-
+            Enlarge the volumes of all nodes, or find the largest mailboxes with `heliograph devices
+            list`.
+      # Corruption found at startup is counted before the first scrape, so `increase` misses it. The
+      # last term covers that case.
       - alert: HeliographDiskCorruption
         expr: >-
           increase(heliograph_cluster_corrupt_replicas_total[1d]) + increase(heliograph_cluster_scrub_corruptions_total[1d])
@@ -50,9 +56,9 @@ groups:
           or (heliograph_cluster_corrupt_replicas_total > 0 unless heliograph_cluster_corrupt_replicas_total offset 1d)
         labels: {severity: warning}
         annotations:
-          summary: A disk gave back other bytes than were written to it; they are mended from other nodes
+          summary: A node found corrupt data on its disk and repairs it from other replicas
           runbook: docs/runbooks.md#heliographdiskcorruption
-          action: Replace the disk soon. What was damaged once is soon damaged again.
+          action: Replace the disk soon, because corruption tends to recur.
       # Re-seeding can finish between two scrapes, so the counter keeps the alert active for an hour.
       - alert: HeliographDiskRollback
         expr: >-
@@ -72,16 +78,20 @@ groups:
           summary: A replica diverged from the majority, and accepted messages may be missing
           runbook: docs/runbooks.md#heliographreplicadiverged
           action: Keep that node's disk, and run `heliograph cluster salvage` for the node.
-      # Fast disks sync within a millisecond, slow ones within 30. Every message waits for it.
+      # A sync takes about 1 ms on a fast disk and 30 ms on a slow one. Every message waits for a
+      # sync.
       - alert: HeliographDiskSlow
         expr: histogram_quantile(0.9, rate(heliograph_storage_log_sync_seconds_bucket[10m])) > 0.25
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: A node's disk takes more than a quarter of a second for a write
+          summary: More than 10% of a node's log syncs take longer than 250 ms
           runbook: docs/runbooks.md#heliographdiskslow
-          action: Find out who else uses it. `heliograph cluster drain` has others lead meanwhile.
-      # A new replica lacks many and fetches them, which may take hours: then they become fewer.
+          action: >-
+            Find out what else uses the disk. Meanwhile, `heliograph cluster drain` moves leadership
+            to other nodes.
+      # A new replica can take hours to fetch its blobs, so the alert fires only if the number is
+      # not falling.
       - alert: HeliographBlobsMissing
         expr: >-
           (min_over_time(heliograph_cluster_missing_blobs[1h]) > 0 and delta(heliograph_cluster_missing_blobs[1h]) >= 0)
@@ -90,9 +100,11 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: A node lacks contents of large messages or files, and does not get them from others
+          summary: A node is missing files or large messages and cannot fetch them from other replicas
           runbook: docs/runbooks.md#heliographblobsmissing
-          action: Bring nodes back that are away, with their disks. `heliograph cluster status` names them.
+          action: >-
+            Run `heliograph cluster status`, and restart the missing nodes with their original
+            disks.
       # A recipient can acknowledge a lost message before the alarm is scraped, so reads count too.
       - alert: HeliographBlobsLost
         expr: >-
@@ -105,12 +117,12 @@ groups:
           action: >-
             Copy the files back from a backup, or run
             `heliograph cluster accept-blob-loss --yes-lose-data`.
-      # Twice `storage.key-epoch`, as each node tells it.
+      # The threshold is twice the `storage.key-epoch` that each node reports.
       - alert: HeliographKeyRotationOverdue
         expr: heliograph_storage_oldest_key_age_seconds > 2 * heliograph_node_key_rotation_interval_seconds
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: A node still has keys to what it should have forgotten
+          summary: An old storage key has not been destroyed, so deleted data can still be recovered from a disk
           runbook: docs/runbooks.md#heliographkeyrotationoverdue
-          action: Its log says which group or disk holds that up.
+          action: Read the node's log to find the group or disk that blocks key rotation.

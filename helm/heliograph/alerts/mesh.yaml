@@ -1,4 +1,4 @@
-# What somebody has to know of the mesh gateway: rules for Prometheus. What to do is in docs/runbooks.md.
+# Prometheus alerts for the Meshtastic gateway. Each alert has a runbook in docs/runbooks.md.
 groups:
   - name: heliograph-mesh
     rules:
@@ -7,37 +7,41 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: No radio is connected, so nothing reaches the mesh
+          summary: No gateway radio is connected, so no message can reach the mesh
           runbook: docs/runbooks.md#heliographmeshnogateway
-          action: Look at the radios' power and network. `heliograph mesh gateway list` says when each signed in last.
+          action: >-
+            Check the radios' power and network. `heliograph mesh gateway list` shows when each one
+            last connected.
       - alert: HeliographMeshQueueDelayed
         expr: max(heliograph_mesh_oldest_queued_message_age_seconds) > 3600
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: A message has waited for its gateway for more than an hour
+          summary: A message has been queued at a gateway for more than 1 hour
           runbook: docs/runbooks.md#heliographmeshqueuedelayed
           action: >-
-            `heliograph mesh gateway list` says where: that gateway is away, paused, or has too much to do. After a day
-            messages fail, and their senders get them back.
+            Run `heliograph mesh gateway list` to find the gateway that is offline, paused or
+            overloaded. After 1 day, queued messages fail and are refunded.
       - alert: HeliographMeshAirtimeExhausted
         expr: sum(rate(heliograph_mesh_airtime_seconds_sum[1h])) / sum(heliograph_mesh_gateways) > 0.08
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: Gateways use most of the air that they may have, a tenth in Europe
+          summary: Gateways transmit more than 8% of the time, close to the European limit of 10%
           runbook: docs/runbooks.md#heliographmeshairtimeexhausted
-          action: Radios drop what is above it, and say nothing. Add a gateway, or give plans fewer messages (`mesh.plans`).
+          action: >-
+            Radios silently drop packets above the limit. Add a gateway, or lower the message quotas
+            in `mesh.plans`.
       - alert: HeliographMeshIrregularOrders
         expr: max(heliograph_mesh_irregular_orders) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Somebody paid too little, or too late
+          summary: An order was underpaid or paid late
           runbook: docs/runbooks.md#heliographmeshirregularorders
           action: >-
-            `heliograph mesh orders` lists them. Settle it with who paid, and mark the invoice in BTCPay: as settled, and they
-            have the plan; or as invalid, once they have their money back.
+            Run `heliograph mesh orders` and contact the customer. In BTCPay, mark the invoice as
+            settled to grant the plan, or as invalid after a refund.
       - alert: HeliographMeshWebhooksFailing
         expr: >-
           sum(rate(heliograph_mesh_webhook_deliveries_total{outcome!="accepted"}[30m]))
@@ -45,6 +49,8 @@ groups:
         for: 30m
         labels: {severity: info}
         annotations:
-          summary: Most programs of customers do not take what webhooks tell them
+          summary: More than 50% of webhook deliveries fail
           runbook: docs/runbooks.md#heliographmeshwebhooksfailing
-          action: If it is all of them, look whether the nodes get out to the Internet. What fails is tried for three days.
+          action: >-
+            If all webhooks fail, check that the nodes can reach the internet. Deliveries are
+            retried for 3 days.

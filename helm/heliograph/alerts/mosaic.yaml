@@ -1,4 +1,4 @@
-# What somebody has to know of the Mosaic server: rules for Prometheus. What to do is in docs/runbooks.md.
+# Prometheus alerts for the Mosaic server. Each alert has a runbook in docs/runbooks.md.
 groups:
   - name: heliograph-mosaic
     rules:
@@ -9,9 +9,9 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: More than one record in twenty is not taken, for our fault
+          summary: More than 5% of Mosaic submissions fail with a server error
           runbook: docs/runbooks.md#heliographmosaicsubmissionsfailing
-          action: "`heliograph cluster status` says what is wrong. Clients submit their records again."
+          action: Run `heliograph cluster status`. Clients retry failed submissions.
       - alert: HeliographMosaicStorageFull
         expr: heliograph_cluster_alarms{kind="mosaic-storage-full"} > 0
         for: 5m

@@ -1,11 +1,12 @@
-# `promtool test rules`: when alerts fire, and when not. Each line looks at all of them: what it does not name is silent.
+# Test cases for `promtool test rules`. Each check lists all firing alerts, so an alert that is not
+# listed must not fire.
 rule_files:
   - ../../../helm/heliograph/alerts/*.yaml
-# Each look costs time, and many of these tests take a day.
+# Many cases simulate a whole day, so a long evaluation interval keeps them fast.
 evaluation_interval: 5m
 tests:
-  # A day of a sound cluster. Its first node is restarted after 13 hours, its last one has a new replica and fetches what
-  # belongs to it. The client port's certificate comes from an authority that issues it for a month.
+  # One day of a healthy cluster. The first node restarts after 13 hours, and the last node fetches
+  # the blobs of a new replica. The client certificate is valid for one month.
   - interval: 1m
     input_series:
       - {series: 'up{job="heliograph",instance="1"}', values: '1x780 0x2 1x700'}
@@ -27,7 +28,7 @@ tests:
       - {series: 'heliograph_cluster_corrupt_replicas_total{job="heliograph",instance="1"}', values: '0x1500'}
       - {series: 'heliograph_cluster_scrub_corruptions_total{job="heliograph",instance="1"}', values: '0x1500'}
       - {series: 'heliograph_storage_state_corruptions_total{job="heliograph",instance="1"}', values: '0x1500'}
-      # 40 GiB, of which nights give back what days take.
+      # 40 GiB free. Usage rises during the day and falls again at night.
       - {series: 'heliograph_cluster_disk_free_bytes{job="heliograph",instance="1"}', values: '4e10-1e7x700 3.3e10+1e7x700'}
       - {series: 'heliograph_storage_oldest_key_age_seconds{job="heliograph",instance="1"}', values: '0+60x1445 300+60x50'}
       - {series: 'heliograph_storage_log_sync_seconds_bucket{job="heliograph",instance="1",le="0.1"}', values: '0+99x1500'}
@@ -57,7 +58,8 @@ tests:
       - {expr: *firing, eval_time: 1440m, exp_samples: []}
       - {expr: *firing, eval_time: 1490m, exp_samples: []}
 
-  # Two of three nodes die, and the third one leads nothing without them. One that is cut off alone is no such case.
+  # Two of three nodes crash, so the third has no leaders. A single partitioned node does not fire
+  # the alert.
   - interval: 1m
     input_series:
       - {series: 'heliograph_cluster_shards_without_leader{job="heliograph",instance="1"}', values: '0x100 stale'}
@@ -66,7 +68,7 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 65m, exp_samples: []}
       - {expr: *firing, eval_time: 110m, exp_samples: [{labels: '{alertname="HeliographShardsWithoutLeader"}', value: 1}]}
-  # All die, and nobody is left to tell.
+  # All nodes crash, so none reports any metrics.
   - interval: 1m
     input_series:
       - {series: 'up{job="heliograph",instance="1"}', values: '1x100 0x30'}
@@ -94,7 +96,7 @@ tests:
       - {expr: *firing, eval_time: 25m, exp_samples: [{labels: '{alertname="HeliographDiskStalled"}', value: 1}]}
       - {expr: *firing, eval_time: 45m, exp_samples: []}
 
-  # The node that decides about it changes meanwhile.
+  # The controller moves to another node during the test.
   - interval: 5m
     input_series:
       - {series: 'heliograph_cluster_groups_moving{instance="1"}', values: '0x2 4x40 0x60'}
@@ -103,7 +105,8 @@ tests:
       - {expr: *firing, eval_time: 365m, exp_samples: []}
       - {expr: *firing, eval_time: 390m, exp_samples: [{labels: '{alertname="HeliographRebalanceStalled"}', value: 1}]}
 
-  # One node has not heard yet of the one taken at 0 o'clock; there is none after it. And where there never was one:
+  # The last backup is at time 0, and one node does not know of it yet. A second cluster has never
+  # had a backup.
   - interval: 5m
     input_series:
       - {series: 'heliograph_admin_last_backup_time_seconds{instance="1"}', values: '1x700'}
@@ -113,7 +116,8 @@ tests:
       - {expr: *firing, eval_time: 48h, exp_samples: []}
       - {expr: *firing, eval_time: 51h, exp_samples: [{labels: '{alertname="HeliographBackupMissing"}', value: 1}]}
 
-  # The node's own ends in 30 days and half an hour, the client port's in a week and three hours.
+  # The node certificate expires in 30 days and 30 minutes. The client certificate expires in 7 days
+  # and 3 hours.
   - interval: 5m
     input_series:
       - {series: 'heliograph_node_certificate_expiry_time_seconds{certificate="peer"}', values: '2593800x60'}
@@ -127,7 +131,7 @@ tests:
           - {labels: '{alertname="HeliographCertificateExpiring"}', value: 1}
           - {labels: '{alertname="HeliographCertificateExpiryImminent"}', value: 1}
 
-  # 30 GB, of which the first node loses 8 GB a day; the second one loses 3 GB within an hour, and rests.
+  # 30 GB free. The first node uses 8 GB per day. The second uses 3 GB in one hour and then no more.
   - interval: 5m
     input_series:
       - {series: 'heliograph_cluster_disk_free_bytes{instance="1"}', values: '3e10-2.8e7x320'}
@@ -135,7 +139,7 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 24h, exp_samples: []}
       - {expr: *firing, eval_time: 25h, exp_samples: [{labels: '{alertname="HeliographDiskFillingUp"}', value: 1}]}
-  # 12 GB an hour.
+  # Usage grows by 12 GB per hour.
   - interval: 1m
     input_series:
       - {series: 'heliograph_cluster_disk_free_bytes', values: '3e10x60 3e10-2e8x100'}
@@ -143,7 +147,8 @@ tests:
       - {expr: *firing, eval_time: 60m, exp_samples: []}
       - {expr: *firing, eval_time: 130m, exp_samples: [{labels: '{alertname="HeliographDiskFillingUp"}', value: 1}]}
 
-  # Damage that the scrub has found; and on another node what its start found, before anybody looked. Each tells for a day.
+  # The scrub finds corruption on one node. Another node finds corruption at startup, before the
+  # first scrape. Each alert fires for one day.
   - interval: 5m
     input_series:
       - {series: 'heliograph_cluster_scrub_corruptions_total{instance="1"}', values: '0x40 1x330'}
@@ -156,7 +161,7 @@ tests:
       - {expr: *firing, eval_time: 400m, exp_samples: [{labels: '{alertname="HeliographDiskCorruption"}', value: 2}]}
       - {expr: *firing, eval_time: 1800m, exp_samples: []}
 
-  # Two days are over after an hour.
+  # The key's age reaches two days one hour into the test.
   - interval: 5m
     input_series:
       - {series: 'heliograph_storage_oldest_key_age_seconds', values: '169200+300x60'}
@@ -165,7 +170,8 @@ tests:
       - {expr: *firing, eval_time: 90m, exp_samples: []}
       - {expr: *firing, eval_time: 150m, exp_samples: [{labels: '{alertname="HeliographKeyRotationOverdue"}', value: 1}]}
 
-  # One node of a cluster does not answer; of another one's the others tell. It is one alert a node, not two.
+  # In one cluster, Prometheus cannot scrape a node. In another, only the peers report the lost
+  # node. Each node fires one alert.
   - interval: 1m
     input_series:
       - {series: 'up{job="heliograph",instance="1"}', values: '1x20 0x40'}
@@ -194,8 +200,8 @@ tests:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="HeliographNodeRestartLoop"}', value: 1}]}
       - {expr: *firing, eval_time: 150m, exp_samples: []}
 
-  # Two nodes lose each other, and the third one sees both. When one is down nobody has lost anybody who is there; and who
-  # is alone has nobody to lose.
+  # Two nodes are disconnected from each other but not from the third. The alert must not fire for a
+  # node that is down, or for a single-node cluster.
   - interval: 1m
     input_series:
       - {series: 'heliograph_node_build_info{job="heliograph-dev",instance="1"}', values: '1x100'}
@@ -211,7 +217,7 @@ tests:
       - {expr: *firing, eval_time: 70m, exp_samples: []}
       - {expr: *firing, eval_time: 90m, exp_samples: [{labels: '{alertname="HeliographPeersDisconnected"}', value: 2}]}
 
-  # A node dies, and 256 shards look for leaders. Then a link fails again and again.
+  # A node crashes, and 256 shards elect leaders. Later, a link fails repeatedly.
   - interval: 1m
     input_series:
       - {series: 'heliograph_cluster_elections_total', values: '0x10 300x60 300+4x60'}
@@ -241,7 +247,7 @@ tests:
           - {labels: '{alertname="HeliographDiskSpaceLow"}', value: 1}
           - {labels: '{alertname="HeliographDeadLetters"}', value: 1}
 
-  # It failed for a minute, and began anew.
+  # The disk fails for one minute, and the node restarts.
   - interval: 1m
     input_series:
       - {series: 'heliograph_cluster_fail_safe', values: '0x10 1 0x60'}
@@ -297,7 +303,7 @@ tests:
       - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="HeliographBlobsLost"}', value: 1}]}
       - {expr: *firing, eval_time: 30m, exp_samples: []}
       - {expr: *firing, eval_time: 50m, exp_samples: [{labels: '{alertname="HeliographBlobsLost"}', value: 1}]}
-  # One failure in two minutes is a fifth of what few clients ask for, and wakes nobody.
+  # One error every two minutes is 20% of a low request rate, but must not fire the alert.
   - interval: 1m
     input_series:
       - {series: 'heliograph_server_requests_total{route="send",status="202"}', values: '0+2x60 120+100x60'}
@@ -332,7 +338,7 @@ tests:
       - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="HeliographPanics"}', value: 1}]}
       - {expr: *firing, eval_time: 100m, exp_samples: []}
 
-  # Each node counts the same phones.
+  # Every node reports the same takeover requests.
   - interval: 1m
     input_series:
       - {series: 'heliograph_mosa_takeover_requests{instance="1"}', values: '0x10 2x50'}
@@ -358,7 +364,7 @@ tests:
       - {expr: *firing, eval_time: 20m, exp_samples: [{labels: '{alertname="HeliographMosaicStorageFull"}', value: 1}]}
       - {expr: *firing, eval_time: 50m, exp_samples: []}
 
-  # A radio that was there is gone; a cluster that never had one is left alone.
+  # A gateway disconnects. A cluster that never had a gateway does not fire the alert.
   - interval: 1m
     input_series:
       - {series: 'heliograph_mesh_gateways{instance="1"}', values: '1x30 0x60'}
@@ -406,7 +412,7 @@ tests:
       - {expr: *firing, eval_time: 15m, exp_samples: []}
       - {expr: *firing, eval_time: 40m, exp_samples: [{labels: '{alertname="HeliographClockJump"}', value: 1}]}
       - {expr: *firing, eval_time: 75m, exp_samples: []}
-  # Two gateways: six minutes of air an hour each is a tenth.
+  # Two gateways each transmit for 6 minutes per hour, which is 10%.
   - interval: 1m
     input_series:
       - {series: 'heliograph_mesh_gateways{instance="1"}', values: '2x200'}
@@ -414,7 +420,7 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 95m, exp_samples: []}
       - {expr: *firing, eval_time: 195m, exp_samples: [{labels: '{alertname="HeliographMeshAirtimeExhausted"}', value: 1}]}
-  # Some customer's program is always away.
+  # A few webhook deliveries always fail, which must not fire the alert.
   - interval: 1m
     input_series:
       - {series: 'heliograph_mesh_webhook_deliveries_total{outcome="accepted"}', values: '0+10x200'}
