@@ -223,7 +223,7 @@ impl EntityHandler for CertificateHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::TestEntity;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

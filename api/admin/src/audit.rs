@@ -121,7 +121,7 @@ fn parse_sequence(key: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::TestEntity;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

@@ -391,7 +391,7 @@ fn numeric_param<N: FromStr + ToString>(ctx: &RequestContext, name: &str) -> Res
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::fakes;
+
     use http::Request;
 
     use super::*;
@@ -400,7 +400,7 @@ mod tests {
     fn token_guessing_is_rate_limited_separately_from_operators() {
         let secret = "0123456789abcdef".repeat(2);
         let token = AdminToken::from_text(&secret).unwrap();
-        let state = AdminState::new(token, fakes::cluster().admin);
+        let state = AdminState::new(token, heliograph_testkit::cluster().admin);
         let authorize = |token: Option<&str>| {
             let mut request = Request::builder();
             if let Some(token) = token {

@@ -32,7 +32,7 @@ pub(crate) fn try_acquire(
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::TestEntity;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
     use crate::accounts::rows::account_entity;

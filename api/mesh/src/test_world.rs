@@ -4,8 +4,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{
-    ChangeSet, EntityHandler, EntityId, EntityMessage, OutboxMessage, TestEntity, Transaction,
+    ChangeSet, EntityHandler, EntityId, EntityMessage, OutboxMessage, Transaction,
 };
+use heliograph_testkit::TestEntity;
 use rand::{Rng as _, rngs::StdRng};
 
 use crate::{

@@ -402,7 +402,8 @@ impl MosaicState {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{ChangeSet, OutboxMessage, TestEntity, decode, encode};
+    use heliograph_cluster_api::entities::{ChangeSet, OutboxMessage, decode, encode};
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

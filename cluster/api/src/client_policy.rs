@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::{Acknowledgement, RegistrationPolicy, model::DEFAULT_MAX_CONTENT_BYTES};
+use crate::{AckPolicy, RegistrationPolicy, model::DEFAULT_MAX_CONTENT_BYTES};
 
 /// The limits and permissions that frontends report to clients and enforce.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +55,8 @@ pub struct ClientPolicy {
     /// Maximum difference between a client's timestamp and the server's clock.
     pub max_timestamp_skew: Duration,
     /// The way in which WebSocket clients acknowledge messages.
-    pub acknowledgement: Acknowledgement,
-    /// Whether any device has a quota override. See [`Relay::quota`](crate::Relay::quota).
+    pub acknowledgement: AckPolicy,
+    /// Whether any device has a quota override. See [`NodeInfo::quota`](crate::NodeInfo::quota).
     pub has_quota_overrides: bool,
 }
 
@@ -94,7 +94,7 @@ impl Default for ClientPolicy {
             max_sender_file_bytes: 4 * 1024 * 1024 * 1024,
             // The clock of a phone without network time is rarely off by more than a few minutes.
             max_timestamp_skew: Duration::from_secs(300),
-            acknowledgement: Acknowledgement::Pong,
+            acknowledgement: AckPolicy::Pong,
             has_quota_overrides: false,
         }
     }

@@ -3,21 +3,24 @@
 //! This crate does not depend on Raft, storage or the peer transport, so a frontend can be built
 //! and tested without them.
 //!
-//! - [`Relay`]: devices, mailboxes and message delivery.
+//! - [`Relay`]: devices, mailboxes and message delivery. It combines [`Auth`], [`Messaging`],
+//!   [`Contacts`], [`DeviceAdmin`] and [`NodeInfo`].
 //! - [`entities`]: transactional rows for all other replicated application state.
 //! - [`blobs`]: data that is too large for a row.
 //! - [`admin`]: cluster status and operator commands.
 //! - [`model`]: identifiers, priorities and messages.
-//! - [`fakes`]: in-memory implementations for tests.
+//! - [`base64`]: the encoding of binary data in JSON.
+//!
+//! The `heliograph-testkit` crate has in-memory implementations for tests.
 //!
 //! # Examples
 //!
 //! Decode a client's message content and check it against the cluster's size limit:
 //!
 //! ```
-//! use heliograph_cluster_api::{base64, fakes};
+//! use heliograph_cluster_api::base64;
 //!
-//! let cluster = fakes::cluster();
+//! let cluster = heliograph_testkit::cluster();
 //! let content = base64::decode("aGVsbG8=").unwrap();
 //! assert!(content.len() <= cluster.relay.client_policy().max_content_bytes);
 //! ```
@@ -30,7 +33,6 @@ mod cluster;
 mod device_link;
 pub mod entities;
 mod env;
-pub mod fakes;
 mod features;
 mod join_token;
 pub mod model;
@@ -54,7 +56,7 @@ pub use join_token::{JoinToken, ParseJoinTokenError};
 pub use quota::Quota;
 pub use recovery_codes::{RecoveryCode, RecoveryCodes, RecoveryProof, SetCodeError};
 pub use relay::*;
-pub use settings::{Acknowledgement, RegistrationPolicy, Setting, SettingError};
+pub use settings::{AckPolicy, RegistrationPolicy, Setting, SettingError};
 pub use size::{Size, SizeError};
 pub use subnet::{ParseSubnetError, Subnet};
 pub use traces::{AttributeValue, Span, TraceSink, TraceStage};

@@ -22,7 +22,7 @@ pub enum RegistrationPolicy {
 /// The default way in which WebSocket clients acknowledge messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Acknowledgement {
+pub enum AckPolicy {
     /// The Pong for the Ping that follows a message acknowledges it, until the client starts to
     /// send explicit acknowledgements.
     #[default]
@@ -140,7 +140,7 @@ settings! {
     /// Maximum difference between a client's timestamp and the server's clock
     TimestampSkewMs(u64) = "timestamp-skew" in time;
     /// Acknowledgement mode for WebSocket clients: pong or explicit
-    Acknowledgement(Acknowledgement) = "acknowledgement" in acknowledgement;
+    Acknowledgement(AckPolicy) = "acknowledgement" in acknowledgement;
     /// STUN servers that calls use for NAT traversal
     StunUrls(Vec<String>) = "stun-urls" in urls;
     /// TURN servers that relay calls if no direct connection is possible
@@ -240,22 +240,22 @@ mod urls {
 }
 
 mod acknowledgement {
-    use super::Acknowledgement;
+    use super::AckPolicy;
 
     pub(super) const EXPECTED: &str = "pong or explicit";
 
-    pub(super) fn read(text: &str) -> Option<Acknowledgement> {
+    pub(super) fn read(text: &str) -> Option<AckPolicy> {
         match text {
-            "pong" => Some(Acknowledgement::Pong),
-            "explicit" => Some(Acknowledgement::Explicit),
+            "pong" => Some(AckPolicy::Pong),
+            "explicit" => Some(AckPolicy::Explicit),
             _ => None,
         }
     }
 
-    pub(super) fn write(acknowledgement: Acknowledgement) -> String {
+    pub(super) fn write(acknowledgement: AckPolicy) -> String {
         match acknowledgement {
-            Acknowledgement::Pong => "pong",
-            Acknowledgement::Explicit => "explicit",
+            AckPolicy::Pong => "pong",
+            AckPolicy::Explicit => "explicit",
         }
         .to_owned()
     }

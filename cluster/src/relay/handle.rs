@@ -1,13 +1,14 @@
-//! Implements the [`Relay`] trait, through which this node's frontends use the cluster.
+//! Implements the [`Relay`](heliograph_cluster_api::Relay) trait, through which this node's frontends use the cluster.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    AcceptPolicy, Accepted, AckItem, ApiKey, ClientPolicy, CloseReason, ContactChange,
-    ContactState, DeliveryWindow, DeviceCursor, DeviceInfo, DeviceLink, DevicePage, EphemeralFrame,
-    EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, NewMessage, Principal, Push,
-    PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof, Registration, Relay, RelayError,
-    RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage, Session, Subnet,
+    AcceptPolicy, Accepted, AckItem, ApiKey, Auth, ClientPolicy, CloseReason, ContactChange,
+    ContactState, Contacts, DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo, DeviceLink,
+    DevicePage, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef, MessageStatus,
+    Messaging, NewMessage, NodeInfo, Principal, Push, PushSink, Quota, QuotaCheck, RecoveryCode,
+    RecoveryProof, Registration, RelayError, RelayHealth, RelayStatus, ResumeHint, ResumeTicket,
+    RevokeScope, SenderUsage, Session, Subnet,
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -31,7 +32,7 @@ use crate::{
     node::context::Context,
 };
 
-/// The [`Relay`] implementation for frontends, built on the shard router, sessions, API keys and
+/// The [`Relay`](heliograph_cluster_api::Relay) implementation for frontends, built on the shard router, sessions, API keys and
 /// ephemeral frames.
 pub(crate) struct RelayHandle {
     pub(crate) router: Arc<ShardRouter>,
@@ -127,7 +128,7 @@ impl RelayHandle {
     }
 }
 
-impl Relay for RelayHandle {
+impl Auth for RelayHandle {
     fn register(
         &self,
         request: Registration,
@@ -146,15 +147,6 @@ impl Relay for RelayHandle {
         let release =
             self.request_reassignment(device.clone(), (public_key, since_ms.max(1)), deadline);
         Box::pin(async { release.await.map(drop) })
-    }
-
-    fn reserve_device(
-        &self,
-        device: &DeviceId,
-        public_key: [u8; 32],
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<bool, RelayError>> {
-        Box::pin(self.request_reassignment(device.clone(), (public_key, 0), deadline))
     }
 
     fn recover_device(
@@ -176,6 +168,15 @@ impl Relay for RelayHandle {
         Box::pin(self.store_recovery_code(device.clone(), code.clone(), proof.clone(), deadline))
     }
 
+    fn reserve_device(
+        &self,
+        device: &DeviceId,
+        public_key: [u8; 32],
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<bool, RelayError>> {
+        Box::pin(self.request_reassignment(device.clone(), (public_key, 0), deadline))
+    }
+
     fn authenticate(
         &self,
         key: &ApiKey,
@@ -185,11 +186,6 @@ impl Relay for RelayHandle {
             Some(key) => Box::pin(self.verify_key(key, deadline)),
             None => Box::pin(std::future::ready(Err(RelayError::Unauthenticated))),
         }
-    }
-
-    fn websocket_urls(&self) -> Vec<String> {
-        let peers = self.context.peer_table.client_urls(Instant::now());
-        self.context.config.client_url.iter().cloned().chain(peers).collect()
     }
 
     fn resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
@@ -228,7 +224,9 @@ impl Relay for RelayHandle {
         };
         Box::pin(self.request_key_revocation(principal.device.clone(), key_id, deadline))
     }
+}
 
+impl Messaging for RelayHandle {
     fn send(
         &self,
         message: NewMessage,
@@ -243,10 +241,6 @@ impl Relay for RelayHandle {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Duration, RelayError>> {
         Box::pin(self.check_send_quota(check, deadline))
-    }
-
-    fn disk_used_percent(&self) -> u8 {
-        self.router.service().disk_used_percent()
     }
 
     fn receive(
@@ -267,6 +261,61 @@ impl Relay for RelayHandle {
         Box::pin(self.acknowledge_messages(device.clone(), items, deadline))
     }
 
+    fn message_status(
+        &self,
+        message: MessageRef,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
+        Box::pin(self.query_status(message, false, deadline))
+    }
+
+    fn cancel(
+        &self,
+        message: MessageRef,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
+        Box::pin(self.query_status(message, true, deadline))
+    }
+
+    fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId> {
+        Box::pin(self.router.service().next_device_to_wake())
+    }
+
+    fn connect(
+        &self,
+        principal: &Principal,
+        received: &[(Priority, u64)],
+        window: DeliveryWindow,
+        sink: Arc<dyn PushSink>,
+    ) -> Arc<dyn Session> {
+        let reason = if self.context.is_draining() {
+            CloseReason::NodeRestarting
+        } else {
+            let connected_ms = self.context.env.clock.wall_ms();
+            let sink = Arc::clone(&sink);
+            let session = self.sessions.connect(principal, received, window, sink, connected_ms);
+            match session {
+                Some(session) => return session,
+                None => CloseReason::TryAgainLater,
+            }
+        };
+        // Ignore a push error: a new connection's queue rejects a push only if the connection is
+        // already gone.
+        let _ = sink.push(Push::Close(reason));
+        let outbound = OrderedSender::new(self.context.env.random_u64());
+        Arc::new(RejectedSession { router: Arc::clone(&self.router), outbound })
+    }
+
+    fn send_ephemeral(
+        &self,
+        frame: EphemeralFrame,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
+        Box::pin(self.ephemeral.forward(frame, deadline))
+    }
+}
+
+impl Contacts for RelayHandle {
     fn update_contacts(
         &self,
         device: &DeviceId,
@@ -312,27 +361,9 @@ impl Relay for RelayHandle {
     ) -> BoxFuture<'_, Result<Vec<DeviceLink>, RelayError>> {
         Box::pin(self.list_links(device.clone(), deadline))
     }
+}
 
-    fn message_status(
-        &self,
-        message: MessageRef,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
-        Box::pin(self.query_status(message, false, deadline))
-    }
-
-    fn cancel(
-        &self,
-        message: MessageRef,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
-        Box::pin(self.query_status(message, true, deadline))
-    }
-
-    fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId> {
-        Box::pin(self.router.service().next_device_to_wake())
-    }
-
+impl DeviceAdmin for RelayHandle {
     fn list_devices(
         &self,
         from: DeviceCursor,
@@ -365,40 +396,9 @@ impl Relay for RelayHandle {
     ) -> BoxFuture<'_, Result<u64, RelayError>> {
         Box::pin(self.ban_device(device.clone(), is_banned, deadline))
     }
+}
 
-    fn connect(
-        &self,
-        principal: &Principal,
-        received: &[(Priority, u64)],
-        window: DeliveryWindow,
-        sink: Arc<dyn PushSink>,
-    ) -> Arc<dyn Session> {
-        let reason = if self.context.is_draining() {
-            CloseReason::NodeRestarting
-        } else {
-            let connected_ms = self.context.env.clock.wall_ms();
-            let sink = Arc::clone(&sink);
-            let session = self.sessions.connect(principal, received, window, sink, connected_ms);
-            match session {
-                Some(session) => return session,
-                None => CloseReason::TryAgainLater,
-            }
-        };
-        // Ignore a push error: a new connection's queue rejects a push only if the connection is
-        // already gone.
-        let _ = sink.push(Push::Close(reason));
-        let outbound = OrderedSender::new(self.context.env.random_u64());
-        Arc::new(RejectedSession { router: Arc::clone(&self.router), outbound })
-    }
-
-    fn send_ephemeral(
-        &self,
-        frame: EphemeralFrame,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
-        Box::pin(self.ephemeral.forward(frame, deadline))
-    }
-
+impl NodeInfo for RelayHandle {
     fn status(&self) -> RelayStatus {
         let shards_without_leader =
             u32::try_from(self.context.shards_without_leader()).unwrap_or(u32::MAX);
@@ -417,15 +417,13 @@ impl Relay for RelayHandle {
         RelayStatus { health, shards_without_leader, not_ready_reason }
     }
 
-    fn quota(&self, device: &DeviceId) -> Quota {
-        let Ok(topology) = self.router.topology() else { return Quota::default() };
-        let quotas = &topology.settings.runtime.quotas;
-        let lookup = || quotas.get(&topology.key_hasher().mailbox(device)).copied();
-        if quotas.is_empty() { Quota::default() } else { lookup().unwrap_or_default() }
+    fn disk_used_percent(&self) -> u8 {
+        self.router.service().disk_used_percent()
     }
 
-    fn is_shared_address(&self, address: IpAddr) -> bool {
-        self.is_in_networks(address, |cluster_settings| &cluster_settings.shared_networks)
+    fn websocket_urls(&self) -> Vec<String> {
+        let peers = self.context.peer_table.client_urls(Instant::now());
+        self.context.config.client_url.iter().cloned().chain(peers).collect()
     }
 
     fn ice_server_urls(&self) -> [Vec<String>; 2] {
@@ -439,10 +437,6 @@ impl Relay for RelayHandle {
         urls.map(|(runtime, configured)| {
             runtime.as_ref().or(configured.as_ref()).cloned().unwrap_or_default()
         })
-    }
-
-    fn is_banned_address(&self, address: IpAddr) -> bool {
-        self.is_in_networks(address, |cluster_settings| &cluster_settings.banned_networks)
     }
 
     fn client_policy(&self) -> ClientPolicy {
@@ -465,6 +459,21 @@ impl Relay for RelayHandle {
             policy.max_content_bytes = policy.max_content_bytes.min(MAX_INLINE_CONTENT_BYTES);
         }
         policy
+    }
+
+    fn quota(&self, device: &DeviceId) -> Quota {
+        let Ok(topology) = self.router.topology() else { return Quota::default() };
+        let quotas = &topology.settings.runtime.quotas;
+        let lookup = || quotas.get(&topology.key_hasher().mailbox(device)).copied();
+        if quotas.is_empty() { Quota::default() } else { lookup().unwrap_or_default() }
+    }
+
+    fn is_shared_address(&self, address: IpAddr) -> bool {
+        self.is_in_networks(address, |cluster_settings| &cluster_settings.shared_networks)
+    }
+
+    fn is_banned_address(&self, address: IpAddr) -> bool {
+        self.is_in_networks(address, |cluster_settings| &cluster_settings.banned_networks)
     }
 }
 

@@ -39,7 +39,7 @@ impl RelayHandle {
         }
     }
 
-    /// Implements [`heliograph_cluster_api::Relay::check_quota`]. Returns the longest allowed
+    /// Implements [`heliograph_cluster_api::Messaging::check_quota`]. Returns the longest allowed
     /// retention time if the data would be accepted.
     pub(crate) async fn check_send_quota(
         &self,

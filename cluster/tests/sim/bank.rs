@@ -178,8 +178,7 @@ pub(crate) async fn run_transfers(
             };
             let body = |txn: &mut Transaction<'_>| transfer(txn, &to, amount);
             let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-            match entities
-                .with_flaky_backend()
+            match heliograph_testkit::with_lost_responses(&entities)
                 .transact(&account(from), idempotency_key, deadline, body)
                 .await
             {

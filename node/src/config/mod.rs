@@ -21,7 +21,7 @@ use heliograph_cluster::{
     machine::{SenderShares, ShardQuotas},
 };
 pub(crate) use heliograph_cluster_api::Size;
-use heliograph_cluster_api::{Acknowledgement, ClientPolicy, RegistrationPolicy};
+use heliograph_cluster_api::{AckPolicy, ClientPolicy, RegistrationPolicy};
 use heliograph_server::Subnet;
 use serde::{Deserialize, Serialize};
 
@@ -186,7 +186,7 @@ pub(crate) struct ClientSection {
     pub(crate) registration_signature_texts: Vec<String>,
     /// The way WebSocket clients confirm that they received a message.
     #[serde(default)]
-    pub(crate) acknowledgement: Acknowledgement,
+    pub(crate) acknowledgement: AckPolicy,
     /// The public URL of the cluster, shared by all nodes.
     #[serde(default)]
     pub(crate) public_url: Option<String>,
@@ -220,7 +220,7 @@ impl ClientSection {
             private_key_file: None,
             registration: RegistrationPolicy::default(),
             registration_signature_texts: Vec::new(),
-            acknowledgement: Acknowledgement::default(),
+            acknowledgement: AckPolicy::default(),
             public_url: None,
             websocket_url: None,
             trusted_proxies: defaults::trusted_proxies(),

@@ -26,6 +26,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-storage", &[]),
     // What doors see of the cluster.
     ("heliograph-cluster-api", &[]),
+    // Any crate may use it, but only as a dev-dependency.
+    ("heliograph-testkit", &["heliograph-cluster-api"]),
     (
         "heliograph-cluster-state",
         &["heliograph-cluster-api", "heliograph-storage", "heliograph-transport"],
@@ -161,7 +163,9 @@ fn dependency_graph(metadata: &Value) -> DependencyGraph {
         let dependencies = package["dependencies"].as_array().unwrap().iter();
         dependencies
             .map(|dependency| (dependency["name"].as_str().unwrap(), &dependency["kind"]))
-            .filter(|(name, kind)| name.starts_with("heliograph-") || *kind != "dev")
+            .filter(|(name, kind)| {
+                *kind != "dev" || (name.starts_with("heliograph-") && *name != "heliograph-testkit")
+            })
             .map(|(name, _)| name.to_owned())
             .collect()
     };

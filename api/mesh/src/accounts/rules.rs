@@ -81,7 +81,7 @@ impl AccountRow {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::TestEntity;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
     use crate::accounts::rows::account_entity;

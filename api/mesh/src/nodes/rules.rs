@@ -595,7 +595,7 @@ impl EntityHandler for NodeHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::TestEntity;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
     use crate::{

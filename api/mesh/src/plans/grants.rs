@@ -178,7 +178,8 @@ fn months_to_ms(months: u32) -> u64 {
 mod tests {
     use std::time::Duration;
 
-    use heliograph_cluster_api::entities::{ClockOffsets, TestEntity};
+    use heliograph_cluster_api::entities::ClockOffsets;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
     use crate::{accounts::rows::account_entity, test_world::TestWorld};

@@ -203,7 +203,7 @@ pub(crate) fn refund_messages(txn: &mut Transaction<'_>, messages: u32) -> Resul
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::TestEntity;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
     use crate::{

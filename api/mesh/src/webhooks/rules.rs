@@ -235,7 +235,8 @@ impl EntityHandler for WebhookListHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{TestEntity, encode};
+    use heliograph_cluster_api::entities::encode;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
     use crate::{

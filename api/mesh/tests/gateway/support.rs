@@ -12,7 +12,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signer as _, SigningKey};
-use heliograph_cluster_api::{Cluster, entities::HandlerRegistry, fakes};
+use heliograph_cluster_api::{Cluster, entities::HandlerRegistry};
 use heliograph_mesh::{MeshConfig, MeshFrontend};
 use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
 use heliograph_server::{
@@ -64,7 +64,7 @@ pub fn fake_cluster() -> Cluster {
     let handlers =
         HandlerRegistry::new(mesh_frontend(MeshConfig::new(free_addr())).entity_handlers())
             .unwrap();
-    fakes::cluster_with(Arc::default(), handlers)
+    heliograph_testkit::cluster_with(Arc::default(), handlers)
 }
 
 /// A test node that serves web users, operators and radios.

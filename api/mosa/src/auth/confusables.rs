@@ -264,7 +264,7 @@ impl ConfusableIds {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::TestEntity;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

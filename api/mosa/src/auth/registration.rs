@@ -34,7 +34,7 @@ use crate::{
 /// Maximum size of a registration body, kept small because the request is unauthenticated. A
 /// typical body is 500 bytes. The limit is high enough that a 10 kB id gets a specific field error.
 const MAX_REGISTRATION_BYTES: usize = 16 * 1024;
-/// Time for which an id with only unused API keys is guaranteed to stay reserved. `Relay::register`
+/// Time for which an id with only unused API keys is guaranteed to stay reserved. `Auth::register`
 /// reserves it for one week, and one hour is subtracted for clock skew.
 const UNUSED_ID_RESERVATION_MS: u64 = (7 * 24 - 1) * 60 * 60 * 1000;
 

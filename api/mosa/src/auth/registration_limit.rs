@@ -204,7 +204,8 @@ impl RegistrationLimiter {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{TestEntity, encode};
+    use heliograph_cluster_api::entities::encode;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

@@ -526,7 +526,8 @@ impl EntityHandler for FileHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{ChangeSet, EntityId, OutboxMessage, TestEntity};
+    use heliograph_cluster_api::entities::{ChangeSet, EntityId, OutboxMessage};
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

@@ -476,11 +476,11 @@ mod tests {
     };
     use futures_util::future::join_all;
     use heliograph_cluster_api::{
-        ContactChange, ContactState, Quota,
+        ContactChange, ContactState, Contacts as _, Quota,
         entities::{EntityHandler, HandlerRegistry, TxnError},
-        fakes::{self, InMemoryBlobs, InMemoryRelay},
         model::{MessageId, Priority},
     };
+    use heliograph_testkit::{InMemoryBlobs, InMemoryRelay};
 
     use super::*;
 
@@ -534,8 +534,10 @@ mod tests {
                 Arc::new(SenderUploadsHandler),
                 Arc::new(SenderListHandler),
             ];
-            let cluster =
-                fakes::cluster_with(Arc::clone(&relay), HandlerRegistry::new(handlers).unwrap());
+            let cluster = heliograph_testkit::cluster_with(
+                Arc::clone(&relay),
+                HandlerRegistry::new(handlers).unwrap(),
+            );
             let store = FileStore {
                 entities: cluster.entities,
                 blobs: blobs.clone(),

@@ -265,7 +265,8 @@ impl EntityHandler for SenderListHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{OutboxMessage, TestEntity, encode};
+    use heliograph_cluster_api::entities::{OutboxMessage, encode};
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

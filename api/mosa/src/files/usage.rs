@@ -103,9 +103,10 @@ impl EntityHandler for FileUsageHandler {
 #[cfg(test)]
 mod tests {
     use heliograph_cluster_api::{
-        entities::{ChangeSet, OutboxMessage, TestEntity, encode},
+        entities::{ChangeSet, OutboxMessage, encode},
         model::DeviceId,
     };
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use heliograph_cluster_api::{
-    Acknowledgement, ApiKey, Principal, RelayError, ResumeTicket, model::Priority,
+    AckPolicy, ApiKey, Principal, RelayError, ResumeTicket, model::Priority,
 };
 use heliograph_server::{MemoryBudget, Problem, TrafficDirection, UpgradeRequest};
 use heliograph_websocket::{
@@ -47,7 +47,7 @@ struct PendingAuth {
 
 /// Optional settings in a client's `auth` frame.
 struct AuthOptions {
-    ack_mode: Acknowledgement,
+    ack_mode: AckPolicy,
     /// Messages that the device already received on an earlier connection.
     received: Vec<(Priority, u64)>,
 }
@@ -126,7 +126,7 @@ impl DeviceProtocol {
     fn parse_auth_options(&self, object: &JsonObject<'_>) -> Result<AuthOptions, Problem> {
         let explicit = object.string("ack").ok().flatten().as_deref() == Some("explicit");
         let ack_mode = if explicit {
-            Acknowledgement::Explicit
+            AckPolicy::Explicit
         } else {
             self.service.relay.client_policy().acknowledgement
         };
@@ -140,8 +140,8 @@ impl DeviceProtocol {
         out: &mut SendBuffer,
     ) {
         let ack = match options.ack_mode {
-            Acknowledgement::Pong => "pong",
-            Acknowledgement::Explicit => "explicit",
+            AckPolicy::Pong => "pong",
+            AckPolicy::Explicit => "explicit",
         };
         let server_time = self.service.env.clock.wall_ms() / 1000;
         send_frame(

@@ -1,6 +1,6 @@
 //! Many devices behind one connection.
 
-use heliograph_cluster_api::{Relay as _, RevokeScope};
+use heliograph_cluster_api::{Auth as _, RevokeScope};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

@@ -11,8 +11,9 @@ use crate::{
         ws::{RawWsClient, WsClient, WsEvent},
     },
 };
-use heliograph_cluster_api::{ApiKey, fakes::PANIC_MESSAGE_ID};
+use heliograph_cluster_api::ApiKey;
 use heliograph_server::MIN_MEMORY_BYTES;
+use heliograph_testkit::PANIC_MESSAGE_ID;
 use heliograph_websocket::codec::Opcode;
 use serde_json::json;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};

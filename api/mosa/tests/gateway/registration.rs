@@ -4,7 +4,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signer as _, SigningKey};
 use heliograph_client::{Client, ClientConfig, DeviceEncryptionKey, DeviceKey};
 use heliograph_cluster_api::{
-    ApiKey, Registration, RegistrationPolicy, RegistrationProof, Relay as _, model::DeviceId,
+    ApiKey, Auth as _, Registration, RegistrationPolicy, RegistrationProof, model::DeviceId,
 };
 use serde_json::{Value, json};
 use tokio::time::Instant;

@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use heliograph_cluster_api::{Acknowledgement, Push, RelayError, model::Priority};
+use heliograph_cluster_api::{AckPolicy, Push, RelayError, model::Priority};
 use heliograph_websocket::codec::Opcode;
 use serde_json::{Value, json};
 use tokio_tungstenite::{
@@ -178,7 +178,7 @@ async fn first_ack_frame_switches_to_explicit() {
 #[tokio::test]
 async fn policy_can_force_explicit_acks() {
     let server = TestServer::start();
-    server.relay.update_client_policy(|policy| policy.acknowledgement = Acknowledgement::Explicit);
+    server.relay.update_client_policy(|policy| policy.acknowledgement = AckPolicy::Explicit);
     let mut ws = WsClient::connect(server.address).await;
     let bob = server.relay.device("bob");
     ws.send(&json!({"type": "auth", "token": bob.expose()})).await;

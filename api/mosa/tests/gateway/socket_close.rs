@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::{CloseReason, Push, Relay as _, model::DeviceId};
+use heliograph_cluster_api::{CloseReason, DeviceAdmin as _, Push, model::DeviceId};
 use serde_json::json;
 use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::{Message, protocol::CloseFrame};

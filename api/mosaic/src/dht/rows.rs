@@ -243,8 +243,8 @@ pub(super) fn remove(
 mod tests {
     use std::slice;
 
-    use heliograph_cluster_api::entities::TestEntity;
     use heliograph_mosaic_wire::SecretKey;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

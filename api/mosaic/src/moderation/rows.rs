@@ -112,7 +112,7 @@ fn log_key(number: u64) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::TestEntity;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

@@ -636,9 +636,10 @@ pub(crate) fn positions_at_address(
 #[cfg(test)]
 mod tests {
     use heliograph_cluster_api::entities::{
-        ChangeSet, EntityHandler as _, EntityMessage, OutboxMessage, TestEntity, decode,
+        ChangeSet, EntityHandler as _, EntityMessage, OutboxMessage, decode,
     };
     use heliograph_mosaic_wire::{Filter, FilterElement, RecordDraft, SecretKey, Timestamp};
+    use heliograph_testkit::TestEntity;
 
     use super::*;
     use crate::{

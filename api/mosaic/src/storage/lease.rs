@@ -143,7 +143,8 @@ impl Expiry {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{ClockOffsets, TestEntity};
+    use heliograph_cluster_api::entities::ClockOffsets;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

@@ -28,12 +28,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{
-    Env,
-    admin::Alarms,
-    entities::HandlerRegistry,
-    fakes::{self, InMemoryRelay},
-};
+use heliograph_cluster_api::{Env, admin::Alarms, entities::HandlerRegistry};
 use heliograph_mosaic::{MosaicConfig, MosaicFrontend};
 use heliograph_mosaic_client::{MessageStream, MosaicConnection};
 use heliograph_mosaic_wire::{
@@ -43,6 +38,7 @@ use heliograph_mosaic_wire::{
 use heliograph_server::{
     Frontend, FrontendContext, ListenerConfig, Port, Security, Server, ServerBuilder,
 };
+use heliograph_testkit::InMemoryRelay;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -87,7 +83,7 @@ impl TestNode {
         let frontend: Box<dyn Frontend> =
             Box::new(MosaicFrontend(configure(MosaicConfig::new(address))));
         let relay = Arc::default();
-        let cluster = fakes::cluster_with(
+        let cluster = heliograph_testkit::cluster_with(
             Arc::clone(&relay),
             HandlerRegistry::new(frontend.entity_handlers()).unwrap(),
         );

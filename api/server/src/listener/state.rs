@@ -216,7 +216,7 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt as _;
-    use heliograph_cluster_api::fakes::InMemoryRelay;
+    use heliograph_testkit::InMemoryRelay;
     use tokio::time::timeout;
 
     use super::*;

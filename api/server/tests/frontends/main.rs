@@ -9,7 +9,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use echo::EchoFrontend;
 use futures_util::{SinkExt as _, StreamExt as _};
-use heliograph_cluster_api::fakes;
+
 use heliograph_server::{
     Frontend, HealthFrontend, ListenerConfig, ListenerLimits, PemSource, Port, Security, Server,
     ServerConfig, ServerStartError, Subnet, TlsConfig,
@@ -49,7 +49,7 @@ fn start_server(
     let stop = CancellationToken::new();
     let config =
         ServerConfig { client: port, admin: None, health: Some("127.0.0.1:0".parse().unwrap()) };
-    Ok((Server::start(config, fakes::cluster(), frontends, stop.clone())?, stop))
+    Ok((Server::start(config, heliograph_testkit::cluster(), frontends, stop.clone())?, stop))
 }
 
 impl TestNode {
@@ -288,7 +288,8 @@ async fn start_rejects_duplicate_routes_missing_guard_and_plaintext_quic() {
     let ServerStartError::DuplicateRegistration(conflict) = conflict else { panic!("{conflict}") };
     assert_eq!((conflict.resource.as_str(), conflict.frontend), ("POST /echo/{who}", "echo"));
     let config = ServerConfig { client: port(), admin: Some(port()), health: None };
-    let unguarded = Server::start(config, fakes::cluster(), [], CancellationToken::new());
+    let unguarded =
+        Server::start(config, heliograph_testkit::cluster(), [], CancellationToken::new());
     assert!(matches!(unguarded, Err(ServerStartError::MissingAdminGuard)));
     let plaintext = start_server(vec![echo()], port()).unwrap_err();
     assert!(matches!(plaintext, ServerStartError::QuicWithoutTls("patient")), "{plaintext}");

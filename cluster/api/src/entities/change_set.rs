@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{EntityId, index::IndexUpdate};
+use super::{EntityId, index_rows::IndexUpdate};
 use crate::model::{DeviceId, MessageId, Priority, UploadedBlob};
 
 /// Maximum length of a row key or timer name, in bytes.

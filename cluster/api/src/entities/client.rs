@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use super::{
     ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityHandler, EntityId, EntityKind,
-    EntityMessage, EntityProposal, EntityWatch, FlakyBackend, HandlerError, HandlerPanicked,
-    IdempotencyKey, MAX_RESPONSE_BYTES, Row, RowRange, Transaction, TxnError, index,
+    EntityMessage, EntityProposal, EntityWatch, HandlerError, HandlerPanicked, IdempotencyKey,
+    MAX_RESPONSE_BYTES, Row, RowRange, Transaction, TxnError, index,
     read_set::ReadSet,
     transaction::{RunOutcome, run},
 };
@@ -77,9 +77,9 @@ impl Entities {
         Self { is_large: true, ..self.clone() }
     }
 
-    /// Returns a test client that simulates a lost response for every third proposal.
-    pub fn with_flaky_backend(&self) -> Self {
-        Self { backend: Arc::new(FlakyBackend::new(Arc::clone(&self.backend))), ..*self }
+    /// Returns the backend that this client uses.
+    pub fn backend(&self) -> Arc<dyn EntityBackend> {
+        Arc::clone(&self.backend)
     }
 
     /// Returns `true` if the feature is enabled in the cluster and may be used.

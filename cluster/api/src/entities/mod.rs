@@ -1,9 +1,9 @@
 //! Entities: named sets of rows that change together in one transaction.
 //!
 //! Application logic is written as plain functions over a [`Transaction`] and can be tested with
-//! [`TestEntity`]. [`Entities::transact`] runs such a function on the node that received the
-//! request. It fetches the rows that the function reads, commits the writes, and reruns the
-//! function after a conflict.
+//! `heliograph_testkit::TestEntity`. [`Entities::transact`] runs such a function on the node that
+//! received the request. It fetches the rows that the function reads, commits the writes, and
+//! reruns the function after a conflict.
 //!
 //! The writes form a [`ChangeSet`], which is applied atomically. Replicas only apply change sets
 //! and never run application code. An [`EntityHandler`] processes an entity's messages and timers.
@@ -13,16 +13,16 @@
 mod backend;
 mod change_set;
 mod client;
-mod flaky_backend;
 mod handler;
 mod id;
 pub mod index;
+mod index_rows;
 mod read_set;
 mod row;
 mod schema_version;
-mod test_entity;
 mod time;
 mod transaction;
+mod txn_error;
 mod watch;
 
 pub use backend::{CommitOutcome, EntityBackend, EntityError, EntityProposal};
@@ -31,7 +31,6 @@ pub use change_set::{
     MAX_ROW_KEY_BYTES, MailboxMessage, OutboxMessage, TimerUpdate,
 };
 pub use client::{ChangeError, Entities};
-pub use flaky_backend::FlakyBackend;
 pub use handler::{
     DuplicateKindError, EntityHandler, EntityMessage, HandlerError, HandlerPanicked,
     HandlerRegistry, NoopHandler,
@@ -39,7 +38,7 @@ pub use handler::{
 pub use id::{ChangeCause, EntityId, EntityKind, IdempotencyKey};
 pub use read_set::{EntityView, RowRange};
 pub use row::{Row, Since, decode, encode};
-pub use test_entity::TestEntity;
 pub use time::{ClockOffsets, time_until};
-pub use transaction::{Transaction, TxnError};
+pub use transaction::{Transaction, run_locally};
+pub use txn_error::TxnError;
 pub use watch::EntityWatch;

@@ -41,7 +41,6 @@ pub fn time_until(deadline_ms: u64, now_ms: u64, max_duration: Duration) -> u64 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entities::{EntityId, EntityKind, TestEntity, Transaction, TxnError};
 
     #[test]
     fn deadline_from_before_clock_reset_is_expired() {
@@ -49,20 +48,5 @@ mod tests {
         assert_eq!(time_until(1_500, 1_000, minute), 500);
         assert_eq!(time_until(500, 1_000, minute), 0);
         assert_eq!(time_until(1_000 + 2 * TOLERANCE_MS, 1_000, minute), 0);
-    }
-
-    #[test]
-    fn only_wall_clock_follows_unconfirmed_jump() {
-        let mut entity = TestEntity::new(EntityId::new(EntityKind(1), "any").unwrap());
-        entity.now_ms = 1_000;
-        let mut read = |jump_ms| {
-            entity.offsets = ClockOffsets { confirmed_ms: 200, jump_ms };
-            let times = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
-                Ok([txn.shard_time()?, txn.now()?, txn.wall_clock()?, txn.latest_date()?])
-            };
-            entity.transact(times).unwrap().0
-        };
-        assert_eq!(read(30), [1_000, 1_200, 1_230, 1_230]);
-        assert_eq!(read(-30), [1_000, 1_200, 1_170, 1_200]);
     }
 }

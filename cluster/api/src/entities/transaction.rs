@@ -17,35 +17,15 @@ use bytes::Bytes;
 
 use super::{
     ChangeCause, ChangeSet, EntityId, Increment, MailboxMessage, OutboxMessage, Row, TimerUpdate,
-    index::IndexUpdate,
-    read_set::{ReadSet, RowRange},
+    TxnError,
+    index_rows::IndexUpdate,
+    read_set::{EntityView, ReadSet, RowRange},
     row,
 };
 use crate::{
     Feature,
     model::{Blob, UploadedBlob},
 };
-
-/// An error that aborts a run of a transaction body. Bodies propagate it with `?`, so their error
-/// types need a variant for it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum TxnError {
-    /// Rows must be fetched before the body is rerun. This error never reaches the transaction's
-    /// caller.
-    #[error("the rows have not been fetched yet")]
-    NotFetched,
-    /// A newer release wrote the row or message. This node must be upgraded.
-    #[error("the data was written by a newer release: upgrade this node")]
-    TooNew,
-    /// The row or message uses a field or variant that older nodes cannot read. See
-    /// [`Row::ADDITIONS`].
-    #[error("not all nodes support this data format yet: upgrade them")]
-    FeatureDisabled,
-    /// The row or message does not have the expected type.
-    #[error("a row does not have the expected type")]
-    Malformed,
-}
 
 /// A transaction on one entity, which reads fetched rows and buffers writes.
 ///
@@ -414,6 +394,32 @@ pub(super) fn run<T, E>(
         (Some(error), _) => RunOutcome::Aborted(error),
         (None, Ok(value)) => RunOutcome::Completed(value, change),
         (None, Err(rejection)) => RunOutcome::Rejected(rejection, change.read_version),
+    }
+}
+
+/// Runs `body` to completion without a backend, and returns its result and change set.
+///
+/// The first call to `fetch` asks for no rows. Each later call asks for one range that the body
+/// needs. The caller is responsible for applying the change set.
+///
+/// # Errors
+/// Returns a [`TxnError`] if the run was aborted. An error from `body` is in the inner result.
+pub fn run_locally<T, E>(
+    entity: &EntityId,
+    cause: ChangeCause,
+    features: u64,
+    mut fetch: impl FnMut(&[RowRange]) -> EntityView,
+    mut body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
+) -> Result<Result<(T, ChangeSet), E>, TxnError> {
+    let mut read_set = ReadSet::default();
+    loop {
+        match run(entity, cause, &read_set, features, &mut body) {
+            RunOutcome::NeedsRows(_) if read_set.now_ms.is_none() => read_set.merge(fetch(&[])),
+            RunOutcome::NeedsRows(ranges) => read_set.merge(fetch(&ranges[..1])),
+            RunOutcome::Aborted(error) => return Err(error),
+            RunOutcome::Rejected(rejection, _) => return Ok(Err(rejection)),
+            RunOutcome::Completed(value, change) => return Ok(Ok((value, change))),
+        }
     }
 }
 

@@ -151,7 +151,7 @@ impl ShardService {
             .is_none_or(|admission| admission.admits(origin == MessageOrigin::NewDevice, bytes))
     }
 
-    /// Returns the disk usage in percent, for [`heliograph_cluster_api::Relay::disk_used_percent`].
+    /// Returns the disk usage in percent, for [`heliograph_cluster_api::NodeInfo::disk_used_percent`].
     pub(crate) fn disk_used_percent(&self) -> u8 {
         self.sender_quotas.disk_used_percent.load(Relaxed)
     }

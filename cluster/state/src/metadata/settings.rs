@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 use heliograph_cluster_api::{
-    Acknowledgement, ClientPolicy, Quota, RegistrationPolicy, Setting, SettingError, Subnet,
+    AckPolicy, ClientPolicy, Quota, RegistrationPolicy, Setting, SettingError, Subnet,
 };
 use serde::{Deserialize, Serialize};
 
@@ -364,21 +364,21 @@ pub struct RuntimeSettings {
     /// Quota overrides for individual devices, by mailbox.
     pub quotas: BTreeMap<MailboxKey, Quota>,
     /// Networks whose addresses are shared by many clients. See
-    /// [`Relay::is_shared_address`](heliograph_cluster_api::Relay::is_shared_address).
+    /// [`NodeInfo::is_shared_address`](heliograph_cluster_api::NodeInfo::is_shared_address).
     pub shared_networks: Vec<Subnet>,
     /// Maximum bytes of stored files per sender. See [`ClientPolicy::max_sender_file_bytes`].
     pub sender_file_bytes: u64,
     /// Networks whose clients are rejected. See
-    /// [`Relay::is_banned_address`](heliograph_cluster_api::Relay::is_banned_address).
+    /// [`NodeInfo::is_banned_address`](heliograph_cluster_api::NodeInfo::is_banned_address).
     pub banned_networks: Vec<Subnet>,
     /// Allowed client clock skew in milliseconds ([`ClientPolicy::max_timestamp_skew`]). If `None`,
     /// each node uses its configuration file.
     pub timestamp_skew_ms: Option<u64>,
     /// The message acknowledgment mode ([`ClientPolicy::acknowledgement`]). If `None`, each node
     /// uses its configuration file.
-    pub acknowledgement: Option<Acknowledgement>,
+    pub acknowledgement: Option<AckPolicy>,
     /// STUN server URLs for
-    /// [`Relay::ice_server_urls`](heliograph_cluster_api::Relay::ice_server_urls). If `None`, each
+    /// [`NodeInfo::ice_server_urls`](heliograph_cluster_api::NodeInfo::ice_server_urls). If `None`, each
     /// node uses its configuration file.
     pub stun_urls: Option<Vec<String>>,
     /// TURN server URLs that are offered to clients. If `None`, each node uses its configuration

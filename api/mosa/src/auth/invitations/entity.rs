@@ -171,7 +171,8 @@ impl EntityHandler for InvitationListHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{EntityId, OutboxMessage, TestEntity};
+    use heliograph_cluster_api::entities::{EntityId, OutboxMessage};
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

@@ -115,7 +115,8 @@ impl EntityHandler for TakeoverListHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{TestEntity, encode};
+    use heliograph_cluster_api::entities::encode;
+    use heliograph_testkit::TestEntity;
 
     use super::*;
 

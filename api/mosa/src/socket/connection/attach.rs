@@ -3,7 +3,7 @@
 use std::{sync::Arc, task::Context};
 
 use heliograph_cluster_api::{
-    Acknowledgement, ApiKey, CloseReason, Principal,
+    AckPolicy, ApiKey, CloseReason, Principal,
     model::{DeviceId, Priority},
 };
 use heliograph_server::Problem;
@@ -104,7 +104,7 @@ impl DeviceConnection {
             .map_err(|_exhausted| codes::OVERLOADED)?;
         // Require explicit acknowledgements. A Pong only proves that the uplink received a message,
         // not the attached device.
-        self.ack_mode = Acknowledgement::Explicit;
+        self.ack_mode = AckPolicy::Explicit;
         send_frame(out, self.is_msgpack, &frames::attached(&device));
         Ok(())
     }

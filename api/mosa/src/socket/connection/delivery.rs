@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use heliograph_cluster_api::{
-    AckItem, Acknowledgement,
+    AckItem, AckPolicy,
     model::{DeviceId, Message, Priority},
 };
 use heliograph_websocket::{self as websocket, SendBuffer};
@@ -39,7 +39,7 @@ impl DeviceConnection {
         write_message_frame(out, self.is_msgpack, message, &self.principal.device, urls);
         let position = message.position();
         self.unwritten.push(position);
-        if self.ack_mode == Acknowledgement::Pong {
+        if self.ack_mode == AckPolicy::Pong {
             let is_final = self.is_pong_final(message);
             self.unacknowledged.items.push_back((position.0, position.1, is_final));
         }

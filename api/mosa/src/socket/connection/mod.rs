@@ -15,8 +15,8 @@ use std::{
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use heliograph_cluster_api::{
-    Accepted, AckItem, Acknowledgement, CloseReason, DeliveryWindow, EphemeralFrame,
-    EphemeralOutcome, Principal, RelayError, Session,
+    Accepted, AckItem, AckPolicy, CloseReason, DeliveryWindow, EphemeralFrame, EphemeralOutcome,
+    Principal, RelayError, Session,
     model::{DeviceId, MessageId, Priority},
 };
 use heliograph_server::{
@@ -101,7 +101,7 @@ pub(super) struct DeviceConnection {
     principal: Principal,
     session: Arc<dyn Session>,
     send_queue: Arc<SendQueue>,
-    ack_mode: Acknowledgement,
+    ack_mode: AckPolicy,
     authenticated_at: Instant,
     unacknowledged: Unacknowledged,
     /// Messages that are in the send buffer but not yet written to the socket.
@@ -128,7 +128,7 @@ impl DeviceConnection {
         service: Arc<SocketService>,
         budget: &MemoryBudget,
         (principal, auth_method): (Principal, AuthMethod),
-        ack_mode: Acknowledgement,
+        ack_mode: AckPolicy,
         received: &[(Priority, u64)],
         is_msgpack: bool,
     ) -> Self {
@@ -141,10 +141,10 @@ impl DeviceConnection {
         let session = service.relay.connect(&principal, received, window, sink);
         let implicit_acks: Vec<AckItem> = match ack_mode {
             // The app itself reported these messages as received, so they count as acknowledged.
-            Acknowledgement::Pong => {
+            AckPolicy::Pong => {
                 received.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq)).collect()
             }
-            Acknowledgement::Explicit => Vec::new(),
+            AckPolicy::Explicit => Vec::new(),
         };
         let key_check = match auth_method {
             AuthMethod::ApiKey => {
@@ -379,7 +379,7 @@ impl DeviceConnection {
             attached_devices.acknowledge(&attached_sender.attached, &items);
             return Ok(());
         }
-        self.ack_mode = Acknowledgement::Explicit;
+        self.ack_mode = AckPolicy::Explicit;
         self.unacknowledged = Unacknowledged::default();
         self.session.acknowledge(&items);
         Ok(())

@@ -7,7 +7,7 @@ pub mod ws;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    ContactChange, ContactState, RegistrationPolicy, Relay as _, entities::HandlerRegistry, fakes,
+    ContactChange, ContactState, Contacts as _, RegistrationPolicy, entities::HandlerRegistry,
     model::DeviceId,
 };
 use heliograph_mosa::MosaFrontend;
@@ -19,7 +19,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub use fakes::InMemoryRelay;
+pub use heliograph_testkit::InMemoryRelay;
 
 /// How long anything in a test may take.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -73,7 +73,12 @@ pub fn open_server(
             .unwrap();
     let admin = ListenerConfig::internal("127.0.0.1:0".parse().unwrap(), Security::Plaintext);
     let ports = ServerConfig { client: config.port, admin: Some(admin), health: None };
-    Server::start(ports, fakes::cluster_with(Arc::clone(relay), handlers), frontends, shutdown)
+    Server::start(
+        ports,
+        heliograph_testkit::cluster_with(Arc::clone(relay), handlers),
+        frontends,
+        shutdown,
+    )
 }
 
 impl TestServer {

@@ -4,18 +4,19 @@ use std::{collections::BTreeMap, future::ready};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use parking_lot::Mutex;
-use tokio::{sync::watch, time::Instant};
-
-use crate::{
+use heliograph_cluster_api::{
     BoxFuture, Env,
     entities::{
         ChangeCause, ChangeSet, CommitOutcome, EntityBackend, EntityError, EntityId, EntityMessage,
         EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey, OutboxMessage,
-        RowRange, TestEntity,
+        RowRange,
         index::{self, IndexUpdate},
     },
 };
+use parking_lot::Mutex;
+use tokio::{sync::watch, time::Instant};
+
+use crate::TestEntity;
 
 /// The number of simulated shards. With more than one, tests exercise the merging of indexes.
 const SHARDS: u16 = 3;

@@ -3,9 +3,7 @@
 use std::future::ready;
 
 use bytes::Bytes;
-use tokio::time::Instant;
-
-use crate::{
+use heliograph_cluster_api::{
     BoxFuture,
     admin::{
         AdminCommand, AdminError, AdminOutcome, BackupSnapshot, BlobChunkRef, ClockAction,
@@ -13,6 +11,7 @@ use crate::{
         PendingSnapshot, SalvageAction, SalvageReport,
     },
 };
+use tokio::time::Instant;
 
 /// A [`ClusterAdmin`] whose calls all fail with [`AdminError::NotBootstrapped`].
 #[derive(Clone, Copy, Debug)]

@@ -3,15 +3,14 @@
 use std::{collections::BTreeMap, future::ready, ops::Range};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use tokio::{sync::RwLock, time::Instant};
-
-use crate::{
+use heliograph_cluster_api::{
     BoxFuture,
     blobs::{BlobError, BlobService, Upload},
     entities::EntityId,
     model::{Blob, CHUNK_BYTES, UploadedBlob, chunk_count},
 };
+use parking_lot::Mutex;
+use tokio::{sync::RwLock, time::Instant};
 
 /// An in-memory [`BlobService`]. Chunks are deleted only when their upload is aborted.
 #[derive(Default)]
@@ -39,7 +38,7 @@ impl BlobService for InMemoryBlobs {
         let mut state = self.state.lock();
         state.uploads_started += 1;
         // Start the id with the upload's deadline, as the real blob service does.
-        let now_ms = crate::Env::system().clock.wall_ms();
+        let now_ms = heliograph_cluster_api::Env::system().clock.wall_ms();
         let deadline_ms = u128::from(now_ms) + Blob::UPLOAD_LEASE.as_millis();
         Ok(Upload { id: (deadline_ms << 64 | state.uploads_started).to_be_bytes(), key: [7; 32] })
     }

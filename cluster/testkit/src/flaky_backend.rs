@@ -6,25 +6,23 @@ use std::sync::{
 };
 
 use futures_util::future::BoxFuture;
+use heliograph_cluster_api::entities::{
+    ChangeCause, CommitOutcome, Entities, EntityBackend, EntityError, EntityId, EntityProposal,
+    EntityView, EntityWatch, IdempotencyKey, RowRange,
+};
 use tokio::time::Instant;
 
-use super::{
-    ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityProposal, EntityView,
-    EntityWatch, IdempotencyKey, RowRange,
-};
-
-/// An [`EntityBackend`] for tests that submits every third proposal twice, as if the first response
-/// was lost.
-pub struct FlakyBackend {
-    inner: Arc<dyn EntityBackend>,
-    proposals: AtomicU64,
+/// Returns a client that submits every third proposal twice, as if the first response was lost.
+pub fn with_lost_responses(entities: &Entities) -> Entities {
+    Entities::new(Arc::new(FlakyBackend {
+        inner: entities.backend(),
+        proposals: AtomicU64::new(0),
+    }))
 }
 
-impl FlakyBackend {
-    /// Wraps the backend `inner`.
-    pub fn new(inner: Arc<dyn EntityBackend>) -> Self {
-        Self { inner, proposals: AtomicU64::new(0) }
-    }
+struct FlakyBackend {
+    inner: Arc<dyn EntityBackend>,
+    proposals: AtomicU64,
 }
 
 impl EntityBackend for FlakyBackend {

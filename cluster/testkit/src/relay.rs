@@ -12,24 +12,23 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use tokio::{sync::Notify, time::Instant};
-
-use crate::{
-    AcceptPolicy, Accepted, AckItem, ApiKey, BoxFuture, ClientPolicy, CloseReason, ContactChange,
-    ContactState, DeliveryWindow, DeviceCursor, DeviceInfo, DeviceLink, DevicePage, Env,
-    EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef, MessageStatus, NewMessage,
-    Principal, Push, PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryCodes, RecoveryProof,
-    Registration, RegistrationProof, Relay, RelayError, RelayHealth, RelayStatus, ResumeHint,
-    ResumeTicket, RevokeScope, SenderUsage, Session, Subnet,
+use heliograph_cluster_api::{
+    AcceptPolicy, Accepted, AckItem, ApiKey, Auth, BoxFuture, ClientPolicy, CloseReason,
+    ContactChange, ContactState, Contacts, DeliveryWindow, DeviceAdmin, DeviceCursor, DeviceInfo,
+    DeviceLink, DevicePage, Env, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef,
+    MessageStatus, Messaging, NewMessage, NodeInfo, Principal, Push, PushSink, Quota, QuotaCheck,
+    RecoveryCode, RecoveryCodes, RecoveryProof, Registration, RegistrationProof, RelayError,
+    RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage, Session, Subnet,
     model::{DeviceId, Message, MessageId, PRIORITY_COUNT, Priority},
 };
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
 
 mod linked {
     //! Device links for the in-memory relay.
 
     use super::{Arc, DeviceId, FakeSession, InMemoryRelay, Message, RelayError, State};
-    use crate::DeviceLink;
+    use heliograph_cluster_api::DeviceLink;
 
     /// Maximum number of links per device.
     const MAX_LINKS: usize = 8;
@@ -95,10 +94,10 @@ mod recovery {
     use std::future::ready;
 
     use super::{
-        ApiKey, BoxFuture, CloseReason, DeviceId, Env, InMemoryRelay, Instant, Push, Registration,
-        Relay as _, RelayError, State,
+        ApiKey, Auth as _, BoxFuture, CloseReason, DeviceId, Env, InMemoryRelay, Instant, Push,
+        Registration, RelayError, State,
     };
-    use crate::{RecoveryCode, RecoveryProof, SetCodeError};
+    use heliograph_cluster_api::{RecoveryCode, RecoveryProof, SetCodeError};
 
     fn hash(code: &RecoveryCode) -> [u8; 32] {
         *blake3::hash(code.digits().as_bytes()).as_bytes()
@@ -255,14 +254,14 @@ impl Mailbox {
     }
 }
 
-/// An in-memory [`Relay`] for tests, with one mailbox per device and one session per connection.
+/// An in-memory [`Relay`](heliograph_cluster_api::Relay) for tests, with one mailbox per device and one session per connection.
 #[derive(Clone, Default)]
 pub struct InMemoryRelay {
     state: Arc<Mutex<State>>,
     changed: Arc<Notify>,
     /// A lock that tests hold for writing to pause sends.
     pub send_gate: Arc<tokio::sync::RwLock<()>>,
-    /// A lock that tests hold for writing to pause [`Relay::verify_principal`].
+    /// A lock that tests hold for writing to pause [`Auth::verify_principal`].
     pub verify_gate: Arc<tokio::sync::RwLock<()>>,
     /// The number of sends that have started.
     pub sends_started: Arc<AtomicUsize>,
@@ -609,7 +608,7 @@ impl State {
     }
 }
 
-impl Relay for InMemoryRelay {
+impl Auth for InMemoryRelay {
     fn register(
         &self,
         request: Registration,
@@ -720,6 +719,34 @@ impl Relay for InMemoryRelay {
         Box::pin(ready(principal.ok_or(RelayError::Unauthenticated)))
     }
 
+    fn resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
+        let mut state = self.state.lock();
+        let url = state.resume_url.clone()?;
+        let ticket = format!("ticket-{}", state.tickets.len());
+        state.tickets.insert(ticket.clone(), Some(principal.clone()));
+        let ticket = ResumeTicket::from_text(&ticket);
+        Some(ResumeHint { url, ticket, expires_in: Duration::from_secs(30) })
+    }
+
+    fn redeem_ticket(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError> {
+        let mut state = self.state.lock();
+        let principal = state.tickets.get_mut(ticket.expose()).and_then(Option::take);
+        principal.ok_or(RelayError::Unauthenticated)
+    }
+
+    fn verify_principal(
+        &self,
+        principal: &Principal,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>> {
+        let principal = principal.clone();
+        Box::pin(async move {
+            let _guard = self.verify_gate.read().await;
+            let is_valid = self.state.lock().keys.values().any(|holder| *holder == principal);
+            if is_valid { Ok(()) } else { Err(RelayError::Unauthenticated) }
+        })
+    }
+
     fn rotate_key(
         &self,
         principal: &Principal,
@@ -755,7 +782,9 @@ impl Relay for InMemoryRelay {
         });
         Box::pin(ready(result))
     }
+}
 
+impl Messaging for InMemoryRelay {
     fn send(&self, message: NewMessage, _: Instant) -> BoxFuture<'_, Result<Accepted, RelayError>> {
         Box::pin(async move {
             assert_ne!(
@@ -778,10 +807,6 @@ impl Relay for InMemoryRelay {
         _: Instant,
     ) -> BoxFuture<'_, Result<Duration, RelayError>> {
         Box::pin(ready(self.state.lock().check_quota(&request)))
-    }
-
-    fn disk_used_percent(&self) -> u8 {
-        self.state.lock().disk_used_percent
     }
 
     fn receive(
@@ -828,6 +853,107 @@ impl Relay for InMemoryRelay {
         Box::pin(ready(result))
     }
 
+    fn message_status(
+        &self,
+        message: MessageRef,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
+        let result =
+            self.take_injected_error().map(|()| self.state.lock().message_status(&message));
+        Box::pin(ready(result))
+    }
+
+    fn cancel(
+        &self,
+        message: MessageRef,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
+        let result = self.take_injected_error().map(|()| {
+            let mut state = self.state.lock();
+            if state.message_status(&message) == Some(MessageStatus::Queued) {
+                let mailbox = state.mailboxes.entry(message.recipient.clone()).or_default();
+                let is_match = |item: &Message| {
+                    item.sender == message.sender && item.message_id == message.message_id
+                };
+                mailbox.cancelled.extend(
+                    mailbox.pending.iter().filter(|item| is_match(item)).map(|item| item.seq),
+                );
+                mailbox.pending.retain(|item| !is_match(item));
+            }
+            state.message_status(&message)
+        });
+        Box::pin(ready(result))
+    }
+
+    fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId> {
+        Box::pin(async move {
+            loop {
+                let changed = self.changed.notified();
+                tokio::pin!(changed);
+                changed.as_mut().enable();
+                if let Some(device) = self.state.lock().devices_to_wake.pop_front() {
+                    return device;
+                }
+                changed.await;
+            }
+        })
+    }
+
+    fn connect(
+        &self,
+        principal: &Principal,
+        received: &[(Priority, u64)],
+        _: DeliveryWindow,
+        sink: Arc<dyn PushSink>,
+    ) -> Arc<dyn Session> {
+        let session = Arc::new(FakeSession {
+            relay: self.clone(),
+            device: principal.device.clone(),
+            sink,
+            state: Arc::clone(&self.state),
+            changed: Arc::clone(&self.changed),
+            offered: Mutex::new(received.to_vec()),
+            delivered: Mutex::default(),
+            deferred: Mutex::default(),
+        });
+        self.state.lock().sessions.push((principal.clone(), Arc::downgrade(&session)));
+        let options = FetchOptions { limit: 1_000, wait: Duration::ZERO, after: None };
+        let mut backlog = self.read(&principal.device, options);
+        backlog.retain(|message| !received.contains(&message.position()));
+        if let Some(mailbox) = self.state.lock().mailboxes.get(&principal.device) {
+            backlog.retain(|message| !mailbox.retained.contains(&message.position()));
+        }
+        if !backlog.is_empty() {
+            session.offer(backlog.into_iter().map(Arc::new).collect());
+        }
+        self.changed.notify_waiters();
+        session
+    }
+
+    fn send_ephemeral(
+        &self,
+        frame: EphemeralFrame,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
+        let result = self.take_injected_error().map(|()| {
+            let (is_accepted, is_approved) = {
+                let mut state = self.state.lock();
+                let mailbox = state.mailboxes.entry(frame.recipient.clone()).or_default();
+                let approved = mailbox.contacts.get(&frame.sender) == Some(&ContactState::Approved);
+                (mailbox.accepts_sender(&frame.recipient, &frame.sender), approved)
+            };
+            let push = Push::Ephemeral(frame.payload.clone());
+            match is_accepted && self.push(frame.recipient.as_str(), &push) > 0 {
+                true => EphemeralOutcome::Forwarded,
+                false if is_approved => EphemeralOutcome::Unavailable,
+                false => EphemeralOutcome::Undisclosed,
+            }
+        });
+        Box::pin(ready(result))
+    }
+}
+
+impl Contacts for InMemoryRelay {
     fn update_contacts(
         &self,
         device: &DeviceId,
@@ -908,53 +1034,9 @@ impl Relay for InMemoryRelay {
         let links = self.state.lock().links.get(device).cloned().unwrap_or_default();
         Box::pin(ready(Ok(links)))
     }
+}
 
-    fn message_status(
-        &self,
-        message: MessageRef,
-        _: Instant,
-    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
-        let result =
-            self.take_injected_error().map(|()| self.state.lock().message_status(&message));
-        Box::pin(ready(result))
-    }
-
-    fn cancel(
-        &self,
-        message: MessageRef,
-        _: Instant,
-    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
-        let result = self.take_injected_error().map(|()| {
-            let mut state = self.state.lock();
-            if state.message_status(&message) == Some(MessageStatus::Queued) {
-                let mailbox = state.mailboxes.entry(message.recipient.clone()).or_default();
-                let is_match = |item: &Message| {
-                    item.sender == message.sender && item.message_id == message.message_id
-                };
-                mailbox.cancelled.extend(
-                    mailbox.pending.iter().filter(|item| is_match(item)).map(|item| item.seq),
-                );
-                mailbox.pending.retain(|item| !is_match(item));
-            }
-            state.message_status(&message)
-        });
-        Box::pin(ready(result))
-    }
-
-    fn next_device_to_wake(&self) -> BoxFuture<'_, DeviceId> {
-        Box::pin(async move {
-            loop {
-                let changed = self.changed.notified();
-                tokio::pin!(changed);
-                changed.as_mut().enable();
-                if let Some(device) = self.state.lock().devices_to_wake.pop_front() {
-                    return device;
-                }
-                changed.await;
-            }
-        })
-    }
-
+impl DeviceAdmin for InMemoryRelay {
     fn list_devices(
         &self,
         _: DeviceCursor,
@@ -1021,92 +1103,9 @@ impl Relay for InMemoryRelay {
         }
         Box::pin(ready(Ok(dropped)))
     }
+}
 
-    fn websocket_urls(&self) -> Vec<String> {
-        self.state.lock().resume_url.clone().into_iter().collect()
-    }
-
-    fn resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
-        let mut state = self.state.lock();
-        let url = state.resume_url.clone()?;
-        let ticket = format!("ticket-{}", state.tickets.len());
-        state.tickets.insert(ticket.clone(), Some(principal.clone()));
-        let ticket = ResumeTicket::from_text(&ticket);
-        Some(ResumeHint { url, ticket, expires_in: Duration::from_secs(30) })
-    }
-
-    fn redeem_ticket(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError> {
-        let mut state = self.state.lock();
-        let principal = state.tickets.get_mut(ticket.expose()).and_then(Option::take);
-        principal.ok_or(RelayError::Unauthenticated)
-    }
-
-    fn verify_principal(
-        &self,
-        principal: &Principal,
-        _: Instant,
-    ) -> BoxFuture<'_, Result<(), RelayError>> {
-        let principal = principal.clone();
-        Box::pin(async move {
-            let _guard = self.verify_gate.read().await;
-            let is_valid = self.state.lock().keys.values().any(|holder| *holder == principal);
-            if is_valid { Ok(()) } else { Err(RelayError::Unauthenticated) }
-        })
-    }
-
-    fn connect(
-        &self,
-        principal: &Principal,
-        received: &[(Priority, u64)],
-        _: DeliveryWindow,
-        sink: Arc<dyn PushSink>,
-    ) -> Arc<dyn Session> {
-        let session = Arc::new(FakeSession {
-            relay: self.clone(),
-            device: principal.device.clone(),
-            sink,
-            state: Arc::clone(&self.state),
-            changed: Arc::clone(&self.changed),
-            offered: Mutex::new(received.to_vec()),
-            delivered: Mutex::default(),
-            deferred: Mutex::default(),
-        });
-        self.state.lock().sessions.push((principal.clone(), Arc::downgrade(&session)));
-        let options = FetchOptions { limit: 1_000, wait: Duration::ZERO, after: None };
-        let mut backlog = self.read(&principal.device, options);
-        backlog.retain(|message| !received.contains(&message.position()));
-        if let Some(mailbox) = self.state.lock().mailboxes.get(&principal.device) {
-            backlog.retain(|message| !mailbox.retained.contains(&message.position()));
-        }
-        if !backlog.is_empty() {
-            session.offer(backlog.into_iter().map(Arc::new).collect());
-        }
-        self.changed.notify_waiters();
-        session
-    }
-
-    fn send_ephemeral(
-        &self,
-        frame: EphemeralFrame,
-        _: Instant,
-    ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
-        let result = self.take_injected_error().map(|()| {
-            let (is_accepted, is_approved) = {
-                let mut state = self.state.lock();
-                let mailbox = state.mailboxes.entry(frame.recipient.clone()).or_default();
-                let approved = mailbox.contacts.get(&frame.sender) == Some(&ContactState::Approved);
-                (mailbox.accepts_sender(&frame.recipient, &frame.sender), approved)
-            };
-            let push = Push::Ephemeral(frame.payload.clone());
-            match is_accepted && self.push(frame.recipient.as_str(), &push) > 0 {
-                true => EphemeralOutcome::Forwarded,
-                false if is_approved => EphemeralOutcome::Unavailable,
-                false => EphemeralOutcome::Undisclosed,
-            }
-        });
-        Box::pin(ready(result))
-    }
-
+impl NodeInfo for InMemoryRelay {
     fn status(&self) -> RelayStatus {
         let not_ready_reason = self.state.lock().not_ready_reason;
         RelayStatus {
@@ -1120,6 +1119,18 @@ impl Relay for InMemoryRelay {
         }
     }
 
+    fn disk_used_percent(&self) -> u8 {
+        self.state.lock().disk_used_percent
+    }
+
+    fn websocket_urls(&self) -> Vec<String> {
+        self.state.lock().resume_url.clone().into_iter().collect()
+    }
+
+    fn ice_server_urls(&self) -> [Vec<String>; 2] {
+        self.state.lock().ice_server_urls.clone()
+    }
+
     fn client_policy(&self) -> ClientPolicy {
         let state = self.state.lock();
         ClientPolicy { has_quota_overrides: !state.quotas.is_empty(), ..state.client_policy }
@@ -1131,10 +1142,6 @@ impl Relay for InMemoryRelay {
 
     fn is_shared_address(&self, address: IpAddr) -> bool {
         Subnet::any_contains(&self.state.lock().shared_networks, address)
-    }
-
-    fn ice_server_urls(&self) -> [Vec<String>; 2] {
-        self.state.lock().ice_server_urls.clone()
     }
 
     fn is_banned_address(&self, address: IpAddr) -> bool {

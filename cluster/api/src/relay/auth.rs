@@ -1,0 +1,250 @@
+//! Device registration and credentials.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::RelayError;
+use crate::{
+    model::DeviceId,
+    recovery_codes::{RecoveryCode, RecoveryProof},
+};
+
+/// Registers devices, and issues, verifies and revokes their credentials.
+pub trait Auth: Send + Sync + 'static {
+    /// Registers a device, or issues a new API key to an existing one.
+    ///
+    /// A request without proof succeeds only until one of the device's API keys has been used. If
+    /// no key is used within a week, the id becomes available again. The first signed registration
+    /// revokes the keys issued before it.
+    fn register(
+        &self,
+        request: Registration,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ApiKey, RelayError>>;
+
+    /// Assigns a device id to a new public key, regardless of its current owner, and revokes all
+    /// its API keys.
+    ///
+    /// Does nothing if the device was registered after `since_ms`, the time of the request in
+    /// milliseconds since the Unix epoch.
+    fn reassign_device(
+        &self,
+        device: &DeviceId,
+        public_key: [u8; 32],
+        since_ms: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>>;
+
+    /// Transfers a device to a new public key with a recovery code.
+    ///
+    /// Pending messages and contacts are kept. The old API keys, open connections and the code are
+    /// revoked. If the public key already owns the device, the code is ignored and the call behaves
+    /// like [`Auth::register`].
+    fn recover_device(
+        &self,
+        request: Registration,
+        code: &RecoveryCode,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ApiKey, RelayError>>;
+
+    /// Sets a device's recovery code. Safe to retry.
+    fn set_recovery_code(
+        &self,
+        device: &DeviceId,
+        code: &RecoveryCode,
+        proof: &RecoveryProof,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>>;
+
+    /// Reserves a free device id for a public key. The reservation does not expire.
+    ///
+    /// Returns `true` if the id was free, and `false` if it already belonged to this key.
+    ///
+    /// # Errors
+    /// Returns [`RelayError::DeviceTaken`] if the id belongs to another key.
+    fn reserve_device(
+        &self,
+        device: &DeviceId,
+        public_key: [u8; 32],
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<bool, RelayError>>;
+
+    /// Returns the device that owns an API key. If the device has never signed a registration, the
+    /// first use of a key revokes its other keys.
+    fn authenticate(
+        &self,
+        key: &ApiKey,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Principal, RelayError>>;
+
+    /// Returns the node at which a client should resume its connection when this node shuts down.
+    ///
+    /// Returns `None` if no other ready node has its own address. The client then reconnects to any
+    /// node with its API key.
+    fn resume_hint(&self, principal: &Principal) -> Option<ResumeHint>;
+
+    /// Redeems a resume ticket locally, without contacting other nodes.
+    ///
+    /// The returned principal may be passed to [`crate::Messaging::connect`], which checks its API key. Any
+    /// other action requires a successful [`Auth::verify_principal`] first.
+    ///
+    /// # Errors
+    /// Returns [`RelayError::Unauthenticated`] if the ticket is expired, used, forged or for
+    /// another node. Returns [`RelayError::Unavailable`] if this node is not part of a cluster yet.
+    fn redeem_ticket(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError>;
+
+    /// Checks that the API key for which a resume ticket was issued is still valid.
+    fn verify_principal(
+        &self,
+        principal: &Principal,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>>;
+
+    /// Issues a replacement for the principal's API key. The old key stays valid until the new key
+    /// is first used.
+    fn rotate_key(
+        &self,
+        principal: &Principal,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ApiKey, RelayError>>;
+
+    /// Revokes the principal's API key, or all of the device's keys for [`RevokeScope::AllKeys`].
+    ///
+    /// Returns when no node accepts the keys any more. Open connections are closed with
+    /// [`crate::CloseReason::KeyRevoked`].
+    fn revoke_keys(
+        &self,
+        principal: &Principal,
+        scope: RevokeScope,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>>;
+}
+
+/// A client's API key. Never logged.
+///
+/// The format is `hg1_` followed by 56 characters of unpadded base64url. They encode the slot
+/// (big-endian `u16`), the key id (big-endian `u64`) and a 32-byte secret.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ApiKey(String);
+
+impl ApiKey {
+    /// Returns the secret key text. Show it to its owner only once.
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+
+    /// Wraps `text` without validating it. An invalid key fails later, during authentication.
+    pub fn from_text(text: &str) -> Self {
+        Self(text.to_owned())
+    }
+}
+
+impl std::fmt::Debug for ApiKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ApiKey(…)")
+    }
+}
+
+/// A single-use ticket that replaces the API key when a client resumes its connection on a specific
+/// node. Never logged.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ResumeTicket(String);
+
+impl ResumeTicket {
+    /// Returns the secret ticket text to send to the client.
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+
+    /// Wraps `text` without validating it. An invalid ticket is rejected when it is redeemed.
+    pub fn from_text(text: &str) -> Self {
+        Self(text.to_owned())
+    }
+}
+
+impl std::fmt::Debug for ResumeTicket {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ResumeTicket(…)")
+    }
+}
+
+/// Instructions for resuming a connection on another node when this node shuts down.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ResumeHint {
+    /// The WebSocket URL of a ready node.
+    pub url: String,
+    /// A single-use ticket that replaces the API key at `url`.
+    pub ticket: ResumeTicket,
+    /// Time until the ticket expires.
+    pub expires_in: Duration,
+}
+
+/// A device that has authenticated with an API key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Principal {
+    /// The authenticated device.
+    pub device: DeviceId,
+    /// The id of the API key that the device used.
+    pub key_id: u64,
+    /// The device's registration time, in milliseconds since the Unix epoch. 0 if unknown.
+    pub registered_ms: u64,
+    /// Whether sending a message approves its recipient as a contact. See
+    /// [`crate::AcceptPolicy::Contacted`].
+    pub auto_approves_contacts: bool,
+}
+
+impl Principal {
+    /// Returns `true` if the device registered less than a day before `now_ms`. By default, all new
+    /// devices together may fill only half of a mailbox.
+    pub fn is_new_device(&self, now_ms: u64) -> bool {
+        is_new_device(self.registered_ms, now_ms)
+    }
+}
+
+/// Returns `true` if a device that registered at `registered_ms` is less than a day old.
+pub fn is_new_device(registered_ms: u64, now_ms: u64) -> bool {
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+    now_ms.saturating_sub(registered_ms) < DAY_MS
+}
+
+/// A request to register a device.
+#[derive(Clone, Debug)]
+pub struct Registration {
+    /// The device id to register.
+    pub device: DeviceId,
+    /// The device's public key, or a hash of it.
+    pub public_key: [u8; 32],
+    /// The proof that a registration request comes from the device itself.
+    pub proof: RegistrationProof,
+}
+
+/// The proof that a registration request comes from the device itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RegistrationProof {
+    /// No proof. Knowing the public key proves nothing.
+    None,
+    /// An API key of the device.
+    ApiKey,
+    /// A signature made with the device's private key.
+    Signature,
+    /// Both a signature and an API key, which proves that the signer is the device's existing user.
+    Both,
+}
+
+impl RegistrationProof {
+    /// Returns `true` if the proof includes a signature.
+    pub fn is_signed(self) -> bool {
+        matches!(self, Self::Signature | Self::Both)
+    }
+}
+
+/// The API keys that [`crate::Auth::revoke_keys`] revokes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RevokeScope {
+    /// Only the API key that authenticated the request.
+    ThisKey,
+    /// All API keys of the device.
+    AllKeys,
+}

@@ -1,0 +1,97 @@
+//! Contact lists and links between devices.
+
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::RelayError;
+use crate::{device_link::DeviceLink, model::DeviceId};
+
+/// Manages the senders that a device accepts, and the links between one user's devices.
+pub trait Contacts: Send + Sync + 'static {
+    /// Changes which senders a device accepts messages and calls from.
+    ///
+    /// If `key_id` is set and that API key is no longer valid, the call fails with
+    /// [`RelayError::Unauthenticated`]. This protects a new owner who took over the id after the
+    /// request was authenticated.
+    fn update_contacts(
+        &self,
+        device: &DeviceId,
+        change: ContactChange,
+        key_id: Option<u64>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>>;
+
+    /// Returns a device's accept policy, and whether it has approved or blocked `contact`.
+    fn contact(
+        &self,
+        device: &DeviceId,
+        contact: &DeviceId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(AcceptPolicy, Option<ContactState>), RelayError>>;
+
+    /// Stores one side of a device link, replacing any link to the same device. The caller must
+    /// have verified `public_key`. Safe to retry.
+    fn link(
+        &self,
+        device: &DeviceId,
+        public_key: [u8; 32],
+        link: DeviceLink,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>>;
+
+    /// Removes the device's side of the link with this id, if it exists.
+    fn unlink(
+        &self,
+        device: &DeviceId,
+        id: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RelayError>>;
+
+    /// Returns a device's links to other devices.
+    fn links(
+        &self,
+        device: &DeviceId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<DeviceLink>, RelayError>>;
+}
+
+/// The senders from which a device accepts messages and calls. Approved contacts are always
+/// accepted, and blocked contacts never are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AcceptPolicy {
+    /// Accepts all senders that are not blocked.
+    #[default]
+    #[serde(rename = "everybody")]
+    Everyone,
+    /// Accepts senders that the device has sent a message to since it chose this policy.
+    #[serde(rename = "known")]
+    Contacted,
+    /// Accepts only approved contacts.
+    Listed,
+}
+
+/// A device's decision to approve or block another device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ContactState {
+    /// The contact's messages and calls are accepted, and the contact may learn whether the device
+    /// is online.
+    Approved,
+    /// The contact's messages and calls are rejected.
+    Blocked,
+}
+
+/// A change to a device's contacts or delivery preferences.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ContactChange {
+    /// Sets the policy for senders that are neither approved nor blocked.
+    SetPolicy(AcceptPolicy),
+    /// Approves or blocks a contact, or removes the entry if the state is `None`.
+    Set(DeviceId, Option<ContactState>),
+    /// Approves the recipient of an outgoing message, unless it is already approved or blocked.
+    AutoApprove(DeviceId),
+    /// Enables or disables push notifications. See [`crate::Messaging::next_device_to_wake`].
+    SetPushEnabled(bool),
+}

@@ -1,0 +1,92 @@
+//! Operator actions on devices.
+
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::RelayError;
+use crate::model::DeviceId;
+
+/// Lists, inspects and bans devices on behalf of an operator.
+pub trait DeviceAdmin: Send + Sync + 'static {
+    /// Returns a page of registered devices (up to a few hundred), starting at `cursor`.
+    fn list_devices(
+        &self,
+        cursor: DeviceCursor,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<DevicePage, RelayError>>;
+
+    /// Returns information about a device, or `None` if it is not registered.
+    fn device(
+        &self,
+        device: &DeviceId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Option<DeviceInfo>, RelayError>>;
+
+    /// Returns the number and size of the pending messages that each device has sent.
+    fn sender_usage(
+        &self,
+        devices: &[DeviceId],
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<SenderUsage>, RelayError>>;
+
+    /// Bans or unbans a device, and revokes all its API keys.
+    ///
+    /// A banned device cannot register, and the pending messages that it sent are deleted. Returns
+    /// the number of deleted messages.
+    fn set_banned(
+        &self,
+        device: &DeviceId,
+        is_banned: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<u64, RelayError>>;
+}
+
+/// The information about a device that operators can see.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceInfo {
+    /// The device's id.
+    pub device: DeviceId,
+    /// A stable pseudonym that does not reveal the device's id.
+    pub pseudonym: String,
+    /// The registration time, in milliseconds since the Unix epoch.
+    pub registered_ms: u64,
+    /// The number of API keys that the device has.
+    pub api_keys: u32,
+    /// Whether the device has never used any of its API keys.
+    pub is_unused: bool,
+    /// Whether the device is banned.
+    pub is_banned: bool,
+    /// Whether the device has an open connection.
+    pub is_connected: bool,
+    /// The number of messages in the device's mailbox.
+    pub messages: u32,
+    /// The total size of the messages in the device's mailbox, in bytes.
+    pub bytes: u64,
+    /// Whether push notifications are enabled. Reported only if
+    /// [`crate::Feature::OwnerChangeReset`] is enabled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_push_enabled: bool,
+}
+
+/// The storage that a sender's pending messages use across all mailboxes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SenderUsage {
+    /// The number of pending messages.
+    pub messages: u32,
+    /// The total size of the pending messages, in bytes.
+    pub bytes: u64,
+}
+
+/// A page of the device list, in unspecified order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DevicePage {
+    /// The devices on this page.
+    pub devices: Vec<DeviceInfo>,
+    /// The cursor for the next page, or `None` on the last page.
+    pub next: Option<DeviceCursor>,
+}
+
+/// An opaque position in the device list.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeviceCursor(pub [u8; 16]);

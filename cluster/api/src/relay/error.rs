@@ -1,0 +1,72 @@
+//! The error type of all relay operations.
+
+/// An error from a [`crate::Relay`] operation.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RelayError {
+    /// The API key is unknown or revoked.
+    #[error("the API key is not valid")]
+    Unauthenticated,
+    /// An operator has banned the device.
+    #[error("the device is banned")]
+    Banned,
+    /// The device id belongs to another public key, or the existing device must sign the request.
+    #[error("the device id is taken")]
+    DeviceTaken,
+    /// The recovery code does not belong to the device or is no longer valid.
+    #[error("the recovery code is not valid")]
+    InvalidRecoveryCode,
+    /// Signed requests have set the maximum number of recovery codes within two weeks.
+    #[error("too many recovery codes were set recently")]
+    TooManyRecoveryCodes,
+    /// The device has the maximum number of linked devices.
+    #[error("too many linked devices")]
+    TooManyLinks,
+    /// The message id was already used with different content.
+    #[error("this message id was already used with different content")]
+    MessageConflict,
+    /// The content exceeds [`crate::model::MAX_CONTENT_BYTES`].
+    #[error("the content is too large")]
+    TooLarge,
+    /// Disk space is too low for large content or for new devices. Small messages from established
+    /// devices are still accepted. Nothing was stored.
+    #[error("not enough disk space for large content or new devices, try again later")]
+    NoSpace,
+    /// The recipient's mailbox is full, or the sender has used up its share of the mailbox.
+    #[error("the recipient's mailbox is full")]
+    MailboxFull,
+    /// The sender has reached its cluster-wide quota of pending messages. Nothing was stored.
+    #[error("the sender's quota for pending messages is exceeded")]
+    SenderQuotaExceeded,
+    /// The recipient does not accept messages from this sender.
+    #[error("the recipient does not accept the message")]
+    NotAccepted,
+    /// The device has the maximum number of contacts.
+    #[error("too many contacts")]
+    TooManyContacts,
+    /// Too many requests are queued on this node. Nothing was changed. Retry later.
+    #[error("the node is overloaded, try again later")]
+    Overloaded,
+    /// No quorum responded in time, so the request may or may not have been applied. Retry with the
+    /// same message id.
+    #[error("timed out waiting for a quorum, retry with the same message id")]
+    Unavailable,
+    /// A disk failed during the request, so the request may or may not have been applied.
+    #[error("a node's storage failed, try again with the same message id")]
+    Storage,
+}
+
+impl RelayError {
+    /// Returns `true` if retrying the same request may succeed.
+    pub fn is_retryable(&self) -> bool {
+        matches!(
+            self,
+            Self::Overloaded
+                | Self::Unavailable
+                | Self::Storage
+                | Self::MailboxFull
+                | Self::SenderQuotaExceeded
+                | Self::NoSpace
+        )
+    }
+}

@@ -1,0 +1,61 @@
+//! This node's health and current settings.
+
+use std::net::IpAddr;
+
+use serde::Serialize;
+
+use crate::{Quota, client_policy::ClientPolicy, model::DeviceId};
+
+/// Reports this node's health and current settings without contacting other nodes.
+pub trait NodeInfo: Send + Sync + 'static {
+    /// Returns this node's health and readiness.
+    fn status(&self) -> RelayStatus;
+
+    /// Returns how full this node's disk is, in percent.
+    ///
+    /// Frontends that store data permanently use this to leave space for messages. The result is 0
+    /// if the usage is unknown, or if the operator has turned off limits based on disk usage.
+    fn disk_used_percent(&self) -> u8;
+
+    /// Returns the configured WebSocket URLs of all ready nodes, starting with this node.
+    fn websocket_urls(&self) -> Vec<String>;
+
+    /// Returns the STUN server URLs and the TURN server URLs that calls use for NAT traversal.
+    fn ice_server_urls(&self) -> [Vec<String>; 2];
+
+    /// Returns the current client policy. The call is cheap enough to make for every request.
+    fn client_policy(&self) -> ClientPolicy;
+
+    /// Returns a device's overrides of the default limits.
+    fn quota(&self, device: &DeviceId) -> Quota;
+
+    /// Returns `true` if the operator has marked this IP address as shared by many users, which
+    /// raises its limits.
+    fn is_shared_address(&self, address: IpAddr) -> bool;
+
+    /// Returns `true` if the operator has banned this IP address.
+    fn is_banned_address(&self, address: IpAddr) -> bool;
+}
+
+/// The health of the relay, as seen by this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RelayHealth {
+    /// Every shard has a leader with a quorum, as far as this node knows.
+    Online,
+    /// A shard has no leader with a quorum, or this node's disk has failed.
+    Degraded,
+    /// This node is shutting down.
+    Draining,
+}
+
+/// The result of [`NodeInfo::status`].
+#[derive(Clone, Debug)]
+pub struct RelayStatus {
+    /// The health of the relay, as seen by this node.
+    pub health: RelayHealth,
+    /// The number of shards that have no leader with a quorum.
+    pub shards_without_leader: u32,
+    /// The reason why this node is not ready, written for an operator. `None` if the node is ready.
+    pub not_ready_reason: Option<&'static str>,
+}

@@ -1,0 +1,5 @@
+//! Tests of transactions and indexes on an in-memory entity.
+
+mod index;
+mod time;
+mod transactions;

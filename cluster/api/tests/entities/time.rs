@@ -1,0 +1,19 @@
+//! Shard time and clock offsets in transactions.
+
+use heliograph_cluster_api::entities::{ClockOffsets, EntityId, EntityKind, Transaction, TxnError};
+use heliograph_testkit::TestEntity;
+
+#[test]
+fn only_wall_clock_follows_unconfirmed_jump() {
+    let mut entity = TestEntity::new(EntityId::new(EntityKind(1), "any").unwrap());
+    entity.now_ms = 1_000;
+    let mut read = |jump_ms| {
+        entity.offsets = ClockOffsets { confirmed_ms: 200, jump_ms };
+        let times = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
+            Ok([txn.shard_time()?, txn.now()?, txn.wall_clock()?, txn.latest_date()?])
+        };
+        entity.transact(times).unwrap().0
+    };
+    assert_eq!(read(30), [1_000, 1_200, 1_230, 1_230]);
+    assert_eq!(read(-30), [1_000, 1_200, 1_170, 1_200]);
+}

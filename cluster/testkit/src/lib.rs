@@ -1,0 +1,66 @@
+//! In-memory fakes of the cluster services for frontend tests, with fault injection and no
+//! durability. Use this crate only as a dev-dependency.
+//!
+//! - [`cluster`] and [`cluster_with`] bundle all fakes into a [`Cluster`].
+//! - [`InMemoryRelay`], [`InMemoryEntities`], [`InMemoryBlobs`] and [`StubAdmin`] each replace one
+//!   service.
+//! - [`TestEntity`] runs transactions synchronously on one entity.
+//! - [`with_lost_responses`] repeats proposals to check that transactions are idempotent.
+//!
+//! # Examples
+//!
+//! Test a transaction without a cluster:
+//!
+//! ```
+//! use heliograph_cluster_api::entities::{EntityId, EntityKind, TxnError};
+//! use heliograph_testkit::TestEntity;
+//!
+//! let mut account = TestEntity::new(EntityId::new(EntityKind(1), "alice").unwrap());
+//! account.transact(|txn| {
+//!     let balance = txn.get::<i64>("balance")?.unwrap_or_default();
+//!     txn.put("balance", &(balance + 5));
+//!     Ok::<_, TxnError>(())
+//! })?;
+//! assert_eq!(account.get::<i64>("balance")?, Some(5));
+//! # Ok::<_, TxnError>(())
+//! ```
+
+mod admin;
+mod blobs;
+mod entities;
+mod flaky_backend;
+mod relay;
+mod test_entity;
+
+use std::sync::Arc;
+
+use heliograph_cluster_api::{
+    Cluster, Env,
+    admin::Alarms,
+    entities::{Entities, HandlerRegistry},
+};
+
+pub use admin::StubAdmin;
+pub use blobs::InMemoryBlobs;
+pub use entities::InMemoryEntities;
+pub use flaky_backend::with_lost_responses;
+pub use relay::{FakeSession, InMemoryRelay, PANIC_MESSAGE_ID};
+pub use test_entity::TestEntity;
+
+/// Creates an in-memory cluster. Every third entity proposal is repeated to simulate a lost
+/// response.
+pub fn cluster() -> Cluster {
+    cluster_with(Arc::default(), HandlerRegistry::default())
+}
+
+/// Creates an in-memory cluster with the given relay and entity handlers.
+pub fn cluster_with(relay: Arc<InMemoryRelay>, handlers: HandlerRegistry) -> Cluster {
+    Cluster {
+        relay,
+        entities: with_lost_responses(&Entities::new(Arc::new(InMemoryEntities::new(handlers)))),
+        blobs: Arc::new(InMemoryBlobs::default()),
+        admin: Arc::new(StubAdmin),
+        alarms: Alarms::default(),
+        env: Env::system(),
+    }
+}
