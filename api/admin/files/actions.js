@@ -1,131 +1,132 @@
-// What operators do by a button: each says what will happen, and is asked for once more.
+// Actions that an operator can start with a button. Each is confirmed in a dialog that explains it.
 
-import { $, button, tell } from "./elements.js";
-import { canMoveFrom, restingOn } from "./groups.js";
-import { ask } from "./port.js";
-import { begin, count } from "./words.js";
+import { $, button, setText } from "./elements.js";
+import { canMoveFrom, groupsDependingOn } from "./groups.js";
+import { request } from "./api.js";
+import { capitalize, count } from "./format.js";
 
-// How long it is told that something is done.
-const TOLD_MS = 8000;
+// How long the success message stays visible.
+const TOAST_MS = 8000;
 
-// By name: what the buttons say, what happens, and by which request; `care` is what may go wrong.
+// The dialog text and the request path of each action. `warning` describes a risk.
 const ACTIONS = {
   drain: ({ node }, { groups }) => {
-    const needed = restingOn(node, groups).length;
+    const needed = groupsDependingOn(node, groups).length;
     return {
-      says: "Drain",
+      label: "Drain",
       title: `Drain node ${node}?`,
-      about:
-        "Other nodes lead in its place, and its clients go to them: they notice a reconnection at most. " +
-        "It keeps its replicas. Once it is restarted it takes its full part by itself.",
-      care: needed ? `Do not stop it now, drained or not: ${count(needed, "shard")} would have no majority.` : "",
+      description:
+        "Leadership moves to other nodes, and the node's clients reconnect to them. " +
+        "The node keeps its replicas. Restarting the node ends the drain.",
+      warning: needed ? `Do not stop the node now: ${count(needed, "shard")} would lose the majority.` : "",
       path: `nodes/${node}/drain`,
       command: `heliograph cluster drain ${node} --wait`,
-      done: `Node ${node} hands over what it leads.`,
+      successMessage: `Node ${node} is draining.`,
     };
   },
   undrain: ({ node }) => ({
-    says: "Undrain",
-    title: `Let node ${node} take its full part?`,
-    about: "It leads shards and serves clients again, and keeps the replicas that it has.",
+    label: "Undrain",
+    title: `Undrain node ${node}?`,
+    description: "The node will lead shards and serve clients again. It keeps its current replicas.",
     path: `nodes/${node}/undrain`,
     command: `heliograph cluster undrain ${node} --wait`,
-    done: `Node ${node} takes its part again.`,
+    successMessage: `Node ${node} is back in service.`,
   }),
   remove: ({ node }, status) => {
-    const { holds, state } = status.nodes.find(({ id }) => id === node) ?? {};
+    const { holds } = status.nodes.find(({ id }) => id === node) ?? {};
     const isEmpty = !holds;
-    const isStuck = !isEmpty && !canMoveFrom(node, status);
+    const isBlocked = !isEmpty && !canMoveFrom(node, status);
     return {
-      says: isEmpty && state === "leaving" ? "Forget" : "Remove",
-      title: `${isEmpty ? "Forget" : "Remove"} node ${node} for ever?`,
-      about: isEmpty
-        ? "It holds nothing. The cluster strikes it out, and it cannot come back by itself."
-        : `Its ${count(holds, "replica")} move to other nodes, which takes a while. Once it holds nothing, this page ` +
-          "offers to forget it. “Undrain” calls it off until then.",
-      care: isStuck ? "There are too few other nodes: nothing can move before you add one." : "",
+      label: "Remove",
+      title: `Remove node ${node} permanently?`,
+      description: isEmpty
+        ? "The node has no replicas. It will be removed from the cluster and cannot rejoin by itself."
+        : `The node's ${count(holds, "replica")} will move to other nodes. When the node is empty, this page ` +
+          "offers to finish the removal. Until then, “Undrain” cancels it.",
+      warning: isBlocked ? "There are too few other nodes. No replica can move until you add a node." : "",
       path: `nodes/${node}/remove`,
       command: `heliograph cluster remove ${node} --wait`,
-      done: isEmpty ? `Node ${node} is forgotten.` : `Node ${node} begins to leave.`,
+      successMessage: isEmpty ? `Node ${node} was removed.` : `Node ${node} is being removed.`,
     };
   },
   rebalance: () => ({
-    says: "Rebalance",
-    title: "Even out replicas and leaders now?",
-    about:
-      "The cluster does it by itself, slowly. Now it moves 16 shards at a time, which takes more of disks and network.",
+    label: "Rebalance",
+    title: "Rebalance replicas and leaders now?",
+    description:
+      "The cluster normally rebalances slowly. This moves 16 shards at a time and increases disk and network load.",
     path: "rebalance",
     command: "heliograph cluster rebalance --wait",
-    done: "Replicas and leaders are being evened out.",
+    successMessage: "Rebalancing has started.",
   }),
   finishUpgrade: () => ({
-    says: "Finish",
+    label: "Finish",
     title: "Finish the upgrade?",
-    about: "What the new release brings is switched on, for the whole cluster.",
-    care: "No node can go back to the release before after that.",
+    description: "This enables the new release's features in the whole cluster.",
+    warning: "Afterward, no node can be rolled back to the previous release.",
     path: "finish-upgrade",
     command: "heliograph cluster finish-upgrade",
-    done: "The upgrade is finished.",
+    successMessage: "The upgrade is finished.",
   }),
   repeat: ({ message }) => ({
-    says: "Repeat",
-    title: message === "all" ? "Try all of them again?" : `Try message ${message} again?`,
-    about: "Do it once the cause is mended. What fails again comes back here.",
+    label: "Retry",
+    title: message === "all" ? "Retry all dead letters?" : `Retry message ${message}?`,
+    description: "Retry after you have fixed the cause. A message that fails again returns to this list.",
     path: `stuck/${message}/repeat`,
     command: `heliograph cluster stuck --repeat ${message}`,
-    done: "It is tried again.",
+    successMessage: "The retry has started.",
   }),
   drop: ({ message }) => ({
-    says: "Drop",
+    label: "Drop",
     title: `Drop message ${message}?`,
-    about: "It is forgotten for ever: nobody will take it, and whoever it is for never hears of it.",
+    description: "The message is deleted permanently. Its target entity will never receive it.",
     path: `stuck/${message}/drop`,
     command: `heliograph cluster stuck --drop ${message}`,
-    done: `Message ${message} is forgotten.`,
+    successMessage: `Message ${message} was dropped.`,
   }),
 };
 
-// A button for `act`: { what, node } or { what, message }. `status` is what the cluster told last.
-export function actButton(act, status, className) {
-  const { says, title } = ACTIONS[act.what](act, status);
-  const made = button(says, () => confirm(act, status), className);
-  made.ariaLabel = title.replace(/\?$/, "");
-  return made;
+// Returns a button for `action`, which is { type, node } or { type, message }. `status` is the
+// latest cluster status.
+export function actionButton(action, status, className) {
+  const { label, title } = ACTIONS[action.type](action, status);
+  const created = button(label, () => confirm(action, status), className);
+  created.ariaLabel = title.replace(/\?$/, "");
+  return created;
 }
 
-export function confirm(act, status) {
+export function confirm(action, status) {
   const dialog = $("#confirm");
-  const { says, title, about, care, path, command, done } = ACTIONS[act.what](act, status);
-  const [go, wrong] = [$(".do", dialog), $(".wrong", dialog)];
+  const { label, title, description, warning, path, command, successMessage } = ACTIONS[action.type](action, status);
+  const [submitButton, errorText] = [$(".submit", dialog), $(".error", dialog)];
   $("h2", dialog).textContent = title;
-  $(".about", dialog).textContent = about;
-  $(".care", dialog).textContent = care ?? "";
+  $(".description", dialog).textContent = description;
+  $(".warning", dialog).textContent = warning ?? "";
   $("code", dialog).textContent = command;
-  wrong.textContent = "";
-  go.textContent = says;
-  go.disabled = false;
-  const work = async () => {
-    go.disabled = true;
-    wrong.textContent = "";
+  errorText.textContent = "";
+  submitButton.textContent = label;
+  submitButton.disabled = false;
+  const submit = async () => {
+    submitButton.disabled = true;
+    errorText.textContent = "";
     try {
-      await ask(path, "POST");
-      // Somebody may be at another question by now.
-      if (go.onclick === work) dialog.close();
-      announce(done);
-      // main.js asks at once how it looks now.
+      await request(path, "POST");
+      // The dialog may have been reopened for another action in the meantime.
+      if (submitButton.onclick === submit) dialog.close();
+      showToast(successMessage);
+      // Makes main.js refresh the status immediately.
       dispatchEvent(new Event("changed"));
     } catch (error) {
-      if (go.onclick === work) wrong.textContent = begin(error.message);
+      if (submitButton.onclick === submit) errorText.textContent = capitalize(error.message);
     }
-    if (go.onclick === work) go.disabled = false;
+    if (submitButton.onclick === submit) submitButton.disabled = false;
   };
-  go.onclick = work;
+  submitButton.onclick = submit;
   dialog.showModal();
 }
 
-function announce(text) {
-  const place = $("#done");
-  tell(place, text);
-  clearTimeout(announce.timer);
-  announce.timer = setTimeout(() => tell(place, ""), TOLD_MS);
+function showToast(text) {
+  const container = $("#toast");
+  setText(container, text);
+  clearTimeout(showToast.timer);
+  showToast.timer = setTimeout(() => setText(container, ""), TOAST_MS);
 }

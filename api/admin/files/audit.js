@@ -1,30 +1,31 @@
-// What operators asked of the cluster lately, read when somebody wants to see it.
+// Renders the audit log, which is loaded when the operator opens its section.
 
 import { $, element, show } from "./elements.js";
-import { ask } from "./port.js";
+import { request } from "./api.js";
 
-const SHOWN_MAX = 100;
+const MAX_ROWS = 100;
 
-function draw({ time, action, node, status }) {
+function render({ time, action, node, status }) {
   const when = new Date(time * 1000).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });
-  const about = node === null ? "" : ` node ${node}`;
-  const answer = status === null ? ", nobody waited for the answer" : status < 300 ? "" : `, refused (${status})`;
-  return element("li", "", "", element("b", `${action.replaceAll("_", " ")}${about}`), ` ${when}${answer}`);
+  const target = node === null ? "" : ` node ${node}`;
+  const outcome =
+    status === null ? ", outcome unknown (the client disconnected)" : status < 300 ? "" : `, rejected (${status})`;
+  return element("li", "", "", element("b", `${action.replaceAll("_", " ")}${target}`), ` ${when}${outcome}`);
 }
 
-async function look() {
-  const place = $("#audit div");
+async function load() {
+  const container = $("#audit div");
   try {
-    const { entries } = await ask("audit");
-    if (!entries.length) return show(place, element("p", "Nothing yet."));
-    return show(place, element("ul", "", "rows", ...entries.slice(0, SHOWN_MAX).map(draw)));
+    const { entries } = await request("audit");
+    if (!entries.length) return show(container, element("p", "No entries yet."));
+    return show(container, element("ul", "", "rows", ...entries.slice(0, MAX_ROWS).map(render)));
   } catch (error) {
-    return show(place, element("p", error.message, "wrong"));
+    return show(container, element("p", error.message, "error"));
   }
 }
 
 export function watchAudit() {
   const details = $("#audit details");
-  details.ontoggle = () => details.open && look();
-  addEventListener("changed", () => details.open && look());
+  details.ontoggle = () => details.open && load();
+  addEventListener("changed", () => details.open && load());
 }

@@ -1,31 +1,32 @@
-// Which devices use most, by pseudonym: asked for by a button, some pages at a time, since it reads them all.
+// Lists the devices that use the most storage, by pseudonym. Finding them requires reading every
+// device, so a button loads a few pages at a time.
 
 import { $, element, show } from "./elements.js";
-import { ask } from "./port.js";
-import { count, format, size } from "./words.js";
+import { request } from "./api.js";
+import { count, format, size } from "./format.js";
 
-// Of 500 devices at most, and of one shard each.
-const PAGES_MAX = 5;
-const SHOWN_MAX = 20;
+// Pages loaded per click. A page has at most 500 devices from one shard.
+const MAX_PAGES = 5;
+const MAX_ROWS = 20;
 
-// What was looked at so far, and where to go on; null at the end.
+// The devices loaded so far, and the cursor of the next page, which is null after the last page.
 let devices = [];
 let next = null;
 
-const used = (device) => device.stored_bytes + device.waiting_bytes + device.file_bytes;
+const usedBytes = (device) => device.stored_bytes + device.waiting_bytes + device.file_bytes;
 
 async function load() {
   if (next === null) devices = [];
-  for (let page = 0; page < PAGES_MAX; page++) {
-    const answer = await ask(next === null ? "devices" : `devices?after=${encodeURIComponent(next)}`);
-    devices.push(...answer.devices);
-    next = answer.next;
+  for (let page = 0; page < MAX_PAGES; page++) {
+    const response = await request(next === null ? "devices" : `devices?after=${encodeURIComponent(next)}`);
+    devices.push(...response.devices);
+    next = response.next;
     if (next === null) return;
   }
 }
 
-function draw(device) {
-  const states = [device.connected ? "connected" : "away", device.banned && "banned"].filter(Boolean).join(", ");
+function render(device) {
+  const states = [device.connected ? "connected" : "offline", device.banned && "banned"].filter(Boolean).join(", ");
   const amount = (number, bytes) => (number ? `${format(number)} (${size(bytes)})` : "–");
   const name = element("th", device.pseudonym.slice(0, 12));
   Object.assign(name, { scope: "row", title: device.pseudonym });
@@ -38,26 +39,32 @@ function draw(device) {
   return element("tr", "", "", name, ...cells.map((text) => element("td", text)));
 }
 
-function drawMost() {
-  const most = devices.toSorted((one, other) => used(other) - used(one)).slice(0, SHOWN_MAX);
-  const about = `${count(devices.length, "device")} ${next === null ? "in all" : "looked at, and there are more"}.`;
-  if (!most.length) return [element("p", about)];
-  const heads = ["Device", "Wait for it", "Stored for others", "Its files", "Now"];
-  const head = element("tr", "", "", ...heads.map((text) => Object.assign(element("th", text), { scope: "col" })));
-  const table = element("table", "", "", element("thead", "", "", head), element("tbody", "", "", ...most.map(draw)));
-  return [element("div", "", "wide", table), element("p", about)];
+function renderTable() {
+  const largest = devices.toSorted((a, b) => usedBytes(b) - usedBytes(a)).slice(0, MAX_ROWS);
+  const caption = `${count(devices.length, "device")} ${next === null ? "in total" : "loaded so far"}.`;
+  if (!largest.length) return [element("p", caption)];
+  const headings = ["Device", "Mailbox", "Outgoing", "Files", "Status"];
+  const head = element("tr", "", "", ...headings.map((text) => Object.assign(element("th", text), { scope: "col" })));
+  const table = element(
+    "table",
+    "",
+    "",
+    element("thead", "", "", head),
+    element("tbody", "", "", ...largest.map(render)),
+  );
+  return [element("div", "", "wide", table), element("p", caption)];
 }
 
 export function watchDevices() {
-  const [button, place] = [$("#devices button"), $("#devices > div")];
+  const [button, container] = [$("#devices button"), $("#devices > div")];
   button.onclick = async () => {
     button.disabled = true;
     try {
       await load();
-      show(place, ...drawMost());
-      button.textContent = next === null ? "Look again" : "Look at more";
+      show(container, ...renderTable());
+      button.textContent = next === null ? "Reload" : "Load more";
     } catch (error) {
-      show(place, element("p", error.message, "wrong"));
+      show(container, element("p", error.message, "error"));
     }
     button.disabled = false;
   };

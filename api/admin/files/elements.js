@@ -1,43 +1,45 @@
-// What the page is made of.
+// Helpers for creating and updating DOM elements.
 
 export const $ = (selector, within = document) => within.querySelector(selector);
 
 export function element(name, text, className, ...children) {
-  const made = document.createElement(name);
-  if (text) made.textContent = text;
-  if (className) made.className = className;
-  made.append(...children);
-  return made;
+  const created = document.createElement(name);
+  if (text) created.textContent = text;
+  if (className) created.className = className;
+  created.append(...children);
+  return created;
 }
 
 export function button(text, onclick, className = "quiet") {
   return Object.assign(element("button", text, className), { type: "button", onclick });
 }
 
-// Makes what is in `place` like `wanted` and leaves alone what is so already: focus, choices, and what somebody types
-// or has unfolded stay. What moves or goes has an `id`, by which it is found again.
-export function show(place, ...wanted) {
-  const known = new Map([...place.children].filter(({ id }) => id).map((one) => [one.id, one]));
-  const stay = new Set(wanted.map(({ id }) => id));
-  for (const [id, old] of known) if (!stay.has(id)) old.remove();
-  let at = place.firstChild;
-  for (const next of wanted) {
-    const old = next.id ? known.get(next.id) : at && !at.id && at.nodeName === next.nodeName && at;
-    if (!old) place.insertBefore(next, at);
+// Updates the children of `container` to match `desired`. Unchanged nodes are kept, which preserves
+// focus, selections, input and open <details>. An element that can move or disappear needs an `id`.
+export function show(container, ...desired) {
+  const existingById = new Map([...container.children].filter(({ id }) => id).map((child) => [child.id, child]));
+  const desiredIds = new Set(desired.map(({ id }) => id));
+  for (const [id, old] of existingById) if (!desiredIds.has(id)) old.remove();
+  let cursor = container.firstChild;
+  for (const next of desired) {
+    const old = next.id
+      ? existingById.get(next.id)
+      : cursor && !cursor.id && cursor.nodeName === next.nodeName && cursor;
+    if (!old) container.insertBefore(next, cursor);
     else {
-      if (old === at) at = at.nextSibling;
-      else place.insertBefore(old, at);
-      renew(old, next);
+      if (old === cursor) cursor = cursor.nextSibling;
+      else container.insertBefore(old, cursor);
+      patch(old, next);
     }
   }
-  while (at) {
-    const next = at.nextSibling;
-    at.remove();
-    at = next;
+  while (cursor) {
+    const next = cursor.nextSibling;
+    cursor.remove();
+    cursor = next;
   }
 }
 
-function renew(old, next) {
+function patch(old, next) {
   if (next.nodeType === Node.TEXT_NODE) {
     if (old.data !== next.data) old.data = next.data;
     return;
@@ -52,7 +54,7 @@ function renew(old, next) {
   show(old, ...next.childNodes);
 }
 
-// As `textContent`, but what is read aloud is told once.
-export function tell(place, text) {
-  if (place.textContent !== text) place.textContent = text;
+// Sets the text only if it differs, so that screen readers announce it once.
+export function setText(container, text) {
+  if (container.textContent !== text) container.textContent = text;
 }

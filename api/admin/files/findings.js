@@ -1,31 +1,31 @@
-// The sentence that answers "is it well", and what there is to do.
+// Renders the health summary and the list of findings.
 
-import { actButton } from "./actions.js";
-import { $, element, show, tell } from "./elements.js";
-import { begin } from "./words.js";
+import { actionButton } from "./actions.js";
+import { $, element, show, setText } from "./elements.js";
+import { capitalize } from "./format.js";
 
-const SIGNS = { well: "✓", work: "›", watch: "!", ill: "✕" };
+const ICONS = { healthy: "✓", info: "›", warning: "!", critical: "✕" };
 
-function drawWay({ say, command, act, isNext, place }, status) {
-  const way = element("p", "", "", element("span", say));
-  if (command) way.append(element("code", command));
-  if (act) way.append(actButton(act, status, isNext ? "" : "quiet"));
-  if (place) way.append(Object.assign(element("a", "Go there"), { href: place }));
-  return way;
+function renderStep({ instruction, command, action, isPrimary, link }, status) {
+  const step = element("p", "", "", element("span", instruction));
+  if (command) step.append(element("code", command));
+  if (action) step.append(actionButton(action, status, isPrimary ? "" : "quiet"));
+  if (link) step.append(Object.assign(element("a", "Show"), { href: link }));
+  return step;
 }
 
-function drawFinding({ mood, says, text, ways }, status) {
-  const about = element("p", "", "", element("b", `${begin(says)}.`));
-  if (text) about.append(element("span", text));
-  const item = element("li", "", "", about, ...ways.map((way) => drawWay(way, status)));
-  item.id = `found-${says.replace(/\W+/g, "-")}`;
-  item.dataset.mood = mood;
+function renderFinding({ severity, label, text, steps }, status) {
+  const description = element("p", "", "", element("b", `${capitalize(label)}.`));
+  if (text) description.append(element("span", text));
+  const item = element("li", "", "", description, ...steps.map((step) => renderStep(step, status)));
+  item.id = `found-${label.replace(/\W+/g, "-")}`;
+  item.dataset.severity = severity;
   return item;
 }
 
-export function showVerdict({ mood, sentence, found }, status) {
-  $("#verdict").dataset.mood = mood;
-  tell($("#sentence"), sentence);
-  show($("#todo"), ...found.map((finding) => drawFinding(finding, status)));
-  document.title = `${SIGNS[mood]} ${mood === "well" ? "All is well" : begin(found[0].says)} – Heliograph`;
+export function showVerdict({ severity, headline, findings }, status) {
+  $("#verdict").dataset.severity = severity;
+  setText($("#headline"), headline);
+  show($("#findings"), ...findings.map((finding) => renderFinding(finding, status)));
+  document.title = `${ICONS[severity]} ${severity === "healthy" ? "Healthy" : capitalize(findings[0].label)} – Heliograph`;
 }

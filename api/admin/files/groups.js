@@ -1,38 +1,39 @@
-// What the status says of a group: how it does, and whom it cannot do without. Pure.
+// Derives the state and the quorum of a Raft group from the cluster status. No side effects.
 
-// The worst first: what it is called, and the sign that stands for it beside the colour.
+// The label of each state, from worst to best, and the symbol shown in addition to its color.
 export const STATES = {
-  leaderless: { sign: "!", says: "no leader: takes and delivers nothing" },
-  damaged: { sign: "✕", says: "a replica is damaged" },
-  away: { sign: "–", says: "a replica is away" },
-  moving: { sign: "›", says: "replicas are moving" },
-  well: { sign: "", says: "a leader and all replicas" },
+  leaderless: { symbol: "!", label: "no leader" },
+  corrupt: { symbol: "✕", label: "a replica is corrupt" },
+  down: { symbol: "–", label: "a replica is down" },
+  moving: { symbol: "›", label: "replicas are moving" },
+  healthy: { symbol: "", label: "healthy" },
 };
 
 export const majority = ({ held }) => Math.floor(held.length / 2) + 1;
 
-// Voters that are there and have a say.
-export const voices = ({ live, damaged }) => live.filter((node) => !damaged.includes(node));
+// Returns the voters that are live and not corrupt.
+export const healthyVoters = ({ live, damaged }) => live.filter((node) => !damaged.includes(node));
 
-// Voters that a group waits for.
-export const missing = (group) => group.held.map(({ node }) => node).filter((node) => !voices(group).includes(node));
+// Returns the voters that are down or corrupt.
+export const missingVoters = (group) =>
+  group.held.map(({ node }) => node).filter((node) => !healthyVoters(group).includes(node));
 
 export function stateOf(group, moves) {
   if (group.leader === null) return "leaderless";
-  if (group.damaged.length) return "damaged";
-  if (group.live.length < group.held.length) return "away";
-  return moves.some((move) => move.group === group.id) ? "moving" : "well";
+  if (group.damaged.length) return "corrupt";
+  if (group.live.length < group.held.length) return "down";
+  return moves.some((move) => move.group === group.id) ? "moving" : "healthy";
 }
 
-// The groups that would lose their majority with this node.
-export const restingOn = (node, groups) =>
+// Returns the groups that would lose their majority without this node.
+export const groupsDependingOn = (node, groups) =>
   groups.filter((group) => {
-    const there = voices(group);
-    return group.leader !== null && there.includes(node) && there.length === majority(group);
+    const voters = healthyVoters(group);
+    return group.leader !== null && voters.includes(node) && voters.length === majority(group);
   });
 
-// Whether other nodes can take what this one holds.
+// Returns whether enough other nodes exist to take over this node's replicas.
 export function canMoveFrom(node, { nodes, groups }) {
-  const takes = ({ id, state, liveness }) => id !== node && liveness === "live" && state === "active";
-  return nodes.filter(takes).length >= Math.max(...groups.map(({ target }) => target.length));
+  const isCandidate = ({ id, state, liveness }) => id !== node && liveness === "live" && state === "active";
+  return nodes.filter(isCandidate).length >= Math.max(...groups.map(({ target }) => target.length));
 }

@@ -1,116 +1,119 @@
-// The operators' console: signs in, and asks the node that it is from how the cluster does as long as somebody looks.
+// Entry point of the operator console. Signs in, then polls the node that served the page for the
+// cluster status while the tab is visible.
 
-import { isChoosing } from "./absence.js";
+import { isElecting } from "./availability.js";
 import { watchAudit } from "./audit.js";
 import { watchDevices } from "./devices.js";
-import { $, tell } from "./elements.js";
+import { $, setText } from "./elements.js";
 import { showVerdict } from "./findings.js";
 import { showMoves } from "./moves.js";
 import { showNodes } from "./nodes.js";
-import { ask, token } from "./port.js";
+import { request, token } from "./api.js";
 import { showSettings } from "./settings.js";
-import { markLedBy, showShards, watchShards } from "./shards.js";
-import { showStuck } from "./stuck.js";
-import { verdict, verdictWithout } from "./verdict.js";
-import { lasting } from "./words.js";
+import { highlightLedBy, showShards, watchShards } from "./shards.js";
+import { showDeadLetters } from "./dead-letters.js";
+import { verdict, errorVerdict } from "./verdict.js";
+import { formatDuration } from "./format.js";
 
-// How often it asks, and how soon again after an answer that took long: with a dead node each takes 2 s.
-const EVERY = 2000;
-const PAUSE_MIN = 500;
-// An answer that is older is late, and says so.
-const LATE = 4500;
+// The polling interval, and the minimum delay after a slow response. A status request takes 2 s
+// when a node is down.
+const POLL_INTERVAL_MS = 2000;
+const MIN_POLL_DELAY_MS = 500;
+// A status older than this is marked as stale.
+const STALE_AFTER_MS = 4500;
 
-const WRONG = {
-  token_invalid: "This is not the token of this cluster. Copy the whole line of the file.",
-  token_missing: "This is not the token of this cluster. Copy the whole line of the file.",
-  rate_limited: "Too many wrong tokens came in. Wait a few seconds and try again.",
+const SIGN_IN_ERRORS = {
+  token_invalid: "The token is not valid for this cluster. Copy the whole line from the token file.",
+  token_missing: "The token is not valid for this cluster. Copy the whole line from the token file.",
+  rate_limited: "There were too many failed sign-in attempts. Wait a few seconds and try again.",
 };
 
-// The last status and when it came; what keeps the next one from coming.
+// The last status, the time at which it arrived, and the error of the last failed request.
 let last = null;
-let heard = 0;
-let trouble = null;
-// Since when shards are choosing leaders.
-let choosingSince = null;
+let receivedAt = 0;
+let lastError = null;
+// The time at which the current leader elections began, in seconds.
+let electionStartedAt = null;
 let timer;
-// Counts sign-ins and questions: what is answered to an earlier one is not shown.
-let turn = 0;
+// Increases with each request and sign-out, so that responses to earlier requests are ignored.
+let generation = 0;
 
 function showAll(status, stuck, backup) {
   const now = Date.now() / 1000;
-  choosingSince = isChoosing(status) ? (choosingSince ?? now) : null;
-  const choosingFor = choosingSince === null ? 0 : now - choosingSince;
-  showVerdict(verdict(status, { stuck, backup, now, choosingFor }), status);
-  showNodes(status, now, markLedBy);
+  electionStartedAt = isElecting(status) ? (electionStartedAt ?? now) : null;
+  const electionSeconds = electionStartedAt === null ? 0 : now - electionStartedAt;
+  showVerdict(verdict(status, { stuck, backup, now, electionSeconds }), status);
+  showNodes(status, now, highlightLedBy);
   showShards(status);
   showMoves(status);
-  if (stuck) showStuck(stuck, status, now);
+  if (stuck) showDeadLetters(stuck, status, now);
   showSettings(status);
   for (const section of document.querySelectorAll("#console > section")) section.hidden = false;
 }
 
 async function refresh() {
   clearTimeout(timer);
-  const [own, begun] = [++turn, Date.now()];
+  const [ownGeneration, startedAt] = [++generation, Date.now()];
   try {
-    // Without what waits the rest is told all the same.
-    const others = ["stuck", "backup"].map((path) => ask(path).catch(() => null));
-    const [status, stuck, backup] = await Promise.all([ask("status"), ...others]);
-    if (own !== turn) return;
-    [last, heard, trouble] = [status, Date.now(), null];
+    // The status is shown even if these optional requests fail.
+    const optional = ["stuck", "backup"].map((path) => request(path).catch(() => null));
+    const [status, stuck, backup] = await Promise.all([request("status"), ...optional]);
+    if (ownGeneration !== generation) return;
+    [last, receivedAt, lastError] = [status, Date.now(), null];
     showAll(status, stuck, backup);
   } catch (error) {
-    if (own !== turn) return;
-    if (error.isOfToken) return signOut("The token is not valid any more.");
-    trouble = error;
-    showVerdict(verdictWithout(trouble, last), last);
+    if (ownGeneration !== generation) return;
+    if (error.isAuthError) return signOut("The token is no longer valid.");
+    lastError = error;
+    showVerdict(errorVerdict(lastError, last), last);
   }
   showAge();
-  if (!document.hidden) timer = setTimeout(refresh, Math.max(PAUSE_MIN, begun + EVERY - Date.now()));
+  if (!document.hidden)
+    timer = setTimeout(refresh, Math.max(MIN_POLL_DELAY_MS, startedAt + POLL_INTERVAL_MS - Date.now()));
 }
 
 function showAge() {
   if (!last) return;
-  const age = Date.now() - heard;
-  const isOld = age > LATE;
-  $("#console").dataset.old = Boolean(trouble) || isOld;
-  const when = isOld ? `${lasting(age / 1000)} ago: its answer is late` : "just now";
-  tell($("#heard"), `Node ${last.answered_by} told this ${when}`);
+  const age = Date.now() - receivedAt;
+  const isStale = age > STALE_AFTER_MS;
+  $("#console").dataset.old = Boolean(lastError) || isStale;
+  const when = isStale ? `${formatDuration(age / 1000)} ago (no recent response)` : "just now";
+  setText($("#updated"), `Reported by node ${last.answered_by} ${when}`);
 }
 
-function signIn(said = "") {
+function signIn(message = "") {
   const [view, input] = [$("#sign-in"), $("#token")];
-  const [form, wrong] = [$("form", view), $(".wrong", view)];
+  const [form, errorText] = [$("form", view), $(".error", view)];
   view.hidden = false;
-  wrong.textContent = said;
+  errorText.textContent = message;
   input.focus();
   form.onsubmit = async (event) => {
     event.preventDefault();
     const button = $("button", form);
     button.disabled = true;
-    const offered = input.value.trim();
+    const candidate = input.value.trim();
     try {
-      await ask("stuck", "GET", offered).catch((error) => {
-        // It is the right one, and the cluster has troubles of its own.
-        if (error.isOfToken || ["silent", "rate_limited"].includes(error.code)) throw error;
+      await request("stuck", "GET", candidate).catch((error) => {
+        // Any other error means that the token is valid but the cluster has a problem.
+        if (error.isAuthError || ["silent", "rate_limited"].includes(error.code)) throw error;
       });
-      token.keep(offered);
+      token.set(candidate);
       input.value = "";
       start();
     } catch (error) {
-      wrong.textContent = WRONG[error.code] ?? error.message;
+      errorText.textContent = SIGN_IN_ERRORS[error.code] ?? error.message;
       input.select();
     }
     button.disabled = false;
   };
 }
 
-function signOut(said) {
-  turn++;
+function signOut(message) {
+  generation++;
   clearTimeout(timer);
-  token.forget();
-  // All that was shown goes with it.
-  if (said) sessionStorage.setItem("said", said);
+  token.clear();
+  // Reloading removes all cluster data from the page.
+  if (message) sessionStorage.setItem("sign-out-reason", message);
   location.reload();
 }
 
@@ -131,6 +134,6 @@ document.addEventListener("visibilitychange", () => {
 setInterval(showAge, 1000);
 if (token.get()) start();
 else {
-  signIn(sessionStorage.getItem("said") ?? "");
-  sessionStorage.removeItem("said");
+  signIn(sessionStorage.getItem("sign-out-reason") ?? "");
+  sessionStorage.removeItem("sign-out-reason");
 }

@@ -1,7 +1,7 @@
 // What operators may change for the whole cluster, as `heliograph cluster set` names it.
 
 import { $, element, show } from "./elements.js";
-import { format, lasting, size } from "./words.js";
+import { format, formatDuration, size } from "./format.js";
 
 // The status names the unit at the end, the command does not.
 const nameOf = (key) =>
@@ -14,7 +14,7 @@ function valueOf(key, value) {
   if (typeof value === "boolean") return value ? "on" : "off";
   if (Array.isArray(value)) return value.join(", ") || "none";
   if (value === 0) return "none";
-  if (key.endsWith("-ms")) return lasting(value / 1000);
+  if (key.endsWith("-ms")) return formatDuration(value / 1000);
   if (/-(bytes|rate)$/.test(key)) return size(value);
   return typeof value === "number" ? format(value) : value;
 }

@@ -1,65 +1,66 @@
-// The shards as a map, a cell each, and what is known of the chosen one.
+// Renders the shard map, with one cell per Raft group, and the details of the selected group.
 
-import { $, element, show, tell } from "./elements.js";
+import { $, element, show, setText } from "./elements.js";
 import { STATES, stateOf } from "./groups.js";
-import { begin, count, format, list } from "./words.js";
+import { capitalize, count, format, list } from "./format.js";
 
-// With more of them, the registry among them, cells are smaller and have no numbers.
-const LARGE_MAX = 65;
-const title = ({ id, name }) => (id === 0 ? "Registry" : name.replace("shard", "Shard"));
+// With more groups than this, including the metadata group, the cells are small and have no labels.
+const MAX_LARGE_CELLS = 65;
+const title = ({ id, name }) => (id === 0 ? "Metadata group" : name.replace("shard", "Shard"));
 
 let last;
-let chosen;
+let selectedId;
 
-function drawCell(group, state, marked) {
+function renderCell(group, state, highlighted) {
   const cell = element("input");
   Object.assign(cell, { type: "radio", name: "shard", id: `group-${group.id}`, value: group.id });
-  cell.ariaLabel = cell.title = `${title(group)}: ${STATES[state].says}`;
+  cell.ariaLabel = cell.title = `${title(group)}: ${STATES[state].label}`;
   cell.dataset.is = state;
-  cell.dataset.sign = STATES[state].sign;
-  cell.dataset.number = group.id === 0 ? "R" : group.id - 1;
-  if (marked) cell.dataset.led = group.leader === marked;
+  cell.dataset.symbol = STATES[state].symbol;
+  cell.dataset.number = group.id === 0 ? "M" : group.id - 1;
+  if (highlighted) cell.dataset.led = group.leader === highlighted;
   return cell;
 }
 
-function drawLegend(states) {
-  return Object.entries(STATES).flatMap(([state, { sign, says }]) => {
-    const those = states.filter((one) => one.state === state);
-    if (!those.length) return [];
-    const named = state === "well" ? "" : ` (${list(those.map(({ group }) => title(group).toLowerCase()))})`;
-    const key = element("i", sign);
+function renderLegend(states) {
+  return Object.entries(STATES).flatMap(([state, { symbol, label }]) => {
+    const matching = states.filter((entry) => entry.state === state);
+    if (!matching.length) return [];
+    const formatNodes =
+      state === "healthy" ? "" : ` (${list(matching.map(({ group }) => title(group).toLowerCase()))})`;
+    const key = element("i", symbol);
     key.dataset.is = state;
     key.ariaHidden = "true";
-    return [element("li", "", "", key, element("span", `${begin(says)}: ${those.length}${named}`))];
+    return [element("li", "", "", key, element("span", `${capitalize(label)}: ${matching.length}${formatNodes}`))];
   });
 }
 
-function behind({ behind_entries = null } = {}) {
+function formatLag({ behind_entries = null } = {}) {
   if (behind_entries === null) return "";
   return behind_entries ? `, ${count(behind_entries, "entry", "entries")} behind` : ", up to date";
 }
 
-function drawReplicas(group) {
+function renderReplicas(group) {
   const held = group.held.map(({ node }) => {
-    const isDamaged = group.damaged.includes(node);
-    const role = group.leader === null ? "is there" : node === group.leader ? "leads" : "follows";
-    const lag = behind(group.followers.find(({ replica }) => replica.node === node));
-    return [node, isDamaged ? "damaged, begins anew" : `${group.live.includes(node) ? role : "away"}${lag}`];
+    const isCorrupt = group.damaged.includes(node);
+    const role = group.leader === null ? "running" : node === group.leader ? "leader" : "follower";
+    const lag = formatLag(group.followers.find(({ replica }) => replica.node === node));
+    return [node, isCorrupt ? "corrupt, will be re-seeded" : `${group.live.includes(node) ? role : "down"}${lag}`];
   });
-  const learning = group.learners.map((learner) => [learner.replica.node, `catches up${behind(learner)}`]);
-  const drawn = [...held, ...learning].map(([node, how]) =>
-    element("li", "", "", element("b", `Node ${node}`), ` ${how}`),
+  const learners = group.learners.map((learner) => [learner.replica.node, `learner${formatLag(learner)}`]);
+  const rendered = [...held, ...learners].map(([node, detail]) =>
+    element("li", "", "", element("b", `Node ${node}`), ` ${detail}`),
   );
-  return element("ul", "", "", ...drawn);
+  return element("ul", "", "", ...rendered);
 }
 
-function drawChosen(group, state) {
+function renderSelected(group, state) {
   const { leader, term, commit_index } = group;
   const led =
     leader === null ? `No leader, term ${term}.` : `Led by node ${leader} in term ${group.acting_term ?? term}.`;
   const committed = commit_index === null ? "" : ` Committed up to entry ${format(commit_index)}.`;
-  const about = element("p", `${led}${committed}`);
-  return [element("h3", `${title(group)}: ${STATES[state].says}`), about, drawReplicas(group)];
+  const description = element("p", `${led}${committed}`);
+  return [element("h3", `${title(group)}: ${STATES[state].label}`), description, renderReplicas(group)];
 }
 
 export function showShards(status = last) {
@@ -68,25 +69,27 @@ export function showShards(status = last) {
   const select = $("#led-by");
   const options = [["", "–"], ...nodes.map(({ id }) => [id, `node ${id}`])];
   show(select, ...options.map(([value, text]) => Object.assign(element("option", text), { value })));
-  const marked = Number(select.value);
-  const led = groups.filter(({ leader }) => marked && leader === marked).map((group) => title(group).toLowerCase());
-  tell(
+  const highlighted = Number(select.value);
+  const led = groups
+    .filter(({ leader }) => highlighted && leader === highlighted)
+    .map((group) => title(group).toLowerCase());
+  setText(
     $("#led"),
-    marked
-      ? `Node ${marked} leads ${led.length ? `${count(led.length, "group")}: ${led.join(", ")}` : "nothing"}.`
+    highlighted
+      ? `Node ${highlighted} leads ${led.length ? `${count(led.length, "group")}: ${led.join(", ")}` : "no groups"}.`
       : "",
   );
 
   const states = groups.map((group) => ({ group, state: stateOf(group, moves) }));
-  show($("#legend"), ...drawLegend(states));
-  $("#map").dataset.size = groups.length > LARGE_MAX ? "small" : "large";
-  show($("#map"), ...states.map(({ group, state }) => drawCell(group, state, marked)));
-  const found = states.find(({ group }) => group.id === chosen);
-  const hint = element("p", "Choose one to see its replicas.");
-  show($("#shard"), ...(found ? drawChosen(found.group, found.state) : [hint]));
+  show($("#legend"), ...renderLegend(states));
+  $("#map").dataset.size = groups.length > MAX_LARGE_CELLS ? "small" : "large";
+  show($("#map"), ...states.map(({ group, state }) => renderCell(group, state, highlighted)));
+  const findings = states.find(({ group }) => group.id === selectedId);
+  const hint = element("p", "Select a group to see its replicas.");
+  show($("#shard"), ...(findings ? renderSelected(findings.group, findings.state) : [hint]));
 }
 
-export function markLedBy(node) {
+export function highlightLedBy(node) {
   $("#led-by").value = node;
   showShards();
   $("#shards").scrollIntoView();
@@ -95,10 +98,10 @@ export function markLedBy(node) {
 export function watchShards() {
   const map = $("#map");
   map.onchange = ({ target }) => {
-    chosen = Number(target.value);
+    selectedId = Number(target.value);
     showShards();
   };
-  // Left and right are the browser's; up and down go by rows.
+  // The browser handles the left and right keys. Up and down move by one row.
   map.onkeydown = (event) => {
     const step = { ArrowUp: -1, ArrowDown: 1 }[event.key];
     if (!step) return;

@@ -1,79 +1,99 @@
-// "Is it well, and if not, what do I do": one sentence, for users first, and what there is to do. Pure.
+// Turns a cluster status into a one-sentence summary and a list of findings. It has no side
+// effects.
 //
-// A finding is { mood, says, text, ways }: `says` is a part of the sentence, `ways` are things to do, each with `say`
-// and a `command` for a shell, an `act` for a button (see actions.js; `isNext` where it is what comes next), or a
-// `place` on the page.
+// A finding is { severity, label, text, steps }. `label` is a clause for the summary. Each step has
+// an `instruction`, and optionally a shell `command`, an `action` for a button (see actions.js) or
+// a `link` within the page. `isPrimary` marks the recommended button.
 
-import { CHOOSING_MAX, away, drained, isChoosing, leaderless } from "./absence.js";
-import { hostOf, isDrained, short } from "./members.js";
-import { backups, certificates, damaged, full, leaving, moving, unready, upgrade, waiting } from "./upkeep.js";
-import { begin, list } from "./words.js";
+import { MAX_ELECTION_SECONDS, down, drained, isElecting, leaderless } from "./availability.js";
+import { hostOf, isDrained, lowOnDisk } from "./node-state.js";
+import { backups, certificates, corrupt, full, leaving, moving, unready, upgrade, deadLetters } from "./maintenance.js";
+import { capitalize, list } from "./format.js";
 
-// From the worst: users notice it; somebody should act; it is on its way or was wanted.
-const MOODS = ["ill", "watch", "work"];
-// Of the worst findings the sentence tells so many, the others stand below it.
-const TOLD_MAX = 2;
-const CARE = [waiting, certificates, backups];
-const FINDERS = [leaderless, away, damaged, full, unready, ...CARE, leaving, drained, upgrade, moving];
+// From worst to best: users are affected, an operator should act, or a planned change is in
+// progress.
+const SEVERITIES = ["critical", "warning", "info"];
+// Maximum number of findings that the summary mentions. All findings are listed below it.
+const MAX_SUMMARIZED = 2;
+const MAINTENANCE_CHECKS = [deadLetters, certificates, backups];
+const CHECKS = [leaderless, down, corrupt, full, unready, ...MAINTENANCE_CHECKS, leaving, drained, upgrade, moving];
 
-// `known`: { stuck, backup, now, choosingFor }: what waits for a person and the last backup, or null; the time, and for
-// how long shards have been choosing leaders; both in seconds.
-export function verdict(status, known) {
-  const found = FINDERS.flatMap((find) => find(status, known) ?? []);
+// `context` is { stuck, backup, now, electionSeconds }: the dead letters and the last backup (each
+// null if unknown), the current Unix time in seconds, and the duration of the current elections.
+export function verdict(status, context) {
+  const findings = CHECKS.flatMap((check) => check(status, context) ?? []);
   // The cluster decides whether it is healthy. Reasons that no finding explains are shown as given.
-  if (status.reasons?.length && found.every(({ mood }) => mood === "work") && !isPlanned(status)) {
-    const text = status.reasons.map((reason) => `${begin(reason)}.`).join(" ");
-    const ways = [{ say: "Show the details:", command: "heliograph cluster status" }];
-    found.push({ mood: "watch", says: "the cluster is not healthy", text, ways });
+  if (status.reasons?.length && findings.every(({ severity }) => severity === "info") && !isPlanned(status)) {
+    const text = status.reasons.map((reason) => `${capitalize(reason)}.`).join(" ");
+    const steps = [{ instruction: "Show the details:", command: "heliograph cluster status" }];
+    findings.push({ severity: "warning", label: "the cluster is not healthy", text, steps });
   }
-  found.sort((one, other) => MOODS.indexOf(one.mood) - MOODS.indexOf(other.mood));
-  if (!found.length) return { mood: "well", sentence: "All is well: messages are accepted and delivered.", found };
-  const { mood } = found[0];
-  const worst = found.filter((finding) => finding.mood === mood).slice(0, TOLD_MAX);
-  const told = worst.map(({ says }) => says).join(", and ");
-  return { mood, sentence: `${forUsers(status, known)}; ${told}.`, found };
+  findings.sort((a, b) => SEVERITIES.indexOf(a.severity) - SEVERITIES.indexOf(b.severity));
+  if (!findings.length)
+    return { severity: "healthy", headline: "The cluster is healthy: messages are accepted and delivered.", findings };
+  const { severity } = findings[0];
+  const worst = findings.filter((finding) => finding.severity === severity).slice(0, MAX_SUMMARIZED);
+  const labels = worst.map(({ label }) => label).join(", and ");
+  return { severity, headline: `${describeUserImpact(status, context)}; ${labels}.`, findings };
 }
 
 // Returns whether a drain, a move or an election accounts for the cluster's reduced health.
 function isPlanned(status) {
-  const isBusy = status.moves.length || status.nodes.some(isDrained) || isChoosing(status);
+  const isBusy = status.moves.length || status.nodes.some(isDrained) || isElecting(status);
   return isBusy && !status.alarms?.length;
 }
 
-function forUsers(status, { stuck, choosingFor }) {
+function describeUserImpact(status, { stuck, electionSeconds }) {
   const shards = status.groups.filter(({ id }) => id > 0);
-  const closed = shards.filter(({ leader }) => leader === null).length;
-  if (closed && isChoosing(status) && choosingFor < CHOOSING_MAX) return "Some messages wait a moment";
-  if (closed === shards.length) return "No messages are accepted or delivered";
-  if (closed)
-    return `Some messages are neither accepted nor delivered: ${closed} of ${shards.length} shards have no leader`;
-  const tight = short(status.nodes, stuck);
-  const isFull = shards.every(({ leader }) => tight.some(({ id }) => id === leader));
-  return isFull ? "No new messages are accepted, those that wait are delivered" : "Messages are accepted and delivered";
+  const leaderlessCount = shards.filter(({ leader }) => leader === null).length;
+  if (leaderlessCount && isElecting(status) && electionSeconds < MAX_ELECTION_SECONDS)
+    return "Some messages are briefly delayed";
+  if (leaderlessCount === shards.length) return "No messages are accepted or delivered";
+  if (leaderlessCount)
+    return `Some messages are neither accepted nor delivered: ${leaderlessCount} of ${shards.length} shards have no leader`;
+  const fullNodes = lowOnDisk(status.nodes, stuck);
+  const isFull = shards.every(({ leader }) => fullNodes.some(({ id }) => id === leader));
+  return isFull
+    ? "No new messages are accepted, but pending messages are delivered"
+    : "Messages are accepted and delivered";
 }
 
-// When the node does not tell how the cluster does: `trouble` is a refusal (see port.js), `last` what it told before.
-export function verdictWithout(trouble, last) {
-  const ill = (sentence, says, text, ways = []) => ({
-    mood: "ill",
-    sentence,
-    found: [{ mood: "ill", says, text, ways }],
+// Returns the verdict for a failed status request. `error` is an ApiError, and `last` is the
+// previous status.
+export function errorVerdict(error, last) {
+  const critical = (headline, label, text, steps = []) => ({
+    severity: "critical",
+    headline,
+    findings: [{ severity: "critical", label, text, steps }],
   });
-  if (trouble.code === "not_ready") {
-    const text = "It forms by itself once all its first members run, with empty disks.";
-    return ill("The cluster is not formed yet.", "it waits for its first members", text);
+  if (error.code === "not_ready") {
+    const text = "The cluster bootstraps automatically once all its initial members are running with empty disks.";
+    return critical(
+      "The cluster has not been bootstrapped yet.",
+      "the cluster is waiting for its initial members",
+      text,
+    );
   }
   const name = last ? `node ${last.answered_by}` : "the node";
-  if (trouble.code !== "silent") {
-    return ill(`${begin(name)} cannot tell how the cluster does.`, "it refused to answer", trouble.message);
+  if (error.code !== "silent") {
+    return critical(
+      `${capitalize(name)} cannot report the cluster status.`,
+      "the status request failed",
+      error.message,
+    );
   }
   const others = last?.nodes.filter(({ id, liveness }) => id !== last.answered_by && liveness === "live") ?? [];
-  const places = list(
+  const consoles = list(
     others.map((node) => `${hostOf(node)} (node ${node.id})`),
     "or",
   );
-  const ways = [{ say: "Start it again where it runs:", command: "systemctl start heliograph" }];
-  if (places) ways.unshift({ say: `See how the others do, on the console of ${places}.` });
-  const text = "Other nodes serve clients in its place, if they are well. What stands below is old.";
-  return ill(`${begin(name)}, which this page asks, does not answer.`, "it is away, or cut off from you", text, ways);
+  const steps = [{ instruction: "Restart the node on its host:", command: "systemctl start heliograph" }];
+  if (consoles) steps.unshift({ instruction: `Open the console of ${consoles}.` });
+  const text = "Other healthy nodes keep serving clients. The information below is out of date.";
+  return critical(
+    `${capitalize(name)}, which serves this page, is not responding.`,
+    "the node is down or unreachable from your network",
+    text,
+    steps,
+  );
 }

@@ -15,9 +15,9 @@ macro_rules! files {
 }
 
 const FILES: &[(&str, &[u8])] = files! {
-    "index.html" "style.css" "icon.svg" "main.js" "absence.js" "actions.js" "audit.js" "devices.js" "elements.js" "findings.js"
-    "groups.js" "members.js" "moves.js" "nodes.js" "port.js" "settings.js" "shards.js" "stuck.js" "upkeep.js"
-    "verdict.js" "words.js"
+    "index.html" "style.css" "icon.svg" "main.js" "actions.js" "api.js" "audit.js" "availability.js"
+    "dead-letters.js" "devices.js" "elements.js" "findings.js" "format.js" "groups.js"
+    "maintenance.js" "moves.js" "node-state.js" "nodes.js" "settings.js" "shards.js" "verdict.js"
 };
 
 /// Serves the console's static files. They contain no secrets, so no token is required.

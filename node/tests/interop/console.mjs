@@ -1,10 +1,11 @@
-// The operators' console in a real browser: a wrong token and the right one, three nodes, one drained by its button, one
-// killed, and the page says so in words and what to do. It fits a phone's width, works by keyboard, and reports no errors.
-// Before that its verdict alone, on answers that take long to bring about.
+// Tests the operator console. The first part checks the verdict logic with prepared statuses. The
+// second part uses a real browser and a three-node cluster: it signs in, drains a node, kills a
+// node, and checks the page's advice, its width on a phone, and keyboard use.
 //
-// node console.mjs PAGE CLUSTER SETTINGS: the folder of the page's scripts, the file that names the nodes, and the names
-// of all settings. Prints "they know what to do".
-// Where SCREENSHOTS names a folder, each view is kept there: narrow and wide, light and dark.
+// Usage: node console.mjs SCRIPT_FOLDER CLUSTER_JSON SETTING_NAMES
+//
+// Prints "console checks passed" on success. If SCREENSHOTS names a folder, each view is saved
+// there in narrow and wide, light and dark.
 
 import assert from "node:assert";
 import { execFileSync } from "node:child_process";
@@ -15,103 +16,113 @@ import { pathToFileURL } from "node:url";
 
 const { chromium } = createRequire(import.meta.url)("playwright-core");
 const [, , folder, file, settings] = process.argv;
-const { verdict, verdictWithout } = await import(pathToFileURL(resolve(folder, "verdict.js")));
+const { verdict, errorVerdict } = await import(pathToFileURL(resolve(folder, "verdict.js")));
 
 const NOW = 1_800_000_000;
 const DAY = 86_400;
-const known = { stuck: { messages: [], more: 0, disks: [], unheard: [] }, now: NOW, choosingFor: 0 };
+const context = { stuck: { messages: [], more: 0, disks: [], unheard: [] }, now: NOW, electionSeconds: 0 };
 
-// A cluster of so many nodes and two shards, each on the first three nodes.
-function cluster(size, away = []) {
+// Returns the status of a cluster with `size` nodes and two shards on the first three nodes.
+function cluster(size, down = []) {
   const ids = [...Array(size).keys()].map((index) => index + 1);
   const node = (id) => {
-    const isThere = !away.includes(id);
-    const heard = isThere ? { liveness: "live", ready: true, reason: null, version: "0.2.0" } : { liveness: "gone" };
+    const isUp = !down.includes(id);
+    const report = isUp ? { liveness: "live", ready: true, reason: null, version: "0.2.0" } : { liveness: "gone" };
     const address = `relay-${id}:7400`;
-    return { id, address, state: "active", leads: 0, holds: 3, certificates: [], ...heard };
+    return { id, address, state: "active", leads: 0, holds: 3, certificates: [], ...report };
   };
   const held = [1, 2, 3].map((id) => ({ node: id, incarnation: 0 }));
-  const live = [1, 2, 3].filter((id) => !away.includes(id));
+  const live = [1, 2, 3].filter((id) => !down.includes(id));
   const leader = live.length > 1 ? live[0] : null;
   const group = (id) => ({ id, name: id ? `shard ${id - 1}` : "meta", leader, held, target: held, live, damaged: [] });
-  const answered_by = ids.find((id) => !away.includes(id));
+  const answered_by = ids.find((id) => !down.includes(id));
   return { answered_by, nodes: ids.map(node), groups: [0, 1, 2].map(group), moves: [] };
 }
 
-// What the verdict says, in one text.
-function read(status, more = {}) {
-  const { mood, sentence, found } = verdict(status, { ...known, ...more });
-  const ways = found.flatMap(({ says, text, ways }) => [says, text, ...ways.map((way) => JSON.stringify(way))]);
-  return { mood, sentence, all: ways.join("\n") };
+// Returns the verdict with all its findings joined into one string.
+function summarize(status, more = {}) {
+  const { severity, headline, findings } = verdict(status, { ...context, ...more });
+  const steps = findings.flatMap(({ label, text, steps }) => [
+    label,
+    text,
+    ...steps.map((step) => JSON.stringify(step)),
+  ]);
+  return { severity, headline, all: steps.join("\n") };
 }
 
-function judge() {
-  const sentence = "All is well: messages are accepted and delivered.";
-  assert.deepEqual(read(cluster(3)), { mood: "well", sentence, all: "" });
+function checkVerdicts() {
+  const headline = "The cluster is healthy: messages are accepted and delivered.";
+  assert.deepEqual(summarize(cluster(3)), { severity: "healthy", headline, all: "" });
 
-  const undersized = read({ ...cluster(3), reasons: ["only 1 of 3 configured voters exist for meta"] });
-  assert.equal(undersized.sentence, "Messages are accepted and delivered; the cluster is not healthy.");
-  assert.match(undersized.all, /Only 1 of 3 configured voters exist for meta\./);
+  const undersized = summarize({ ...cluster(3), reasons: ["only 1 of 3 configured voters exist for metadata"] });
+  assert.equal(undersized.headline, "Messages are accepted and delivered; the cluster is not healthy.");
+  assert.match(undersized.all, /Only 1 of 3 configured voters exist for metadata\./);
 
   const backup = (days) => ({ backup: { last: { begun_ms: (NOW - days * DAY) * 1000 } } });
-  assert.equal(read(cluster(3), backup(1)).mood, "well");
-  assert.match(read(cluster(3), backup(3)).sentence, /; the last backup is 3 days old\.$/);
-  assert.equal(read(cluster(3), { backup: { last: null } }).mood, "well");
+  assert.equal(summarize(cluster(3), backup(1)).severity, "healthy");
+  assert.match(summarize(cluster(3), backup(3)).headline, /; the last backup is 3 days old\.$/);
+  assert.equal(summarize(cluster(3), { backup: { last: null } }).severity, "healthy");
 
-  const one = read(cluster(3, [2]));
-  assert.equal(one.sentence, "Messages are accepted and delivered; node 2 is away.");
-  assert.match(one.all, /Stop no other node meanwhile: shards need nodes 1 and 3/);
+  const one = summarize(cluster(3, [2]));
+  assert.equal(one.headline, "Messages are accepted and delivered; node 2 is down.");
+  assert.match(one.all, /Do not stop node 1 or 3/);
   assert.match(one.all, /systemctl start heliograph/);
-  assert.doesNotMatch(one.all, /"remove"/, "nobody could take its replicas");
-  assert.match(read(cluster(4, [2])).all, /"remove"/);
+  assert.doesNotMatch(one.all, /"remove"/, "no other node can take its replicas");
+  assert.match(summarize(cluster(4, [2])).all, /"remove"/);
 
-  const two = read(cluster(3, [2, 3]));
-  assert.equal(two.mood, "ill");
-  assert.equal(two.sentence, "No messages are accepted or delivered; nodes 2 and 3 are away.");
-  assert.match(two.all, /Start node 2 or 3 again, on relay-2 and relay-3/);
-  assert.match(two.all, /perhaps it is cut off/);
+  const two = summarize(cluster(3, [2, 3]));
+  assert.equal(two.severity, "critical");
+  assert.equal(two.headline, "No messages are accepted or delivered; nodes 2 and 3 are down.");
+  assert.match(two.all, /Restart node 2 or 3 on relay-2 and relay-3/);
+  assert.match(two.all, /may be partitioned/);
 
-  // A leader is chosen within a moment, or something is wrong.
+  // A short election is normal, but a long one is a problem.
   const choosing = cluster(3);
   choosing.groups[2].leader = null;
-  assert.equal(read(choosing).sentence, "Some messages wait a moment; shard 1 chooses a leader.");
-  assert.match(read(choosing, { choosingFor: 60 }).sentence, /^Some .* neither accepted nor delivered: 1 of 2 shards/);
+  assert.equal(summarize(choosing).headline, "Some messages are briefly delayed; shard 1 is electing a leader.");
+  assert.match(
+    summarize(choosing, { electionSeconds: 60 }).headline,
+    /^Some .* neither accepted nor delivered: 1 of 2 shards/,
+  );
 
   const drained = cluster(3);
   drained.nodes[1].state = "restarting";
-  assert.match(read(drained).all, /Nobody notices if you stop it now/);
+  assert.match(summarize(drained).all, /The node is safe to stop/);
   drained.nodes[1].leads = 1;
-  assert.match(read(drained).all, /Do not stop it yet: it still leads 1 shard/);
+  assert.match(summarize(drained).all, /Do not stop it yet: it still leads 1 shard/);
 
   const leaving = cluster(4);
   leaving.nodes[3].state = "leaving";
-  assert.match(read(leaving).sentence, /node 4 is leaving/);
+  assert.match(summarize(leaving).headline, /node 4 is leaving/);
   leaving.nodes[3].holds = 0;
-  assert.match(read(leaving).all, /Have the cluster forget it/);
+  assert.match(summarize(leaving).all, /Finish the removal/);
 
   const old = cluster(3);
   old.nodes[0].certificates = ["peer", "acme"].map((kind) => ({ kind, end: NOW + 12 * DAY }));
   old.nodes[2].version = "0.10.0";
-  assert.match(read(old).sentence, /; the peer certificate of node 1 ends in 12 days\.$/);
-  assert.match(read(old).all, /Nodes 1 and 2 run 0\.2\.0, the others 0\.10\.0/);
-  assert.doesNotMatch(read(old).all, /ACME/, "the cluster has time for that");
-  assert.match(read(old, { now: NOW + 13 * DAY }).all, /ACME certificate of node 1 has ended/);
-  const unfinished = read({ ...cluster(3, [2]), upgrade: { older: [], silent: [2] } }).all;
-  assert.match(unfinished, /once the new release answers on node 2/);
+  assert.match(summarize(old).headline, /; the peer certificate of node 1 expires in 12 days\.$/);
+  assert.match(summarize(old).all, /Nodes 1 and 2 run 0\.2\.0\. The other nodes run 0\.10\.0/);
+  assert.doesNotMatch(summarize(old).all, /ACME/, "an ACME certificate is not due for renewal yet");
+  assert.match(summarize(old, { now: NOW + 13 * DAY }).all, /ACME certificate of node 1 has expired/);
+  const unfinished = summarize({ ...cluster(3, [2]), upgrade: { older: [], silent: [2] } }).all;
+  assert.match(unfinished, /once the new release is running on node 2/);
   assert.doesNotMatch(unfinished, /finishUpgrade/);
 
-  const full = { stuck: { ...known.stuck, disks: [1, 2, 3] } };
-  assert.match(read(cluster(3), full).sentence, /^No new messages are accepted/);
-  assert.match(read(cluster(3), { stuck: { ...known.stuck, more: 2 } }).sentence, /2 messages between entities wait/);
-  // What waits is not always known.
-  assert.equal(read(cluster(3), { stuck: null }).mood, "well");
+  const full = { stuck: { ...context.stuck, disks: [1, 2, 3] } };
+  assert.match(summarize(cluster(3), full).headline, /^No new messages are accepted/);
+  assert.match(
+    summarize(cluster(3), { stuck: { ...context.stuck, more: 2 } }).headline,
+    /2 dead letters need a decision/,
+  );
+  // The dead letters may be unknown.
+  assert.equal(summarize(cluster(3), { stuck: null }).severity, "healthy");
 
-  const silent = verdictWithout({ code: "silent" }, cluster(3));
-  assert.match(silent.sentence, /^Node 1, which this page asks, does not answer/);
-  assert.match(silent.found[0].ways[0].say, /relay-2 \(node 2\) or relay-3 \(node 3\)/);
+  const silent = errorVerdict({ code: "silent" }, cluster(3));
+  assert.match(silent.headline, /^Node 1, which serves this page, is not responding/);
+  assert.match(silent.findings[0].steps[0].instruction, /relay-2 \(node 2\) or relay-3 \(node 3\)/);
 }
 
-async function shoot(page, view) {
+async function screenshot(page, view) {
   const folder = process.env.SCREENSHOTS;
   if (!folder) return;
   const before = page.viewportSize();
@@ -130,30 +141,31 @@ async function signIn(page, token) {
   const field = page.getByLabel("Admin token");
   await field.fill("0123456789abcdef0123456789abcdef");
   await field.press("Enter");
-  await page.getByText("This is not the token of this cluster").waitFor();
+  await page.getByText("The token is not valid for this cluster").waitFor();
   await field.fill(token);
   await field.press("Enter");
-  await page.getByText("All is well").waitFor();
+  await page.getByText("The cluster is healthy").waitFor();
 }
 
-// By keyboard alone, while the page asks again and again.
+// Uses only the keyboard, while the page keeps polling.
 async function drain(page) {
   const verdict = page.getByRole("region", { name: /./ }).first();
   const button = page.getByRole("button", { name: "Drain node 2" });
   await button.focus();
-  for (let answers = 0; answers < 2; answers++) await page.waitForResponse((answer) => answer.url().endsWith("/status"));
-  assert(await button.evaluate((one) => one === document.activeElement), "it keeps the focus");
+  for (let polls = 0; polls < 2; polls++) await page.waitForResponse((response) => response.url().endsWith("/status"));
+  assert(await button.evaluate((one) => one === document.activeElement), "the button should keep the focus");
   await button.press("Enter");
   const dialog = page.getByRole("dialog", { name: "Drain node 2?" });
   await dialog.getByRole("button", { name: "Drain", exact: true }).press("Enter");
-  await verdict.getByText("Nobody notices if you stop it now").waitFor();
+  await verdict.getByText("The node is safe to stop").waitFor();
   await page.getByText("Messages are accepted and delivered; node 2 is drained.").waitFor();
-  await verdict.getByRole("button", { name: "Let node 2 take its full part" }).click();
-  await page.getByRole("dialog").getByRole("button", { name: "Undrain" }).click();
-  await page.getByText("All is well").waitFor();
+  await verdict.getByRole("button", { name: "Undrain node 2" }).click();
+  await page.getByRole("dialog").getByRole("button", { name: "Undrain", exact: true }).click();
+  await page.getByText("The cluster is healthy").waitFor();
 }
 
-// There is one release only: status is made to tell of an upgrade, the button reaches the real node.
+// The test has only one binary, so it fakes an upgrade in the status. The button still calls the
+// real node.
 async function finishUpgrade(page) {
   await page.route("**/status", async (route) => {
     const status = await (await route.fetch()).json();
@@ -161,53 +173,59 @@ async function finishUpgrade(page) {
   });
   const button = page.getByRole("button", { name: "Finish the upgrade" });
   await button.waitFor();
-  await shoot(page, "upgrade");
+  await screenshot(page, "upgrade");
   await button.click();
   await page.getByRole("dialog").getByRole("button", { name: "Finish", exact: true }).click();
   await page.getByText("The upgrade is finished.").waitFor();
   await page.unrouteAll({ behavior: "wait" });
 }
 
-async function operate() {
+async function checkInBrowser() {
   const { nodes, admin_token_file } = JSON.parse(readFileSync(file));
   const executablePath = execFileSync("which", ["chromium"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({ executablePath });
   const page = await browser.newPage({ viewport: { width: 360, height: 800 } });
   page.setDefaultTimeout(60_000);
-  const wrong = [];
-  page.on("pageerror", (error) => wrong.push(error.message));
-  // The browser notes the refusal of the wrong token.
-  page.on("console", (message) => message.type() === "error" && !/401/.test(message.text()) && wrong.push(message.text()));
+  const errors = [];
+  page.on("pageerror", (error) => errors.push(error.message));
+  // The browser logs the 401 response to the wrong token as an error.
+  page.on(
+    "console",
+    (message) => message.type() === "error" && !/401/.test(message.text()) && errors.push(message.text()),
+  );
   await page.goto(nodes[0].admin_url);
   await signIn(page, readFileSync(admin_token_file, "utf8").trim());
   for (const { id } of nodes) await page.getByText(`Node ${id}`, { exact: true }).first().waitFor();
-  assert.equal(await page.getByText("serves clients").count(), 3);
+  assert.equal(await page.getByText("ready", { exact: true }).count(), 3);
 
-  await page.getByText("What clients may do").click();
+  await page.getByText("Cluster-wide client limits").click();
   assert.deepEqual(await page.locator("#settings dt").allTextContents(), settings.split(","));
   await page.getByRole("radio", { name: "Shard 0" }).press("Space");
-  await page.getByRole("heading", { name: "Shard 0: a leader and all replicas" }).waitFor();
-  await page.getByText("follows, up to date").nth(1).waitFor();
+  await page.getByRole("heading", { name: "Shard 0: healthy" }).waitFor();
+  await page.getByText("follower, up to date").nth(1).waitFor();
   assert.equal(await page.getByText("Peer certificate").count(), 3);
-  await page.getByText("What clients may do").click();
-  await shoot(page, "well");
+  await page.getByText("Cluster-wide client limits").click();
+  await screenshot(page, "healthy");
 
   await drain(page);
   await finishUpgrade(page);
   process.kill(nodes[2].pid, "SIGKILL");
-  await page.getByText("Messages are accepted and delivered; node 3 is away.").waitFor();
+  await page.getByText("Messages are accepted and delivered; node 3 is down.").waitFor();
   await page.getByText("systemctl start heliograph").waitFor();
   await page.getByText("heliograph cluster replace 3").waitFor();
-  assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), "it fits");
-  await shoot(page, "away");
+  assert(
+    await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth),
+    "the page should fit the viewport",
+  );
+  await screenshot(page, "node-down");
 
   await page.getByRole("button", { name: "Sign out" }).click();
   await page.getByLabel("Admin token").waitFor();
   assert.equal(await page.evaluate(() => sessionStorage.length), 0);
-  assert.deepEqual(wrong, []);
+  assert.deepEqual(errors, []);
   await browser.close();
 }
 
-judge();
-await operate();
-console.log("they know what to do");
+checkVerdicts();
+await checkInBrowser();
+console.log("console checks passed");

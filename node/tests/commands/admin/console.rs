@@ -29,5 +29,5 @@ fn console_shows_problems_and_remedies_in_browser() {
     let args = [page, cluster.to_str().unwrap(), &names.join(",")];
     let packages = "node_modules/playwright-core";
     let output = run_script("node", "console.mjs", packages, &args, Path::new(""));
-    assert!(output.is_none_or(|output| output == "they know what to do"));
+    assert!(output.is_none_or(|output| output == "console checks passed"));
 }

@@ -1,0 +1,45 @@
+// Sends requests with the admin token to the node that served this page.
+
+const STORAGE_KEY = "heliograph-admin-token";
+// The default timeout is longer than any admin operation. Polled endpoints use a shorter one, which
+// still allows for unreachable peers.
+const TIMEOUT_MS = 12_000;
+const POLL_TIMEOUT_MS = 6000;
+const POLLED_PATHS = ["status", "stuck", "backup"];
+
+// A failed request, with an error code and a message for the operator.
+export class ApiError extends Error {
+  constructor(code, message) {
+    super(message);
+    this.code = code;
+  }
+
+  get isAuthError() {
+    return this.code === "token_invalid" || this.code === "token_missing";
+  }
+}
+
+export const token = {
+  get: () => sessionStorage.getItem(STORAGE_KEY),
+  set: (text) => sessionStorage.setItem(STORAGE_KEY, text),
+  clear: () => sessionStorage.removeItem(STORAGE_KEY),
+};
+
+// Requests `path` under /admin/v1 and returns the JSON body. Throws an ApiError on failure.
+export async function request(path, method = "GET", bearer = token.get()) {
+  // A value that cannot be sent in a header cannot be a valid token.
+  if (!/^[\x21-\x7e]+$/.test(bearer ?? "")) throw new ApiError("token_invalid");
+  const headers = { Authorization: `Bearer ${bearer}` };
+  const signal = AbortSignal.timeout(POLLED_PATHS.includes(path) ? POLL_TIMEOUT_MS : TIMEOUT_MS);
+  let response, body;
+  try {
+    response = await fetch(`admin/v1/${path}`, { method, headers, signal });
+    body = await response.json();
+  } catch {
+    const hint =
+      method === "GET" ? "" : " The action may or may not have been performed. Check the status before you retry.";
+    throw new ApiError("silent", `The node is not responding.${hint}`);
+  }
+  if (response.ok) return body;
+  throw new ApiError(body.code, body.detail ?? body.title);
+}

@@ -1,0 +1,43 @@
+// Formats numbers, durations and lists for display.
+
+// Maximum number of nodes or shards that a sentence lists by name.
+const MAX_LISTED = 6;
+const DAY = 86_400;
+
+export const { format } = new Intl.NumberFormat("en");
+
+export const count = (number, singular, plural = `${singular}s`) =>
+  `${format(number)} ${number === 1 ? singular : plural}`;
+
+// Formats "1, 2 and 3". A long list is shortened to its first items.
+export function list(names, last = "and") {
+  const hidden = names.length - MAX_LISTED;
+  const shown = hidden > 1 ? [...names.slice(0, MAX_LISTED), `${hidden} more`] : names;
+  return shown.length < 2 ? `${shown[0] ?? ""}` : `${shown.slice(0, -1).join(", ")} ${last} ${shown.at(-1)}`;
+}
+
+// "node 1", "nodes 1 and 2", "node 1 or 2".
+export const nodes = (ids, last) => `${ids.length === 1 || last === "or" ? "node" : "nodes"} ${list(ids, last)}`;
+
+export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+export function size(bytes) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  const unit = Math.min(Math.floor(Math.log2(Math.max(bytes, 1)) / 10), units.length - 1);
+  const number = bytes / 1024 ** unit;
+  return `${number < 10 && unit > 0 ? Number(number.toFixed(1)) : Math.round(number)} ${units[unit]}`;
+}
+
+// Formats a duration in its largest unit, which is precise enough for an operator.
+export function formatDuration(seconds) {
+  if (seconds < 90) return `${Math.round(seconds)} s`;
+  if (seconds < 5400) return `${Math.round(seconds / 60)} min`;
+  if (seconds < 2 * DAY) return `${Math.round(seconds / 3600)} h`;
+  return `${Math.round(seconds / DAY)} days`;
+}
+
+// Returns the whole days until `end`. The result is negative once `end` has passed.
+export const daysUntil = (end, now) => Math.floor((end - now) / DAY);
+
+export const formatExpiry = (end, now) =>
+  end < now ? "has expired" : `expires in ${count(daysUntil(end, now), "day")}`;
