@@ -25,22 +25,29 @@ mod admin;
 pub mod backup;
 mod blobs;
 mod config;
+mod coordination;
 mod entities;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod health;
 mod integrity;
 mod mailbox;
 mod maintenance;
 mod membership;
 pub mod metrics;
 mod node;
+mod process;
 pub mod quorum_recovery;
 mod raft;
+mod readiness;
 mod relay;
+mod replica_moves;
+mod replicas;
 mod rpc;
 mod shard;
 #[cfg(test)]
 mod tests;
+pub(crate) mod traces;
 pub mod watch;
 
 pub use heliograph_cluster_state::{machine, model};
@@ -51,6 +58,7 @@ pub use config::{
     CheckpointConfig, Config, ConfigError, InitialMember, RaftConfig, ScrubConfig, Stores,
 };
 pub use integrity::inspect::{ReplicaDigest, applied_index, group_name, replica_digests};
+pub use membership::leader_table::LeaderTable;
 pub use metadata::{
     features::{Feature, SUPPORTED_FEATURES},
     group_placement::{Placement, Replica},
@@ -58,18 +66,15 @@ pub use metadata::{
     settings::{ClientLimits, ClusterSettings, RuntimeSettings},
     topology::Topology,
 };
-pub use node::{
-    Node, StartError,
-    failure::{JoinRejection, NodeFailure},
-    traces::Tracer,
-};
+pub use node::{Node, StartError};
+pub use process::failure::{JoinRejection, NodeFailure};
 pub use shard::{
     handle::{
         Fence, Leadership, ProposeError, Role, ShardBackend, ShardHandle, ShardObserver, ShardUsage,
     },
-    leader_table::LeaderTable,
     local_shards::LocalShards,
 };
+pub use traces::Tracer;
 
 /// Hooks for deterministic simulation tests.
 pub mod simulation {

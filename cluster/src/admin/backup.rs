@@ -31,11 +31,11 @@ use super::{
 };
 use crate::{
     Fence,
-    backup::barrier::BARRIER_TTL,
     blobs::{self, BlobReadError},
     metadata::group_ids::{METADATA_GROUP, group_of, shard_of},
     node::context::Context,
     raft::{RaftGroup, position, spawn_blocking},
+    shard::backup_barrier::BARRIER_TTL,
     watch,
 };
 

@@ -13,7 +13,7 @@ use super::{
     upgrade,
 };
 use crate::{
-    membership::metadata_client::{self, ProposeResult},
+    coordination::metadata_client::{self, ProposeResult},
     metadata::{
         MetadataOutcome, features::Feature, member::MemberState, settings, topology::Topology,
     },

@@ -16,6 +16,7 @@ mod backup;
 mod blob_loss;
 mod client;
 mod clock;
+pub(crate) mod controller_handle;
 mod dead_letters;
 mod execute;
 mod health_reasons;

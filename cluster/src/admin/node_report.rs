@@ -8,8 +8,7 @@ use tokio::time::Instant;
 
 use super::wire::{GroupReport, NodeReport};
 use crate::{
-    node::{context::Context, disk_watchdog, health_monitor},
-    raft::RaftGroup,
+    coordination::disk_watchdog, node::context::Context, raft::RaftGroup, readiness::monitor,
 };
 
 /// A peer is reported as silent after six missed heartbeats.
@@ -30,7 +29,7 @@ pub(crate) async fn build_node_report(context: &Context) -> NodeReport {
         disk_watchdog::is_sync_pending(context),
     )
     .await;
-    health_monitor::clear_stale_alarm(context);
+    monitor::clear_stale_alarm(context);
     let groups = context.all_groups().iter().map(|group| group_report(group)).collect();
     let low_disk = context.disk_health.is_low_on_space().then_some(LOW_DISK_REASON);
     let not_ready_reason = context.not_ready_reason().or(low_disk).map(str::to_owned);

@@ -1,4 +1,4 @@
-//! Applies the definition of a healthy replica ([`crate::node::replica_health`]) to the reports of nodes.
+//! Applies the definition of a healthy replica ([`crate::readiness::replica_health`]) to the reports of nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,10 +16,8 @@ use super::{
 };
 use crate::{
     metadata::group_placement::Placement,
-    node::{
-        context::Context,
-        replica_health::{HealthProblem, NodeCondition, ReplicaCondition},
-    },
+    node::context::Context,
+    readiness::replica_health::{HealthProblem, NodeCondition, ReplicaCondition},
 };
 
 /// The reports of the nodes that responded.

@@ -38,7 +38,7 @@ impl ReferencedBlob {
 ///
 /// A blob is absent if its message was acknowledged or expired while the backup was taken. Such
 /// messages are removed.
-pub(super) fn restore_blobs(
+pub(crate) fn restore_blobs(
     group: GroupId,
     rows: &mut impl RowsWrite,
     limits: ShardConfig,

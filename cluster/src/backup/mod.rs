@@ -14,7 +14,6 @@
 //! initial members. All nodes thus get the same metadata and log positions. A node with a different
 //! backup or member list gets different terms, so Raft detects that its log differs.
 
-pub(crate) mod barrier;
 mod blobs;
 mod manifest;
 mod restore;

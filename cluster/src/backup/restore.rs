@@ -313,7 +313,7 @@ fn verify_digest(
     }
 }
 
-pub(super) fn map_storage_error(
+pub(crate) fn map_storage_error(
     group: GroupId,
 ) -> impl Fn(heliograph_storage::Error) -> RestoreError {
     move |error| storage_error(group, std::io::Error::other(error))
@@ -323,7 +323,7 @@ fn storage_error(group: GroupId, source: std::io::Error) -> RestoreError {
     RestoreError::Storage { group: group_name(group), source }
 }
 
-pub(super) fn corrupt_error(group: GroupId, reason: &'static str) -> RestoreError {
+pub(crate) fn corrupt_error(group: GroupId, reason: &'static str) -> RestoreError {
     RestoreError::Corrupt { group: group_name(group), reason }
 }
 

@@ -17,9 +17,7 @@ use tokio::{sync::Notify, time::Instant};
 
 use super::retry_queue::{DispatchJob, JobOutcome, RetryQueue};
 use crate::{
-    Fence, ShardHandle,
-    backup::barrier::BackupBarrier,
-    blobs,
+    Fence, ShardHandle, blobs,
     machine::{
         EntityAddress, EntityCommand, EntityOutcome, Outcome, RoutedMessage,
         entities::queries::{self, OutboxBatch},
@@ -30,6 +28,7 @@ use crate::{
         router::{RequestClass, ShardRouter},
         wire::{LeaderError, RelayRequest, RelayResponse},
     },
+    shard::backup_barrier::BackupBarrier,
 };
 
 /// Maximum number of messages in one batch to another shard.

@@ -11,11 +11,9 @@ use tokio::time::{Instant, sleep};
 
 use super::wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse};
 use crate::{
-    node::{
-        context::Context,
-        message::{NodeMessage, QuarantineReason},
-    },
+    node::context::Context,
     raft::{RaftGroup, node_of},
+    replicas::request::{NodeMessage, QuarantineReason},
 };
 
 /// The result of comparing the local digests with those of the other voters.

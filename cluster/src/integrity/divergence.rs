@@ -13,11 +13,9 @@ use tokio::time::Instant;
 use super::wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse, PeerHistory};
 use crate::{
     metadata::group_ids::shard_of,
-    node::{
-        context::Context,
-        message::{NodeMessage, QuarantineReason},
-    },
+    node::context::Context,
     raft::{AppliedHistory, GroupLog, RaftGroup, RpcKind, peek_vote},
+    replicas::request::{NodeMessage, QuarantineReason},
 };
 
 /// Lifetime of the alarm for an undecided conflict. Elections repeat the check every few seconds.

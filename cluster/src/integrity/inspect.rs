@@ -10,7 +10,7 @@ use crate::{
         MetadataStateMachine,
         group_ids::{METADATA_GROUP, QUARANTINE_GROUPS, group_of, is_reserved},
     },
-    node::storage_id::STORAGE_ID_GROUPS,
+    process::storage_id::STORAGE_ID_GROUPS,
     raft::AppliedState,
 };
 

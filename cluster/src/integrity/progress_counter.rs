@@ -18,11 +18,9 @@ use super::{
 use crate::{
     metadata::group_ids::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP, is_reserved},
     metrics,
-    node::{
-        context::Context,
-        message::{NodeMessage, QuarantineReason},
-    },
+    node::context::Context,
     raft::{GroupLog, RaftGroup, supports_progress_counters, write_durably},
+    replicas::request::{NodeMessage, QuarantineReason},
 };
 
 /// Minimum time between two increases of a busy node's counter. Each increase costs one small log

@@ -16,11 +16,8 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::Instant;
 
 use crate::{
-    blobs,
-    metadata::group_ids::METADATA_GROUP,
-    metrics,
-    node::{context::Context, fail_safe},
-    raft::spawn_blocking,
+    blobs, coordination::fail_safe, metadata::group_ids::METADATA_GROUP, metrics,
+    node::context::Context, raft::spawn_blocking,
 };
 
 /// Interval for checking whether log corruption was reported or a scrub pass is due.

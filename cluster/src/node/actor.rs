@@ -15,19 +15,14 @@ use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-use super::message::{NodeMessage, QuarantineReason};
 use crate::{
+    coordination::{
+        bootstrap, election, fail_safe,
+        metadata_client::{self, ProposeResult},
+    },
     integrity,
     maintenance::{
         checkpointer::CheckpointerActor, key_rotation::KeyRotationActor, scrubber::ScrubberActor,
-    },
-    membership::{
-        bootstrap,
-        controller::ControllerActor,
-        election,
-        heartbeat_actor::HeartbeatActor,
-        metadata_client::{self, ProposeResult},
-        reconciler::ReconcilerActor,
     },
     metadata::{
         MetadataCommand, MetadataOutcome,
@@ -38,11 +33,13 @@ use crate::{
     model::ShardId,
     node::{
         context::Context,
-        fail_safe,
-        failure::{NodeFailure, OpenError},
+        heartbeat_actor::HeartbeatActor,
         local_replica::{LocalReplicaState, ReplicaAction},
     },
+    process::failure::{NodeFailure, OpenError},
     raft::{GroupKind, GroupLog, RaftGroup, raft_id},
+    replica_moves::{controller::ControllerActor, reconciler::ReconcilerActor},
+    replicas::request::{NodeMessage, QuarantineReason},
     shard::{
         actor::{RaftShard, ShardActor, ShardArguments, ShardMessage},
         handle::{ShardHandle, ShardObserver},

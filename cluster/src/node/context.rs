@@ -19,26 +19,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     LeaderTable, LocalShards,
-    admin::BackupSnapshots,
-    backup::barrier::BackupBarrier,
+    admin::{BackupSnapshots, controller_handle::ControllerHandle},
     blobs::BlobRepairer,
     config::{Config, Stores},
+    health::disk::DiskHealth,
     integrity::IntegrityState,
     membership::{
-        controller_handle::ControllerHandle,
         failure_detector::FailureDetector,
         peer_table::{HeartbeatInfo, PeerStatus, PeerTable},
     },
     metadata::{features::Feature, member::MemberState, topology::Topology},
-    node::{
-        disk_health::DiskHealth,
-        failure::{NodeFailure, OpenError},
-        message::NodeMessage,
-    },
+    process::failure::{NodeFailure, OpenError},
     raft::{
         GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
         RevertedReplicas, WriteStall, raft_id, spawn_blocking, write_durably,
     },
+    replicas::request::NodeMessage,
+    shard::backup_barrier::BackupBarrier,
     watch,
 };
 

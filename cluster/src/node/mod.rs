@@ -3,18 +3,9 @@
 
 pub(crate) mod actor;
 pub(crate) mod context;
-mod disk_health;
-pub(crate) mod disk_watchdog;
-pub(crate) mod drain;
-pub(crate) mod fail_safe;
-pub(crate) mod failure;
-pub(crate) mod health_monitor;
+pub(crate) mod heartbeat_actor;
 mod local_replica;
-pub(crate) mod message;
-mod readiness;
-pub(crate) mod replica_health;
-pub(crate) mod storage_id;
-pub(crate) mod traces;
+pub(crate) mod rpc_handler;
 
 use std::{
     sync::{Arc, OnceLock},
@@ -38,23 +29,22 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     LeaderTable, LocalShards,
-    admin::AdminService,
+    admin::{AdminService, controller_handle::ControllerHandle},
     blobs::{self, ClusterBlobs},
     config::{Config, ConfigError, Stores},
+    coordination::bootstrap,
     integrity::{self, IntegrityState},
-    membership::{
-        bootstrap, controller_handle::ControllerHandle, failure_detector::FailureDetector,
-    },
+    membership::failure_detector::FailureDetector,
     metadata::{features, group_ids::METADATA_GROUP, topology::Topology},
     node::{
         actor::{NodeActor, NodeArguments},
         context::Context,
-        failure::NodeFailure,
-        message::NodeMessage,
+        rpc_handler::RpcHandler,
     },
+    process::failure::NodeFailure,
     raft::GroupLog,
     relay::RelayService,
-    rpc::handler::RpcHandler,
+    replicas::request::NodeMessage,
     shard::handle::ShardObserver,
 };
 
@@ -113,7 +103,7 @@ impl Node {
         env: Env,
     ) -> Result<Self, StartError> {
         config.validate()?;
-        let storage_id = storage_id::load_or_create(&stores, &env)
+        let storage_id = crate::process::storage_id::load_or_create(&stores, &env)
             .await
             .map_err(|error| NodeFailure::DiskUnusable { reason: error.to_string().into() })?;
         let context = new_context(config, stores, network, env, storage_id);
@@ -133,10 +123,10 @@ impl Node {
         }));
         context.network.set_peers(context.peers());
         tasks.spawn(watch_topology(Arc::clone(&context), actor.clone()));
-        tasks.spawn(readiness::track_initial_catch_up(Arc::clone(&context)));
-        tasks.spawn(disk_watchdog::run(Arc::clone(&context)));
-        tasks.spawn(health_monitor::run(Arc::clone(&context)));
-        tasks.spawn(drain::undrain_after_restart(Arc::clone(&context)));
+        tasks.spawn(crate::readiness::track_initial_catch_up(Arc::clone(&context)));
+        tasks.spawn(crate::coordination::disk_watchdog::run(Arc::clone(&context)));
+        tasks.spawn(crate::readiness::monitor::run(Arc::clone(&context)));
+        tasks.spawn(crate::coordination::drain::undrain_after_restart(Arc::clone(&context)));
         tasks.spawn(blobs::run_repair_loop(Arc::clone(&context)));
         tasks.spawn(integrity::run_monitor(Arc::clone(&context)));
         tasks.spawn(integrity::compare_periodically(Arc::clone(&context)));
@@ -265,13 +255,17 @@ impl Node {
     /// Returns when all leaderships have moved or `timeout` expires. The node keeps serving its
     /// existing client connections.
     pub async fn drain(&self, timeout: Duration) {
-        drain::start(&self.context);
+        crate::coordination::drain::start(&self.context);
         self.transfer_leaderships(timeout).await;
     }
 
     /// Transfers all leaderships to other nodes. Returns when they have moved or `timeout` expires.
     pub async fn transfer_leaderships(&self, timeout: Duration) {
-        let remaining = drain::transfer_leaderships(&self.context, Instant::now() + timeout).await;
+        let remaining = crate::coordination::drain::transfer_leaderships(
+            &self.context,
+            Instant::now() + timeout,
+        )
+        .await;
         if remaining > 0 {
             tracing::warn!(
                 remaining,

@@ -1,5 +1,5 @@
 //! Measures how long log entries take to reach the disk, for message tracing
-//! ([`crate::node::traces`]).
+//! ([`crate::traces`]).
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::{
     machine::Command,
     model::ShardId,
-    node::traces::{ActiveSpan, Tracer},
+    traces::{ActiveSpan, Tracer},
 };
 
 /// Maximum number of unapplied entries to track. Only a follower that is far behind has more.

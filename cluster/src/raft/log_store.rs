@@ -39,7 +39,7 @@ use super::{
     history::AppliedHistory,
     types::{CommittedLeaderId, Entry, EntryData, LogId, Payload, TypeConfig, Vote},
 };
-use crate::{metadata::group_ids::shard_of, node::traces::Tracer};
+use crate::{metadata::group_ids::shard_of, traces::Tracer};
 
 /// First byte of a membership payload. Command batches start with a lower version byte.
 const MEMBERSHIP_TAG: u8 = 0x80;

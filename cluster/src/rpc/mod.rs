@@ -1,6 +1,5 @@
 //! Node-to-node RPC: service tags, request dispatch, and the join and heartbeat messages.
 
-pub(crate) mod handler;
 pub(crate) mod node_wire;
 pub(crate) mod peer_client;
 pub(crate) mod service_tag;

@@ -7,9 +7,10 @@ use heliograph_transport::{BoxFuture, Handler, Lane, NodeId, PeerEvent};
 use tokio::time::Instant;
 
 use crate::{
-    admin, blobs, integrity,
-    membership::{bootstrap, heartbeat_actor},
-    node::context::Context,
+    admin, blobs,
+    coordination::bootstrap,
+    integrity,
+    node::{context::Context, heartbeat_actor},
     raft,
     relay::RelayService,
     rpc::{

@@ -10,12 +10,12 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval},
 };
 
-use super::{election, heartbeat};
 use crate::{
+    coordination::{drain, election, fail_safe, heartbeat},
     membership::failure_detector::{CHECK_INTERVAL, HEARTBEAT_INTERVAL, LivenessChanges},
     metadata::{MetadataCommand, features, group_ids::METADATA_GROUP},
     metrics,
-    node::{context::Context, drain, fail_safe},
+    node::context::Context,
     raft::node_of,
     rpc::node_wire::Heartbeat,
     shard::handle::Role,

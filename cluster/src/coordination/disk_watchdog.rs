@@ -15,7 +15,7 @@ use heliograph_cluster_api::admin::{AlarmKind, DiskUsage};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    membership::heartbeat,
+    coordination::heartbeat,
     node::context::Context,
     raft::{spawn_blocking, write_durably},
 };

@@ -9,7 +9,7 @@ use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use crate::{
-    membership::{election, heartbeat, metadata_client},
+    coordination::{election, heartbeat, metadata_client},
     metadata::{MetadataCommand, member::MemberState, topology::Topology},
     node::context::Context,
     raft::{RaftGroup, node_of},
@@ -33,7 +33,7 @@ const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) fn start(context: &Context) {
     if !context.is_draining.swap(true, Ordering::Relaxed) {
         tracing::info!("draining, moving leaderships and clients to other nodes");
-        crate::node::health_monitor::warn_if_stop_loses_quorum(context);
+        crate::readiness::monitor::warn_if_stop_loses_quorum(context);
         heartbeat::send(context);
     }
 }

@@ -15,9 +15,8 @@ use heliograph_transport::NodeId;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::{Instant, timeout};
 
-use super::controller_handle::ControllerHandle;
 use crate::{
-    admin::{VoterChange, check_voter_changes},
+    admin::{VoterChange, check_voter_changes, controller_handle::ControllerHandle},
     metadata::{MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, topology::Topology},
     metrics,
     node::context::Context,

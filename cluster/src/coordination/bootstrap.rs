@@ -8,18 +8,16 @@ use tokio::time::Instant;
 
 use crate::{
     config::Config,
-    membership::metadata_client,
+    coordination::metadata_client,
     metadata::{
         MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, group_placement::Placement,
         member::Member, settings::ClusterSettings, topology::Topology,
     },
-    node::{
-        context::Context,
-        failure::{JoinRejection, NodeFailure},
-        message::NodeMessage,
-    },
+    node::context::Context,
     placement,
+    process::failure::{JoinRejection, NodeFailure},
     raft::{EntryResponse, RaftGroup, raft_id},
+    replicas::request::NodeMessage,
     rpc::node_wire::{NodeRequest, NodeResponse, ProbeResult},
     shard::handle::Role,
 };

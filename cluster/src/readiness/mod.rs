@@ -3,6 +3,9 @@
 //! A rolling restart moves on to the next node once this one is ready. Ready therefore means that
 //! the cluster can again tolerate the loss of another node.
 
+pub(crate) mod monitor;
+pub(crate) mod replica_health;
+
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::admin::{AlarmKind, NO_CLIENT_CERTIFICATE};
@@ -18,7 +21,8 @@ use crate::{
         topology::Topology,
     },
     model::ShardId,
-    node::{context::Context, replica_health::HealthProblem},
+    node::context::Context,
+    readiness::replica_health::HealthProblem,
 };
 
 /// Interval for checking whether the node has caught up after startup.

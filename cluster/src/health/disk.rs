@@ -46,7 +46,7 @@ impl DiskHealth {
         self.failed.borrow().is_some()
     }
 
-    /// Returns whether the disk is stalled. See [`crate::node::disk_watchdog`].
+    /// Returns whether the disk is stalled. See [`crate::coordination::disk_watchdog`].
     pub(crate) fn is_stalled(&self) -> bool {
         self.stalled.load(Ordering::SeqCst)
     }

@@ -3,7 +3,7 @@
 use heliograph_storage::GroupId;
 use tokio::sync::oneshot;
 
-use crate::node::failure::NodeFailure;
+use crate::process::failure::NodeFailure;
 
 /// Messages for the node actor.
 pub(crate) enum NodeMessage {

@@ -14,9 +14,9 @@
 use std::sync::Arc;
 
 use crate::{
-    membership::heartbeat,
+    coordination::{disk_watchdog, heartbeat},
     metrics,
-    node::{context::Context, disk_watchdog},
+    node::context::Context,
 };
 
 /// Returns `true` if a store has failed. The first failure stops all local replicas.

@@ -12,8 +12,8 @@ use heliograph_transport::NodeId;
 
 use crate::{
     metadata::{features::SUPPORTED_FEATURES, settings::ClusterSettings},
-    node::traces::Tracer,
     raft::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL},
+    traces::Tracer,
 };
 
 /// Default for `replace_after`. 10 minutes is longer than a node upgrade and restart, and far

@@ -14,16 +14,14 @@ use tokio::time::Instant;
 use crate::{
     admin::{VoterChange, check_voter_changes},
     blobs,
-    membership::{
-        metadata_client::{self, ProposeResult},
-        reconcile::{self, ObservedMembership, ReconcileStep},
-    },
+    coordination::metadata_client::{self, ProposeResult},
     metadata::{
         MetadataCommand, MetadataOutcome, features::Feature, group_ids::METADATA_GROUP,
         group_placement::Placement,
     },
     node::context::Context,
     raft::{RaftGroup, incarnation_of, node_of},
+    replica_moves::reconcile::{self, ObservedMembership, ReconcileStep},
     shard::handle::Role,
 };
 

@@ -1,0 +1,3 @@
+//! TODO: describe this module.
+
+pub(crate) mod disk;
