@@ -47,7 +47,7 @@ mod rpc;
 mod shard;
 #[cfg(test)]
 mod tests;
-pub(crate) mod traces;
+mod traces;
 pub mod watch;
 
 pub use heliograph_cluster_state::{machine, model};
@@ -67,11 +67,10 @@ pub use metadata::{
     topology::Topology,
 };
 pub use node::{Node, StartError};
-pub use process::failure::{JoinRejection, NodeFailure};
+pub use process::{JoinRejection, NodeFailure};
+pub use raft::{Leadership, ProposeError, Role, ShardObserver, ShardUsage};
 pub use shard::{
-    handle::{
-        Fence, Leadership, ProposeError, Role, ShardBackend, ShardHandle, ShardObserver, ShardUsage,
-    },
+    handle::{Fence, ShardBackend, ShardHandle},
     local_shards::LocalShards,
 };
 pub use traces::Tracer;

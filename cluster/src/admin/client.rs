@@ -1,65 +1,121 @@
 //! Sends admin RPCs to a node or to the leader of a group.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use heliograph_storage::GroupId;
 use heliograph_transport::{Lane, NodeId};
 use tokio::time::Instant;
 
 use super::{
     LEADER_RETRY_BACKOFF,
-    service::handle_request,
-    wire::{self, AdminRequest, AdminResponse},
+    handler::AdminHandler,
+    node_report::NodeObservation,
+    wire::{self, AdminRequest, AdminResponse, NodeReport},
 };
 use crate::{
-    metadata::group_ids::{METADATA_GROUP, shard_of},
-    node::context::Context,
+    membership::Membership,
+    metadata::{
+        group_ids::{METADATA_GROUP, shard_of},
+        topology::Topology,
+    },
+    replicas::Replicas,
 };
 
-/// Sends a request to `node`, which may be this node. Returns `None` if the request fails, times
-/// out or the response cannot be decoded.
-pub(super) async fn call_node(
-    context: &Arc<Context>,
-    node: NodeId,
-    lane: Lane,
-    request: &AdminRequest,
-    deadline: Instant,
-) -> Option<AdminResponse> {
-    if node == context.local_id() {
-        return handle_request(context, request.clone(), deadline).await;
-    }
-    let request = wire::encode(request);
-    let response = context.network.call(node, lane, request, deadline).await.ok()?;
-    wire::decode(&response)
+/// Maximum time to wait for a node's report. Even a busy node responds within milliseconds, so a
+/// slower node is shown as not responding.
+pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Sends admin requests to any node, including this one.
+pub(crate) struct AdminClient {
+    pub(super) membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    handler: Arc<AdminHandler>,
 }
 
-/// Sends a request to the leader of `group`, retrying until a leader responds. Returns `None` if
-/// the deadline passes. The request must be idempotent.
-pub(super) async fn call_leader(
-    context: &Arc<Context>,
-    group: GroupId,
-    lane: Lane,
-    request: &AdminRequest,
-    deadline: Instant,
-) -> Option<AdminResponse> {
-    loop {
-        let response = match leader_of(context, group) {
-            Some(leader) => call_node(context, leader, lane, request, deadline).await,
-            None => None,
-        };
-        if let Some(response) = response.filter(|response| *response != AdminResponse::NotLeader) {
-            return Some(response);
-        }
-        if Instant::now() + LEADER_RETRY_BACKOFF >= deadline {
-            return None;
-        }
-        tokio::time::sleep(LEADER_RETRY_BACKOFF).await;
+impl AdminClient {
+    pub(crate) fn new(
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        handler: &Arc<AdminHandler>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            handler: Arc::clone(handler),
+        })
     }
-}
 
-pub(super) fn leader_of(context: &Context, group: GroupId) -> Option<NodeId> {
-    if group == METADATA_GROUP {
-        return context.group(METADATA_GROUP)?.current_leadership().leader;
+    /// Sends a request to `node`, which may be this node. Returns `None` if the request fails, times
+    /// out or the response cannot be decoded.
+    pub(super) async fn call_node(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        request: &AdminRequest,
+        deadline: Instant,
+    ) -> Option<AdminResponse> {
+        if node == self.membership.local_id() {
+            return self.handler.handle_request(request.clone(), deadline).await;
+        }
+        let request = wire::encode(request);
+        let response = self.membership.network.call(node, lane, request, deadline).await.ok()?;
+        wire::decode(&response)
     }
-    Some(context.leaders.leader(shard_of(group)?)?.0)
+
+    /// Sends a request to the leader of `group`, retrying until a leader responds. Returns `None` if
+    /// the deadline passes. The request must be idempotent.
+    pub(super) async fn call_leader(
+        &self,
+        group: GroupId,
+        lane: Lane,
+        request: &AdminRequest,
+        deadline: Instant,
+    ) -> Option<AdminResponse> {
+        loop {
+            let response = match self.leader_of(group) {
+                Some(leader) => self.call_node(leader, lane, request, deadline).await,
+                None => None,
+            };
+            if let Some(response) =
+                response.filter(|response| *response != AdminResponse::NotLeader)
+            {
+                return Some(response);
+            }
+            if Instant::now() + LEADER_RETRY_BACKOFF >= deadline {
+                return None;
+            }
+            tokio::time::sleep(LEADER_RETRY_BACKOFF).await;
+        }
+    }
+
+    fn leader_of(&self, group: GroupId) -> Option<NodeId> {
+        if group == METADATA_GROUP {
+            return self.replicas.group(METADATA_GROUP)?.current_leadership().leader;
+        }
+        Some(self.membership.leaders.leader(shard_of(group)?)?.0)
+    }
+
+    /// Fetches the report of `node`. Returns `None` if the node does not respond in time.
+    pub(super) async fn fetch_report(&self, node: NodeId, deadline: Instant) -> Option<NodeReport> {
+        match self.call_node(node, Lane::Urgent, &AdminRequest::Report, deadline).await? {
+            AdminResponse::Report(report) => Some(report),
+            _ => None,
+        }
+    }
+
+    /// Fetches the reports of all members concurrently.
+    pub(super) async fn observe_members(
+        &self,
+        topology: &Topology,
+        deadline: Instant,
+    ) -> BTreeMap<NodeId, NodeObservation> {
+        let deadline = deadline.min(Instant::now() + REPORT_TIMEOUT);
+        let calls = topology.members.iter().map(|member| async move {
+            let report = self.fetch_report(member.id, deadline).await;
+            let silence = self.membership.detector.lock().silent_for(member.id, Instant::now());
+            (member.id, NodeObservation { report, silence })
+        });
+        join_all(calls).await.into_iter().collect()
+    }
 }

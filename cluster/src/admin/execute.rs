@@ -1,23 +1,24 @@
 //! Validates an operator's command and proposes it to the metadata group.
 
-use std::sync::Arc;
-
-use heliograph_cluster_api::admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil};
+use heliograph_cluster_api::{
+    Entropy, JoinToken,
+    admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil},
+};
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use super::{
     LEADER_RETRY_BACKOFF,
-    meta_command::{CommandInputs, to_meta_command},
-    service::{REPORT_TIMEOUT, fetch_report, observe_members},
+    client::{AdminClient, REPORT_TIMEOUT},
     upgrade,
 };
 use crate::{
-    coordination::metadata_client::{self, ProposeResult},
+    coordination::metadata_client::{MetadataClient, ProposeResult},
     metadata::{
-        MetadataOutcome, features::Feature, member::MemberState, settings, topology::Topology,
+        MetadataCommand, MetadataOutcome, features::Feature, member::MemberState, settings,
+        topology::Topology,
     },
-    node::context::Context,
+    process::Process,
 };
 
 /// Maximum length of a node address: a DNS name, a colon and a port.
@@ -25,14 +26,25 @@ const MAX_ADDRESS_BYTES: usize = 253 + 6;
 /// Maximum length of a zone name, which is a short label chosen by the operator.
 const MAX_ZONE_BYTES: usize = 64;
 
+/// Values that must be fetched from other nodes before a metadata command can be built.
+#[derive(Clone, Copy, Debug, Default)]
+struct CommandInputs {
+    /// The node's current boot id. Used for a drain that lasts until the node restarts.
+    boot_id: u64,
+    /// The features that all members support. Used to finish an upgrade.
+    features: u64,
+}
+
 /// Validates `command`, proposes it to the metadata group and returns the outcome.
 pub(super) async fn execute_command(
-    context: &Arc<Context>,
+    process: &Process,
+    client: &AdminClient,
+    metadata: &MetadataClient,
     command: AdminCommand,
     deadline: Instant,
 ) -> Result<AdminOutcome, AdminError> {
     validate_command(&command)?;
-    let topology = context.topology().ok_or(AdminError::NotBootstrapped)?;
+    let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
     if let AdminCommand::Set { setting } = &command {
         let mut settings = topology.settings.clone();
         settings.set(setting.clone());
@@ -56,18 +68,19 @@ pub(super) async fn execute_command(
         // removal.
         AdminCommand::Drain { node, .. } if is_leaving(node) => return Ok(AdminOutcome::Done),
         AdminCommand::Drain { node, until: DrainUntil::Restart } => {
-            inputs.boot_id = fetch_boot_id(context, &topology, NodeId(node), deadline).await?;
+            inputs.boot_id =
+                fetch_boot_id(process, client, &topology, NodeId(node), deadline).await?;
         }
         AdminCommand::FinishUpgrade => {
-            let observations = observe_members(context, &topology, deadline).await;
+            let observations = client.observe_members(&topology, deadline).await;
             inputs.features = upgrade::features_to_activate(&topology, &observations)?;
         }
         _ => {}
     }
-    let entropy = context.env.entropy.as_ref();
-    let (command, outcome) = to_meta_command(command, &topology, inputs, entropy);
+    let entropy = process.env.entropy.as_ref();
+    let (command, outcome) = to_metadata_command(command, &topology, inputs, entropy);
     loop {
-        match metadata_client::propose(context, &command, deadline).await {
+        match metadata.propose(&command, deadline).await {
             ProposeResult::Applied(MetadataOutcome::Done) => return Ok(outcome),
             ProposeResult::Applied(rejection) => return Err(to_admin_error(rejection)),
             ProposeResult::NotApplied if Instant::now() + LEADER_RETRY_BACKOFF < deadline => {
@@ -81,20 +94,21 @@ pub(super) async fn execute_command(
 
 /// Returns the boot id of `node`, a random number that identifies its current process.
 async fn fetch_boot_id(
-    context: &Arc<Context>,
+    process: &Process,
+    client: &AdminClient,
     topology: &Topology,
     node: NodeId,
     deadline: Instant,
 ) -> Result<u64, AdminError> {
-    if node == context.local_id() {
-        return Ok(context.boot_id);
+    if node == client.membership.local_id() {
+        return Ok(process.boot_id);
     }
     let member = topology.member(node).ok_or(AdminError::UnknownNode(node.0))?;
     if !member.admitted {
         return Err(AdminError::NotJoined);
     }
     let deadline = deadline.min(Instant::now() + REPORT_TIMEOUT);
-    let report = fetch_report(context, node, deadline).await;
+    let report = client.fetch_report(node, deadline).await;
     report.map(|report| report.boot_id).ok_or(AdminError::NodeUnreachable(node.0))
 }
 
@@ -133,4 +147,58 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
         O::BadSetting => AdminError::TooManyQuotas,
         _ => AdminError::Conflict,
     }
+}
+
+/// Returns the metadata command for an admin command, and the outcome to report if it succeeds.
+fn to_metadata_command(
+    command: AdminCommand,
+    topology: &Topology,
+    CommandInputs { boot_id, features }: CommandInputs,
+    entropy: &dyn Entropy,
+) -> (MetadataCommand, AdminOutcome) {
+    let state = |node, state| MetadataCommand::SetState { node: NodeId(node), state };
+    match command {
+        AdminCommand::Invite { node, address, zone } => {
+            let token = JoinToken::new(entropy);
+            let hash = Some(token.hash());
+            let command =
+                MetadataCommand::Invite { node: NodeId(node), address, zone, token_hash: hash };
+            (command, AdminOutcome::Token(token))
+        }
+        AdminCommand::Replace { node } => {
+            let token = JoinToken::new(entropy);
+            let command =
+                MetadataCommand::Replace { node: NodeId(node), token_hash: Some(token.hash()) };
+            (command, AdminOutcome::Token(token))
+        }
+        AdminCommand::Drain { node, until } => {
+            let drain_state = match until {
+                DrainUntil::Restart => MemberState::Restarting { boot_id },
+                DrainUntil::Undrain => MemberState::Draining,
+            };
+            (state(node, drain_state), AdminOutcome::Done)
+        }
+        AdminCommand::Set { setting } => (MetadataCommand::Set { setting }, AdminOutcome::Done),
+        AdminCommand::SetQuota { device, quota } => {
+            let mailbox = topology.key_hasher().mailbox(&device);
+            (MetadataCommand::SetQuota { mailbox, quota }, AdminOutcome::Done)
+        }
+        AdminCommand::FinishUpgrade => {
+            (MetadataCommand::ActivateFeatures { features }, AdminOutcome::Done)
+        }
+        AdminCommand::Undrain { node } => (state(node, MemberState::Active), AdminOutcome::Done),
+        AdminCommand::Remove { node } if can_deregister(topology, NodeId(node)) => {
+            (MetadataCommand::Remove { node: NodeId(node) }, AdminOutcome::Done)
+        }
+        AdminCommand::Remove { node } => (state(node, MemberState::Leaving), AdminOutcome::Started),
+    }
+}
+
+/// Returns `true` if the node is leaving or only invited and has no replicas, so that its member
+/// entry can be removed.
+fn can_deregister(topology: &Topology, node: NodeId) -> bool {
+    let Some(member) = topology.member(node) else { return false };
+    let mut groups = std::iter::once(&topology.metadata).chain(&topology.shards);
+    let has_no_replicas = groups.all(|group| !group.involves(node));
+    has_no_replicas && matches!(member.state, MemberState::Leaving | MemberState::Invited)
 }

@@ -1,29 +1,28 @@
 //! The node's implementation of `ClusterAdmin`, which serves operators' requests.
 //!
-//! - `service`: the entry point, and the handler for admin RPCs from peers.
-//! - `client`, `wire`: admin RPCs between nodes.
-//! - `execute`, `meta_command`: turn an operator's command into a metadata command and propose it.
+//! - `service`: the entry point for operators and for admin RPCs from peers.
+//! - `client`, `wire`: send admin requests to a node or to the leader of a group.
+//! - `handler`: carries out the requests that arrive at this node.
+//! - `execute`: turns an operator's command into a metadata command and proposes it.
 //! - `node_report`, `status`: each node's report, and the cluster status built from the reports.
 //! - `voter_health`, `health_reasons`: find unhealthy voters and explain a degraded cluster.
-//! - `backup`: takes consistent snapshots of all groups.
-//! - `blob_loss`: accepts the loss of blobs.
-//! - `clock`: confirms or resets the date after a jump of the wall clock.
+//! - `backup`, `snapshots`: take consistent snapshots of all groups.
 //! - `dead_letters`: lists, retries and discards dead letters.
-//! - `rebalance`: starts a rebalance.
+//! - `operations`: starts a rebalance, adjusts the date, and accepts the loss of blobs.
+//! - `controller_handle`: passes a rebalance request to the placement controller.
 //! - `upgrade`: decides whether an upgrade can be finished.
 
 mod backup;
-mod blob_loss;
 mod client;
-mod clock;
-pub(crate) mod controller_handle;
+mod controller_handle;
 mod dead_letters;
 mod execute;
+mod handler;
 mod health_reasons;
-mod meta_command;
 mod node_report;
-mod rebalance;
+mod operations;
 mod service;
+mod snapshots;
 mod status;
 mod upgrade;
 mod voter_health;
@@ -31,9 +30,15 @@ mod wire;
 
 use std::time::Duration;
 
-pub(crate) use backup::BackupSnapshots;
-pub(crate) use service::{AdminService, handle_rpc};
-pub(crate) use voter_health::{VoterChange, check_voter_changes};
+pub(crate) use self::{
+    client::AdminClient,
+    controller_handle::ControllerHandle,
+    handler::AdminHandler,
+    node_report::NodeReporter,
+    service::AdminService,
+    snapshots::BackupSnapshots,
+    voter_health::{VoterChange, VoterCheck},
+};
 
 /// Delay before a request to a group's leader is retried. An election lasts a few such delays.
 const LEADER_RETRY_BACKOFF: Duration = Duration::from_millis(100);

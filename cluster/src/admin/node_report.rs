@@ -1,14 +1,23 @@
 //! Builds this node's report for the cluster status.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use heliograph_transport::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::Instant;
 
-use super::wire::{GroupReport, NodeReport};
+use super::{
+    controller_handle::ControllerHandle,
+    wire::{GroupReport, NodeReport},
+};
 use crate::{
-    coordination::disk_watchdog, node::context::Context, raft::RaftGroup, readiness::monitor,
+    coordination::disk_watchdog,
+    health::NodeHealth,
+    membership::Membership,
+    process::Process,
+    raft::RaftGroup,
+    readiness::{Readiness, monitor},
+    replicas::Replicas,
 };
 
 /// A peer is reported as silent after six missed heartbeats.
@@ -19,48 +28,92 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const LOW_DISK_REASON: &str =
     "low on disk space: the node accepts no new messages and leads no groups";
 
-/// Collects the state of this node and its replicas into a report.
-pub(crate) async fn build_node_report(context: &Context) -> NodeReport {
-    let host = &context.config.host;
-    let version = host.version().to_owned();
-    let certificates = host.certificates();
-    let (disk, sync_pending) = futures_util::future::join(
-        disk_watchdog::disk_usage(context),
-        disk_watchdog::is_sync_pending(context),
-    )
-    .await;
-    monitor::clear_stale_alarm(context);
-    let groups = context.all_groups().iter().map(|group| group_report(group)).collect();
-    let low_disk = context.disk_health.is_low_on_space().then_some(LOW_DISK_REASON);
-    let not_ready_reason = context.not_ready_reason().or(low_disk).map(str::to_owned);
-    let progress = context.controller.progress();
-    let corrupt_groups = context.corrupt_replicas.lock().keys().map(|group| group.0).collect();
-    let (boot_id, features) = (context.boot_id, context.config.features);
-    NodeReport {
-        version,
-        boot_id,
-        not_ready_reason,
-        disk,
-        features,
-        certificates,
-        groups,
-        progress,
-        corrupt_groups,
-        alarms: context.alarms.list(context.local_id().0),
-        disk_failed: !context.is_storage_healthy(),
-        sync_pending,
-        silent_peers: silent_peers(context),
-    }
+/// One node's report and heartbeat state, as seen by the node that builds the status.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeObservation {
+    /// The node's report, or `None` if the node did not respond.
+    pub(crate) report: Option<NodeReport>,
+    /// Time since the node's last heartbeat, or `None` if no heartbeat was ever received.
+    pub(crate) silence: Option<Duration>,
 }
 
-fn silent_peers(context: &Context) -> Vec<NodeId> {
-    let Some(topology) = context.topology() else { return Vec::new() };
-    let (detector, now) = (context.detector.lock(), Instant::now());
-    let is_silent = |node: &NodeId| {
-        *node != context.local_id()
-            && detector.silent_for(*node, now).is_none_or(|silence| silence > SILENCE_TIMEOUT)
-    };
-    topology.members.iter().map(|member| member.id).filter(is_silent).collect()
+/// Builds the reports of this node.
+pub(crate) struct NodeReporter {
+    process: Arc<Process>,
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
+    readiness: Arc<Readiness>,
+    controller: Arc<ControllerHandle>,
+}
+
+impl NodeReporter {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+        readiness: &Arc<Readiness>,
+        controller: &Arc<ControllerHandle>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
+            readiness: Arc::clone(readiness),
+            controller: Arc::clone(controller),
+        })
+    }
+
+    /// Collects the state of this node and its replicas into a report.
+    pub(crate) async fn build_node_report(&self) -> NodeReport {
+        let host = &self.process.config.host;
+        let version = host.version().to_owned();
+        let certificates = host.certificates();
+        let (disk, sync_pending) = futures_util::future::join(
+            disk_watchdog::disk_usage(&self.process, &self.health),
+            disk_watchdog::is_sync_pending(&self.replicas, &self.health),
+        )
+        .await;
+        monitor::clear_stale_alarm(&self.membership, &self.health);
+        let groups = self.replicas.all_groups().iter().map(|group| group_report(group)).collect();
+        let low_disk = self.health.disk.is_low_on_space().then_some(LOW_DISK_REASON);
+        let not_ready_reason = self.readiness.not_ready_reason().or(low_disk).map(str::to_owned);
+        let progress = self.controller.progress();
+        let corrupt_groups = self.replicas.corrupt.lock().keys().map(|group| group.0).collect();
+        let (boot_id, features) = (self.process.boot_id, self.process.config.features);
+        NodeReport {
+            version,
+            boot_id,
+            not_ready_reason,
+            disk,
+            features,
+            certificates,
+            groups,
+            progress,
+            corrupt_groups,
+            alarms: self.health.alarms.list(self.membership.local_id().0),
+            disk_failed: !self.replicas.is_storage_healthy(),
+            sync_pending,
+            silent_peers: self.silent_peers(),
+        }
+    }
+
+    fn silent_peers(&self) -> Vec<NodeId> {
+        let Some(topology) = self.membership.topology() else { return Vec::new() };
+        let (detector, now) = (self.membership.detector.lock(), Instant::now());
+        let is_silent = |node: &NodeId| {
+            *node != self.membership.local_id()
+                && detector.silent_for(*node, now).is_none_or(|silence| silence > SILENCE_TIMEOUT)
+        };
+        topology.members.iter().map(|member| member.id).filter(is_silent).collect()
+    }
+
+    /// Returns `true` if this node is low on disk space.
+    pub(super) fn is_low_on_space(&self) -> bool {
+        self.health.disk.is_low_on_space()
+    }
 }
 
 fn group_report(group: &RaftGroup) -> GroupReport {

@@ -11,9 +11,10 @@ use heliograph_transport::NodeId;
 
 use super::{
     health_reasons::health_reasons,
+    node_report::NodeObservation,
     upgrade,
     voter_health::{self, Reports},
-    wire::{GroupReport, NodeReport},
+    wire::GroupReport,
 };
 use crate::{
     integrity::inspect::group_name,
@@ -31,15 +32,6 @@ const GONE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The metadata group needs no more voters than this to be healthy. The controller gives it five
 /// only while five nodes are available.
 const MIN_META_VOTERS: u8 = 3;
-
-/// One node's report and heartbeat state, as seen by the node that builds the status.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct NodeObservation {
-    /// The node's report, or `None` if the node did not respond.
-    pub(crate) report: Option<NodeReport>,
-    /// Time since the node's last heartbeat, or `None` if no heartbeat was ever received.
-    pub(crate) silence: Option<Duration>,
-}
 
 /// The inputs from which the cluster status is built.
 #[derive(Debug)]
@@ -257,6 +249,7 @@ mod tests {
     use heliograph_cluster_api::admin::{AdminError, Alarm, AlarmKind, UpgradeStatus};
 
     use super::*;
+    use crate::admin::wire::NodeReport;
     use crate::{metadata::settings::ClusterSettings, raft::raft_id};
 
     fn topology() -> Topology {

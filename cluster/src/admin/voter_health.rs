@@ -8,15 +8,16 @@ use std::{
 use futures_util::future::join_all;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    service::{REPORT_TIMEOUT, fetch_report},
+    client::{AdminClient, REPORT_TIMEOUT},
     wire::NodeReport,
 };
 use crate::{
+    membership::Membership,
     metadata::group_placement::Placement,
-    node::context::Context,
     readiness::replica_health::{HealthProblem, NodeCondition, ReplicaCondition},
 };
 
@@ -104,36 +105,55 @@ impl VoterChange<'_> {
     }
 }
 
-/// Returns for each change whether it may go ahead now, and logs why a change has to wait.
-pub(crate) async fn check_voter_changes(
-    context: &Arc<Context>,
-    changes: &[VoterChange<'_>],
-) -> Vec<bool> {
-    let mut nodes = BTreeSet::new();
-    for change in changes.iter().filter(|change| change.removed().next().is_some()) {
-        nodes.extend(change.removed().chain(change.next.iter().copied()));
+/// Checks that a change of voters leaves its group with a healthy majority.
+pub(crate) struct VoterCheck {
+    membership: Arc<Membership>,
+    client: Arc<AdminClient>,
+    /// Groups whose change of voters waits for a healthy majority. The wait is logged once.
+    postponed: Mutex<BTreeSet<GroupId>>,
+}
+
+impl VoterCheck {
+    pub(crate) fn new(membership: &Arc<Membership>, client: &Arc<AdminClient>) -> Arc<Self> {
+        Arc::new(Self {
+            membership: Arc::clone(membership),
+            client: Arc::clone(client),
+            postponed: Mutex::default(),
+        })
     }
-    // Waiting for a node that is known to be down would delay every repair.
-    nodes.retain(|node| *node == context.local_id() || context.detector.lock().is_live(*node));
-    let deadline = Instant::now() + REPORT_TIMEOUT;
-    let responses = join_all(nodes.iter().map(|node| fetch_report(context, *node, deadline))).await;
-    let responses = nodes.iter().zip(&responses);
-    let reports = responses.filter_map(|(node, report)| Some((*node, report.as_ref()?))).collect();
-    let is_safe = |change: &VoterChange<'_>| {
-        let Some(unhealthy) = change.blockers(&reports) else {
-            context.postponed_voter_changes.lock().remove(&change.group);
-            return true;
-        };
-        if context.postponed_voter_changes.lock().insert(change.group) {
-            tracing::warn!(
-                group = change.group.0,
-                ?unhealthy,
-                "replica move postponed because it would leave no healthy majority"
-            );
+
+    /// Returns for each change whether it may go ahead now, and logs why a change has to wait.
+    pub(crate) async fn check(&self, changes: &[VoterChange<'_>]) -> Vec<bool> {
+        let mut nodes = BTreeSet::new();
+        for change in changes.iter().filter(|change| change.removed().next().is_some()) {
+            nodes.extend(change.removed().chain(change.next.iter().copied()));
         }
-        false
-    };
-    changes.iter().map(is_safe).collect()
+        // Waiting for a node that is known to be down would delay every repair.
+        nodes.retain(|node| {
+            *node == self.membership.local_id() || self.membership.detector.lock().is_live(*node)
+        });
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        let responses =
+            join_all(nodes.iter().map(|node| self.client.fetch_report(*node, deadline))).await;
+        let responses = nodes.iter().zip(&responses);
+        let reports =
+            responses.filter_map(|(node, report)| Some((*node, report.as_ref()?))).collect();
+        let is_safe = |change: &VoterChange<'_>| {
+            let Some(unhealthy) = change.blockers(&reports) else {
+                self.postponed.lock().remove(&change.group);
+                return true;
+            };
+            if self.postponed.lock().insert(change.group) {
+                tracing::warn!(
+                    group = change.group.0,
+                    ?unhealthy,
+                    "replica move postponed because it would leave no healthy majority"
+                );
+            }
+            false
+        };
+        changes.iter().map(is_safe).collect()
+    }
 }
 
 #[cfg(test)]

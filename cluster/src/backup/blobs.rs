@@ -4,7 +4,7 @@ use heliograph_storage::{
     BlobId, BlobStore, Checksum, Error, GroupId, RowsWrite, checksum_of, compute_root_checksum,
 };
 
-use super::restore::{RestoreError, corrupt_error, map_storage_error};
+use super::error::{RestoreError, corrupt_error, map_storage_error};
 use crate::machine::{
     BlobOwner, Command, CommandBatch, ShardConfig, ShardStateMachine,
     blobs::{blob_id, decode_entry, list_blobs, next_id, remove_missing},

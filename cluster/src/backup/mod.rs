@@ -3,7 +3,6 @@
 //! - `manifest`: the [`Manifest`] that describes a backup.
 //! - `stats`: the [`BackupStats`] counted from a shard's rows.
 //! - `blobs`: the blobs that a shard's rows reference, stored next to its snapshot.
-//! - `barrier`: pauses messages between shards while the snapshots are started.
 //! - `restore`: fills one node's stores from a backup.
 //!
 //! A backup has one snapshot per group, written by the group's leader. The snapshots form a
@@ -15,11 +14,13 @@
 //! backup or member list gets different terms, so Raft detects that its log differs.
 
 mod blobs;
+mod error;
 mod manifest;
 mod restore;
 mod stats;
 
 pub use blobs::ReferencedBlob;
+pub use error::RestoreError;
 pub use manifest::{BACKUP_FORMAT, Manifest, ManifestGroup};
-pub use restore::{RestoreError, RestoreSummary, restore, validate_restore};
+pub use restore::{RestoreSummary, restore, validate_restore};
 pub use stats::BackupStats;

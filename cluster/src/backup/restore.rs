@@ -9,10 +9,12 @@ use heliograph_storage::{
 use heliograph_transport::NodeId;
 use serde::Serialize;
 
-use super::{BACKUP_FORMAT, Manifest, ManifestGroup};
+use super::{
+    BACKUP_FORMAT, Manifest, ManifestGroup,
+    error::{RestoreError, corrupt_error, map_storage_error, storage_error},
+};
 use crate::{
-    Config, ConfigError, Stores,
-    integrity::inspect::group_name,
+    Config, Stores,
     machine::ShardStateMachine,
     metadata::{
         MetadataStateMachine, features::SUPPORTED_FEATURES, group_ids::METADATA_GROUP,
@@ -27,52 +29,6 @@ use crate::{
 /// The offset is a hash of the backup id and the cluster configuration. Nodes restored from
 /// different inputs therefore get different terms, except with a probability of 1 in 16 million.
 const TERM_OFFSET_BITS: u32 = 24;
-
-/// The reason why a restore failed or is incomplete.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RestoreError {
-    /// The backup has a format version that this release cannot read.
-    #[error(
-        "the backup has format {0}, but this release reads format {BACKUP_FORMAT}: use the \
-         release that wrote the backup, or a newer one"
-    )]
-    UnsupportedFormat(u32),
-    /// The backed-up cluster had features enabled that this release does not support.
-    #[error(
-        "the backup uses features {0:#x}, which this release does not support: use the release \
-         that wrote the backup, or a newer one"
-    )]
-    UnsupportedFeatures(u64),
-    /// The new cluster has the same id as the backed-up cluster.
-    #[error(
-        "the new cluster has the same id as the backed-up cluster, so nodes and clients could \
-         confuse the two: create a new id and certificates with `heliograph init-tls`"
-    )]
-    SameCluster,
-    /// The new cluster's configuration is invalid.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// The node's stores already contain data.
-    #[error("the data directory is not empty: restore into an empty directory")]
-    NotEmpty,
-    /// A group's data is missing from the backup or does not match the manifest.
-    #[error("the backup is corrupt: {group}: {reason}")]
-    Corrupt {
-        /// The group's display name, such as `shard 3`.
-        group: String,
-        /// A description of the corruption.
-        reason: &'static str,
-    },
-    /// The backup cannot be read, or the node's stores cannot be written.
-    #[error("{group}")]
-    Storage {
-        /// The group's display name, such as `shard 3`.
-        group: String,
-        /// The underlying I/O error.
-        source: std::io::Error,
-    },
-}
 
 /// The result of restoring one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -313,20 +269,6 @@ fn verify_digest(
     }
 }
 
-pub(crate) fn map_storage_error(
-    group: GroupId,
-) -> impl Fn(heliograph_storage::Error) -> RestoreError {
-    move |error| storage_error(group, std::io::Error::other(error))
-}
-
-fn storage_error(group: GroupId, source: std::io::Error) -> RestoreError {
-    RestoreError::Storage { group: group_name(group), source }
-}
-
-pub(crate) fn corrupt_error(group: GroupId, reason: &'static str) -> RestoreError {
-    RestoreError::Corrupt { group: group_name(group), reason }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -338,6 +280,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::group_name;
     use crate::{InitialMember, backup::BackupStats, metadata::settings::ClusterSettings};
 
     const OLD_CLUSTER_ID: [u8; 16] = [1; 16];

@@ -10,41 +10,94 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use heliograph_cluster_api::{
+    RelayError,
     blobs::{BlobError, BlobService, Upload},
     entities::EntityId,
 };
 use heliograph_storage::{BlobId, BlobKey};
 use heliograph_transport::BoxFuture;
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout_at},
+};
 
 use super::{
-    read::{BlobReadError, read},
+    read::{BlobReadError, BlobReader},
     replica_nodes,
-    shard_time::shard_time_ms,
+    server::BlobServer,
     wire::{BlobCall, BlobRequest, BlobResponse},
-    write::{
-        ChunkWriteError, QuorumCoverage, generate_id_and_key, quorum_coverage, replicate_chunk,
-    },
+    write::{BlobWriter, ChunkWriteError, QuorumCoverage, quorum_coverage},
 };
 use crate::{
     machine::blobs::commit_deadline_ms,
+    membership::Membership,
     metadata::{features::Feature, group_ids::group_of},
     model::{Blob, CHUNK_BYTES, ShardId, UploadedBlob, chunk_count},
-    node::context::Context,
     raft::spawn_blocking,
 };
 
 /// Maximum duration of an upload: one day.
 const UPLOAD_TTL: Duration = Blob::UPLOAD_LEASE;
 
+/// Maximum number of concurrent blob copies between shards. An unresponsive shard can block one
+/// copy from each other shard.
+const MAX_CONCURRENT_COPIES: usize = 32;
+
 /// A [`BlobService`] that stores each blob on the replicas of its owner's shard.
-pub(crate) struct ClusterBlobs(pub(crate) Arc<Context>);
+pub(crate) struct ClusterBlobs {
+    membership: Arc<Membership>,
+    server: Arc<BlobServer>,
+    pub(crate) reader: Arc<BlobReader>,
+    pub(crate) writer: Arc<BlobWriter>,
+    /// Limits blob copies between shards to [`MAX_CONCURRENT_COPIES`].
+    copy_permits: Semaphore,
+}
 
 impl ClusterBlobs {
+    pub(crate) fn new(
+        membership: &Arc<Membership>,
+        server: &Arc<BlobServer>,
+        reader: &Arc<BlobReader>,
+        writer: &Arc<BlobWriter>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            membership: Arc::clone(membership),
+            server: Arc::clone(server),
+            reader: Arc::clone(reader),
+            writer: Arc::clone(writer),
+            copy_permits: Semaphore::new(MAX_CONCURRENT_COPIES),
+        })
+    }
+
+    /// Copies a message's blob from shard `from` to shard `to`. Returns `None` if the source blob was
+    /// released or lost.
+    ///
+    /// # Errors
+    /// Returns `Overloaded` if too many transfers are running, `Unavailable` if the replicas do not
+    /// respond in time, and `NoSpace` if the target replicas have no space for blobs.
+    pub(crate) async fn copy(
+        &self,
+        (from, to): (ShardId, ShardId),
+        blob: &Blob,
+        deadline: Instant,
+    ) -> Result<Option<UploadedBlob>, RelayError> {
+        let permit = timeout_at(deadline, self.copy_permits.acquire()).await;
+        let _permit = permit.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
+        match self.reader.read(from, blob, 0, deadline).await {
+            Ok(content) => self.writer.write(to, &content, deadline).await.map(Some),
+            // The linked device receives the message with its content marked as missing.
+            Err(BlobReadError::NotFound | BlobReadError::Lost | BlobReadError::WrittenOff) => {
+                Ok(None)
+            }
+            Err(BlobReadError::Unavailable) => Err(RelayError::Unavailable),
+        }
+    }
+
     /// Returns the shard of the owning entity. Fails until the blob feature is enabled in the
     /// cluster.
     fn shard(&self, owner: &EntityId) -> Result<ShardId, BlobError> {
-        let topology = self.0.topology().filter(|topology| topology.has_feature(Feature::Blobs));
+        let topology =
+            self.membership.topology().filter(|topology| topology.has_feature(Feature::Blobs));
         let topology = topology.ok_or(BlobError::Unavailable)?;
         Ok(topology.shard_of(topology.key_hasher().slot(&owner.key)))
     }
@@ -57,14 +110,15 @@ impl ClusterBlobs {
         chunk: Bytes,
         deadline: Instant,
     ) -> Result<(), BlobError> {
-        let permit = timeout_at(deadline, self.0.blob_repairer.upload_permits.acquire()).await;
+        let permit = timeout_at(deadline, self.writer.upload_permits.acquire()).await;
         let _permit = permit.ok().and_then(Result::ok).ok_or(BlobError::Unavailable)?;
         let key = BlobKey::new(upload.key);
         let chunk = spawn_blocking(move || Bytes::from(key.encrypt(index, &chunk))).await;
         let (group, blob) = (group_of(shard), BlobId(upload.id));
         let put = BlobRequest::Put { group, blob, index, chunk };
-        let lease_seems_valid = commit_deadline_ms(blob) >= shard_time_ms(&self.0, shard);
-        match replicate_chunk(&self.0, shard, put, deadline).await {
+        let lease_seems_valid =
+            commit_deadline_ms(blob) >= self.writer.shard_time.shard_time_ms(shard);
+        match self.writer.replicate_chunk(shard, put, deadline).await {
             Ok(_) => Ok(()),
             // The node had misjudged the shard's time and now knows it, so a new upload succeeds.
             Err(ChunkWriteError::ClockBehind) if lease_seems_valid => Err(BlobError::Unavailable),
@@ -83,7 +137,7 @@ impl ClusterBlobs {
         bytes: u64,
         deadline: Instant,
     ) -> Result<UploadedBlob, BlobError> {
-        let topology = self.0.topology().ok_or(BlobError::Unavailable)?;
+        let topology = self.membership.topology().ok_or(BlobError::Unavailable)?;
         let placement = topology.placement(shard).ok_or(BlobError::Unavailable)?;
         let (group, blob) = (group_of(shard), BlobId(upload.id));
         let request = BlobRequest::GetRoot {
@@ -93,9 +147,9 @@ impl ClusterBlobs {
             fetch_missing: true,
         };
         let call = BlobCall::new(request);
-        let nodes = replica_nodes(&self.0, group).into_iter();
+        let nodes = replica_nodes(&self.membership, group).into_iter();
         let mut responses: FuturesUnordered<_> =
-            nodes.map(|node| call.send(&self.0, node, deadline)).collect();
+            nodes.map(|node| self.server.send(&call, node, deadline)).collect();
         let mut roots: BTreeMap<Bytes, BTreeSet<u64>> = BTreeMap::new();
         let mut failure = BlobError::Unavailable;
         while let Ok(Some(response)) = timeout_at(deadline, responses.next()).await {
@@ -133,7 +187,7 @@ impl ClusterBlobs {
 
 impl BlobService for ClusterBlobs {
     fn start_upload(&self, owner: &EntityId) -> Result<Upload, BlobError> {
-        let (id, key) = generate_id_and_key(&self.0, self.shard(owner)?, UPLOAD_TTL);
+        let (id, key) = self.writer.generate_id_and_key(self.shard(owner)?, UPLOAD_TTL);
         Ok(Upload { id: id.0, key })
     }
 
@@ -177,8 +231,8 @@ impl BlobService for ClusterBlobs {
             let (group, blob) = (group_of(shard), BlobId(upload.id));
             let call =
                 BlobCall::new(BlobRequest::Abort { group, blob, chunk_count: chunk_count(bytes) });
-            let nodes = replica_nodes(&self.0, group).into_iter();
-            join_all(nodes.map(|node| call.send(&self.0, node, deadline))).await;
+            let nodes = replica_nodes(&self.membership, group).into_iter();
+            join_all(nodes.map(|node| self.server.send(&call, node, deadline))).await;
         })
     }
 
@@ -191,7 +245,7 @@ impl BlobService for ClusterBlobs {
     ) -> BoxFuture<'a, Result<Bytes, BlobError>> {
         Box::pin(async move {
             let Some((index, part)) = blob.locate(&range) else { return Ok(Bytes::new()) };
-            match read(&self.0, self.shard(owner)?, blob, index, deadline).await {
+            match self.reader.read(self.shard(owner)?, blob, index, deadline).await {
                 // A chunk may be shorter than the size that the uploader declared.
                 Ok(chunk) => {
                     Ok(chunk.slice(part.start.min(chunk.len())..part.end.min(chunk.len())))

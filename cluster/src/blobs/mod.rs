@@ -6,15 +6,15 @@
 //!
 //! - `write`: encrypts chunks and sends them until a majority has them on disk.
 //! - `read`: tries one replica after another.
-//! - `copy`: copies a blob to another shard, for linked devices.
+//! - `local`: the blob files on this node's disk.
 //! - `server`, `wire`: the blob RPCs between nodes.
-//! - `backend`: the `BlobService` that frontends use.
+//! - `backend`: the `BlobService` that frontends use, and copies between shards.
 //! - `repair`: fetches missing blobs and deletes unreferenced ones.
 //! - `shard_time`: estimates shard time for upload leases.
 //! - `voter_change`: keeps a replica that lacks blobs from becoming a voter.
 
 mod backend;
-mod copy;
+mod local;
 mod read;
 mod repair;
 mod server;
@@ -25,13 +25,12 @@ mod write;
 
 pub(crate) use self::{
     backend::ClusterBlobs,
-    copy::copy,
-    read::{BlobReadError, read, read_chunk},
-    repair::{BlobRepairer, run_repair_loop, scrub},
-    server::handle_rpc,
-    shard_time::shard_time_ms,
-    voter_change::prepare_voter_change,
-    write::write,
+    local::LocalBlobs,
+    read::{BlobReadError, BlobReader},
+    repair::BlobRepairer,
+    server::BlobServer,
+    shard_time::ShardTimeEstimator,
+    write::BlobWriter,
 };
 
 use std::time::Duration;
@@ -39,15 +38,19 @@ use std::time::Duration;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
-use crate::{metadata::group_placement::Replica, node::context::Context};
+use crate::{membership::Membership, metadata::group_placement::Replica};
 
 /// Delay between two rounds of requests to the same replicas.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
+/// Maximum number of concurrent chunk uploads for clients, and separately of downloads. Each takes
+/// about 3 MiB of memory while it is encrypted and sent.
+const MAX_CONCURRENT_TRANSFERS: usize = 24;
+
 /// Returns the nodes that have, or may have, a voting replica of `group`. The local node comes
 /// first.
-fn replica_nodes(context: &Context, group: GroupId) -> Vec<NodeId> {
-    let Some(topology) = context.topology() else { return Vec::new() };
+fn replica_nodes(membership: &Membership, group: GroupId) -> Vec<NodeId> {
+    let Some(topology) = membership.topology() else { return Vec::new() };
     let Some(placement) = topology.placement_of(group) else { return Vec::new() };
     let replicas = [&placement.voters[..], &placement.target, &placement.abandoned].concat();
     let mut nodes: Vec<NodeId> = Vec::with_capacity(replicas.len());
@@ -56,6 +59,6 @@ fn replica_nodes(context: &Context, group: GroupId) -> Vec<NodeId> {
             nodes.push(node);
         }
     }
-    nodes.sort_by_key(|node| *node != context.local_id());
+    nodes.sort_by_key(|node| *node != membership.local_id());
     nodes
 }

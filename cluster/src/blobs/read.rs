@@ -1,25 +1,34 @@
 //! Reads blobs from any replica that has them.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_storage::{BlobId, BlobKey, GroupId};
-use tokio::time::Instant;
+use heliograph_transport::NodeId;
+use parking_lot::Mutex;
+use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
-    RETRY_BACKOFF, replica_nodes,
+    MAX_CONCURRENT_TRANSFERS, RETRY_BACKOFF,
+    local::LocalBlobs,
+    replica_nodes,
     wire::{BlobCall, BlobRequest, BlobResponse},
 };
 use crate::{
+    membership::Membership,
     metadata::group_ids::group_of,
+    metrics,
     model::{Blob, ShardId},
-    node::context::Context,
     raft::spawn_blocking,
 };
 
 /// Time allowed for one replica to return a chunk before the next replica is tried. This is enough
 /// at 1 MB/s.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Minimum time between two log lines about reads of lost blobs, since clients can repeat such
+/// reads.
+const LOST_READ_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a blob cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,87 +47,136 @@ pub(crate) enum BlobReadError {
     Unavailable,
 }
 
-/// Reads and decrypts one chunk of a blob.
-pub(crate) async fn read(
-    context: &Context,
-    shard: ShardId,
-    blob: &Blob,
-    index: u32,
-    deadline: Instant,
-) -> Result<Bytes, BlobReadError> {
-    let key = BlobKey::new(blob.key);
-    let chunk_id = (group_of(shard), BlobId(blob.id), index);
-    let decrypt = move |ciphertext: Bytes| key.decrypt(index, &ciphertext).map(Bytes::from);
-    read_chunk(context, chunk_id, deadline, decrypt).await
+/// Reads chunks from the local replica or from a peer.
+pub(crate) struct BlobReader {
+    membership: Arc<Membership>,
+    local: Arc<LocalBlobs>,
+    /// Limits chunk downloads to [`MAX_CONCURRENT_TRANSFERS`].
+    download_permits: Semaphore,
+    /// The time of the last log line about a lost blob, and the number of reads not logged since.
+    lost_reads: Mutex<(Option<Instant>, u64)>,
 }
 
-/// Reads a chunk from any replica and returns the result of `decrypt`. Retries until the deadline
-/// while replicas are unavailable.
-pub(crate) async fn read_chunk(
-    context: &Context,
-    (group, blob, index): (GroupId, BlobId, u32),
-    deadline: Instant,
-    decrypt: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
-) -> Result<Bytes, BlobReadError> {
-    let permit =
-        tokio::time::timeout_at(deadline, context.blob_repairer.download_permits.acquire()).await;
-    let _permit = permit.ok().and_then(Result::ok).ok_or(BlobReadError::Unavailable)?;
-    loop {
-        match find_chunk(context, (group, blob, index), ATTEMPT_TIMEOUT, deadline, decrypt.clone())
-            .await
-        {
-            Err(BlobReadError::Unavailable) if Instant::now() + RETRY_BACKOFF < deadline => {
-                tokio::time::sleep(RETRY_BACKOFF).await;
-            }
-            Err(BlobReadError::Lost) => {
-                context.blob_repairer.report_lost_read(group);
-                return Err(BlobReadError::Lost);
-            }
-            result => return result,
-        }
+impl BlobReader {
+    pub(crate) fn new(membership: &Arc<Membership>, local: &Arc<LocalBlobs>) -> Arc<Self> {
+        Arc::new(Self {
+            membership: Arc::clone(membership),
+            local: Arc::clone(local),
+            download_permits: Semaphore::new(MAX_CONCURRENT_TRANSFERS),
+            lost_reads: Mutex::default(),
+        })
     }
-}
 
-/// Requests a chunk from one replica after another, allowing each replica `timeout`.
-///
-/// A loss is reported only after two rounds. In one round, a replica could repair its copy just
-/// after responding. The source of that repair could then lose its own copy before it is queried.
-pub(super) async fn find_chunk(
-    context: &Context,
-    (group, blob, index): (GroupId, BlobId, u32),
-    timeout: Duration,
-    deadline: Instant,
-    decrypt: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
-) -> Result<Bytes, BlobReadError> {
-    let call = BlobCall::new(BlobRequest::Get { group, blob, index });
-    for _ in 0..2 {
-        let mut responses = Vec::new();
-        for node in replica_nodes(context, group) {
-            let attempt_deadline = deadline.min(Instant::now() + timeout);
-            let result = tokio::time::timeout_at(
-                attempt_deadline,
-                call.send(context, node, attempt_deadline),
-            )
-            .await;
-            match result.ok().flatten() {
-                Some(BlobResponse::Chunk(ciphertext)) => {
-                    let decrypt = decrypt.clone();
-                    if let Some(chunk) = spawn_blocking(move || decrypt(ciphertext)).await {
-                        return Ok(chunk);
-                    }
-                    tracing::error!(%node, "failed to decrypt blob chunk, this is a bug");
-                    // A copy that cannot be decrypted is as useless as a deleted one.
-                    responses.push(Some(BlobResponse::FileMissing));
+    /// Reads and decrypts one chunk of a blob.
+    pub(crate) async fn read(
+        &self,
+        shard: ShardId,
+        blob: &Blob,
+        index: u32,
+        deadline: Instant,
+    ) -> Result<Bytes, BlobReadError> {
+        let key = BlobKey::new(blob.key);
+        let chunk_id = (group_of(shard), BlobId(blob.id), index);
+        let decrypt = move |ciphertext: Bytes| key.decrypt(index, &ciphertext).map(Bytes::from);
+        self.read_chunk(chunk_id, deadline, decrypt).await
+    }
+
+    /// Reads a chunk from any replica and returns the result of `decrypt`. Retries until the deadline
+    /// while replicas are unavailable.
+    pub(crate) async fn read_chunk(
+        &self,
+        (group, blob, index): (GroupId, BlobId, u32),
+        deadline: Instant,
+        decrypt: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
+    ) -> Result<Bytes, BlobReadError> {
+        let permit = tokio::time::timeout_at(deadline, self.download_permits.acquire()).await;
+        let _permit = permit.ok().and_then(Result::ok).ok_or(BlobReadError::Unavailable)?;
+        loop {
+            match self
+                .find_chunk((group, blob, index), ATTEMPT_TIMEOUT, deadline, decrypt.clone())
+                .await
+            {
+                Err(BlobReadError::Unavailable) if Instant::now() + RETRY_BACKOFF < deadline => {
+                    tokio::time::sleep(RETRY_BACKOFF).await;
                 }
-                response => responses.push(response),
+                Err(BlobReadError::Lost) => {
+                    self.report_lost_read(group);
+                    return Err(BlobReadError::Lost);
+                }
+                result => return result,
             }
         }
-        match classify(&responses) {
-            BlobReadError::Lost => {}
-            error => return Err(error),
+    }
+
+    /// Requests a chunk from one replica after another, allowing each replica `timeout`.
+    ///
+    /// A loss is reported only after two rounds. In one round, a replica could repair its copy just
+    /// after responding. The source of that repair could then lose its own copy before it is queried.
+    pub(super) async fn find_chunk(
+        &self,
+        (group, blob, index): (GroupId, BlobId, u32),
+        timeout: Duration,
+        deadline: Instant,
+        decrypt: impl Fn(Bytes) -> Option<Bytes> + Clone + Send + 'static,
+    ) -> Result<Bytes, BlobReadError> {
+        let call = BlobCall::new(BlobRequest::Get { group, blob, index });
+        for _ in 0..2 {
+            let mut responses = Vec::new();
+            for node in replica_nodes(&self.membership, group) {
+                let attempt_deadline = deadline.min(Instant::now() + timeout);
+                let result = tokio::time::timeout_at(
+                    attempt_deadline,
+                    self.get_chunk(node, &call, (group, blob, index), attempt_deadline),
+                )
+                .await;
+                match result.ok().flatten() {
+                    Some(BlobResponse::Chunk(ciphertext)) => {
+                        let decrypt = decrypt.clone();
+                        if let Some(chunk) = spawn_blocking(move || decrypt(ciphertext)).await {
+                            return Ok(chunk);
+                        }
+                        tracing::error!(%node, "failed to decrypt blob chunk, this is a bug");
+                        // A copy that cannot be decrypted is as useless as a deleted one.
+                        responses.push(Some(BlobResponse::FileMissing));
+                    }
+                    response => responses.push(response),
+                }
+            }
+            match classify(&responses) {
+                BlobReadError::Lost => {}
+                error => return Err(error),
+            }
+        }
+        Err(BlobReadError::Lost)
+    }
+
+    /// Requests a chunk from `node`, which may be this node.
+    async fn get_chunk(
+        &self,
+        node: NodeId,
+        call: &BlobCall,
+        chunk: (GroupId, BlobId, u32),
+        deadline: Instant,
+    ) -> Option<BlobResponse> {
+        match node == self.membership.local_id() {
+            true => self.local.get_chunk(chunk).await,
+            false => call.send(self.membership.network.as_ref(), node, deadline).await,
         }
     }
-    Err(BlobReadError::Lost)
+
+    /// Counts and logs a read that found every copy of a blob lost. The recipient may acknowledge
+    /// the message before any replica raises its alarm, and the operator must still find out.
+    fn report_lost_read(&self, group: GroupId) {
+        ::metrics::counter!(metrics::LOST_BLOB_READS_TOTAL).increment(1);
+        let (last_logged, suppressed) = &mut *self.lost_reads.lock();
+        if last_logged.is_some_and(|last_logged| last_logged.elapsed() < LOST_READ_LOG_INTERVAL) {
+            *suppressed += 1;
+            return;
+        }
+        *last_logged = Some(Instant::now());
+        let suppressed = std::mem::take(suppressed);
+        tracing::error!(group = group.0, suppressed, "read failed, every copy of a blob is lost");
+    }
 }
 
 /// Determines why no replica returned a chunk. `None` stands for a replica that did not respond.

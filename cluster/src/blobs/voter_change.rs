@@ -10,12 +10,12 @@ use tokio::time::Instant;
 
 use super::{
     RETRY_BACKOFF,
+    server::BlobServer,
     wire::{BlobCall, BlobRequest, BlobResponse},
 };
 use crate::{
     machine::Command,
     metadata::group_ids::shard_of,
-    node::context::Context,
     raft::{BlobPauseGuard, RaftGroup, node_of},
 };
 
@@ -23,63 +23,65 @@ use crate::{
 /// the final check.
 const COMPLETENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Checks that `voters` have the blobs needed to replace the current voters. Returns `None` if they
-/// do not. The leader accepts no new blobs until the returned guard is dropped.
-pub(crate) async fn prepare_voter_change(
-    context: &Context,
-    group: &Arc<RaftGroup>,
-    voters: &BTreeSet<u64>,
-) -> Option<BlobPauseGuard> {
-    let deadline = Instant::now() + COMPLETENESS_TIMEOUT;
-    // Check once before pausing new blobs, because a replica may have much to fetch or apply.
-    if !wait_until_complete(context, group, voters, 0, deadline).await {
-        return None;
-    }
-    let (deadline, pause_guard) = (Instant::now() + COMPLETENESS_TIMEOUT, group.pause_blobs());
-    // This no-op command is applied after every earlier proposal, so `index` covers them all.
-    let shard = context.shards.get(shard_of(group.id)?)?;
-    shard.propose(Command::Expire { limit: 0 }, deadline).await.ok()?;
-    let index = group.state.applied().index();
-    wait_until_complete(context, group, voters, index, deadline).await.then_some(pause_guard)
-}
-
-/// Polls [`have_all_blobs`] until it returns `true` or the deadline passes.
-async fn wait_until_complete(
-    context: &Context,
-    group: &RaftGroup,
-    voters: &BTreeSet<u64>,
-    index: u64,
-    deadline: Instant,
-) -> bool {
-    while Instant::now() < deadline {
-        if have_all_blobs(context, group, voters, index, deadline).await {
-            return true;
+impl BlobServer {
+    /// Checks that `voters` have the blobs needed to replace the current voters. Returns `None` if they
+    /// do not. The leader accepts no new blobs until the returned guard is dropped.
+    pub(crate) async fn prepare_voter_change(
+        &self,
+        group: &Arc<RaftGroup>,
+        voters: &BTreeSet<u64>,
+    ) -> Option<BlobPauseGuard> {
+        let deadline = Instant::now() + COMPLETENESS_TIMEOUT;
+        // Check once before pausing new blobs, because a replica may have much to fetch or apply.
+        if !self.wait_until_complete(group, voters, 0, deadline).await {
+            return None;
         }
-        tokio::time::sleep(RETRY_BACKOFF).await;
+        let (deadline, pause_guard) = (Instant::now() + COMPLETENESS_TIMEOUT, group.pause_blobs());
+        // This no-op command is applied after every earlier proposal, so `index` covers them all.
+        let shard = self.replicas.shards.get(shard_of(group.id)?)?;
+        shard.propose(Command::Expire { limit: 0 }, deadline).await.ok()?;
+        let index = group.state.applied().index();
+        self.wait_until_complete(group, voters, index, deadline).await.then_some(pause_guard)
     }
-    false
-}
 
-/// Returns `true` if every new voter, and a majority of `voters`, has all blobs up to log index
-/// `index`.
-async fn have_all_blobs(
-    context: &Context,
-    group: &RaftGroup,
-    voters: &BTreeSet<u64>,
-    index: u64,
-    deadline: Instant,
-) -> bool {
-    let calls = voters.iter().map(|replica| {
-        let request = BlobRequest::IsComplete { group: group.id, replica: *replica, index };
-        BlobCall::new(request).send(context, node_of(*replica), deadline)
-    });
-    let responses = join_all(calls).await;
-    let complete = voters
-        .iter()
-        .zip(responses)
-        .filter(|(_, response)| *response == Some(BlobResponse::Complete(true)));
-    let complete: BTreeSet<u64> = complete.map(|(replica, _)| *replica).collect();
-    let current_voters: BTreeSet<u64> = group.raft.voter_ids().collect();
-    voters.difference(&current_voters).all(|new_voter| complete.contains(new_voter))
-        && complete.len() > voters.len() / 2
+    /// Polls [`have_all_blobs`] until it returns `true` or the deadline passes.
+    async fn wait_until_complete(
+        &self,
+        group: &RaftGroup,
+        voters: &BTreeSet<u64>,
+        index: u64,
+        deadline: Instant,
+    ) -> bool {
+        while Instant::now() < deadline {
+            if self.have_all_blobs(group, voters, index, deadline).await {
+                return true;
+            }
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
+        false
+    }
+
+    /// Returns `true` if every new voter, and a majority of `voters`, has all blobs up to log index
+    /// `index`.
+    async fn have_all_blobs(
+        &self,
+        group: &RaftGroup,
+        voters: &BTreeSet<u64>,
+        index: u64,
+        deadline: Instant,
+    ) -> bool {
+        let calls = voters.iter().map(|replica| {
+            let request = BlobRequest::IsComplete { group: group.id, replica: *replica, index };
+            self.send(&BlobCall::new(request), node_of(*replica), deadline)
+        });
+        let responses = join_all(calls).await;
+        let complete = voters
+            .iter()
+            .zip(responses)
+            .filter(|(_, response)| *response == Some(BlobResponse::Complete(true)));
+        let complete: BTreeSet<u64> = complete.map(|(replica, _)| *replica).collect();
+        let current_voters: BTreeSet<u64> = group.raft.voter_ids().collect();
+        voters.difference(&current_voters).all(|new_voter| complete.contains(new_voter))
+            && complete.len() > voters.len() / 2
+    }
 }

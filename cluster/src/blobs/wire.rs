@@ -5,12 +5,11 @@
 
 use bytes::Bytes;
 use heliograph_storage::{BlobId, GroupId};
-use heliograph_transport::{BoxFuture, Lane, NodeId};
+use heliograph_transport::{Lane, Network, NodeId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
-use super::server;
-use crate::{node::context::Context, rpc::service_tag};
+use crate::rpc::service_tag;
 
 /// Version of the blob RPC format.
 const VERSION: u8 = 1;
@@ -97,7 +96,7 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 
 /// A blob request that is encoded once and can be sent to several nodes.
 pub(super) struct BlobCall {
-    request: BlobRequest,
+    pub(super) request: BlobRequest,
     encoded: Bytes,
 }
 
@@ -106,30 +105,16 @@ impl BlobCall {
         Self { encoded: encode_request(&request), request }
     }
 
-    /// Sends the request to `node`, which may be this node. A remote request is queued before this
-    /// function returns. The future yields `None` if the request fails or the node has no such
-    /// replica.
-    pub(super) fn send<'a>(
+    /// Sends the request to a peer. The request is queued before this function returns. The future
+    /// yields `None` if the request fails or the peer has no such replica.
+    pub(super) fn send(
         &self,
-        context: &'a Context,
-        node: NodeId,
+        network: &dyn Network,
+        peer: NodeId,
         deadline: Instant,
-    ) -> BoxFuture<'a, Option<BlobResponse>> {
-        let local_request = (node == context.local_id()).then(|| self.request.clone());
-        let remote_call = match &local_request {
-            Some(_) => None,
-            None => Some(context.network.call(node, Lane::Bulk, self.encoded.clone(), deadline)),
-        };
-        Box::pin(async move {
-            match (local_request, remote_call) {
-                (Some(request), _) => {
-                    let response = server::handle_request(context, request);
-                    tokio::time::timeout_at(deadline, response).await.ok()?
-                }
-                (None, Some(remote_call)) => decode(&remote_call.await.ok()?),
-                (None, None) => None,
-            }
-        })
+    ) -> impl Future<Output = Option<BlobResponse>> + use<> {
+        let response = network.call(peer, Lane::Bulk, self.encoded.clone(), deadline);
+        async move { decode(&response.await.ok()?) }
     }
 }
 

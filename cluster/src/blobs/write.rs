@@ -1,26 +1,31 @@
 //! Writes blobs. A write succeeds once a majority of the replicas has the blob on disk.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use heliograph_cluster_api::RelayError;
 use heliograph_storage::{BLOB_KEY_BYTES, BlobId, BlobKey, checksum_of, compute_root_checksum};
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout_at},
+};
 
 use super::{
-    RETRY_BACKOFF, replica_nodes,
-    shard_time::shard_time_ms,
+    MAX_CONCURRENT_TRANSFERS, RETRY_BACKOFF, replica_nodes,
+    server::BlobServer,
+    shard_time::ShardTimeEstimator,
     wire::{BlobCall, BlobRequest, BlobResponse},
 };
 use crate::{
     machine::blobs::blob_id,
+    membership::Membership,
     metadata::{
         group_ids::group_of,
         group_placement::{Placement, Replica},
     },
     model::{Blob, CHUNK_BYTES, ShardId, UploadedBlob},
-    node::context::Context,
+    process::Process,
     raft::{raft_id, spawn_blocking},
 };
 
@@ -42,121 +47,149 @@ pub(super) enum ChunkWriteError {
     NoQuorum,
 }
 
-/// Writes `content` as a blob to the replicas of `shard`. The caller must then commit a row that
-/// references the blob.
-///
-/// # Errors
-/// Returns [`RelayError::NoSpace`] if the replicas have no space for blobs, and
-/// [`RelayError::Overloaded`] if too many uploads are running. Returns [`RelayError::Unavailable`]
-/// if no majority responds before `deadline`. Chunks of a failed write are garbage collected.
-pub(crate) async fn write(
-    context: &Context,
-    shard: ShardId,
-    content: &Bytes,
-    deadline: Instant,
-) -> Result<UploadedBlob, RelayError> {
-    let permit = timeout_at(deadline, context.blob_repairer.upload_permits.acquire()).await;
-    let _permit = permit.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
-    loop {
-        match try_write(context, shard, content, deadline).await {
-            Ok(uploaded) => return Ok(uploaded),
-            Err(ChunkWriteError::ClockBehind) => {}
-            Err(ChunkWriteError::NoSpace) => return Err(RelayError::NoSpace),
-            Err(ChunkWriteError::NoQuorum) if Instant::now() + RETRY_BACKOFF >= deadline => {
-                return Err(RelayError::Unavailable);
-            }
-            Err(ChunkWriteError::NoQuorum) => tokio::time::sleep(RETRY_BACKOFF).await,
-        }
-    }
+/// Encrypts chunks and replicates them.
+pub(crate) struct BlobWriter {
+    process: Arc<Process>,
+    membership: Arc<Membership>,
+    server: Arc<BlobServer>,
+    pub(super) shard_time: Arc<ShardTimeEstimator>,
+    /// Limits chunk uploads to [`MAX_CONCURRENT_TRANSFERS`].
+    pub(super) upload_permits: Semaphore,
 }
 
-/// Generates a blob id whose upload lease lasts for `lease`, and a random encryption key.
-pub(super) fn generate_id_and_key(
-    context: &Context,
-    shard: ShardId,
-    lease: Duration,
-) -> (BlobId, [u8; BLOB_KEY_BYTES]) {
-    let env = &context.env;
-    let now_ms = shard_time_ms(context, shard);
-    let lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
-    let mut key = [0; BLOB_KEY_BYTES];
-    env.entropy.fill(&mut key);
-    (blob_id(now_ms + lease_ms, env.random_u64()), key)
-}
-
-async fn try_write(
-    context: &Context,
-    shard: ShardId,
-    content: &Bytes,
-    deadline: Instant,
-) -> Result<UploadedBlob, ChunkWriteError> {
-    let (id, key) = generate_id_and_key(context, shard, UPLOAD_TTL);
-    let (mut stored_on, mut checksums) = (None, Vec::new());
-    for (index, offset) in (0_u32..).zip((0..content.len()).step_by(CHUNK_BYTES)) {
-        let chunk = content.slice(offset..content.len().min(offset + CHUNK_BYTES));
-        let cipher = BlobKey::new(key);
-        let (checksum, chunk) = spawn_blocking(move || {
-            let chunk = cipher.encrypt(index, &chunk);
-            (checksum_of(id, index, &chunk), Bytes::from(chunk))
+impl BlobWriter {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        server: &Arc<BlobServer>,
+        shard_time: &Arc<ShardTimeEstimator>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(membership),
+            server: Arc::clone(server),
+            shard_time: Arc::clone(shard_time),
+            upload_permits: Semaphore::new(MAX_CONCURRENT_TRANSFERS),
         })
-        .await;
-        checksums.push(checksum);
-        let request = BlobRequest::Put { group: group_of(shard), blob: id, index, chunk };
-        let acked = replicate_chunk(context, shard, request, deadline).await?;
-        // Count only the replicas that have stored every chunk so far.
-        stored_on =
-            Some(stored_on.map_or(acked.clone(), |stored_on: BTreeSet<u64>| &stored_on & &acked));
     }
-    let blob = Blob { id: id.0, key, bytes: content.len() as u64 };
-    let stored_on = stored_on.into_iter().flatten().collect();
-    Ok(UploadedBlob {
-        blob,
-        root: compute_root_checksum(checksums),
-        replicas: stored_on,
-        from_new_device: false,
-    })
-}
 
-/// Sends a chunk to all replicas. Once a majority has stored it, returns the Raft ids of those
-/// replicas.
-pub(super) async fn replicate_chunk(
-    context: &Context,
-    shard: ShardId,
-    request: BlobRequest,
-    deadline: Instant,
-) -> Result<BTreeSet<u64>, ChunkWriteError> {
-    let topology = context.topology().ok_or(ChunkWriteError::NoQuorum)?;
-    let placement = topology.placement(shard).ok_or(ChunkWriteError::NoQuorum)?;
-    let call = BlobCall::new(request);
-    let nodes = replica_nodes(context, group_of(shard)).into_iter();
-    let mut responses: FuturesUnordered<_> =
-        nodes.map(|node| call.send(context, node, deadline)).collect();
-    let (mut stored_on, mut wait_deadline) = (BTreeSet::new(), deadline);
-    let mut error = ChunkWriteError::NoQuorum;
-    while let Ok(Some(response)) = timeout_at(wait_deadline, responses.next()).await {
-        match response {
-            Some(BlobResponse::Stored { replica }) => {
-                stored_on.insert(replica);
+    /// Writes `content` as a blob to the replicas of `shard`. The caller must then commit a row that
+    /// references the blob.
+    ///
+    /// # Errors
+    /// Returns [`RelayError::NoSpace`] if the replicas have no space for blobs, and
+    /// [`RelayError::Overloaded`] if too many uploads are running. Returns [`RelayError::Unavailable`]
+    /// if no majority responds before `deadline`. Chunks of a failed write are garbage collected.
+    pub(crate) async fn write(
+        &self,
+        shard: ShardId,
+        content: &Bytes,
+        deadline: Instant,
+    ) -> Result<UploadedBlob, RelayError> {
+        let permit = timeout_at(deadline, self.upload_permits.acquire()).await;
+        let _permit = permit.ok().and_then(Result::ok).ok_or(RelayError::Overloaded)?;
+        loop {
+            match self.try_write(shard, content, deadline).await {
+                Ok(uploaded) => return Ok(uploaded),
+                Err(ChunkWriteError::ClockBehind) => {}
+                Err(ChunkWriteError::NoSpace) => return Err(RelayError::NoSpace),
+                Err(ChunkWriteError::NoQuorum) if Instant::now() + RETRY_BACKOFF >= deadline => {
+                    return Err(RelayError::Unavailable);
+                }
+                Err(ChunkWriteError::NoQuorum) => tokio::time::sleep(RETRY_BACKOFF).await,
             }
-            Some(BlobResponse::LeaseExpired { now_ms }) => {
-                context.blob_repairer.reported_times.record(shard, now_ms);
-                return Err(ChunkWriteError::ClockBehind);
-            }
-            Some(BlobResponse::NoSpace) => error = ChunkWriteError::NoSpace,
-            _ => {}
-        }
-        match quorum_coverage(placement, &stored_on) {
-            QuorumCoverage::Full => return Ok(stored_on),
-            QuorumCoverage::Partial if wait_deadline == deadline => {
-                wait_deadline = deadline.min(Instant::now() + NEW_VOTER_GRACE_PERIOD)
-            }
-            _ => {}
         }
     }
-    if quorum_coverage(placement, &stored_on) == QuorumCoverage::None {
-        Err(error)
-    } else {
-        Ok(stored_on)
+
+    /// Generates a blob id whose upload lease lasts for `lease`, and a random encryption key.
+    pub(super) fn generate_id_and_key(
+        &self,
+        shard: ShardId,
+        lease: Duration,
+    ) -> (BlobId, [u8; BLOB_KEY_BYTES]) {
+        let env = &self.process.env;
+        let now_ms = self.shard_time.shard_time_ms(shard);
+        let lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
+        let mut key = [0; BLOB_KEY_BYTES];
+        env.entropy.fill(&mut key);
+        (blob_id(now_ms + lease_ms, env.random_u64()), key)
+    }
+
+    async fn try_write(
+        &self,
+        shard: ShardId,
+        content: &Bytes,
+        deadline: Instant,
+    ) -> Result<UploadedBlob, ChunkWriteError> {
+        let (id, key) = self.generate_id_and_key(shard, UPLOAD_TTL);
+        let (mut stored_on, mut checksums) = (None, Vec::new());
+        for (index, offset) in (0_u32..).zip((0..content.len()).step_by(CHUNK_BYTES)) {
+            let chunk = content.slice(offset..content.len().min(offset + CHUNK_BYTES));
+            let cipher = BlobKey::new(key);
+            let (checksum, chunk) = spawn_blocking(move || {
+                let chunk = cipher.encrypt(index, &chunk);
+                (checksum_of(id, index, &chunk), Bytes::from(chunk))
+            })
+            .await;
+            checksums.push(checksum);
+            let request = BlobRequest::Put { group: group_of(shard), blob: id, index, chunk };
+            let acked = self.replicate_chunk(shard, request, deadline).await?;
+            // Count only the replicas that have stored every chunk so far.
+            stored_on = Some(
+                stored_on.map_or(acked.clone(), |stored_on: BTreeSet<u64>| &stored_on & &acked),
+            );
+        }
+        let blob = Blob { id: id.0, key, bytes: content.len() as u64 };
+        let stored_on = stored_on.into_iter().flatten().collect();
+        Ok(UploadedBlob {
+            blob,
+            root: compute_root_checksum(checksums),
+            replicas: stored_on,
+            from_new_device: false,
+        })
+    }
+
+    /// Sends a chunk to all replicas. Once a majority has stored it, returns the Raft ids of those
+    /// replicas.
+    pub(super) async fn replicate_chunk(
+        &self,
+        shard: ShardId,
+        request: BlobRequest,
+        deadline: Instant,
+    ) -> Result<BTreeSet<u64>, ChunkWriteError> {
+        let topology = self.membership.topology().ok_or(ChunkWriteError::NoQuorum)?;
+        let placement = topology.placement(shard).ok_or(ChunkWriteError::NoQuorum)?;
+        let call = BlobCall::new(request);
+        let nodes = replica_nodes(&self.membership, group_of(shard)).into_iter();
+        let mut responses: FuturesUnordered<_> =
+            nodes.map(|node| self.server.send(&call, node, deadline)).collect();
+        let (mut stored_on, mut wait_deadline) = (BTreeSet::new(), deadline);
+        let mut error = ChunkWriteError::NoQuorum;
+        while let Ok(Some(response)) = timeout_at(wait_deadline, responses.next()).await {
+            match response {
+                Some(BlobResponse::Stored { replica }) => {
+                    stored_on.insert(replica);
+                }
+                Some(BlobResponse::LeaseExpired { now_ms }) => {
+                    self.shard_time.record(shard, now_ms);
+                    return Err(ChunkWriteError::ClockBehind);
+                }
+                Some(BlobResponse::NoSpace) => error = ChunkWriteError::NoSpace,
+                _ => {}
+            }
+            match quorum_coverage(placement, &stored_on) {
+                QuorumCoverage::Full => return Ok(stored_on),
+                QuorumCoverage::Partial if wait_deadline == deadline => {
+                    wait_deadline = deadline.min(Instant::now() + NEW_VOTER_GRACE_PERIOD)
+                }
+                _ => {}
+            }
+        }
+        if quorum_coverage(placement, &stored_on) == QuorumCoverage::None {
+            Err(error)
+        } else {
+            Ok(stored_on)
+        }
     }
 }
 

@@ -14,10 +14,12 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use heliograph_cluster_api::admin::{AlarmKind, DiskUsage};
 use tokio::time::{sleep, timeout};
 
+use super::heartbeat::Heartbeats;
 use crate::{
-    coordination::heartbeat,
-    node::context::Context,
+    health::NodeHealth,
+    process::Process,
     raft::{spawn_blocking, write_durably},
+    replicas::Replicas,
 };
 
 /// The time between probes. A stall also lasts at least this long, which must exceed the leader
@@ -34,44 +36,87 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 const STALL_ALARM_DETAIL: &str = "A disk sync has not returned for 5 s. The node leads no groups and does \
     not count toward any majority until the disk responds. Check the volume and the kernel log.";
 
-/// Watches the disk until the node stops.
-pub(crate) async fn run(context: Arc<Context>) {
-    let watchdog = async {
-        loop {
-            sleep(PROBE_INTERVAL).await;
-            let mut probe = pin!(probe(&context));
-            if completes_in_time(&mut probe).await {
-                resume(&context);
-            } else {
-                suspend(&context);
-                probe.await;
+/// Takes the node out of its Raft groups while its disk is stalled.
+pub(crate) struct DiskWatchdog {
+    process: Arc<Process>,
+    replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
+    heartbeats: Arc<Heartbeats>,
+}
+
+impl DiskWatchdog {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+        heartbeats: &Arc<Heartbeats>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            process: Arc::clone(process),
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
+            heartbeats: Arc::clone(heartbeats),
+        })
+    }
+
+    /// Watches the disk until the node stops.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let watchdog = async {
+            loop {
+                sleep(PROBE_INTERVAL).await;
+                let mut probe = pin!(probe(&self.replicas));
+                if completes_in_time(&mut probe).await {
+                    self.resume();
+                } else {
+                    self.suspend();
+                    probe.await;
+                }
             }
+        };
+        self.process.stopping.run_until_cancelled(watchdog).await;
+    }
+
+    fn suspend(&self) {
+        // The leases must end before the heartbeat lets other nodes take over.
+        self.health.disk.set_stalled(true);
+        self.heartbeats.send();
+        self.health.alarms.raise(AlarmKind::DiskStalled, None, STALL_ALARM_DETAIL);
+    }
+
+    fn resume(&self) {
+        if !self.health.disk.is_stalled() {
+            return;
         }
-    };
-    context.stopping.run_until_cancelled(watchdog).await;
+        for group in self.replicas.all_groups() {
+            group.restart_catch_up();
+        }
+        self.health.disk.set_stalled(false);
+        self.health.alarms.clear(AlarmKind::DiskStalled, None);
+        self.heartbeats.send();
+    }
 }
 
 /// Returns whether a sync requested now is still pending after a short wait.
 ///
 /// Status uses this so that it does not call a disk healthy in the seconds before the watchdog's
 /// timeout expires.
-pub(crate) async fn is_sync_pending(context: &Context) -> bool {
-    context.disk_health.is_stalled() || timeout(REPORT_TIMEOUT, probe(context)).await.is_err()
+pub(crate) async fn is_sync_pending(replicas: &Replicas, health: &NodeHealth) -> bool {
+    health.disk.is_stalled() || timeout(REPORT_TIMEOUT, probe(replicas)).await.is_err()
 }
 
 /// Returns the disk's usage, or `None` if the file system does not report it in time.
-pub(crate) async fn disk_usage(context: &Context) -> Option<DiskUsage> {
+pub(crate) async fn disk_usage(process: &Process, health: &NodeHealth) -> Option<DiskUsage> {
     // Each call to a hung file system would occupy another thread.
-    if context.disk_health.is_stalled() {
+    if health.disk.is_stalled() {
         return None;
     }
-    let host = Arc::clone(&context.config.host);
+    let host = Arc::clone(&process.config.host);
     timeout(REPORT_TIMEOUT, spawn_blocking(move || host.disk_usage())).await.ok()?
 }
 
-async fn probe(context: &Context) {
+async fn probe(replicas: &Replicas) {
     // An error is not a stall. The log reports it through its health, and `fail_safe` handles it.
-    let _ = write_durably(context.stores.log.as_ref(), |log, done| log.probe(done)).await;
+    let _ = write_durably(replicas.stores.log.as_ref(), |log, done| log.probe(done)).await;
 }
 
 async fn completes_in_time(probe: &mut (impl Future<Output = ()> + Unpin)) -> bool {
@@ -81,23 +126,4 @@ async fn completes_in_time(probe: &mut (impl Future<Output = ()> + Unpin)) -> bo
         }
     }
     false
-}
-
-fn suspend(context: &Context) {
-    // The leases must end before the heartbeat lets other nodes take over.
-    context.disk_health.set_stalled(true);
-    heartbeat::send(context);
-    context.alarms.raise(AlarmKind::DiskStalled, None, STALL_ALARM_DETAIL);
-}
-
-fn resume(context: &Context) {
-    if !context.disk_health.is_stalled() {
-        return;
-    }
-    for group in context.all_groups() {
-        group.restart_catch_up();
-    }
-    context.disk_health.set_stalled(false);
-    context.alarms.clear(AlarmKind::DiskStalled, None);
-    heartbeat::send(context);
 }

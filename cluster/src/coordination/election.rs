@@ -3,18 +3,22 @@
 //! When a leader dies, its followers expire its lease and campaign one after another in rank order.
 //! This is faster than Raft's election timeout and avoids split votes.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
+    health::NodeHealth,
+    membership::Membership,
     metadata::{group_placement::Placement, member::Member, topology::Topology},
     metrics,
-    node::context::{Context, LeaderTransfer},
-    raft::{RaftGroup, node_of},
-    shard::handle::Role,
+    process::Process,
+    raft::{RaftGroup, Role, node_of},
+    replicas::Replicas,
 };
 
 /// Delay before the first-ranked follower campaigns. By then, its peers have also detected the
@@ -35,122 +39,229 @@ const MAX_TRANSFER_LAG: u64 = 64;
 /// election, normally a few milliseconds.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// Expires a dead leader's lease on this follower, then campaigns after a delay based on its rank.
-pub(crate) async fn replace_leader(context: Arc<Context>, group: Arc<RaftGroup>, dead: NodeId) {
-    if context.stopping.is_cancelled() {
-        return;
-    }
-    group.expire_leader_lease().await;
-    if context.disk_health.is_degraded() {
-        return; // A node with a degraded disk may vote but must not lead.
-    }
-    let Some(rank) = rank(&context, &group, Some(dead)) else { return };
-    let mut delay = FIRST_CAMPAIGN_DELAY + DELAY_PER_RANK * rank;
-    for _ in 0..MAX_CAMPAIGNS {
-        tokio::time::sleep(delay).await;
-        let leader = group.current_leadership().leader;
-        let has_leader = leader.is_some_and(|leader| leader != dead);
-        let is_stopping = group.is_stopped() || context.stopping.is_cancelled();
-        if has_leader || is_stopping || context.detector.lock().is_live(dead) {
-            return;
-        }
-        ::metrics::counter!(metrics::ELECTIONS_TOTAL).increment(1);
-        group.expire_leader_lease().await;
-        group.trigger_election().await;
-        delay = DELAY_PER_RANK * 2;
-    }
+/// A leadership transfer in progress. The leader accepts no proposals until it completes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeaderTransfer {
+    /// The node that should become leader.
+    pub(super) transferee: NodeId,
+    /// The term in which the transfer started.
+    pub(super) term: u64,
+    /// Start time of the transfer.
+    pub(super) started_at: Instant,
 }
 
-/// Campaigns shortly after startup if the group has no leader.
-///
-/// After a restart of all nodes, Raft's election timeout would take several seconds. If a leader
-/// does exist, the other voters reject the campaign.
-pub(crate) async fn campaign_after_start(context: Arc<Context>, group: Arc<RaftGroup>) {
-    let mut delay = STARTUP_DELAY;
-    for _ in 0..MAX_CAMPAIGNS {
-        let term = group.current_leadership().term;
-        tokio::time::sleep(delay).await;
-        let leadership = group.current_leadership();
-        let has_leader = group.has_leader_commit() || leadership.term != term;
-        if has_leader || leadership.role != Role::Follower || context.stopping.is_cancelled() {
+/// Campaigns for leaderless groups and transfers leaderships.
+pub(crate) struct Elections {
+    process: Arc<Process>,
+    pub(super) membership: Arc<Membership>,
+    pub(super) replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
+    /// Leadership transfers that this node has started.
+    pub(super) transfers: Mutex<BTreeMap<GroupId, LeaderTransfer>>,
+}
+
+impl Elections {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
+            transfers: Mutex::default(),
+        })
+    }
+
+    /// Expires a dead leader's lease on this follower, then campaigns after a delay based on its rank.
+    pub(crate) async fn replace_leader(self: Arc<Self>, group: Arc<RaftGroup>, dead: NodeId) {
+        if self.process.stopping.is_cancelled() {
             return;
         }
         group.expire_leader_lease().await;
-        let Some(rank) = rank(&context, &group, None) else { return };
-        // Nodes do not start simultaneously, so even the first-ranked node waits one step.
-        tokio::time::sleep(DELAY_PER_RANK * (rank + 1)).await;
-        if group.current_leadership() == leadership {
+        if self.health.disk.is_degraded() {
+            return; // A node with a degraded disk may vote but must not lead.
+        }
+        let Some(rank) = self.rank(&group, Some(dead)) else { return };
+        let mut delay = FIRST_CAMPAIGN_DELAY + DELAY_PER_RANK * rank;
+        for _ in 0..MAX_CAMPAIGNS {
+            tokio::time::sleep(delay).await;
+            let leader = group.current_leadership().leader;
+            let has_leader = leader.is_some_and(|leader| leader != dead);
+            let is_stopping = group.is_stopped() || self.process.stopping.is_cancelled();
+            if has_leader || is_stopping || self.membership.detector.lock().is_live(dead) {
+                return;
+            }
+            ::metrics::counter!(metrics::ELECTIONS_TOTAL).increment(1);
+            group.expire_leader_lease().await;
+            group.trigger_election().await;
+            delay = DELAY_PER_RANK * 2;
+        }
+    }
+
+    /// Campaigns shortly after startup if the group has no leader.
+    ///
+    /// After a restart of all nodes, Raft's election timeout would take several seconds. If a leader
+    /// does exist, the other voters reject the campaign.
+    pub(crate) async fn campaign_after_start(self: Arc<Self>, group: Arc<RaftGroup>) {
+        let mut delay = STARTUP_DELAY;
+        for _ in 0..MAX_CAMPAIGNS {
+            let term = group.current_leadership().term;
+            tokio::time::sleep(delay).await;
+            let leadership = group.current_leadership();
+            let has_leader = group.has_leader_commit() || leadership.term != term;
+            if has_leader
+                || leadership.role != Role::Follower
+                || self.process.stopping.is_cancelled()
+            {
+                return;
+            }
+            group.expire_leader_lease().await;
+            let Some(rank) = self.rank(&group, None) else { return };
+            // Nodes do not start simultaneously, so even the first-ranked node waits one step.
+            tokio::time::sleep(DELAY_PER_RANK * (rank + 1)).await;
+            if group.current_leadership() == leadership {
+                group.trigger_election().await;
+            }
+            delay = DELAY_PER_RANK * 2;
+        }
+    }
+
+    /// Campaigns for a leaderless group after a delay based on this node's rank.
+    ///
+    /// A node without a known leader has voted for another candidate since the last leader. Its vote
+    /// therefore cannot violate a leader lease.
+    pub(crate) async fn campaign_if_leaderless(self: Arc<Self>, group: Arc<RaftGroup>) {
+        let leadership = group.current_leadership();
+        let is_stopping = group.is_stopped() || self.process.stopping.is_cancelled();
+        if leadership.leader.is_some()
+            || is_stopping
+            || group.log.is_uninitialized()
+            || self.health.disk.is_degraded()
+        {
+            return;
+        }
+        let Some(rank) = self.rank(&group, None) else { return };
+        tokio::time::sleep(FIRST_CAMPAIGN_DELAY + DELAY_PER_RANK * rank).await;
+        if group.current_leadership() == leadership && !self.process.stopping.is_cancelled() {
+            ::metrics::counter!(metrics::ELECTIONS_TOTAL).increment(1);
             group.trigger_election().await;
         }
-        delay = DELAY_PER_RANK * 2;
     }
-}
 
-/// Campaigns for a leaderless group after a delay based on this node's rank.
-///
-/// A node without a known leader has voted for another candidate since the last leader. Its vote
-/// therefore cannot violate a leader lease.
-pub(crate) async fn campaign_if_leaderless(context: Arc<Context>, group: Arc<RaftGroup>) {
-    let leadership = group.current_leadership();
-    let is_stopping = group.is_stopped() || context.stopping.is_cancelled();
-    if leadership.leader.is_some()
-        || is_stopping
-        || group.log.is_uninitialized()
-        || context.disk_health.is_degraded()
-    {
-        return;
+    /// Returns this node's campaign rank among the group's live voters, or `None` if it is not a voter.
+    ///
+    /// Ranks follow the group's leader preference, so a dead node's shards are spread evenly over the
+    /// other nodes.
+    fn rank(&self, group: &RaftGroup, dead: Option<NodeId>) -> Option<u32> {
+        let voters: Vec<NodeId> = group.raft.voter_ids().map(node_of).collect();
+        let mut order: Vec<NodeId> = Vec::new();
+        if let Some(topology) = self.membership.topology() {
+            let placement = topology.placement_of(group.id);
+            order.extend(placement.map(Placement::target_nodes).unwrap_or_default());
+        }
+        order.extend(voters.iter().copied());
+        let mut rank = 0;
+        let mut counted = Vec::new();
+        for node in order {
+            if Some(node) == dead || counted.contains(&node) || !voters.contains(&node) {
+                continue;
+            }
+            counted.push(node);
+            if node == self.membership.local_id() {
+                return Some(rank);
+            }
+            if self.membership.detector.lock().is_live(node) {
+                rank += 1;
+            }
+        }
+        None
     }
-    let Some(rank) = rank(&context, &group, None) else { return };
-    tokio::time::sleep(FIRST_CAMPAIGN_DELAY + DELAY_PER_RANK * rank).await;
-    if group.current_leadership() == leadership && !context.stopping.is_cancelled() {
-        ::metrics::counter!(metrics::ELECTIONS_TOTAL).increment(1);
-        group.trigger_election().await;
-    }
-}
 
-/// Returns this node's campaign rank among the group's live voters, or `None` if it is not a voter.
-///
-/// Ranks follow the group's leader preference, so a dead node's shards are spread evenly over the
-/// other nodes.
-fn rank(context: &Context, group: &RaftGroup, dead: Option<NodeId>) -> Option<u32> {
-    let voters: Vec<NodeId> = group.raft.voter_ids().map(node_of).collect();
-    let mut order: Vec<NodeId> = Vec::new();
-    if let Some(topology) = context.topology() {
-        let placement = topology.placement_of(group.id);
-        order.extend(placement.map(Placement::target_nodes).unwrap_or_default());
-    }
-    order.extend(voters.iter().copied());
-    let mut rank = 0;
-    let mut counted = Vec::new();
-    for node in order {
-        if Some(node) == dead || counted.contains(&node) || !voters.contains(&node) {
-            continue;
+    /// Transfers each leadership to the group's preferred leader if that replica is ready. A node that
+    /// must not lead transfers to any eligible voter.
+    pub(crate) async fn balance_leaders(&self) {
+        let Some(topology) = self.membership.topology() else { return };
+        if self.membership.is_draining() || self.health.disk.is_degraded() {
+            return;
         }
-        counted.push(node);
-        if node == context.local_id() {
-            return Some(rank);
-        }
-        if context.detector.lock().is_live(node) {
-            rank += 1;
+        for group in self.replicas.all_groups() {
+            let Some(placement) = topology.placement_of(group.id) else { continue };
+            let transferee =
+                choose_transferee(&topology, placement, self.membership.local_id(), |node| {
+                    self.membership.can_lead(node)
+                });
+            if let Some(transferee) = transferee {
+                self.transfer_if_ready(&group, transferee).await;
+            }
         }
     }
-    None
-}
 
-/// Transfers each leadership to the group's preferred leader if that replica is ready. A node that
-/// must not lead transfers to any eligible voter.
-pub(crate) async fn balance_leaders(context: &Context) {
-    let Some(topology) = context.topology() else { return };
-    if context.is_draining() || context.disk_health.is_degraded() {
-        return;
+    /// Transfers the leadership if this node is the leader and `transferee` is a live, caught-up voter.
+    pub(crate) async fn transfer_if_ready(&self, group: &RaftGroup, transferee: NodeId) {
+        let leadership = group.current_leadership();
+        if leadership.role != Role::Leader
+            || transferee == self.membership.local_id()
+            || !self.membership.detector.lock().is_live(transferee)
+        {
+            return;
+        }
+        // `is_caught_up` also checks that the transferee is a voter.
+        if is_caught_up(group, transferee) {
+            self.transfer(group, transferee, leadership.term).await;
+        }
     }
-    for group in context.all_groups() {
-        let Some(placement) = topology.placement_of(group.id) else { continue };
-        let transferee = choose_transferee(&topology, placement, context.local_id(), |node| {
-            context.can_lead(node)
-        });
-        if let Some(transferee) = transferee {
-            transfer_if_ready(context, &group, transferee).await;
+
+    async fn transfer(&self, group: &RaftGroup, transferee: NodeId, term: u64) {
+        let Some(raft_id) = group.voter_id(transferee) else { return };
+        // Release the lease first, because the transferee may become leader immediately.
+        group.release_lease(term);
+        let in_flight = LeaderTransfer { transferee, term, started_at: Instant::now() };
+        self.transfers.lock().insert(group.id, in_flight);
+        if let Err(error) = group.raft.trigger().transfer_leader(raft_id).await {
+            tracing::warn!(group = group.id.0, %error, "failed to transfer leadership, Raft has stopped");
+        }
+    }
+
+    /// Retries leadership transfers whose target died or did not take over in time.
+    ///
+    /// The retry goes to another live voter, or to the same one if there is no other. Without it, the
+    /// group would accept no proposals until a follower's election timeout.
+    pub(crate) async fn retry_transfers(&self) {
+        let pending = self.transfers.lock().clone();
+        for (id, in_flight) in pending {
+            let Some(group) = self.replicas.group(id) else { continue };
+            let leadership = group.current_leadership();
+            match leadership.leader {
+                Some(leader)
+                    if leader == self.membership.local_id()
+                        && leadership.term == in_flight.term => {}
+                // The transferee is still being elected or taking over.
+                _ if !group.has_active_leader() => continue,
+                _ => {
+                    self.transfers.lock().remove(&id);
+                    continue;
+                }
+            }
+            let voters = group.raft.voter_ids().map(node_of);
+            let mut candidates: Vec<NodeId> = {
+                let detector = self.membership.detector.lock();
+                voters.filter(|node| detector.is_live(*node)).collect()
+            };
+            // Prefer nodes that are not draining.
+            candidates.sort_by_key(|node| self.membership.peer_table.is_draining(*node));
+            if candidates.contains(&in_flight.transferee)
+                && in_flight.started_at.elapsed() < TRANSFER_TIMEOUT
+            {
+                continue;
+            }
+            let other = candidates.iter().find(|node| **node != in_flight.transferee);
+            if let Some(transferee) = other.or(candidates.first()) {
+                self.transfer(&group, *transferee, leadership.term).await;
+            }
         }
     }
 }
@@ -175,21 +286,6 @@ fn choose_transferee(
     ready.find(|replica| is_ready(replica.node)).map(|replica| replica.node)
 }
 
-/// Transfers the leadership if this node is the leader and `transferee` is a live, caught-up voter.
-pub(crate) async fn transfer_if_ready(context: &Context, group: &RaftGroup, transferee: NodeId) {
-    let leadership = group.current_leadership();
-    if leadership.role != Role::Leader
-        || transferee == context.local_id()
-        || !context.detector.lock().is_live(transferee)
-    {
-        return;
-    }
-    // `is_caught_up` also checks that the transferee is a voter.
-    if is_caught_up(group, transferee) {
-        transfer(context, group, transferee, leadership.term).await;
-    }
-}
-
 /// Returns `true` if `node` is a voter that lags this leader by at most `MAX_TRANSFER_LAG` entries.
 pub(crate) fn is_caught_up(group: &RaftGroup, node: NodeId) -> bool {
     let Some(raft_id) = group.voter_id(node) else { return false };
@@ -198,54 +294,6 @@ pub(crate) fn is_caught_up(group: &RaftGroup, node: NodeId) -> bool {
     let last_index = metrics.last_log.map_or(0, |log_id| log_id.index);
     let matched = metrics.replication.as_ref().and_then(|all| all.get(&raft_id).copied());
     matched.flatten().is_some_and(|matched| matched.index + MAX_TRANSFER_LAG >= last_index)
-}
-
-async fn transfer(context: &Context, group: &RaftGroup, transferee: NodeId, term: u64) {
-    let Some(raft_id) = group.voter_id(transferee) else { return };
-    // Release the lease first, because the transferee may become leader immediately.
-    group.release_lease(term);
-    let in_flight = LeaderTransfer { transferee, term, started_at: Instant::now() };
-    context.transfers.lock().insert(group.id, in_flight);
-    if let Err(error) = group.raft.trigger().transfer_leader(raft_id).await {
-        tracing::warn!(group = group.id.0, %error, "failed to transfer leadership, Raft has stopped");
-    }
-}
-
-/// Retries leadership transfers whose target died or did not take over in time.
-///
-/// The retry goes to another live voter, or to the same one if there is no other. Without it, the
-/// group would accept no proposals until a follower's election timeout.
-pub(crate) async fn retry_transfers(context: &Context) {
-    let pending = context.transfers.lock().clone();
-    for (id, in_flight) in pending {
-        let Some(group) = context.group(id) else { continue };
-        let leadership = group.current_leadership();
-        match leadership.leader {
-            Some(leader) if leader == context.local_id() && leadership.term == in_flight.term => {}
-            // The transferee is still being elected or taking over.
-            _ if !group.has_active_leader() => continue,
-            _ => {
-                context.transfers.lock().remove(&id);
-                continue;
-            }
-        }
-        let voters = group.raft.voter_ids().map(node_of);
-        let mut candidates: Vec<NodeId> = {
-            let detector = context.detector.lock();
-            voters.filter(|node| detector.is_live(*node)).collect()
-        };
-        // Prefer nodes that are not draining.
-        candidates.sort_by_key(|node| context.peer_table.is_draining(*node));
-        if candidates.contains(&in_flight.transferee)
-            && in_flight.started_at.elapsed() < TRANSFER_TIMEOUT
-        {
-            continue;
-        }
-        let other = candidates.iter().find(|node| **node != in_flight.transferee);
-        if let Some(transferee) = other.or(candidates.first()) {
-            transfer(context, &group, *transferee, leadership.term).await;
-        }
-    }
 }
 
 #[cfg(test)]

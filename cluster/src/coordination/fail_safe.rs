@@ -13,64 +13,89 @@
 
 use std::sync::Arc;
 
+use super::heartbeat::Heartbeats;
 use crate::{
-    coordination::{disk_watchdog, heartbeat},
-    metrics,
-    node::context::Context,
+    coordination::disk_watchdog, health::NodeHealth, metrics, process::Process, replicas::Replicas,
 };
 
-/// Returns `true` if a store has failed. The first failure stops all local replicas.
-pub(crate) fn check_stores(context: &Arc<Context>) -> bool {
-    let Some(reason) = context.stores.failure() else { return false };
-    if !context.disk_health.record_failure(&reason) {
-        return true;
-    }
-    tracing::error!(
-        %reason,
-        "disk failed, stopping all local replicas until the disk is healthy"
-    );
-    ::metrics::gauge!(metrics::FAIL_SAFE).set(1.0);
-    let groups = context.all_groups();
-    // Give up the leader leases before the heartbeat lets other nodes take over.
-    for group in &groups {
-        group.retire();
-    }
-    heartbeat::send(context);
-    for group in groups {
-        tokio::spawn(async move {
-            if let Err(error) = group.raft.shutdown().await {
-                tracing::debug!(group = group.id.0, %error, "Raft had already stopped");
-            }
-        });
-    }
-    true
+/// Reacts to a failed or full disk.
+pub(crate) struct FailSafe {
+    process: Arc<Process>,
+    replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
+    heartbeats: Arc<Heartbeats>,
 }
 
-/// Measures the free disk space and updates the low-space state.
-pub(crate) async fn check_free_space(context: &Arc<Context>) {
-    let Some(disk) = disk_watchdog::disk_usage(context).await else { return };
-    ::metrics::gauge!(metrics::DISK_FREE_BYTES).set(disk.free_bytes as f64);
-    context.disk_health.record_space(disk.free_bytes, disk.total_bytes);
-    let min_free = context.config.min_free_disk_bytes;
-    if min_free == 0 {
-        return;
+impl FailSafe {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+        heartbeats: &Arc<Heartbeats>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            process: Arc::clone(process),
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
+            heartbeats: Arc::clone(heartbeats),
+        })
     }
-    match context.disk_health.update_low_space(disk.free_bytes, min_free) {
-        (false, true) => {
-            tracing::error!(
-                free_bytes = disk.free_bytes,
-                min_free,
-                "low disk space, rejecting new messages and giving up leaderships; free some \
-                 disk space"
-            );
-            // Announce the status before transferring leaderships, or peers would transfer them
-            // back.
-            heartbeat::send(context);
+
+    /// Returns `true` if a store has failed. The first failure stops all local replicas.
+    pub(crate) fn check_stores(&self) -> bool {
+        let Some(reason) = self.replicas.stores.failure() else { return false };
+        if !self.health.disk.record_failure(&reason) {
+            return true;
         }
-        (true, false) => tracing::info!(
-            free_bytes = disk.free_bytes,
-            "free disk space is above the minimum again"
-        ),
-        _ => {}
+        tracing::error!(
+            %reason,
+            "disk failed, stopping all local replicas until the disk is healthy"
+        );
+        ::metrics::gauge!(metrics::FAIL_SAFE).set(1.0);
+        let groups = self.replicas.all_groups();
+        // Give up the leader leases before the heartbeat lets other nodes take over.
+        for group in &groups {
+            group.retire();
+        }
+        self.heartbeats.send();
+        for group in groups {
+            tokio::spawn(async move {
+                if let Err(error) = group.raft.shutdown().await {
+                    tracing::debug!(group = group.id.0, %error, "Raft had already stopped");
+                }
+            });
+        }
+        true
+    }
+
+    /// Measures the free disk space and updates the low-space state.
+    pub(crate) async fn check_free_space(&self) {
+        let Some(disk) = disk_watchdog::disk_usage(&self.process, &self.health).await else {
+            return;
+        };
+        ::metrics::gauge!(metrics::DISK_FREE_BYTES).set(disk.free_bytes as f64);
+        self.health.disk.record_space(disk.free_bytes, disk.total_bytes);
+        let min_free = self.process.config.min_free_disk_bytes;
+        if min_free == 0 {
+            return;
+        }
+        match self.health.disk.update_low_space(disk.free_bytes, min_free) {
+            (false, true) => {
+                tracing::error!(
+                    free_bytes = disk.free_bytes,
+                    min_free,
+                    "low disk space, rejecting new messages and giving up leaderships; free some \
+                 disk space"
+                );
+                // Announce the status before transferring leaderships, or peers would transfer them
+                // back.
+                self.heartbeats.send();
+            }
+            (true, false) => tracing::info!(
+                free_bytes = disk.free_bytes,
+                "free disk space is above the minimum again"
+            ),
+            _ => {}
+        }
     }
 }

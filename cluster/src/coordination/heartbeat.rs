@@ -1,59 +1,220 @@
-//! Builds this node's heartbeat and sends it to all peers.
+//! Exchanges heartbeats with all peers, runs the failure detector and starts elections when a peer
+//! fails.
 
-use heliograph_transport::Lane;
+use std::sync::Arc;
 
+use heliograph_transport::{Lane, NodeId, PeerEvent};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::election::Elections;
 use crate::{
+    health::NodeHealth,
+    membership::{
+        Membership,
+        failure_detector::{CHECK_INTERVAL, LivenessChanges},
+    },
     metadata::features::Feature,
     metrics,
-    node::context::Context,
-    rpc::node_wire::{self, Heartbeat},
-    shard::handle::Role,
+    process::Process,
+    raft::{Role, node_of},
+    readiness::Readiness,
+    replicas::Replicas,
+    rpc::node_wire::{self, Heartbeat, HeartbeatInfo, PeerStatus},
 };
 
-/// Updates the leadership and readiness gauges.
-fn update_gauges(context: &Context, led_shards: usize) {
-    ::metrics::gauge!(metrics::SHARDS_LED).set(led_shards as f64);
-    let leaderless = context.shards_without_leader();
-    ::metrics::gauge!(metrics::SHARDS_WITHOUT_LEADER).set(leaderless as f64);
-    let is_ready = context.not_ready_reason().is_none();
-    ::metrics::gauge!(metrics::READY).set(f64::from(u8::from(is_ready)));
+/// Sends this node's heartbeats and handles those of its peers.
+pub(crate) struct Heartbeats {
+    process: Arc<Process>,
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
+    readiness: Arc<Readiness>,
+    elections: Arc<Elections>,
 }
 
-/// Sends all peers a heartbeat with the shards that this node leads and the peers that it suspects.
-pub(crate) fn send(context: &Context) {
-    let mut led_shards = Vec::new();
-    let is_disk_operational = context.disk_health.is_operational();
-    for shard in context.shards.all() {
-        let leadership = *shard.leadership().borrow();
-        if leadership.role == Role::Leader && is_disk_operational {
-            led_shards.push((shard.id(), leadership.term));
+impl Heartbeats {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+        readiness: &Arc<Readiness>,
+        elections: &Arc<Elections>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
+            readiness: Arc::clone(readiness),
+            elections: Arc::clone(elections),
+        })
+    }
+
+    /// Sends all peers a heartbeat with the shards that this node leads and the peers that it suspects.
+    pub(crate) fn send(&self) {
+        let mut led_shards = Vec::new();
+        let is_disk_operational = self.health.disk.is_operational();
+        for shard in self.replicas.shards.all() {
+            let leadership = *shard.leadership().borrow();
+            if leadership.role == Role::Leader && is_disk_operational {
+                led_shards.push((shard.id(), leadership.term));
+            }
+        }
+        let mut suspects = self.membership.detector.lock().suspects();
+        self.update_gauges(led_shards.len());
+        // A node may report itself as a suspect only if it leads no group. Peers hold an election
+        // immediately, so two leaders would otherwise be active.
+        let holds_no_lease = self.replicas.all_groups().iter().all(|group| !group.is_leader());
+        // Self-suspicion marks the node dead, so report low disk space through the heartbeat status
+        // instead if peers support that.
+        let is_degraded = !is_disk_operational
+            || (self.health.disk.is_low_on_space() && !self.reports_low_space());
+        if is_degraded && holds_no_lease {
+            suspects.insert(self.membership.local_id());
+        }
+        let heartbeat = Heartbeat {
+            wall_ms: self.process.env.clock.wall_ms(),
+            led_shards,
+            suspects,
+            info: self.heartbeat_info(),
+            metadata_version: match self
+                .membership
+                .is_feature_enabled(Feature::HeartbeatMetadataIndex)
+            {
+                true => self.membership.topology().map_or(0, |topology| topology.version),
+                false => 0,
+            },
+        };
+        let heartbeat = node_wire::encode(&heartbeat);
+        for (peer, _) in self.membership.peers() {
+            // Ignore send errors, because an unreachable peer gets a later heartbeat.
+            let _ = self.membership.network.notify(peer, Lane::Urgent, heartbeat.clone());
         }
     }
-    let mut suspects = context.detector.lock().suspects();
-    update_gauges(context, led_shards.len());
-    // A node may report itself as a suspect only if it leads no group. Peers hold an election
-    // immediately, so two leaders would otherwise be active.
-    let holds_no_lease = context.all_groups().iter().all(|group| !group.is_leader());
-    // Self-suspicion marks the node dead, so report low disk space through the heartbeat status
-    // instead if peers support that.
-    let is_degraded = !is_disk_operational
-        || (context.disk_health.is_low_on_space() && !context.reports_low_space());
-    if is_degraded && holds_no_lease {
-        suspects.insert(context.local_id());
+
+    /// Updates the leadership and readiness gauges.
+    fn update_gauges(&self, led_shards: usize) {
+        ::metrics::gauge!(metrics::SHARDS_LED).set(led_shards as f64);
+        let leaderless = self.membership.shards_without_leader();
+        ::metrics::gauge!(metrics::SHARDS_WITHOUT_LEADER).set(leaderless as f64);
+        let is_ready = self.readiness.not_ready_reason().is_none();
+        ::metrics::gauge!(metrics::READY).set(f64::from(u8::from(is_ready)));
     }
-    let heartbeat = Heartbeat {
-        wall_ms: context.env.clock.wall_ms(),
-        led_shards,
-        suspects,
-        info: context.heartbeat_info(),
-        metadata_version: match context.is_feature_enabled(Feature::HeartbeatMetadataIndex) {
-            true => context.topology().map_or(0, |topology| topology.version),
-            false => 0,
-        },
-    };
-    let heartbeat = node_wire::encode(&heartbeat);
-    for (peer, _) in context.peers() {
-        // Ignore send errors, because an unreachable peer gets a later heartbeat.
-        let _ = context.network.notify(peer, Lane::Urgent, heartbeat.clone());
+
+    /// Returns the status that this node reports in its heartbeats.
+    fn heartbeat_info(&self) -> HeartbeatInfo {
+        let status = match self.readiness.not_ready_reason() {
+            _ if self.membership.is_draining() => PeerStatus::Draining,
+            _ if self.reports_low_space() => PeerStatus::LowSpace,
+            None => PeerStatus::Ready,
+            Some(_) => PeerStatus::NotReady,
+        };
+        HeartbeatInfo {
+            boot_id: self.process.boot_id,
+            uptime_ms: self.process.uptime_ms(),
+            status,
+            client_url: self.process.config.client_url.clone(),
+        }
+    }
+
+    /// Returns `true` if this node is low on disk space and its peers support that heartbeat
+    /// status.
+    fn reports_low_space(&self) -> bool {
+        self.health.disk.is_low_on_space()
+            && self.membership.is_feature_enabled(Feature::HeartbeatDiskSpace)
+    }
+
+    /// Periodically checks for silent peers and handles the resulting liveness changes.
+    pub(crate) async fn run_failure_detector(self: Arc<Self>) {
+        let mut ticker = interval(CHECK_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticker.tick().await;
+            let changes = self.membership.detector.lock().tick(Instant::now());
+            self.on_liveness_changes(changes);
+        }
+    }
+
+    /// Handles a heartbeat from a peer.
+    pub(crate) fn on_heartbeat(&self, from: NodeId, heartbeat: Heartbeat) {
+        let now = Instant::now();
+        self.membership.peer_clocks.lock().insert(from, (heartbeat.wall_ms, now));
+        if heartbeat.metadata_version > 0 {
+            self.record_metadata_version(from, heartbeat.metadata_version);
+        }
+        for (shard, term) in heartbeat.led_shards {
+            self.membership.leaders.update(shard, term, from);
+        }
+        self.membership.peer_table.on_heartbeat(from, heartbeat.info, now);
+        let changes = self.membership.detector.lock().on_heartbeat(from, heartbeat.suspects, now);
+        self.on_liveness_changes(changes);
+    }
+
+    /// Records the metadata version that a peer has applied and updates the metadata lag gauge.
+    fn record_metadata_version(&self, from: NodeId, version: u64) {
+        let mut versions = self.membership.peer_metadata_versions.lock();
+        versions.insert(from, version);
+        let newest = versions.values().copied().max().unwrap_or(0);
+        let local = self.membership.topology().map_or(0, |topology| topology.version);
+        ::metrics::gauge!(metrics::METADATA_LAG).set(newest.saturating_sub(local) as f64);
+    }
+
+    /// Handles a change in the connection to a peer.
+    pub(crate) fn on_peer_event(&self, event: PeerEvent) {
+        match event {
+            PeerEvent::Connected(node) => {
+                self.send();
+                let replicas = Arc::clone(&self.replicas);
+                tokio::spawn(async move {
+                    for group in replicas.all_groups() {
+                        let members = group.raft.voter_ids().chain(group.raft.learner_ids());
+                        let peer_replicas: Vec<u64> =
+                            members.filter(|id| node_of(*id) == node).collect();
+                        // Resume replication to the reconnected node without waiting for the backoff.
+                        let _ = group.raft.trigger().reset_backoff(peer_replicas).await;
+                    }
+                });
+            }
+            PeerEvent::Disconnected(node) => {
+                tracing::info!(peer = %node, "peer disconnected");
+            }
+            PeerEvent::TripwireBroken(node) => {
+                let changes =
+                    self.membership.detector.lock().on_tripwire_broken(node, Instant::now());
+                self.on_liveness_changes(changes);
+            }
+        }
+    }
+
+    /// Announces new suspicions and starts elections for groups whose leader is dead.
+    fn on_liveness_changes(&self, changes: LivenessChanges) {
+        if changes.is_empty() {
+            return;
+        }
+        tracing::info!(
+            suspected = ?changes.suspected,
+            dead = ?changes.dead,
+            recovered = ?changes.recovered,
+            "peer liveness changed"
+        );
+        if !changes.suspected.is_empty() {
+            ::metrics::counter!(metrics::SUSPICIONS_TOTAL)
+                .increment(changes.suspected.len() as u64);
+            // Announce the suspicion now instead of in 500 ms, because peers need it to declare the
+            // node dead.
+            self.send();
+        }
+        for node in changes.dead {
+            for group in self.replicas.all_groups() {
+                // Include leaderless groups, whose election may have depended on the dead node's vote.
+                if group.current_leadership().leader.is_none_or(|leader| leader == node) {
+                    tokio::spawn(Arc::clone(&self.elections).replace_leader(group, node));
+                }
+            }
+            let elections = Arc::clone(&self.elections);
+            // Redirect leadership transfers that targeted the dead node.
+            tokio::spawn(async move { elections.retry_transfers().await });
+        }
     }
 }

@@ -7,10 +7,10 @@ use heliograph_transport::{CallError, Lane, NodeId};
 use tokio::time::Instant;
 
 use crate::{
-    ProposeError,
+    membership::Membership,
     metadata::{MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, topology::Topology},
-    node::context::Context,
-    raft::EntryResponse,
+    raft::{EntryResponse, ProposeError},
+    replicas::Replicas,
     rpc::node_wire::{self, NodeRequest, NodeResponse},
 };
 
@@ -30,17 +30,143 @@ pub(crate) enum ProposeResult {
     Unknown,
 }
 
-/// Sends `command` to the metadata leader. Retries may apply the command more than once.
-pub(crate) async fn propose(
-    context: &Arc<Context>,
-    command: &MetadataCommand,
-    deadline: Instant,
-) -> ProposeResult {
-    let request = NodeRequest::Propose { command: command.encode().to_vec() };
-    match call_leader(context, request, deadline).await {
-        Ok(NodeResponse::Outcome(outcome)) => ProposeResult::Applied(outcome),
-        Err(NodeCallError::NotSent) => ProposeResult::NotApplied,
-        Ok(_) | Err(NodeCallError::Unknown) => ProposeResult::Unknown,
+/// Finds the metadata leader and sends it requests.
+pub(crate) struct MetadataClient {
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+}
+
+impl MetadataClient {
+    pub(crate) fn new(membership: &Arc<Membership>, replicas: &Arc<Replicas>) -> Arc<Self> {
+        Arc::new(Self { membership: Arc::clone(membership), replicas: Arc::clone(replicas) })
+    }
+
+    /// Sends `command` to the metadata leader. Retries may apply the command more than once.
+    pub(crate) async fn propose(
+        &self,
+        command: &MetadataCommand,
+        deadline: Instant,
+    ) -> ProposeResult {
+        let request = NodeRequest::Propose { command: command.encode().to_vec() };
+        match self.call_leader(request, deadline).await {
+            Ok(NodeResponse::Outcome(outcome)) => ProposeResult::Applied(outcome),
+            Err(NodeCallError::NotSent) => ProposeResult::NotApplied,
+            Ok(_) | Err(NodeCallError::Unknown) => ProposeResult::Unknown,
+        }
+    }
+
+    /// Sends a request to a peer and returns its response.
+    pub(crate) async fn call(
+        &self,
+        node: NodeId,
+        request: &NodeRequest,
+        deadline: Instant,
+    ) -> Result<NodeResponse, NodeCallError> {
+        let deadline = deadline.min(Instant::now() + RPC_TIMEOUT);
+        let request = node_wire::encode(request);
+        let classify = |error: CallError| match error.is_unprocessed() {
+            true => NodeCallError::NotSent,
+            false => NodeCallError::Unknown,
+        };
+        let response = self.membership.network.call(node, Lane::Urgent, request, deadline).await;
+        node_wire::decode(&response.map_err(classify)?).ok_or(NodeCallError::Unknown)
+    }
+
+    /// Sends a request to the metadata leader, which may be this node, and follows redirects.
+    pub(crate) async fn call_leader(
+        &self,
+        request: NodeRequest,
+        deadline: Instant,
+    ) -> Result<NodeResponse, NodeCallError> {
+        let local = self.membership.local_id();
+        let mut next = self
+            .replicas
+            .group(METADATA_GROUP)
+            .and_then(|metadata| metadata.current_leadership().leader);
+        let mut others = self.membership.peers().into_iter().map(|(node, _)| node);
+        let mut last_error = NodeCallError::NotSent;
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(node) = next.take().or_else(|| others.next()) else { break };
+            let response = match node == local {
+                true => self.serve(local, request.clone()).await.ok_or(NodeCallError::Unknown),
+                false => self.call(node, &request, deadline).await,
+            };
+            match response {
+                Ok(NodeResponse::NotLeader(hint)) => next = hint.filter(|hint| *hint != node),
+                Ok(NodeResponse::LeaderAt { node: leader, address }) => {
+                    self.membership.add_discovered_peer(leader, address);
+                    next = Some(leader).filter(|leader| *leader != node);
+                }
+                Ok(response) => return Ok(response),
+                Err(NodeCallError::NotSent) => {}
+                // Trying another node is safe, because all of these requests are idempotent.
+                Err(NodeCallError::Unknown) => last_error = NodeCallError::Unknown,
+            }
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Handles a join or propose request that is addressed to the metadata leader.
+    pub(crate) async fn serve(&self, from: NodeId, request: NodeRequest) -> Option<NodeResponse> {
+        match request {
+            NodeRequest::Probe => None,
+            NodeRequest::Join { storage_id, token } => {
+                self.handle_join(from, storage_id, token).await
+            }
+            NodeRequest::Propose { command } => {
+                // Decode the command first, so that invalid bytes never enter the log.
+                let command = MetadataCommand::decode(&command)?;
+                let topology = self.membership.topology();
+                let member = topology.as_ref().and_then(|topology| topology.member(from));
+                if topology.is_some() && !member.is_some_and(|member| member.admitted) {
+                    // A node that is invited but not yet admitted may not propose commands.
+                    return Some(NodeResponse::Outcome(MetadataOutcome::NotAdmitted(from)));
+                }
+                self.propose_locally(&command).await
+            }
+        }
+    }
+
+    async fn handle_join(
+        &self,
+        node: NodeId,
+        storage_id: [u8; 16],
+        token: Option<JoinToken>,
+    ) -> Option<NodeResponse> {
+        // If the local metadata is stale, the state machine rejects the outdated incarnation.
+        let Some(topology) = self.membership.topology() else {
+            return Some(NodeResponse::NotLeader(None));
+        };
+        let incarnation = topology.member(node).map_or(0, |member| member.incarnation);
+        let token_hash = token.map(|token| token.hash());
+        let command =
+            MetadataCommand::Admit { node, incarnation, storage_id: Some(storage_id), token_hash };
+        match self.propose_locally(&command).await? {
+            NodeResponse::Outcome(MetadataOutcome::Done) => {}
+            NodeResponse::NotLeader(Some(leader)) => {
+                return Some(leader_redirect(&topology, leader));
+            }
+            other => return Some(other),
+        }
+        let replica = self.membership.topology()?.metadata.replica_of(node)?;
+        Some(NodeResponse::Joined { metadata_incarnation: replica.incarnation })
+    }
+
+    /// Proposes a command on the local metadata replica. Returns `None` if the outcome is unknown.
+    async fn propose_locally(&self, command: &MetadataCommand) -> Option<NodeResponse> {
+        let Some(metadata) = self.replicas.group(METADATA_GROUP) else {
+            return Some(NodeResponse::NotLeader(None));
+        };
+        match metadata.propose(command.encode()).await {
+            Ok(EntryResponse::Meta(outcome)) => Some(NodeResponse::Outcome(outcome)),
+            Err(ProposeError::NotLeader { .. }) => {
+                Some(NodeResponse::NotLeader(metadata.current_leadership().leader))
+            }
+            _ => None,
+        }
     }
 }
 
@@ -53,122 +179,10 @@ pub(crate) enum NodeCallError {
     Unknown,
 }
 
-/// Sends a request to a peer and returns its response.
-pub(crate) async fn call(
-    context: &Context,
-    node: NodeId,
-    request: &NodeRequest,
-    deadline: Instant,
-) -> Result<NodeResponse, NodeCallError> {
-    let deadline = deadline.min(Instant::now() + RPC_TIMEOUT);
-    let request = node_wire::encode(request);
-    let classify = |error: CallError| match error.is_unprocessed() {
-        true => NodeCallError::NotSent,
-        false => NodeCallError::Unknown,
-    };
-    let response = context.network.call(node, Lane::Urgent, request, deadline).await;
-    node_wire::decode(&response.map_err(classify)?).ok_or(NodeCallError::Unknown)
-}
-
-/// Sends a request to the metadata leader, which may be this node, and follows redirects.
-pub(crate) async fn call_leader(
-    context: &Arc<Context>,
-    request: NodeRequest,
-    deadline: Instant,
-) -> Result<NodeResponse, NodeCallError> {
-    let local = context.local_id();
-    let mut next =
-        context.group(METADATA_GROUP).and_then(|metadata| metadata.current_leadership().leader);
-    let mut others = context.peers().into_iter().map(|(node, _)| node);
-    let mut last_error = NodeCallError::NotSent;
-    for _ in 0..MAX_ATTEMPTS {
-        let Some(node) = next.take().or_else(|| others.next()) else { break };
-        let response = match node == local {
-            true => serve(context, local, request.clone()).await.ok_or(NodeCallError::Unknown),
-            false => call(context, node, &request, deadline).await,
-        };
-        match response {
-            Ok(NodeResponse::NotLeader(hint)) => next = hint.filter(|hint| *hint != node),
-            Ok(NodeResponse::LeaderAt { node: leader, address }) => {
-                context.add_discovered_peer(leader, address);
-                next = Some(leader).filter(|leader| *leader != node);
-            }
-            Ok(response) => return Ok(response),
-            Err(NodeCallError::NotSent) => {}
-            // Trying another node is safe, because all of these requests are idempotent.
-            Err(NodeCallError::Unknown) => last_error = NodeCallError::Unknown,
-        }
-        if Instant::now() >= deadline {
-            break;
-        }
-    }
-    Err(last_error)
-}
-
-/// Handles a join or propose request that is addressed to the metadata leader.
-pub(crate) async fn serve(
-    context: &Arc<Context>,
-    from: NodeId,
-    request: NodeRequest,
-) -> Option<NodeResponse> {
-    match request {
-        NodeRequest::Probe => None,
-        NodeRequest::Join { storage_id, token } => {
-            handle_join(context, from, storage_id, token).await
-        }
-        NodeRequest::Propose { command } => {
-            // Decode the command first, so that invalid bytes never enter the log.
-            let command = MetadataCommand::decode(&command)?;
-            let topology = context.topology();
-            let member = topology.as_ref().and_then(|topology| topology.member(from));
-            if topology.is_some() && !member.is_some_and(|member| member.admitted) {
-                // A node that is invited but not yet admitted may not propose commands.
-                return Some(NodeResponse::Outcome(MetadataOutcome::NotAdmitted(from)));
-            }
-            propose_locally(context, &command).await
-        }
-    }
-}
-
-async fn handle_join(
-    context: &Arc<Context>,
-    node: NodeId,
-    storage_id: [u8; 16],
-    token: Option<JoinToken>,
-) -> Option<NodeResponse> {
-    // If the local metadata is stale, the state machine rejects the outdated incarnation.
-    let Some(topology) = context.topology() else { return Some(NodeResponse::NotLeader(None)) };
-    let incarnation = topology.member(node).map_or(0, |member| member.incarnation);
-    let token_hash = token.map(|token| token.hash());
-    let command =
-        MetadataCommand::Admit { node, incarnation, storage_id: Some(storage_id), token_hash };
-    match propose_locally(context, &command).await? {
-        NodeResponse::Outcome(MetadataOutcome::Done) => {}
-        NodeResponse::NotLeader(Some(leader)) => return Some(leader_redirect(&topology, leader)),
-        other => return Some(other),
-    }
-    let replica = context.topology()?.metadata.replica_of(node)?;
-    Some(NodeResponse::Joined { metadata_incarnation: replica.incarnation })
-}
-
 /// Builds a redirect to the leader, including its address if the local topology has it.
 fn leader_redirect(topology: &Topology, leader: NodeId) -> NodeResponse {
     match topology.member(leader) {
         Some(member) => NodeResponse::LeaderAt { node: leader, address: member.address.clone() },
         None => NodeResponse::NotLeader(Some(leader)),
-    }
-}
-
-/// Proposes a command on the local metadata replica. Returns `None` if the outcome is unknown.
-async fn propose_locally(context: &Context, command: &MetadataCommand) -> Option<NodeResponse> {
-    let Some(metadata) = context.group(METADATA_GROUP) else {
-        return Some(NodeResponse::NotLeader(None));
-    };
-    match metadata.propose(command.encode()).await {
-        Ok(EntryResponse::Meta(outcome)) => Some(NodeResponse::Outcome(outcome)),
-        Err(ProposeError::NotLeader { .. }) => {
-            Some(NodeResponse::NotLeader(metadata.current_leadership().leader))
-        }
-        _ => None,
     }
 }

@@ -1,4 +1,10 @@
-//! TODO: describe this module.
+//! The protocols by which nodes join the cluster and keep every group led.
+//!
+//! - `bootstrap`: bootstraps a new cluster, or joins an existing one.
+//! - `metadata_client`: sends requests to the leader of the metadata group.
+//! - `heartbeat`: exchanges heartbeats and runs the failure detector.
+//! - `election`, `drain`: replace a failed leader, and hand leaderships to other nodes.
+//! - `fail_safe`, `disk_watchdog`: give up leaderships when the disk fails, fills up or stalls.
 
 pub(crate) mod bootstrap;
 pub(crate) mod disk_watchdog;

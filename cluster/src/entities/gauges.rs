@@ -17,7 +17,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) async fn report_gauges(context: Arc<Context>) {
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
-        let led_shards = context.shards.all().into_iter().filter(|shard| shard.fence().is_some());
+        let led_shards =
+            context.replicas.shards.all().into_iter().filter(|shard| shard.fence().is_some());
         // Ignore read errors here, because storage failures are reported elsewhere.
         let counts = led_shards.filter_map(|shard| shard.read(|rows| queries::counts(rows)).ok());
         let EntityCounts {
@@ -33,7 +34,7 @@ pub(crate) async fn report_gauges(context: Arc<Context>) {
             let count = match reason {
                 IssueKind::MessageRejected => rejected,
                 IssueKind::MessageFaulty => faulty,
-                IssueKind::DiskSpace => context.disk_health.is_low_on_space().into(),
+                IssueKind::DiskSpace => context.health.disk.is_low_on_space().into(),
             };
             ::metrics::gauge!(metrics::PENDING_ISSUES, "reason" => reason.name()).set(count as f64);
         }

@@ -17,7 +17,7 @@ use tokio::{sync::Notify, time::Instant};
 
 use super::retry_queue::{DispatchJob, JobOutcome, RetryQueue};
 use crate::{
-    Fence, ShardHandle, blobs,
+    Fence, ShardHandle,
     machine::{
         EntityAddress, EntityCommand, EntityOutcome, Outcome, RoutedMessage,
         entities::queries::{self, OutboxBatch},
@@ -242,7 +242,7 @@ impl OutboxDispatcher {
         let Some(RoutedMessage::LinkedCopy(copied)) = messages.first_mut() else { return Ok(()) };
         let Some(uploaded) = &copied.message.blob else { return Ok(()) };
         let deadline = Instant::now() + BLOB_COPY_TIMEOUT;
-        let copy = blobs::copy(self.router.context(), shards, &uploaded.blob, deadline);
+        let copy = self.router.context().blobs.copy(shards, &uploaded.blob, deadline);
         copied.message.blob = match Box::pin(copy).await {
             Ok(uploaded) => uploaded.map(Box::new),
             // The destination is out of space. Send the message without its content, so that the

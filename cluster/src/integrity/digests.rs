@@ -9,11 +9,13 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse};
+use super::{
+    state::IntegrityChecker,
+    wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse},
+};
 use crate::{
-    node::context::Context,
     raft::{RaftGroup, node_of},
-    replicas::request::{NodeMessage, QuarantineReason},
+    replicas::{QuarantineReason, ReplicaRequest},
 };
 
 /// The result of comparing the local digests with those of the other voters.
@@ -28,30 +30,37 @@ enum Verdict {
 }
 
 /// Compares the digests of all local replicas once per checkpoint interval, until the node stops.
-pub(crate) async fn compare_periodically(context: Arc<Context>) {
-    let interval = context.config.checkpoint.max_age;
+pub(crate) async fn compare_periodically(checker: Arc<IntegrityChecker>) {
+    let interval = checker.process.config.checkpoint.max_age;
     let rounds = async {
         loop {
             sleep(interval).await;
-            if context.integrity.is_enabled() {
+            if checker.is_enabled() {
                 join_all(
-                    context.all_groups().iter().map(|group| compare_with_peers(&context, group)),
+                    checker
+                        .replicas
+                        .all_groups()
+                        .iter()
+                        .map(|group| compare_with_peers(&checker, group)),
                 )
                 .await;
             }
         }
     };
-    context.stopping.run_until_cancelled(rounds).await;
+    checker.process.stopping.run_until_cancelled(rounds).await;
 }
 
-async fn compare_with_peers(context: &Context, group: &RaftGroup) {
+async fn compare_with_peers(checker: &IntegrityChecker, group: &RaftGroup) {
     let voters: Vec<u64> = group.raft.voter_ids().collect();
     let request = IntegrityRequest::Digests { group: group.id };
     let deadline = Instant::now() + CHECK_TIMEOUT;
-    let peers = voters.iter().map(|id| node_of(*id)).filter(|node| *node != context.local_id());
+    let peers =
+        voters.iter().map(|id| node_of(*id)).filter(|node| *node != checker.membership.local_id());
     // While a replica is re-seeded, its node can appear under two Raft ids.
     let peers: std::collections::BTreeSet<_> = peers.collect();
-    let calls = peers.iter().map(|peer| wire::call(&*context.network, *peer, &request, deadline));
+    let calls = peers
+        .iter()
+        .map(|peer| wire::call(&*checker.membership.network, *peer, &request, deadline));
     let responses = join_all(calls).await.into_iter().filter_map(|response| match response {
         Some(IntegrityResponse::Digests(digests)) => Some(digests),
         _ => None,
@@ -62,12 +71,12 @@ async fn compare_with_peers(context: &Context, group: &RaftGroup) {
         Verdict::Consistent => {}
         Verdict::Disputed => {
             // The alarm lasts until the next round has had time to renew it.
-            let expires_at = deadline + 2 * context.config.checkpoint.max_age;
-            context.integrity.disputed.lock().insert(group.id, expires_at);
+            let expires_at = deadline + 2 * checker.process.config.checkpoint.max_age;
+            checker.disputed.lock().insert(group.id, expires_at);
         }
         Verdict::Diverged => {
             let (id, incarnation) = (group.id, group.incarnation());
-            context.notify_actor(NodeMessage::Quarantine(
+            checker.replicas.request(ReplicaRequest::Quarantine(
                 id,
                 incarnation,
                 QuarantineReason::Divergence,

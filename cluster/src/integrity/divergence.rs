@@ -10,12 +10,14 @@ use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
-use super::wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse, PeerHistory};
+use super::{
+    state::IntegrityChecker,
+    wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse, PeerHistory},
+};
 use crate::{
     metadata::group_ids::shard_of,
-    node::context::Context,
     raft::{AppliedHistory, GroupLog, RaftGroup, RpcKind, peek_vote},
-    replicas::request::{NodeMessage, QuarantineReason},
+    replicas::{QuarantineReason, ReplicaRequest},
 };
 
 /// Lifetime of the alarm for an undecided conflict. Elections repeat the check every few seconds.
@@ -36,13 +38,13 @@ enum Verdict {
 
 /// Returns whether a Raft RPC from `peer` may be passed to the replica.
 pub(crate) async fn should_accept_rpc(
-    context: &Arc<Context>,
+    checker: &Arc<IntegrityChecker>,
     group: &RaftGroup,
     peer: NodeId,
     kind: RpcKind,
     body: &[u8],
 ) -> bool {
-    if !group.gate.allows(context.network.as_ref(), peer) {
+    if !group.gate.allows(checker.membership.network.as_ref(), peer) {
         return false;
     }
     let is_from_leader =
@@ -58,11 +60,11 @@ pub(crate) async fn should_accept_rpc(
     let verdict = if is_from_leader && group.log.has_other_leader(&vote) {
         // The histories can be identical if the group was idle. Raft would still reject this
         // leader for the rest of the term, and the replica would never catch up.
-        fetch_history(context, group.id, peer, 0)
+        fetch_history(checker, group.id, peer, 0)
             .await
             .map(|peer_history| conflict_verdict(&peer_history))
     } else {
-        compare_with_peer(context, group.id, &group.log, peer).await.map(|(verdict, _)| verdict)
+        compare_with_peer(checker, group.id, &group.log, peer).await.map(|(verdict, _)| verdict)
     };
     let Some(verdict) = verdict else { return false };
     match verdict {
@@ -74,12 +76,12 @@ pub(crate) async fn should_accept_rpc(
         // Raft itself rejects a candidate with a shorter log and a leader of an older term.
         Verdict::Missing => !is_from_leader || term < group.log.term(),
         Verdict::Disputed => {
-            context.integrity.disputed.lock().insert(group.id, Instant::now() + DISPUTE_TTL);
+            checker.disputed.lock().insert(group.id, Instant::now() + DISPUTE_TTL);
             false
         }
         Verdict::Diverged => {
             let (id, incarnation) = (group.id, group.incarnation());
-            context.notify_actor(NodeMessage::Quarantine(
+            checker.replicas.request(ReplicaRequest::Quarantine(
                 id,
                 incarnation,
                 QuarantineReason::Divergence,
@@ -93,22 +95,22 @@ pub(crate) async fn should_accept_rpc(
 ///
 /// A replica that was replaced while its node was down gets no RPCs from the leader, so this check
 /// runs before its data is dropped. Returns `None` if no leader with a lease responds.
-pub(crate) async fn has_diverged(context: &Context, group: GroupId) -> Option<bool> {
-    let log = GroupLog::open_existing(Arc::clone(&context.stores.log), group).ok();
+pub(crate) async fn has_diverged(checker: &IntegrityChecker, group: GroupId) -> Option<bool> {
+    let log = GroupLog::open_existing(Arc::clone(&checker.replicas.stores.log), group).ok();
     let Some((shard, log)) = shard_of(group).zip(log.filter(GroupLog::saves_history)) else {
         return Some(false);
     };
-    let (leader, _) = context.leaders.leader(shard)?;
-    if !context.detector.lock().is_live(leader) {
+    let (leader, _) = checker.membership.leaders.leader(shard)?;
+    if !checker.membership.detector.lock().is_live(leader) {
         return None;
     }
-    let (verdict, has_lease) = compare_with_peer(context, group, &log, leader).await?;
+    let (verdict, has_lease) = compare_with_peer(checker, group, &log, leader).await?;
     has_lease.then_some(verdict == Verdict::Diverged)
 }
 
 /// Compares the history in `log` with that of `peer`. Also returns whether the peer has a lease.
 async fn compare_with_peer(
-    context: &Context,
+    checker: &IntegrityChecker,
     group: GroupId,
     log: &GroupLog,
     peer: NodeId,
@@ -116,20 +118,20 @@ async fn compare_with_peer(
     // The term is read second, so every entry in the history was committed in or before it.
     let (local, term) = (log.history(), log.term());
     let Some(last) = local.last() else { return Some((Verdict::Contained, false)) };
-    let peer_history = fetch_history(context, group, peer, last.index).await?;
+    let peer_history = fetch_history(checker, group, peer, last.index).await?;
     Some((compare_histories(&local, term, &peer_history), peer_history.leased_term.is_some()))
 }
 
 /// Requests the history of a peer's replica. See [`describe_replica`].
 async fn fetch_history(
-    context: &Context,
+    checker: &IntegrityChecker,
     group: GroupId,
     peer: NodeId,
     index: u64,
 ) -> Option<PeerHistory> {
     let (request, deadline) =
         (IntegrityRequest::History { group, index }, Instant::now() + CHECK_TIMEOUT);
-    match wire::call(context.network.as_ref(), peer, &request, deadline).await? {
+    match wire::call(checker.membership.network.as_ref(), peer, &request, deadline).await? {
         IntegrityResponse::History(peer_history) => Some(peer_history),
         _ => None,
     }

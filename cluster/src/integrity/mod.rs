@@ -27,38 +27,38 @@ use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use self::wire::{IntegrityRequest, IntegrityResponse};
+use crate::rpc::node_wire;
+
 pub(crate) use self::{
     digests::compare_periodically,
     divergence::{has_diverged, should_accept_rpc},
-    monitor::{on_peer_connected, run_monitor},
-    quarantine::save_copy,
-    salvage::salvage,
-    state::{IntegrityState, clear_counters},
+    monitor::{on_peer_connected, run_monitor, save_copy},
+    salvage::Salvager,
+    state::{IntegrityChecker, clear_counters},
 };
-use crate::{node::context::Context, relay::RelayService, rpc::node_wire};
 
 /// Serves a peer's request. Returns `None` for an unknown request or a replica that is not running.
 pub(crate) async fn handle_rpc(
-    context: Arc<Context>,
-    relay: Arc<RelayService>,
+    checker: Arc<IntegrityChecker>,
+    salvager: Arc<Salvager>,
     from: NodeId,
     body: Bytes,
     deadline: Instant,
 ) -> Option<Bytes> {
     let response = match node_wire::decode(&body)? {
         IntegrityRequest::Counter { storage_id, counter } => IntegrityResponse::Counter(
-            progress_counter::record_peer_counter(&context, from, storage_id, counter),
+            progress_counter::record_peer_counter(&checker, from, storage_id, counter),
         ),
         IntegrityRequest::History { group, index } => {
-            let group = context.group(group)?;
+            let group = checker.replicas.group(group)?;
             IntegrityResponse::History(divergence::describe_replica(&group, index).await?)
         }
         IntegrityRequest::Digests { group } => {
-            IntegrityResponse::Digests(context.group(group)?.state.digests())
+            IntegrityResponse::Digests(checker.replicas.group(group)?.state.digests())
         }
-        IntegrityRequest::Salvage(action) => IntegrityResponse::Salvage(
-            salvage::salvage_local(&context, &relay, action, deadline).await,
-        ),
+        IntegrityRequest::Salvage(action) => {
+            IntegrityResponse::Salvage(salvager.salvage_local(action, deadline).await)
+        }
     };
     // Responses have no service tag, so strip the first byte.
     Some(wire::encode(&response).slice(1..))

@@ -3,17 +3,21 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::admin::AlarmKind;
+use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::{progress_counter, quarantine};
-use crate::{metadata::features::Feature, node::context::Context};
+use super::{progress_counter, quarantine, state::IntegrityChecker};
+use crate::{metadata::features::Feature, raft::ShardObserver};
 
 /// Time between two passes of the integrity monitor when no event wakes it.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two passes. This limits retries and writes to 50 per second, and delays a
 /// new connection's Raft traffic by less than one replication backoff.
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Delay before a failed copy is retried. Most failures need an operator.
+const COPY_RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 const ROLLED_BACK_DETAIL: &str = "This node started from an older copy of its data directory. Its \
     replicas do not vote until they are re-seeded, which needs a majority of the other nodes.";
@@ -23,57 +27,57 @@ const DISPUTED_DETAIL: &str = "The replica differs from another replica, and no 
     one is right. Start the nodes that are down.";
 
 /// Maintains the progress counters and the integrity alarms until the node stops.
-pub(crate) async fn run_monitor(context: Arc<Context>) {
-    let mut topology = context.topology.subscribe();
+pub(crate) async fn run_monitor(checker: Arc<IntegrityChecker>) {
+    let mut topology = checker.membership.topology.subscribe();
     let mut writer = progress_counter::CounterWriter::default();
     let ticks = async {
         loop {
-            if context.is_feature_enabled(Feature::RollbackDetection) {
-                context.integrity.enable();
+            if checker.membership.is_feature_enabled(Feature::RollbackDetection) {
+                checker.enable();
             }
-            progress_counter::report_to_peers(&context);
-            progress_counter::reseed_rolled_back(&context);
-            update_alarms(&context);
-            if let Err(error) = writer.save(&context).await {
+            progress_counter::report_to_peers(&checker);
+            progress_counter::reseed_rolled_back(&checker);
+            update_alarms(&checker);
+            if let Err(error) = writer.save(&checker).await {
                 // The log reports its own failure, and the node then stops voting.
                 tracing::debug!(%error, "failed to save the progress counters");
             }
-            progress_counter::report_to_peers(&context);
+            progress_counter::report_to_peers(&checker);
             sleep(MIN_TICK_INTERVAL).await;
             tokio::select! {
                 biased; // A fixed polling order keeps simulations deterministic.
-                () = context.integrity.changed.notified() => {}
+                () = checker.changed.notified() => {}
                 _ = topology.changed() => {}
                 () = sleep(TICK_INTERVAL) => {}
             }
         }
     };
-    context.stopping.run_until_cancelled(ticks).await;
+    checker.process.stopping.run_until_cancelled(ticks).await;
 }
 
 /// Repeats the checks with a peer that has connected, because the peer may have restarted.
-pub(crate) fn on_peer_connected(context: &Context, peer: NodeId) {
-    for group in context.all_groups() {
+pub(crate) fn on_peer_connected(checker: &IntegrityChecker, peer: NodeId) {
+    for group in checker.replicas.all_groups() {
         group.checked_leader.lock().take_if(|(leader, _)| *leader == peer);
     }
-    context.integrity.counters.lock().reported.remove(&peer);
-    context.integrity.changed.notify_one();
+    checker.counters.lock().reported.remove(&peer);
+    checker.changed.notify_one();
 }
 
 /// Raises and clears the alarms of this module to match the node's state.
-pub(super) fn update_alarms(context: &Context) {
-    let (integrity, alarms, node) = (&context.integrity, &context.alarms, context.local_id().0);
+pub(super) fn update_alarms(checker: &IntegrityChecker) {
+    let (alarms, node) = (&checker.health.alarms, checker.membership.local_id().0);
     // This lock also serializes concurrent updates of the alarms.
-    let mut disputed = integrity.disputed.lock();
-    match integrity.gate.rolled_back.read().is_empty() {
+    let mut disputed = checker.disputed.lock();
+    match checker.gate.rolled_back.read().is_empty() {
         true => alarms.clear(AlarmKind::DiskRollback, None),
         false => alarms.raise(AlarmKind::DiskRollback, None, ROLLED_BACK_DETAIL),
     }
     disputed.retain(|_, expires_at| Instant::now() < *expires_at);
     let mut details: BTreeMap<u32, String> =
         disputed.keys().map(|group| (group.0, DISPUTED_DETAIL.to_owned())).collect();
-    let copying = integrity.copying.lock().clone();
-    for (_, copy) in quarantine::list(context.stores.log.as_ref()) {
+    let copying = checker.copying.lock().clone();
+    for (_, copy) in quarantine::list(checker.replicas.stores.log.as_ref()) {
         let detail = format!(
             "The replica diverged, and a copy of it was saved. Run `heliograph cluster salvage \
              {node}` to recover its waiting messages. Other changes in the copy, such as key \
@@ -91,4 +95,28 @@ pub(super) fn update_alarms(context: &Context) {
     for (group, detail) in details {
         alarms.raise(AlarmKind::ReplicaDiverged, Some(group), detail);
     }
+}
+
+/// Copies a stopped replica, retrying until the copy is durable or the node stops.
+///
+/// The caller has added `group` to `IntegrityChecker::copying`. This function removes it on success.
+pub(crate) async fn save_copy(
+    checker: &IntegrityChecker,
+    observer: Arc<dyn ShardObserver>,
+    group: GroupId,
+    incarnation: u32,
+) {
+    update_alarms(checker);
+    let attempts = async {
+        while let Err(error) =
+            quarantine::copy_replica(checker, Arc::clone(&observer), group, incarnation).await
+        {
+            tracing::error!(group = group.0, %error, "failed to copy diverged replica, retrying");
+            tokio::time::sleep(COPY_RETRY_BACKOFF).await;
+        }
+        checker.disputed.lock().remove(&group);
+        checker.copying.lock().remove(&group);
+        update_alarms(checker);
+    };
+    checker.process.stopping.run_until_cancelled(attempts).await;
 }

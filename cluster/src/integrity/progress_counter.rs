@@ -12,15 +12,14 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::{
-    state::{LocalRecord, write_record},
+    state::{IntegrityChecker, LocalRecord, write_record},
     wire::{self, CHECK_TIMEOUT, IntegrityRequest, IntegrityResponse},
 };
 use crate::{
     metadata::group_ids::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP, is_reserved},
     metrics,
-    node::context::Context,
     raft::{GroupLog, RaftGroup, supports_progress_counters, write_durably},
-    replicas::request::{NodeMessage, QuarantineReason},
+    replicas::{QuarantineReason, ReplicaRequest},
 };
 
 /// Minimum time between two increases of a busy node's counter. Each increase costs one small log
@@ -32,56 +31,56 @@ const MAX_PEERS: usize = 220;
 
 /// Remembers a peer's counter, and returns the highest value seen from that disk.
 pub(super) fn record_peer_counter(
-    context: &Context,
+    checker: &IntegrityChecker,
     peer: NodeId,
     storage_id: u32,
     counter: u64,
 ) -> u64 {
-    let mut counters = context.integrity.counters.lock();
+    let mut counters = checker.counters.lock();
     let entry = counters.peers.get(&peer).copied();
     let highest = entry.filter(|entry| entry.0 == storage_id).map_or(0, |entry| entry.1);
     if counter > highest && (entry.is_some() || counters.peers.len() < MAX_PEERS) {
         counters.peers.insert(peer, (storage_id, counter));
         counters.are_peers_dirty = true;
-        context.integrity.changed.notify_one();
+        checker.changed.notify_one();
     }
     highest.max(counter)
 }
 
 /// Reports the counter to each connected peer that has not confirmed its current value.
-pub(super) fn report_to_peers(context: &Arc<Context>) {
-    for (peer, _) in context.peers() {
-        if supports_progress_counters(context.network.as_ref(), peer) != Some(true) {
+pub(super) fn report_to_peers(checker: &Arc<IntegrityChecker>) {
+    for (peer, _) in checker.membership.peers() {
+        if supports_progress_counters(checker.membership.network.as_ref(), peer) != Some(true) {
             continue;
         }
-        let is_checked = context.integrity.gate.checked_by.read().contains(&peer);
-        let mut counters = context.integrity.counters.lock();
+        let is_checked = checker.gate.checked_by.read().contains(&peer);
+        let mut counters = checker.counters.lock();
         // Progress since the start must not hide a rollback from a peer that connects later.
         let counter = if is_checked { counters.local.counter } else { counters.at_start };
         if counters.reported.get(&peer) != Some(&counter) && counters.reporting.insert(peer) {
-            tokio::spawn(report_to_peer(Arc::clone(context), peer, counter));
+            tokio::spawn(report_to_peer(Arc::clone(checker), peer, counter));
         }
     }
 }
 
-async fn report_to_peer(context: Arc<Context>, peer: NodeId, counter: u64) {
-    let integrity = &context.integrity;
-    let storage_id =
-        u32::from_be_bytes(*context.storage_id.first_chunk().expect("a storage id has 16 bytes"));
+async fn report_to_peer(checker: Arc<IntegrityChecker>, peer: NodeId, counter: u64) {
+    let storage_id = u32::from_be_bytes(
+        *checker.process.storage_id.first_chunk().expect("a storage id has 16 bytes"),
+    );
     let (request, deadline) =
         (IntegrityRequest::Counter { storage_id, counter }, Instant::now() + CHECK_TIMEOUT);
-    let response = wire::call(context.network.as_ref(), peer, &request, deadline).await;
+    let response = wire::call(checker.membership.network.as_ref(), peer, &request, deadline).await;
     if let Some(IntegrityResponse::Counter(highest)) = response {
-        let floor = integrity.counters.lock().floor;
+        let floor = checker.counters.lock().floor;
         if highest > counter.max(floor) {
             tracing::warn!(%peer, counter, highest, "this node's disk was rolled back");
-            mark_rolled_back(&context, highest);
+            mark_rolled_back(&checker, highest);
         }
-        integrity.gate.checked_by.write().insert(peer);
-        integrity.counters.lock().reported.insert(peer, counter);
+        checker.gate.checked_by.write().insert(peer);
+        checker.counters.lock().reported.insert(peer, counter);
     }
-    integrity.counters.lock().reporting.remove(&peer);
-    integrity.changed.notify_one();
+    checker.counters.lock().reporting.remove(&peer);
+    checker.changed.notify_one();
 }
 
 /// Marks the replicas on this disk as rolled back, which blocks their Raft RPCs.
@@ -89,28 +88,30 @@ async fn report_to_peer(context: Arc<Context>, peer: NodeId, counter: u64) {
 /// A replica is exempt if it has already voted or appended since startup, with peers that could not
 /// know of the rollback. It may be part of the only majority that has newly accepted messages. Any
 /// conflict is then detected on the replica that returns with the older history.
-fn mark_rolled_back(context: &Context, highest: u64) {
+fn mark_rolled_back(checker: &IntegrityChecker, highest: u64) {
     ::metrics::counter!(metrics::DISK_ROLLBACKS_TOTAL).increment(1);
-    let (integrity, log) = (&context.integrity, context.stores.log.as_ref());
+    let log = checker.replicas.stores.log.as_ref();
     for group in log.groups().into_iter().filter(|group| !is_reserved(*group)) {
-        let is_exempt = context.group(group).is_some_and(|running| running.has_participated());
+        let is_exempt =
+            checker.replicas.group(group).is_some_and(|running| running.has_participated());
         if !is_exempt && let Some(incarnation) = stored_incarnation(log, group) {
-            integrity.gate.rolled_back.write().insert(group, incarnation);
+            checker.gate.rolled_back.write().insert(group, incarnation);
         }
     }
     // Peers remember counters only in a cluster that has activated the feature.
-    integrity.enable();
-    let mut counters = integrity.counters.lock();
+    checker.enable();
+    let mut counters = checker.counters.lock();
     counters.floor = counters.floor.max(highest);
 }
 
 /// Requests a re-seed of each rolled-back replica, and clears the mark of replicas whose data has
 /// been dropped.
-pub(super) fn reseed_rolled_back(context: &Context) {
-    let rolled_back = context.integrity.gate.rolled_back.read().clone();
+pub(super) fn reseed_rolled_back(checker: &IntegrityChecker) {
+    let rolled_back = checker.gate.rolled_back.read().clone();
     for (id, incarnation) in rolled_back {
-        let is_on_disk = stored_incarnation(context.stores.log.as_ref(), id) == Some(incarnation);
-        let running = context.group(id).filter(|group| group.incarnation() == incarnation);
+        let is_on_disk =
+            stored_incarnation(checker.replicas.stores.log.as_ref(), id) == Some(incarnation);
+        let running = checker.replicas.group(id).filter(|group| group.incarnation() == incarnation);
         match running {
             Some(group) if is_required_for_quorum(&group) => {
                 tracing::warn!(
@@ -119,7 +120,7 @@ pub(super) fn reseed_rolled_back(context: &Context) {
                 );
             }
             Some(_) => {
-                context.notify_actor(NodeMessage::Quarantine(
+                checker.replicas.request(ReplicaRequest::Quarantine(
                     id,
                     incarnation,
                     QuarantineReason::Rollback,
@@ -129,7 +130,7 @@ pub(super) fn reseed_rolled_back(context: &Context) {
             None if is_on_disk => continue,
             None => {}
         }
-        context.integrity.gate.rolled_back.write().remove(&id);
+        checker.gate.rolled_back.write().remove(&id);
     }
 }
 
@@ -153,23 +154,23 @@ pub(super) struct CounterWriter {
 
 impl CounterWriter {
     /// Saves this node's counter if an increase is due, and the peers' counters if they changed.
-    pub(super) async fn save(&mut self, context: &Context) -> Result<(), Error> {
-        let (integrity, log) = (&context.integrity, context.stores.log.as_ref());
-        if !integrity.is_enabled() {
+    pub(super) async fn save(&mut self, checker: &IntegrityChecker) -> Result<(), Error> {
+        let log = checker.replicas.stores.log.as_ref();
+        if !checker.is_enabled() {
             return Ok(());
         }
         // Read the floor before the set of rolled-back replicas, so that a new floor is never saved
         // without them.
-        let counter = self.next_counter(context);
-        let own = LocalRecord { counter, rolled_back: integrity.gate.rolled_back.read().clone() };
-        if own != integrity.counters.lock().local {
+        let counter = self.next_counter(checker);
+        let own = LocalRecord { counter, rolled_back: checker.gate.rolled_back.read().clone() };
+        if own != checker.counters.lock().local {
             replace_record(log, LOCAL_COUNTER_GROUP, &own).await?;
-            integrity.counters.lock().local = own;
+            checker.counters.lock().local = own;
         }
         let peers = {
-            let mut counters = integrity.counters.lock();
+            let mut counters = checker.counters.lock();
             if counters.peers.len() == MAX_PEERS {
-                let current = context.peers();
+                let current = checker.membership.peers();
                 counters.peers.retain(|peer, _| current.iter().any(|(node, _)| node == peer));
             }
             std::mem::take(&mut counters.are_peers_dirty).then(|| counters.peers.clone())
@@ -180,17 +181,16 @@ impl CounterWriter {
         }
     }
 
-    fn next_counter(&mut self, context: &Context) -> u64 {
-        let integrity = &context.integrity;
+    fn next_counter(&mut self, checker: &IntegrityChecker) -> u64 {
         let (current, is_start) = {
-            let counters = integrity.counters.lock();
+            let counters = checker.counters.lock();
             let current = counters.local.counter.max(counters.floor);
             (current, current == counters.at_start)
         };
-        if integrity.gate.checked_by.read().is_empty() {
+        if checker.gate.checked_by.read().is_empty() {
             return current;
         }
-        let groups = context.all_groups();
+        let groups = checker.replicas.all_groups();
         let with_leader = groups.iter().filter(|group| group.has_leader_commit());
         let applied = with_leader.map(|group| group.state.applied().index()).sum();
         let is_due = self.advanced_at.is_none_or(|at| at.elapsed() >= ADVANCE_INTERVAL);
@@ -199,7 +199,7 @@ impl CounterWriter {
             // Follow the wall clock, so that a rolled-back node that kept working in a majority
             // overtakes the counter values that it lost. Otherwise its next restart would remove it
             // from that majority.
-            return current.saturating_add(1).max(context.env.clock.wall_ms());
+            return current.saturating_add(1).max(checker.process.env.clock.wall_ms());
         }
         current.saturating_add(u64::from(is_start))
     }

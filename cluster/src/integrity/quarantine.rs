@@ -4,7 +4,7 @@
 //! scrubbed like other data. Each log entry holds a page of rows. The group's vote holds the
 //! [`CopyHeader`]. The header is written last, so a group without one is an unfinished copy.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use heliograph_storage::{
@@ -14,16 +14,13 @@ use heliograph_storage::{
 use openraft::RaftLogReader as _;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    monitor::update_alarms,
-    state::{read_record, write_record},
-};
+use super::state::{IntegrityChecker, read_record, write_record};
 use crate::{
-    ShardObserver,
     machine::{RowKind, row_kind},
     metadata::group_ids::{QUARANTINE_GROUPS, shard_of},
-    node::context::Context,
-    raft::{GroupKind, GroupLog, Proposer, ReplicaState, spawn_blocking, write_durably},
+    raft::{
+        GroupKind, GroupLog, Proposer, ReplicaState, ShardObserver, spawn_blocking, write_durably,
+    },
     watch,
 };
 
@@ -32,8 +29,6 @@ use crate::{
 const PAGE_BYTES: usize = 256 * 1024;
 /// Rows per scan. A row has at most 64 KiB, so a scan returns at most 1 MiB.
 const SCAN_ROWS: usize = 16;
-/// Delay before a failed copy is retried. Most failures need an operator.
-const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// One page of a quarantined copy: keys and values in ascending key order.
 pub(super) type Page = Vec<(Bytes, Bytes)>;
@@ -68,53 +63,30 @@ pub(super) async fn read_page(log: &dyn LogStore, copy: GroupId, page: u64) -> i
     rmp_serde::from_slice(&entry.payload).map_err(io::Error::other)
 }
 
-/// Copies a stopped replica, retrying until the copy is durable or the node stops.
-///
-/// The caller has added `group` to `IntegrityState::copying`. This function removes it on success.
-pub(crate) async fn save_copy(
-    context: &Context,
-    observer: Arc<dyn ShardObserver>,
-    group: GroupId,
-    incarnation: u32,
-) {
-    update_alarms(context);
-    let attempts = async {
-        while let Err(error) =
-            copy_replica(context, Arc::clone(&observer), group, incarnation).await
-        {
-            tracing::error!(group = group.0, %error, "failed to copy diverged replica, retrying");
-            tokio::time::sleep(RETRY_BACKOFF).await;
-        }
-        context.integrity.disputed.lock().remove(&group);
-        context.integrity.copying.lock().remove(&group);
-        update_alarms(context);
-    };
-    context.stopping.run_until_cancelled(attempts).await;
-}
-
-async fn copy_replica(
-    context: &Context,
+/// Copies a stopped replica, unless a complete copy exists.
+pub(super) async fn copy_replica(
+    checker: &IntegrityChecker,
     observer: Arc<dyn ShardObserver>,
     group: GroupId,
     incarnation: u32,
 ) -> io::Result<()> {
-    let _exclusive = context.integrity.quarantine_lock.lock().await;
-    let log = context.stores.log.as_ref();
+    let _exclusive = checker.quarantine_lock.lock().await;
+    let log = checker.replicas.stores.log.as_ref();
     let copies = list(log);
     // The node may have restarted between copying the replica and dropping it.
     if copies.iter().any(|(_, header)| (header.group, header.incarnation) == (group, incarnation)) {
         return Ok(());
     }
-    if context.disk_health.is_low_on_space() {
+    if checker.health.disk.is_low_on_space() {
         return Err(io::Error::other("the disk is low on space"));
     }
     let free = QUARANTINE_GROUPS.map(GroupId).find(|id| copies.iter().all(|(used, _)| used != id));
     let target =
         free.ok_or_else(|| io::Error::other("too many quarantined copies: discard the old ones"))?;
     // Remove the remains of an unfinished copy.
-    context.drop_group(target).await.map_err(io::Error::other)?;
+    checker.replicas.drop_group(target).await.map_err(io::Error::other)?;
 
-    let state = replay_log(context, observer, group).await?;
+    let state = replay_log(checker, observer, group).await?;
     let mut header = CopyHeader { group, incarnation, messages: 0, pages: 0, salvaged_pages: 0 };
     let mut from = Vec::new();
     loop {
@@ -132,7 +104,7 @@ async fn copy_replica(
         let appended = write_durably(log, |log, done| log.append(target, entries, done));
         appended.await.map_err(io::Error::other)?;
     }
-    let blobs = Arc::clone(&context.stores.blobs);
+    let blobs = Arc::clone(&checker.replicas.stores.blobs);
     spawn_blocking(move || copy_blobs(blobs.as_ref(), group, target))
         .await
         .map_err(io::Error::other)?;
@@ -144,26 +116,26 @@ async fn copy_replica(
 /// The replica does not know exactly which of its last entries were committed, so all of them
 /// count. At worst, a message is salvaged whose sender never received a response.
 async fn replay_log(
-    context: &Context,
+    checker: &IntegrityChecker,
     observer: Arc<dyn ShardObserver>,
     group: GroupId,
 ) -> io::Result<GroupState> {
-    let storages = &context.stores;
+    let stores = &checker.replicas.stores;
     let kind = match shard_of(group) {
         None => GroupKind::Meta(watch::Sender::new(None)),
         Some(shard) => {
-            let topology = context.topology();
+            let topology = checker.membership.topology();
             let topology = topology
                 .ok_or_else(|| io::Error::other("the cluster metadata is not available yet"))?;
             GroupKind::Shard { shard, limits: topology.settings.shard_config, observer }
         }
     };
-    let store = Arc::clone(&storages.state);
+    let store = Arc::clone(&stores.state);
     let state =
         spawn_blocking(move || GroupState::open(store, group)).await.map_err(io::Error::other)?;
-    let mut log = GroupLog::open_existing(Arc::clone(&storages.log), group)?;
+    let mut log = GroupLog::open_existing(Arc::clone(&stores.log), group)?;
     log.close_history();
-    let snapshots = Arc::clone(&storages.snapshots);
+    let snapshots = Arc::clone(&stores.snapshots);
     let replica_state =
         ReplicaState::open(kind, state.clone(), group, snapshots, log.clone(), Arc::default());
     let replica_state = replica_state.await?;

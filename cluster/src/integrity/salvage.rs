@@ -14,145 +14,179 @@ use tokio::time::Instant;
 use super::{
     monitor::update_alarms,
     quarantine::{self, CopyHeader},
-    state::write_record,
+    state::{IntegrityChecker, write_record},
     wire::{self, IntegrityRequest, IntegrityResponse},
 };
 use crate::{
+    blobs::ShardTimeEstimator,
     machine::queries::{self, StoredMessage},
+    membership::Membership,
     model::Blob,
-    node::context::Context,
     raft::spawn_blocking,
     relay::RelayService,
+    replicas::Replicas,
 };
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Performs `action` on the copies of `node`, which may be this node.
-pub(crate) async fn salvage(
-    context: &Context,
-    relay: &RelayService,
-    node: NodeNumber,
-    action: SalvageAction,
-    deadline: Instant,
-) -> Result<SalvageReport, AdminError> {
-    let topology = context.topology().ok_or(AdminError::NotBootstrapped)?;
-    let target = topology.member(NodeId(node)).ok_or(AdminError::UnknownNode(node))?.id;
-    let result = if target == context.local_id() {
-        salvage_local(context, relay, action, deadline).await
-    } else {
-        match wire::call(&*context.network, target, &IntegrityRequest::Salvage(action), deadline)
+/// Recovers the messages of diverged replicas for an operator.
+pub(crate) struct Salvager {
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    checker: Arc<IntegrityChecker>,
+    shard_time: Arc<ShardTimeEstimator>,
+    relay: Arc<RelayService>,
+}
+
+impl Salvager {
+    pub(crate) fn new(
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        checker: &Arc<IntegrityChecker>,
+        shard_time: &Arc<ShardTimeEstimator>,
+        relay: &Arc<RelayService>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            checker: Arc::clone(checker),
+            shard_time: Arc::clone(shard_time),
+            relay: Arc::clone(relay),
+        })
+    }
+
+    /// Performs `action` on the copies of `node`, which may be this node.
+    pub(crate) async fn salvage(
+        &self,
+
+        node: NodeNumber,
+        action: SalvageAction,
+        deadline: Instant,
+    ) -> Result<SalvageReport, AdminError> {
+        let topology = self.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+        let target = topology.member(NodeId(node)).ok_or(AdminError::UnknownNode(node))?.id;
+        let result = if target == self.membership.local_id() {
+            self.salvage_local(action, deadline).await
+        } else {
+            match wire::call(
+                &*self.membership.network,
+                target,
+                &IntegrityRequest::Salvage(action),
+                deadline,
+            )
             .await
-        {
-            Some(IntegrityResponse::Salvage(result)) => result,
-            _ => Err("the node did not respond. Check that it is running, then retry".to_owned()),
-        }
-    };
-    result.map_err(|reason| AdminError::SalvageFailed { node, reason: reason.into() })
-}
-
-/// Performs `action` on this node's copies. An error is a message for the operator.
-pub(super) async fn salvage_local(
-    context: &Context,
-    relay: &RelayService,
-    action: SalvageAction,
-    deadline: Instant,
-) -> Result<SalvageReport, String> {
-    let _exclusive = context.integrity.quarantine_lock.lock().await;
-    if !context.integrity.copying.lock().is_empty() {
-        return Err("a diverged replica is still being copied. Retry in a moment".to_owned());
+            {
+                Some(IntegrityResponse::Salvage(result)) => result,
+                _ => {
+                    Err("the node did not respond. Check that it is running, then retry".to_owned())
+                }
+            }
+        };
+        result.map_err(|reason| AdminError::SalvageFailed { node, reason: reason.into() })
     }
-    let copies = quarantine::list(context.stores.log.as_ref());
-    let is_pending = |copy: &CopyHeader| copy.messages > 0 && copy.salvaged_pages < copy.pages;
-    if action == SalvageAction::Discard && copies.iter().any(|(_, copy)| is_pending(copy)) {
-        return Err("a copy has messages that were not salvaged. Salvage them first, or add \
+
+    /// Performs `action` on this node's copies. An error is a message for the operator.
+    pub(super) async fn salvage_local(
+        &self,
+
+        action: SalvageAction,
+        deadline: Instant,
+    ) -> Result<SalvageReport, String> {
+        let _exclusive = self.checker.quarantine_lock.lock().await;
+        if !self.checker.copying.lock().is_empty() {
+            return Err("a diverged replica is still being copied. Retry in a moment".to_owned());
+        }
+        let copies = quarantine::list(self.replicas.stores.log.as_ref());
+        let is_pending = |copy: &CopyHeader| copy.messages > 0 && copy.salvaged_pages < copy.pages;
+        if action == SalvageAction::Discard && copies.iter().any(|(_, copy)| is_pending(copy)) {
+            return Err("a copy has messages that were not salvaged. Salvage them first, or add \
                     --yes-lose-data to delete them"
-            .to_owned());
+                .to_owned());
+        }
+        let mut report = SalvageReport { copies: copies.len() as u64, ..SalvageReport::default() };
+        for (id, copy) in copies {
+            let result = match action {
+                SalvageAction::Replay if !is_pending(&copy) => Ok(()),
+                SalvageAction::Replay => self.replay((id, copy), &mut report, deadline).await,
+                SalvageAction::Discard | SalvageAction::ForceDiscard => {
+                    self.replicas.drop_group(id).await.map_err(BoxError::from)
+                }
+            };
+            result.map_err(|error| format!("{error}. It is safe to run the command again"))?;
+        }
+        update_alarms(&self.checker);
+        Ok(report)
     }
-    let mut report = SalvageReport { copies: copies.len() as u64, ..SalvageReport::default() };
-    for (id, copy) in copies {
-        let result = match action {
-            SalvageAction::Replay if !is_pending(&copy) => Ok(()),
-            SalvageAction::Replay => {
-                replay(context, relay, (id, copy), &mut report, deadline).await
-            }
-            SalvageAction::Discard | SalvageAction::ForceDiscard => {
-                context.drop_group(id).await.map_err(BoxError::from)
-            }
-        };
-        result.map_err(|error| format!("{error}. It is safe to run the command again"))?;
-    }
-    update_alarms(context);
-    Ok(report)
-}
 
-/// Replays the pages of a copy that have not been salvaged yet, and records the progress.
-async fn replay(
-    context: &Context,
-    relay: &RelayService,
-    (id, mut copy): (GroupId, CopyHeader),
-    report: &mut SalvageReport,
-    deadline: Instant,
-) -> Result<(), BoxError> {
-    let log = context.stores.log.as_ref();
-    let rejected_before = report.rejected;
-    for page in copy.salvaged_pages + 1..=copy.pages {
-        for (key, value) in quarantine::read_page(log, id, page).await? {
-            if let Some(message) = queries::decode_stored_message(&key, &value)? {
-                replay_message(context, relay, id, message, report, deadline).await?;
+    /// Replays the pages of a copy that have not been salvaged yet, and records the progress.
+    async fn replay(
+        &self,
+
+        (id, mut copy): (GroupId, CopyHeader),
+        report: &mut SalvageReport,
+        deadline: Instant,
+    ) -> Result<(), BoxError> {
+        let log = self.replicas.stores.log.as_ref();
+        let rejected_before = report.rejected;
+        for page in copy.salvaged_pages + 1..=copy.pages {
+            for (key, value) in quarantine::read_page(log, id, page).await? {
+                if let Some(message) = queries::decode_stored_message(&key, &value)? {
+                    self.replay_message(id, message, report, deadline).await?;
+                }
+            }
+            // The next run starts at the first page that has a rejected message.
+            if report.rejected == rejected_before {
+                copy.salvaged_pages = page;
+                write_record(log, id, &copy).await?;
             }
         }
-        // The next run starts at the first page that has a rejected message.
-        if report.rejected == rejected_before {
-            copy.salvaged_pages = page;
-            write_record(log, id, &copy).await?;
-        }
+        Ok(())
     }
-    Ok(())
-}
 
-async fn replay_message(
-    context: &Context,
-    relay: &RelayService,
-    copy: GroupId,
-    mut message: StoredMessage,
-    report: &mut SalvageReport,
-    deadline: Instant,
-) -> Result<(), RelayError> {
-    let topology = context.topology().ok_or(RelayError::Unavailable)?;
-    let now_ms = crate::blobs::shard_time_ms(context, topology.shard_of(message.mailbox.slot()));
-    let ttl_ms = message.expires_ms.saturating_sub(now_ms);
-    if ttl_ms == 0 {
-        report.expired += 1;
-        return Ok(());
-    }
-    if relay.contains_message(&message, deadline).await? {
-        report.already_present += 1;
-        return Ok(());
-    }
-    if let Some(blob) = message.blob.take() {
-        let Some(content) = read_blob(context, copy, blob).await else {
-            report.rejected += 1;
+    async fn replay_message(
+        &self,
+
+        copy: GroupId,
+        mut message: StoredMessage,
+        report: &mut SalvageReport,
+        deadline: Instant,
+    ) -> Result<(), RelayError> {
+        let topology = self.membership.topology().ok_or(RelayError::Unavailable)?;
+        let now_ms = self.shard_time.shard_time_ms(topology.shard_of(message.mailbox.slot()));
+        let ttl_ms = message.expires_ms.saturating_sub(now_ms);
+        if ttl_ms == 0 {
+            report.expired += 1;
             return Ok(());
-        };
-        message.content = content;
-    }
-    match relay.replay(message, ttl_ms, deadline).await {
-        Ok(accepted) if !accepted.duplicate => report.salvaged += 1,
-        Ok(_) | Err(RelayError::MessageConflict) => report.already_present += 1,
-        Err(error @ (RelayError::Unavailable | RelayError::Overloaded)) => return Err(error),
-        Err(_) => report.rejected += 1,
-    }
-    Ok(())
-}
-
-async fn read_blob(context: &Context, copy: GroupId, blob: Blob) -> Option<Bytes> {
-    let store = Arc::clone(&context.stores.blobs);
-    spawn_blocking(move || {
-        let (key, mut content) = (BlobKey::new(blob.key), Vec::new());
-        for index in 0..blob.chunk_count() {
-            content.extend(key.decrypt(index, &store.get(copy, BlobId(blob.id), index)?)?);
         }
-        Some(content.into())
-    })
-    .await
+        if self.relay.contains_message(&message, deadline).await? {
+            report.already_present += 1;
+            return Ok(());
+        }
+        if let Some(blob) = message.blob.take() {
+            let Some(content) = self.read_blob(copy, blob).await else {
+                report.rejected += 1;
+                return Ok(());
+            };
+            message.content = content;
+        }
+        match self.relay.replay(message, ttl_ms, deadline).await {
+            Ok(accepted) if !accepted.duplicate => report.salvaged += 1,
+            Ok(_) | Err(RelayError::MessageConflict) => report.already_present += 1,
+            Err(error @ (RelayError::Unavailable | RelayError::Overloaded)) => return Err(error),
+            Err(_) => report.rejected += 1,
+        }
+        Ok(())
+    }
+
+    async fn read_blob(&self, copy: GroupId, blob: Blob) -> Option<Bytes> {
+        let store = Arc::clone(&self.replicas.stores.blobs);
+        spawn_blocking(move || {
+            let (key, mut content) = (BlobKey::new(blob.key), Vec::new());
+            for index in 0..blob.chunk_count() {
+                content.extend(key.decrypt(index, &store.get(copy, BlobId(blob.id), index)?)?);
+            }
+            Some(content.into())
+        })
+        .await
+    }
 }

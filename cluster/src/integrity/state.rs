@@ -15,8 +15,12 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
+    health::NodeHealth,
+    membership::Membership,
     metadata::group_ids::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP},
+    process::Process,
     raft::{ReplicaGate, RollbackGate, write_durably},
+    replicas::Replicas,
 };
 
 /// This node's progress counter record, stored under [`LOCAL_COUNTER_GROUP`].
@@ -50,9 +54,12 @@ pub(super) struct ProgressCounters {
     pub(super) reporting: BTreeSet<NodeId>,
 }
 
-/// The state of a node's integrity checks.
-#[derive(Debug)]
-pub(crate) struct IntegrityState {
+/// The inputs and the state of a node's integrity checks.
+pub(crate) struct IntegrityChecker {
+    pub(super) process: Arc<Process>,
+    pub(super) membership: Arc<Membership>,
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) health: Arc<NodeHealth>,
     /// Whether counters and histories are written to disk. Release 0.2.0 cannot read them.
     pub(crate) is_enabled: Arc<AtomicBool>,
     /// The groups whose diverged replica is being copied. Their data must not be dropped yet.
@@ -68,9 +75,15 @@ pub(crate) struct IntegrityState {
     pub(super) changed: Notify,
 }
 
-impl IntegrityState {
+impl IntegrityChecker {
     /// Loads the counters from the log.
-    pub(crate) fn load(log: &dyn LogStore) -> Self {
+    pub(crate) fn load(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+    ) -> Self {
+        let log = replicas.stores.log.as_ref();
         let local: Option<LocalRecord> = read_record(log, LOCAL_COUNTER_GROUP);
         let is_enabled = Arc::new(AtomicBool::new(local.is_some()));
         let local = local.unwrap_or_default();
@@ -86,6 +99,10 @@ impl IntegrityState {
             ..ProgressCounters::default()
         };
         Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
             is_enabled,
             copying: Mutex::default(),
             gate: Arc::new(gate),

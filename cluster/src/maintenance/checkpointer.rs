@@ -10,7 +10,7 @@ use heliograph_storage::GroupId;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::Instant;
 
-use crate::{metrics, node::context::Context, raft::RaftGroup};
+use crate::{health::NodeHealth, metrics, process::Process, raft::RaftGroup, replicas::Replicas};
 
 /// Interval between checks for due checkpoints. A shard at full load fills its memtable in seconds.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
@@ -51,22 +51,24 @@ impl GroupProgress {
 }
 
 pub(crate) struct CheckpointerState {
-    context: Arc<Context>,
+    process: Arc<Process>,
+    replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
     progress: BTreeMap<(GroupId, u32), GroupProgress>,
 }
 
 impl Actor for CheckpointerActor {
     type Msg = CheckpointerMessage;
     type State = CheckpointerState;
-    type Arguments = Arc<Context>;
+    type Arguments = CheckpointerState;
 
     async fn pre_start(
         &self,
         myself: ActorRef<CheckpointerMessage>,
-        context: Arc<Context>,
+        state: CheckpointerState,
     ) -> Result<CheckpointerState, ActorProcessingErr> {
         myself.send_after(TICK_INTERVAL, || CheckpointerMessage::Tick);
-        Ok(CheckpointerState { context, progress: BTreeMap::new() })
+        Ok(state)
     }
 
     async fn handle(
@@ -83,8 +85,21 @@ impl Actor for CheckpointerActor {
 }
 
 impl CheckpointerState {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+    ) -> Self {
+        Self {
+            process: Arc::clone(process),
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
+            progress: BTreeMap::new(),
+        }
+    }
+
     async fn tick(&mut self) {
-        let groups = self.context.all_groups();
+        let groups = self.replicas.all_groups();
         let is_running = |key: &(GroupId, u32)| {
             groups.iter().any(|group| (group.id, group.incarnation()) == *key)
         };
@@ -93,14 +108,14 @@ impl CheckpointerState {
         for group in &groups {
             applied += group.state.applied().index();
             memtable_bytes += group.state.store().memtable_bytes();
-            if self.context.disk_health.has_failed() {
+            if self.health.disk.has_failed() {
                 continue;
             }
             self.checkpoint_if_due(group).await;
         }
         ::metrics::gauge!(metrics::APPLIED_ENTRIES).set(applied as f64);
         ::metrics::gauge!(metrics::MEMTABLE_BYTES).set(memtable_bytes as f64);
-        if self.context.disk_health.has_failed() {
+        if self.health.disk.has_failed() {
             return;
         }
         self.compact_logs(&groups).await;
@@ -130,7 +145,7 @@ impl CheckpointerState {
     async fn checkpoint_if_due(&mut self, group: &RaftGroup) {
         let now = Instant::now();
         let index = group.state.applied().index();
-        let config = self.context.config.checkpoint.clone();
+        let config = self.process.config.checkpoint.clone();
         // Checkpoint a new replica immediately. Until then the log is the only evidence that the
         // replica exists, so losing the log would go undetected.
         let is_first = group.state.store().durable_applied().is_none() && index > 0;
@@ -143,7 +158,7 @@ impl CheckpointerState {
         }
         progress.checkpoint_at = now;
         if let Err(error) = group.state.checkpoint().await
-            && self.context.stores.log.corruption(group.id).is_none()
+            && self.replicas.stores.log.corruption(group.id).is_none()
         {
             tracing::error!(
                 group = group.id.0,
@@ -166,7 +181,7 @@ impl CheckpointerState {
         groups: &'a [Arc<RaftGroup>],
     ) -> Option<&'a Arc<RaftGroup>> {
         let now = Instant::now();
-        let config = self.context.config.checkpoint.clone();
+        let config = self.process.config.checkpoint.clone();
         let (mut total_growth, mut snapshot_bytes) = (0, 0);
         let mut largest: Option<(u64, &Arc<RaftGroup>)> = None;
         for group in groups {
@@ -203,7 +218,7 @@ impl CheckpointerState {
     /// by entry count, and an entry can be 1 MiB. This function also limits it to the group's share
     /// of the byte budget.
     async fn compact_logs(&mut self, groups: &[Arc<RaftGroup>]) {
-        let share = self.context.config.checkpoint.snapshot_log_bytes / groups.len().max(1) as u64;
+        let share = self.process.config.checkpoint.snapshot_log_bytes / groups.len().max(1) as u64;
         for group in groups {
             let covered = group.state.current_snapshot().ok().flatten();
             let covered = covered.and_then(|(meta, _)| meta.last_log_id);

@@ -1,6 +1,5 @@
 //! Background storage maintenance: checkpoints, snapshots, scrubbing and storage key rotation.
 
 pub(crate) mod checkpointer;
-mod key_retirement;
 pub(crate) mod key_rotation;
 pub(crate) mod scrubber;

@@ -16,8 +16,9 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::Instant;
 
 use crate::{
-    blobs, coordination::fail_safe, metadata::group_ids::METADATA_GROUP, metrics,
-    node::context::Context, raft::spawn_blocking,
+    blobs::LocalBlobs, coordination::fail_safe::FailSafe, health::NodeHealth,
+    metadata::group_ids::METADATA_GROUP, metrics, process::Process, raft::spawn_blocking,
+    replicas::Replicas,
 };
 
 /// Interval for checking whether log corruption was reported or a scrub pass is due.
@@ -59,7 +60,11 @@ enum ScrubTask {
 }
 
 pub(crate) struct ScrubberState {
-    context: Arc<Context>,
+    process: Arc<Process>,
+    replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
+    blobs: Arc<LocalBlobs>,
+    fail_safe: Arc<FailSafe>,
     /// Remaining tasks of the current pass. The queue is empty between passes.
     tasks: VecDeque<ScrubTask>,
     next_pass: Instant,
@@ -69,17 +74,15 @@ pub(crate) struct ScrubberState {
 impl Actor for ScrubberActor {
     type Msg = ScrubberMessage;
     type State = ScrubberState;
-    type Arguments = Arc<Context>;
+    type Arguments = ScrubberState;
 
     async fn pre_start(
         &self,
         myself: ActorRef<ScrubberMessage>,
-        context: Arc<Context>,
+        state: ScrubberState,
     ) -> Result<ScrubberState, ActorProcessingErr> {
         myself.send_after(TICK_INTERVAL, || ScrubberMessage::Step);
-        let now = Instant::now();
-        let next_pass = now + context.config.scrub.interval.min(FIRST_PASS_DELAY);
-        Ok(ScrubberState { context, tasks: VecDeque::new(), next_pass, last_pass_end: now })
+        Ok(state)
     }
 
     async fn handle(
@@ -97,12 +100,33 @@ impl Actor for ScrubberActor {
 }
 
 impl ScrubberState {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+        blobs: &Arc<LocalBlobs>,
+        fail_safe: &Arc<FailSafe>,
+    ) -> Self {
+        let now = Instant::now();
+        let next_pass = now + process.config.scrub.interval.min(FIRST_PASS_DELAY);
+        Self {
+            process: Arc::clone(process),
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
+            blobs: Arc::clone(blobs),
+            fail_safe: Arc::clone(fail_safe),
+            tasks: VecDeque::new(),
+            next_pass,
+            last_pass_end: now,
+        }
+    }
+
     /// Re-seeds every replica in whose log a read, a compaction or the scrubber has found
     /// corruption.
     fn reseed_corrupt_replicas(&self) {
-        for group in self.context.all_groups() {
-            if self.context.stores.log.corruption(group.id).is_some() {
-                self.context.reseed(&group);
+        for group in self.replicas.all_groups() {
+            if self.replicas.stores.log.corruption(group.id).is_some() {
+                self.replicas.reseed(&group);
             }
         }
     }
@@ -111,7 +135,7 @@ impl ScrubberState {
     async fn step(&mut self) -> Duration {
         let age = Instant::now() - self.last_pass_end;
         ::metrics::gauge!(metrics::SCRUB_PASS_AGE_SECONDS).set(age.as_secs_f64());
-        if self.context.disk_health.has_failed() {
+        if self.health.disk.has_failed() {
             // After a disk failure the process restarts and reads all data again, so abandon this
             // pass.
             self.tasks.clear();
@@ -141,15 +165,15 @@ impl ScrubberState {
             tracing::debug!("scrub pass completed");
         }
         ::metrics::counter!(metrics::SCRUB_BYTES_TOTAL).increment(bytes);
-        let rate = self.context.config.scrub.bytes_per_second.max(1);
+        let rate = self.process.config.scrub.bytes_per_second.max(1);
         let throttle = (elapsed * THROTTLE_FACTOR).min(TICK_INTERVAL);
         Duration::from_secs_f64(bytes as f64 / rate as f64).max(throttle).max(MIN_STEP_DELAY)
     }
 
     fn start_pass(&mut self) {
-        self.next_pass = Instant::now() + self.context.config.scrub.interval;
+        self.next_pass = Instant::now() + self.process.config.scrub.interval;
         self.tasks.push_back(ScrubTask::Log);
-        for group in self.context.all_groups() {
+        for group in self.replicas.all_groups() {
             self.tasks.push_back(ScrubTask::Rows(group.id));
             self.tasks.push_back(ScrubTask::Snapshot(group.id, None));
             if group.id != METADATA_GROUP {
@@ -161,7 +185,7 @@ impl ScrubberState {
     /// Indexes part of the recently written log, so that the next startup need not read it. Returns
     /// `false` if no progress was made.
     async fn build_segment_index(&self) -> bool {
-        let log = Arc::clone(&self.context.stores.log);
+        let log = Arc::clone(&self.replicas.stores.log);
         match spawn_blocking(move || log.build_indexes(STEP_BYTES)).await {
             Ok(bytes) => bytes > 0,
             Err(error) => {
@@ -173,7 +197,7 @@ impl ScrubberState {
     }
 
     async fn scrub_log(&self) -> (u64, Option<ScrubTask>) {
-        let log = Arc::clone(&self.context.stores.log);
+        let log = Arc::clone(&self.replicas.stores.log);
         match spawn_blocking(move || log.scrub(STEP_BYTES)).await {
             Ok(step) => {
                 count_corruptions(step.corruptions);
@@ -188,7 +212,7 @@ impl ScrubberState {
 
     async fn scrub_rows(&self, id: GroupId) -> (u64, Option<ScrubTask>) {
         // The replica may have been removed since the pass started.
-        let Some(group) = self.context.group(id) else { return (0, None) };
+        let Some(group) = self.replicas.group(id) else { return (0, None) };
         let state = group.state.store().clone();
         match spawn_blocking(move || state.scrub(STEP_ROWS)).await {
             Ok(step) => (step.bytes, (!step.is_last).then_some(ScrubTask::Rows(id))),
@@ -197,7 +221,7 @@ impl ScrubberState {
                 tracing::error!(group = id.0, %error, "state store is corrupt; check the disk");
                 // The state store has stopped serving, so the node enters fail-safe mode until the
                 // store is rebuilt.
-                fail_safe::check_stores(&self.context);
+                self.fail_safe.check_stores();
                 (0, None)
             }
         }
@@ -208,8 +232,8 @@ impl ScrubberState {
         id: GroupId,
         cursor: Option<(SnapshotInfo, u64)>,
     ) -> (u64, Option<ScrubTask>) {
-        let Some(group) = self.context.group(id) else { return (0, None) };
-        let snapshots = Arc::clone(&self.context.stores.snapshots);
+        let Some(group) = self.replicas.group(id) else { return (0, None) };
+        let snapshots = Arc::clone(&self.replicas.stores.snapshots);
         let Some((info, offset)) = cursor.or_else(|| Some((snapshots.current(id)?, 0))) else {
             return (0, None);
         };
@@ -231,13 +255,11 @@ impl ScrubberState {
             }
         }
     }
-}
 
-impl ScrubberState {
     /// Verifies one blob chunk. A corrupt chunk is fetched again from another replica.
     async fn scrub_blobs(&self, id: GroupId, blob: BlobId, index: u32) -> (u64, Option<ScrubTask>) {
-        let Some(group) = self.context.group(id) else { return (0, None) };
-        let Some(read) = blobs::scrub(&self.context, &group, (blob, index)).await else {
+        let Some(group) = self.replicas.group(id) else { return (0, None) };
+        let Some(read) = self.blobs.scrub(&group, (blob, index)).await else {
             return (0, None);
         };
         count_corruptions(u32::from(read.is_corrupt));

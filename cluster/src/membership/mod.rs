@@ -1,8 +1,203 @@
-//! Cluster membership: bootstrap, heartbeats, failure detection, elections and replica moves.
+//! This node's view of the cluster: its members, their liveness, and the leaders of the shards.
 //!
-//! The controller on the metadata leader decides where replicas should be. The reconciler on each
-//! group's leader then changes the Raft membership to match.
+//! This module only records and answers. [`crate::coordination`] acts on the view.
 
 pub(crate) mod failure_detector;
 pub(crate) mod leader_table;
 pub(crate) mod peer_table;
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use heliograph_transport::{Network, NodeId};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use self::{failure_detector::FailureDetector, peer_table::PeerTable};
+use crate::{
+    LeaderTable,
+    metadata::{
+        features::Feature, group_placement::Placement, member::MemberState, topology::Topology,
+    },
+    model::ShardId,
+    process::Process,
+    watch,
+};
+
+/// Silence after which a node counts as unreachable. Electing a new leader takes less time than
+/// this.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The members of the cluster, the network that reaches them, and what their heartbeats reported.
+pub(crate) struct Membership {
+    process: Arc<Process>,
+    pub(crate) network: Arc<dyn Network>,
+    pub(crate) topology: watch::Sender<Option<Arc<Topology>>>,
+    pub(crate) leaders: Arc<LeaderTable>,
+    pub(crate) detector: Mutex<FailureDetector>,
+    /// Each peer's wall clock from its last heartbeat (Unix milliseconds), with the time of
+    /// receipt.
+    pub(crate) peer_clocks: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
+    /// The status that each peer reported in its last heartbeat.
+    pub(crate) peer_table: PeerTable,
+    /// The metadata version that each peer reported in its last heartbeat.
+    pub(crate) peer_metadata_versions: Mutex<BTreeMap<NodeId, u64>>,
+    /// Peer addresses learned from redirects while joining. The local metadata may be too old to
+    /// contain these peers.
+    discovered_peers: Mutex<BTreeMap<NodeId, String>>,
+    /// Whether this process has started to drain, for example to shut down.
+    is_draining: AtomicBool,
+}
+
+impl Membership {
+    pub(crate) fn new(process: &Arc<Process>, network: Arc<dyn Network>) -> Arc<Self> {
+        Arc::new(Self {
+            process: Arc::clone(process),
+            network,
+            topology: watch::Sender::new(None),
+            leaders: Arc::default(),
+            detector: Mutex::default(),
+            peer_clocks: Mutex::default(),
+            peer_table: PeerTable::default(),
+            peer_metadata_versions: Mutex::default(),
+            discovered_peers: Mutex::default(),
+            is_draining: AtomicBool::new(false),
+        })
+    }
+
+    pub(crate) fn local_id(&self) -> NodeId {
+        self.process.config.node
+    }
+
+    pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
+        self.topology.borrow().clone()
+    }
+
+    /// Returns `true` if the feature is enabled in the cluster.
+    pub(crate) fn is_feature_enabled(&self, feature: Feature) -> bool {
+        self.topology().is_some_and(|topology| topology.has_feature(feature))
+    }
+
+    /// Returns all peers and their addresses, from the configuration, the topology and join
+    /// redirects.
+    pub(crate) fn peers(&self) -> Vec<(NodeId, String)> {
+        let mut peers: BTreeMap<NodeId, String> = self
+            .process
+            .config
+            .members
+            .iter()
+            .map(|member| (member.id, member.address.clone()))
+            .collect();
+        if let Some(topology) = self.topology() {
+            for member in &topology.members {
+                peers.entry(member.id).or_insert_with(|| member.address.clone());
+            }
+        }
+        for (node, address) in &*self.discovered_peers.lock() {
+            peers.entry(*node).or_insert_with(|| address.clone());
+        }
+        peers.remove(&self.local_id());
+        peers.into_iter().collect()
+    }
+
+    /// Connects to a peer learned from a redirect. Known peers are not added, so that removing them
+    /// from the topology also disconnects them.
+    pub(crate) fn add_discovered_peer(&self, node: NodeId, address: String) {
+        let is_discovered = self.discovered_peers.lock().contains_key(&node);
+        if !is_discovered && self.peers().iter().any(|(peer, _)| *peer == node) {
+            return;
+        }
+        self.discovered_peers.lock().insert(node, address);
+        self.network.set_peers(self.peers());
+    }
+
+    /// Forgets the peers learned from redirects. By now they are either in the topology or removed.
+    pub(crate) fn clear_discovered_peers(&self) {
+        if !std::mem::take(&mut *self.discovered_peers.lock()).is_empty() {
+            self.network.set_peers(self.peers());
+        }
+    }
+
+    /// Returns `true` if the configuration lists this node as an initial member.
+    pub(crate) fn is_initial_member(&self) -> bool {
+        self.process.config.members.iter().any(|member| member.id == self.local_id())
+    }
+
+    /// Returns the number of replicas that each shard should have.
+    pub(crate) fn replication_factor(&self, topology: &Topology) -> u8 {
+        match topology.settings.replicas {
+            0 => self.process.config.replicas,
+            replicas => replicas,
+        }
+    }
+
+    /// Returns the number of nodes in the cluster.
+    pub(crate) fn node_count(&self) -> usize {
+        match self.topology() {
+            Some(topology) => topology.members.len(),
+            None => self.process.config.members.len(),
+        }
+    }
+
+    /// Marks this node as draining. Returns `false` if it was already marked.
+    pub(crate) fn start_draining(&self) -> bool {
+        !self.is_draining.swap(true, Ordering::Relaxed)
+    }
+
+    /// Returns `true` if this node has started to drain, or an operator has requested a drain.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed) || self.is_drain_requested(self.local_id())
+    }
+
+    /// Returns `true` if the metadata requires `node` to give up its leaderships and clients.
+    pub(crate) fn is_drain_requested(&self, node: NodeId) -> bool {
+        let topology = self.topology();
+        let member = topology.as_ref().and_then(|topology| topology.member(node));
+        member.is_some_and(|member| match member.state {
+            MemberState::Invited | MemberState::Active => false,
+            MemberState::Draining | MemberState::Leaving => true,
+            // A different boot id means that this node has already restarted, although the metadata
+            // does not show it yet.
+            MemberState::Restarting { boot_id } => {
+                node != self.local_id() || boot_id == self.process.boot_id
+            }
+        })
+    }
+
+    /// Returns `true` if `node` can take over a leadership: it is live, is not draining and has
+    /// disk space.
+    pub(crate) fn can_lead(&self, node: NodeId) -> bool {
+        let is_staying = !self.peer_table.is_draining(node) && !self.is_drain_requested(node);
+        is_staying && !self.peer_table.is_low_on_space(node) && self.detector.lock().is_live(node)
+    }
+
+    /// Returns the number of shards without a known, reachable leader. A node that is cut off from
+    /// the majority cannot serve those shards.
+    pub(crate) fn shards_without_leader(&self) -> usize {
+        let Some(topology) = self.topology() else { return 0 };
+        let (detector, now) = (self.detector.lock(), Instant::now());
+        let is_reachable = |node: &NodeId| {
+            detector
+                .silent_for(*node, now)
+                .is_none_or(|silent_for| silent_for <= UNREACHABLE_TIMEOUT)
+        };
+        let has_leader = |shard: &ShardId| {
+            let Some((leader, _)) = self.leaders.leader(*shard) else { return false };
+            if leader != self.local_id() {
+                return is_reachable(&leader);
+            }
+            // A local leader counts only if it can reach a majority of the voters.
+            topology.placement(*shard).is_some_and(|Placement { voters, .. }| {
+                voters.iter().filter(|replica| is_reachable(&replica.node)).count()
+                    > voters.len() / 2
+            })
+        };
+        topology.shards().filter(|shard| !has_leader(shard)).count()
+    }
+}

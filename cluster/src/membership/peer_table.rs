@@ -4,46 +4,15 @@ use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+
+use crate::rpc::node_wire::{HeartbeatInfo, PeerStatus};
 
 /// Maximum age of a peer's heartbeat for redirecting clients to that peer. Five heartbeat intervals
 /// is longer than the normal suspicion timeout.
 const PEER_INFO_TTL: Duration = Duration::from_millis(2500);
 /// Maximum length in bytes of a client URL in a heartbeat. Longer URLs are ignored.
 const MAX_URL_BYTES: usize = 512;
-
-/// A node's readiness to serve clients and lead groups.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum PeerStatus {
-    /// The node is starting or is otherwise not ready for clients.
-    #[default]
-    #[serde(rename = "Unready")]
-    NotReady,
-    /// The node serves clients and may lead groups.
-    Ready,
-    /// The node is draining. It must not lead, and clients should connect to other nodes.
-    Draining,
-    /// The node is low on disk space. It serves clients but must not lead.
-    ///
-    /// This status is sent only after `Feature::HeartbeatDiskSpace` is enabled, because the
-    /// previous release cannot decode it.
-    #[serde(rename = "Short")]
-    LowSpace,
-}
-
-/// Status that a node reports about itself in each heartbeat.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HeartbeatInfo {
-    /// Random id of the node's current process.
-    pub(crate) boot_id: u64,
-    /// Process uptime in milliseconds. Resume tickets for the node expire by this clock.
-    pub(crate) uptime_ms: u64,
-    /// The node's readiness to serve clients and lead groups.
-    pub(crate) status: PeerStatus,
-    /// The node's own WebSocket URL, if configured.
-    pub(crate) client_url: Option<String>,
-}
 
 /// A node to which a client can be redirected.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,38 +11,48 @@ use std::{
 
 use futures_util::{StreamExt as _, stream};
 use heliograph_storage::GroupId;
-use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
-use tokio::time::Instant;
+use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, SpawnErr, SupervisionEvent};
 use tokio_util::task::TaskTracker;
 
+use super::{
+    components::Components,
+    heartbeat_actor::HeartbeatState,
+    opener::{OpenError, ReplicaOpener},
+};
 use crate::{
     coordination::{
-        bootstrap, election, fail_safe,
-        metadata_client::{self, ProposeResult},
+        bootstrap::{self, Bootstrap},
+        election::Elections,
+        fail_safe::FailSafe,
     },
-    integrity,
+    health::NodeHealth,
+    integrity::{self, IntegrityChecker},
     maintenance::{
-        checkpointer::CheckpointerActor, key_rotation::KeyRotationActor, scrubber::ScrubberActor,
+        checkpointer::{CheckpointerActor, CheckpointerState},
+        key_rotation::{KeyRotationActor, KeyRotationState},
+        scrubber::{ScrubberActor, ScrubberState},
     },
+    membership::Membership,
     metadata::{
-        MetadataCommand, MetadataOutcome,
         group_ids::{METADATA_GROUP, group_of, shard_of},
         topology::Topology,
     },
     metrics,
     model::ShardId,
     node::{
-        context::Context,
         heartbeat_actor::HeartbeatActor,
         local_replica::{LocalReplicaState, ReplicaAction},
     },
-    process::failure::{NodeFailure, OpenError},
-    raft::{GroupKind, GroupLog, RaftGroup, raft_id},
-    replica_moves::{controller::ControllerActor, reconciler::ReconcilerActor},
-    replicas::request::{NodeMessage, QuarantineReason},
+    process::{NodeFailure, Process},
+    raft::{GroupKind, GroupLog, RaftGroup, ShardObserver, raft_id},
+    replica_moves::{
+        controller::{ControllerActor, ControllerState},
+        reconciler::{ReconcilerActor, ReconcilerState, StepExecutor},
+    },
+    replicas::{QuarantineReason, ReplicaRequest, Replicas},
     shard::{
         actor::{RaftShard, ShardActor, ShardArguments, ShardMessage},
-        handle::{ShardHandle, ShardObserver},
+        handle::ShardHandle,
         inbox::ShardInbox,
         time::ShardTime,
     },
@@ -60,68 +70,82 @@ const CHILD_ACTOR_NAMES: &str =
     "shard, heartbeat, controller, reconciler, checkpointer, scrubber or key rotation";
 
 /// Actor that manages local replicas and supervises the node's other actors.
-pub(crate) struct NodeActor;
+pub(super) struct NodeActor;
 
 /// Startup arguments of the node actor.
-pub(crate) struct NodeArguments {
-    pub(crate) context: Arc<Context>,
-    pub(crate) observer: Arc<dyn ShardObserver>,
-    pub(crate) tasks: TaskTracker,
+pub(super) struct NodeArguments {
+    pub(super) node: Arc<Components>,
+    pub(super) tasks: TaskTracker,
 }
 
-pub(crate) struct NodeState {
-    context: Arc<Context>,
+pub(super) struct NodeState {
+    process: Arc<Process>,
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
+    opener: Arc<ReplicaOpener>,
+    checker: Arc<IntegrityChecker>,
+    bootstrap: Arc<Bootstrap>,
+    elections: Arc<Elections>,
+    fail_safe: Arc<FailSafe>,
     observer: Arc<dyn ShardObserver>,
     tasks: TaskTracker,
     shards: BTreeMap<ShardId, ActorRef<ShardMessage>>,
 }
 
 impl Actor for NodeActor {
-    type Msg = NodeMessage;
+    type Msg = ReplicaRequest;
     type State = NodeState;
     type Arguments = NodeArguments;
 
     async fn pre_start(
         &self,
-        myself: ActorRef<NodeMessage>,
+        myself: ActorRef<ReplicaRequest>,
         arguments: NodeArguments,
     ) -> Result<NodeState, ActorProcessingErr> {
-        let NodeArguments { context, observer, tasks } = arguments;
-        let cell = myself.get_cell();
-        Actor::spawn_linked(None, HeartbeatActor, Arc::clone(&context), cell.clone()).await?;
-        Actor::spawn_linked(None, CheckpointerActor, Arc::clone(&context), cell.clone()).await?;
-        Actor::spawn_linked(None, ControllerActor, Arc::clone(&context), cell.clone()).await?;
-        Actor::spawn_linked(None, KeyRotationActor, Arc::clone(&context), cell.clone()).await?;
-        Actor::spawn_linked(None, ReconcilerActor, Arc::clone(&context), cell.clone()).await?;
-        Actor::spawn_linked(None, ScrubberActor, Arc::clone(&context), cell).await?;
-        myself.send_interval(TICK_INTERVAL, || NodeMessage::Tick);
-        Ok(NodeState { context, observer, tasks, shards: BTreeMap::new() })
+        let NodeArguments { node, tasks } = arguments;
+        spawn_children(&node, myself.get_cell()).await?;
+        myself.send_interval(TICK_INTERVAL, || ReplicaRequest::Tick);
+        Ok(NodeState {
+            process: Arc::clone(&node.process),
+            membership: Arc::clone(&node.membership),
+            replicas: Arc::clone(&node.replicas),
+            health: Arc::clone(&node.health),
+            opener: Arc::clone(&node.opener),
+            checker: Arc::clone(&node.checker),
+            bootstrap: Arc::clone(&node.bootstrap),
+            elections: Arc::clone(&node.elections),
+            fail_safe: Arc::clone(&node.fail_safe),
+            observer: node.relay.clone(),
+            tasks,
+            shards: BTreeMap::new(),
+        })
     }
 
     async fn handle(
         &self,
-        myself: ActorRef<NodeMessage>,
-        message: NodeMessage,
+        myself: ActorRef<ReplicaRequest>,
+        message: ReplicaRequest,
         state: &mut NodeState,
     ) -> Result<(), ActorProcessingErr> {
-        if state.context.stopping.is_cancelled() {
+        if state.process.stopping.is_cancelled() {
             return Ok(());
         }
         let result = match message {
-            NodeMessage::Tick => state.reconcile_replicas(&myself).await,
-            NodeMessage::OpenMetadata(incarnation, reply) => {
+            ReplicaRequest::Tick => state.reconcile_replicas(&myself).await,
+            ReplicaRequest::OpenMetadata(incarnation, reply) => {
                 let started = state.open_metadata_replica(incarnation).await;
                 // The receiver is gone only if the caller abandoned the startup.
                 drop(reply.send(started));
                 Ok(())
             }
-            NodeMessage::StartMetadata(incarnation) => {
+            ReplicaRequest::StartMetadata(incarnation) => {
                 state.start_metadata_replica(&myself, incarnation).await
             }
-            NodeMessage::Reseed(group, incarnation) => {
-                let running = state.context.group(group).map(|group| group.incarnation());
+            ReplicaRequest::Reseed(group, incarnation) => {
+                let running = state.replicas.group(group).map(|group| group.incarnation());
                 if running == Some(incarnation) {
-                    let corruption = state.context.stores.log.corruption(group);
+                    let corruption = state.replicas.stores.log.corruption(group);
                     let reason =
                         corruption.map(|corruption| corruption.to_string()).unwrap_or_default();
                     state.stop_replica(&myself, group).await;
@@ -129,8 +153,8 @@ impl Actor for NodeActor {
                 }
                 Ok(())
             }
-            NodeMessage::Quarantine(group, incarnation, reason) => {
-                let running = state.context.group(group).map(|group| group.incarnation());
+            ReplicaRequest::Quarantine(group, incarnation, reason) => {
+                let running = state.replicas.group(group).map(|group| group.incarnation());
                 if running == Some(incarnation) {
                     state.stop_replica(&myself, group).await;
                     state.quarantine(group, incarnation, reason);
@@ -139,14 +163,14 @@ impl Actor for NodeActor {
             }
         };
         if let Err(failure) = result {
-            state.context.fail(failure);
+            state.process.fail(failure);
         }
         Ok(())
     }
 
     async fn handle_supervisor_evt(
         &self,
-        _myself: ActorRef<NodeMessage>,
+        _myself: ActorRef<ReplicaRequest>,
         event: SupervisionEvent,
         state: &mut NodeState,
     ) -> Result<(), ActorProcessingErr> {
@@ -158,7 +182,7 @@ impl Actor for NodeActor {
             SupervisionEvent::ActorTerminated(..) => CHILD_ACTOR_NAMES,
             _ => return Ok(()),
         };
-        state.context.fail(NodeFailure::ActorDied(name));
+        state.process.fail(NodeFailure::ActorDied(name));
         Ok(())
     }
 }
@@ -167,16 +191,16 @@ impl NodeState {
     /// Starts and drops local replicas to match the placement in the metadata.
     async fn reconcile_replicas(
         &mut self,
-        myself: &ActorRef<NodeMessage>,
+        myself: &ActorRef<ReplicaRequest>,
     ) -> Result<(), NodeFailure> {
-        let Some(topology) = self.context.topology() else { return Ok(()) };
-        if !topology.member(self.context.local_id()).is_some_and(|member| member.admitted) {
+        let Some(topology) = self.membership.topology() else { return Ok(()) };
+        if !topology.member(self.membership.local_id()).is_some_and(|member| member.admitted) {
             // Run no replicas before admission. Until the storage id is recorded, a disk loss could
             // erase votes undetected.
             return Ok(());
         }
         let is_current =
-            self.context.group(METADATA_GROUP).is_some_and(|metadata| metadata.is_up_to_date());
+            self.replicas.group(METADATA_GROUP).is_some_and(|metadata| metadata.is_up_to_date());
         let mut starts = Vec::new();
         let groups = topology.shards().map(|shard| (group_of(shard), Some(shard)));
         for (group, shard) in std::iter::once((METADATA_GROUP, None)).chain(groups) {
@@ -202,17 +226,17 @@ impl NodeState {
     /// opened concurrently to overlap disk waits.
     async fn start_shards(
         &mut self,
-        myself: &ActorRef<NodeMessage>,
+        myself: &ActorRef<ReplicaRequest>,
         topology: &Topology,
         starts: Vec<(ShardId, u32)>,
     ) -> Result<(), NodeFailure> {
-        let (context, observer) = (Arc::clone(&self.context), Arc::clone(&self.observer));
+        let (opener, observer) = (Arc::clone(&self.opener), Arc::clone(&self.observer));
         let shard_config = topology.settings.shard_config;
         let mut opening = stream::iter(starts)
             .map(|(shard, incarnation)| {
                 let observer = Arc::clone(&observer);
                 let kind = GroupKind::Shard { shard, limits: shard_config, observer };
-                let opened = context.start_group(group_of(shard), kind, incarnation);
+                let opened = opener.start_group(group_of(shard), kind, incarnation);
                 async move { (shard, incarnation, opened.await) }
             })
             .buffer_unordered(MAX_CONCURRENT_OPENS);
@@ -234,15 +258,15 @@ impl NodeState {
         group: GroupId,
         is_metadata_current: bool,
     ) -> LocalReplicaState {
-        let context = &self.context;
-        let corrupt = context.corrupt_replicas.lock().get(&group).copied();
-        let stored = GroupLog::stored_incarnation(context.stores.log.as_ref(), group);
+        let corrupt = self.replicas.corrupt.lock().get(&group).copied();
+        let stored = GroupLog::stored_incarnation(self.replicas.stores.log.as_ref(), group);
         let placement = topology.placement_of(group);
         LocalReplicaState {
-            desired: placement.and_then(|placement| placement.replica_of(context.local_id())),
+            desired: placement
+                .and_then(|placement| placement.replica_of(self.membership.local_id())),
             placement_version: placement.map_or(0, |placement| placement.version),
             is_metadata_current,
-            running: context.group(group).map(|group| group.incarnation()),
+            running: self.replicas.group(group).map(|group| group.incarnation()),
             stored: corrupt.or(stored.ok().flatten()),
             is_corrupt: corrupt.is_some(),
         }
@@ -250,11 +274,11 @@ impl NodeState {
 
     async fn start_metadata_replica(
         &mut self,
-        myself: &ActorRef<NodeMessage>,
+        myself: &ActorRef<ReplicaRequest>,
         incarnation: u32,
     ) -> Result<(), NodeFailure> {
-        let corrupt = self.context.corrupt_replicas.lock().get(&METADATA_GROUP).copied();
-        let running = self.context.group(METADATA_GROUP).map(|group| group.incarnation());
+        let corrupt = self.replicas.corrupt.lock().get(&METADATA_GROUP).copied();
+        let running = self.replicas.group(METADATA_GROUP).map(|group| group.incarnation());
         let stored = running.or(corrupt);
         if stored.is_some_and(|stored| stored >= incarnation) {
             return Ok(());
@@ -269,9 +293,8 @@ impl NodeState {
 
     /// Opens the local replica of the metadata group from the data on disk.
     async fn open_metadata_replica(&self, incarnation: u32) -> Result<(), NodeFailure> {
-        let context = &self.context;
-        let kind = GroupKind::Meta(context.topology.clone());
-        let metadata = match context.start_group(METADATA_GROUP, kind, incarnation).await {
+        let kind = GroupKind::Meta(self.membership.topology.clone());
+        let metadata = match self.opener.start_group(METADATA_GROUP, kind, incarnation).await {
             Ok(metadata) => metadata,
             Err(OpenError::Corrupt(reason)) => {
                 self.reseed(METADATA_GROUP, incarnation, &reason);
@@ -279,20 +302,20 @@ impl NodeState {
             }
             Err(OpenError::Fatal(failure)) => return Err(failure),
         };
-        self.tasks.spawn(watch_group(Arc::clone(context), Arc::clone(&metadata), None));
+        self.watch_group(Arc::clone(&metadata), None);
         if !metadata.log.is_uninitialized() {
-            self.tasks.spawn(election::campaign_after_start(Arc::clone(context), metadata));
+            self.tasks.spawn(Arc::clone(&self.elections).campaign_after_start(metadata));
         }
         Ok(())
     }
 
     /// Stops the local replica of `group` if it is running.
-    async fn stop_replica(&mut self, myself: &ActorRef<NodeMessage>, group: GroupId) {
-        let Some(running) = self.context.groups.write().remove(&group) else { return };
+    async fn stop_replica(&mut self, myself: &ActorRef<ReplicaRequest>, group: GroupId) {
+        let Some(running) = self.replicas.groups.write().remove(&group) else { return };
         tracing::info!(group = group.0, incarnation = running.incarnation(), "stopping replica");
         let shard = shard_of(group);
         if let Some(shard) = shard {
-            self.context.shards.remove(shard);
+            self.replicas.shards.remove(shard);
         }
         running.stop().await;
         if let Some(actor) = shard.and_then(|shard| self.shards.remove(&shard)) {
@@ -307,7 +330,7 @@ impl NodeState {
     async fn drop_unless_diverged(&mut self, group: GroupId, local_replica: &LocalReplicaState) {
         let has_diverged = match local_replica.is_corrupt {
             true => Some(false),
-            false => integrity::has_diverged(&self.context, group).await,
+            false => integrity::has_diverged(&self.checker, group).await,
         };
         match (has_diverged, local_replica.stored) {
             (None, _) => {}
@@ -321,27 +344,28 @@ impl NodeState {
     /// Has a stopped replica re-seeded. A diverged replica is copied first.
     fn quarantine(&self, group: GroupId, incarnation: u32, reason: QuarantineReason) {
         tracing::warn!(group = group.0, ?reason, "replica quarantined, re-seeding from the leader");
-        let (context, observer) = (Arc::clone(&self.context), Arc::clone(&self.observer));
-        context.corrupt_replicas.lock().insert(group, incarnation);
+        let (checker, observer) = (Arc::clone(&self.checker), Arc::clone(&self.observer));
+        let bootstrap = Arc::clone(&self.bootstrap);
+        self.replicas.corrupt.lock().insert(group, incarnation);
         if reason == QuarantineReason::Divergence {
-            context.integrity.copying.lock().insert(group);
+            self.checker.copying.lock().insert(group);
         }
         self.tasks.spawn(async move {
             if reason == QuarantineReason::Divergence {
-                integrity::save_copy(&context, observer, group, incarnation).await;
+                integrity::save_copy(&checker, observer, group, incarnation).await;
             }
-            request_reseed(&context, group, incarnation).await;
+            bootstrap.request_reseed(group, incarnation).await;
         });
     }
 
     /// Deletes a stopped replica's data. Returns `true` on success.
     async fn drop_data(&mut self, group: GroupId) -> bool {
-        if self.context.integrity.copying.lock().contains(&group) {
+        if self.checker.copying.lock().contains(&group) {
             return false;
         }
-        match self.context.drop_group(group).await {
+        match self.replicas.drop_group(group).await {
             Ok(()) => {
-                self.context.corrupt_replicas.lock().remove(&group);
+                self.replicas.corrupt.lock().remove(&group);
                 tracing::info!(group = group.0, "deleted local replica data");
                 true
             }
@@ -356,11 +380,11 @@ impl NodeState {
     /// background.
     fn reseed(&self, group: GroupId, incarnation: u32, reason: &str) {
         tracing::error!(group = group.0, reason, "replica is corrupt, requesting re-seed");
-        let context = &self.context;
-        if context.corrupt_replicas.lock().insert(group, incarnation).is_none() {
+
+        if self.replicas.corrupt.lock().insert(group, incarnation).is_none() {
             ::metrics::counter!(metrics::CORRUPT_REPLICAS_TOTAL).increment(1);
-            let context = Arc::clone(context);
-            self.tasks.spawn(async move { request_reseed(&context, group, incarnation).await });
+            let bootstrap = Arc::clone(&self.bootstrap);
+            self.tasks.spawn(async move { bootstrap.request_reseed(group, incarnation).await });
         }
     }
 
@@ -368,13 +392,17 @@ impl NodeState {
     /// if it is new.
     async fn run_shard(
         &mut self,
-        myself: &ActorRef<NodeMessage>,
+        myself: &ActorRef<ReplicaRequest>,
         topology: &Topology,
         shard: ShardId,
         group: Arc<RaftGroup>,
     ) -> Result<(), NodeFailure> {
-        let context = Arc::clone(&self.context);
-        let time = Arc::new(ShardTime::new(Arc::clone(&context), Arc::clone(&group)));
+        let time = Arc::new(ShardTime::new(
+            &self.process,
+            &self.membership,
+            &self.health,
+            Arc::clone(&group),
+        ));
         let inbox = Arc::new(ShardInbox::default());
         let arguments = ShardArguments {
             shard,
@@ -388,17 +416,13 @@ impl NodeState {
             reason: error.to_string().into(),
         })?;
         self.shards.insert(shard, actor.clone());
-        let (shard_context, shard_group) = (Arc::clone(&context), Arc::clone(&group));
-        let backend = RaftShard::new(shard, shard_context, shard_group, time, inbox, actor);
-        context.shards.insert(ShardHandle::new(Arc::new(backend)));
-        self.tasks.spawn(watch_group(
-            Arc::clone(&context),
-            Arc::clone(&group),
-            Some((shard, Arc::clone(&self.observer))),
-        ));
+        let (health, tracer) = (Arc::clone(&self.health), self.process.config.tracer.clone());
+        let backend = RaftShard::new(shard, health, tracer, Arc::clone(&group), time, inbox, actor);
+        self.replicas.shards.insert(ShardHandle::new(Arc::new(backend)));
+        self.watch_group(Arc::clone(&group), Some((shard, Arc::clone(&self.observer))));
         if let Some(placement) = topology.placement(shard)
             && placement.version == 0
-            && placement.target.first().map(|first| first.node) == Some(context.local_id())
+            && placement.target.first().map(|first| first.node) == Some(self.membership.local_id())
             && group.log.is_uninitialized()
         {
             // Only the initial placement may initialize a group. After any move, an empty replica
@@ -408,88 +432,73 @@ impl NodeState {
             bootstrap::initialize(&group, voters.collect::<BTreeSet<_>>()).await;
         }
         if !group.log.is_uninitialized() {
-            self.tasks.spawn(election::campaign_after_start(context, group));
+            self.tasks.spawn(Arc::clone(&self.elections).campaign_after_start(group));
         }
         Ok(())
     }
+
+    /// Forwards leadership changes of `group` to the leader table and the observer until its Raft
+    /// instance stops.
+    fn watch_group(&self, group: Arc<RaftGroup>, shard: Option<(ShardId, Arc<dyn ShardObserver>)>) {
+        let (process, membership) = (Arc::clone(&self.process), Arc::clone(&self.membership));
+        let (replicas, fail_safe) = (Arc::clone(&self.replicas), Arc::clone(&self.fail_safe));
+        self.tasks.spawn(async move {
+            let logged_leader = parking_lot::Mutex::new(None);
+            group
+                .watch_leadership(|leadership| {
+                    let leader = leadership.leader.map(|leader| leader.0);
+                    if std::mem::replace(&mut *logged_leader.lock(), leader) != leader {
+                        let (group, term) = (group.id.0, leadership.term);
+                        match leader {
+                            Some(leader) => {
+                                tracing::info!(group, leader, term, "group has a new leader")
+                            }
+                            None => tracing::info!(group, term, "group has lost its leader"),
+                        }
+                    }
+                    tracing::debug!(group = group.id.0, ?leadership, "leadership changed");
+                    let Some((shard, observer)) = &shard else { return };
+                    if let Some(leader) = leadership.leader {
+                        membership.leaders.update(*shard, leadership.term, leader);
+                    }
+                    observer.on_leadership_change(*shard, leadership);
+                })
+                .await;
+            if group.is_stopped() {
+                return;
+            }
+            if replicas.stores.log.corruption(group.id).is_some() {
+                // Raft stopped on a corrupt log. Re-seed this replica and keep the others running.
+                replicas.reseed(&group);
+                return;
+            }
+            // Raft stops by itself only on a fatal error. After a disk error, the node stays up in
+            // fail-safe mode and routes requests to other nodes. Any other error is a bug.
+            if !fail_safe.check_stores() {
+                process.fail(NodeFailure::RaftStopped(group.id.0));
+            }
+        });
+    }
 }
 
-/// Requests a re-seed until the corrupt replica is replaced. A re-seed needs the approval of the
-/// metadata group.
-async fn request_reseed(context: &Arc<Context>, group: GroupId, incarnation: u32) {
-    /// Delay between re-seed requests.
-    const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-    /// Timeout for one re-seed request.
-    const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-    let node = context.local_id();
-    let mut has_warned = false;
-    while !context.stopping.is_cancelled()
-        && context.corrupt_replicas.lock().get(&group) == Some(&incarnation)
-    {
-        let command = MetadataCommand::Reseed { node, group, incarnation };
-        match metadata_client::propose(context, &command, Instant::now() + PROPOSE_TIMEOUT).await {
-            ProposeResult::Applied(MetadataOutcome::Done) if group == METADATA_GROUP => {
-                bootstrap::rejoin_metadata_group(context).await;
-            }
-            ProposeResult::Applied(MetadataOutcome::WouldLoseMajority(_)) => tracing::error!(
-                group = group.0,
-                "cannot re-seed corrupt replica, too few healthy replicas remain; repair the \
-                 other replicas first"
-            ),
-            ProposeResult::NotApplied if !std::mem::replace(&mut has_warned, true) => {
-                tracing::warn!(
-                    group = group.0,
-                    "cannot re-seed corrupt replica until the metadata group has a leader; \
-                     start the missing nodes"
-                )
-            }
-            _ => {}
-        }
-        tokio::select! {
-            biased; // Stop retrying during shutdown.
-            () = context.stopping.cancelled() => return,
-            () = tokio::time::sleep(RETRY_INTERVAL) => {}
-        }
-    }
-}
-
-/// Forwards leadership changes of `group` to the leader table and the observer until its Raft
-/// instance stops.
-pub(crate) async fn watch_group(
-    context: Arc<Context>,
-    group: Arc<RaftGroup>,
-    shard: Option<(ShardId, Arc<dyn ShardObserver>)>,
-) {
-    let logged_leader = parking_lot::Mutex::new(None);
-    group
-        .watch_leadership(|leadership| {
-            let leader = leadership.leader.map(|leader| leader.0);
-            if std::mem::replace(&mut *logged_leader.lock(), leader) != leader {
-                let (group, term) = (group.id.0, leadership.term);
-                match leader {
-                    Some(leader) => tracing::info!(group, leader, term, "group has a new leader"),
-                    None => tracing::info!(group, term, "group has lost its leader"),
-                }
-            }
-            tracing::debug!(group = group.id.0, ?leadership, "leadership changed");
-            let Some((shard, observer)) = &shard else { return };
-            if let Some(leader) = leadership.leader {
-                context.leaders.update(*shard, leadership.term, leader);
-            }
-            observer.on_leadership_change(*shard, leadership);
-        })
-        .await;
-    if group.is_stopped() {
-        return;
-    }
-    if context.stores.log.corruption(group.id).is_some() {
-        // Raft stopped on a corrupt log. Re-seed this replica and keep the others running.
-        context.reseed(&group);
-        return;
-    }
-    // Raft stops by itself only on a fatal error. After a disk error, the node stays up in
-    // fail-safe mode and routes requests to other nodes. Any other error is a bug.
-    if !fail_safe::check_stores(&context) {
-        context.fail(NodeFailure::RaftStopped(group.id.0));
-    }
+/// Starts the background actors under the supervision of the node actor.
+async fn spawn_children(node: &Components, parent: ActorCell) -> Result<(), SpawnErr> {
+    let Components { process, membership, replicas, health, metadata, fail_safe, .. } = node;
+    let Components { heartbeats, elections, voter_check, .. } = node;
+    let state = HeartbeatState::new(
+        process, membership, replicas, health, heartbeats, elections, fail_safe,
+    );
+    Actor::spawn_linked(None, HeartbeatActor, state, parent.clone()).await?;
+    let state = CheckpointerState::new(process, replicas, health);
+    Actor::spawn_linked(None, CheckpointerActor, state, parent.clone()).await?;
+    let state = ControllerState::new(process, membership, replicas, &node.controller, voter_check);
+    Actor::spawn_linked(None, ControllerActor, state, parent.clone()).await?;
+    let state = KeyRotationState::new(process, membership, replicas);
+    Actor::spawn_linked(None, KeyRotationActor, state, parent.clone()).await?;
+    let executor = StepExecutor::new(membership, metadata, voter_check, &node.blob_server);
+    let state = ReconcilerState::new(membership, replicas, &node.reverted, metadata, &executor);
+    Actor::spawn_linked(None, ReconcilerActor, state, parent.clone()).await?;
+    let state = ScrubberState::new(process, replicas, health, &node.local_blobs, fail_safe);
+    Actor::spawn_linked(None, ScrubberActor, state, parent).await?;
+    Ok(())
 }

@@ -6,13 +6,9 @@ use bytes::Bytes;
 use heliograph_transport::{BoxFuture, Handler, Lane, NodeId, PeerEvent};
 use tokio::time::Instant;
 
+use super::components::Components;
 use crate::{
-    admin, blobs,
-    coordination::bootstrap,
-    integrity,
-    node::{context::Context, heartbeat_actor},
-    raft,
-    relay::RelayService,
+    integrity, raft,
     rpc::{
         node_wire::{self, Heartbeat, NodeRequest},
         service_tag,
@@ -20,9 +16,8 @@ use crate::{
 };
 
 /// The transport [`Handler`] that routes incoming messages to this node's services.
-pub(crate) struct RpcHandler {
-    pub(crate) context: Arc<Context>,
-    pub(crate) relay_service: Arc<RelayService>,
+pub(super) struct RpcHandler {
+    pub(super) node: Arc<Components>,
 }
 
 impl Handler for RpcHandler {
@@ -36,36 +31,35 @@ impl Handler for RpcHandler {
         match service_tag::split(request) {
             Some((service_tag::RAFT, body)) => Box::pin(async move {
                 let (kind, target, body) = raft::decode_header(body)?;
-                let group = self.context.group(target.group)?;
+                let group = self.node.replicas.group(target.group)?;
                 if group.incarnation() != target.incarnation
-                    || !integrity::should_accept_rpc(&self.context, &group, from, kind, &body).await
+                    || !integrity::should_accept_rpc(&self.node.checker, &group, from, kind, &body)
+                        .await
                 {
                     return None;
                 }
                 group.handle_rpc(kind, body).await
             }),
             Some((service_tag::RELAY, body)) => {
-                Arc::clone(&self.relay_service).handle_request(from, body, deadline)
+                Arc::clone(&self.node.relay).handle_request(from, body, deadline)
             }
             Some((service_tag::NODE, body)) => Box::pin(async move {
                 let request = node_wire::decode::<NodeRequest>(&body)?;
-                let response = bootstrap::handle_request(&self.context, from, request).await?;
+                let response = self.node.bootstrap.handle_request(from, request).await?;
                 // Responses carry no service tag, so strip it.
                 Some(node_wire::encode(&response).slice(1..))
             }),
             Some((service_tag::ADMIN, body)) => {
-                let (context, relay_service) =
-                    (Arc::clone(&self.context), Arc::clone(&self.relay_service));
-                Box::pin(admin::handle_rpc(context, relay_service, body, deadline))
+                Box::pin(Arc::clone(&self.node.admin).handle_rpc(body, deadline))
             }
             // On a stalled disk, each request would block another thread.
-            Some((service_tag::BLOBS, body)) if !self.context.disk_health.is_stalled() => {
-                Box::pin(blobs::handle_rpc(Arc::clone(&self.context), body))
+            Some((service_tag::BLOBS, body)) if !self.node.health.disk.is_stalled() => {
+                Box::pin(Arc::clone(&self.node.blob_server).handle_rpc(body))
             }
             Some((service_tag::INTEGRITY, body)) => {
-                let (context, relay_service) =
-                    (Arc::clone(&self.context), Arc::clone(&self.relay_service));
-                Box::pin(integrity::handle_rpc(context, relay_service, from, body, deadline))
+                let (checker, salvager) =
+                    (Arc::clone(&self.node.checker), Arc::clone(&self.node.salvager));
+                Box::pin(integrity::handle_rpc(checker, salvager, from, body, deadline))
             }
             _ => Box::pin(std::future::ready(None)),
         }
@@ -75,19 +69,19 @@ impl Handler for RpcHandler {
         match service_tag::split(payload) {
             Some((service_tag::NODE, body)) => {
                 if let Some(heartbeat) = node_wire::decode::<Heartbeat>(&body) {
-                    heartbeat_actor::on_heartbeat(&self.context, from, heartbeat);
+                    self.node.heartbeats.on_heartbeat(from, heartbeat);
                 }
             }
-            Some((service_tag::RELAY, body)) => self.relay_service.on_notice(from, body),
+            Some((service_tag::RELAY, body)) => self.node.relay.on_notice(from, body),
             _ => tracing::warn!(peer = %from, "dropped notification with unknown service tag"),
         }
     }
 
     fn on_peer_event(&self, event: PeerEvent) {
         if let PeerEvent::Connected(peer) = event {
-            integrity::on_peer_connected(&self.context, peer);
+            integrity::on_peer_connected(&self.node.checker, peer);
         }
-        heartbeat_actor::on_peer_event(&self.context, event);
-        self.relay_service.on_peer_event(event);
+        self.node.heartbeats.on_peer_event(event);
+        self.node.relay.on_peer_event(event);
     }
 }

@@ -1,4 +1,4 @@
-//! Errors that stop a node or prevent a group from opening.
+//! Errors that stop a node.
 
 use std::sync::Arc;
 
@@ -65,15 +65,4 @@ pub enum NodeFailure {
     /// The cluster rejected this node's join request.
     #[error("cannot join the cluster: {0}")]
     JoinRejected(JoinRejection),
-}
-
-/// The reason why a local replica could not be opened.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum OpenError {
-    /// The replica's data on disk is corrupt.
-    #[error("the replica is corrupt: {0}")]
-    Corrupt(Arc<str>),
-    /// The error is fatal for the whole node.
-    #[error(transparent)]
-    Fatal(#[from] NodeFailure),
 }

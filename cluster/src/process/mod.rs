@@ -1,4 +1,65 @@
-//! TODO: describe this module.
+//! The identity, configuration and lifetime of this node's process.
 
-pub(crate) mod failure;
+mod failure;
 pub(crate) mod storage_id;
+
+use std::sync::Arc;
+
+use heliograph_cluster_api::Env;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::{config::Config, watch};
+
+pub use failure::{JoinRejection, NodeFailure};
+
+/// One run of a node, from startup until it shuts down or fails.
+pub(crate) struct Process {
+    pub(crate) config: Config,
+    pub(crate) env: Env,
+    /// Random id of this process.
+    pub(crate) boot_id: u64,
+    /// Start time of the transfer.
+    pub(crate) started_at: Instant,
+    /// Random id of this node's data directory.
+    pub(crate) storage_id: [u8; 16],
+    /// The first fatal failure, if there was one.
+    pub(crate) failure: watch::Sender<Option<NodeFailure>>,
+    /// Canceled when the node shuts down.
+    pub(crate) stopping: CancellationToken,
+}
+
+impl Process {
+    pub(crate) fn new(config: Config, env: Env, storage_id: [u8; 16]) -> Arc<Self> {
+        Arc::new(Self {
+            config,
+            boot_id: env.random_u64(),
+            env,
+            started_at: Instant::now(),
+            storage_id,
+            failure: watch::Sender::new(None),
+            stopping: CancellationToken::new(),
+        })
+    }
+
+    /// Returns the process uptime in milliseconds.
+    pub(crate) fn uptime_ms(&self) -> u64 {
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Records a fatal node failure. Only the first failure is kept, and failures during shutdown
+    /// are ignored.
+    pub(crate) fn fail(&self, failure: NodeFailure) {
+        if self.stopping.is_cancelled() {
+            return;
+        }
+        self.failure.send_if_modified(|current| {
+            if current.is_some() {
+                return false;
+            }
+            tracing::error!(%failure, "fatal node failure");
+            *current = Some(failure);
+            true
+        });
+    }
+}

@@ -17,6 +17,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::{
     blocking::spawn_blocking,
+    leadership::{Leadership, ProposeError, Role},
     log_store::GroupLog,
     network::GroupNetworkFactory,
     replica_state::ReplicaState,
@@ -25,10 +26,7 @@ use super::{
     state_machine::GroupStateMachine,
     types::{EntryData, EntryResponse, TypeConfig, incarnation_of, node_of},
 };
-use crate::{
-    shard::handle::{Leadership, ProposeError, Role},
-    watch,
-};
+use crate::watch;
 
 /// Duration of the leader lease after the last acknowledgment by a quorum. A partitioned leader
 /// stops acting as leader when the lease expires.

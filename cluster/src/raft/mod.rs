@@ -9,6 +9,7 @@ mod commit_piggyback;
 mod follower_progress;
 mod group;
 mod history;
+mod leadership;
 mod log_reversion;
 mod log_store;
 mod network;
@@ -28,6 +29,7 @@ mod storage_suite_tests;
 mod types;
 mod write_stall;
 
+pub use self::leadership::{Leadership, ProposeError, Role, ShardObserver, ShardUsage};
 pub(crate) use self::{
     applied::AppliedState,
     blocking::spawn_blocking,

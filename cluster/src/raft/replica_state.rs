@@ -21,6 +21,7 @@ use tokio::sync::{RwLock, RwLockReadGuard, oneshot};
 use super::{
     applied::AppliedState,
     blocking::spawn_blocking,
+    leadership::{ShardObserver, ShardUsage},
     log_store::GroupLog,
     replica_integrity::{ReplicaIntegrity, check_integrity},
     types::{Entry, EntryResponse, SnapshotMeta, StoredMembership},
@@ -33,7 +34,6 @@ use crate::{
     },
     metadata::{MetadataCommand, MetadataStateMachine, topology::Topology},
     model::ShardId,
-    shard::handle::{ShardObserver, ShardUsage},
     watch,
 };
 

@@ -13,6 +13,7 @@ use openraft::{EntryPayload, entry::RaftEntry};
 use parking_lot::Mutex;
 
 use super::{
+    leadership::{Leadership, ShardObserver},
     log_store::{GroupLog, log_id},
     replica_integrity::ReplicaIntegrity,
     replica_state::{GroupKind, Proposer, ReplicaState},
@@ -25,7 +26,6 @@ use crate::{
         test_support::{mailbox, message},
     },
     model::ShardId,
-    shard::handle::{Leadership, ShardObserver},
     watch,
 };
 

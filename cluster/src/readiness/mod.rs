@@ -10,71 +10,54 @@ use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::admin::{AlarmKind, NO_CLIENT_CERTIFICATE};
 use heliograph_storage::GroupId;
-use heliograph_transport::NodeId;
-use tokio::time::Instant;
 
+use self::replica_health::{NodeCondition, ReplicaCondition};
 use crate::{
+    health::NodeHealth,
+    membership::Membership,
     metadata::{
         group_ids::{METADATA_GROUP, group_of},
-        group_placement::Placement,
         member::MemberState,
         topology::Topology,
     },
-    model::ShardId,
-    node::context::Context,
+    process::Process,
     readiness::replica_health::HealthProblem,
+    replicas::Replicas,
 };
 
 /// Interval for checking whether the node has caught up after startup.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const NO_LEADERS: &str = "waiting for leaders of all shards: `heliograph cluster status` shows which nodes are \
      missing";
-/// Silence after which a node counts as unreachable. Electing a new leader takes less time than
-/// this.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Context {
-    /// Returns the number of shards without a known, reachable leader. A node that is cut off from
-    /// the majority cannot serve those shards.
-    pub(crate) fn shards_without_leader(&self) -> usize {
-        let Some(topology) = self.topology() else { return 0 };
-        let (detector, now) = (self.detector.lock(), Instant::now());
-        let is_reachable = |node: &NodeId| {
-            detector
-                .silent_for(*node, now)
-                .is_none_or(|silent_for| silent_for <= UNREACHABLE_TIMEOUT)
-        };
-        let has_leader = |shard: &ShardId| {
-            let Some((leader, _)) = self.leaders.leader(*shard) else { return false };
-            if leader != self.local_id() {
-                return is_reachable(&leader);
-            }
-            // A local leader counts only if it can reach a majority of the voters.
-            topology.placement(*shard).is_some_and(|Placement { voters, .. }| {
-                voters.iter().filter(|replica| is_reachable(&replica.node)).count()
-                    > voters.len() / 2
-            })
-        };
-        topology.shards().filter(|shard| !has_leader(shard)).count()
-    }
+/// Decides whether this node is ready to serve clients.
+pub(crate) struct Readiness {
+    process: Arc<Process>,
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
+}
 
-    /// Returns `true` if all shard replicas assigned to this node are open.
-    pub(crate) fn has_opened_shards(&self) -> bool {
-        let Some(topology) = self.topology() else { return false };
-        topology.shards_of(self.local_id()).count() == self.shards.all().len()
-    }
-
-    /// Returns `true` until this node has caught up after startup. Until then its state may be
-    /// stale, so it must not permanently reject clients based on that state.
-    pub(crate) fn is_catching_up(&self) -> bool {
-        !*self.has_caught_up.borrow()
+impl Readiness {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
+        })
     }
 
     /// Returns the reason why this node is not ready, or `None` if it is ready.
     pub(crate) fn not_ready_reason(&self) -> Option<&'static str> {
-        let catching_up = || self.is_catching_up().then_some("catching up with the leaders");
+        let catching_up = || self.health.is_catching_up().then_some("catching up with the leaders");
         let stalled =
-            self.disk_health.is_stalled().then_some(HealthProblem::Alarm(AlarmKind::DiskStalled));
+            self.health.disk.is_stalled().then_some(HealthProblem::Alarm(AlarmKind::DiskStalled));
         let unhealthy = || self.voter_problem().map(HealthProblem::describe);
         let reason = stalled.map(HealthProblem::describe).or_else(|| self.base_not_ready_reason());
         reason.or_else(catching_up).or_else(unhealthy).or_else(|| self.certificate_reason())
@@ -82,7 +65,7 @@ impl Context {
 
     /// Returns a reason while clients cannot complete a TLS handshake with this node.
     fn certificate_reason(&self) -> Option<&'static str> {
-        self.config.host.lacks_client_certificate().then_some(NO_CLIENT_CERTIFICATE)
+        self.process.config.host.lacks_client_certificate().then_some(NO_CLIENT_CERTIFICATE)
     }
 
     /// Returns the reason why clients should use another node, if there is one.
@@ -91,9 +74,10 @@ impl Context {
     /// and the other shards remain available.
     pub(crate) fn redirect_reason(&self) -> Option<&'static str> {
         let reason = self.not_ready_reason()?;
-        let shards = self.topology().map_or(0, |topology| topology.shards().count());
-        let is_partially_available =
-            reason == NO_LEADERS && !self.is_catching_up() && self.shards_without_leader() < shards;
+        let shards = self.membership.topology().map_or(0, |topology| topology.shards().count());
+        let is_partially_available = reason == NO_LEADERS
+            && !self.health.is_catching_up()
+            && self.membership.shards_without_leader() < shards;
         if !is_partially_available {
             return Some(reason);
         }
@@ -108,15 +92,15 @@ impl Context {
     /// up.
     fn base_not_ready_reason(&self) -> Option<&'static str> {
         // Check this first, because the other checks need a working metadata replica.
-        if !self.corrupt_replicas.lock().is_empty() {
+        if !self.replicas.corrupt.lock().is_empty() {
             return Some(
                 "a corrupt, rolled-back or diverged replica will be re-seeded when its group has a leader: see the log",
             );
         }
-        let Some(topology) = self.topology() else {
+        let Some(topology) = self.membership.topology() else {
             return Some("waiting for a quorum of the initial members");
         };
-        if !self.is_storage_healthy() {
+        if !self.replicas.is_storage_healthy() {
             return Some(
                 "this node's disk failed: the node restarts automatically once the disk is \
                  healthy",
@@ -125,16 +109,16 @@ impl Context {
         if let Some(reason) = self.drain_reason(&topology) {
             return Some(reason);
         }
-        if !topology.member(self.local_id()).is_some_and(|member| member.admitted) {
+        if !topology.member(self.membership.local_id()).is_some_and(|member| member.admitted) {
             return Some("waiting to be admitted to the cluster");
         }
-        if !self.has_opened_shards() {
+        if !self.replicas.has_opened_shards(&self.membership) {
             return Some("opening the shards");
         }
         if self.has_reseeding_voter(&topology) {
             return Some("a re-seeded replica is catching up and is not a voter yet");
         }
-        if self.shards_without_leader() > 0 {
+        if self.membership.shards_without_leader() > 0 {
             return Some(NO_LEADERS);
         }
         None
@@ -142,10 +126,10 @@ impl Context {
 
     /// Returns the reason why this node is draining, or `None` if it is not.
     fn drain_reason(&self, topology: &Topology) -> Option<&'static str> {
-        if !self.is_draining() {
+        if !self.membership.is_draining() {
             return None;
         }
-        Some(match topology.member(self.local_id()).map(|member| member.state) {
+        Some(match topology.member(self.membership.local_id()).map(|member| member.state) {
             Some(MemberState::Restarting { .. }) => "drained by an operator until it is restarted",
             Some(MemberState::Draining) => "drained by an operator until `undrain`",
             Some(MemberState::Leaving) => "an operator is removing the node",
@@ -156,13 +140,14 @@ impl Context {
     /// Returns `true` if a re-seeded local replica is not a voter yet. Until it is, its group
     /// cannot afford to lose another replica.
     fn has_reseeding_voter(&self, topology: &Topology) -> bool {
-        let local = self.local_id();
+        let local = self.membership.local_id();
         let is_reseeded = |group: &GroupId| {
             let placement = topology.placement_of(*group);
             placement.is_some_and(|placement| placement.reseeding.contains(&local))
         };
-        let is_voter =
-            |group: GroupId| self.group(group).is_some_and(|group| group.is_committed_voter());
+        let is_voter = |group: GroupId| {
+            self.replicas.group(group).is_some_and(|group| group.is_committed_voter())
+        };
         let groups = std::iter::once(METADATA_GROUP).chain(topology.shards().map(group_of));
         groups.filter(is_reseeded).any(|group| !is_voter(group))
     }
@@ -171,21 +156,48 @@ impl Context {
     /// committed entries.
     fn all_replicas_current(&self) -> bool {
         self.base_not_ready_reason().is_none()
-            && self.all_groups().iter().all(|group| group.is_up_to_date())
+            && self.replicas.all_groups().iter().all(|group| group.is_up_to_date())
     }
-}
 
-/// Sets `has_caught_up` once all replicas have caught up after startup.
-///
-/// Only a restart leaves a node behind by everything accepted during its downtime. Later lag is
-/// ordinary replication delay and is not tracked here.
-pub(crate) async fn track_initial_catch_up(context: Arc<Context>) {
-    while !context.all_replicas_current() {
-        tokio::select! {
-            biased; // Stop waiting during shutdown.
-            () = context.stopping.cancelled() => return,
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
+    /// Returns the most serious problem among this node's voting replicas.
+    ///
+    /// Learners are ignored: no majority depends on them, and they lack data by definition.
+    pub(crate) fn voter_problem(&self) -> Option<HealthProblem> {
+        let topology = self.membership.topology()?;
+        let mut alarms = self.health.alarms.list(self.membership.local_id().0);
+        // Missing blobs delay readiness after a start, which paces a rolling restart. Later they
+        // must not turn clients away: the node reads from other replicas, and one blob whose last
+        // copy is unreachable would otherwise take every node out of the load balancer.
+        alarms.retain(|alarm| {
+            let is_checked =
+                alarm.group.is_some_and(|id| self.health.has_checked_blobs(GroupId(id)));
+            !(alarm.kind == AlarmKind::BlobsMissing && is_checked)
+        });
+        let disk_failed = !self.replicas.is_storage_healthy();
+        let node = NodeCondition { disk_failed, sync_pending: false, alarms: &alarms };
+        let voting = topology
+            .placements()
+            .filter(|(_, placement)| placement.is_voter(self.membership.local_id()));
+        let problems = voting.filter_map(|(group, _)| {
+            let is_corrupt = self.replicas.corrupt.lock().contains_key(&group);
+            let has_caught_up = self.replicas.group(group).map(|replica| replica.has_caught_up());
+            ReplicaCondition { node, group, is_corrupt, has_caught_up }.problem()
+        });
+        problems.chain(node.problem()).min()
     }
-    context.has_caught_up.send_replace(true);
+
+    /// Sets `has_caught_up` once all replicas have caught up after startup.
+    ///
+    /// Only a restart leaves a node behind by everything accepted during its downtime. Later lag is
+    /// ordinary replication delay and is not tracked here.
+    pub(crate) async fn track_initial_catch_up(self: Arc<Self>) {
+        while !self.all_replicas_current() {
+            tokio::select! {
+                biased; // Stop waiting during shutdown.
+                () = self.process.stopping.cancelled() => return,
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+            }
+        }
+        self.health.has_caught_up.send_replace(true);
+    }
 }

@@ -5,7 +5,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use heliograph_cluster_api::admin::AlarmKind;
 use heliograph_transport::NodeId;
 
-use crate::{membership::failure_detector::HEARTBEAT_INTERVAL, node::context::Context};
+use super::Readiness;
+use crate::{
+    health::NodeHealth,
+    membership::{Membership, failure_detector::HEARTBEAT_INTERVAL},
+};
 
 /// Quorum must be missing for this many ticks (3 s) before the alarm is raised. A process that was
 /// paused needs a moment to read the heartbeats that arrived in the meantime.
@@ -24,12 +28,12 @@ struct QuorumStatus {
 
 impl QuorumStatus {
     /// Computes the quorum as it would be without the node `excluded`.
-    fn compute(context: &Context, excluded: Option<NodeId>) -> Self {
+    fn compute(membership: &Membership, health: &NodeHealth, excluded: Option<NodeId>) -> Self {
         let mut quorum = Self::default();
-        let Some(topology) = context.topology() else { return quorum };
-        let is_disk_operational = context.disk_health.is_operational();
-        let detector = context.detector.lock();
-        let is_available = |node: NodeId| match node == context.local_id() {
+        let Some(topology) = membership.topology() else { return quorum };
+        let is_disk_operational = health.disk.is_operational();
+        let detector = membership.detector.lock();
+        let is_available = |node: NodeId| match node == membership.local_id() {
             true => is_disk_operational,
             false => detector.is_live(node),
         };
@@ -56,8 +60,9 @@ struct HealthMonitor {
 }
 
 impl HealthMonitor {
-    fn check_quorum(&mut self, context: &Context) {
-        let QuorumStatus { unavailable, groups_lost } = QuorumStatus::compute(context, None);
+    fn check_quorum(&mut self, membership: &Membership, health: &NodeHealth) {
+        let QuorumStatus { unavailable, groups_lost } =
+            QuorumStatus::compute(membership, health, None);
         if unavailable != self.unavailable {
             match unavailable.is_empty() {
                 true => tracing::info!("all voters are available"),
@@ -71,7 +76,7 @@ impl HealthMonitor {
         }
         if groups_lost == 0 {
             self.ticks_without_quorum = 0;
-            return context.alarms.clear(AlarmKind::QuorumLost, None);
+            return health.alarms.clear(AlarmKind::QuorumLost, None);
         }
         self.ticks_without_quorum = self.ticks_without_quorum.saturating_add(1);
         if self.ticks_without_quorum >= QUORUM_GRACE_TICKS {
@@ -81,13 +86,13 @@ impl HealthMonitor {
                  Unavailable nodes: {}. Start these nodes, or repair their disks or network.",
                 nodes.join(", ")
             );
-            context.alarms.raise(AlarmKind::QuorumLost, None, detail);
+            health.alarms.raise(AlarmKind::QuorumLost, None, detail);
         }
     }
 
     /// Logs shards that have had no leader for two ticks. A normal election ends within one tick.
-    fn check_leaders(&mut self, context: &Context) {
-        let shards = context.shards_without_leader();
+    fn check_leaders(&mut self, membership: &Membership) {
+        let shards = membership.shards_without_leader();
         if shards > 0 {
             self.ticks_without_leaders = self.ticks_without_leaders.saturating_add(1);
             if self.ticks_without_leaders == 2 {
@@ -98,8 +103,8 @@ impl HealthMonitor {
         }
     }
 
-    fn check_readiness(&mut self, context: &Context) {
-        let not_ready_reason = context.redirect_reason();
+    fn check_readiness(&mut self, membership: &Membership, readiness: &Readiness) {
+        let not_ready_reason = readiness.redirect_reason();
         if !self.was_ready {
             self.was_ready = not_ready_reason.is_none();
             return;
@@ -109,40 +114,41 @@ impl HealthMonitor {
         }
         match not_ready_reason {
             None => tracing::info!("node is ready again"),
-            Some(reason) if context.is_draining() => tracing::info!(reason, "node is not ready"),
+            Some(reason) if membership.is_draining() => tracing::info!(reason, "node is not ready"),
             Some(reason) => tracing::warn!(reason, "node is not ready"),
         }
     }
 }
 
 /// Monitors the node until it stops.
-pub(crate) async fn run(context: Arc<Context>) {
+pub(crate) async fn run(readiness: Arc<Readiness>) {
+    let Readiness { process, membership, health, .. } = &*readiness;
     let mut monitor = HealthMonitor::default();
     let monitor_loop = async {
         loop {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-            if monitor.was_ready || context.started_at.elapsed() >= STARTUP_GRACE_PERIOD {
-                monitor.check_quorum(&context);
-                monitor.check_leaders(&context);
+            if monitor.was_ready || process.started_at.elapsed() >= STARTUP_GRACE_PERIOD {
+                monitor.check_quorum(membership, health);
+                monitor.check_leaders(membership);
             }
-            monitor.check_readiness(&context);
+            monitor.check_readiness(membership, &readiness);
         }
     };
-    context.stopping.run_until_cancelled(monitor_loop).await;
+    process.stopping.run_until_cancelled(monitor_loop).await;
 }
 
 /// Clears the quorum alarm ahead of the next tick, so that a status report is never out of date.
-pub(crate) fn clear_stale_alarm(context: &Context) {
-    let is_active = context.alarms.is_active(AlarmKind::QuorumLost);
-    if is_active && QuorumStatus::compute(context, None).groups_lost == 0 {
-        context.alarms.clear(AlarmKind::QuorumLost, None);
+pub(crate) fn clear_stale_alarm(membership: &Membership, health: &NodeHealth) {
+    let is_active = health.alarms.is_active(AlarmKind::QuorumLost);
+    if is_active && QuorumStatus::compute(membership, health, None).groups_lost == 0 {
+        health.alarms.clear(AlarmKind::QuorumLost, None);
     }
 }
 
 /// Logs a warning if stopping this node costs a quorum because other voters are unavailable.
-pub(crate) fn warn_if_stop_loses_quorum(context: &Context) {
+pub(crate) fn warn_if_stop_loses_quorum(membership: &Membership, health: &NodeHealth) {
     let QuorumStatus { unavailable, groups_lost } =
-        QuorumStatus::compute(context, Some(context.local_id()));
+        QuorumStatus::compute(membership, health, Some(membership.local_id()));
     if groups_lost > 0 && !unavailable.is_empty() {
         tracing::warn!(
             groups = groups_lost,

@@ -7,8 +7,6 @@
 use heliograph_cluster_api::admin::{Alarm, AlarmKind};
 use heliograph_storage::GroupId;
 
-use crate::node::context::Context;
-
 /// The reason why a replica does not count toward a healthy majority, ordered from most to least
 /// serious.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,33 +88,5 @@ impl ReplicaCondition<'_> {
             .or(alarm)
             .or(self.is_corrupt.then_some(HealthProblem::Corrupt))
             .or(progress)
-    }
-}
-
-impl Context {
-    /// Returns the most serious problem among this node's voting replicas.
-    ///
-    /// Learners are ignored: no majority depends on them, and they lack data by definition.
-    pub(crate) fn voter_problem(&self) -> Option<HealthProblem> {
-        let topology = self.topology()?;
-        let mut alarms = self.alarms.list(self.local_id().0);
-        // Missing blobs delay readiness after a start, which paces a rolling restart. Later they
-        // must not turn clients away: the node reads from other replicas, and one blob whose last
-        // copy is unreachable would otherwise take every node out of the load balancer.
-        alarms.retain(|alarm| {
-            let is_checked =
-                alarm.group.is_some_and(|id| self.blob_repairer.has_checked(GroupId(id)));
-            !(alarm.kind == AlarmKind::BlobsMissing && is_checked)
-        });
-        let disk_failed = !self.is_storage_healthy();
-        let node = NodeCondition { disk_failed, sync_pending: false, alarms: &alarms };
-        let voting =
-            topology.placements().filter(|(_, placement)| placement.is_voter(self.local_id()));
-        let problems = voting.filter_map(|(group, _)| {
-            let is_corrupt = self.corrupt_replicas.lock().contains_key(&group);
-            let has_caught_up = self.group(group).map(|replica| replica.has_caught_up());
-            ReplicaCondition { node, group, is_corrupt, has_caught_up }.problem()
-        });
-        problems.chain(node.problem()).min()
     }
 }

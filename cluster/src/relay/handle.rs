@@ -55,7 +55,7 @@ impl RelayHandle {
         networks: impl Fn(&RuntimeSettings) -> &Vec<Subnet>,
     ) -> bool {
         let topology = self.router.topology().ok();
-        let local = &self.context.config.settings;
+        let local = &self.context.process.config.settings;
         let settings = topology.as_ref().map_or(local, |current| &current.settings);
         Subnet::any_contains(networks(&settings.runtime), address)
     }
@@ -65,7 +65,7 @@ impl RelayHandle {
         message: NewMessage,
         deadline: Instant,
     ) -> Result<Accepted, RelayError> {
-        let trace = self.context.trace_send(&message);
+        let trace = self.context.tracer.trace_send(&message);
         if message.auto_approves_contacts {
             // Box this rarely used future so that it does not enlarge the future of every send.
             Box::pin(self.sessions.contacts.record(&self.router, &message, deadline)).await?;
@@ -116,12 +116,12 @@ impl RelayHandle {
                 RelayResponse::Done(Outcome::Acknowledged { count }) => total += count,
                 _ => return Err(RelayError::Unavailable),
             }
-            if self.context.config.tracer.is_some() {
+            if self.context.process.config.tracer.is_some() {
                 let ids = items.iter().filter_map(|item| match item {
                     AckItem::Id(id) => Some(id),
                     AckItem::Seq(..) => None,
                 });
-                ids.for_each(|id| self.context.trace_ack(&device, id));
+                ids.for_each(|id| self.context.tracer.trace_ack(&device, id));
             }
         }
         Ok(total)
@@ -288,10 +288,10 @@ impl Messaging for RelayHandle {
         window: DeliveryWindow,
         sink: Arc<dyn PushSink>,
     ) -> Arc<dyn Session> {
-        let reason = if self.context.is_draining() {
+        let reason = if self.context.membership.is_draining() {
             CloseReason::NodeRestarting
         } else {
-            let connected_ms = self.context.env.clock.wall_ms();
+            let connected_ms = self.context.process.env.clock.wall_ms();
             let sink = Arc::clone(&sink);
             let session = self.sessions.connect(principal, received, window, sink, connected_ms);
             match session {
@@ -302,7 +302,7 @@ impl Messaging for RelayHandle {
         // Ignore a push error: a new connection's queue rejects a push only if the connection is
         // already gone.
         let _ = sink.push(Push::Close(reason));
-        let outbound = OrderedSender::new(self.context.env.random_u64());
+        let outbound = OrderedSender::new(self.context.process.env.random_u64());
         Arc::new(RejectedSession { router: Arc::clone(&self.router), outbound })
     }
 
@@ -401,19 +401,19 @@ impl DeviceAdmin for RelayHandle {
 impl NodeInfo for RelayHandle {
     fn status(&self) -> RelayStatus {
         let shards_without_leader =
-            u32::try_from(self.context.shards_without_leader()).unwrap_or(u32::MAX);
+            u32::try_from(self.context.membership.shards_without_leader()).unwrap_or(u32::MAX);
         let is_degraded = shards_without_leader > 0
-            || !self.context.is_storage_healthy()
-            || self.context.disk_health.is_stalled()
+            || !self.context.replicas.is_storage_healthy()
+            || self.context.health.disk.is_stalled()
             || self.router.topology().is_err();
-        let health = if self.context.is_draining() {
+        let health = if self.context.membership.is_draining() {
             RelayHealth::Draining
         } else if is_degraded {
             RelayHealth::Degraded
         } else {
             RelayHealth::Online
         };
-        let not_ready_reason = self.context.redirect_reason();
+        let not_ready_reason = self.context.readiness.redirect_reason();
         RelayStatus { health, shards_without_leader, not_ready_reason }
     }
 
@@ -422,13 +422,13 @@ impl NodeInfo for RelayHandle {
     }
 
     fn websocket_urls(&self) -> Vec<String> {
-        let peers = self.context.peer_table.client_urls(Instant::now());
-        self.context.config.client_url.iter().cloned().chain(peers).collect()
+        let peers = self.context.membership.peer_table.client_urls(Instant::now());
+        self.context.process.config.client_url.iter().cloned().chain(peers).collect()
     }
 
     fn ice_server_urls(&self) -> [Vec<String>; 2] {
         let topology = self.router.topology().ok();
-        let local = &self.context.config.settings.runtime;
+        let local = &self.context.process.config.settings.runtime;
         let cluster_settings = topology.as_ref().map_or(local, |current| &current.settings.runtime);
         let urls = [
             (&cluster_settings.stun_urls, &local.stun_urls),
@@ -442,7 +442,7 @@ impl NodeInfo for RelayHandle {
     fn client_policy(&self) -> ClientPolicy {
         let topology = self.router.topology().ok();
         // Until the cluster is formed, use the settings from the local configuration.
-        let local = &self.context.config.settings;
+        let local = &self.context.process.config.settings;
         let settings = topology.as_ref().map_or(local, |current| &current.settings);
         let mut policy = ClientPolicy::from(settings);
         let (cluster_settings, configured) = (&settings.runtime, &local.runtime);
@@ -453,7 +453,7 @@ impl NodeInfo for RelayHandle {
         if cluster_settings.timestamp_skew_ms.is_none() {
             policy.max_timestamp_skew = Duration::from_millis(configured.timestamp_skew_ms());
         }
-        if self.context.is_catching_up() {
+        if self.context.health.is_catching_up() {
             policy.max_content_bytes = MAX_CONTENT_BYTES;
         } else if !topology.is_some_and(|current| current.has_feature(Feature::Blobs)) {
             policy.max_content_bytes = policy.max_content_bytes.min(MAX_INLINE_CONTENT_BYTES);

@@ -16,7 +16,7 @@ use super::{
     wire::{RelayRequest, RelayResponse},
 };
 use crate::{
-    blobs::{self, BlobReadError},
+    blobs::BlobReadError,
     machine::{Enqueue, MessageOrigin, Outcome},
     metadata::features::Feature,
     model::{MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, Message, ShardId},
@@ -40,7 +40,7 @@ pub(crate) fn prepare_enqueue(
     }
     let is_large = bytes > MAX_INLINE_CONTENT_BYTES;
     if is_large && !topology.has_feature(Feature::Blobs) {
-        return Err(match router.context().is_catching_up() {
+        return Err(match router.context().health.is_catching_up() {
             true => RelayError::Unavailable,
             false => RelayError::TooLarge,
         });
@@ -67,7 +67,7 @@ pub(crate) async fn upload(
         && enqueue.blob.is_none()
     {
         let shard = router.topology()?.shard_of(enqueue.mailbox.slot());
-        let uploaded = blobs::write(router.context(), shard, content, deadline).await?;
+        let uploaded = router.context().blobs.writer.write(shard, content, deadline).await?;
         enqueue.blob = Some(Box::new(uploaded));
     }
     Ok(())
@@ -104,7 +104,7 @@ pub(crate) async fn load_content(
 ) -> Result<Option<Message>, RelayError> {
     let mut message = message.clone();
     let Some(blob) = &message.blob else { return Ok(Some(message)) };
-    match blobs::read(router.context(), shard, blob, 0, deadline).await {
+    match router.context().blobs.reader.read(shard, blob, 0, deadline).await {
         Ok(content) => {
             message.blob = None;
             // A copy for a linked device stores a prefix inline, which goes before the blob's

@@ -22,6 +22,7 @@ mod replay;
 pub(crate) mod router;
 mod sender_queries;
 pub(crate) mod session;
+pub(crate) mod traces;
 pub(crate) mod wire;
 
 use std::{
@@ -29,14 +30,6 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    Leadership, ShardObserver,
-    entities::{ClusterEntityBackend, OutboxDispatcher, WatchClient},
-    machine::{Effect, queries::StoredMessage},
-    model::ShardId,
-    node::context::Context,
-    rpc::peer_client::PeerClient,
-};
 use bytes::Bytes;
 use ephemeral::EphemeralRouter;
 use handle::RelayHandle;
@@ -51,6 +44,15 @@ use session::{
 use tokio::time::Instant;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use wire::{RelayNotice, RelayRequest};
+
+use crate::{
+    entities::{ClusterEntityBackend, OutboxDispatcher, WatchClient},
+    machine::{Effect, queries::StoredMessage},
+    model::ShardId,
+    node::context::Context,
+    raft::{Leadership, ShardObserver},
+    rpc::peer_client::PeerClient,
+};
 
 /// A node's message relay. Serves requests from peers, and from frontends through
 /// [`RelayService::relay`].
@@ -74,13 +76,13 @@ impl RelayService {
     /// Starts the relay's background tasks. Must be called within a Tokio runtime, before any shard
     /// starts.
     pub(crate) fn start(context: &Arc<Context>) -> Arc<Self> {
-        let env = context.env.clone();
+        let env = context.process.env.clone();
         let service = ShardService::new(ShardServiceDeps {
-            local: context.local_id(),
-            shards: Arc::clone(&context.shards),
-            leaders: Arc::clone(&context.leaders),
-            topology: context.topology.subscribe(),
-            peers: PeerClient::new(Arc::clone(&context.network)),
+            local: context.membership.local_id(),
+            shards: Arc::clone(&context.replicas.shards),
+            leaders: Arc::clone(&context.membership.leaders),
+            topology: context.membership.topology.subscribe(),
+            peers: PeerClient::new(Arc::clone(&context.membership.network)),
             env: env.clone(),
         });
         let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
@@ -99,7 +101,7 @@ impl RelayService {
         sessions.spawn(Arc::clone(&service).run_quota_sync());
         sessions.spawn(Arc::clone(&service).run_usage_exchange(Arc::clone(context)));
         sessions.spawn(SessionManager::run_lease_renewal(Arc::downgrade(&sessions)));
-        let leaders = Arc::clone(&context.leaders);
+        let leaders = Arc::clone(&context.membership.leaders);
         sessions.spawn(SessionManager::watch_leaders(Arc::downgrade(&sessions), leaders));
         let watches = WatchClient::new(Arc::clone(&router), Arc::clone(&sessions));
         let backend = ClusterEntityBackend { router: Arc::clone(&router), env, watches };
@@ -108,7 +110,7 @@ impl RelayService {
             service: Arc::clone(&service),
             router: Arc::clone(&router),
             entities: entities.clone(),
-            handlers: context.config.entity_handlers.clone(),
+            handlers: context.process.config.entity_handlers.clone(),
             backup_barrier: Arc::clone(&context.backup_barrier),
         };
         sessions.spawn(dispatcher.run());
@@ -117,7 +119,7 @@ impl RelayService {
             router,
             sessions: Arc::clone(&sessions),
             ephemeral: Arc::clone(&ephemeral),
-            tickets: TicketVerifier::new(context.local_id(), context.boot_id),
+            tickets: TicketVerifier::new(context.membership.local_id(), context.process.boot_id),
             context: Arc::clone(context),
         });
         Arc::new(Self { service, sessions, ephemeral, handle, entities, tasks, shutdown })

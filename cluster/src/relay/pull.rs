@@ -47,7 +47,7 @@ impl RelayHandle {
                     after = messages.last().map(|last| last.position());
                     let messages = self.load_contents(&mailbox, messages, deadline).await?;
                     if !messages.is_empty() {
-                        self.context.trace_delivery(&device, &messages);
+                        self.context.tracer.trace_delivery(&device, &messages);
                         return Ok(messages);
                     }
                     // All of these messages were removed during the fetch. Continue with the

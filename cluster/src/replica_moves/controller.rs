@@ -16,12 +16,14 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    admin::{VoterChange, check_voter_changes, controller_handle::ControllerHandle},
+    admin::{ControllerHandle, VoterChange, VoterCheck},
+    membership::Membership,
     metadata::{MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP, topology::Topology},
     metrics,
-    node::context::Context,
     placement::{self, ClusterView, NodeLiveness, PlacementStatus, PlacementStep, PlannerLimits},
+    process::Process,
     raft::{EntryResponse, RaftGroup, spawn_blocking},
+    replicas::Replicas,
 };
 
 /// Interval between planning runs while no replicas are moving.
@@ -46,7 +48,11 @@ pub(crate) enum ControllerMessage {
 pub(crate) struct ControllerActor;
 
 pub(crate) struct ControllerState {
-    context: Arc<Context>,
+    process: Arc<Process>,
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    controller: Arc<ControllerHandle>,
+    voter_check: Arc<VoterCheck>,
     /// Start time of the controller. Nodes that never sent a heartbeat count as silent since then.
     started_at: Instant,
     leader_state: Option<LeaderState>,
@@ -71,15 +77,15 @@ struct LeaderState {
 impl Actor for ControllerActor {
     type Msg = ControllerMessage;
     type State = ControllerState;
-    type Arguments = Arc<Context>;
+    type Arguments = ControllerState;
 
     async fn pre_start(
         &self,
         myself: ActorRef<ControllerMessage>,
-        context: Arc<Context>,
+        state: ControllerState,
     ) -> Result<ControllerState, ActorProcessingErr> {
         myself.send_after(TICK_INTERVAL, || ControllerMessage::Tick);
-        Ok(ControllerState { context, started_at: Instant::now(), leader_state: None })
+        Ok(state)
     }
 
     async fn handle(
@@ -89,7 +95,7 @@ impl Actor for ControllerActor {
         state: &mut ControllerState,
     ) -> Result<(), ActorProcessingErr> {
         state.tick().await;
-        let is_moving = state.context.topology().is_some_and(|topology| topology.is_moving());
+        let is_moving = state.membership.topology().is_some_and(|topology| topology.is_moving());
         let delay = if is_moving { MOVING_TICK_INTERVAL } else { TICK_INTERVAL };
         myself.send_after(delay, || ControllerMessage::Tick);
         Ok(())
@@ -97,14 +103,32 @@ impl Actor for ControllerActor {
 }
 
 impl ControllerState {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        controller: &Arc<ControllerHandle>,
+        voter_check: &Arc<VoterCheck>,
+    ) -> Self {
+        Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            controller: Arc::clone(controller),
+            voter_check: Arc::clone(voter_check),
+            started_at: Instant::now(),
+            leader_state: None,
+        }
+    }
+
     async fn tick(&mut self) {
-        let context = Arc::clone(&self.context);
-        let metadata = context.group(METADATA_GROUP);
+        let metadata = self.replicas.group(METADATA_GROUP);
         let term = metadata.as_ref().and_then(|metadata| metadata.leased_term());
-        let (Some(metadata), Some(term), Some(topology)) = (metadata, term, context.topology())
+        let (Some(metadata), Some(term), Some(topology)) =
+            (metadata, term, self.membership.topology())
         else {
             self.leader_state = None;
-            context.controller.publish(None);
+            self.controller.publish(None);
             ::metrics::gauge!(metrics::GROUPS_MOVING).set(0.0);
             ::metrics::gauge!(metrics::NODES_LOST).set(0.0);
             return;
@@ -116,7 +140,7 @@ impl ControllerState {
             self.leader_state = Some(LeaderState::new(term, now));
         }
         let Some(leader_state) = &mut self.leader_state else { return };
-        leader_state.rebalance_requested |= context.controller.take_rebalance_request();
+        leader_state.rebalance_requested |= self.controller.take_rebalance_request();
         leader_state.update(&view, now);
         let limits = leader_state.limits(now);
         if leader_state.idle_at == Some((topology.version, limits.max_balancing > 0)) {
@@ -130,31 +154,30 @@ impl ControllerState {
             leader_state.idle_at = Some((topology.version, limits.max_balancing > 0));
             leader_state.rebalance_requested &= remaining > 0;
         }
-        let steps = safe_steps(&context, &topology, steps).await;
-        let started = propose_steps(&context, &metadata, term, &topology, steps).await;
-        leader_state.publish(&context.controller, started, remaining);
+        let steps = safe_steps(&self.voter_check, &topology, steps).await;
+        let started = propose_steps(&self.process, &metadata, term, &topology, steps).await;
+        leader_state.publish(&self.controller, started, remaining);
     }
 
     fn observe(&self, topology: &Topology) -> ClusterView {
-        let context = &self.context;
         let now = Instant::now();
         let uptime = now.saturating_duration_since(self.started_at);
-        let detector = context.detector.lock();
+        let detector = self.membership.detector.lock();
         let liveness = topology.members.iter().map(|member| {
-            let liveness = match member.id == context.local_id() {
+            let liveness = match member.id == self.membership.local_id() {
                 true => NodeLiveness { silent_for: Duration::ZERO, is_live: true },
                 false => NodeLiveness {
                     silent_for: detector.silent_for(member.id, now).unwrap_or(uptime),
                     is_live: detector.is_live(member.id)
-                        && !context.peer_table.is_low_on_space(member.id),
+                        && !self.membership.peer_table.is_low_on_space(member.id),
                 },
             };
             (member.id, liveness)
         });
         let liveness = liveness.collect();
         drop(detector);
-        let replicas = context.replication_factor(topology);
-        placement::observe(topology, &liveness, context.config.replace_after, replicas)
+        let replicas = self.membership.replication_factor(topology);
+        placement::observe(topology, &liveness, self.process.config.replace_after, replicas)
     }
 }
 
@@ -231,7 +254,7 @@ async fn plan_steps(view: ClusterView, limits: PlannerLimits) -> (Vec<PlacementS
 /// Leaves out the steps that would leave a group without a healthy majority. The planner proposes
 /// them again on a later tick.
 async fn safe_steps(
-    context: &Arc<Context>,
+    voter_check: &VoterCheck,
     topology: &Topology,
     steps: Vec<PlacementStep>,
 ) -> Vec<PlacementStep> {
@@ -241,14 +264,14 @@ async fn safe_steps(
         let placement = placement.expect("the steps were planned for this topology");
         changes.push(VoterChange { group: step.group, placement, next: &step.target });
     }
-    let results = check_voter_changes(context, &changes).await;
+    let results = voter_check.check(&changes).await;
     steps.into_iter().zip(results).filter_map(|(step, is_safe)| is_safe.then_some(step)).collect()
 }
 
 /// Proposes the planned targets while this node holds the leader lease. Returns the number of moves
 /// started.
 async fn propose_steps(
-    context: &Context,
+    process: &Process,
     metadata: &RaftGroup,
     term: u64,
     topology: &Topology,
@@ -257,7 +280,7 @@ async fn propose_steps(
     let mut started = 0;
     for step in steps {
         let Some(placement) = topology.placement_of(step.group) else { continue };
-        if metadata.leased_term() != Some(term) || context.stopping.is_cancelled() {
+        if metadata.leased_term() != Some(term) || process.stopping.is_cancelled() {
             break;
         }
         let command = MetadataCommand::SetTarget {

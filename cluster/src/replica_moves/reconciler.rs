@@ -12,17 +12,17 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::Instant;
 
 use crate::{
-    admin::{VoterChange, check_voter_changes},
-    blobs,
-    coordination::metadata_client::{self, ProposeResult},
+    admin::{VoterChange, VoterCheck},
+    blobs::BlobServer,
+    coordination::metadata_client::{MetadataClient, ProposeResult},
+    membership::Membership,
     metadata::{
         MetadataCommand, MetadataOutcome, features::Feature, group_ids::METADATA_GROUP,
         group_placement::Placement,
     },
-    node::context::Context,
-    raft::{RaftGroup, incarnation_of, node_of},
+    raft::{RaftGroup, RevertedReplicas, Role, incarnation_of, node_of},
     replica_moves::reconcile::{self, ObservedMembership, ReconcileStep},
-    shard::handle::Role,
+    replicas::Replicas,
 };
 
 /// Interval between ticks while no replicas are moving. It is also the delay before an unconfirmed
@@ -48,7 +48,11 @@ pub(crate) enum ReconcilerMessage {
 pub(crate) struct ReconcilerActor;
 
 pub(crate) struct ReconcilerState {
-    context: Arc<Context>,
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    reverted: Arc<RevertedReplicas>,
+    metadata: Arc<MetadataClient>,
+    executor: Arc<StepExecutor>,
     /// Groups with a membership change in progress.
     in_flight: Arc<Mutex<BTreeSet<GroupId>>>,
     /// Replicas for which a re-seed has been requested, by group and Raft id.
@@ -58,15 +62,15 @@ pub(crate) struct ReconcilerState {
 impl Actor for ReconcilerActor {
     type Msg = ReconcilerMessage;
     type State = ReconcilerState;
-    type Arguments = Arc<Context>;
+    type Arguments = ReconcilerState;
 
     async fn pre_start(
         &self,
         myself: ActorRef<ReconcilerMessage>,
-        context: Arc<Context>,
+        state: ReconcilerState,
     ) -> Result<ReconcilerState, ActorProcessingErr> {
         myself.send_after(TICK_INTERVAL, || ReconcilerMessage::Tick);
-        Ok(ReconcilerState { context, in_flight: Arc::default(), reseed_requested: Arc::default() })
+        Ok(state)
     }
 
     async fn handle(
@@ -76,7 +80,7 @@ impl Actor for ReconcilerActor {
         state: &mut ReconcilerState,
     ) -> Result<(), ActorProcessingErr> {
         state.tick();
-        let is_moving = state.context.topology().is_some_and(|topology| topology.is_moving());
+        let is_moving = state.membership.topology().is_some_and(|topology| topology.is_moving());
         let delay = if is_moving { MOVING_TICK_INTERVAL } else { TICK_INTERVAL };
         myself.send_after(delay, || ReconcilerMessage::Tick);
         Ok(())
@@ -84,13 +88,31 @@ impl Actor for ReconcilerActor {
 }
 
 impl ReconcilerState {
+    pub(crate) fn new(
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        reverted: &Arc<RevertedReplicas>,
+        metadata: &Arc<MetadataClient>,
+        executor: &Arc<StepExecutor>,
+    ) -> Self {
+        Self {
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            reverted: Arc::clone(reverted),
+            metadata: Arc::clone(metadata),
+            executor: Arc::clone(executor),
+            in_flight: Arc::default(),
+            reseed_requested: Arc::default(),
+        }
+    }
+
     fn tick(&self) {
-        for (group, replica) in self.context.reverted_replicas.take() {
+        for (group, replica) in self.reverted.take() {
             self.request_reseed(group, replica);
         }
-        let Some(topology) = self.context.topology() else { return };
+        let Some(topology) = self.membership.topology() else { return };
         let mut catching_up = 0;
-        for group in self.context.all_groups() {
+        for group in self.replicas.all_groups() {
             if group.current_leadership().role != Role::Leader
                 || self.in_flight.lock().contains(&group.id)
             {
@@ -121,12 +143,11 @@ impl ReconcilerState {
             return;
         }
         let (node, incarnation) = (node_of(replica), incarnation_of(replica));
-        let (context, reseed_requested) =
-            (Arc::clone(&self.context), Arc::clone(&self.reseed_requested));
+        let (metadata, reseed_requested) =
+            (Arc::clone(&self.metadata), Arc::clone(&self.reseed_requested));
         tokio::spawn(async move {
             let command = MetadataCommand::Reseed { node, group, incarnation };
-            let result =
-                metadata_client::propose(&context, &command, Instant::now() + CHANGE_TIMEOUT).await;
+            let result = metadata.propose(&command, Instant::now() + CHANGE_TIMEOUT).await;
             tracing::error!(
                 group = group.0,
                 node = node.0,
@@ -145,9 +166,9 @@ impl ReconcilerState {
     fn spawn_step(&self, group: Arc<RaftGroup>, desired: Placement, step: ReconcileStep) {
         tracing::info!(group = group.id.0, ?step, "starting membership change step");
         self.in_flight.lock().insert(group.id);
-        let (context, in_flight) = (Arc::clone(&self.context), Arc::clone(&self.in_flight));
+        let (executor, in_flight) = (Arc::clone(&self.executor), Arc::clone(&self.in_flight));
         tokio::spawn(async move {
-            let execution = execute_step(&context, &group, &desired, step);
+            let execution = executor.execute_step(&group, &desired, step);
             match tokio::time::timeout(CHANGE_TIMEOUT, execution).await {
                 Ok(true) => {}
                 Ok(false) => tokio::time::sleep(TICK_INTERVAL).await,
@@ -163,60 +184,89 @@ impl ReconcilerState {
     }
 }
 
-/// Executes a step and returns `true` if the next tick will see its effect.
-///
-/// Returns `false` after a failure, and after `ReportSettled`, which reaches the local metadata
-/// replica with a delay.
-async fn execute_step(
-    context: &Arc<Context>,
-    group: &Arc<RaftGroup>,
-    desired: &Placement,
-    step: ReconcileStep,
-) -> bool {
-    let nodes = |ids: BTreeSet<u64>| ids.into_iter().map(|id| (id, EmptyNode {})).collect();
-    let change = match step {
-        ReconcileStep::Wait | ReconcileStep::CatchUp => return true,
-        ReconcileStep::ReportSettled => {
-            let settled = MetadataCommand::Settled { group: group.id, version: desired.version };
-            let result =
-                metadata_client::propose(context, &settled, Instant::now() + CHANGE_TIMEOUT).await;
-            tracing::info!(group = group.id.0, ?result, "replicas reached their placement target");
-            return false;
-        }
-        ReconcileStep::AddLearners(ids) => ChangeMembers::AddNodes(nodes(ids)),
-        ReconcileStep::RemoveLearners(ids) => ChangeMembers::RemoveNodes(ids),
-        ReconcileStep::LeaveJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
-        ReconcileStep::ChangeVoters(ids) => {
-            // Replicas may have become unhealthy since the controller chose the target.
-            let next: Vec<_> = ids.iter().copied().map(node_of).collect();
-            let change = VoterChange { group: group.id, placement: desired, next: &next };
-            if check_voter_changes(context, &[change]).await != [true] {
-                return false;
-            }
-            ChangeMembers::ReplaceAllVoters(ids)
-        }
-    };
-    let must_check_blobs = group.id != METADATA_GROUP && context.is_feature_enabled(Feature::Blobs);
-    let _blob_guard = match &change {
-        ChangeMembers::ReplaceAllVoters(voters) if must_check_blobs => {
-            let Some(guard) = blobs::prepare_voter_change(context, group, voters).await else {
-                tracing::debug!(
+/// Carries out one step of a membership change, after checking that it is safe.
+pub(crate) struct StepExecutor {
+    membership: Arc<Membership>,
+    metadata: Arc<MetadataClient>,
+    voter_check: Arc<VoterCheck>,
+    blob_server: Arc<BlobServer>,
+}
+
+impl StepExecutor {
+    pub(crate) fn new(
+        membership: &Arc<Membership>,
+        metadata: &Arc<MetadataClient>,
+        voter_check: &Arc<VoterCheck>,
+        blob_server: &Arc<BlobServer>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            membership: Arc::clone(membership),
+            metadata: Arc::clone(metadata),
+            voter_check: Arc::clone(voter_check),
+            blob_server: Arc::clone(blob_server),
+        })
+    }
+
+    /// Executes a step and returns `true` if the next tick will see its effect.
+    ///
+    /// Returns `false` after a failure, and after `ReportSettled`, which reaches the local metadata
+    /// replica with a delay.
+    async fn execute_step(
+        &self,
+        group: &Arc<RaftGroup>,
+        desired: &Placement,
+        step: ReconcileStep,
+    ) -> bool {
+        let nodes = |ids: BTreeSet<u64>| ids.into_iter().map(|id| (id, EmptyNode {})).collect();
+        let change = match step {
+            ReconcileStep::Wait | ReconcileStep::CatchUp => return true,
+            ReconcileStep::ReportSettled => {
+                let settled =
+                    MetadataCommand::Settled { group: group.id, version: desired.version };
+                let result = self.metadata.propose(&settled, Instant::now() + CHANGE_TIMEOUT).await;
+                tracing::info!(
                     group = group.id.0,
-                    "postponing voter change, new voters are missing blobs"
+                    ?result,
+                    "replicas reached their placement target"
                 );
                 return false;
-            };
-            Some(guard)
+            }
+            ReconcileStep::AddLearners(ids) => ChangeMembers::AddNodes(nodes(ids)),
+            ReconcileStep::RemoveLearners(ids) => ChangeMembers::RemoveNodes(ids),
+            ReconcileStep::LeaveJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
+            ReconcileStep::ChangeVoters(ids) => {
+                // Replicas may have become unhealthy since the controller chose the target.
+                let next: Vec<_> = ids.iter().copied().map(node_of).collect();
+                let change = VoterChange { group: group.id, placement: desired, next: &next };
+                if self.voter_check.check(&[change]).await != [true] {
+                    return false;
+                }
+                ChangeMembers::ReplaceAllVoters(ids)
+            }
+        };
+        let must_check_blobs =
+            group.id != METADATA_GROUP && self.membership.is_feature_enabled(Feature::Blobs);
+        let _blob_guard = match &change {
+            ChangeMembers::ReplaceAllVoters(voters) if must_check_blobs => {
+                let Some(guard) = self.blob_server.prepare_voter_change(group, voters).await else {
+                    tracing::debug!(
+                        group = group.id.0,
+                        "postponing voter change, new voters are missing blobs"
+                    );
+                    return false;
+                };
+                Some(guard)
+            }
+            _ => None,
+        };
+        // A demoted voter of the metadata group stays as a learner. In a shard it is removed.
+        let retain_as_learner = group.id == METADATA_GROUP;
+        let changed = group.raft.change_membership(change, retain_as_learner).await;
+        if let Err(error) = &changed {
+            tracing::info!(group = group.id.0, %error, "membership change failed");
         }
-        _ => None,
-    };
-    // A demoted voter of the metadata group stays as a learner. In a shard it is removed.
-    let retain_as_learner = group.id == METADATA_GROUP;
-    let changed = group.raft.change_membership(change, retain_as_learner).await;
-    if let Err(error) = &changed {
-        tracing::info!(group = group.id.0, %error, "membership change failed");
+        changed.is_ok()
     }
-    changed.is_ok()
 }
 
 fn observe_membership(group: &RaftGroup) -> ObservedMembership {

@@ -1,3 +1,121 @@
-//! TODO: describe this module.
+//! The Raft replicas that run on this node, and the stores that hold their data.
+//!
+//! Any component may look up a replica. Only the node actor starts and stops replicas, and other
+//! components send it a [`ReplicaRequest`].
 
-pub(crate) mod request;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
+
+use heliograph_storage::{Error as StorageError, GroupId, GroupState};
+use parking_lot::{Mutex, RwLock};
+use ractor::ActorRef;
+use tokio::sync::oneshot;
+
+use crate::{
+    LocalShards,
+    config::Stores,
+    membership::Membership,
+    process::NodeFailure,
+    raft::{RaftGroup, spawn_blocking, write_durably},
+};
+
+/// A request to the node actor to start, stop or re-seed replicas.
+pub(crate) enum ReplicaRequest {
+    /// Reconciles the local replicas with the metadata.
+    Tick,
+    /// Opens the stored metadata replica with this incarnation and replies with the result.
+    ///
+    /// Only the node actor starts and stops replicas. Two Raft instances of one replica would share
+    /// an identity and a log.
+    OpenMetadata(u32, oneshot::Sender<Result<(), NodeFailure>>),
+    /// Starts the metadata replica with this incarnation, replacing any older incarnation.
+    StartMetadata(u32),
+    /// Re-seeds the corrupt replica of this group and incarnation. The incarnation keeps a late
+    /// report from affecting a replica that was already re-seeded.
+    Reseed(GroupId, u32),
+    /// Stop the running replica of this group and incarnation, and have it re-seeded.
+    Quarantine(GroupId, u32, QuarantineReason),
+}
+
+/// The reason why a replica with intact files must be re-seeded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum QuarantineReason {
+    /// The disk was rolled back, so the replica has forgotten votes and entries.
+    Rollback,
+    /// The replica has state that the majority lacks. A copy is saved first.
+    Divergence,
+}
+
+/// The local replicas and their stores.
+pub(crate) struct Replicas {
+    pub(crate) stores: Stores,
+    pub(crate) groups: RwLock<BTreeMap<GroupId, Arc<RaftGroup>>>,
+    pub(crate) shards: Arc<LocalShards>,
+    /// The incarnation of each corrupt replica that is waiting to be re-seeded.
+    pub(crate) corrupt: Mutex<BTreeMap<GroupId, u32>>,
+    /// The actor that starts and stops local replicas.
+    pub(crate) node_actor: OnceLock<ActorRef<ReplicaRequest>>,
+}
+
+impl Replicas {
+    pub(crate) fn new(stores: Stores) -> Arc<Self> {
+        Arc::new(Self {
+            stores,
+            groups: RwLock::default(),
+            shards: Arc::default(),
+            corrupt: Mutex::default(),
+            node_actor: OnceLock::new(),
+        })
+    }
+
+    pub(crate) fn group(&self, group: GroupId) -> Option<Arc<RaftGroup>> {
+        self.groups.read().get(&group).cloned()
+    }
+
+    pub(crate) fn all_groups(&self) -> Vec<Arc<RaftGroup>> {
+        self.groups.read().values().cloned().collect()
+    }
+
+    /// Returns `true` if all shard replicas assigned to this node are open.
+    pub(crate) fn has_opened_shards(&self, membership: &Membership) -> bool {
+        let Some(topology) = membership.topology() else { return false };
+        topology.shards_of(membership.local_id()).count() == self.shards.all().len()
+    }
+
+    /// Returns `true` if all stores still accept writes.
+    pub(crate) fn is_storage_healthy(&self) -> bool {
+        self.stores.failure().is_none()
+    }
+
+    /// Deletes all local data of a stopped group. The log is deleted last, so that a restart can
+    /// resume an interrupted deletion.
+    pub(crate) async fn drop_group(&self, group: GroupId) -> Result<(), StorageError> {
+        let Stores { state, snapshots, blobs, .. } = self.stores.clone();
+        spawn_blocking(move || {
+            blobs.drop_group(group)?;
+            GroupState::open(state, group)?.erase()?;
+            snapshots.remove(group);
+            Ok::<_, StorageError>(())
+        })
+        .await?;
+        write_durably(self.stores.log.as_ref(), |log, done| log.drop_group(group, done)).await
+    }
+
+    /// Stops a corrupt replica and requests a re-seed.
+    ///
+    /// The replica restarts empty once the metadata group approves. Approval is denied if too few
+    /// healthy replicas would remain.
+    pub(crate) fn reseed(&self, replica: &RaftGroup) {
+        self.request(ReplicaRequest::Reseed(replica.id, replica.incarnation()));
+    }
+
+    /// Sends a request to the node actor.
+    pub(crate) fn request(&self, request: ReplicaRequest) {
+        if let Some(actor) = self.node_actor.get() {
+            // The send fails only if the node is shutting down.
+            let _ = actor.cast(request);
+        }
+    }
+}

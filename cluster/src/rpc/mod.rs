@@ -1,4 +1,4 @@
-//! Node-to-node RPC: service tags, request dispatch, and the join and heartbeat messages.
+//! Node-to-node RPC: service tags, the relay client, and the join and heartbeat messages.
 
 pub(crate) mod node_wire;
 pub(crate) mod peer_client;

@@ -8,10 +8,7 @@ use heliograph_cluster_api::JoinToken;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{
-    membership::peer_table::HeartbeatInfo, metadata::MetadataOutcome, model::ShardId,
-    rpc::service_tag,
-};
+use crate::{metadata::MetadataOutcome, model::ShardId, rpc::service_tag};
 
 /// Wire format version of node messages.
 const VERSION: u8 = 1;
@@ -100,6 +97,38 @@ pub(crate) struct Heartbeat {
     pub(crate) metadata_version: u64,
 }
 
+/// Status that a node reports about itself in each heartbeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HeartbeatInfo {
+    /// Random id of the node's current process.
+    pub(crate) boot_id: u64,
+    /// Process uptime in milliseconds. Resume tickets for the node expire by this clock.
+    pub(crate) uptime_ms: u64,
+    /// The node's readiness to serve clients and lead groups.
+    pub(crate) status: PeerStatus,
+    /// The node's own WebSocket URL, if configured.
+    pub(crate) client_url: Option<String>,
+}
+
+/// A node's readiness to serve clients and lead groups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PeerStatus {
+    /// The node is starting or is otherwise not ready for clients.
+    #[default]
+    #[serde(rename = "Unready")]
+    NotReady,
+    /// The node serves clients and may lead groups.
+    Ready,
+    /// The node is draining. It must not lead, and clients should connect to other nodes.
+    Draining,
+    /// The node is low on disk space. It serves clients but must not lead.
+    ///
+    /// This status is sent only after `Feature::HeartbeatDiskSpace` is enabled, because the
+    /// previous release cannot decode it.
+    #[serde(rename = "Short")]
+    LowSpace,
+}
+
 fn is_zero(version: &u64) -> bool {
     *version == 0
 }
@@ -118,7 +147,6 @@ pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::peer_table::PeerStatus;
 
     #[test]
     fn heartbeat_round_trips_and_malformed_input_is_rejected() {

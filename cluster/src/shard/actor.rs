@@ -20,12 +20,13 @@ use super::{
     time::ShardTime,
 };
 use crate::{
+    health::NodeHealth,
     machine::{Calendar, Command, CommandBatch, Outcome, RemovalReason, UsageTotals},
     metrics,
     model::ShardId,
-    node::context::Context,
-    raft::{EntryResponse, RaftGroup},
-    shard::handle::{Fence, Leadership, ProposeError, Role, ShardBackend, ShardUsage},
+    raft::{EntryResponse, Leadership, ProposeError, RaftGroup, Role, ShardUsage},
+    shard::handle::{Fence, ShardBackend},
+    traces::Tracer,
     watch,
 };
 
@@ -336,7 +337,8 @@ fn estimated_bytes(command: &Command) -> usize {
 /// The Raft-backed implementation behind [`crate::ShardHandle`].
 pub(crate) struct RaftShard {
     shard: ShardId,
-    context: Arc<Context>,
+    health: Arc<NodeHealth>,
+    tracer: Option<Tracer>,
     group: Arc<RaftGroup>,
     time: Arc<ShardTime>,
     inbox: Arc<ShardInbox>,
@@ -347,14 +349,15 @@ pub(crate) struct RaftShard {
 impl RaftShard {
     pub(crate) fn new(
         shard: ShardId,
-        context: Arc<Context>,
+        health: Arc<NodeHealth>,
+        tracer: Option<Tracer>,
         group: Arc<RaftGroup>,
         time: Arc<ShardTime>,
         inbox: Arc<ShardInbox>,
         actor: ActorRef<ShardMessage>,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_QUEUED_COMMANDS));
-        Self { shard, context, group, time, inbox, actor, permits }
+        Self { shard, health, tracer, group, time, inbox, actor, permits }
     }
 }
 
@@ -373,7 +376,7 @@ impl ShardBackend for RaftShard {
             let error = ProposeError::NotLeader { leader: leadership.leader };
             return Box::pin(std::future::ready(Err(error)));
         }
-        if self.context.disk_health.is_stalled() {
+        if self.health.disk.is_stalled() {
             return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
         }
         // On low disk space, reject only commands that add data. Other commands may free space.
@@ -385,7 +388,7 @@ impl ShardBackend for RaftShard {
             Command::Entities(command) => command.adds_data(),
             _ => false,
         };
-        if adds_data && self.context.disk_health.is_low_on_space() {
+        if adds_data && self.health.disk.is_low_on_space() {
             return Box::pin(std::future::ready(Err(ProposeError::Overloaded)));
         }
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
@@ -399,7 +402,7 @@ impl ShardBackend for RaftShard {
         }
         let span = match &command {
             Command::Enqueue(enqueue) => {
-                let tracer = self.context.config.tracer.as_ref();
+                let tracer = self.tracer.as_ref();
                 let span = tracer.and_then(|tracer| tracer.start_span(enqueue.fingerprint));
                 let shard = AttributeValue::Number(self.shard.0.into());
                 span.map(|span| Box::new(span.with_attribute("shard", shard)))

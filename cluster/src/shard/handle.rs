@@ -3,38 +3,15 @@
 use std::{fmt, sync::Arc};
 
 use heliograph_storage::RowsRead;
-use heliograph_transport::{BoxFuture, NodeId};
+use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
 
 use crate::{
-    machine::{Calendar, Command, Effect, Outcome, RemovalReason, UsageTotals},
+    machine::{Calendar, Command, Outcome, RemovalReason, UsageTotals},
     model::ShardId,
+    raft::{Leadership, ProposeError, ShardUsage},
     watch,
 };
-
-/// A replica's role in its shard.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Role {
-    /// The replica is not the leader.
-    #[default]
-    Follower,
-    /// The replica was elected but has not applied the first entry of its term. Its state may lack
-    /// entries committed by an earlier leader.
-    LeaderElect,
-    /// The replica is the leader and has applied all entries from earlier terms.
-    Leader,
-}
-
-/// A replica's view of its shard's leadership.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Leadership {
-    /// The current Raft term.
-    pub term: u64,
-    /// The leader's node, if known.
-    pub leader: Option<NodeId>,
-    /// This replica's role.
-    pub role: Role,
-}
 
 /// A leader's fencing token. Effects carry it, and receivers drop effects from an older term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -43,37 +20,6 @@ pub struct Fence {
     pub shard: ShardId,
     /// The leader's term.
     pub term: u64,
-}
-
-/// Storage used by pending messages in a shard.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ShardUsage {
-    /// The heaviest senders and their usage, by hash of the sender id.
-    pub senders: Vec<(u64, UsageTotals)>,
-    /// Bytes sent by devices that were less than 1 day old at the time.
-    pub new_device_bytes: u64,
-}
-
-/// The reason why a proposal returned no outcome.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ProposeError {
-    /// This replica is not the leader, and the command was not applied. Retry on `leader`.
-    #[error("this replica is not the leader")]
-    NotLeader {
-        /// The current leader, if known.
-        leader: Option<NodeId>,
-    },
-    /// The shard's queue is full, disk space is low, or the deadline passed while the command was
-    /// queued. The command was not applied.
-    #[error("the shard is overloaded")]
-    Overloaded,
-    /// The command was submitted but may or may not have been applied.
-    #[error("the outcome is unknown")]
-    Unknown,
-    /// This node's storage has failed, and the command was not applied here.
-    #[error("this node's storage failed")]
-    Storage,
 }
 
 /// Operations of a shard replica. Production uses Raft, and tests use a bare state machine.
@@ -228,13 +174,4 @@ impl ShardHandle {
     pub fn digest(&self) -> Result<[u8; 32], heliograph_storage::Error> {
         self.read(|rows| crate::machine::queries::digest(rows))
     }
-}
-
-/// Receives events from this node's shard replicas. Methods run on the apply path and must not
-/// block.
-pub trait ShardObserver: Send + Sync + 'static {
-    /// Called after an entry from `term` has been applied locally.
-    fn on_applied(&self, shard: ShardId, term: u64, effects: Vec<Effect>);
-    /// Called when the local replica observes a leadership change.
-    fn on_leadership_change(&self, shard: ShardId, leadership: &Leadership);
 }

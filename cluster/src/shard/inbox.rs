@@ -11,7 +11,7 @@ use tokio::{
 
 use crate::{
     machine::{Command, Outcome},
-    shard::handle::ProposeError,
+    raft::ProposeError,
 };
 
 /// A queued command and the channel for its outcome.

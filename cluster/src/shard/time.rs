@@ -10,11 +10,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
+    health::NodeHealth,
     machine::{ClockCommand, ClockReadings, LARGE_JUMP_THRESHOLD_MS, ShardClock},
+    membership::Membership,
     metadata::features::{self, Feature},
-    node::context::Context,
-    raft::RaftGroup,
-    shard::handle::Role,
+    process::Process,
+    raft::{RaftGroup, Role},
 };
 
 /// Time for which a peer's wall clock reading stays valid after its last heartbeat.
@@ -22,7 +23,9 @@ const PEER_CLOCK_TTL: Duration = Duration::from_secs(5);
 
 /// The source of shard time for a shard that this node leads.
 pub(crate) struct ShardTime {
-    context: Arc<Context>,
+    process: Arc<Process>,
+    membership: Arc<Membership>,
+    health: Arc<NodeHealth>,
     group: Arc<RaftGroup>,
     origin: Instant,
     term: Mutex<TermClock>,
@@ -43,14 +46,14 @@ pub(crate) struct WallClocks {
 }
 
 impl WallClocks {
-    pub(crate) fn read(context: &Context) -> Self {
-        let (now, nodes) = (Instant::now(), context.node_count());
-        let peer_clocks = context.peer_clocks.lock();
+    pub(crate) fn read(process: &Process, membership: &Membership) -> Self {
+        let (now, nodes) = (Instant::now(), membership.node_count());
+        let peer_clocks = membership.peer_clocks.lock();
         let recent =
             peer_clocks.values().filter(|(_, received_at)| now - *received_at < PEER_CLOCK_TTL);
         let peers_ms =
             recent.map(|(wall_ms, received_at)| wall_ms.saturating_add(millis(now - *received_at)));
-        Self { local_ms: context.env.clock.wall_ms(), peers_ms: peers_ms.collect(), nodes }
+        Self { local_ms: process.env.clock.wall_ms(), peers_ms: peers_ms.collect(), nodes }
     }
 
     /// Returns the time that a majority of all nodes agrees on.
@@ -71,18 +74,30 @@ impl WallClocks {
 }
 
 impl ShardTime {
-    pub(crate) fn new(context: Arc<Context>, group: Arc<RaftGroup>) -> Self {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        health: &Arc<NodeHealth>,
+        group: Arc<RaftGroup>,
+    ) -> Self {
         let term = Mutex::new(TermClock {
             number: 0,
             clock: ShardClock::new(0, 0),
             is_initialized: false,
         });
-        Self { context, group, origin: Instant::now(), term }
+        Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(membership),
+            health: Arc::clone(health),
+            group,
+            origin: Instant::now(),
+            term,
+        }
     }
 
     /// Returns the current shard time.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.advance(&WallClocks::read(&self.context))
+        self.advance(&WallClocks::read(&self.process, &self.membership))
     }
 
     /// Returns the shard time for the next entry, and the clock command that must come first in it,
@@ -91,20 +106,20 @@ impl ShardTime {
     /// A command is needed if the wall clock has jumped, has jumped back, or has kept its new time
     /// for a day.
     pub(crate) fn next_entry_time(&self) -> (u64, Option<ClockCommand>) {
-        let clocks = WallClocks::read(&self.context);
+        let clocks = WallClocks::read(&self.process, &self.membership);
         let time_ms = self.advance(&clocks);
         let calendar = self.group.state.calendar();
         let command = clocks.readings().observed_wall_ms().and_then(|wall_ms| {
             if !calendar.has_recorded(time_ms, wall_ms) {
                 return Some(ClockCommand { wall_ms, action: None });
             }
-            let confirm_delay_ms = millis(self.context.config.clock_jump_confirm_delay);
+            let confirm_delay_ms = millis(self.process.config.clock_jump_confirm_delay);
             let is_confirmed = calendar.is_jump_stable(time_ms, confirm_delay_ms)
                 && self.group.current_leadership().role == Role::Leader
                 && clocks.majority_ms().is_some();
             is_confirmed.then_some(ClockCommand { wall_ms, action: Some(ClockAction::Confirm) })
         });
-        (time_ms, command.filter(|_| self.context.is_feature_enabled(Feature::ClockJumps)))
+        (time_ms, command.filter(|_| self.membership.is_feature_enabled(Feature::ClockJumps)))
     }
 
     /// Raises or clears the shard's alarm. Only the leader reports a jump.
@@ -112,19 +127,20 @@ impl ShardTime {
         if self.group.current_leadership().role != Role::Leader {
             return self.clear_alarm();
         }
-        let clocks = WallClocks::read(&self.context);
+        let clocks = WallClocks::read(&self.process, &self.membership);
         let time_ms = self.advance(&clocks);
         let wall_ms = clocks.readings().observed_wall_ms().unwrap_or(clocks.local_ms);
         let skew_ms = self.group.state.calendar().skew_ms(time_ms, wall_ms);
         if skew_ms.unsigned_abs() <= LARGE_JUMP_THRESHOLD_MS {
             return self.clear_alarm();
         }
-        let detail = describe_jump(skew_ms, self.context.is_feature_enabled(Feature::ClockJumps));
-        self.context.alarms.raise(AlarmKind::ClockJump, Some(self.group.id.0), detail);
+        let detail =
+            describe_jump(skew_ms, self.membership.is_feature_enabled(Feature::ClockJumps));
+        self.health.alarms.raise(AlarmKind::ClockJump, Some(self.group.id.0), detail);
     }
 
     pub(crate) fn clear_alarm(&self) {
-        self.context.alarms.clear(AlarmKind::ClockJump, Some(self.group.id.0));
+        self.health.alarms.clear(AlarmKind::ClockJump, Some(self.group.id.0));
     }
 
     fn advance(&self, clocks: &WallClocks) -> u64 {
@@ -155,7 +171,7 @@ impl ShardTime {
     /// Those leaders write nothing to an idle shard, so its time can be days old during an upgrade.
     /// They do expire data on time. A gap in which nothing is due is therefore safe to close.
     fn may_have_idled_until(&self, wall_ms: u64) -> bool {
-        let is_upgrading = self.context.topology().is_some_and(|topology| {
+        let is_upgrading = self.membership.topology().is_some_and(|topology| {
             !features::is_bootstrapping(&topology) && !topology.has_feature(Feature::ClockJumps)
         });
         let is_after_gap = |due: Option<u64>| due.is_none_or(|due_ms| due_ms > wall_ms);

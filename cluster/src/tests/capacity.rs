@@ -10,10 +10,7 @@ use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use crate::{
-    membership::{
-        failure_detector::FailureDetector,
-        peer_table::{HeartbeatInfo, PeerStatus},
-    },
+    membership::failure_detector::FailureDetector,
     metadata::{
         MetadataCommand, MetadataOutcome, MetadataStateMachine, group_placement::Placement,
         member::Member, settings::ClusterSettings, topology::Topology,
@@ -22,7 +19,7 @@ use crate::{
     placement::{
         ClusterView, GroupView, NodeView, PlacementStatus, PlannerLimits, initial_placement, plan,
     },
-    rpc::node_wire::{self, Heartbeat},
+    rpc::node_wire::{self, Heartbeat, HeartbeatInfo, PeerStatus},
 };
 
 const ZONES: u16 = 5;

@@ -18,12 +18,13 @@ use crate::{
         QuotaOverrides, Register, RegistrationRules, ReleaseDevice, RoutedMessage, ShardConfig,
         ShardQuotas, UpdateContacts,
     },
-    membership::peer_table::{HeartbeatInfo, PeerStatus},
     metadata::{MetadataCommand, MetadataOutcome, group_placement::Replica, member::MemberState},
     model::{MailboxKey, Priority, ShardId},
     raft::samples_tests,
     relay::wire::{self, tests as relay},
-    rpc::node_wire::{self, Heartbeat, NodeRequest, NodeResponse, ProbeResult},
+    rpc::node_wire::{
+        self, Heartbeat, HeartbeatInfo, NodeRequest, NodeResponse, PeerStatus, ProbeResult,
+    },
 };
 
 #[test]

@@ -73,7 +73,7 @@ impl RelayHandle {
     ) -> Result<ApiKey, RelayError> {
         let topology = self.router.topology()?;
         for _ in 0..MAX_KEY_ID_ATTEMPTS {
-            let key = KeyParts::generate(mailbox.slot(), &self.context.env);
+            let key = KeyParts::generate(mailbox.slot(), &self.context.process.env);
             let request = request(key.key_id, key.hash(&topology.settings.secret_key));
             match self
                 .router

@@ -23,10 +23,11 @@ use super::{
     service::ShardService,
 };
 use crate::{
-    ShardUsage, Topology,
+    Topology,
     machine::{Enqueue, MessageOrigin, Outcome, UsageTotals, queries, sender_hash},
     model::{DeviceId, ShardId},
     node::context::Context,
+    raft::ShardUsage,
     relay::wire::RelayNotice,
 };
 
@@ -56,7 +57,7 @@ impl ShardService {
             if let Some(topology) =
                 topology.filter(|current| current.has_feature(Feature::RuntimeSettings))
             {
-                self.exchange_usage(&topology, context.disk_health.space());
+                self.exchange_usage(&topology, context.health.disk.space());
             }
         }
     }

@@ -67,7 +67,7 @@ impl Session for SessionHandle {
         if let Some(device) = &self.entry.device {
             let context = self.manager.router().context();
             let ids = self.entry.with_state(|state| state.message_ids(items));
-            ids.iter().for_each(|id| context.trace_ack(device, id));
+            ids.iter().for_each(|id| context.tracer.trace_ack(device, id));
         }
         let (count, has_update) = self.entry.with_state(|state| state.acknowledge(items));
         if has_update {
@@ -101,7 +101,7 @@ impl Session for SessionHandle {
                 return Err(RelayError::Unauthenticated);
             }
             let auto_approves = self.entry.auto_approves_contacts.load(Ordering::Relaxed);
-            let trace = self.manager.router().context().trace_send(&message);
+            let trace = self.manager.router().context().tracer.trace_send(&message);
             // Once the contact lock exists, earlier sends may be waiting for it. All later sends
             // must use the lock to stay in order.
             let result = match auto_approves || self.contact_lock.get().is_some() {

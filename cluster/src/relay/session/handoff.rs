@@ -13,13 +13,13 @@ impl RelayHandle {
     /// node's URL, as it does behind a load balancer.
     pub(crate) fn issue_resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
         let topology = self.router.topology().ok()?;
-        let target = self.context.peer_table.next_redirect_target(Instant::now())?;
+        let target = self.context.membership.peer_table.next_redirect_target(Instant::now())?;
         let url = target
             .url
             .clone()
-            .filter(|url| Some(url) != self.context.config.client_url.as_ref())?;
+            .filter(|url| Some(url) != self.context.process.config.client_url.as_ref())?;
         let mut nonce = [0; 16];
-        self.context.env.entropy.fill(&mut nonce);
+        self.context.process.env.entropy.fill(&mut nonce);
         let bearer = Bearer { device: principal.device.clone(), key_id: principal.key_id };
         let ticket = tickets::issue(&topology.settings.secret_key, &target, &bearer, nonce);
         ::metrics::counter!(metrics::TICKETS_ISSUED_TOTAL).increment(1);
@@ -32,7 +32,7 @@ impl RelayHandle {
     ) -> Result<Principal, RelayError> {
         let topology = self.router.topology()?;
         let secret_key = &topology.settings.secret_key;
-        let bearer = self.tickets.redeem(secret_key, ticket, self.context.uptime_ms());
+        let bearer = self.tickets.redeem(secret_key, ticket, self.context.process.uptime_ms());
         let outcome = if bearer.is_some() { "accepted" } else { "rejected" };
         ::metrics::counter!(metrics::TICKETS_TOTAL, "outcome" => outcome).increment(1);
         let Bearer { device, key_id } = bearer.ok_or(RelayError::Unauthenticated)?;

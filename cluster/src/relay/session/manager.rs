@@ -143,7 +143,7 @@ impl SessionManager {
         let manager = self.weak_self.upgrade()?;
         let mailbox = topology.key_hasher().mailbox(&principal.device);
         let subscriber = self.subscriber(topology.shard_of(mailbox.slot()));
-        let is_traced = self.deps.router.context().config.tracer.is_some();
+        let is_traced = self.deps.router.context().process.config.tracer.is_some();
         let device = is_traced.then(|| Box::new(principal.device.clone()));
         let entry = Arc::new(SessionEntry {
             id: self.next_id.fetch_add(1, Ordering::Relaxed),
@@ -386,7 +386,7 @@ impl SessionManager {
                 metrics::PUSHED_COUNTER.increment(messages.len() as u64);
                 if let Some(device) = &entry.device {
                     let context = manager.deps.router.context();
-                    context.trace_delivery(device, messages.iter().map(Arc::as_ref));
+                    context.tracer.trace_delivery(device, messages.iter().map(Arc::as_ref));
                 }
             }
             let pushed =

@@ -15,10 +15,11 @@ use crate::{
     },
     mailbox::handle::MAX_DEFERRED_EVENTS,
     model::{DeviceId, MessageId, Priority},
+    raft::ShardUsage,
     relay::wire::{
         Deliver, DeliveryPayload, SubscribeEntry, SubscribeResult, UpdateEntry, UpdateResult,
     },
-    shard::handle::{ShardBackend, ShardUsage},
+    shard::handle::ShardBackend,
 };
 
 mod rest {

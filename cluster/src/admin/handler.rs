@@ -1,0 +1,235 @@
+//! Handles the admin requests that concern this node or a group that it leads.
+
+use std::sync::Arc;
+
+use heliograph_cluster_api::admin::{ClockAction, DeadLetter, DeadLetterAction};
+use heliograph_storage as storage;
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    controller_handle::ControllerHandle,
+    node_report::NodeReporter,
+    snapshots::BackupSnapshots,
+    wire::{AdminRequest, AdminResponse, NodePendingIssues},
+};
+use crate::{
+    ShardHandle,
+    blobs::BlobRepairer,
+    machine::{ClockCommand, Command, EntityCommand, EntityOutcome, Outcome, entities::queries},
+    membership::Membership,
+    metadata::group_ids::{METADATA_GROUP, group_of},
+    model::ShardId,
+    process::Process,
+    replicas::Replicas,
+    shard::time::WallClocks,
+};
+
+/// Maximum number of blobs that one request writes off per shard. Confirming each loss with every
+/// replica takes a few milliseconds, and the request must finish within its deadline.
+const MAX_WRITE_OFF_BATCH_SIZE: usize = 64;
+
+/// Maximum number of dead letters in one node's report (about 300 KB). The rest are only counted.
+const MAX_REPORTED_MESSAGES: usize = 1_000;
+
+/// Maximum number of dead letters resolved by one command. Applying a full batch takes each replica
+/// a few milliseconds.
+const MAX_RESOLVE_BATCH_SIZE: usize = 256;
+
+/// Carries out admin requests on this node.
+pub(crate) struct AdminHandler {
+    process: Arc<Process>,
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    reporter: Arc<NodeReporter>,
+    snapshots: Arc<BackupSnapshots>,
+    repairer: Arc<BlobRepairer>,
+    controller: Arc<ControllerHandle>,
+}
+
+impl AdminHandler {
+    pub(crate) fn new(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        reporter: &Arc<NodeReporter>,
+        snapshots: &Arc<BackupSnapshots>,
+        repairer: &Arc<BlobRepairer>,
+        controller: &Arc<ControllerHandle>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            process: Arc::clone(process),
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            reporter: Arc::clone(reporter),
+            snapshots: Arc::clone(snapshots),
+            repairer: Arc::clone(repairer),
+            controller: Arc::clone(controller),
+        })
+    }
+
+    /// Handles an admin request from a peer or from this node. Returns `None` if the outcome is
+    /// unknown.
+    pub(super) async fn handle_request(
+        &self,
+        request: AdminRequest,
+        deadline: Instant,
+    ) -> Option<AdminResponse> {
+        Some(match request {
+            AdminRequest::Report => AdminResponse::Report(self.reporter.build_node_report().await),
+            // Only peers send `Status`, and `AdminService::handle_rpc` handles it.
+            AdminRequest::Status => return None,
+            AdminRequest::Rebalance => self.rebalance(),
+            AdminRequest::WaitUntilIdle { group } => self.snapshots.wait_until_idle(group).await,
+            AdminRequest::PauseOutbox { group } => {
+                self.snapshots.pause_outbox(group, deadline).await
+            }
+            AdminRequest::Freeze { group } => self.snapshots.freeze(group, deadline).await?,
+            AdminRequest::ResumeOutbox { group } => {
+                self.snapshots.resume_outbox(group, deadline).await
+            }
+            AdminRequest::WaitForSnapshot { cut } => {
+                self.snapshots.wait_for_snapshot(&cut, deadline).await?
+            }
+            AdminRequest::ReadChunk { snapshot, offset } => {
+                self.snapshots.read_snapshot_chunk(&snapshot, offset).await
+            }
+            AdminRequest::AcceptBlobLoss { shard } => {
+                self.accept_blob_loss(ShardId(shard), deadline).await?
+            }
+            AdminRequest::AdjustClock { shard, action } => {
+                self.adjust_clock(shard, action, deadline).await?
+            }
+            AdminRequest::ListPendingIssues => self.pending_issues(),
+            AdminRequest::Resolve { shard, number, action } => {
+                self.resolve_dead_letters(shard, number, action, deadline).await?
+            }
+        })
+    }
+
+    /// Starts a rebalance if this node leads the metadata group.
+    fn rebalance(&self) -> AdminResponse {
+        match self.replicas.group(METADATA_GROUP).and_then(|meta| meta.leased_term()) {
+            Some(_) => {
+                self.controller.rebalance();
+                AdminResponse::Started
+            }
+            None => AdminResponse::NotLeader,
+        }
+    }
+
+    /// Writes off a batch of lost blobs in a shard that this node leads.
+    async fn accept_blob_loss(&self, shard: ShardId, deadline: Instant) -> Option<AdminResponse> {
+        let handle = self.replicas.shards.get(shard).filter(|shard| shard.fence().is_some());
+        let Some((handle, group)) = handle.zip(self.replicas.group(group_of(shard))) else {
+            return Some(AdminResponse::NotLeader);
+        };
+        let lost =
+            timeout_at(deadline, self.repairer.confirm_lost(&group, MAX_WRITE_OFF_BATCH_SIZE))
+                .await;
+        let count = match lost.ok().flatten() {
+            None => None,
+            Some(lost) if lost.is_empty() => Some(0),
+            Some(lost) => match handle.propose(Command::WriteOffBlobs(lost), deadline).await {
+                Ok(Outcome::BlobsWrittenOff(count)) => Some(count.into()),
+                _ => return None,
+            },
+        };
+        Some(AdminResponse::BlobLossAccepted(count))
+    }
+
+    /// Proposes `action` to a shard that this node leads. Returns `None` if the outcome is unknown.
+    async fn adjust_clock(
+        &self,
+        shard: u16,
+        action: ClockAction,
+        deadline: Instant,
+    ) -> Option<AdminResponse> {
+        let shard =
+            self.replicas.shards.get(ShardId(shard)).filter(|shard| shard.fence().is_some());
+        let Some(shard) = shard else { return Some(AdminResponse::NotLeader) };
+        let Some(wall_ms) = WallClocks::read(&self.process, &self.membership).majority_ms() else {
+            return Some(AdminResponse::ClocksDisagree);
+        };
+        let command = Command::Clock(ClockCommand { wall_ms, action: Some(action) });
+        match shard.propose(command, deadline).await {
+            Ok(Outcome::ClockAdjusted(is_adjusted)) => {
+                Some(AdminResponse::ClockAdjusted(is_adjusted))
+            }
+            _ => None,
+        }
+    }
+
+    /// Reports the dead letters of the shards that this node leads, and whether its disk is low on
+    /// space.
+    fn pending_issues(&self) -> AdminResponse {
+        let is_low_on_space = self.reporter.is_low_on_space();
+        let mut report = NodePendingIssues { is_low_on_space, ..NodePendingIssues::default() };
+        for shard in self.replicas.shards.all().iter().filter(|shard| shard.fence().is_some()) {
+            match read_dead_letters(shard, MAX_REPORTED_MESSAGES - report.dead_letters.len()) {
+                Ok((messages, total)) => {
+                    report.omitted += total.saturating_sub(messages.len() as u64);
+                    report.dead_letters.extend(messages);
+                    report.shards.push(shard.id().0);
+                }
+                Err(error) => {
+                    tracing::error!(shard = shard.id().0, %error, "failed to read dead letters");
+                }
+            }
+        }
+        AdminResponse::PendingIssues(report)
+    }
+
+    /// Applies `action` to one or all dead letters of a shard that this node leads.
+    async fn resolve_dead_letters(
+        &self,
+        shard: u16,
+        number: Option<u64>,
+        action: DeadLetterAction,
+        deadline: Instant,
+    ) -> Option<AdminResponse> {
+        let shard =
+            self.replicas.shards.get(ShardId(shard)).filter(|shard| shard.fence().is_some());
+        let Some(shard) = shard else { return Some(AdminResponse::NotLeader) };
+        let (mut count, mut next) = (0, 0);
+        loop {
+            let seqs: Vec<u64> = match number {
+                Some(number) => vec![number],
+                None => {
+                    let page = |rows: &dyn storage::RowsRead| {
+                        queries::list_dead_letters(rows, shard.id(), next, MAX_RESOLVE_BATCH_SIZE)
+                    };
+                    shard.read(page).ok()?.iter().map(|message| message.id.number).collect()
+                }
+            };
+            let Some(last) = seqs.last().copied() else { break };
+            let command = EntityCommand::ResolveDeadLetters { seqs, resolution: action };
+            let outcome =
+                shard.propose(Command::Entities(Box::new(command)), deadline).await.ok()?;
+            if let Outcome::Entities(EntityOutcome::Resolved { count: resolved }) = outcome {
+                count += u64::from(resolved);
+            }
+            // Only move forward, so that a message that fails again is not retried twice.
+            next = last.saturating_add(1);
+            if number.is_some() {
+                break;
+            }
+        }
+        Some(AdminResponse::Resolved(count))
+    }
+}
+
+/// Returns a shard's first `limit` dead letters and the total number of its dead letters.
+fn read_dead_letters(
+    shard: &ShardHandle,
+    limit: usize,
+) -> Result<(Vec<DeadLetter>, u64), storage::Error> {
+    let calendar = shard.calendar();
+    shard.read(|rows| {
+        let total = queries::counts(rows)?.dead_letters.iter().sum();
+        let mut messages = queries::list_dead_letters(rows, shard.id(), 0, limit)?;
+        for message in &mut messages {
+            message.since_ms = calendar.to_date_ms(message.since_ms);
+        }
+        Ok((messages, total))
+    })
+}

@@ -1,0 +1,66 @@
+//! Operations that the leader of the metadata group, or of every shard, carries out.
+
+use futures_util::future::join_all;
+use heliograph_cluster_api::admin::{AdminError, ClockAction};
+use heliograph_transport::Lane;
+use tokio::time::Instant;
+
+use super::{
+    client::AdminClient,
+    wire::{AdminRequest, AdminResponse},
+};
+use crate::metadata::{
+    features::Feature,
+    group_ids::{METADATA_GROUP, group_of},
+};
+
+/// Makes the leader of the metadata group start a rebalance now.
+pub(super) async fn rebalance(client: &AdminClient, deadline: Instant) -> Result<(), AdminError> {
+    client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    match client.call_leader(METADATA_GROUP, Lane::Urgent, &AdminRequest::Rebalance, deadline).await
+    {
+        Some(AdminResponse::Started) => Ok(()),
+        _ => Err(AdminError::NoLeader),
+    }
+}
+
+/// Sends `action` to the leader of every shard. Returns the number of shards that changed.
+pub(super) async fn adjust_clock(
+    client: &AdminClient,
+    action: ClockAction,
+    deadline: Instant,
+) -> Result<u64, AdminError> {
+    let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    if !topology.has_feature(Feature::ClockJumps) {
+        return Err(AdminError::SettingUnsupported);
+    }
+    let requests = topology.shards().map(|shard| async move {
+        let request = AdminRequest::AdjustClock { shard: shard.0, action };
+        match client.call_leader(group_of(shard), Lane::Urgent, &request, deadline).await {
+            Some(AdminResponse::ClockAdjusted(is_adjusted)) => Ok(u64::from(is_adjusted)),
+            Some(AdminResponse::ClocksDisagree) => Err(AdminError::ClocksDisagree),
+            _ => Err(AdminError::GroupWithoutLeader(group_of(shard).0)),
+        }
+    });
+    join_all(requests).await.into_iter().sum()
+}
+
+/// Makes the leader of every shard write off a batch of lost blobs. Returns the number of blobs.
+pub(super) async fn accept_blob_loss(
+    client: &AdminClient,
+    deadline: Instant,
+) -> Result<u64, AdminError> {
+    let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    if !topology.has_feature(Feature::LostBlobs) {
+        return Err(AdminError::UpgradeUnfinished);
+    }
+    let requests = topology.shards().map(|shard| async move {
+        let (group, request) = (group_of(shard), AdminRequest::AcceptBlobLoss { shard: shard.0 });
+        match client.call_leader(group, Lane::Urgent, &request, deadline).await {
+            Some(AdminResponse::BlobLossAccepted(Some(count))) => Ok(count),
+            Some(_) => Err(AdminError::BlobUnavailable(group.0)),
+            None => Err(AdminError::GroupWithoutLeader(group.0)),
+        }
+    });
+    join_all(requests).await.into_iter().sum()
+}

@@ -1,0 +1,266 @@
+//! Reads, writes and deletes the blob files of this node's replicas.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use heliograph_storage::{BlobId, GroupId};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::wire::BlobResponse;
+use crate::{
+    health::NodeHealth,
+    machine::{
+        BlobRow, ReleasedBlob,
+        blobs::{self, commit_deadline_ms, is_referenced, list_blobs, next_id},
+    },
+    raft::{RaftGroup, spawn_blocking},
+    replicas::Replicas,
+};
+
+/// Maximum number of chunks read from or written to disk at a time. Each needs 1 MiB and a file
+/// descriptor.
+const MAX_CONCURRENT_DISK_OPS: usize = 16;
+
+/// The group and incarnation that identify a local replica.
+
+pub(super) type ReplicaKey = (GroupId, u32);
+
+/// The result of scrubbing one chunk.
+pub(crate) struct ChunkScrubResult {
+    /// The number of bytes read.
+    pub(crate) bytes: u64,
+    /// Whether the chunk was corrupt or missing.
+    pub(crate) is_corrupt: bool,
+    /// The blob id and chunk index at which the scrub continues.
+    pub(crate) next: (BlobId, u32),
+}
+
+/// The blob files on this node's disk.
+pub(crate) struct LocalBlobs {
+    replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
+    /// Limits chunk reads and writes to [`MAX_CONCURRENT_DISK_OPS`].
+    disk_permits: Semaphore,
+    /// Blobs that a replica should have but could not read, until the next repair takes them.
+    pub(super) suspects: Mutex<BTreeMap<ReplicaKey, BTreeSet<BlobId>>>,
+}
+
+impl LocalBlobs {
+    pub(crate) fn new(replicas: &Arc<Replicas>, health: &Arc<NodeHealth>) -> Arc<Self> {
+        Arc::new(Self {
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
+            disk_permits: Semaphore::new(MAX_CONCURRENT_DISK_OPS),
+            suspects: Mutex::default(),
+        })
+    }
+
+    /// Reads a chunk from the local replica of `group`. Returns `None` if the replica is not running.
+    pub(super) async fn get_chunk(
+        &self,
+        (group, blob, index): (GroupId, BlobId, u32),
+    ) -> Option<BlobResponse> {
+        let replica = self.replicas.group(group)?;
+        self.read_local_chunk(&replica, (blob, index)).await
+    }
+
+    /// Reads a chunk from the local replica, and schedules a repair if the chunk should exist but is
+    /// unreadable. Returns `None` if the chunk may exist but cannot be read now.
+    async fn read_local_chunk(
+        &self,
+        group: &RaftGroup,
+        (blob, index): (BlobId, u32),
+    ) -> Option<BlobResponse> {
+        let _permit = self.disk_permits.acquire().await.ok()?;
+        let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
+        let get =
+            move || store.get(id, blob, index).ok_or_else(|| store.is_absent(id, blob, index));
+        let is_absent = match spawn_blocking(get).await {
+            Ok(chunk) => return Some(BlobResponse::Chunk(chunk)),
+            Err(is_absent) => is_absent,
+        };
+        match read_rows(group, |rows| blobs::read(rows, blob))? {
+            None => Some(BlobResponse::NotFound),
+            Some(row) if row.is_written_off() => Some(BlobResponse::WrittenOff),
+            Some(_) => {
+                self.mark_suspect(group, blob);
+                is_absent.then_some(BlobResponse::FileMissing)
+            }
+        }
+    }
+
+    /// Stores a chunk of an upload, unless its lease has expired or the disk is low on space.
+    pub(super) async fn put_chunk(
+        &self,
+        (group, blob, index): (GroupId, BlobId, u32),
+        chunk: Bytes,
+    ) -> Option<BlobResponse> {
+        let replica = self.replicas.group(group)?;
+        let now_ms = replica.state.time_ms();
+        if commit_deadline_ms(blob) < now_ms {
+            return Some(BlobResponse::LeaseExpired { now_ms });
+        }
+        if self.health.disk.is_low_on_blob_space() {
+            return Some(BlobResponse::NoSpace);
+        }
+        let _permit = self.disk_permits.acquire().await.ok()?;
+        let _blob_guard = replica.state.blob_lock().await?;
+        let store = Arc::clone(&self.replicas.stores.blobs);
+        let result = spawn_blocking(move || store.put(group, blob, index, &chunk)).await;
+        // The blob store reports write failures through its health status, so the error is not logged
+        // here.
+        result.ok()?;
+        Some(BlobResponse::Stored { replica: *replica.raft.node_id() })
+    }
+
+    /// Stores a chunk that was fetched from another replica.
+    pub(super) async fn store_chunk(
+        &self,
+        group: &RaftGroup,
+        (blob, index): (BlobId, u32),
+        chunk: Bytes,
+    ) -> Option<()> {
+        let _permit = self.disk_permits.acquire().await.ok()?;
+        let _blob_guard = group.state.blob_lock().await?;
+        let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
+        spawn_blocking(move || store.put(id, blob, index, &chunk)).await.ok().map(drop)
+    }
+
+    /// Returns `true` if this replica has all chunks of a blob. Reads only the chunk headers.
+
+    pub(super) async fn has_all_chunks(
+        &self,
+        group: GroupId,
+        (blob, row): (BlobId, &BlobRow),
+    ) -> bool {
+        let (store, chunk_count) = (Arc::clone(&self.replicas.stores.blobs), row.chunk_count());
+        spawn_blocking(move || store.root_checksum(group, blob, chunk_count)).await
+            == Some(row.root)
+    }
+
+    /// Returns the blobs of which at least one file does not exist.
+
+    pub(super) async fn find_absent(
+        &self,
+        group: GroupId,
+        page: Vec<(BlobId, BlobRow)>,
+    ) -> Vec<BlobId> {
+        if page.is_empty() {
+            return Vec::new();
+        }
+        let store = Arc::clone(&self.replicas.stores.blobs);
+        spawn_blocking(move || {
+            let is_absent = |(blob, row): &(BlobId, BlobRow)| {
+                (0..row.chunk_count()).any(|index| store.is_absent(group, *blob, index))
+            };
+            page.into_iter().filter(is_absent).map(|(blob, _)| blob).collect()
+        })
+        .await
+    }
+
+    /// Schedules a repair for a blob that the replica should have but cannot read.
+    pub(super) fn mark_suspect(&self, group: &RaftGroup, blob: BlobId) {
+        self.suspects.lock().entry(replica_key(group)).or_default().insert(blob);
+    }
+
+    /// Verifies the first referenced chunk at or after `cursor`, and schedules a repair if it is
+    /// corrupt. Returns `None` after the last chunk.
+    pub(crate) async fn scrub(
+        &self,
+        group: &Arc<RaftGroup>,
+        cursor: (BlobId, u32),
+    ) -> Option<ChunkScrubResult> {
+        let (blob, row) = read_rows(group, |rows| list_blobs(rows, cursor.0, 1))?.pop()?;
+        let index = if blob == cursor.0 { cursor.1 } else { 0 };
+        if index >= row.chunk_count() || row.is_written_off() {
+            return Some(ChunkScrubResult {
+                bytes: 0,
+                is_corrupt: false,
+                next: (next_id(blob), 0),
+            });
+        }
+        let (bytes, is_corrupt) = match self.read_local_chunk(group, (blob, index)).await {
+            Some(BlobResponse::Chunk(chunk)) => (chunk.len() as u64, false),
+            Some(BlobResponse::FileMissing) | None => (0, true),
+            Some(_) => (0, false),
+        };
+        Some(ChunkScrubResult { bytes, is_corrupt, next: (blob, index + 1) })
+    }
+
+    /// Deletes the local chunks of an aborted upload, unless a row references the blob.
+    pub(super) async fn abort_upload(&self, group: &RaftGroup, blob: ReleasedBlob) -> Option<()> {
+        let _blob_guard = group.state.blob_lock().await?;
+        if !read_rows(group, |rows| is_referenced(rows, blob.0))? {
+            self.remove_blobs(group, vec![blob]).await;
+        }
+        Some(())
+    }
+
+    pub(super) async fn remove_released(&self, group: &Arc<RaftGroup>) -> Option<()> {
+        let released = group.state.take_released();
+        if released.is_empty() {
+            return Some(());
+        }
+        let _blob_guard = group.state.blob_lock().await?;
+        self.remove_blobs(group, released).await;
+        Some(())
+    }
+
+    /// Deletes the chunks of unreferenced blobs whose commit deadline has passed.
+
+    pub(super) async fn collect_garbage(&self, group: &Arc<RaftGroup>, now_ms: u64) -> Option<()> {
+        let _blob_guard = group.state.blob_lock().await?;
+        let (store, replica) = (Arc::clone(&self.replicas.stores.blobs), Arc::clone(group));
+        let result = spawn_blocking(move || {
+            let mut garbage = Vec::new();
+            let result = store.for_each_chunk(replica.id, &mut |blob, index| {
+                // After the commit deadline, no later log entry can add a reference to the blob.
+                if commit_deadline_ms(blob) < now_ms
+                    && read_rows(&replica, |rows| is_referenced(rows, blob)) == Some(false)
+                {
+                    garbage.push((blob, index));
+                }
+            });
+            for (blob, index) in garbage {
+                store.remove(replica.id, blob, index);
+            }
+            result
+        });
+        let result = result.await;
+        result.inspect_err(|error| tracing::error!(%error, "failed to list blob chunks")).ok()
+    }
+
+    async fn remove_blobs(&self, group: &RaftGroup, blobs: Vec<ReleasedBlob>) {
+        let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
+        spawn_blocking(move || {
+            for (blob, chunk_count) in blobs {
+                (0..chunk_count).for_each(|index| store.remove(id, blob, index));
+            }
+        })
+        .await;
+    }
+}
+
+pub(super) fn replica_key(group: &RaftGroup) -> ReplicaKey {
+    (group.id, group.incarnation())
+}
+
+/// Runs `reader` on a replica's rows. Logs an error and returns `None` if the read fails. Corrupt
+/// replicas are detected elsewhere.
+
+pub(super) fn read_rows<T>(
+    group: &RaftGroup,
+    reader: impl FnOnce(&dyn heliograph_storage::RowsRead) -> Result<T, heliograph_storage::Error>,
+) -> Option<T> {
+    let (mut reader, mut result) = (Some(reader), None);
+    group.state.read(&mut |rows| result = reader.take().map(|reader| reader(rows)));
+    result?
+        .inspect_err(
+            |error| tracing::error!(group = group.id.0, %error, "failed to read blob rows"),
+        )
+        .ok()
+}

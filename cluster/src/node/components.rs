@@ -1,0 +1,141 @@
+//! Creates the components of a node and connects them.
+
+use std::sync::Arc;
+
+use heliograph_transport::Network;
+
+use super::{context::Context, opener::ReplicaOpener};
+use crate::{
+    admin::{
+        AdminClient, AdminHandler, AdminService, BackupSnapshots, ControllerHandle, NodeReporter,
+        VoterCheck,
+    },
+    blobs::{
+        BlobReader, BlobRepairer, BlobServer, BlobWriter, ClusterBlobs, LocalBlobs,
+        ShardTimeEstimator,
+    },
+    config::Stores,
+    coordination::{
+        bootstrap::Bootstrap, election::Elections, fail_safe::FailSafe, heartbeat::Heartbeats,
+        metadata_client::MetadataClient,
+    },
+    health::NodeHealth,
+    integrity::{IntegrityChecker, Salvager},
+    membership::Membership,
+    process::Process,
+    raft::RevertedReplicas,
+    readiness::Readiness,
+    relay::RelayService,
+    replicas::Replicas,
+};
+
+/// All components of a node. Only the code in `node` that starts them sees this type, and each
+/// component holds only the components that it uses.
+pub(super) struct Components {
+    pub(super) process: Arc<Process>,
+    pub(super) membership: Arc<Membership>,
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) health: Arc<NodeHealth>,
+    pub(super) readiness: Arc<Readiness>,
+    pub(super) metadata: Arc<MetadataClient>,
+    pub(super) bootstrap: Arc<Bootstrap>,
+    pub(super) elections: Arc<Elections>,
+    pub(super) heartbeats: Arc<Heartbeats>,
+    pub(super) fail_safe: Arc<FailSafe>,
+    pub(super) reverted: Arc<RevertedReplicas>,
+    pub(super) opener: Arc<ReplicaOpener>,
+    pub(super) local_blobs: Arc<LocalBlobs>,
+    pub(super) blob_repairer: Arc<BlobRepairer>,
+    pub(super) blob_server: Arc<BlobServer>,
+    pub(super) blobs: Arc<ClusterBlobs>,
+    pub(super) relay: Arc<RelayService>,
+    pub(super) checker: Arc<IntegrityChecker>,
+    pub(super) salvager: Arc<Salvager>,
+    pub(super) controller: Arc<ControllerHandle>,
+    pub(super) voter_check: Arc<VoterCheck>,
+    pub(super) admin: Arc<AdminService>,
+}
+
+impl Components {
+    /// Creates the components of a node that has not opened any replica yet, and starts the relay.
+    pub(super) fn new(process: Arc<Process>, stores: Stores, network: Arc<dyn Network>) -> Self {
+        let membership = Membership::new(&process, network);
+        let (replicas, health) = (Replicas::new(stores), NodeHealth::new());
+        let readiness = Readiness::new(&process, &membership, &replicas, &health);
+
+        let metadata = MetadataClient::new(&membership, &replicas);
+        let elections = Elections::new(&process, &membership, &replicas, &health);
+        let heartbeats =
+            Heartbeats::new(&process, &membership, &replicas, &health, &readiness, &elections);
+
+        let local_blobs = LocalBlobs::new(&replicas, &health);
+        let reader = BlobReader::new(&membership, &local_blobs);
+        let repairer =
+            BlobRepairer::new(&process, &membership, &replicas, &health, &local_blobs, &reader);
+        let blob_server = BlobServer::new(&membership, &replicas, &local_blobs, &repairer);
+        let shard_time = ShardTimeEstimator::new(&process, &replicas);
+        let writer = BlobWriter::new(&process, &membership, &blob_server, &shard_time);
+        let blobs = ClusterBlobs::new(&membership, &blob_server, &reader, &writer);
+
+        let barrier = Arc::default();
+        let relay = RelayService::start(&Context::new(
+            &process,
+            &membership,
+            &replicas,
+            &health,
+            &readiness,
+            &blobs,
+            &barrier,
+        ));
+        let checker = Arc::new(IntegrityChecker::load(&process, &membership, &replicas, &health));
+        let salvager = Salvager::new(&membership, &replicas, &checker, &shard_time, &relay);
+
+        let (controller, reverted) = (Arc::default(), Arc::default());
+        let reporter =
+            NodeReporter::new(&process, &membership, &replicas, &health, &readiness, &controller);
+        let snapshots = BackupSnapshots::new(&membership, &replicas, &barrier);
+        let handler = AdminHandler::new(
+            &process,
+            &membership,
+            &replicas,
+            &reporter,
+            &snapshots,
+            &repairer,
+            &controller,
+        );
+        let client = AdminClient::new(&membership, &replicas, &handler);
+        Self {
+            admin: AdminService::new(
+                &process, &health, &client, &handler, &metadata, &reader, &salvager,
+            ),
+            voter_check: VoterCheck::new(&membership, &client),
+            bootstrap: Bootstrap::new(&process, &membership, &replicas, &metadata),
+            fail_safe: FailSafe::new(&process, &replicas, &health, &heartbeats),
+            opener: ReplicaOpener::new(
+                &membership,
+                &replicas,
+                &health,
+                &checker,
+                &reverted,
+                &process.config,
+            ),
+            blob_repairer: repairer,
+            process,
+            membership,
+            replicas,
+            health,
+            readiness,
+            metadata,
+            elections,
+            heartbeats,
+            reverted,
+            local_blobs,
+            blob_server,
+            blobs,
+            relay,
+            checker,
+            salvager,
+            controller,
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Opens the stored state of a local replica and starts its Raft instance.
+
+use std::{io, sync::Arc};
+
+use heliograph_storage::{GroupId, GroupState};
+use tokio::sync::Semaphore;
+
+use crate::{
+    config::Config,
+    health::NodeHealth,
+    integrity::IntegrityChecker,
+    membership::Membership,
+    process::NodeFailure,
+    raft::{
+        GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
+        RevertedReplicas, WriteStall, raft_id, spawn_blocking,
+    },
+    replicas::Replicas,
+    traces::Tracer,
+};
+
+/// The reason why a local replica could not be opened.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OpenError {
+    /// The replica's data on disk is corrupt.
+    #[error("the replica is corrupt: {0}")]
+    Corrupt(Arc<str>),
+    /// The error is fatal for the whole node.
+    #[error(transparent)]
+    Fatal(#[from] NodeFailure),
+}
+
+/// Opens replicas and connects them to the state that all Raft groups share.
+pub(crate) struct ReplicaOpener {
+    membership: Arc<Membership>,
+    replicas: Arc<Replicas>,
+    health: Arc<NodeHealth>,
+    checker: Arc<IntegrityChecker>,
+    reverted: Arc<RevertedReplicas>,
+    tracer: Option<Tracer>,
+    raft_config: Arc<openraft::Config>,
+    /// Limits the number of snapshots that are sent to peers concurrently.
+    snapshot_permits: Arc<Semaphore>,
+    /// Throttles the application of entries when checkpoints fall behind.
+    write_stall: Arc<WriteStall>,
+}
+
+impl ReplicaOpener {
+    pub(crate) fn new(
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+        checker: &Arc<IntegrityChecker>,
+        reverted: &Arc<RevertedReplicas>,
+        config: &Config,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            membership: Arc::clone(membership),
+            replicas: Arc::clone(replicas),
+            health: Arc::clone(health),
+            checker: Arc::clone(checker),
+            reverted: Arc::clone(reverted),
+            tracer: config.tracer.clone(),
+            raft_config: config.raft_config(),
+            snapshot_permits: Arc::new(Semaphore::new(config.raft.max_concurrent_snapshots)),
+            write_stall: Arc::default(),
+        })
+    }
+
+    /// Opens a group's stored state, which may be empty, and starts its Raft instance.
+    pub(crate) async fn start_group(
+        &self,
+        id: GroupId,
+        kind: GroupKind,
+        incarnation: u32,
+    ) -> Result<Arc<RaftGroup>, OpenError> {
+        let opened = self.open_group(id, kind, incarnation).await;
+        let group = opened.map_err(|error| self.classify_open_error(id, &error))?;
+        let previous = self.replicas.groups.write().insert(id, Arc::clone(&group));
+        assert!(
+            previous.is_none(),
+            "group {} is already running, and two replicas must not share a log",
+            id.0
+        );
+        Ok(group)
+    }
+
+    async fn open_group(
+        &self,
+        id: GroupId,
+        kind: GroupKind,
+        incarnation: u32,
+    ) -> Result<Arc<RaftGroup>, io::Error> {
+        if let Some(corruption) = self.replicas.stores.log.corruption(id) {
+            return Err(io::Error::other(corruption));
+        }
+        let snapshots = Arc::clone(&self.replicas.stores.snapshots);
+        let log = GroupLog::new(Arc::clone(&self.replicas.stores.log), id, incarnation);
+        let log = log.with_tracer(self.tracer.as_ref());
+        let log = log.with_history_flag(&self.checker.is_enabled);
+        let rows = Arc::clone(&self.replicas.stores.state);
+        // Opening reads rows from disk. That can take a second, or much longer if a snapshot is
+        // installed.
+        let state =
+            spawn_blocking(move || GroupState::open(rows, id)).await.map_err(io::Error::other)?;
+        let write_stall = Arc::clone(&self.write_stall);
+        let replica_state =
+            ReplicaState::open(kind, state, id, Arc::clone(&snapshots), log.clone(), write_stall)
+                .await?;
+        let integrity = replica_state.integrity();
+        if let ReplicaIntegrity::Corrupt(reason) = integrity {
+            return Err(io::Error::other(reason));
+        }
+        let replica_state = Arc::new(replica_state);
+        if integrity == ReplicaIntegrity::SnapshotMissing {
+            tracing::error!(group = id.0, "snapshot is corrupt or missing, writing a new one");
+            // Raft assumes that a snapshot covers all purged log entries.
+            replica_state.write_snapshot().await?;
+        }
+        let network = GroupNetworkFactory {
+            network: Arc::clone(&self.membership.network),
+            group: id,
+            snapshots,
+            snapshot_permits: Arc::clone(&self.snapshot_permits),
+            follower_acks: Arc::default(),
+            reverted: Arc::clone(&self.reverted),
+            disk_stalled: self.health.disk.stall_flag(),
+            gate: self.checker.replica_gate(id, incarnation),
+        };
+        let raft_id = raft_id(self.membership.local_id(), incarnation);
+        let config = Arc::clone(&self.raft_config);
+        let group = RaftGroup::start(id, raft_id, config, network, log, replica_state).await?;
+        Ok(group)
+    }
+
+    /// Classifies a failure to open a replica: as corruption if the stores are healthy, and as
+    /// fatal otherwise.
+    fn classify_open_error(&self, id: GroupId, error: &io::Error) -> OpenError {
+        let reason: Arc<str> = error.to_string().into();
+        match self.replicas.is_storage_healthy() {
+            true => OpenError::Corrupt(reason),
+            false => NodeFailure::GroupUnusable { group: id.0, reason }.into(),
+        }
+    }
+}
