@@ -54,7 +54,7 @@ impl Row for AccountRow {}
 
 impl AccountRow {
     /// Returns the account's own active plan, or else the first active shared plan.
-    pub(crate) fn grant(&self, now_ms: u64) -> Option<&PlanGrant> {
+    pub(crate) fn active_grant(&self, now_ms: u64) -> Option<&PlanGrant> {
         let shared = self.shared_grants.iter().map(|(_, grant)| grant);
         self.grant.iter().chain(shared).find(|grant| grant.is_active(now_ms))
     }

@@ -38,6 +38,6 @@ pub struct BillingConfig {
 
 impl fmt::Debug for BillingConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Billing").field("url", &self.url).finish_non_exhaustive()
+        f.debug_struct("BillingConfig").field("url", &self.url).finish_non_exhaustive()
     }
 }

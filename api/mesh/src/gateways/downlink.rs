@@ -80,7 +80,7 @@ impl DownlinkScheduler {
     }
 
     /// Replaces the gateway's topic subscriptions.
-    pub(super) fn filters(&mut self, filters: TopicFilters) {
+    pub(super) fn set_filters(&mut self, filters: TopicFilters) {
         self.filters = filters;
     }
 
@@ -118,7 +118,7 @@ impl DownlinkScheduler {
     }
 
     /// Removes a downlink that the gateway acknowledged, and returns its purpose and airtime.
-    pub(super) fn in_flight(&mut self, id: u64) -> Option<(DownlinkKind, Duration)> {
+    pub(super) fn complete(&mut self, id: u64) -> Option<(DownlinkKind, Duration)> {
         self.in_flight.remove(&id)
     }
 
@@ -301,7 +301,7 @@ mod tests {
                 .add(filter, SubscriptionOptions { requires_ack: true, echo: true })
                 .unwrap();
         }
-        scheduler.filters(subscriptions);
+        scheduler.set_filters(subscriptions);
         scheduler
     }
 
@@ -317,7 +317,7 @@ mod tests {
         loop {
             match scheduler.next_action(&channel(), (now, 0)) {
                 SchedulerAction::Send(downlink) => {
-                    scheduler.in_flight(downlink.id);
+                    scheduler.complete(downlink.id);
                     topics.push(downlink.topic);
                 }
                 SchedulerAction::WaitUntil(at) => now = at,
@@ -390,7 +390,7 @@ mod tests {
             let now = start + Duration::from_millis(world.now_ms);
             match scheduler.next_action(&channel(), (now, now_ms)) {
                 SchedulerAction::Send(downlink) => {
-                    let (kind, airtime) = scheduler.in_flight(downlink.id).unwrap();
+                    let (kind, airtime) = scheduler.complete(downlink.id).unwrap();
                     let DownlinkKind::Job(key) = kind else {
                         panic!("expected a job, since the sender is already announced")
                     };

@@ -185,7 +185,7 @@ impl GatewayLink for ConnectedGateway {
             // are now stale.
             self.recent_radios.clear();
         }
-        self.scheduler.lock().filters(filters);
+        self.scheduler.lock().set_filters(filters);
         self.wakeup.notify_one();
     }
 
@@ -227,7 +227,7 @@ impl GatewayLink for ConnectedGateway {
 
     fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some((purpose, airtime)) = self.scheduler.lock().in_flight(id) else { return };
+            let Some((purpose, airtime)) = self.scheduler.lock().complete(id) else { return };
             let kind = match &purpose {
                 DownlinkKind::Job(_) => "message",
                 DownlinkKind::Announcement(_) => "announcement",

@@ -47,7 +47,7 @@ impl PacketContent {
 /// Omits the payload to keep message content out of logs.
 impl fmt::Debug for PacketContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Content({:08x}, …)", self.packet_id)
+        write!(f, "PacketContent({:08x}, …)", self.packet_id)
     }
 }
 

@@ -5,14 +5,14 @@ use std::num::NonZeroU16;
 use bytes::{Bytes, BytesMut};
 use rmqtt_codec::{
     error::DecodeError,
-    types::{Publish as Published, QoS},
+    types::{self, QoS},
     v3, v5,
     version::{ProtocolVersion, VersionCodec},
 };
 use tokio_util::codec::{Decoder as _, Encoder as _};
 use zeroize::Zeroizing;
 
-pub(super) use v5::{DisconnectReasonCode as Reason, PublishAckReason as Taken};
+pub(super) use v5::{DisconnectReasonCode, PublishAckReason};
 
 use super::{
     LoginError,
@@ -94,7 +94,7 @@ impl MqttCodec {
     pub(super) fn decode_connect(
         &mut self,
         input: &mut BytesMut,
-    ) -> Result<Option<Connect>, Reason> {
+    ) -> Result<Option<Connect>, DisconnectReasonCode> {
         let connect = match self {
             Self::V3(codec) => match codec.decode(input).map_err(to_disconnect_reason)? {
                 None => return Ok(None),
@@ -106,20 +106,22 @@ impl MqttCodec {
                     receive_max: u16::MAX,
                     max_packet_bytes: u32::MAX,
                 },
-                Some(_) => return Err(Reason::ProtocolError),
+                Some(_) => return Err(DisconnectReasonCode::ProtocolError),
             },
             Self::V5(codec) => match codec.decode(input).map_err(to_disconnect_reason)? {
                 None => return Ok(None),
                 Some((v5::Packet::Connect(connect), _)) => {
                     if connect.auth_method.is_some() {
-                        return Err(Reason::BadAuthenticationMethod);
+                        return Err(DisconnectReasonCode::BadAuthenticationMethod);
                     }
                     // Will messages are accepted but never published. Reject those that require
                     // unsupported features.
                     if let Some(will) = &connect.last_will {
                         match will.qos {
-                            QoS::ExactlyOnce => return Err(Reason::QosNotSupported),
-                            _ if will.retain => return Err(Reason::RetainNotSupported),
+                            QoS::ExactlyOnce => return Err(DisconnectReasonCode::QosNotSupported),
+                            _ if will.retain => {
+                                return Err(DisconnectReasonCode::RetainNotSupported);
+                            }
                             _ => {}
                         }
                     }
@@ -132,14 +134,17 @@ impl MqttCodec {
                         max_packet_bytes: connect.max_packet_size.map_or(u32::MAX, Into::into),
                     }
                 }
-                Some(_) => return Err(Reason::ProtocolError),
+                Some(_) => return Err(DisconnectReasonCode::ProtocolError),
             },
         };
         Ok(Some(connect))
     }
 
     /// Decodes the next packet. Returns `None` if more input is needed.
-    pub(super) fn decode(&mut self, input: &mut BytesMut) -> Result<Option<ClientPacket>, Reason> {
+    pub(super) fn decode(
+        &mut self,
+        input: &mut BytesMut,
+    ) -> Result<Option<ClientPacket>, DisconnectReasonCode> {
         match self {
             Self::V3(codec) => codec
                 .decode(input)
@@ -195,7 +200,7 @@ impl MqttCodec {
 
     /// Writes a CONNACK for an invalid CONNECT packet. Writes nothing for MQTT 3.1.1, which has no
     /// such codes.
-    pub(super) fn reject_connect(&mut self, reason: Reason, out: &mut BytesMut) {
+    pub(super) fn reject_connect(&mut self, reason: DisconnectReasonCode, out: &mut BytesMut) {
         let reason = v5::ConnectAckReason::try_from(u8::from(reason));
         if let (Self::V5(_), Ok(reason)) = (&self, reason) {
             self.encode_connack_error(v3::ConnectAckReason::Reserved, reason, out);
@@ -218,7 +223,7 @@ impl MqttCodec {
     pub(super) fn encode_puback(
         &mut self,
         packet_id: NonZeroU16,
-        reason_code: Taken,
+        reason_code: PublishAckReason,
         out: &mut BytesMut,
     ) {
         let ack = || v5::PublishAck { packet_id, reason_code, ..v5::PublishAck::default() };
@@ -241,14 +246,18 @@ impl MqttCodec {
             v3::Packet::SubscribeAck { packet_id, status: status.collect() }
         };
         let v5 = || {
-            use v5::SubscribeAckReason as Code;
+            use v5::SubscribeAckReason;
             let status = results.iter().map(|result| match result {
-                Ok(SubscriptionOptions { requires_ack: true, .. }) => Code::GrantedQos1,
-                Ok(_) => Code::GrantedQos0,
-                Err(SubscribeError::InvalidFilter) => Code::TopicFilterInvalid,
-                Err(SubscribeError::SharedSubscription) => Code::SharedSubscriptionNotSupported,
-                Err(SubscribeError::TooManyFilters) => Code::QuotaExceeded,
-                Err(SubscribeError::NotMeshTopic) => Code::NotAuthorized,
+                Ok(SubscriptionOptions { requires_ack: true, .. }) => {
+                    SubscribeAckReason::GrantedQos1
+                }
+                Ok(_) => SubscribeAckReason::GrantedQos0,
+                Err(SubscribeError::InvalidFilter) => SubscribeAckReason::TopicFilterInvalid,
+                Err(SubscribeError::SharedSubscription) => {
+                    SubscribeAckReason::SharedSubscriptionNotSupported
+                }
+                Err(SubscribeError::TooManyFilters) => SubscribeAckReason::QuotaExceeded,
+                Err(SubscribeError::NotMeshTopic) => SubscribeAckReason::NotAuthorized,
             });
             let status = status.collect();
             let (properties, reason_string) = Default::default();
@@ -288,7 +297,7 @@ impl MqttCodec {
 
     /// Writes a PUBLISH packet for the client.
     pub(super) fn encode_publish(&mut self, publish: Publish, out: &mut BytesMut) {
-        let packet = Box::new(Published {
+        let packet = Box::new(types::Publish {
             dup: publish.dup,
             retain: false,
             qos: to_qos(publish.packet_id.is_some()),
@@ -306,7 +315,11 @@ impl MqttCodec {
 
     /// Writes a DISCONNECT with the reason. Writes nothing for MQTT 3.1.1, where servers cannot
     /// send one.
-    pub(super) fn encode_disconnect(&mut self, reason_code: Reason, out: &mut BytesMut) {
+    pub(super) fn encode_disconnect(
+        &mut self,
+        reason_code: DisconnectReasonCode,
+        out: &mut BytesMut,
+    ) {
         if let Self::V5(codec) = self {
             let disconnect = v5::Disconnect { reason_code, ..v5::Disconnect::default() };
             codec
@@ -340,22 +353,22 @@ fn to_qos(requires_ack: bool) -> QoS {
     if requires_ack { QoS::AtLeastOnce } else { QoS::AtMostOnce }
 }
 
-fn to_disconnect_reason(error: DecodeError) -> Reason {
+fn to_disconnect_reason(error: DecodeError) -> DisconnectReasonCode {
     match error {
-        DecodeError::MaxSizeExceeded { .. } => Reason::PacketTooLarge,
-        _ => Reason::MalformedPacket,
+        DecodeError::MaxSizeExceeded { .. } => DisconnectReasonCode::PacketTooLarge,
+        _ => DisconnectReasonCode::MalformedPacket,
     }
 }
 
-fn decode_password(bytes: Option<Bytes>) -> Result<Zeroizing<String>, Reason> {
+fn decode_password(bytes: Option<Bytes>) -> Result<Zeroizing<String>, DisconnectReasonCode> {
     let bytes = bytes.unwrap_or_default();
-    let text = str::from_utf8(&bytes).map_err(|_| Reason::PayloadFormatInvalid)?;
+    let text = str::from_utf8(&bytes).map_err(|_| DisconnectReasonCode::PayloadFormatInvalid)?;
     Ok(Zeroizing::new(text.to_owned()))
 }
 
-fn convert_publish(publish: Published) -> Result<ClientPacket, Reason> {
+fn convert_publish(publish: types::Publish) -> Result<ClientPacket, DisconnectReasonCode> {
     if publish.qos == QoS::ExactlyOnce {
-        return Err(Reason::QosNotSupported);
+        return Err(DisconnectReasonCode::QosNotSupported);
     }
     Ok(ClientPacket::Publish(Publish {
         topic: publish.topic.into(),
@@ -365,7 +378,7 @@ fn convert_publish(publish: Published) -> Result<ClientPacket, Reason> {
     }))
 }
 
-fn convert_v3(packet: v3::Packet) -> Result<ClientPacket, Reason> {
+fn convert_v3(packet: v3::Packet) -> Result<ClientPacket, DisconnectReasonCode> {
     // Radios treat the echo of their own publish as confirmation that it arrived.
     let options = |qos| SubscriptionOptions { requires_ack: qos != QoS::AtMostOnce, echo: true };
     Ok(match packet {
@@ -382,30 +395,32 @@ fn convert_v3(packet: v3::Packet) -> Result<ClientPacket, Reason> {
         ),
         v3::Packet::PingRequest => ClientPacket::PingReq,
         v3::Packet::Disconnect => ClientPacket::Disconnect,
-        _ => return Err(Reason::ProtocolError),
+        _ => return Err(DisconnectReasonCode::ProtocolError),
     })
 }
 
-fn convert_v5(packet: v5::Packet) -> Result<ClientPacket, Reason> {
+fn convert_v5(packet: v5::Packet) -> Result<ClientPacket, DisconnectReasonCode> {
     Ok(match packet {
         v5::Packet::Publish(publish) => {
             let alias = publish.properties.as_ref().and_then(|properties| properties.topic_alias);
             match &publish {
-                _ if alias.is_some() => return Err(Reason::TopicAliasInvalid),
-                publish if publish.retain => return Err(Reason::RetainNotSupported),
-                publish if publish.topic.is_empty() => return Err(Reason::ProtocolError),
+                _ if alias.is_some() => return Err(DisconnectReasonCode::TopicAliasInvalid),
+                publish if publish.retain => return Err(DisconnectReasonCode::RetainNotSupported),
+                publish if publish.topic.is_empty() => {
+                    return Err(DisconnectReasonCode::ProtocolError);
+                }
                 _ => convert_publish(*publish)?,
             }
         }
         // Close the connection if the client rejects a downlink. The downlink is sent again after
         // it reconnects.
         v5::Packet::PublishAck(ack) if u8::from(ack.reason_code) >= 0x80 => {
-            return Err(Reason::UnspecifiedError);
+            return Err(DisconnectReasonCode::UnspecifiedError);
         }
         v5::Packet::PublishAck(ack) => ClientPacket::PubAck(ack.packet_id),
         v5::Packet::Subscribe(subscribe) => {
             if subscribe.id.is_some() {
-                return Err(Reason::SubscriptionIdentifiersNotSupported);
+                return Err(DisconnectReasonCode::SubscriptionIdentifiersNotSupported);
             }
             let filters = subscribe.topic_filters.into_iter().map(|(filter, options)| {
                 let requires_ack = options.qos != QoS::AtMostOnce;
@@ -419,6 +434,6 @@ fn convert_v5(packet: v5::Packet) -> Result<ClientPacket, Reason> {
         }
         v5::Packet::PingRequest => ClientPacket::PingReq,
         v5::Packet::Disconnect(_) => ClientPacket::Disconnect,
-        _ => return Err(Reason::ProtocolError),
+        _ => return Err(DisconnectReasonCode::ProtocolError),
     })
 }

@@ -23,7 +23,7 @@ use tokio::{
 
 use super::{
     Downlink, GatewayLink, Login, MqttPeer, SessionRegistry,
-    codec::{CONNACK_UNSUPPORTED_PROTOCOL, ConnAck, Connect, MqttCodec, Reason},
+    codec::{CONNACK_UNSUPPORTED_PROTOCOL, ConnAck, Connect, DisconnectReasonCode, MqttCodec},
     session::{CloseReason, MAX_PENDING_UPLINKS, MqttSession, SessionEvent, negotiate_keep_alive},
     session_registry::SessionGuard,
 };
@@ -186,15 +186,19 @@ fn drive_session<'a>(
                 link.on_filters_changed(filters);
             }
             if reservation.try_resize(session.buffered_bytes() + socket.write_buf.len()).is_err() {
-                return Poll::Ready(Ok(CloseReason::ByServer(Reason::ServerBusy)));
+                return Poll::Ready(Ok(CloseReason::ByServer(DisconnectReasonCode::ServerBusy)));
             }
             // Check for drain and takeover first, so that a closing connection gets no new
             // downlinks.
             if drain_requested.poll_unpin(cx).is_ready() {
-                return Poll::Ready(Ok(CloseReason::ByServer(Reason::UseAnotherServer)));
+                return Poll::Ready(Ok(CloseReason::ByServer(
+                    DisconnectReasonCode::UseAnotherServer,
+                )));
             }
             if guard.taken_over().poll_unpin(cx).is_ready() {
-                return Poll::Ready(Ok(CloseReason::ByServer(Reason::SessionTakenOver)));
+                return Poll::Ready(Ok(CloseReason::ByServer(
+                    DisconnectReasonCode::SessionTakenOver,
+                )));
             }
             if pending_work.take_if(|pending_work| pending_work.poll_unpin(cx).is_ready()).is_some()
             {

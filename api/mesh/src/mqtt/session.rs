@@ -13,7 +13,10 @@ use tokio::time::Instant;
 
 use super::{
     Downlink, GatewayPublish,
-    codec::{ClientPacket, Connect, MqttCodec, Publish, Reason, Taken, max_encoded_len},
+    codec::{
+        ClientPacket, Connect, DisconnectReasonCode, MqttCodec, Publish, PublishAckReason,
+        max_encoded_len,
+    },
     topics::{Topic, TopicFilters},
 };
 
@@ -39,7 +42,7 @@ pub(super) enum CloseReason {
     /// The client sent DISCONNECT or closed the connection.
     ByClient,
     /// The server closes the connection. MQTT 5 clients receive the reason.
-    ByServer(Reason),
+    ByServer(DisconnectReasonCode),
 }
 
 /// Work that the caller must complete before the session returns another event.
@@ -54,7 +57,7 @@ pub(super) enum SessionEvent {
 /// A received publish that awaits processing and acknowledgment.
 struct PendingUplink {
     publish: Publish,
-    ack_reason: Taken,
+    ack_reason: PublishAckReason,
     /// The decoded publish, or `None` if it is rejected or ignored.
     decoded: Option<GatewayPublish>,
 }
@@ -227,11 +230,11 @@ impl MqttSession {
 
     /// Returns the PUBACK reason and the decoded publish, if it should be processed. The topic,
     /// payload and login must all name the same gateway.
-    fn validate_publish(&self, publish: &Publish) -> (Taken, Option<GatewayPublish>) {
+    fn validate_publish(&self, publish: &Publish) -> (PublishAckReason, Option<GatewayPublish>) {
         let payload = &publish.payload;
         let parsed = match Topic::parse(&publish.topic) {
-            None => return (Taken::TopicNameInvalid, None),
-            Some(Topic::Ignored) => return (Taken::Success, None),
+            None => return (PublishAckReason::TopicNameInvalid, None),
+            Some(Topic::Ignored) => return (PublishAckReason::Success, None),
             Some(Topic::Text) => serde_json::from_slice(payload).ok().map(|text: InboundText| {
                 (text.gateway_node_id == self.gateway, GatewayPublish::Text(text))
             }),
@@ -247,9 +250,9 @@ impl MqttSession {
             }),
         };
         match parsed {
-            None => (Taken::PayloadFormatInvalid, None),
-            Some((false, _)) => (Taken::NotAuthorized, None),
-            Some((true, decoded)) => (Taken::Success, Some(decoded)),
+            None => (PublishAckReason::PayloadFormatInvalid, None),
+            Some((false, _)) => (PublishAckReason::NotAuthorized, None),
+            Some((true, decoded)) => (PublishAckReason::Success, Some(decoded)),
         }
     }
 
@@ -292,7 +295,7 @@ impl MqttSession {
             if let Some(id) = publish.packet_id {
                 self.codec.encode_puback(id, ack_reason, out);
             }
-            if ack_reason == Taken::Success {
+            if ack_reason == PublishAckReason::Success {
                 self.echo(publish, out);
             }
         }
@@ -370,7 +373,7 @@ impl MqttSession {
     ) -> Result<(), CloseReason> {
         if now >= self.last_received_at + self.idle_timeout {
             if self.wants_input(out) {
-                return Err(CloseReason::ByServer(Reason::KeepAliveTimeout));
+                return Err(CloseReason::ByServer(DisconnectReasonCode::KeepAliveTimeout));
             }
             // The server had paused reading, so the silence is not the client's fault.
             self.last_received_at = now;
@@ -379,7 +382,7 @@ impl MqttSession {
             if in_flight.attempts == MAX_PUBLISH_ATTEMPTS {
                 // Later downlinks would stall too. Close the connection so that the gateway
                 // reconnects.
-                return Err(CloseReason::ByServer(Reason::UnspecifiedError));
+                return Err(CloseReason::ByServer(DisconnectReasonCode::UnspecifiedError));
             }
             in_flight.attempts += 1;
             in_flight.deadline = now + PUBACK_TIMEOUT;
@@ -394,7 +397,7 @@ impl MqttSession {
     }
 
     /// Writes a DISCONNECT packet with `reason`, for MQTT 5 clients.
-    pub(super) fn encode_disconnect(&mut self, reason: Reason, out: &mut BytesMut) {
+    pub(super) fn encode_disconnect(&mut self, reason: DisconnectReasonCode, out: &mut BytesMut) {
         self.codec.encode_disconnect(reason, out);
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{
     Downlink, GatewayPublish,
-    codec::{MqttCodec, Reason},
+    codec::{DisconnectReasonCode, MqttCodec},
     session::{CloseReason, MAX_PENDING_UPLINKS, MqttSession, SessionEvent},
 };
 
@@ -249,7 +249,7 @@ fn unacknowledged_downlink_is_resent_twice_then_disconnects() {
     }
     node.now = node.session.deadline();
     let close_reason = node.session.on_timeout(&mut node.out, node.now);
-    assert_eq!(close_reason, Err(CloseReason::ByServer(Reason::UnspecifiedError)));
+    assert_eq!(close_reason, Err(CloseReason::ByServer(DisconnectReasonCode::UnspecifiedError)));
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn idle_session_closes_after_150_percent_of_keep_alive() {
     node.process(&[0xc0, 0]).unwrap();
     assert_eq!(node.session.deadline(), node.now + Duration::from_millis(22_500));
     let close_reason = node.session.on_timeout(&mut node.out, node.session.deadline());
-    assert_eq!(close_reason, Err(CloseReason::ByServer(Reason::KeepAliveTimeout)));
+    assert_eq!(close_reason, Err(CloseReason::ByServer(DisconnectReasonCode::KeepAliveTimeout)));
 }
 
 #[test]
@@ -274,13 +274,13 @@ fn unsupported_features_are_rejected_with_mqtt_reason_codes() {
     let with_subscription_id = packet(0x82, b"\0\x01\x02\x0b\x07\0\x01#\0");
     let too_large = [0x30, 0x81, 0x20];
     for (bytes, reason) in [
-        (&exactly_once[..], Reason::QosNotSupported),
-        (&retained, Reason::RetainNotSupported),
-        (&alias, Reason::TopicAliasInvalid),
-        (&with_subscription_id, Reason::SubscriptionIdentifiersNotSupported),
-        (&too_large, Reason::PacketTooLarge),
-        (PHONE_CONNECT, Reason::ProtocolError),
-        (&[0x00, 0x00], Reason::MalformedPacket),
+        (&exactly_once[..], DisconnectReasonCode::QosNotSupported),
+        (&retained, DisconnectReasonCode::RetainNotSupported),
+        (&alias, DisconnectReasonCode::TopicAliasInvalid),
+        (&with_subscription_id, DisconnectReasonCode::SubscriptionIdentifiersNotSupported),
+        (&too_large, DisconnectReasonCode::PacketTooLarge),
+        (PHONE_CONNECT, DisconnectReasonCode::ProtocolError),
+        (&[0x00, 0x00], DisconnectReasonCode::MalformedPacket),
     ] {
         assert_eq!(
             TestSession::new(PHONE_CONNECT).process(bytes),
@@ -307,7 +307,10 @@ fn unsupported_features_are_rejected_with_mqtt_reason_codes() {
     assert_eq!(&node.out[..], [0x90, 3, 0, 2, 0x80]);
     let mut exactly_once = publish(topic, b"", Some(1), false);
     exactly_once[0] = 0x34;
-    assert_eq!(node.process(&exactly_once), Err(CloseReason::ByServer(Reason::QosNotSupported)));
+    assert_eq!(
+        node.process(&exactly_once),
+        Err(CloseReason::ByServer(DisconnectReasonCode::QosNotSupported))
+    );
 }
 
 #[test]
@@ -340,7 +343,7 @@ fn publish_before_disconnect_is_processed() {
     let sent = publish("msh/2/e/LongFast/!a1b2c3d4", &own_envelope, None, false);
     for (last, close_reason) in [
         ([0xe0, 0], CloseReason::ByClient),
-        ([0, 0], CloseReason::ByServer(Reason::MalformedPacket)),
+        ([0, 0], CloseReason::ByServer(DisconnectReasonCode::MalformedPacket)),
     ] {
         let mut node = TestSession::new(NODE_CONNECT);
         node.session.feed(&[&sent[..], &last, &sent].concat());

@@ -222,7 +222,7 @@ mod tests {
             let read = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
                 let account: AccountRow = txn.get("")?.unwrap_or_default();
                 let now = txn.now()?;
-                let Some(grant) = account.grant(now) else { return Ok(None) };
+                let Some(grant) = account.active_grant(now) else { return Ok(None) };
                 let days = (grant.period_ms.1 - now) / DAY.as_millis() as u64;
                 let usage = current_usage(&account, now);
                 Ok(Some((grant.plan.clone(), days, usage.scaled_limit(50) - usage.sent)))
@@ -332,7 +332,7 @@ mod tests {
         let is_active = |entity: &mut TestEntity| {
             let read = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
                 let account: AccountRow = txn.get("")?.unwrap_or_default();
-                Ok(account.grant(txn.now()?).is_some())
+                Ok(account.active_grant(txn.now()?).is_some())
             };
             entity.transact(read).unwrap().0
         };

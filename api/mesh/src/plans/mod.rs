@@ -67,7 +67,7 @@ impl PlanCatalog {
 
     /// Returns the account's current plan, or `None` if no plans are configured.
     pub(crate) fn for_account(&self, account: &AccountRow, now_ms: u64) -> Option<&Plan> {
-        let grant = account.grant(now_ms);
+        let grant = account.active_grant(now_ms);
         grant.and_then(|grant| self.by_name(&grant.plan)).or_else(|| self.0.first())
     }
 }

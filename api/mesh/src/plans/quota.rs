@@ -92,7 +92,7 @@ pub(crate) fn current_usage(account: &AccountRow, now_ms: u64) -> QuotaUsage {
         return account.usage;
     }
     let month_ms = BILLING_MONTH.as_millis() as u64;
-    let from = account.grant(now_ms).map_or(0, |grant| grant.period_ms.0);
+    let from = account.active_grant(now_ms).map_or(0, |grant| grant.period_ms.0);
     QuotaUsage {
         period_start_ms: now_ms - now_ms.saturating_sub(from) % month_ms,
         ..QuotaUsage::default()
@@ -324,7 +324,7 @@ mod tests {
                 Ok::<_, TxnError>((txn.get::<AccountRow>("")?, txn.now()?))
             };
             let (account, now) = world.transact(&bob, read).unwrap();
-            let grant = account.unwrap_or_default().grant(now).cloned()?;
+            let grant = account.unwrap_or_default().active_grant(now).cloned()?;
             Some((grant.plan, (grant.period_ms.1 - now).div_ceil(MONTH_MS)))
         };
         assert_eq!(member_plan(&mut world), Some(("scouts".into(), 1)));
@@ -361,7 +361,7 @@ mod tests {
         share(&mut alice, "mallory", Some(&free));
         share(&mut alice, "mallory", None);
         let account = alice.get::<AccountRow>("").unwrap().unwrap();
-        assert_eq!(account.grant(now + 2), Some(&later));
+        assert_eq!(account.active_grant(now + 2), Some(&later));
     }
 
     #[test]

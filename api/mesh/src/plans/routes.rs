@@ -73,7 +73,8 @@ impl MeshState {
             self.entities.read(&account_entity(&account_name), self.deadline(), read).await?;
         let (account, nodes, disabled_webhooks, now_ms) = read;
         let usage = quota::current_usage(&account, now_ms);
-        let (grant, plan) = (account.grant(now_ms), self.plans.for_account(&account, now_ms));
+        let (grant, plan) =
+            (account.active_grant(now_ms), self.plans.for_account(&account, now_ms));
         let remaining = |monthly_limit: Option<u32>, used: u32| {
             monthly_limit
                 .map(|monthly_limit| usage.scaled_limit(monthly_limit).saturating_sub(used))
