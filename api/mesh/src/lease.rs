@@ -35,7 +35,7 @@ mod tests {
     use heliograph_testkit::TestEntity;
 
     use super::*;
-    use crate::accounts::rows::account_entity;
+    use crate::model::account::account_entity;
 
     #[test]
     fn lease_is_exclusive_until_it_expires() {

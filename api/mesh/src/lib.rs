@@ -14,24 +14,26 @@
 //! `routes.rs` the HTTP handlers.
 
 mod accounts;
+mod auth;
 mod billing;
 mod blocks;
 mod codes;
 mod config;
+mod frontend;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod gateway_link;
 mod gateways;
 mod lease;
 mod maintenance;
 mod messages;
 mod metrics;
+mod model;
 mod mqtt;
-mod node_set;
 mod nodes;
 mod packets;
 mod plans;
 mod push;
-mod routes;
 mod service_node;
 #[cfg(test)]
 mod simulation_tests;
@@ -43,6 +45,6 @@ mod webhooks;
 pub use accounts::{ExternalIssuer, IssuerKeys};
 pub use billing::BillingConfig;
 pub use config::{MeshConfig, MeshConfigError};
+pub use frontend::{MeshFrontend, entity_handlers};
 pub use metrics::LONG_DURATION_HISTOGRAMS;
 pub use plans::Plan;
-pub use routes::{MeshFrontend, entity_handlers};

@@ -11,9 +11,10 @@ use metrics::{counter, gauge};
 
 use crate::{
     billing::OrderReconciler,
-    gateways::{gateway_entity, rows::gateway_list_entity, rules},
+    gateways::{gateway_entity, rules},
     lease,
     metrics::{OLDEST_QUEUED_SECONDS, ORDERS_NEEDING_REVIEW, QUEUED_MESSAGES, REFUNDED_MESSAGES},
+    model::gateway::gateway_list_entity,
     plans::refunds,
     state::MeshState,
 };

@@ -12,10 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{OnceCell, Semaphore};
 
-use crate::{
-    accounts::{routes::invalid_field, rows::account_entity},
-    state::MeshState,
-};
+use crate::{accounts::routes::invalid_field, model::account::account_entity, state::MeshState};
 
 /// Row key of the account's push subscription.
 pub(crate) const SUBSCRIPTION_KEY: &str = "push";

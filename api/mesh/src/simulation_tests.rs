@@ -9,16 +9,15 @@ use heliograph_cluster_api::entities::Transaction;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
-    accounts::{
-        rows::{AccountRow, VirtualNode, account_entity},
-        rules::{allocate_packet_ids, set_node},
-    },
+    accounts::rules::{allocate_packet_ids, set_node},
     gateways,
-    messages::{
-        rows::{FailureReason, MessageRow, MessageState, PacketContent, RxMetadata},
-        rules::{SendRequest, get_message, send},
+    messages::rules::{SendRequest, get_message, send},
+    model::{
+        account::{AccountRow, VirtualNode, account_entity},
+        message::{FailureReason, MessageRow, MessageState, PacketContent, RxMetadata},
+        node::NodeUser,
     },
-    nodes::{self, rows::NodeUser, rules::PacketOrigin},
+    nodes::{self, rules::PacketOrigin},
     packets::UplinkPayload,
     plans::{Plan, PlanCatalog},
     test_world::TestWorld,

@@ -17,11 +17,13 @@ use tokio::{
 };
 
 use crate::{
-    accounts::{ExternalIssuers, TokenIssuer, VerifiedToken, revocation, rows::account_entity},
+    accounts::{ExternalIssuers, TokenIssuer, VerifiedToken},
+    auth::revocation,
     billing::BtcPayClient,
     codes,
     config::MeshConfig,
     gateways::LoginLimiter,
+    model::account::account_entity,
     plans::PlanCatalog,
     push::PushNotifier,
     service_node::ServiceNode,

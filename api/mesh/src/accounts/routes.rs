@@ -12,13 +12,14 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{
-    revocation,
-    rows::{AccountRow, DELETED_ACCOUNT, SERVICE_ACCOUNT, VirtualNode, account_entity},
-    rules::{self, CHALLENGE_TTL},
-    token::TOKEN_TTL_SECS,
+use super::rules::{self, CHALLENGE_TTL};
+use crate::{
+    auth::{revocation, token::TOKEN_TTL_SECS},
+    codes, messages,
+    model::account::{AccountRow, DELETED_ACCOUNT, SERVICE_ACCOUNT, VirtualNode, account_entity},
+    nodes,
+    state::MeshState,
 };
-use crate::{codes, messages, nodes, state::MeshState};
 
 /// Maximum length of an account's name. On radios it is shortened to fit 24 bytes with the web
 /// suffix.
@@ -74,7 +75,7 @@ impl MeshState {
         let detail = "must be the node id shown on the account's page, like !a1b2c3d4";
         let unknown_account = || invalid_field("account", "invalid", detail);
         let NodeNum(number) = text.parse().map_err(|_| unknown_account())?;
-        let read = |txn: &mut Transaction<'_>| txn.get::<nodes::rows::NodeRow>("");
+        let read = |txn: &mut Transaction<'_>| txn.get::<crate::model::node::NodeRow>("");
         let node = self.entities.read(&nodes::node_entity(number), self.deadline(), read).await?;
         let owner = node.and_then(|node| node.account);
         owner

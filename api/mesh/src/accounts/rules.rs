@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
-use super::rows::{AccountRow, UsedChallengeRow, VirtualNode};
-use crate::messages::AccountMessage;
+use crate::{
+    messages::AccountMessage,
+    model::account::{AccountRow, UsedChallengeRow, VirtualNode},
+};
 
 /// Time after which a sign-in challenge expires.
 pub(crate) const CHALLENGE_TTL: Duration = Duration::from_secs(5 * 60);
@@ -84,7 +86,7 @@ mod tests {
     use heliograph_testkit::TestEntity;
 
     use super::*;
-    use crate::accounts::rows::account_entity;
+    use crate::model::account::account_entity;
 
     fn node(key: u8) -> VirtualNode {
         VirtualNode { number: key.into(), key: [key; 32], name: "Alice".into() }

@@ -24,7 +24,7 @@ const SIGNATURE_PREFIX: &str = "sha256=";
 
 /// Status of a BTCPay invoice. Unknown statuses are treated as `New`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub(super) enum InvoiceStatus {
+pub(crate) enum InvoiceStatus {
     /// The payment is confirmed.
     Settled,
     /// The invoice was not paid in time.
@@ -39,13 +39,13 @@ pub(super) enum InvoiceStatus {
 /// An invoice as returned by BTCPay.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Invoice {
-    pub(super) id: String,
-    pub(super) status: InvoiceStatus,
+pub(crate) struct Invoice {
+    pub(crate) id: String,
+    pub(crate) status: InvoiceStatus,
     #[serde(default)]
     additional_status: String,
     amount: Value,
-    pub(super) currency: String,
+    pub(crate) currency: String,
     #[serde(default)]
     checkout_link: String,
     #[serde(default)]
@@ -54,12 +54,12 @@ pub(super) struct Invoice {
 
 impl Invoice {
     /// Returns the id of the order that the invoice belongs to.
-    pub(super) fn order_id(&self) -> Option<&str> {
+    pub(crate) fn order_id(&self) -> Option<&str> {
         self.metadata["orderId"].as_str()
     }
 
     /// Returns the invoiced amount.
-    pub(super) fn amount(&self) -> Option<Amount> {
+    pub(crate) fn amount(&self) -> Option<Amount> {
         match &self.amount {
             Value::String(text) => text.parse().ok(),
             Value::Number(number) => number.to_string().parse().ok(),
@@ -68,24 +68,24 @@ impl Invoice {
     }
 
     /// Returns `true` if the invoice was paid partially, late or in excess.
-    pub(super) fn has_irregular_payment(&self) -> bool {
+    pub(crate) fn has_irregular_payment(&self) -> bool {
         matches!(self.additional_status.as_str(), "PaidPartial" | "PaidLate" | "PaidOver")
     }
 
     /// Returns `true` if more than the invoiced amount was paid.
-    pub(super) fn is_overpaid(&self) -> bool {
+    pub(crate) fn is_overpaid(&self) -> bool {
         self.additional_status == "PaidOver"
     }
 
     /// Returns the invoice id and the URL of its checkout page.
-    pub(super) fn into_id_and_checkout_link(self) -> (String, String) {
+    pub(crate) fn into_id_and_checkout_link(self) -> (String, String) {
         (self.id, self.checkout_link)
     }
 }
 
 /// Error from a request to the BTCPay server.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum BtcPayError {
+pub(crate) enum BtcPayError {
     /// The response is missing or invalid. The server may have processed the request.
     #[error("the billing server is unavailable")]
     Unavailable,
@@ -113,7 +113,7 @@ impl From<BtcPayError> for Problem {
 
 /// Client for the operator's BTCPay server.
 pub(crate) struct BtcPayClient {
-    pub(super) config: BillingConfig,
+    pub(crate) config: BillingConfig,
     egress: EgressClient,
     webhook_keys: Vec<hmac::Key>,
 }
@@ -133,7 +133,7 @@ impl BtcPayClient {
     }
 
     /// Returns `true` if `signature` is valid for the raw webhook body.
-    pub(super) fn verify_webhook_signature(&self, body: &[u8], signature: &str) -> bool {
+    pub(crate) fn verify_webhook_signature(&self, body: &[u8], signature: &str) -> bool {
         let signature =
             signature.strip_prefix(SIGNATURE_PREFIX).and_then(|hex| hex::decode(hex).ok());
         signature.is_some_and(|signature| {
@@ -143,7 +143,7 @@ impl BtcPayClient {
 
     /// Creates an invoice for an order. The call is not idempotent, so check for an existing
     /// invoice first.
-    pub(super) async fn create_invoice(
+    pub(crate) async fn create_invoice(
         &self,
         order_id: &str,
         order: &OrderRow,
@@ -159,7 +159,7 @@ impl BtcPayClient {
     }
 
     /// Lists an order's invoices. There can be several if a creation response was lost.
-    pub(super) async fn list_invoices(&self, order_id: &str) -> Result<Vec<Invoice>, BtcPayError> {
+    pub(crate) async fn list_invoices(&self, order_id: &str) -> Result<Vec<Invoice>, BtcPayError> {
         self.request(Method::GET, &format!("?orderId={order_id}"), None).await
     }
 

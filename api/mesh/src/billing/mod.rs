@@ -5,7 +5,6 @@
 //! fetch of the invoice, and `rules::classify_invoice` decides from that data. A paid order grants
 //! its plan exactly once.
 
-mod amount;
 mod btcpay;
 mod reconcile;
 mod routes;
@@ -16,7 +15,7 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-pub(crate) use amount::Amount;
+pub(crate) use crate::plans::amount::Amount;
 pub(crate) use btcpay::BtcPayClient;
 pub(crate) use reconcile::OrderReconciler;
 pub(crate) use rules::OpenOrdersHandler;

@@ -191,7 +191,7 @@ impl MeshState {
     }
 
     /// Fetches an order's invoices, updates the order and returns its status.
-    pub(super) async fn sync_order(
+    pub(crate) async fn sync_order(
         &self,
         id: &str,
         entity: &EntityId,

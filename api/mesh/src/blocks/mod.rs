@@ -7,7 +7,7 @@ mod routes;
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
-use crate::node_set::NodeSet;
+use crate::model::node_set::NodeSet;
 
 /// The nodes that this account or radio has blocked.
 pub(crate) const BLOCKED_NODES: NodeSet = NodeSet("b/");

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{BLOCKED_NODES, MAX_BLOCKED_NODES};
 use crate::{
-    accounts::rows::account_entity, codes, nodes::parse_node_id, plans::routes::NodeIdRequest,
+    codes, model::account::account_entity, nodes::parse_node_id, plans::routes::NodeIdRequest,
     state::MeshState,
 };
 

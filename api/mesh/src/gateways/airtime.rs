@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::rows::AirtimeLog;
+use crate::model::gateway::AirtimeLog;
 use heliograph_cluster_api::entities::time_until;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
@@ -23,16 +23,16 @@ struct ModemParams(usize, usize, usize);
 
 /// A gateway's modem settings and airtime budget, inferred from its MQTT topics.
 #[derive(Clone, Copy)]
-pub(super) struct AirtimeModel {
+pub(crate) struct AirtimeModel {
     modem: ModemParams,
     /// Airtime per hour that web users' messages may use.
-    pub(super) budget: Duration,
+    pub(crate) budget: Duration,
 }
 
 impl AirtimeModel {
     /// Infers the region from the topic root and the modem preset from the channel name, as on
     /// radios with default settings. Falls back to the European budget and the `LongFast` preset.
-    pub(super) fn new(root: Option<&str>, channel: &str) -> Self {
+    pub(crate) fn new(root: Option<&str>, channel: &str) -> Self {
         let regions = root.unwrap_or_default().split('/');
         let permille = regions.filter_map(budget_permille).next().unwrap_or(50);
         Self {
@@ -43,7 +43,7 @@ impl AirtimeModel {
 
     /// Returns the airtime of a packet with a payload of `bytes`, using the formula in Semtech
     /// AN1200.13.
-    pub(super) fn time_on_air(self, bytes: usize) -> Duration {
+    pub(crate) fn time_on_air(self, bytes: usize) -> Duration {
         let ModemParams(spreading_factor, bandwidth_khz, coding_rate) = self.modem;
         let symbol_us = (1000 << spreading_factor) / bandwidth_khz;
         let bits = 8 * (HEADER_BYTES + bytes) + 44 - 4 * spreading_factor;
@@ -85,7 +85,7 @@ fn modem_params(preset: &str) -> ModemParams {
 
 impl AirtimeLog {
     /// Records the airtime of a transmitted packet.
-    pub(super) fn record(&mut self, now_ms: u64, airtime: Duration) {
+    pub(crate) fn record(&mut self, now_ms: u64, airtime: Duration) {
         let (bucket, ms) =
             (now_ms / BUCKET_MS, u32::try_from(airtime.as_millis()).unwrap_or(u32::MAX));
         self.0.retain(|(recorded, _)| is_in_window(bucket_expiry_ms(*recorded), now_ms));
@@ -96,7 +96,7 @@ impl AirtimeLog {
     }
 
     /// Returns the total airtime used in the last hour.
-    pub(super) fn last_hour_total(&self, now_ms: u64) -> Duration {
+    pub(crate) fn last_hour_total(&self, now_ms: u64) -> Duration {
         Duration::from_millis(self.active_buckets(now_ms).map(|(_, ms)| ms).sum())
     }
 
@@ -108,7 +108,7 @@ impl AirtimeLog {
 
     /// Returns when airtime becomes available again, in milliseconds since the Unix epoch. Returns
     /// `None` if `budget` is not exhausted.
-    pub(super) fn available_at_ms(&self, now_ms: u64, budget: Duration) -> Option<u64> {
+    pub(crate) fn available_at_ms(&self, now_ms: u64, budget: Duration) -> Option<u64> {
         let mut remaining_ms = budget.as_millis() as u64;
         self.active_buckets(now_ms).rev().find_map(|(expires_at_ms, ms)| {
             remaining_ms = remaining_ms.saturating_sub(ms);

@@ -7,12 +7,13 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{
-    gateway_entity,
-    rows::{PasswordHash, gateway_list_entity},
-    rules,
+use super::{gateway_entity, rules};
+use crate::{
+    codes,
+    model::gateway::{PasswordHash, gateway_list_entity},
+    nodes::parse_node_id,
+    state::MeshState,
 };
-use crate::{codes, nodes::parse_node_id, state::MeshState};
 
 /// Random bytes in a gateway password: unguessable, yet within the radios' limit of 31 characters
 /// as hex.
@@ -29,7 +30,7 @@ struct PauseRequest {
 }
 
 /// Hashes a gateway password for storage.
-pub(super) fn hash_password(password: &str) -> PasswordHash {
+pub(crate) fn hash_password(password: &str) -> PasswordHash {
     PasswordHash(blake3::derive_key("heliograph 2026 mesh gateway v1", password.as_bytes()))
 }
 

@@ -8,14 +8,17 @@ use heliograph_cluster_api::entities::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::rows::{
-    AirtimeLog, AnnouncementRow, GATEWAY_KIND, GATEWAY_LIST_KIND, GatewayCountRow, JobKeyRow,
-    LastLoginRow, LastSenderRow, NeighborRow, PasswordHash, PausedRow, TransmitJob,
-    gateway_list_entity,
-};
 use crate::{
-    node_set::parse_hex_number,
-    nodes::{self, rows::DeliveryId},
+    model::{
+        gateway::{
+            AirtimeLog, AnnouncementRow, GATEWAY_KIND, GATEWAY_LIST_KIND, GatewayCountRow,
+            JobKeyRow, LastLoginRow, LastSenderRow, NeighborRow, PasswordHash, PausedRow,
+            TransmitJob, gateway_list_entity,
+        },
+        node::DeliveryId,
+        node_set::parse_hex_number,
+    },
+    nodes,
 };
 
 /// Maximum jobs per gateway, which is a few hours of airtime. Encrypted and plaintext jobs each
@@ -254,7 +257,7 @@ pub(crate) fn record_neighbor(
 pub(crate) fn record_position(
     txn: &mut Transaction<'_>,
     number: u32,
-    position: nodes::rows::GeoPosition,
+    position: crate::model::node::GeoPosition,
 ) -> Result<(), TxnError> {
     let key = format!("h/{number:08x}");
     if let Some(existing) = txn.get::<NeighborRow>(&key)? {
@@ -393,7 +396,7 @@ impl EntityHandler for GatewayListHandler {
 mod tests {
     use super::*;
     use crate::{
-        gateways::gateway_entity, messages::rows::PacketContent, nodes::SenderInfo,
+        gateways::gateway_entity, model::message::PacketContent, nodes::SenderInfo,
         test_world::TestWorld,
     };
 

@@ -6,11 +6,11 @@
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    rows::{MessageIdRow, MessageRow},
-    rules::{MAX_MESSAGES, get_message},
+use super::rules::{MAX_MESSAGES, get_message};
+use crate::model::{
+    message::{MessageIdRow, MessageRow},
+    node_set::parse_hex_number,
 };
-use crate::node_set::parse_hex_number;
 
 /// Maximum number of recent conversations listed. Older ones can still be fetched by node id.
 const MAX_LISTED_CONVERSATIONS: usize = 100;
@@ -33,7 +33,7 @@ fn entry_key(node: u32, seq: u64) -> String {
 }
 
 /// Adds a message to its conversation, indexed by its `created_seq`.
-pub(super) fn add_message(
+pub(crate) fn add_message(
     txn: &mut Transaction<'_>,
     id: &str,
     row: &MessageRow,
@@ -48,7 +48,7 @@ pub(super) fn add_message(
 }
 
 /// Removes a message from its conversation.
-pub(super) fn remove_message(txn: &mut Transaction<'_>, row: &MessageRow) -> Result<(), TxnError> {
+pub(crate) fn remove_message(txn: &mut Transaction<'_>, row: &MessageRow) -> Result<(), TxnError> {
     txn.delete(entry_key(row.node, row.created_seq));
     match txn.get::<ConversationRow>(conversation_key(row.node))? {
         Some(existing) if existing.message_count > 1 => {
@@ -63,10 +63,10 @@ pub(super) fn remove_message(txn: &mut Transaction<'_>, row: &MessageRow) -> Res
 }
 
 /// A conversation's message count and its newest message with that message's id.
-pub(super) type ConversationSummary = (u32, (String, MessageRow));
+pub(crate) type ConversationSummary = (u32, (String, MessageRow));
 
 /// Returns the most recent conversations, newest first.
-pub(super) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationSummary>, TxnError> {
+pub(crate) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationSummary>, TxnError> {
     let mut conversations = txn.scan::<ConversationRow>("p/", "p0", MAX_MESSAGES as usize)?;
     conversations.sort_by_key(|(_, conversation)| std::cmp::Reverse(conversation.last_seq));
     let mut summaries = Vec::new();
@@ -80,7 +80,7 @@ pub(super) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationS
 }
 
 /// Returns the messages exchanged with a radio before `before_seq`, newest first.
-pub(super) fn list_messages(
+pub(crate) fn list_messages(
     txn: &mut Transaction<'_>,
     node: u32,
     before_seq: u64,

@@ -7,12 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     conversations,
-    rows::{MessageIdRow, MessageRow, MessageState},
     rules::{AccountMessage, change_key, message_key},
 };
 use crate::{
-    accounts::rows::AccountRow,
     blocks::BLOCKED_NODES,
+    model::{
+        account::AccountRow,
+        message::{MessageIdRow, MessageRow, MessageState},
+    },
     nodes,
     plans::{self, grants::PLAN_EXPIRY_TIMER, quota::ALLOWED_NODES},
     push, webhooks,
@@ -57,7 +59,7 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
 }
 
 /// Deletes a batch of messages last changed at or before `until_seq`, and schedules the next batch.
-pub(super) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Result<(), TxnError> {
+pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Result<(), TxnError> {
     let batch =
         txn.scan::<MessageIdRow>("c/", change_key(until_seq.saturating_add(1)), DELETE_BATCH_SIZE)?;
     for (key, MessageIdRow(id)) in &batch {
@@ -87,7 +89,7 @@ pub(super) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
 }
 
 /// Removes a message and its index rows.
-pub(super) fn remove_message(txn: &mut Transaction<'_>, id: &str) -> Result<(), TxnError> {
+pub(crate) fn remove_message(txn: &mut Transaction<'_>, id: &str) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let Some(row) = txn.get::<MessageRow>(message_key(id))? else { return Ok(()) };
     conversations::remove_message(txn, &row)?;

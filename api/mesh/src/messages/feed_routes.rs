@@ -12,10 +12,13 @@ use heliograph_server::{
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::{conversations, deletion, routes::message_json, rows::MessageRow, rules};
+use super::{conversations, deletion, routes::message_json, rules};
 use crate::{
-    accounts::{VerifiedToken, revocation, routes::invalid_field, rows::account_entity},
-    codes, nodes,
+    accounts::{VerifiedToken, routes::invalid_field},
+    auth::revocation,
+    codes,
+    model::{account::account_entity, message::MessageRow},
+    nodes,
     state::MeshState,
 };
 

@@ -7,7 +7,6 @@ mod conversations;
 pub(crate) mod deletion;
 mod feed_routes;
 pub(crate) mod routes;
-pub(crate) mod rows;
 pub(crate) mod rules;
 
 pub(crate) use rules::{AccountHandler, AccountMessage};

@@ -13,15 +13,16 @@ use tokio::time::Instant;
 
 use super::{
     deletion::{self, DeleteOutcome},
-    rows::{FailureReason, MessageRow, MessageState, PacketContent},
     rules::{self, MAX_MESSAGES, SendError, SendRequest},
 };
 use crate::{
-    accounts::{
-        routes::{decode_base64, invalid_field},
-        rows::account_entity,
+    accounts::routes::{decode_base64, invalid_field},
+    codes,
+    model::{
+        account::account_entity,
+        message::{FailureReason, MessageRow, MessageState, PacketContent},
     },
-    codes, nodes, plans,
+    nodes, plans,
     state::MeshState,
 };
 
@@ -344,7 +345,7 @@ pub(crate) fn message_metadata_json(id: &str, row: &MessageRow) -> Value {
 }
 
 /// Returns a message as JSON for its owner, including the content.
-pub(super) fn message_json(id: &str, row: &MessageRow) -> Value {
+pub(crate) fn message_json(id: &str, row: &MessageRow) -> Value {
     let mut message = message_metadata_json(id, row);
     match row.content.as_text() {
         Some(text) => message["text"] = text.into(),

@@ -7,16 +7,16 @@ use heliograph_cluster_api::entities::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{
-    conversations, deletion,
-    rows::{
-        FailureReason, InboundRateRow, MessageIdRow, MessageRow, MessageState, PacketContent,
-        RxMetadata,
-    },
-};
+use super::{conversations, deletion};
 use crate::{
-    accounts::rows::{ACCOUNT_KIND, AccountRow, VirtualNode},
     blocks::is_blocked,
+    model::{
+        account::{ACCOUNT_KIND, AccountRow, VirtualNode},
+        message::{
+            FailureReason, InboundRateRow, MessageIdRow, MessageRow, MessageState, PacketContent,
+            RxMetadata,
+        },
+    },
     nodes::{self, DeliveryRequest},
     packets::prefix_sender_name,
     plans::{self, PlanCatalog, PlanGrant, grants, refunds},
@@ -135,12 +135,12 @@ pub(crate) enum SendError {
 }
 
 /// Returns a message's row key. The id is hashed because row keys may be stored unencrypted.
-pub(super) fn message_key(id: &str) -> String {
+pub(crate) fn message_key(id: &str) -> String {
     let hash = blake3::hash(id.as_bytes()).to_hex();
     format!("m/{}", &hash[..32])
 }
 
-pub(super) fn change_key(seq: u64) -> String {
+pub(crate) fn change_key(seq: u64) -> String {
     format!("c/{seq:016x}")
 }
 

@@ -4,12 +4,15 @@ use std::{cmp::Reverse, time::Duration};
 
 use heliograph_cluster_api::entities::Transaction;
 
-use super::{
-    NodeMessage,
-    rows::{GatewaySighting, NodeRow, PendingDelivery},
-    rules::store_delivery,
+use super::{NodeMessage, rules::store_delivery};
+use crate::{
+    gateways,
+    model::{
+        account::SERVICE_ACCOUNT,
+        node::{GatewaySighting, NodeRow, PendingDelivery},
+    },
+    packets::web_display_name,
 };
-use crate::{accounts::rows::SERVICE_ACCOUNT, gateways, packets::web_display_name};
 
 /// Time to wait for a gateway before marking the message as delayed and trying another gateway.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,7 +36,7 @@ fn rank_gateways(sightings: &[GatewaySighting]) -> Vec<GatewaySighting> {
 
 /// Assigns the delivery to the best gateway that does not have it yet. Each retry starts with the
 /// next gateway, because a radio link may work in only one direction.
-pub(super) fn assign_next_gateway(
+pub(crate) fn assign_next_gateway(
     txn: &mut Transaction<'_>,
     node: &NodeRow,
     delivery: &mut PendingDelivery,
@@ -55,7 +58,7 @@ pub(super) fn assign_next_gateway(
 }
 
 /// Sends a transmit job for the delivery to `gateway`.
-pub(super) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &PendingDelivery) {
+pub(crate) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &PendingDelivery) {
     let mut sender = delivery.request.sender.clone();
     if delivery.request.account != SERVICE_ACCOUNT {
         sender.name = web_display_name(&sender.name);
@@ -78,7 +81,7 @@ pub(super) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &Pendi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messages::rows::RxMetadata;
+    use crate::model::message::RxMetadata;
 
     #[test]
     fn gateways_rank_by_recency_then_hops_then_snr() {

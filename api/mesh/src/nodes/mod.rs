@@ -4,11 +4,10 @@ mod gateway_selection;
 mod opt_out;
 mod reply_target;
 mod routes;
-pub(crate) mod rows;
 pub(crate) mod rules;
 
+pub(crate) use crate::model::node::{DeliveryRequest, ReplyTarget, SenderInfo, node_entity};
 pub(crate) use opt_out::apply_command;
 pub(crate) use reply_target::find_reply_target;
 pub(crate) use routes::parse_node_id;
-pub(crate) use rows::{DeliveryRequest, ReplyTarget, SenderInfo, node_entity};
 pub(crate) use rules::{NodeHandler, NodeMessage};

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 
-use super::rows::{NodeRow, ReplyTarget};
-use crate::blocks::is_blocked;
+use crate::{
+    blocks::is_blocked,
+    model::node::{NodeRow, ReplyTarget},
+};
 
 /// Time after a plaintext delivery in which the radio's replies go to that message's sender.
 const REPLY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);

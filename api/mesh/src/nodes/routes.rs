@@ -11,11 +11,13 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{
-    node_entity,
-    rows::{GeoPosition, NodeRow, NodeUser},
+use super::node_entity;
+use crate::{
+    accounts::routes::invalid_field,
+    codes, gateways,
+    model::node::{GeoPosition, NodeRow, NodeUser},
+    state::MeshState,
 };
-use crate::{accounts::routes::invalid_field, codes, gateways, state::MeshState};
 
 /// Maximum number of gateway neighbor lists that are read concurrently.
 const MAX_CONCURRENT_READS: usize = 8;
@@ -63,7 +65,7 @@ impl MeshState {
 
     async fn collect_nodes(&self) -> Result<Vec<Value>, Problem> {
         let deadline = self.deadline();
-        let list = gateways::rows::gateway_list_entity();
+        let list = crate::model::gateway::gateway_list_entity();
         let gateway_list =
             self.entities.read(&list, deadline, gateways::rules::list_gateways).await?;
         let read_neighbors = |(gateway, _)| async move {

@@ -13,20 +13,19 @@ use serde::{Deserialize, Serialize};
 use super::{
     ReplyTarget,
     gateway_selection::{assign_next_gateway, send_job},
-    rows::{
-        DeliveryId, DeliveryPhase, DeliveryRequest, GatewaySighting, NODE_KIND, NodeRow, NodeUser,
-        PendingDelivery,
-    },
 };
 use crate::{
-    accounts::rows::{DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
     blocks::{BLOCKED_NODES, is_blocked},
-    gateways,
-    messages::{
-        self,
-        rows::{FailureReason, MessageState, RxMetadata},
+    gateways, messages,
+    model::{
+        account::{DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
+        message::{FailureReason, MessageState, RxMetadata},
+        node::{
+            DeliveryId, DeliveryPhase, DeliveryRequest, GatewaySighting, NODE_KIND, NodeRow,
+            NodeUser, PendingDelivery,
+        },
+        node_set::parse_hex_number,
     },
-    node_set::parse_hex_number,
     packets::UplinkPayload,
 };
 
@@ -119,7 +118,7 @@ pub(crate) fn claim_number(txn: &mut Transaction<'_>, account: &str) -> Result<(
 
 /// Returns `true` if the radio has blocked the sender. The service node is exempt because it only
 /// sends replies.
-pub(super) fn is_sender_blocked(
+pub(crate) fn is_sender_blocked(
     txn: &mut Transaction<'_>,
     request: &DeliveryRequest,
 ) -> Result<bool, TxnError> {
@@ -493,7 +492,7 @@ fn on_expired(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
 }
 
 /// Marks the message as failed. A late acknowledgment is still accepted until the delivery expires.
-pub(super) fn abandon_delivery(
+pub(crate) fn abandon_delivery(
     txn: &mut Transaction<'_>,
     mut delivery: PendingDelivery,
     reason: FailureReason,
@@ -522,12 +521,12 @@ fn cancel_jobs(txn: &mut Transaction<'_>, delivery: &PendingDelivery, except: Op
     }
 }
 
-pub(super) fn store_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
+pub(crate) fn store_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
     txn.put(format!("o/{}", delivery.request.delivery_id()), delivery);
 }
 
 /// Returns the radio's deliveries whose hexadecimal sender number starts with `sender_prefix`.
-pub(super) fn list_deliveries(
+pub(crate) fn list_deliveries(
     txn: &mut Transaction<'_>,
     sender_prefix: &str,
 ) -> Result<Vec<(bytes::Bytes, PendingDelivery)>, TxnError> {
@@ -599,13 +598,11 @@ mod tests {
 
     use super::*;
     use crate::{
-        accounts::{rows::VirtualNode, rules::set_node},
+        accounts::rules::set_node,
         blocks::{ALL_WEB_USERS, BlockChange},
         gateways::gateway_entity,
-        messages::{
-            rows::PacketContent,
-            rules::{SendRequest, get_message, send},
-        },
+        messages::rules::{SendRequest, get_message, send},
+        model::{account::VirtualNode, message::PacketContent},
         nodes::{apply_command, node_entity},
         plans::PlanCatalog,
         test_world::TestWorld,

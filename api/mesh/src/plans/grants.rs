@@ -7,7 +7,7 @@ use heliograph_cluster_api::entities::{Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 use super::{BILLING_MONTH, PlanGrant, QuotaUsage, members, quota::current_usage};
-use crate::{accounts::rows::AccountRow, messages::AccountMessage};
+use crate::{messages::AccountMessage, model::account::AccountRow};
 
 /// Name of the timer that resumes a suspended plan when the current plan expires.
 pub(crate) const PLAN_EXPIRY_TIMER: &str = "plan";
@@ -182,7 +182,7 @@ mod tests {
     use heliograph_testkit::TestEntity;
 
     use super::*;
-    use crate::{accounts::rows::account_entity, test_world::TestWorld};
+    use crate::{model::account::account_entity, test_world::TestWorld};
 
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::members;
-use crate::{accounts::rows::account_entity, codes, state::MeshState};
+use crate::{codes, model::account::account_entity, state::MeshState};
 
 #[derive(Deserialize)]
 struct AddMemberRequest {

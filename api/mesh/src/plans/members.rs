@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{PlanCatalog, PlanGrant};
 use crate::{
-    accounts::rows::{AccountRow, account_entity},
     messages::AccountMessage,
+    model::account::{AccountRow, account_entity},
 };
 
 /// Key range of the member rows in the owner's account. '0' is the byte after '/'.

@@ -1,6 +1,7 @@
 //! Plans, which limit how many messages a web user can send and to which radios. If no plans are
 //! configured, there are no quotas.
 
+pub(crate) mod amount;
 pub(crate) mod grants;
 mod member_routes;
 pub(crate) mod members;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{accounts::rows::AccountRow, billing::Amount};
+use crate::{billing::Amount, model::account::AccountRow};
 
 pub(crate) use quota::{PlanGrant, QuotaError, QuotaUsage};
 

@@ -9,7 +9,7 @@ use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
 use super::{BILLING_MONTH, Plan, PlanCatalog, refunds};
-use crate::{accounts::rows::AccountRow, node_set::NodeSet};
+use crate::model::{account::AccountRow, node_set::NodeSet};
 
 /// The account's allowlist of radios, for plans that require one.
 pub(crate) const ALLOWED_NODES: NodeSet = NodeSet("n/");
@@ -207,7 +207,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        accounts::rows::account_entity,
+        model::account::account_entity,
         plans::{grants::grant_plan, members},
         test_world::TestWorld,
     };

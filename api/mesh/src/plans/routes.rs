@@ -12,11 +12,9 @@ use super::{
     quota::{self, MAX_GRANT_MONTHS, PlanGrant},
 };
 use crate::{
-    accounts::{
-        routes::invalid_field,
-        rows::{AccountRow, account_entity},
-    },
+    accounts::routes::invalid_field,
     codes,
+    model::account::{AccountRow, account_entity},
     nodes::parse_node_id,
     state::MeshState,
     webhooks,

@@ -12,11 +12,11 @@ use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
 
 use self::command::RadioCommand;
 use crate::{
-    accounts::{
-        self, SecretRow,
-        rows::{SECRET_KIND, SERVICE_ACCOUNT, VirtualNode, account_entity},
+    accounts::{self, SecretRow},
+    model::{
+        account::{SECRET_KIND, SERVICE_ACCOUNT, VirtualNode, account_entity},
+        message::PacketContent,
     },
-    messages::rows::PacketContent,
     nodes::{self, DeliveryRequest, SenderInfo, node_entity, rules::ClaimError},
     state::MeshState,
 };

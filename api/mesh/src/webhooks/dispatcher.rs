@@ -18,10 +18,10 @@ use super::{
     rules::{self, DeliveryOutcome, WebhookAction},
 };
 use crate::{
-    accounts::rows::account_entity,
     lease,
-    messages::{routes::message_metadata_json, rows::MessageRow},
+    messages::routes::message_metadata_json,
     metrics::WEBHOOK_DELIVERIES,
+    model::{account::account_entity, message::MessageRow},
     state::MeshState,
 };
 

@@ -12,11 +12,9 @@ use super::{
     rules::{self, MAX_WEBHOOKS_PER_ACCOUNT},
 };
 use crate::{
-    accounts::{
-        routes::invalid_field,
-        rows::{AccountRow, account_entity},
-    },
+    accounts::routes::invalid_field,
     codes,
+    model::account::{AccountRow, account_entity},
     state::MeshState,
 };
 

@@ -10,8 +10,8 @@ use super::rows::{
     WEBHOOK_LIST_KIND, WebhookListUpdate, WebhookOwnerRow, WebhookRow, webhook_list_entity,
 };
 use crate::{
-    accounts::rows::AccountRow,
-    messages::{rows::MessageRow, rules as messages},
+    messages::rules as messages,
+    model::{account::AccountRow, message::MessageRow},
     plans::PlanCatalog,
 };
 
@@ -240,10 +240,12 @@ mod tests {
 
     use super::*;
     use crate::{
-        accounts::rows::{VirtualNode, account_entity},
         accounts::rules::set_node,
-        messages::rows::PacketContent,
         messages::rules::{SendRequest, send},
+        model::{
+            account::{VirtualNode, account_entity},
+            message::PacketContent,
+        },
         plans::{Plan, grants::grant_plan},
     };
 

@@ -2,14 +2,15 @@ use heliograph_cluster_api::entities::TxnError;
 
 use super::*;
 use crate::{
-    accounts::{
-        rows::{VirtualNode, account_entity},
-        rules::set_node,
-    },
+    accounts::rules::set_node,
     blocks::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange},
     gateways::{self, TransmitJob},
-    messages::rows::PacketContent,
-    nodes::{rows::NodeUser, rules::PacketOrigin},
+    model::{
+        account::{VirtualNode, account_entity},
+        message::PacketContent,
+        node::NodeUser,
+    },
+    nodes::rules::PacketOrigin,
     packets::UplinkPayload,
     test_world::TestWorld,
 };
@@ -528,7 +529,7 @@ fn same_packet_id_to_two_radios_creates_two_jobs() {
     let gateway = gateways::gateway_entity(9);
     mesh.send("a", &[5]).unwrap();
     let (_, job) = mesh.jobs(9).remove(0);
-    let delivery_id = nodes::rows::DeliveryId(WEB_USER, 5, 77);
+    let delivery_id = crate::model::node::DeliveryId(WEB_USER, 5, 77);
     let message = gateways::GatewayMessage::Transmit(TransmitJob { delivery_id, to: 77, ..job });
     mesh.0
         .transact(&gateway, |txn| -> Result<(), TxnError> {

@@ -24,17 +24,15 @@ use tokio::{
 
 use super::{
     downlink::{DownlinkKind, DownlinkScheduler, SchedulerAction},
-    gateway_entity,
-    routes::hash_password,
-    rows::PasswordHash,
-    rules,
     uplink::RecentRadios,
 };
 use crate::{
+    gateways::{gateway_entity, routes::hash_password, rules},
     metrics::{
         CONNECTED_GATEWAYS, FAILED_LOGINS, PACKETS_RECEIVED, PACKETS_TRANSMITTED,
         QUEUE_WAIT_SECONDS,
     },
+    model::gateway::PasswordHash,
     mqtt::{Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, TopicFilters},
     packets::{self, Uplink, UplinkPayload},
     state::MeshState,
@@ -44,9 +42,9 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// State of a gateway that is connected over MQTT.
-pub(super) struct ConnectedGateway {
-    pub(super) state: Arc<MeshState>,
-    pub(super) number: u32,
+pub(crate) struct ConnectedGateway {
+    pub(crate) state: Arc<MeshState>,
+    pub(crate) number: u32,
     /// Hash of the password used at login, kept to detect revocation. `None` on trusted networks.
     password_hash: Option<PasswordHash>,
     _gauge: GaugeGuard,
@@ -54,9 +52,9 @@ pub(super) struct ConnectedGateway {
     wakeup: Notify,
     supports_text: AtomicBool,
     /// Whether the gateway has ever reported the delivery status of a plaintext message.
-    pub(super) reports_status: AtomicBool,
+    pub(crate) reports_status: AtomicBool,
     job_watch: AsyncMutex<JobWatch>,
-    pub(super) recent_radios: RecentRadios,
+    pub(crate) recent_radios: RecentRadios,
 }
 
 /// Counts a gateway in the connected-gateways gauge until dropped.
@@ -305,7 +303,7 @@ impl ConnectedGateway {
     }
 
     /// Returns `true` if the gateway can send plaintext messages from its own node.
-    pub(super) fn supports_text(&self) -> bool {
+    pub(crate) fn supports_text(&self) -> bool {
         self.supports_text.load(Ordering::Relaxed)
     }
 
@@ -317,4 +315,4 @@ impl ConnectedGateway {
 }
 
 /// Error from a failed cluster request.
-pub(super) type ClusterError = ChangeError<TxnError>;
+pub(crate) type ClusterError = ChangeError<TxnError>;

@@ -11,10 +11,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use super::{
-    revocation::{TokenOrigin, VerifiedToken},
-    rows::SECRET_KIND,
-};
+use super::revocation::{TokenOrigin, VerifiedToken};
+use crate::model::account::SECRET_KIND;
 
 /// Lifetime of a token. Browsers sign in again automatically when it expires.
 pub(crate) const TOKEN_TTL_SECS: u64 = 24 * 60 * 60;

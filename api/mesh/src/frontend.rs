@@ -73,7 +73,7 @@ impl Frontend for MeshFrontend {
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     vec![
         Arc::new(messages::AccountHandler),
-        Arc::new(NoopHandler(accounts::rows::SECRET_KIND)),
+        Arc::new(NoopHandler(crate::model::account::SECRET_KIND)),
         Arc::new(nodes::NodeHandler),
         Arc::new(NoopHandler(billing::rows::ORDER_KIND)),
         Arc::new(billing::OpenOrdersHandler),

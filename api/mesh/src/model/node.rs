@@ -3,7 +3,7 @@
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
-use crate::messages::rows::{PacketContent, RxMetadata};
+use crate::model::message::{PacketContent, RxMetadata};
 
 /// Entity kind of mesh nodes. The entity key is the node number as 8 hexadecimal digits.
 pub(crate) const NODE_KIND: EntityKind = EntityKind(22);

@@ -37,7 +37,7 @@ impl LoginLimiter {
     }
 
     /// Returns whether this address may try to log in as this gateway.
-    pub(super) fn allows(&self, client_addr: ClientAddr, gateway: u32, now: Instant) -> bool {
+    pub(crate) fn allows(&self, client_addr: ClientAddr, gateway: u32, now: Instant) -> bool {
         self.by_address.would_allow(
             &client_addr,
             FAILURE_COST,
@@ -50,7 +50,7 @@ impl LoginLimiter {
     /// Records a wrong password or an unknown gateway, and returns the error for the client.
     ///
     /// The error depends only on the address, so it does not reveal whether the gateway exists.
-    pub(super) fn record_failure(
+    pub(crate) fn record_failure(
         &self,
         client_addr: ClientAddr,
         gateway: u32,
@@ -70,7 +70,7 @@ impl LoginLimiter {
     }
 
     /// Records a correct password.
-    pub(super) fn record_success(&self, client_addr: ClientAddr, gateway: u32) {
+    pub(crate) fn record_success(&self, client_addr: ClientAddr, gateway: u32) {
         self.last_logins.lock().insert(gateway, client_addr);
     }
 

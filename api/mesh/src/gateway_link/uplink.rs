@@ -2,18 +2,19 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
+use super::connection::{ClusterError, ConnectedGateway};
 use crate::{
-    accounts::{
-        self,
-        rows::{SERVICE_ACCOUNT, account_entity},
-    },
-    messages::{
-        rows::{PacketContent, RxMetadata},
-        rules::{self as messages, InboundMessage},
+    accounts,
+    gateways::{gateway_entity, rules},
+    messages::rules::{self as messages, InboundMessage},
+    model::{
+        account::{SERVICE_ACCOUNT, account_entity},
+        gateway::NeighborRow,
+        message::{PacketContent, RxMetadata},
+        node::{NodeRow, NodeUser},
     },
     nodes::{
         self, ReplyTarget,
-        rows::{NodeRow, NodeUser},
         rules::{PacketOrigin, RadioIdentity},
     },
     packets::{Uplink, UplinkPayload},
@@ -23,13 +24,6 @@ use heliograph_mesh_wire::plaintext;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{
-    gateway_entity,
-    link::{ClusterError, ConnectedGateway},
-    rows::NeighborRow,
-    rules,
-};
-
 /// Minimum time between two stored sightings of the same radio by one gateway.
 const RECENT_RADIO_TTL: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of entries in the cache of recently heard radios.
@@ -37,7 +31,7 @@ const MAX_RECENT_RADIOS: usize = 512;
 
 /// Cache of recently heard nodes. The identity is `None` for a node that is not a radio.
 #[derive(Default)]
-pub(super) struct RecentRadios(Mutex<BTreeMap<u32, (Instant, Option<RadioIdentity>)>>);
+pub(crate) struct RecentRadios(Mutex<BTreeMap<u32, (Instant, Option<RadioIdentity>)>>);
 
 impl RecentRadios {
     fn get(&self, number: u32) -> Option<Option<RadioIdentity>> {
@@ -46,7 +40,7 @@ impl RecentRadios {
         (cached_at.elapsed() < RECENT_RADIO_TTL).then_some(*radio)
     }
 
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.0.lock().clear();
     }
 
@@ -64,7 +58,7 @@ impl RecentRadios {
 impl ConnectedGateway {
     /// Processes a received packet. Returns a packet id for the acknowledgment, if one should be
     /// sent.
-    pub(super) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
+    pub(crate) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
         let Uplink { from, to, wants_ack, rx, payload, .. } = uplink;
         let entities = &self.state.entities;
         let deadline = self.state.deadline();
@@ -184,7 +178,7 @@ impl ConnectedGateway {
 
     /// Handles a plaintext message addressed to the gateway. It is either a command for the relay
     /// or a reply to the last web user who wrote.
-    pub(super) async fn on_text(&self, text: plaintext::InboundText) -> Result<(), ClusterError> {
+    pub(crate) async fn on_text(&self, text: plaintext::InboundText) -> Result<(), ClusterError> {
         let from = text.source_node_id.0;
         let rx = RxMetadata {
             gateway: self.number,
@@ -230,7 +224,7 @@ impl ConnectedGateway {
     }
 
     /// Handles the gateway's delivery report for a plaintext message.
-    pub(super) async fn on_text_status(
+    pub(crate) async fn on_text_status(
         &self,
         status: &plaintext::TextStatus,
     ) -> Result<(), ClusterError> {

@@ -4,11 +4,11 @@ use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    messages::rows::PacketContent,
-    nodes::{
-        self, SenderInfo,
-        rows::{DeliveryId, NodeUser},
+    model::{
+        message::PacketContent,
+        node::{DeliveryId, NodeUser},
     },
+    nodes::{self, SenderInfo},
 };
 
 /// Entity kind of gateways. The entity key is the node number as 8 hexadecimal digits.
@@ -91,7 +91,7 @@ pub(crate) struct NeighborRow {
     /// Number of hops between the radio and the gateway.
     pub(crate) hops: u8,
     /// The radio's position, if it shares one.
-    pub(crate) position: Option<nodes::rows::GeoPosition>,
+    pub(crate) position: Option<crate::model::node::GeoPosition>,
     /// Whether the gateway can send plaintext messages to this radio.
     pub(crate) supports_text: bool,
 }
