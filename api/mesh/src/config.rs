@@ -7,7 +7,7 @@ use heliograph_mesh_wire::{Channel, MAX_HOPS};
 use heliograph_server::{Security, Subnet};
 use http::Uri;
 
-use crate::{accounts::ExternalIssuer, billing::BillingConfig, plans::Plan};
+use crate::{auth::ExternalIssuer, billing::BillingConfig, plans::Plan};
 
 /// Configuration of the mesh frontend on one cluster node.
 #[derive(Clone, Debug)]
@@ -70,13 +70,6 @@ impl MeshConfig {
     pub(crate) fn public_host(&self) -> Option<String> {
         let url = self.public_url.as_ref()?.parse::<Uri>().ok()?;
         url.host().map(str::to_owned)
-    }
-
-    /// Returns `true` if `text` contains a blocked word. Matches whole words and ignores case.
-    pub(crate) fn contains_blocked_word(&self, text: &str) -> bool {
-        let words: Vec<_> =
-            text.split(|c: char| !c.is_alphanumeric()).map(str::to_lowercase).collect();
-        self.blocked_words.iter().any(|blocked| words.contains(&blocked.to_lowercase()))
     }
 
     pub(crate) fn validate_plans(&self) -> Result<(), MeshConfigError> {

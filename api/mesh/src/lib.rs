@@ -1,6 +1,6 @@
 //! The Meshtastic frontend, which relays messages between web users and mesh radios.
 //!
-//! The crate has four main concepts, each in its own module:
+//! The crate has four main concepts:
 //!
 //! - A **gateway** is a radio with Internet access. It connects to any cluster node over MQTT.
 //! - An **account** is a web user. It has a virtual mesh node whose private key stays in the
@@ -10,13 +10,51 @@
 //! - A **message** is a row of its account. It is queued at gateways that hear the target radio
 //!   until one transmits it and the radio acknowledges it.
 //!
-//! In each module, `rows.rs` defines the stored data, `rules.rs` the state transitions and
-//! `routes.rs` the HTTP handlers.
+//! # Example
+//!
+//! Create a frontend with a free plan and a paid plan. To serve it, pass it to
+//! `heliograph_server::Server::start`.
+//!
+//! ```
+//! use heliograph_mesh::{MeshConfig, MeshConfigError, MeshFrontend, Plan};
+//! use heliograph_server::Frontend;
+//!
+//! let mut config = MeshConfig::new("0.0.0.0:1883".parse()?);
+//! config.plans = vec![
+//!     Plan { name: "free".into(), messages: Some(10), ..Plan::default() },
+//!     Plan { name: "plus".into(), price: Some("4.99".into()), ..Plan::default() },
+//! ];
+//! let frontend = MeshFrontend::new(config.clone())?;
+//! assert_eq!(frontend.name(), "mesh");
+//!
+//! // An invalid configuration is rejected before the server starts.
+//! config.channel_key = "not Base64".into();
+//! assert_eq!(MeshFrontend::new(config).err(), Some(MeshConfigError::InvalidChannelKey));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Modules
+//!
+//! Modules import only from their own group or from groups further down.
+//!
+//! - `frontend`, `config`: create the services and register their routes.
+//! - `maintenance`: the periodic task that reconciles orders and updates metrics.
+//! - `gateway_link`: login, uplink and downlink of a connected gateway.
+//! - `service_node`: the relay's own mesh node, which receives STOP and START commands.
+//! - `accounts`, `billing`, `webhooks`, `push`, `messages`, `plans`, `blocks`, `nodes`, `gateways`:
+//!   the domains. Each has a service that handles its HTTP requests, usually in `routes.rs`. Its
+//!   state transitions are usually in `rules.rs`.
+//! - `auth`: access tokens and account lookup.
+//! - `mqtt`: the MQTT endpoint.
+//! - `packets`: decoding and construction of Meshtastic packets.
+//! - `model`: the stored rows and entity messages that the domains share.
+//! - `cluster`, `lease`, `request`, `word_filter`, `codes`, `metrics`: small shared helpers.
 
 mod accounts;
 mod auth;
 mod billing;
 mod blocks;
+mod cluster;
 mod codes;
 mod config;
 mod frontend;
@@ -34,15 +72,16 @@ mod nodes;
 mod packets;
 mod plans;
 mod push;
+mod request;
 mod service_node;
 #[cfg(test)]
 mod simulation_tests;
-mod state;
 #[cfg(test)]
 mod test_world;
 mod webhooks;
+mod word_filter;
 
-pub use accounts::{ExternalIssuer, IssuerKeys};
+pub use auth::{ExternalIssuer, IssuerKeys};
 pub use billing::BillingConfig;
 pub use config::{MeshConfig, MeshConfigError};
 pub use frontend::{MeshFrontend, entity_handlers};

@@ -9,13 +9,10 @@ use heliograph_mesh_wire::{
     Channel, Data, Envelope, NodeNum, PKI_CHANNEL, Packet, PacketBuilder, Position, User, plaintext,
 };
 
-use crate::{
-    gateways::TransmitJob,
-    model::{
-        message::{PacketContent, RxMetadata},
-        node::GeoPosition,
-    },
-    nodes::{self, SenderInfo},
+use crate::model::{
+    gateway::TransmitJob,
+    message::{PacketContent, RxMetadata},
+    node::{GeoPosition, NodeUser, SenderInfo},
 };
 
 /// Maximum length of a name that no radio truncates.
@@ -29,7 +26,7 @@ const FALLBACK_NAME: &str = "Somebody";
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum UplinkPayload {
     /// The sender's name and public key.
-    NodeInfo(crate::model::node::NodeUser),
+    NodeInfo(NodeUser),
     /// Delivery result for an earlier packet: its id and an error code, or 0 for success.
     RoutingStatus(u32, u32),
     /// The position that the sender shares.
@@ -110,9 +107,9 @@ fn decode_channel_packet(packet: &Packet, gateway: u32, channel: &Channel) -> Up
 
 /// Converts node info for storage. For a private radio, only the key is kept, because web users
 /// need it to decrypt that radio's messages.
-fn to_node_user(user: &User, is_public: bool) -> crate::model::node::NodeUser {
+fn to_node_user(user: &User, is_public: bool) -> NodeUser {
     let public_name = |public_name: String| if is_public { public_name } else { String::new() };
-    crate::model::node::NodeUser {
+    NodeUser {
         long_name: public_name(user.long_name()),
         short_name: public_name(user.short_name()),
         key: user.public_key.as_ref().try_into().ok(),

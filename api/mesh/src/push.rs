@@ -3,16 +3,17 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
-use heliograph_push::{
-    EgressClient, InvalidSubscription, PushClient, PushError, PushSubscription, VapidKey,
-};
+use heliograph_push::{InvalidSubscription, PushClient, PushError, PushSubscription, VapidKey};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{OnceCell, Semaphore};
 
-use crate::{accounts::routes::invalid_field, model::account::account_entity, state::MeshState};
+use crate::{
+    auth::TokenAuthenticator, cluster::ClusterClient, model::account::account_entity,
+    request::invalid_field,
+};
 
 /// Row key of the account's push subscription.
 pub(crate) const SUBSCRIPTION_KEY: &str = "push";
@@ -38,33 +39,20 @@ struct SubscriptionKeys {
     auth: String,
 }
 
-/// Sends Web Push notifications to browsers.
-pub(crate) struct PushNotifier {
-    client: PushClient,
-    identity: OnceCell<VapidKey>,
-    permits: Arc<Semaphore>,
+/// Manages the push subscription of each account.
+pub(crate) struct PushService {
+    pub(crate) auth: Arc<TokenAuthenticator>,
+    pub(crate) notifier: Arc<PushNotifier>,
 }
 
-impl PushNotifier {
-    pub(crate) fn new(egress: EgressClient) -> Self {
-        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_PUSHES));
-        Self { client: PushClient::new(egress), identity: OnceCell::new(), permits }
-    }
-}
-
-impl MeshState {
-    async fn push_identity(&self) -> Result<&VapidKey, Problem> {
-        let load = || VapidKey::load_or_generate(&self.entities, self.deadline());
-        Ok(self.push.identity.get_or_try_init(load).await?)
-    }
-
+impl PushService {
     /// Handles `GET push`: returns the public VAPID key that browsers subscribe with.
     pub(crate) async fn get_push_key(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        self.authorize(ctx).await?;
-        let key = self.push_identity().await?.public_key();
+        self.auth.authorize(ctx).await?;
+        let key = self.notifier.identity().await?.public_key();
         Ok(json_response(StatusCode::OK, &json!({ "push_key": key })))
     }
 
@@ -73,7 +61,7 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let hint = "Send the result of PushSubscription.toJSON().";
         let SubscriptionBody { endpoint, keys } = ctx.json(hint).await?;
         let target =
@@ -85,10 +73,10 @@ impl MeshState {
                 };
                 invalid_field(field, "invalid", error.to_string())
             })?;
-        if !self.push.client.is_allowed(&target) {
+        if !self.notifier.client.is_allowed(&target) {
             return Err(invalid_field("endpoint", "invalid", "must be a public https:// URL"));
         }
-        self.store_push_subscription(&account_name, Some(SubscriptionRow(target))).await?;
+        self.notifier.store_subscription(&account_name, Some(SubscriptionRow(target))).await?;
         Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
 
@@ -97,12 +85,43 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
-        self.store_push_subscription(&account_name, None).await?;
+        let account_name = self.auth.authorize(ctx).await?;
+        self.notifier.store_subscription(&account_name, None).await?;
         Ok(json_response(StatusCode::OK, &json!({ "success": true })))
     }
+}
 
-    async fn store_push_subscription(
+/// Sends Web Push notifications to browsers.
+pub(crate) struct PushNotifier {
+    cluster: Arc<ClusterClient>,
+    client: PushClient,
+    /// Operator contact that is sent to push services.
+    contact: Option<String>,
+    identity: OnceCell<VapidKey>,
+    permits: Arc<Semaphore>,
+}
+
+impl PushNotifier {
+    pub(crate) fn new(
+        cluster: Arc<ClusterClient>,
+        client: PushClient,
+        contact: Option<String>,
+    ) -> Self {
+        Self {
+            cluster,
+            client,
+            contact,
+            identity: OnceCell::new(),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PUSHES)),
+        }
+    }
+
+    async fn identity(&self) -> Result<&VapidKey, Problem> {
+        let load = || VapidKey::load_or_generate(&self.cluster.entities, self.cluster.deadline());
+        Ok(self.identity.get_or_try_init(load).await?)
+    }
+
+    async fn store_subscription(
         &self,
         account_name: &str,
         subscription: Option<SubscriptionRow>,
@@ -114,35 +133,31 @@ impl MeshState {
             }
             Ok(())
         };
-        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
-        Ok(self
-            .entities
-            .transact(&account_entity(account_name), idempotency_key, deadline, store)
-            .await?)
+        Ok(self.cluster.transact(&account_entity(account_name), store).await?)
     }
 
     /// Notifies the account's browser in a background task. If the push fails, the browser sees the
     /// messages on its next visit.
-    pub(crate) fn spawn_push_notification(&self, account_name: String) {
-        let Ok(permit) = Arc::clone(&self.push.permits).try_acquire_owned() else { return };
-        let state = self.to_arc();
+    pub(crate) fn spawn_notification(self: &Arc<Self>, account_name: String) {
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { return };
+        let notifier = Arc::clone(self);
         tokio::spawn(async move {
-            if let Err(problem) = state.send_push_notification(&account_name).await {
+            if let Err(problem) = notifier.send_notification(&account_name).await {
                 tracing::debug!(code = problem.code().as_str(), "failed to send push notification");
             }
             drop(permit);
         });
     }
 
-    async fn send_push_notification(&self, account_name: &str) -> Result<(), Problem> {
+    async fn send_notification(&self, account_name: &str) -> Result<(), Problem> {
         let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>(SUBSCRIPTION_KEY);
-        let stored =
-            self.entities.read(&account_entity(account_name), self.deadline(), read).await?;
+        let stored = self.cluster.read(&account_entity(account_name), read).await?;
         let Some(SubscriptionRow(target)) = stored else { return Ok(()) };
-        let (identity, contact) = (self.push_identity().await?, self.config.contact.as_deref());
-        let result = self.push.client.send(&target, identity, contact, self.now_ms() / 1000).await;
+        let (identity, contact) = (self.identity().await?, self.contact.as_deref());
+        let result =
+            self.client.send(&target, identity, contact, self.cluster.now_ms() / 1000).await;
         match result {
-            Err(PushError::Gone) => self.store_push_subscription(account_name, None).await,
+            Err(PushError::Gone) => self.store_subscription(account_name, None).await,
             Err(error) => {
                 tracing::debug!(%error, "push service request failed");
                 Ok(())

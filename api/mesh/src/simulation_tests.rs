@@ -11,11 +11,14 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use crate::{
     accounts::rules::{allocate_packet_ids, set_node},
     gateways,
-    messages::rules::{SendRequest, get_message, send},
+    messages::rules::{SendRequest, send},
     model::{
         account::{AccountRow, VirtualNode, account_entity},
-        message::{FailureReason, MessageRow, MessageState, PacketContent, RxMetadata},
-        node::NodeUser,
+        gateway::gateway_entity,
+        message::{
+            FailureReason, MessageRow, MessageState, PacketContent, RxMetadata, get_message,
+        },
+        node::{NodeUser, node_entity},
     },
     nodes::{self, rules::PacketOrigin},
     packets::UplinkPayload,
@@ -93,7 +96,7 @@ impl Simulation {
         let rx = RxMetadata { gateway: 9 + gateway, hops: 1, rssi: -90, snr: 8.5 };
         let record =
             |txn: &mut Transaction<'_>| nodes::rules::record_heard(txn, &payload, (rx, false));
-        self.world.transact(&nodes::node_entity(10 + radio), record).unwrap();
+        self.world.transact(&node_entity(10 + radio), record).unwrap();
     }
 
     fn send_random_messages(&mut self) {
@@ -128,7 +131,7 @@ impl Simulation {
 
     /// Transmits the gateway's next job. Returns `false` if it has none.
     fn transmit(&mut self, gateway: u32) -> bool {
-        let entity = gateways::gateway_entity(9 + gateway);
+        let entity = gateway_entity(9 + gateway);
         let schedule = self.world.transact(&entity, gateways::rules::read_schedule).unwrap();
         let Some((key, job)) = schedule.jobs.into_iter().next() else { return false };
         // In 10% of cases, the gateway dies before it confirms the transmission.
@@ -148,7 +151,7 @@ impl Simulation {
         let report = |txn: &mut Transaction<'_>| {
             nodes::rules::on_routing_status(txn, origin, packet_id, error)
         };
-        self.world.transact(&nodes::node_entity(job.to), report).unwrap();
+        self.world.transact(&node_entity(job.to), report).unwrap();
         true
     }
 

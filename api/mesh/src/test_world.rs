@@ -10,8 +10,8 @@ use heliograph_testkit::TestEntity;
 use rand::{Rng as _, rngs::StdRng};
 
 use crate::{
+    accounts::AccountHandler,
     gateways::{GatewayHandler, GatewayListHandler},
-    messages::AccountHandler,
     nodes::NodeHandler,
     plans::refunds::RefundsHandler,
 };

@@ -1,12 +1,11 @@
 //! Web user accounts. An account is identified by the user's key pair and has one virtual mesh
 //! node.
 
-pub(crate) mod routes;
+mod handler;
+mod routes;
 pub(crate) mod rules;
+mod sign_in;
 
-pub use crate::auth::oidc::{ExternalIssuer, IssuerKeys};
-pub(crate) use crate::auth::{
-    oidc::ExternalIssuers,
-    revocation::VerifiedToken,
-    token::{SecretRow, TokenIssuer},
-};
+pub(crate) use handler::AccountHandler;
+pub(crate) use routes::AccountService;
+pub(crate) use sign_in::SignInService;

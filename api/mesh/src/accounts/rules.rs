@@ -1,12 +1,18 @@
-//! State transitions of accounts: challenges, virtual nodes and packet ids.
+//! State transitions of accounts: challenges, virtual nodes, packet ids and deletion.
 
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use crate::{
-    messages::AccountMessage,
-    model::account::{AccountRow, UsedChallengeRow, VirtualNode},
+    messages,
+    model::{
+        account::{AccountMessage, AccountRow, UsedChallengeRow, VirtualNode},
+        blocklist::BLOCKED_NODES,
+        node::{NodeMessage, node_entity},
+    },
+    plans::{self, grants::PLAN_EXPIRY_TIMER, quota::ALLOWED_NODES},
+    push, webhooks,
 };
 
 /// Time after which a sign-in challenge expires.
@@ -73,12 +79,25 @@ pub(crate) fn allocate_packet_ids(
     Ok(ids)
 }
 
-impl AccountRow {
-    /// Returns the next packet id, skipping the invalid id 0.
-    pub(crate) fn next_packet_id(&mut self) -> u32 {
-        self.last_packet_id = self.last_packet_id.wrapping_add(1).max(1);
-        self.last_packet_id
+/// Deletes the account and all of its data. Messages are deleted in batches.
+pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    let account: AccountRow = txn.get("")?.unwrap_or_default();
+    if let Some(node) = &account.node {
+        txn.send_to_entity(&node_entity(node.number), &NodeMessage::AccountDeleted);
     }
+    for set in [BLOCKED_NODES, ALLOWED_NODES] {
+        for number in set.list(txn)? {
+            set.remove(txn, number);
+        }
+    }
+    plans::members::remove_all(txn)?;
+    webhooks::rules::remove_all(txn)?;
+    txn.delete(push::SUBSCRIPTION_KEY);
+    txn.cancel_timer(PLAN_EXPIRY_TIMER);
+    // Keep the sequence number and quota usage, so that a returning user continues with both.
+    let AccountRow { last_change_seq, usage, .. } = account;
+    txn.put("", &AccountRow { last_change_seq, usage, ..AccountRow::default() });
+    messages::deletion::sweep_messages(txn, account.last_change_seq)
 }
 
 #[cfg(test)]

@@ -1,5 +1,13 @@
-//! TODO: describe this module.
+//! Authentication of web users, with tokens from the cluster or from an external issuer.
 
-pub(crate) mod oidc;
+mod authenticator;
+mod oidc;
+mod resolver;
 pub(crate) mod revocation;
-pub(crate) mod token;
+mod token;
+
+pub(crate) use authenticator::TokenAuthenticator;
+pub(crate) use oidc::ExternalIssuers;
+pub use oidc::{ExternalIssuer, IssuerKeys};
+pub(crate) use resolver::AccountResolver;
+pub(crate) use token::{TOKEN_TTL_SECS, VerifiedToken};

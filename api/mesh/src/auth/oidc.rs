@@ -13,7 +13,7 @@ use serde::Deserialize;
 use tokio::{sync::Mutex, time::Instant};
 use zeroize::Zeroizing;
 
-use super::revocation::{TokenOrigin, VerifiedToken};
+use super::token::{TokenOrigin, VerifiedToken};
 
 /// Time and size limits for fetching an issuer's JWKS.
 const JWKS_REQUEST_LIMITS: RequestLimits =

@@ -8,8 +8,8 @@ use std::time::Duration;
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::token::TOKEN_TTL_SECS;
-use crate::messages::AccountMessage;
+use super::token::{TOKEN_TTL_SECS, TokenOrigin, VerifiedToken};
+use crate::model::account::AccountMessage;
 
 /// Row key of the tombstone. It shares the prefix of used challenges, so their expiry timer also
 /// removes it. Release 0.2 has no other suitable timer message. Challenge keys are hexadecimal and
@@ -18,29 +18,6 @@ const TOMBSTONE_KEY: &str = "s/deleted";
 /// Tombstone retention for accounts with cluster-issued tokens. It is twice a token's lifetime,
 /// which leaves a day for differences between the clocks of nodes.
 const TOMBSTONE_TTL: Duration = Duration::from_secs(2 * TOKEN_TTL_SECS);
-
-/// A token with a valid signature and valid claims. It may still have been revoked.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct VerifiedToken {
-    /// The name of the account.
-    pub(crate) account: String,
-    /// Issue time in seconds since the Unix epoch, or 0 if the token has none.
-    pub(crate) issued_at: u64,
-    /// The issuer of the token.
-    pub(crate) origin: TokenOrigin,
-}
-
-/// The issuer of a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TokenOrigin {
-    /// The token was issued by this cluster.
-    Cluster {
-        /// The account's [`last_deletion`] at sign-in. `None` in tokens of release 0.2.
-        last_deletion: Option<u64>,
-    },
-    /// A configured external issuer.
-    External,
-}
 
 /// Records when an account was deleted.
 #[derive(Serialize, Deserialize)]

@@ -2,17 +2,15 @@
 //! locally.
 
 use ed25519_dalek::SigningKey;
-use heliograph_cluster_api::{
-    Env,
-    entities::{ChangeError, Entities, EntityId, Row, TxnError, time_until},
-};
+use heliograph_cluster_api::entities::{EntityId, time_until};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use super::revocation::{TokenOrigin, VerifiedToken};
-use crate::model::account::SECRET_KIND;
+use crate::{
+    cluster::{ClusterClient, ClusterError},
+    model::account::{SECRET_KIND, SecretRow},
+};
 
 /// Lifetime of a token. Browsers sign in again automatically when it expires.
 pub(crate) const TOKEN_TTL_SECS: u64 = 24 * 60 * 60;
@@ -22,17 +20,28 @@ const ISSUER_NAME: &str = "heliograph-mesh";
 const PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
-/// A stored cluster-wide secret.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SecretRow(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
-impl Row for SecretRow {}
+/// A token with a valid signature and valid claims. It may still have been revoked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct VerifiedToken {
+    /// The name of the account.
+    pub(crate) account: String,
+    /// Issue time in seconds since the Unix epoch, or 0 if the token has none.
+    pub(crate) issued_at: u64,
+    /// The issuer of the token.
+    pub(crate) origin: TokenOrigin,
+}
 
-impl SecretRow {
-    pub(crate) fn generate(env: &Env) -> Self {
-        let mut bytes = [0; 32];
-        env.entropy.fill(&mut bytes);
-        Self(bytes)
-    }
+/// The issuer of a token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TokenOrigin {
+    /// The token was issued by this cluster.
+    Cluster {
+        /// The account's [`last_deletion`](super::revocation::last_deletion) at sign-in. `None` in
+        /// tokens of release 0.2.
+        last_deletion: Option<u64>,
+    },
+    /// A configured external issuer.
+    External,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -54,15 +63,12 @@ pub(crate) struct TokenIssuer {
 
 impl TokenIssuer {
     /// Loads the cluster's signing key, generating it if no node has done so yet.
-    pub(crate) async fn load_or_create(
-        entities: &Entities,
-        env: &Env,
-        deadline: Instant,
-    ) -> Result<Self, ChangeError<TxnError>> {
+    pub(crate) async fn load_or_create(cluster: &ClusterClient) -> Result<Self, ClusterError> {
         let entity =
             EntityId::new(SECRET_KIND, "mesh").expect("the constant is a valid entity key");
+        let generate = || SecretRow::generate(&cluster.env);
         let SecretRow(secret) =
-            entities.get_or_init(&entity, deadline, || SecretRow::generate(env)).await?;
+            cluster.entities.get_or_init(&entity, cluster.deadline(), generate).await?;
         Ok(Self::new(&secret))
     }
 

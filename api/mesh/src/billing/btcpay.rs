@@ -2,7 +2,7 @@
 //!
 //! Reference: `https://docs.btcpayserver.org/API/Greenfield/v1/`.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use heliograph_egress::{EgressClient, EgressPolicy, RequestLimits};
 use heliograph_server::Problem;
@@ -11,9 +11,10 @@ use http_body_util::Full;
 use ring::hmac;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use zeroize::Zeroizing;
 
-use super::{Amount, BillingConfig, rows::OrderRow};
-use crate::codes;
+use super::rows::OrderRow;
+use crate::{codes, plans::Amount};
 
 /// Time and size limits for BTCPay requests. An invoice is a few KiB and holds only our own
 /// metadata.
@@ -22,9 +23,30 @@ const REQUEST_LIMITS: RequestLimits =
 /// Prefix of a webhook's signature header value.
 const SIGNATURE_PREFIX: &str = "sha256=";
 
+/// Connection settings for the BTCPay server.
+#[derive(Clone)]
+pub struct BillingConfig {
+    /// Base URL of the BTCPay server, such as `https://pay.example.org`.
+    pub url: String,
+    /// Id of the BTCPay store.
+    pub store_id: String,
+    /// Currency of the plan prices.
+    pub currency: String,
+    /// API key that needs only the permissions to view and create the store's invoices.
+    pub api_key: Zeroizing<String>,
+    /// Secrets that verify webhook signatures. There are two during a rotation.
+    pub webhook_secrets: Vec<Zeroizing<String>>,
+}
+
+impl fmt::Debug for BillingConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BillingConfig").field("url", &self.url).finish_non_exhaustive()
+    }
+}
+
 /// Status of a BTCPay invoice. Unknown statuses are treated as `New`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) enum InvoiceStatus {
+pub(super) enum InvoiceStatus {
     /// The payment is confirmed.
     Settled,
     /// The invoice was not paid in time.
@@ -39,13 +61,13 @@ pub(crate) enum InvoiceStatus {
 /// An invoice as returned by BTCPay.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Invoice {
-    pub(crate) id: String,
-    pub(crate) status: InvoiceStatus,
+pub(super) struct Invoice {
+    pub(super) id: String,
+    pub(super) status: InvoiceStatus,
     #[serde(default)]
     additional_status: String,
     amount: Value,
-    pub(crate) currency: String,
+    pub(super) currency: String,
     #[serde(default)]
     checkout_link: String,
     #[serde(default)]
@@ -54,12 +76,12 @@ pub(crate) struct Invoice {
 
 impl Invoice {
     /// Returns the id of the order that the invoice belongs to.
-    pub(crate) fn order_id(&self) -> Option<&str> {
+    pub(super) fn order_id(&self) -> Option<&str> {
         self.metadata["orderId"].as_str()
     }
 
     /// Returns the invoiced amount.
-    pub(crate) fn amount(&self) -> Option<Amount> {
+    pub(super) fn amount(&self) -> Option<Amount> {
         match &self.amount {
             Value::String(text) => text.parse().ok(),
             Value::Number(number) => number.to_string().parse().ok(),
@@ -68,24 +90,24 @@ impl Invoice {
     }
 
     /// Returns `true` if the invoice was paid partially, late or in excess.
-    pub(crate) fn has_irregular_payment(&self) -> bool {
+    pub(super) fn has_irregular_payment(&self) -> bool {
         matches!(self.additional_status.as_str(), "PaidPartial" | "PaidLate" | "PaidOver")
     }
 
     /// Returns `true` if more than the invoiced amount was paid.
-    pub(crate) fn is_overpaid(&self) -> bool {
+    pub(super) fn is_overpaid(&self) -> bool {
         self.additional_status == "PaidOver"
     }
 
     /// Returns the invoice id and the URL of its checkout page.
-    pub(crate) fn into_id_and_checkout_link(self) -> (String, String) {
+    pub(super) fn into_id_and_checkout_link(self) -> (String, String) {
         (self.id, self.checkout_link)
     }
 }
 
 /// Error from a request to the BTCPay server.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BtcPayError {
+pub(super) enum BtcPayError {
     /// The response is missing or invalid. The server may have processed the request.
     #[error("the billing server is unavailable")]
     Unavailable,
@@ -113,7 +135,7 @@ impl From<BtcPayError> for Problem {
 
 /// Client for the operator's BTCPay server.
 pub(crate) struct BtcPayClient {
-    pub(crate) config: BillingConfig,
+    pub(super) config: BillingConfig,
     egress: EgressClient,
     webhook_keys: Vec<hmac::Key>,
 }
@@ -127,13 +149,8 @@ impl BtcPayClient {
         Self { config, egress: EgressClient::new(EgressPolicy::allow_all()), webhook_keys }
     }
 
-    /// Returns the currency of the plan prices.
-    pub(crate) fn currency(&self) -> &str {
-        &self.config.currency
-    }
-
     /// Returns `true` if `signature` is valid for the raw webhook body.
-    pub(crate) fn verify_webhook_signature(&self, body: &[u8], signature: &str) -> bool {
+    pub(super) fn verify_webhook_signature(&self, body: &[u8], signature: &str) -> bool {
         let signature =
             signature.strip_prefix(SIGNATURE_PREFIX).and_then(|hex| hex::decode(hex).ok());
         signature.is_some_and(|signature| {
@@ -143,7 +160,7 @@ impl BtcPayClient {
 
     /// Creates an invoice for an order. The call is not idempotent, so check for an existing
     /// invoice first.
-    pub(crate) async fn create_invoice(
+    pub(super) async fn create_invoice(
         &self,
         order_id: &str,
         order: &OrderRow,
@@ -159,7 +176,7 @@ impl BtcPayClient {
     }
 
     /// Lists an order's invoices. There can be several if a creation response was lost.
-    pub(crate) async fn list_invoices(&self, order_id: &str) -> Result<Vec<Invoice>, BtcPayError> {
+    pub(super) async fn list_invoices(&self, order_id: &str) -> Result<Vec<Invoice>, BtcPayError> {
         self.request(Method::GET, &format!("?orderId={order_id}"), None).await
     }
 

@@ -9,34 +9,10 @@ mod btcpay;
 mod reconcile;
 mod routes;
 pub(crate) mod rows;
-pub(crate) mod rules;
+mod rules;
 
-use std::fmt;
-
-use zeroize::Zeroizing;
-
-pub(crate) use crate::plans::amount::Amount;
+pub use btcpay::BillingConfig;
 pub(crate) use btcpay::BtcPayClient;
 pub(crate) use reconcile::OrderReconciler;
+pub(crate) use routes::BillingService;
 pub(crate) use rules::OpenOrdersHandler;
-
-/// Connection settings for the BTCPay server.
-#[derive(Clone)]
-pub struct BillingConfig {
-    /// Base URL of the BTCPay server, such as `https://pay.example.org`.
-    pub url: String,
-    /// Id of the BTCPay store.
-    pub store_id: String,
-    /// Currency of the plan prices.
-    pub currency: String,
-    /// API key that needs only the permissions to view and create the store's invoices.
-    pub api_key: Zeroizing<String>,
-    /// Secrets that verify webhook signatures. There are two during a rotation.
-    pub webhook_secrets: Vec<Zeroizing<String>>,
-}
-
-impl fmt::Debug for BillingConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BillingConfig").field("url", &self.url).finish_non_exhaustive()
-    }
-}

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use heliograph_server::Problem;
 
 use super::{
+    routes::BillingService,
     rows::{OrderStatus, open_orders_entity, order_entity},
     rules,
 };
-use crate::state::MeshState;
 
 /// Consecutive failures that end a reconciliation round. The server is then probably down, and each
 /// request can take 10 s of the 60 s interval.
@@ -27,6 +27,27 @@ pub(crate) struct OrderReconciler {
 }
 
 impl OrderReconciler {
+    /// Polls the billing server for all open orders. Returns the number that need an operator's
+    /// review.
+    pub(crate) async fn run_round(&mut self, billing: &BillingService) -> Result<usize, Problem> {
+        let ids = billing.cluster.read(&open_orders_entity(), rules::list_open_orders).await?;
+        let (mut failed, mut last_error) = (0_u32, None);
+        for id in self.start_round(ids) {
+            let Some(entity) = order_entity(&id) else { continue };
+            let result = billing.sync_order(&id, &entity).await;
+            if let Err(problem) = &result {
+                (failed, last_error) = (failed + 1, Some(problem.code()));
+            }
+            if !self.record(id, result.ok()) {
+                break;
+            }
+        }
+        if let Some(code) = last_error {
+            tracing::warn!(failed, code = code.as_str(), "failed to reconcile orders, will retry");
+        }
+        Ok(self.needs_review.len())
+    }
+
     /// Starts a round. Takes sorted order ids and returns them in polling order, starting after the
     /// cursor.
     fn start_round(&mut self, mut ids: Vec<String>) -> Vec<String> {
@@ -49,35 +70,6 @@ impl OrderReconciler {
         }
         self.cursor = id;
         self.consecutive_failures < MAX_CONSECUTIVE_FAILURES
-    }
-}
-
-impl MeshState {
-    /// Polls the billing server for all open orders. Returns the number that need an operator's
-    /// review.
-    pub(crate) async fn reconcile_orders(
-        &self,
-        reconciler: &mut OrderReconciler,
-    ) -> Result<usize, Problem> {
-        let ids = self
-            .entities
-            .read(&open_orders_entity(), self.deadline(), rules::list_open_orders)
-            .await?;
-        let (mut failed, mut last_error) = (0_u32, None);
-        for id in reconciler.start_round(ids) {
-            let Some(entity) = order_entity(&id) else { continue };
-            let result = self.sync_order(&id, &entity).await;
-            if let Err(problem) = &result {
-                (failed, last_error) = (failed + 1, Some(problem.code()));
-            }
-            if !reconciler.record(id, result.ok()) {
-                break;
-            }
-        }
-        if let Some(code) = last_error {
-            tracing::warn!(failed, code = code.as_str(), "failed to reconcile orders, will retry");
-        }
-        Ok(reconciler.needs_review.len())
     }
 }
 

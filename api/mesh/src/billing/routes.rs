@@ -1,19 +1,30 @@
-//! HTTP handlers for orders and for the billing server's webhook.
+//! HTTP handlers for subscriptions and orders, and for the billing server's webhook.
 
-use heliograph_cluster_api::entities::{EntityId, Transaction};
+use std::sync::Arc;
+
+use heliograph_cluster_api::entities::{EntityId, Transaction, TxnError};
+use heliograph_mesh_wire::NodeNum;
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    BtcPayClient,
-    btcpay::Invoice,
+    btcpay::{BtcPayClient, Invoice},
     rows::{OrderRow, OrderStatus, open_orders_entity, order_entity},
     rules,
 };
 use crate::{
-    accounts::routes::invalid_field, codes, plans::quota::MAX_GRANT_MONTHS, state::MeshState,
+    auth::TokenAuthenticator,
+    cluster::ClusterClient,
+    codes,
+    model::{
+        account::{AccountRow, account_entity},
+        grant::SuspendedGrant,
+    },
+    plans::{self, PlanCatalog, plan_json, quota::MAX_GRANT_MONTHS},
+    request::invalid_field,
+    webhooks,
 };
 
 /// Maximum size of a BTCPay webhook body.
@@ -37,12 +48,60 @@ struct WebhookEvent {
     metadata: Value,
 }
 
-impl MeshState {
+/// Sells plans and reports each account's subscription.
+pub(crate) struct BillingService {
+    pub(crate) cluster: Arc<ClusterClient>,
+    pub(crate) auth: Arc<TokenAuthenticator>,
+    pub(crate) plans: Arc<PlanCatalog>,
+    /// Client for the billing server, or `None` if billing is not configured.
+    pub(crate) btcpay: Option<BtcPayClient>,
+    /// Public URL of the cluster, to which customers return after paying.
+    pub(crate) public_url: Option<String>,
+}
+
+impl BillingService {
     fn btcpay(&self) -> Result<&BtcPayClient, Problem> {
         self.btcpay.as_ref().ok_or_else(|| {
             Problem::from(codes::NOT_FOUND)
                 .detail("Billing is not enabled on this server. Ask the operator for a plan.")
         })
+    }
+
+    /// Handles `GET billing/subscription`: returns the account's plan and remaining quota.
+    pub(crate) async fn get_subscription(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.auth.authorize(ctx).await?;
+        let read = |txn: &mut Transaction<'_>| {
+            Ok::<_, TxnError>((
+                txn.get::<AccountRow>("")?.unwrap_or_default(),
+                plans::quota::ALLOWED_NODES.list(txn)?,
+                webhooks::rules::count_disabled(txn)?,
+                txn.now()?,
+            ))
+        };
+        let read = self.cluster.read(&account_entity(&account_name), read).await?;
+        let (account, nodes, disabled_webhooks, now_ms) = read;
+        let usage = plans::quota::current_usage(&account, now_ms);
+        let (grant, plan) =
+            (account.active_grant(now_ms), self.plans.for_account(&account, now_ms));
+        let remaining = |monthly_limit: Option<u32>, used: u32| {
+            monthly_limit
+                .map(|monthly_limit| usage.scaled_limit(monthly_limit).saturating_sub(used))
+        };
+        let body = json!({
+            "plan": plan.map(plan_json),
+            "until": grant.map(|grant| grant.period_ms.1 / 1000),
+            "messages_left": plan.and_then(|plan| remaining(plan.messages, usage.sent)),
+            "answers_left": plan.and_then(|plan| remaining(plan.answers, usage.received)),
+            "month_ends": usage.period_end_ms() / 1000,
+            // Reverse the stack, so that the plan that resumes next is listed first.
+            "resting": account.suspended_grants.iter().rev().map(suspended_grant_json).collect::<Vec<_>>(),
+            "webhooks_off": disabled_webhooks,
+            "nodes": nodes.into_iter().map(NodeNum).collect::<Vec<_>>(),
+        });
+        Ok(json_response(StatusCode::OK, &body))
     }
 
     /// Handles `POST billing/invoices`: orders a plan. Retries with the same `Idempotency-Key`
@@ -51,7 +110,7 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let btcpay = self.btcpay()?;
         let CreateOrderRequest { plan, months } =
             ctx.json("Send {\"plan\": \"…\", \"months\": 1}.").await?;
@@ -71,10 +130,11 @@ impl MeshState {
                 format!("must be 1 to {MAX_GRANT_MONTHS}"),
             ));
         };
-        let idempotency_key = ctx.idempotency_key(&account_name, &self.entities)?;
+        let idempotency_key = ctx.idempotency_key(&account_name, &self.cluster.entities)?;
         // The order id reveals the checkout URL, so it must be unguessable.
         let id = hex::encode(
-            self.entities
+            self.cluster
+                .entities
                 .derive_idempotency_key(
                     &account_name,
                     &format!("order {}", hex::encode(idempotency_key.0)),
@@ -95,8 +155,11 @@ impl MeshState {
             created_at_ms: 0,
         };
         let create = |txn: &mut Transaction<'_>| rules::create_order(txn, &new_order);
-        let order =
-            self.entities.transact(&entity, idempotency_key, self.deadline(), create).await?;
+        let order = self
+            .cluster
+            .entities
+            .transact(&entity, idempotency_key, self.cluster.deadline(), create)
+            .await?;
         let invoice = match order.invoice {
             Some(invoice) => invoice,
             None => self.ensure_invoice(btcpay, (&id, &entity), &order).await?,
@@ -121,7 +184,7 @@ impl MeshState {
         let invoice = match btcpay.list_invoices(id).await?.into_iter().next() {
             Some(invoice) => invoice,
             None => {
-                let redirect_url = self.config.public_url.as_ref();
+                let redirect_url = self.public_url.as_ref();
                 let redirect_url =
                     redirect_url.map(|url| format!("{}/messages", url.trim_end_matches('/')));
                 btcpay.create_invoice(id, order, redirect_url.as_deref()).await?
@@ -129,12 +192,7 @@ impl MeshState {
         };
         let invoice = invoice.into_id_and_checkout_link();
         let store = |txn: &mut Transaction<'_>| rules::attach_invoice(txn, &invoice);
-        let stored = self.entities.transact(
-            entity,
-            self.entities.new_idempotency_key(),
-            self.deadline(),
-            store,
-        );
+        let stored = self.cluster.transact(entity, store);
         stored.await?.ok_or_else(|| codes::NOT_FOUND.into())
     }
 
@@ -144,11 +202,11 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let id = ctx.path_param("order").unwrap_or_default().to_owned();
         let entity = order_entity(&id).ok_or(codes::NOT_FOUND)?;
         let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
-        let stored = self.entities.read(&entity, self.deadline(), read).await?;
+        let stored = self.cluster.read(&entity, read).await?;
         let stored =
             stored.filter(|order| order.account == account_name).ok_or(codes::NOT_FOUND)?;
         let status = match stored.status {
@@ -191,22 +249,21 @@ impl MeshState {
     }
 
     /// Fetches an order's invoices, updates the order and returns its status.
-    pub(crate) async fn sync_order(
+    pub(super) async fn sync_order(
         &self,
         id: &str,
         entity: &EntityId,
     ) -> Result<OrderStatus, Problem> {
         let btcpay = self.btcpay()?;
         let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
-        let stored = self.entities.read(entity, self.deadline(), read).await?;
+        let stored = self.cluster.read(entity, read).await?;
         let Some(order) = stored else { return Ok(OrderStatus::Closed) };
         let invoices = btcpay.list_invoices(id).await?;
         let statuses = invoices.iter().map(|invoice| rules::classify_invoice(&order, id, invoice));
         let observed =
             (rules::combine_statuses(statuses), invoices.iter().any(Invoice::is_overpaid));
         let update = |txn: &mut Transaction<'_>| rules::update_status(txn, observed);
-        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
-        Ok(self.entities.transact(entity, idempotency_key, deadline, update).await?)
+        Ok(self.cluster.transact(entity, update).await?)
     }
 
     /// Handles the admin route `GET orders`: lists unsettled and overpaid orders.
@@ -214,14 +271,17 @@ impl MeshState {
         &self,
         _: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let deadline = self.deadline();
+        let deadline = self.cluster.deadline();
         let mut orders = Vec::new();
-        for id in
-            self.entities.read(&open_orders_entity(), deadline, rules::list_open_orders).await?
+        for id in self
+            .cluster
+            .entities
+            .read(&open_orders_entity(), deadline, rules::list_open_orders)
+            .await?
         {
             let Some(entity) = order_entity(&id) else { continue };
             let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
-            let order = self.entities.read(&entity, deadline, read).await?;
+            let order = self.cluster.entities.read(&entity, deadline, read).await?;
             if let Some(order) = order.filter(|order| order.status != OrderStatus::Closed) {
                 orders.push(json!({
                     "order_id": id,
@@ -238,4 +298,8 @@ impl MeshState {
         }
         Ok(json_response(StatusCode::OK, &json!({ "orders": orders })))
     }
+}
+
+fn suspended_grant_json(suspended: &SuspendedGrant) -> Value {
+    json!({ "plan": suspended.grant.plan, "seconds": suspended.remaining_ms() / 1000 })
 }

@@ -3,12 +3,12 @@
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
-use super::Amount;
+use crate::plans::Amount;
 
 /// Entity kind of orders. The entity key is the order id: 32 unguessable hexadecimal digits.
 pub(crate) const ORDER_KIND: EntityKind = EntityKind(25);
 /// Entity kind of the single list of orders that are still polled.
-pub(crate) const OPEN_ORDERS_KIND: EntityKind = EntityKind(26);
+pub(super) const OPEN_ORDERS_KIND: EntityKind = EntityKind(26);
 
 /// The order's payment status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ impl Row for OrderRow {}
 
 /// Message that adds an order to the list of open orders (`true`) or removes it (`false`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct IsOpen(pub(crate) bool);
+pub(super) struct IsOpen(pub(super) bool);
 impl Row for IsOpen {}
 
 /// Returns the entity id of an order, or `None` if `id` is malformed.
@@ -64,6 +64,6 @@ pub(crate) fn order_entity(id: &str) -> Option<EntityId> {
 }
 
 /// Returns the entity id of the list of open orders.
-pub(crate) fn open_orders_entity() -> EntityId {
+pub(super) fn open_orders_entity() -> EntityId {
     EntityId::new(OPEN_ORDERS_KIND, "all").expect("the constant is a valid entity key")
 }

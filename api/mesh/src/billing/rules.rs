@@ -10,7 +10,7 @@ use super::{
     btcpay::{Invoice, InvoiceStatus},
     rows::{IsOpen, OPEN_ORDERS_KIND, OrderRow, OrderStatus, open_orders_entity},
 };
-use crate::{messages, model::account::account_entity};
+use crate::model::account::{AccountMessage, account_entity};
 
 /// Polling period of an order. BTCPay monitors an invoice for a day, and manual corrections
 /// usually follow soon.
@@ -21,7 +21,7 @@ const MAX_OPEN_ORDERS: usize = 10_000;
 
 /// Returns the order status that an invoice implies. A settled invoice counts as paid only if its
 /// order id, amount and currency match.
-pub(crate) fn classify_invoice(order: &OrderRow, id: &str, invoice: &Invoice) -> OrderStatus {
+pub(super) fn classify_invoice(order: &OrderRow, id: &str, invoice: &Invoice) -> OrderStatus {
     let matches_order = invoice.order_id() == Some(id)
         && invoice.amount() == Some(order.amount)
         && invoice.currency == order.currency;
@@ -39,7 +39,7 @@ pub(crate) fn classify_invoice(order: &OrderRow, id: &str, invoice: &Invoice) ->
 
 /// Combines the statuses of an order's invoices. The precedence is paid, needs review, open,
 /// closed.
-pub(crate) fn combine_statuses(statuses: impl Iterator<Item = OrderStatus>) -> OrderStatus {
+pub(super) fn combine_statuses(statuses: impl Iterator<Item = OrderStatus>) -> OrderStatus {
     let rank = |status: &OrderStatus| match status {
         OrderStatus::Paid => 3,
         OrderStatus::NeedsReview => 2,
@@ -50,7 +50,7 @@ pub(crate) fn combine_statuses(statuses: impl Iterator<Item = OrderStatus>) -> O
 }
 
 /// Stores a new order, or returns the existing order with the same id.
-pub(crate) fn create_order(
+pub(super) fn create_order(
     txn: &mut Transaction<'_>,
     new_order: &OrderRow,
 ) -> Result<OrderRow, TxnError> {
@@ -64,7 +64,7 @@ pub(crate) fn create_order(
 }
 
 /// Stores the order's invoice. If another node stored one first, returns that invoice instead.
-pub(crate) fn attach_invoice(
+pub(super) fn attach_invoice(
     txn: &mut Transaction<'_>,
     invoice: &(String, String),
 ) -> Result<Option<(String, String)>, TxnError> {
@@ -78,7 +78,7 @@ pub(crate) fn attach_invoice(
 
 /// Applies the status observed in the order's invoices. A payment grants the plan once, and a
 /// reversed payment revokes it.
-pub(crate) fn update_status(
+pub(super) fn update_status(
     txn: &mut Transaction<'_>,
     (observed, is_overpaid): (OrderStatus, bool),
 ) -> Result<OrderStatus, TxnError> {
@@ -92,10 +92,8 @@ pub(crate) fn update_status(
         observed => observed,
     };
     let notification = match (order.status == OrderStatus::Paid, status == OrderStatus::Paid) {
-        (false, true) => {
-            Some(messages::AccountMessage::OrderPaid(order.plan.clone(), order.months))
-        }
-        (true, false) => Some(messages::AccountMessage::OrderReversed),
+        (false, true) => Some(AccountMessage::OrderPaid(order.plan.clone(), order.months)),
+        (true, false) => Some(AccountMessage::OrderReversed),
         _ => None,
     };
     if let Some(notification) = notification {
@@ -118,7 +116,7 @@ pub(crate) fn update_status(
 }
 
 /// Returns the ids of the orders that are still polled.
-pub(crate) fn list_open_orders(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
+pub(super) fn list_open_orders(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
     let entries = txn.scan::<IsOpen>("", "g", MAX_OPEN_ORDERS)?;
     Ok(entries.iter().map(|(id, _)| String::from_utf8_lossy(id).into_owned()).collect())
 }

@@ -1,20 +1,13 @@
-//! Connects an MQTT session to the cluster: authenticates the gateway and sends it its queued jobs.
+//! Connects an MQTT session to the cluster and sends the gateway its queued jobs.
 //!
 //! Received packets are handled in the `uplink` module.
 
-use std::{
-    net::IpAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use heliograph_cluster_api::entities::{ChangeError, EntityWatch, Transaction, TxnError};
-use heliograph_server::ClientAddr;
+use heliograph_cluster_api::entities::{EntityWatch, Transaction};
+use heliograph_mesh_wire::Channel;
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 use tokio::{
@@ -24,37 +17,34 @@ use tokio::{
 
 use super::{
     downlink::{DownlinkKind, DownlinkScheduler, SchedulerAction},
-    uplink::RecentRadios,
+    uplink::UplinkHandler,
 };
 use crate::{
-    gateways::{gateway_entity, routes::hash_password, rules},
-    metrics::{
-        CONNECTED_GATEWAYS, FAILED_LOGINS, PACKETS_RECEIVED, PACKETS_TRANSMITTED,
-        QUEUE_WAIT_SECONDS,
-    },
-    model::gateway::PasswordHash,
-    mqtt::{Authenticator, Downlink, GatewayLink, GatewayPublish, Login, LoginError, TopicFilters},
+    cluster::{ClusterClient, ClusterError},
+    gateways::rules,
+    metrics::{CONNECTED_GATEWAYS, PACKETS_RECEIVED, PACKETS_TRANSMITTED, QUEUE_WAIT_SECONDS},
+    model::gateway::{PasswordHash, gateway_entity},
+    mqtt::{Downlink, GatewayLink, GatewayPublish, TopicFilters},
     packets::{self, Uplink, UplinkPayload},
-    state::MeshState,
+    service_node::ServiceNode,
 };
 
 /// Delay before retrying a failed read of the transmit schedule.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// State of a gateway that is connected over MQTT.
-pub(crate) struct ConnectedGateway {
-    pub(crate) state: Arc<MeshState>,
-    pub(crate) number: u32,
+pub(super) struct ConnectedGateway {
+    number: u32,
+    cluster: Arc<ClusterClient>,
+    channel: Arc<Channel>,
+    service_node: Arc<ServiceNode>,
+    uplink: UplinkHandler,
     /// Hash of the password used at login, kept to detect revocation. `None` on trusted networks.
     password_hash: Option<PasswordHash>,
     _gauge: GaugeGuard,
     scheduler: Mutex<DownlinkScheduler>,
     wakeup: Notify,
-    supports_text: AtomicBool,
-    /// Whether the gateway has ever reported the delivery status of a plaintext message.
-    pub(crate) reports_status: AtomicBool,
     job_watch: AsyncMutex<JobWatch>,
-    pub(crate) recent_radios: RecentRadios,
 }
 
 /// Counts a gateway in the connected-gateways gauge until dropped.
@@ -79,81 +69,6 @@ struct JobWatch {
     is_stale: bool,
 }
 
-impl Authenticator for MeshState {
-    fn authenticate_gateway(
-        &self,
-        login: Login,
-    ) -> BoxFuture<'_, Result<Arc<dyn GatewayLink>, LoginError>> {
-        Box::pin(async move {
-            let number = login.node_number().ok_or(LoginError::BadCredentials)?.0;
-            let entity = gateway_entity(number);
-            let is_trusted = self.is_trusted(login.peer.address);
-            let presented_hash = (!is_trusted).then(|| hash_password(&login.password));
-            if let Some(presented_hash) = presented_hash {
-                self.check_password(number, presented_hash, login.peer.client_addr).await?;
-            }
-            let watch = self.entities.watch(&entity).map_err(|_| LoginError::Unavailable)?;
-            let recorded = self.entities.transact(
-                &entity,
-                self.entities.new_idempotency_key(),
-                self.deadline(),
-                rules::record_login,
-            );
-            recorded.await.map_err(|_| LoginError::Unavailable)?;
-            let link: Arc<dyn GatewayLink> = Arc::new(ConnectedGateway {
-                state: self.to_arc(),
-                number,
-                password_hash: presented_hash,
-                _gauge: GaugeGuard::new(),
-                scheduler: Mutex::new(DownlinkScheduler::new(presented_hash)),
-                wakeup: Notify::new(),
-                supports_text: AtomicBool::new(false),
-                reports_status: AtomicBool::new(false),
-                job_watch: AsyncMutex::new(JobWatch { watch, is_stale: true }),
-                recent_radios: RecentRadios::default(),
-            });
-            Ok(link)
-        })
-    }
-}
-
-impl MeshState {
-    /// Checks a gateway's password. An unknown gateway gets the same error as a wrong password.
-    async fn check_password(
-        &self,
-        number: u32,
-        presented_hash: PasswordHash,
-        client_addr: ClientAddr,
-    ) -> Result<(), LoginError> {
-        // Phones stop retrying after a login error, so the limit is reported as unavailability.
-        let check_limit = || {
-            if self.login_limiter.allows(client_addr, number, Instant::now()) {
-                return Ok(());
-            }
-            counter!(FAILED_LOGINS, "reason" => "rate-limited").increment(1);
-            Err(LoginError::Unavailable)
-        };
-        check_limit()?;
-        let read = |txn: &mut Transaction<'_>| txn.get::<PasswordHash>("");
-        let stored_hash = self.entities.read(&gateway_entity(number), self.deadline(), read).await;
-        let stored_hash = stored_hash.map_err(|_| LoginError::Unavailable)?;
-        // Check again, because concurrent guesses can all pass the first check.
-        check_limit()?;
-        // Both are hashes, so the time that the comparison takes reveals nothing.
-        if stored_hash != Some(presented_hash) {
-            counter!(FAILED_LOGINS, "reason" => "bad-credentials").increment(1);
-            return Err(self.login_limiter.record_failure(client_addr, number, Instant::now()));
-        }
-        self.login_limiter.record_success(client_addr, number);
-        Ok(())
-    }
-
-    fn is_trusted(&self, address: Option<IpAddr>) -> bool {
-        let networks = &self.config.trusted_networks;
-        address.is_some_and(|address| networks.iter().any(|network| network.contains(address)))
-    }
-}
-
 impl GatewayLink for ConnectedGateway {
     fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, ()> {
         Box::pin(async move {
@@ -162,11 +77,11 @@ impl GatewayLink for ConnectedGateway {
                 GatewayPublish::Envelope(envelope) => self.on_envelope(&envelope).await,
                 GatewayPublish::Text(text) => {
                     counter!(PACKETS_RECEIVED, "kind" => "text").increment(1);
-                    self.on_text(text).await
+                    self.uplink.on_text(text).await
                 }
                 GatewayPublish::TextStatus(status) => {
                     counter!(PACKETS_RECEIVED, "kind" => "outcome").increment(1);
-                    self.on_text_status(&status).await
+                    self.uplink.on_text_status(&status).await
                 }
             };
             // Dropping the packet is safe, because radios resend unacknowledged messages.
@@ -177,12 +92,7 @@ impl GatewayLink for ConnectedGateway {
     }
 
     fn on_filters_changed(&self, filters: TopicFilters) {
-        let supports_text = filters.accepts_text();
-        if self.supports_text.swap(supports_text, Ordering::Relaxed) != supports_text {
-            // Plaintext support is stored with each sighting of a radio, so the cached sightings
-            // are now stale.
-            self.recent_radios.clear();
-        }
+        self.uplink.set_supports_text(filters.accepts_text());
         self.scheduler.lock().set_filters(filters);
         self.wakeup.notify_one();
     }
@@ -207,7 +117,7 @@ impl GatewayLink for ConnectedGateway {
                 let next = || {
                     self.scheduler
                         .lock()
-                        .next_action(&self.state.channel, (Instant::now(), self.state.now_ms()))
+                        .next_action(&self.channel, (Instant::now(), self.cluster.now_ms()))
                 };
                 let mut timer: BoxFuture<'_, ()> = match next() {
                     SchedulerAction::Send(downlink) => return downlink,
@@ -235,10 +145,10 @@ impl GatewayLink for ConnectedGateway {
             if let DownlinkKind::Job(key) = &purpose
                 && let Some(queued_at_ms) = rules::job_queued_at_ms(key)
             {
-                let waited_ms = self.state.now_ms().saturating_sub(queued_at_ms);
+                let waited_ms = self.cluster.now_ms().saturating_sub(queued_at_ms);
                 histogram!(QUEUE_WAIT_SECONDS).record(Duration::from_millis(waited_ms));
             }
-            let entities = &self.state.entities;
+            let entities = &self.cluster.entities;
             let record = |txn: &mut Transaction<'_>| {
                 rules::record_airtime(txn, airtime)?;
                 match &purpose {
@@ -250,7 +160,7 @@ impl GatewayLink for ConnectedGateway {
             let (entity, idempotency_key) =
                 (gateway_entity(self.number), entities.new_idempotency_key());
             let result =
-                entities.transact(&entity, idempotency_key, self.state.deadline(), record).await;
+                entities.transact(&entity, idempotency_key, self.cluster.deadline(), record).await;
             if let DownlinkKind::Job(key) = purpose {
                 self.scheduler.lock().finish_job(&key, result.is_ok());
             }
@@ -263,26 +173,49 @@ impl GatewayLink for ConnectedGateway {
 }
 
 impl ConnectedGateway {
+    pub(super) fn new(
+        number: u32,
+        password_hash: Option<PasswordHash>,
+        watch: EntityWatch,
+        uplink: UplinkHandler,
+        cluster: Arc<ClusterClient>,
+        channel: Arc<Channel>,
+        service_node: Arc<ServiceNode>,
+    ) -> Self {
+        Self {
+            number,
+            cluster,
+            channel,
+            service_node,
+            uplink,
+            password_hash,
+            _gauge: GaugeGuard::new(),
+            scheduler: Mutex::new(DownlinkScheduler::new(password_hash)),
+            wakeup: Notify::new(),
+            job_watch: AsyncMutex::new(JobWatch { watch, is_stale: true }),
+        }
+    }
+
     /// Reloads the gateway's transmit schedule from the cluster.
     async fn reload_schedule(&self) -> Result<(), ClusterError> {
-        let deadline = self.state.deadline();
+        let deadline = self.cluster.deadline();
         let mut schedule = self
-            .state
+            .cluster
             .entities
             .read(&gateway_entity(self.number), deadline, rules::read_schedule)
             .await?;
         schedule.announced.extend(self.scheduler.lock().pending_announcements());
         let is_announced = schedule.jobs.is_empty()
             || self.scheduler.lock().has_service_announcement()
-            || schedule.announced.contains(&self.state.service_node_number().await?);
+            || schedule.announced.contains(&self.service_node.number().await?);
         let service =
-            if is_announced { None } else { Some(self.state.service_announcement().await?) };
+            if is_announced { None } else { Some(self.service_node.announcement().await?) };
         self.scheduler.lock().set_schedule(schedule, service);
         Ok(())
     }
 
     async fn on_envelope(&self, envelope: &Bytes) -> Result<(), ClusterError> {
-        let Some(uplink) = Uplink::decode(envelope, self.number, &self.state.channel) else {
+        let Some(uplink) = Uplink::decode(envelope, self.number, &self.channel) else {
             return Ok(());
         };
         let kind = match uplink.payload {
@@ -294,17 +227,12 @@ impl ConnectedGateway {
         };
         counter!(PACKETS_RECEIVED, "kind" => kind).increment(1);
         let (from, to, packet_id) = (uplink.from, uplink.to, uplink.packet_id);
-        if let Some(ack_id) = self.on_uplink(uplink).await? {
-            let ack = packets::ack_envelope((to, ack_id), (from, packet_id), &self.state.channel);
+        if let Some(ack_id) = self.uplink.on_uplink(uplink).await? {
+            let ack = packets::ack_envelope((to, ack_id), (from, packet_id), &self.channel);
             self.scheduler.lock().enqueue_ack(ack);
             self.wakeup.notify_one();
         }
         Ok(())
-    }
-
-    /// Returns `true` if the gateway can send plaintext messages from its own node.
-    pub(crate) fn supports_text(&self) -> bool {
-        self.supports_text.load(Ordering::Relaxed)
     }
 
     /// Returns `true` if an operator revoked the password used at login. A revoked gateway receives
@@ -313,6 +241,3 @@ impl ConnectedGateway {
         self.password_hash.is_some() && self.scheduler.lock().password_hash() != self.password_hash
     }
 }
-
-/// Error from a failed cluster request.
-pub(crate) type ClusterError = ChangeError<TxnError>;

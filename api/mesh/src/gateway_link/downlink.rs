@@ -16,9 +16,11 @@ use crate::{
         rules::{self, TransmitSchedule},
     },
     metrics::AIRTIME_SECONDS,
-    model::gateway::{PasswordHash, TransmitJob},
+    model::{
+        gateway::{PasswordHash, TransmitJob},
+        node::SenderInfo,
+    },
     mqtt::{Downlink, TopicFilters},
-    nodes::SenderInfo,
     packets,
 };
 
@@ -35,14 +37,14 @@ const ACK_BYTES: usize = 13;
 const TEXT_OVERHEAD_BYTES: usize = 20;
 
 /// The purpose of an envelope sent to a gateway.
-pub(crate) enum DownlinkKind {
+pub(super) enum DownlinkKind {
     Job(Bytes),
     Announcement(u32),
     Ack,
 }
 
 /// The next step that the downlink scheduler requests.
-pub(crate) enum SchedulerAction {
+pub(super) enum SchedulerAction {
     Send(Downlink),
     WaitUntil(Instant),
     Idle,
@@ -50,7 +52,7 @@ pub(crate) enum SchedulerAction {
 
 /// Decides which packet a connected gateway transmits next, and when.
 #[derive(Default)]
-pub(crate) struct DownlinkScheduler {
+pub(super) struct DownlinkScheduler {
     schedule: TransmitSchedule,
     filters: TopicFilters,
     /// Row keys of the jobs that were sent to the gateway but are not completed yet.
@@ -67,7 +69,7 @@ pub(crate) struct DownlinkScheduler {
 
 impl DownlinkScheduler {
     /// Creates a scheduler for a gateway that logged in with `password_hash`.
-    pub(crate) fn new(password_hash: Option<PasswordHash>) -> Self {
+    pub(super) fn new(password_hash: Option<PasswordHash>) -> Self {
         Self {
             schedule: TransmitSchedule { password_hash, ..TransmitSchedule::default() },
             ..Self::default()
@@ -75,24 +77,24 @@ impl DownlinkScheduler {
     }
 
     /// Returns the hash of the gateway's currently valid password.
-    pub(crate) fn password_hash(&self) -> Option<PasswordHash> {
+    pub(super) fn password_hash(&self) -> Option<PasswordHash> {
         self.schedule.password_hash
     }
 
     /// Replaces the gateway's topic subscriptions.
-    pub(crate) fn set_filters(&mut self, filters: TopicFilters) {
+    pub(super) fn set_filters(&mut self, filters: TopicFilters) {
         self.filters = filters;
     }
 
     /// Queues an acknowledgment, or drops it if the queue is full.
-    pub(crate) fn enqueue_ack(&mut self, ack: Envelope) {
+    pub(super) fn enqueue_ack(&mut self, ack: Envelope) {
         if self.acks.len() < MAX_QUEUED_ACKS {
             self.acks.push_back(ack);
         }
     }
 
     /// Returns the node numbers of announcements that the gateway has not acknowledged yet.
-    pub(crate) fn pending_announcements(&self) -> Vec<u32> {
+    pub(super) fn pending_announcements(&self) -> Vec<u32> {
         let number = |(kind, _): &(DownlinkKind, Duration)| match kind {
             DownlinkKind::Announcement(number) => Some(*number),
             _ => None,
@@ -101,12 +103,12 @@ impl DownlinkScheduler {
     }
 
     /// Returns `true` if an announcement of the service node is pending.
-    pub(crate) fn has_service_announcement(&self) -> bool {
+    pub(super) fn has_service_announcement(&self) -> bool {
         self.service_sender.is_some()
     }
 
     /// Replaces the transmit schedule after the gateway's rows have changed.
-    pub(crate) fn set_schedule(
+    pub(super) fn set_schedule(
         &mut self,
         schedule: TransmitSchedule,
         service_sender: Option<SenderInfo>,
@@ -118,13 +120,13 @@ impl DownlinkScheduler {
     }
 
     /// Removes a downlink that the gateway acknowledged, and returns its purpose and airtime.
-    pub(crate) fn complete(&mut self, id: u64) -> Option<(DownlinkKind, Duration)> {
+    pub(super) fn complete(&mut self, id: u64) -> Option<(DownlinkKind, Duration)> {
         self.in_flight.remove(&id)
     }
 
     /// Finishes a dispatched job. If its completion was not recorded, the job is sent again and
     /// radios deduplicate it by packet id.
-    pub(crate) fn finish_job(&mut self, key: &Bytes, is_recorded: bool) {
+    pub(super) fn finish_job(&mut self, key: &Bytes, is_recorded: bool) {
         self.dispatched_jobs.remove(key);
         if is_recorded {
             self.schedule.jobs.retain(|(other, _)| other != key);
@@ -133,7 +135,7 @@ impl DownlinkScheduler {
 
     /// Returns the next action. `now_ms` is `now` in milliseconds since the Unix epoch. Messages
     /// wait while the hourly airtime budget is exhausted.
-    pub(crate) fn next_action(
+    pub(super) fn next_action(
         &mut self,
         channel: &Channel,
         (now, now_ms): (Instant, u64),
@@ -254,8 +256,11 @@ mod tests {
 
     use super::*;
     use crate::{
-        gateways::{GatewayMessage, gateway_entity},
-        model::{message::PacketContent, node::DeliveryId},
+        model::{
+            gateway::{GatewayMessage, gateway_entity},
+            message::PacketContent,
+            node::DeliveryId,
+        },
         mqtt::SubscriptionOptions,
         test_world::TestWorld,
     };

@@ -19,7 +19,7 @@ const FAILURE_COST: u32 = 3;
 const FAILURE_RATE: Rate = Rate { per_second: 1, burst: 20 * FAILURE_COST };
 
 /// Counts the failed logins at one node.
-pub(crate) struct LoginLimiter {
+pub(super) struct LoginLimiter {
     by_address: RateLimiter<ClientAddr>,
     /// Failures of each gateway from the address of its last login.
     by_gateway: RateLimiter<u32>,
@@ -28,7 +28,7 @@ pub(crate) struct LoginLimiter {
 }
 
 impl LoginLimiter {
-    pub(crate) fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             by_address: RateLimiter::new(),
             by_gateway: RateLimiter::new(),
@@ -37,7 +37,7 @@ impl LoginLimiter {
     }
 
     /// Returns whether this address may try to log in as this gateway.
-    pub(crate) fn allows(&self, client_addr: ClientAddr, gateway: u32, now: Instant) -> bool {
+    pub(super) fn allows(&self, client_addr: ClientAddr, gateway: u32, now: Instant) -> bool {
         self.by_address.would_allow(
             &client_addr,
             FAILURE_COST,
@@ -50,7 +50,7 @@ impl LoginLimiter {
     /// Records a wrong password or an unknown gateway, and returns the error for the client.
     ///
     /// The error depends only on the address, so it does not reveal whether the gateway exists.
-    pub(crate) fn record_failure(
+    pub(super) fn record_failure(
         &self,
         client_addr: ClientAddr,
         gateway: u32,
@@ -70,7 +70,7 @@ impl LoginLimiter {
     }
 
     /// Records a correct password.
-    pub(crate) fn record_success(&self, client_addr: ClientAddr, gateway: u32) {
+    pub(super) fn record_success(&self, client_addr: ClientAddr, gateway: u32) {
         self.last_logins.lock().insert(gateway, client_addr);
     }
 

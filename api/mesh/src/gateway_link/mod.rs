@@ -1,6 +1,14 @@
-//! TODO: describe this module.
+//! The link between a gateway's MQTT session and the cluster.
+//!
+//! - `login`: authenticates the gateway, subject to `login_limiter`.
+//! - `connection`: holds the state of a connected gateway.
+//! - `uplink`: applies the packets that the gateway receives.
+//! - `downlink`: schedules the packets that the gateway transmits.
 
 mod connection;
 mod downlink;
-pub(crate) mod login_limiter;
+mod login;
+mod login_limiter;
 mod uplink;
+
+pub(crate) use login::GatewayAuthenticator;

@@ -1,28 +1,39 @@
 //! Applies packets received from a gateway to node and account entities.
 
-use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
-
-use super::connection::{ClusterError, ConnectedGateway};
-use crate::{
-    accounts,
-    gateways::{gateway_entity, rules},
-    messages::rules::{self as messages, InboundMessage},
-    model::{
-        account::{SERVICE_ACCOUNT, account_entity},
-        gateway::NeighborRow,
-        message::{PacketContent, RxMetadata},
-        node::{NodeRow, NodeUser},
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
     },
-    nodes::{
-        self, ReplyTarget,
-        rules::{PacketOrigin, RadioIdentity},
-    },
-    packets::{Uplink, UplinkPayload},
+    time::Duration,
 };
+
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::plaintext;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use crate::{
+    accounts,
+    cluster::{ClusterClient, ClusterError},
+    gateways::rules,
+    messages::{self, rules::InboundMessage},
+    model::{
+        account::{SERVICE_ACCOUNT, account_entity},
+        gateway::{NeighborRow, gateway_entity},
+        message::{PacketContent, RxMetadata},
+        node::{NodeRow, NodeUser, ReplyTarget, node_entity},
+    },
+    nodes::{
+        self,
+        rules::{PacketOrigin, RadioIdentity},
+    },
+    packets::{Uplink, UplinkPayload},
+    plans::PlanCatalog,
+    push::PushNotifier,
+    service_node::ServiceNode,
+};
 
 /// Minimum time between two stored sightings of the same radio by one gateway.
 const RECENT_RADIO_TTL: Duration = Duration::from_secs(5 * 60);
@@ -31,7 +42,7 @@ const MAX_RECENT_RADIOS: usize = 512;
 
 /// Cache of recently heard nodes. The identity is `None` for a node that is not a radio.
 #[derive(Default)]
-pub(crate) struct RecentRadios(Mutex<BTreeMap<u32, (Instant, Option<RadioIdentity>)>>);
+struct RecentRadios(Mutex<BTreeMap<u32, (Instant, Option<RadioIdentity>)>>);
 
 impl RecentRadios {
     fn get(&self, number: u32) -> Option<Option<RadioIdentity>> {
@@ -40,7 +51,7 @@ impl RecentRadios {
         (cached_at.elapsed() < RECENT_RADIO_TTL).then_some(*radio)
     }
 
-    pub(crate) fn clear(&self) {
+    fn clear(&self) {
         self.0.lock().clear();
     }
 
@@ -55,13 +66,56 @@ impl RecentRadios {
     }
 }
 
-impl ConnectedGateway {
+/// Processes the packets and plaintext messages that one connected gateway receives.
+pub(super) struct UplinkHandler {
+    /// Node number of the gateway.
+    number: u32,
+    cluster: Arc<ClusterClient>,
+    plans: Arc<PlanCatalog>,
+    push: Arc<PushNotifier>,
+    service_node: Arc<ServiceNode>,
+    /// Whether the gateway can send plaintext messages from its own node.
+    supports_text: AtomicBool,
+    /// Whether the gateway has ever reported the delivery status of a plaintext message.
+    reports_status: AtomicBool,
+    recent_radios: RecentRadios,
+}
+
+impl UplinkHandler {
+    pub(super) fn new(
+        number: u32,
+        cluster: Arc<ClusterClient>,
+        plans: Arc<PlanCatalog>,
+        push: Arc<PushNotifier>,
+        service_node: Arc<ServiceNode>,
+    ) -> Self {
+        Self {
+            number,
+            cluster,
+            plans,
+            push,
+            service_node,
+            supports_text: AtomicBool::new(false),
+            reports_status: AtomicBool::new(false),
+            recent_radios: RecentRadios::default(),
+        }
+    }
+
+    /// Records whether the gateway can send plaintext messages from its own node.
+    pub(super) fn set_supports_text(&self, supports_text: bool) {
+        if self.supports_text.swap(supports_text, Ordering::Relaxed) != supports_text {
+            // Plaintext support is stored with each sighting of a radio, so the cached sightings
+            // are now stale.
+            self.recent_radios.clear();
+        }
+    }
+
     /// Processes a received packet. Returns a packet id for the acknowledgment, if one should be
     /// sent.
-    pub(crate) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
+    pub(super) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
         let Uplink { from, to, wants_ack, rx, payload, .. } = uplink;
-        let entities = &self.state.entities;
-        let deadline = self.state.deadline();
+        let entities = &self.cluster.entities;
+        let deadline = self.cluster.deadline();
         let gateway_id = gateway_entity(self.number);
         let user = match &payload {
             UplinkPayload::NodeInfo(user) => Some(user.clone()),
@@ -73,7 +127,7 @@ impl ConnectedGateway {
             return Ok(None);
         }
         // A gateway cannot send plaintext to itself.
-        let supports_text = from != self.number && self.supports_text();
+        let supports_text = from != self.number && self.supports_text.load(Ordering::Relaxed);
         let is_node_update =
             matches!(payload, UplinkPayload::NodeInfo(_) | UplinkPayload::Position(_));
         let radio = match self.recent_radios.get(from) {
@@ -82,7 +136,7 @@ impl ConnectedGateway {
                 let record = |txn: &mut Transaction<'_>| {
                     nodes::rules::record_heard(txn, &payload, (rx, supports_text))
                 };
-                let entity = nodes::node_entity(from);
+                let entity = node_entity(from);
                 let radio = entities
                     .transact(&entity, entities.new_idempotency_key(), deadline, record)
                     .await?;
@@ -94,7 +148,7 @@ impl ConnectedGateway {
         // A radio's first key is pinned, so the neighbor list ignores node info with a different
         // key.
         if let Some(user) = user.filter(|user| user.key == key) {
-            let last_heard_ms = self.state.now_ms();
+            let last_heard_ms = self.cluster.now_ms();
             let hops = rx.hops;
             let neighbor = NeighborRow { user, last_heard_ms, hops, position: None, supports_text };
             let record = |txn: &mut Transaction<'_>| rules::record_neighbor(txn, from, &neighbor);
@@ -115,22 +169,9 @@ impl ConnectedGateway {
                 let report = |txn: &mut Transaction<'_>| {
                     nodes::rules::on_routing_status(txn, origin, request_id, error)
                 };
-                entities
-                    .transact(&nodes::node_entity(from), idempotency_key, deadline, report)
-                    .await?;
+                entities.transact(&node_entity(from), idempotency_key, deadline, report).await?;
                 match (wants_ack, self.node_owner(to).await?) {
-                    (true, Some(owner)) => {
-                        let allocate = |txn: &mut Transaction<'_>| {
-                            accounts::rules::allocate_packet_ids(txn, 1)
-                        };
-                        let (entity, idempotency_key) =
-                            (account_entity(&owner), entities.new_idempotency_key());
-                        entities
-                            .transact(&entity, idempotency_key, deadline, allocate)
-                            .await?
-                            .first()
-                            .copied()
-                    }
+                    (true, Some(owner)) => self.allocate_ack_id(&owner, deadline).await?,
                     _ => None,
                 }
             }
@@ -142,6 +183,18 @@ impl ConnectedGateway {
         Ok(ack_id.filter(|_| wants_ack))
     }
 
+    /// Allocates the packet id with which the account `owner` acknowledges a radio's packet.
+    async fn allocate_ack_id(
+        &self,
+        owner: &str,
+        deadline: Instant,
+    ) -> Result<Option<u32>, ClusterError> {
+        let entities = &self.cluster.entities;
+        let allocate = |txn: &mut Transaction<'_>| accounts::rules::allocate_packet_ids(txn, 1);
+        let (entity, idempotency_key) = (account_entity(owner), entities.new_idempotency_key());
+        Ok(entities.transact(&entity, idempotency_key, deadline, allocate).await?.first().copied())
+    }
+
     /// Handles an encrypted message to a web user or to the service node.
     async fn on_encrypted_message(
         &self,
@@ -151,7 +204,7 @@ impl ConnectedGateway {
         let Some(owner) = self.node_owner(to).await? else { return Ok(None) };
         if owner == SERVICE_ACCOUNT {
             return self
-                .state
+                .service_node
                 .on_encrypted_command(inbound.from, inbound.key, &inbound.content)
                 .await;
         }
@@ -164,21 +217,21 @@ impl ConnectedGateway {
         to: u32,
         inbound: &InboundMessage,
     ) -> Result<Option<u32>, ClusterError> {
-        let entities = &self.state.entities;
+        let entities = &self.cluster.entities;
         let store =
-            |txn: &mut Transaction<'_>| messages::receive(txn, &self.state.plans, to, inbound);
+            |txn: &mut Transaction<'_>| messages::rules::receive(txn, &self.plans, to, inbound);
         let (entity, idempotency_key) = (account_entity(&owner), entities.new_idempotency_key());
         let received =
-            entities.transact(&entity, idempotency_key, self.state.deadline(), store).await?;
+            entities.transact(&entity, idempotency_key, self.cluster.deadline(), store).await?;
         if received.should_push {
-            self.state.spawn_push_notification(owner);
+            self.push.spawn_notification(owner);
         }
         Ok(received.ack_id)
     }
 
     /// Handles a plaintext message addressed to the gateway. It is either a command for the relay
     /// or a reply to the last web user who wrote.
-    pub(crate) async fn on_text(&self, text: plaintext::InboundText) -> Result<(), ClusterError> {
+    pub(super) async fn on_text(&self, text: plaintext::InboundText) -> Result<(), ClusterError> {
         let from = text.source_node_id.0;
         let rx = RxMetadata {
             gateway: self.number,
@@ -187,7 +240,7 @@ impl ConnectedGateway {
             snr: text.snr.unwrap_or_default(),
         };
         let content = PacketContent::plaintext(&text.message_id, text.text);
-        let entities = &self.state.entities;
+        let entities = &self.cluster.entities;
         let reports_status = self.reports_status.load(Ordering::Relaxed);
         let lookup = |txn: &mut Transaction<'_>| {
             if !reports_status {
@@ -196,9 +249,9 @@ impl ConnectedGateway {
             let is_known = txn.get::<NodeRow>("")?.is_some_and(|node| node.user.is_some());
             Ok::<_, TxnError>((is_known, nodes::find_reply_target(txn, self.number)?))
         };
-        let (entity, idempotency_key) = (nodes::node_entity(from), entities.new_idempotency_key());
+        let (entity, idempotency_key) = (node_entity(from), entities.new_idempotency_key());
         let (is_known, reply_target) =
-            entities.transact(&entity, idempotency_key, self.state.deadline(), lookup).await?;
+            entities.transact(&entity, idempotency_key, self.cluster.deadline(), lookup).await?;
         // Some bridges report only text messages. Register the radio without a name, so that users
         // who know its id can reach it.
         let payload = if is_known {
@@ -212,7 +265,7 @@ impl ConnectedGateway {
         let Some((ReplyTarget { account, number, .. }, is_deliverable)) = reply_target else {
             return Ok(());
         };
-        if !self.state.on_plaintext_command(from, &content).await? && is_deliverable {
+        if !self.service_node.on_plaintext_command(from, &content).await? && is_deliverable {
             self.deliver_to_account(
                 account,
                 number,
@@ -224,7 +277,7 @@ impl ConnectedGateway {
     }
 
     /// Handles the gateway's delivery report for a plaintext message.
-    pub(crate) async fn on_text_status(
+    pub(super) async fn on_text_status(
         &self,
         status: &plaintext::TextStatus,
     ) -> Result<(), ClusterError> {
@@ -234,17 +287,17 @@ impl ConnectedGateway {
         let report = |txn: &mut Transaction<'_>| {
             nodes::rules::on_routing_status(txn, origin, status.packet_id, error)
         };
-        let (node, entities) = (nodes::node_entity(status.target_node_id.0), &self.state.entities);
+        let (node, entities) = (node_entity(status.target_node_id.0), &self.cluster.entities);
         entities
-            .transact(&node, entities.new_idempotency_key(), self.state.deadline(), report)
+            .transact(&node, entities.new_idempotency_key(), self.cluster.deadline(), report)
             .await
     }
 
     /// Returns the account that owns the virtual node `number`.
     async fn node_owner(&self, number: u32) -> Result<Option<String>, ClusterError> {
         let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
-        let (entity, deadline) = (nodes::node_entity(number), self.state.deadline());
-        let node = self.state.entities.read(&entity, deadline, read).await?;
+        let (entity, deadline) = (node_entity(number), self.cluster.deadline());
+        let node = self.cluster.entities.read(&entity, deadline, read).await?;
         Ok(node.and_then(|node| node.account))
     }
 }

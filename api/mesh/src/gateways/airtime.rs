@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
-use crate::model::gateway::AirtimeLog;
 use heliograph_cluster_api::entities::time_until;
+
+use crate::model::gateway::AirtimeLog;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
 /// Width of the time buckets in which airtime is recorded.
@@ -85,7 +86,7 @@ fn modem_params(preset: &str) -> ModemParams {
 
 impl AirtimeLog {
     /// Records the airtime of a transmitted packet.
-    pub(crate) fn record(&mut self, now_ms: u64, airtime: Duration) {
+    pub(super) fn record(&mut self, now_ms: u64, airtime: Duration) {
         let (bucket, ms) =
             (now_ms / BUCKET_MS, u32::try_from(airtime.as_millis()).unwrap_or(u32::MAX));
         self.0.retain(|(recorded, _)| is_in_window(bucket_expiry_ms(*recorded), now_ms));
@@ -96,7 +97,7 @@ impl AirtimeLog {
     }
 
     /// Returns the total airtime used in the last hour.
-    pub(crate) fn last_hour_total(&self, now_ms: u64) -> Duration {
+    pub(super) fn last_hour_total(&self, now_ms: u64) -> Duration {
         Duration::from_millis(self.active_buckets(now_ms).map(|(_, ms)| ms).sum())
     }
 

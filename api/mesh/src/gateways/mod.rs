@@ -2,11 +2,8 @@
 //! hear.
 
 pub(crate) mod airtime;
-pub(crate) mod routes;
+mod routes;
 pub(crate) mod rules;
 
-pub(crate) use crate::{
-    gateway_link::login_limiter::LoginLimiter,
-    model::gateway::{TransmitJob, gateway_entity},
-};
-pub(crate) use rules::{GatewayHandler, GatewayListHandler, GatewayMessage};
+pub(crate) use routes::GatewayService;
+pub(crate) use rules::{GatewayHandler, GatewayListHandler};

@@ -4,21 +4,17 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError,
+    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,
 };
-use serde::{Deserialize, Serialize};
 
-use crate::{
-    model::{
-        gateway::{
-            AirtimeLog, AnnouncementRow, GATEWAY_KIND, GATEWAY_LIST_KIND, GatewayCountRow,
-            JobKeyRow, LastLoginRow, LastSenderRow, NeighborRow, PasswordHash, PausedRow,
-            TransmitJob, gateway_list_entity,
-        },
-        node::DeliveryId,
-        node_set::parse_hex_number,
+use crate::model::{
+    gateway::{
+        AirtimeLog, AnnouncementRow, GATEWAY_KIND, GATEWAY_LIST_KIND, GatewayCountRow,
+        GatewayMessage, JobKeyRow, LastLoginRow, LastSenderRow, NeighborRow, PasswordHash,
+        PausedRow, TransmitJob, gateway_list_entity,
     },
-    nodes,
+    node::{DeliveryId, GeoPosition, NodeMessage, node_entity},
+    node_set::parse_hex_number,
 };
 
 /// Maximum jobs per gateway, which is a few hours of airtime. Encrypted and plaintext jobs each
@@ -40,20 +36,6 @@ pub(crate) const MAX_ACTIVE_SENDERS: usize = 20;
 const ACTIVE_SENDER_TTL: Duration = Duration::from_secs(60 * 60);
 /// Maximum number of entries in the gateway list.
 const MAX_GATEWAYS: usize = 1_000;
-
-/// A message to a gateway entity.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum GatewayMessage {
-    /// Queues a job for transmission.
-    Transmit(TransmitJob),
-    /// Removes a delivery's job from the queue.
-    #[serde(rename = "Withdraw")]
-    Cancel(DeliveryId),
-    /// Deletes the expired row with this key.
-    #[serde(rename = "Forget")]
-    ExpireRow(String),
-}
-impl Row for GatewayMessage {}
 
 /// A gateway's next jobs and the state needed to schedule them.
 #[derive(Clone, Debug, Default)]
@@ -210,8 +192,8 @@ pub(crate) fn complete_job(
     gateway: u32,
 ) -> Result<(), TxnError> {
     let Some(job) = txn.get::<TransmitJob>(key)? else { return Ok(()) };
-    let message = nodes::NodeMessage::Transmitted(job.delivery_id, gateway, job.content.packet_id);
-    txn.send_to_entity(&nodes::node_entity(job.to), &message);
+    let message = NodeMessage::Transmitted(job.delivery_id, gateway, job.content.packet_id);
+    txn.send_to_entity(&node_entity(job.to), &message);
     txn.delete(key);
     txn.delete(format!("w/{}", job.delivery_id));
     txn.put(LastSenderRow::KEY, &LastSenderRow(job.sender.number));
@@ -257,7 +239,7 @@ pub(crate) fn record_neighbor(
 pub(crate) fn record_position(
     txn: &mut Transaction<'_>,
     number: u32,
-    position: crate::model::node::GeoPosition,
+    position: GeoPosition,
 ) -> Result<(), TxnError> {
     let key = format!("h/{number:08x}");
     if let Some(existing) = txn.get::<NeighborRow>(&key)? {
@@ -396,7 +378,7 @@ impl EntityHandler for GatewayListHandler {
 mod tests {
     use super::*;
     use crate::{
-        gateways::gateway_entity, model::message::PacketContent, nodes::SenderInfo,
+        model::{gateway::gateway_entity, message::PacketContent, node::SenderInfo},
         test_world::TestWorld,
     };
 

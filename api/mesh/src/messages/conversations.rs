@@ -6,9 +6,8 @@
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::rules::{MAX_MESSAGES, get_message};
 use crate::model::{
-    message::{MessageIdRow, MessageRow},
+    message::{MAX_MESSAGES, MessageIdRow, MessageRow, get_message},
     node_set::parse_hex_number,
 };
 
@@ -33,7 +32,7 @@ fn entry_key(node: u32, seq: u64) -> String {
 }
 
 /// Adds a message to its conversation, indexed by its `created_seq`.
-pub(crate) fn add_message(
+pub(super) fn add_message(
     txn: &mut Transaction<'_>,
     id: &str,
     row: &MessageRow,
@@ -48,7 +47,7 @@ pub(crate) fn add_message(
 }
 
 /// Removes a message from its conversation.
-pub(crate) fn remove_message(txn: &mut Transaction<'_>, row: &MessageRow) -> Result<(), TxnError> {
+pub(super) fn remove_message(txn: &mut Transaction<'_>, row: &MessageRow) -> Result<(), TxnError> {
     txn.delete(entry_key(row.node, row.created_seq));
     match txn.get::<ConversationRow>(conversation_key(row.node))? {
         Some(existing) if existing.message_count > 1 => {
@@ -63,10 +62,10 @@ pub(crate) fn remove_message(txn: &mut Transaction<'_>, row: &MessageRow) -> Res
 }
 
 /// A conversation's message count and its newest message with that message's id.
-pub(crate) type ConversationSummary = (u32, (String, MessageRow));
+pub(super) type ConversationSummary = (u32, (String, MessageRow));
 
 /// Returns the most recent conversations, newest first.
-pub(crate) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationSummary>, TxnError> {
+pub(super) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationSummary>, TxnError> {
     let mut conversations = txn.scan::<ConversationRow>("p/", "p0", MAX_MESSAGES as usize)?;
     conversations.sort_by_key(|(_, conversation)| std::cmp::Reverse(conversation.last_seq));
     let mut summaries = Vec::new();
@@ -80,7 +79,7 @@ pub(crate) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationS
 }
 
 /// Returns the messages exchanged with a radio before `before_seq`, newest first.
-pub(crate) fn list_messages(
+pub(super) fn list_messages(
     txn: &mut Transaction<'_>,
     node: u32,
     before_seq: u64,

@@ -1,23 +1,14 @@
-//! Deletion of messages, conversations and whole accounts.
+//! Deletion of single messages, conversations and all messages of a deleted account.
 
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    conversations,
-    rules::{AccountMessage, change_key, message_key},
-};
-use crate::{
-    blocks::BLOCKED_NODES,
-    model::{
-        account::AccountRow,
-        message::{MessageIdRow, MessageRow, MessageState},
-    },
-    nodes,
-    plans::{self, grants::PLAN_EXPIRY_TIMER, quota::ALLOWED_NODES},
-    push, webhooks,
+use super::conversations;
+use crate::model::{
+    account::{AccountMessage, AccountRow},
+    message::{MessageIdRow, MessageRow, MessageState, change_key, message_key},
 };
 
 /// Messages deleted per transaction. Each deletion adds 5 operations to the transaction.
@@ -35,27 +26,6 @@ pub(crate) enum DeleteOutcome {
     /// No message has this id.
     #[serde(rename = "Missing")]
     NotFound,
-}
-
-/// Deletes the account and all of its data. Messages are deleted in batches.
-pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
-    let account: AccountRow = txn.get("")?.unwrap_or_default();
-    if let Some(node) = &account.node {
-        txn.send_to_entity(&nodes::node_entity(node.number), &nodes::NodeMessage::AccountDeleted);
-    }
-    for set in [BLOCKED_NODES, ALLOWED_NODES] {
-        for number in set.list(txn)? {
-            set.remove(txn, number);
-        }
-    }
-    plans::members::remove_all(txn)?;
-    webhooks::rules::remove_all(txn)?;
-    txn.delete(push::SUBSCRIPTION_KEY);
-    txn.cancel_timer(PLAN_EXPIRY_TIMER);
-    // Keep the sequence number and quota usage, so that a returning user continues with both.
-    let AccountRow { last_change_seq, usage, .. } = account;
-    txn.put("", &AccountRow { last_change_seq, usage, ..AccountRow::default() });
-    sweep_messages(txn, account.last_change_seq)
 }
 
 /// Deletes a batch of messages last changed at or before `until_seq`, and schedules the next batch.

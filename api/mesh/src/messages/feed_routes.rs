@@ -1,25 +1,29 @@
 //! HTTP handlers for an account's change feed, inbox and conversations.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use heliograph_cluster_api::entities::{EntityWatch, Transaction};
 use heliograph_mesh_wire::NodeNum;
 use heliograph_server::{
-    BodyError, HttpResponse, LongPoll, Problem, RequestContext, json_response, sse_response,
+    BodyError, DrainController, HttpResponse, LongPoll, Problem, RequestContext, json_response,
+    sse_response,
 };
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::{conversations, deletion, routes::message_json, rules};
+use super::{
+    conversations, deletion,
+    json::{inbound_message_json, message_json},
+    rules,
+};
 use crate::{
-    accounts::{VerifiedToken, routes::invalid_field},
-    auth::revocation,
+    auth::{TokenAuthenticator, VerifiedToken, revocation},
+    cluster::ClusterClient,
     codes,
     model::{account::account_entity, message::MessageRow},
-    nodes,
-    state::MeshState,
+    request::{invalid_field, parse_node_id},
 };
 
 /// Maximum number of messages per response.
@@ -51,58 +55,24 @@ fn parse_query_numbers<const N: usize>(
     Ok(values)
 }
 
-/// Returns an inbound message as JSON, with the extra field names that bridges use. Returns `None`
-/// for an outbound message.
-fn inbound_message_json((id, row): &(String, MessageRow)) -> Option<Value> {
-    let (rx, (_, at_ms)) = (row.rx?, row.history.first()?);
-    let received_at = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(*at_ms));
-    let mut message = message_json(id, row);
-    message["source_node_id"] = json!(NodeNum(row.node));
-    message["packet_id"] = row.content.packet_id.into();
-    message["hop_count"] = rx.hops.into();
-    message["received_at"] = received_at.to_string().into();
-    Some(message)
+/// Serves an account's change feed, inbox and conversations.
+pub(crate) struct FeedService {
+    pub(crate) cluster: Arc<ClusterClient>,
+    pub(crate) auth: Arc<TokenAuthenticator>,
+    pub(crate) drain: Arc<DrainController>,
 }
 
-impl MeshState {
-    /// Waits for messages changed after sequence number `after`. Returns an empty page if the long
-    /// poll ends first.
-    async fn wait_for_changes(
-        &self,
-        token: &VerifiedToken,
-        watch: &mut EntityWatch,
-        after: u64,
-        poll: &LongPoll,
-    ) -> Result<MessagePage, Problem> {
-        loop {
-            let read = |txn: &mut Transaction<'_>| match revocation::is_revoked(txn, token)? {
-                true => Ok(None),
-                false => rules::list_changes(txn, after, PAGE_SIZE).map(Some),
-            };
-            let messages =
-                self.entities.read(&account_entity(&token.account), self.deadline(), read).await?;
-            let messages = messages.ok_or(codes::SIGN_IN)?;
-            let is_done = !messages.is_empty()
-                || tokio::select! {
-                    () = watch.changed() => false,
-                    () = poll.finished() => true,
-                };
-            if is_done {
-                return Ok(messages);
-            }
-        }
-    }
-
+impl FeedService {
     /// Handles `GET messages/changes`: long-polls for changed messages.
     pub(crate) async fn list_changes(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let token = self.authenticate(ctx).await?;
+        let token = self.auth.authenticate(ctx).await?;
         let [after, wait] = parse_query_numbers(ctx, ["after", "wait"])?;
         let poll = &self.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
-        let mut watch = self.entities.watch(&account_entity(&token.account))?;
-        let messages = self.wait_for_changes(&token, &mut watch, after, poll).await?;
+        let mut watch = self.cluster.entities.watch(&account_entity(&token.account))?;
+        let messages = wait_for_changes(&self.cluster, &token, &mut watch, after, poll).await?;
         let last = messages.last().map_or(after, |(_, row)| row.change_seq);
         let messages: Vec<_> = messages.iter().map(|(id, row)| message_json(id, row)).collect();
         Ok(json_response(StatusCode::OK, &json!({ "messages": messages, "after": last })))
@@ -114,15 +84,15 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let token = self.authenticate(ctx).await?;
+        let token = self.auth.authenticate(ctx).await?;
         let [mut after, wait] = parse_query_numbers(ctx, ["after", "wait"])?;
         let poll = &self.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
-        let mut watch = self.entities.watch(&account_entity(&token.account))?;
+        let mut watch = self.cluster.entities.watch(&account_entity(&token.account))?;
         let mut messages = Vec::new();
         // The loop ends because each iteration advances through the account's bounded list of
         // changes.
         while messages.is_empty() {
-            let changed = self.wait_for_changes(&token, &mut watch, after, poll).await?;
+            let changed = wait_for_changes(&self.cluster, &token, &mut watch, after, poll).await?;
             let Some((_, last)) = changed.last() else { break };
             after = last.change_seq;
             messages.extend(changed.iter().filter_map(inbound_message_json));
@@ -135,7 +105,7 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let token = self.authenticate(ctx).await?;
+        let token = self.auth.authenticate(ctx).await?;
         let after = match ctx.parts.headers.get("last-event-id") {
             None => 0,
             Some(last) => {
@@ -144,7 +114,7 @@ impl MeshState {
                 })?
             }
         };
-        let watch = self.entities.watch(&account_entity(&token.account))?;
+        let watch = self.cluster.entities.watch(&account_entity(&token.account))?;
         Ok(sse_response(self.change_events(token, watch, after)))
     }
 
@@ -154,17 +124,18 @@ impl MeshState {
         watch: EntityWatch,
         after: u64,
     ) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
-        let (state, lifetime) = (self.to_arc(), self.drain.long_poll(MAX_STREAM_DURATION));
+        let (cluster, drain) = (Arc::clone(&self.cluster), Arc::clone(&self.drain));
+        let lifetime = drain.long_poll(MAX_STREAM_DURATION);
         stream::unfold((watch, after, lifetime), move |(mut watch, after, lifetime)| {
-            let (state, token) = (state.clone(), token.clone());
+            let (cluster, drain, token) = (Arc::clone(&cluster), Arc::clone(&drain), token.clone());
             async move {
                 if lifetime.is_finished() {
                     return None;
                 }
-                let poll = &state.drain.long_poll(SSE_KEEP_ALIVE_INTERVAL);
+                let poll = &drain.long_poll(SSE_KEEP_ALIVE_INTERVAL);
                 // End the stream on error. The client reconnects and may reach a healthy node.
                 let messages =
-                    state.wait_for_changes(&token, &mut watch, after, poll).await.ok()?;
+                    wait_for_changes(&cluster, &token, &mut watch, after, poll).await.ok()?;
                 let last = messages.last().map_or(after, |(_, row)| row.change_seq);
                 let event = |(id, row): &(String, MessageRow)| {
                     format!("id: {}\ndata: {}\n\n", row.change_seq, message_json(id, row))
@@ -181,11 +152,9 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
-        let conversations = self
-            .entities
-            .read(&account_entity(&account_name), self.deadline(), conversations::list_recent)
-            .await?;
+        let account_name = self.auth.authorize(ctx).await?;
+        let conversations =
+            self.cluster.read(&account_entity(&account_name), conversations::list_recent).await?;
         let to_json = |(messages, (id, last)): &conversations::ConversationSummary| -> Value {
             json!({ "node_id": NodeNum(last.node), "messages": messages, "last": message_json(id, last) })
         };
@@ -198,14 +167,13 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
-        let node = nodes::parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
+        let account_name = self.auth.authorize(ctx).await?;
+        let node = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
         let [before] = parse_query_numbers(ctx, ["before"])?;
         let before = if before == 0 { u64::MAX } else { before };
         let read =
             |txn: &mut Transaction<'_>| conversations::list_messages(txn, node, before, PAGE_SIZE);
-        let messages =
-            self.entities.read(&account_entity(&account_name), self.deadline(), read).await?;
+        let messages = self.cluster.read(&account_entity(&account_name), read).await?;
         // A full page means that older messages may exist.
         let oldest = messages.last().filter(|_| messages.len() == PAGE_SIZE);
         let before = oldest.map(|(_, row)| row.created_seq);
@@ -218,13 +186,37 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
-        let node = nodes::parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
+        let account_name = self.auth.authorize(ctx).await?;
+        let node = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
         let delete = |txn: &mut Transaction<'_>| deletion::delete_conversation(txn, node, u64::MAX);
-        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
-        self.entities
-            .transact(&account_entity(&account_name), idempotency_key, deadline, delete)
-            .await?;
+        self.cluster.transact(&account_entity(&account_name), delete).await?;
         Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) })))
+    }
+}
+
+/// Waits for messages changed after sequence number `after`. Returns an empty page if the long
+/// poll ends first.
+async fn wait_for_changes(
+    cluster: &ClusterClient,
+    token: &VerifiedToken,
+    watch: &mut EntityWatch,
+    after: u64,
+    poll: &LongPoll,
+) -> Result<MessagePage, Problem> {
+    loop {
+        let read = |txn: &mut Transaction<'_>| match revocation::is_revoked(txn, token)? {
+            true => Ok(None),
+            false => rules::list_changes(txn, after, PAGE_SIZE).map(Some),
+        };
+        let messages = cluster.read(&account_entity(&token.account), read).await?;
+        let messages = messages.ok_or(codes::SIGN_IN)?;
+        let is_done = !messages.is_empty()
+            || tokio::select! {
+                () = watch.changed() => false,
+                () = poll.finished() => true,
+            };
+        if is_done {
+            return Ok(messages);
+        }
     }
 }

@@ -6,7 +6,10 @@
 mod conversations;
 pub(crate) mod deletion;
 mod feed_routes;
-pub(crate) mod routes;
+mod json;
+mod routes;
 pub(crate) mod rules;
 
-pub(crate) use rules::{AccountHandler, AccountMessage};
+pub(crate) use feed_routes::FeedService;
+pub(crate) use json::message_metadata_json;
+pub(crate) use routes::MessageService;

@@ -1,29 +1,33 @@
 //! HTTP handlers that send, read and delete messages.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::entities::Transaction;
-use heliograph_mesh_wire::{DEFAULT_HOPS, MAX_HOPS, MAX_PAYLOAD_BYTES, NodeNum};
+use heliograph_mesh_wire::{DEFAULT_HOPS, MAX_HOPS, MAX_PAYLOAD_BYTES};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 
 use super::{
     deletion::{self, DeleteOutcome},
-    rules::{self, MAX_MESSAGES, SendError, SendRequest},
+    json::{message_json, message_metadata_json},
+    rules::{self, SendError, SendRequest},
 };
 use crate::{
-    accounts::routes::{decode_base64, invalid_field},
+    auth::{AccountResolver, TokenAuthenticator},
+    cluster::ClusterClient,
     codes,
     model::{
         account::account_entity,
-        message::{FailureReason, MessageRow, MessageState, PacketContent},
+        message::{
+            FailureReason, MAX_MESSAGES, MessageRow, MessageState, PacketContent, get_message,
+        },
     },
-    nodes, plans,
-    state::MeshState,
+    plans::{PlanCatalog, QuotaError},
+    request::{decode_base64, invalid_field, parse_node_id},
+    word_filter::WordFilter,
 };
 
 /// Maximum packets per message. The extra packets are fallbacks in case the radio cannot decrypt
@@ -61,18 +65,29 @@ struct EncryptedPacket {
     payload: String,
 }
 
-impl MeshState {
+/// Sends, reads and deletes single messages.
+pub(crate) struct MessageService {
+    pub(crate) cluster: Arc<ClusterClient>,
+    pub(crate) auth: Arc<TokenAuthenticator>,
+    pub(crate) accounts: Arc<AccountResolver>,
+    pub(crate) plans: Arc<PlanCatalog>,
+    pub(crate) word_filter: WordFilter,
+    /// Maximum hop limit of a web user's message.
+    pub(crate) max_hops: u32,
+}
+
+impl MessageService {
     /// Handles `POST messages`: sends a message to a radio.
     pub(crate) async fn send_message(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let hint = "Send {\"target_node_id\": \"!a1b2c3d4\", \"sealed\": [{\"packet_id\": …, \"payload\": …}]}.";
         let body = ctx.json(hint).await?;
-        let id = hex::encode(ctx.idempotency_key(&account_name, &self.entities)?.0);
+        let id = hex::encode(ctx.idempotency_key(&account_name, &self.cluster.entities)?.0);
         let request = self.parse_send_request(&account_name, id, body)?;
-        let mut watch = self.entities.watch(&account_entity(&account_name))?;
+        let mut watch = self.cluster.entities.watch(&account_entity(&account_name))?;
         self.submit_messages(&account_name, std::slice::from_ref(&request), ctx).await?;
         let deadline = Instant::now() + ADMISSION_TIMEOUT;
         loop {
@@ -105,7 +120,7 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let BulkSendBody { messages } = ctx
             .json("Send {\"messages\": […]}, where each element is a request body for /messages.")
             .await?;
@@ -116,7 +131,7 @@ impl MeshState {
                 format!("must contain 1 to {MAX_BULK_MESSAGES} messages"),
             ));
         }
-        let id = hex::encode(ctx.idempotency_key(&account_name, &self.entities)?.0);
+        let id = hex::encode(ctx.idempotency_key(&account_name, &self.cluster.entities)?.0);
         let requests = messages.into_iter().enumerate();
         let requests = requests.map(|(index, body)| {
             self.parse_send_request(&account_name, format!("{id}-{index}"), body)
@@ -148,14 +163,17 @@ impl MeshState {
     ) -> Result<(), Problem> {
         let body =
             serde_json::to_vec(requests).expect("strings, numbers and bytes always serialize");
-        let idempotency_key = ctx
-            .idempotency_key(&format!("{account_name} {}", blake3::hash(&body)), &self.entities)?;
+        let idempotency_key = ctx.idempotency_key(
+            &format!("{account_name} {}", blake3::hash(&body)),
+            &self.cluster.entities,
+        )?;
         let send = |txn: &mut Transaction<'_>| {
             rules::send_idempotent(txn, (account_name, &self.plans), requests)
         };
         Ok(self
+            .cluster
             .entities
-            .transact(&account_entity(account_name), idempotency_key, self.deadline(), send)
+            .transact(&account_entity(account_name), idempotency_key, self.cluster.deadline(), send)
             .await??)
     }
 
@@ -164,8 +182,8 @@ impl MeshState {
         account_name: &str,
         id: &str,
     ) -> Result<Option<MessageRow>, Problem> {
-        let read = |txn: &mut Transaction<'_>| rules::get_message(txn, id);
-        Ok(self.entities.read(&account_entity(account_name), self.deadline(), read).await?)
+        let read = |txn: &mut Transaction<'_>| get_message(txn, id);
+        Ok(self.cluster.read(&account_entity(account_name), read).await?)
     }
 
     /// Validates a send request. `id` is used if the body has no `message_id`.
@@ -175,7 +193,7 @@ impl MeshState {
         id: String,
         body: SendBody,
     ) -> Result<SendRequest, Problem> {
-        let to = nodes::parse_node_id("target_node_id", &body.target_node_id)?;
+        let to = parse_node_id("target_node_id", &body.target_node_id)?;
         let hops = body.max_hops.unwrap_or(DEFAULT_HOPS);
         if hops > MAX_HOPS {
             return Err(invalid_field(
@@ -216,7 +234,7 @@ impl MeshState {
             }
             _ => decode_packets(body.sealed)?,
         };
-        let hops = u8::try_from(hops.min(self.config.max_hops)).unwrap_or_default();
+        let hops = u8::try_from(hops.min(self.max_hops)).unwrap_or_default();
         Ok(SendRequest { id, to, contents, hops })
     }
 
@@ -227,7 +245,7 @@ impl MeshState {
         if text.trim().is_empty() || text.contains(char::is_control) {
             return Err(invalid_field("text", "invalid", "must be a single non-empty line"));
         }
-        if self.config.contains_blocked_word(text) {
+        if self.word_filter.contains_blocked_word(text) {
             Err(codes::TEXT_REFUSED.into())
         } else {
             Ok(())
@@ -239,7 +257,7 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let (id, row) = self.message_from_path(&account_name, ctx).await?;
         Ok(json_response(StatusCode::OK, &message_json(&id, &row)))
     }
@@ -249,15 +267,10 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let id = ctx.path_param("message").unwrap_or_default().to_owned();
         let delete = |txn: &mut Transaction<'_>| deletion::delete_message(txn, &id);
-        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
-        match self
-            .entities
-            .transact(&account_entity(&account_name), idempotency_key, deadline, delete)
-            .await?
-        {
+        match self.cluster.transact(&account_entity(&account_name), delete).await? {
             DeleteOutcome::Deleted => {
                 Ok(json_response(StatusCode::OK, &json!({ "message_id": id })))
             }
@@ -272,8 +285,10 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name =
-            self.resolve_account_or_subject(ctx.path_param("account").unwrap_or_default()).await?;
+        let account_name = self
+            .accounts
+            .resolve_account_or_subject(ctx.path_param("account").unwrap_or_default())
+            .await?;
         let (id, row) = self.message_from_path(&account_name, ctx).await?;
         Ok(json_response(StatusCode::OK, &message_metadata_json(&id, &row)))
     }
@@ -316,50 +331,6 @@ fn decode_packets(packets: Vec<EncryptedPacket>) -> Result<Vec<PacketContent>, P
     })
 }
 
-/// Returns a message's metadata as JSON, without its content.
-pub(crate) fn message_metadata_json(id: &str, row: &MessageRow) -> Value {
-    let transition_json = |(state, at): &(MessageState, u64)| json!({ "state": state, "at": at, "evidence": state.evidence() });
-    let states: Vec<_> = row.history.iter().map(transition_json).collect();
-    let mut message = json!({
-        "message_id": id,
-        "node_id": NodeNum(row.node),
-        "direction": if row.rx.is_some() { "in" } else { "out" },
-        "state": row.state(),
-        "is_late": row.is_delayed,
-        "states": states,
-        "at": row.history.first().map(|(_, at)| at),
-        "seq": row.change_seq,
-    });
-    if let Some(reason) = row.reason {
-        message["reason"] = json!(reason);
-    }
-    if let Some(rx) = row.rx {
-        message["hops"] = rx.hops.into();
-        message["rssi"] = rx.rssi.into();
-        message["snr"] = json!(rx.snr);
-    }
-    if let Some(gateway) = row.rx.map(|rx| rx.gateway).or(row.gateway) {
-        message["gateway_node_id"] = json!(NodeNum(gateway));
-    }
-    message
-}
-
-/// Returns a message as JSON for its owner, including the content.
-pub(crate) fn message_json(id: &str, row: &MessageRow) -> Value {
-    let mut message = message_metadata_json(id, row);
-    match row.content.as_text() {
-        Some(text) => message["text"] = text.into(),
-        None => {
-            message["sealed"] = json!({
-                "packet_id": row.content.packet_id,
-                "payload": STANDARD.encode(&row.content.payload),
-            });
-        }
-    }
-    message["public_key"] = json!(row.radio_key.map(|key| STANDARD.encode(key)));
-    message
-}
-
 impl From<SendError> for Problem {
     fn from(error: SendError) -> Self {
         match error {
@@ -371,12 +342,12 @@ impl From<SendError> for Problem {
                     .detail("The limit is 1 message every 10 seconds, with bursts of up to 5.")
                     .retry_after(seconds)
             }
-            SendError::Quota(plans::QuotaError::NoPlan) => codes::PLAN_NEEDED.into(),
-            SendError::Quota(plans::QuotaError::NodeNotAllowed) => codes::NODE_NOT_NAMED.into(),
-            SendError::Quota(plans::QuotaError::Exhausted(until_ms)) => {
+            SendError::Quota(QuotaError::NoPlan) => codes::PLAN_NEEDED.into(),
+            SendError::Quota(QuotaError::NodeNotAllowed) => codes::NODE_NOT_NAMED.into(),
+            SendError::Quota(QuotaError::Exhausted(until_ms)) => {
                 Self::from(codes::QUOTA_SPENT).extension("month_ends", until_ms / 1000)
             }
-            SendError::Quota(plans::QuotaError::ApiNotIncluded) => codes::API_NEEDED.into(),
+            SendError::Quota(QuotaError::ApiNotIncluded) => codes::API_NEEDED.into(),
             SendError::Blocked => codes::BLOCKED.into(),
             SendError::TextTooLong(max_bytes) => invalid_field(
                 "text",

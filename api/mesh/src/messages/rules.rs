@@ -2,24 +2,22 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError, time_until,
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
-use super::{conversations, deletion};
+use super::conversations;
 use crate::{
-    blocks::is_blocked,
     model::{
-        account::{ACCOUNT_KIND, AccountRow, VirtualNode},
+        account::{AccountMessage, AccountRow, VirtualNode},
+        blocklist::is_blocked,
         message::{
-            FailureReason, InboundRateRow, MessageIdRow, MessageRow, MessageState, PacketContent,
-            RxMetadata,
+            FailureReason, InboundRateRow, MAX_MESSAGES, MessageIdRow, MessageRow, MessageState,
+            PacketContent, RxMetadata, change_key, message_key,
         },
+        node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
     },
-    nodes::{self, DeliveryRequest},
     packets::prefix_sender_name,
-    plans::{self, PlanCatalog, PlanGrant, grants, refunds},
+    plans::{self, PlanCatalog, QuotaError, refunds},
 };
 
 /// Sustained send rate of an account: one message per interval.
@@ -28,8 +26,6 @@ const SEND_INTERVAL: Duration = Duration::from_secs(10);
 const SEND_BURST: u64 = 5;
 /// Retention time of a message.
 const MESSAGE_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
-/// Maximum number of messages stored per account.
-pub(crate) const MAX_MESSAGES: u32 = 10_000;
 /// Message count at which an account stops accepting inbound messages. The lower limit prevents
 /// radios from filling the account so that it cannot send.
 const MAX_MESSAGES_FOR_INBOUND: u32 = 8_000;
@@ -43,47 +39,6 @@ const MIN_PUSH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum length of a plaintext message, including the sender's name.
 const MAX_TEXT_BYTES: usize = 200;
-
-/// A message to an account entity.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum AccountMessage {
-    /// The message with this id was queued. Carries the radio's public key.
-    Queued(String, Option<[u8; 32]>),
-    /// A message changed state. Carries its id, new state, failure reason and reporting gateway.
-    #[serde(rename = "Is")]
-    StateChanged(String, MessageState, Option<FailureReason>, Option<u32>),
-    /// The message with this id started or stopped being delayed for lack of a gateway.
-    #[serde(rename = "IsLate")]
-    DelayChanged(String, bool),
-    /// The retention time of the message with this id has passed.
-    #[serde(rename = "Forget")]
-    ExpireMessage(String),
-    /// The used challenge with this nonce has expired.
-    #[serde(rename = "SignedIn")]
-    ExpireChallenge(String),
-    /// An order was paid. Carries the plan name and the number of months.
-    #[serde(rename = "Paid")]
-    OrderPaid(String, u32),
-    /// An order's payment was reversed.
-    #[serde(rename = "Unpaid")]
-    OrderReversed,
-    /// The current plan may have expired, so a suspended plan may resume.
-    #[serde(rename = "GoOn")]
-    ResumePlan,
-    /// The inbound rate limit for this gateway has fully recovered, so its row can be deleted.
-    #[serde(rename = "Idle")]
-    ExpireInboundRate(u32),
-    /// The named account shared its plan with this account, or stopped sharing it.
-    #[serde(rename = "Shared")]
-    PlanShared(String, Option<PlanGrant>),
-    /// Continues deleting a deleted account's messages up to this sequence number.
-    #[serde(rename = "Sweep")]
-    SweepMessages(u64),
-    /// Continues deleting the messages exchanged with this radio before this sequence number.
-    #[serde(rename = "Empty")]
-    DeleteConversation(u32, u64),
-}
-impl Row for AccountMessage {}
 
 /// A validated request to send a message to a radio.
 #[derive(Clone, Debug, Serialize)]
@@ -127,21 +82,11 @@ pub(crate) enum SendError {
     /// The account's plan does not allow the message.
     #[error("the account's plan does not allow this message")]
     #[serde(rename = "Plan")]
-    Quota(plans::QuotaError),
+    Quota(QuotaError),
     /// The transaction failed.
     #[serde(skip)]
     #[error(transparent)]
     Txn(#[from] TxnError),
-}
-
-/// Returns a message's row key. The id is hashed because row keys may be stored unencrypted.
-pub(crate) fn message_key(id: &str) -> String {
-    let hash = blake3::hash(id.as_bytes()).to_hex();
-    format!("m/{}", &hash[..32])
-}
-
-pub(crate) fn change_key(seq: u64) -> String {
-    format!("c/{seq:016x}")
 }
 
 /// Accepts all messages or none, and requests their delivery. Already stored messages are not sent
@@ -175,7 +120,7 @@ pub(crate) fn send(
     }
     let plan = plans.for_account(&account, now);
     if requests.len() > 1 && plan.is_some_and(|plan| !plan.api) {
-        return Err(SendError::Quota(plans::QuotaError::ApiNotIncluded));
+        return Err(SendError::Quota(QuotaError::ApiNotIncluded));
     }
     let max_text_bytes = MAX_TEXT_BYTES.saturating_sub(prefix_sender_name(&node.name, "").len());
     let is_too_long =
@@ -256,11 +201,11 @@ fn request_delivery(
         to: request.to,
         account: account_name.to_owned(),
         message_id: request.id.clone(),
-        sender: nodes::SenderInfo { number, key, name, announcement_id: account.next_packet_id() },
+        sender: SenderInfo { number, key, name, announcement_id: account.next_packet_id() },
         contents: request.contents.clone(),
         hops: request.hops,
     };
-    txn.send_to_entity(&nodes::node_entity(request.to), &nodes::NodeMessage::Deliver(delivery));
+    txn.send_to_entity(&node_entity(request.to), &NodeMessage::Deliver(delivery));
 }
 
 /// A message from a radio, as received by a gateway.
@@ -384,14 +329,6 @@ pub(crate) fn last_change_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError
     Ok(txn.get::<AccountRow>("")?.map_or(0, |account| account.last_change_seq))
 }
 
-/// Returns the message with `id`, if it exists.
-pub(crate) fn get_message(
-    txn: &mut Transaction<'_>,
-    id: &str,
-) -> Result<Option<MessageRow>, TxnError> {
-    txn.get(message_key(id))
-}
-
 /// Stores a new message, indexes it and sets its expiry timer.
 fn insert_message(
     txn: &mut Transaction<'_>,
@@ -423,51 +360,43 @@ fn record_change(
     txn.put(message_key(id), &row);
 }
 
-fn handle_message(
+/// Records that a message is queued at a gateway, together with the radio's public key.
+pub(crate) fn on_queued(
     txn: &mut Transaction<'_>,
-    source: &str,
-    message: AccountMessage,
+    id: &str,
+    radio_key: Option<[u8; 32]>,
 ) -> Result<(), TxnError> {
-    match message {
-        AccountMessage::Queued(id, key) => update_message(txn, &id, |_, row, now| {
-            row.radio_key = key;
-            row.history.push((MessageState::Queued, now));
-        }),
-        AccountMessage::StateChanged(id, state, reason, gateway) => {
-            update_message(txn, &id, |account, row, now| {
-                if state == MessageState::Failed {
-                    refund(account, row);
-                }
-                row.history.push((state, now));
-                (row.reason, row.is_delayed) = (reason, false);
-                row.gateway = gateway.or(row.gateway);
-            })
+    update_message(txn, id, |_, row, now| {
+        row.radio_key = radio_key;
+        row.history.push((MessageState::Queued, now));
+    })
+}
+
+/// Records a message's new state, and refunds the message if it failed.
+pub(crate) fn on_state_changed(
+    txn: &mut Transaction<'_>,
+    id: &str,
+    state: MessageState,
+    reason: Option<FailureReason>,
+    gateway: Option<u32>,
+) -> Result<(), TxnError> {
+    update_message(txn, id, |account, row, now| {
+        if state == MessageState::Failed {
+            refund(account, row);
         }
-        AccountMessage::DelayChanged(id, is_delayed) => {
-            update_message(txn, &id, |_, row, _| row.is_delayed = is_delayed)
-        }
-        AccountMessage::ExpireMessage(id) => deletion::remove_message(txn, &id),
-        AccountMessage::ExpireChallenge(nonce) => {
-            txn.delete(format!("s/{nonce}"));
-            Ok(())
-        }
-        AccountMessage::OrderPaid(plan, periods) => {
-            grants::apply_payment(txn, source, (&plan, periods))
-        }
-        AccountMessage::OrderReversed => grants::reverse_payment(txn, source),
-        AccountMessage::ResumePlan => grants::resume_if_expired(txn),
-        AccountMessage::ExpireInboundRate(gateway) => {
-            txn.delete(format!("i/{gateway:08x}"));
-            Ok(())
-        }
-        AccountMessage::PlanShared(owner, grant) => {
-            plans::quota::set_shared_grant(txn, owner, grant)
-        }
-        AccountMessage::SweepMessages(until_seq) => deletion::sweep_messages(txn, until_seq),
-        AccountMessage::DeleteConversation(node, before_seq) => {
-            deletion::delete_conversation(txn, node, before_seq)
-        }
-    }
+        row.history.push((state, now));
+        (row.reason, row.is_delayed) = (reason, false);
+        row.gateway = gateway.or(row.gateway);
+    })
+}
+
+/// Records whether a message is delayed for lack of a gateway.
+pub(crate) fn on_delay_changed(
+    txn: &mut Transaction<'_>,
+    id: &str,
+    is_delayed: bool,
+) -> Result<(), TxnError> {
+    update_message(txn, id, |_, row, _| row.is_delayed = is_delayed)
 }
 
 /// Updates a message if it still exists. `update` receives the current time in milliseconds.
@@ -498,23 +427,6 @@ fn refund(account: &mut AccountRow, row: &mut MessageRow) {
     let was_transmitted = row.history.iter().any(|(state, _)| *state == MessageState::Transmitted);
     if !was_transmitted && let Some(period) = row.charged_period.take() {
         plans::quota::refund_to_period(account, period);
-    }
-}
-
-/// Handles messages sent to account entities.
-pub(crate) struct AccountHandler;
-
-impl EntityHandler for AccountHandler {
-    fn kind(&self) -> EntityKind {
-        ACCOUNT_KIND
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
-        Ok(handle_message(txn, message.from.key.as_str(), message.decode()?)?)
     }
 }
 

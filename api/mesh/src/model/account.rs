@@ -1,11 +1,14 @@
-//! Stored rows of an account. Its message rows are defined in `messages::rows`.
+//! Stored rows of an account and the messages that its entity receives.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
+use heliograph_cluster_api::{
+    Env,
+    entities::{EntityId, EntityKind, Row},
+};
 use serde::{Deserialize, Serialize};
 
-use crate::plans::{
-    PlanGrant, QuotaUsage,
-    grants::{PaidPeriod, SuspendedGrant},
+use super::{
+    grant::{PaidPeriod, PlanGrant, QuotaUsage, SuspendedGrant},
+    message::{FailureReason, MessageState},
 };
 
 /// Entity kind of accounts. The entity key is the account name: the sign-in public key in URL-safe
@@ -58,6 +61,12 @@ impl AccountRow {
         let shared = self.shared_grants.iter().map(|(_, grant)| grant);
         self.grant.iter().chain(shared).find(|grant| grant.is_active(now_ms))
     }
+
+    /// Returns the next packet id, skipping the invalid id 0.
+    pub(crate) fn next_packet_id(&mut self) -> u32 {
+        self.last_packet_id = self.last_packet_id.wrapping_add(1).max(1);
+        self.last_packet_id
+    }
 }
 
 /// A web user's identity on the mesh.
@@ -80,4 +89,58 @@ impl Row for UsedChallengeRow {}
 /// Returns the entity id of an account.
 pub(crate) fn account_entity(name: &str) -> EntityId {
     EntityId::new(ACCOUNT_KIND, name).expect("an account name is a valid entity key")
+}
+
+/// A message to an account entity.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AccountMessage {
+    /// The message with this id was queued. Carries the radio's public key.
+    Queued(String, Option<[u8; 32]>),
+    /// A message changed state. Carries its id, new state, failure reason and reporting gateway.
+    #[serde(rename = "Is")]
+    StateChanged(String, MessageState, Option<FailureReason>, Option<u32>),
+    /// The message with this id started or stopped being delayed for lack of a gateway.
+    #[serde(rename = "IsLate")]
+    DelayChanged(String, bool),
+    /// The retention time of the message with this id has passed.
+    #[serde(rename = "Forget")]
+    ExpireMessage(String),
+    /// The used challenge with this nonce has expired.
+    #[serde(rename = "SignedIn")]
+    ExpireChallenge(String),
+    /// An order was paid. Carries the plan name and the number of months.
+    #[serde(rename = "Paid")]
+    OrderPaid(String, u32),
+    /// An order's payment was reversed.
+    #[serde(rename = "Unpaid")]
+    OrderReversed,
+    /// The current plan may have expired, so a suspended plan may resume.
+    #[serde(rename = "GoOn")]
+    ResumePlan,
+    /// The inbound rate limit for this gateway has fully recovered, so its row can be deleted.
+    #[serde(rename = "Idle")]
+    ExpireInboundRate(u32),
+    /// The named account shared its plan with this account, or stopped sharing it.
+    #[serde(rename = "Shared")]
+    PlanShared(String, Option<PlanGrant>),
+    /// Continues deleting a deleted account's messages up to this sequence number.
+    #[serde(rename = "Sweep")]
+    SweepMessages(u64),
+    /// Continues deleting the messages exchanged with this radio before this sequence number.
+    #[serde(rename = "Empty")]
+    DeleteConversation(u32, u64),
+}
+impl Row for AccountMessage {}
+
+/// A stored cluster-wide secret.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SecretRow(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
+impl Row for SecretRow {}
+
+impl SecretRow {
+    pub(crate) fn generate(env: &Env) -> Self {
+        let mut bytes = [0; 32];
+        env.entropy.fill(&mut bytes);
+        Self(bytes)
+    }
 }

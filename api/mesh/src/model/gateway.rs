@@ -1,14 +1,11 @@
-//! Stored rows of gateways.
+//! Stored rows of a gateway and the messages that its entity receives.
 
 use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    model::{
-        message::PacketContent,
-        node::{DeliveryId, NodeUser},
-    },
-    nodes::{self, SenderInfo},
+use super::{
+    message::PacketContent,
+    node::{DeliveryId, GeoPosition, NodeUser, SenderInfo},
 };
 
 /// Entity kind of gateways. The entity key is the node number as 8 hexadecimal digits.
@@ -91,7 +88,7 @@ pub(crate) struct NeighborRow {
     /// Number of hops between the radio and the gateway.
     pub(crate) hops: u8,
     /// The radio's position, if it shares one.
-    pub(crate) position: Option<crate::model::node::GeoPosition>,
+    pub(crate) position: Option<GeoPosition>,
     /// Whether the gateway can send plaintext messages to this radio.
     pub(crate) supports_text: bool,
 }
@@ -122,4 +119,23 @@ pub(crate) fn gateway_entity(number: u32) -> EntityId {
 /// Returns the entity id of the gateway list.
 pub(crate) fn gateway_list_entity() -> EntityId {
     EntityId::new(GATEWAY_LIST_KIND, "all").expect("the constant is a valid entity key")
+}
+
+/// A message to a gateway entity.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum GatewayMessage {
+    /// Queues a job for transmission.
+    Transmit(TransmitJob),
+    /// Removes a delivery's job from the queue.
+    #[serde(rename = "Withdraw")]
+    Cancel(DeliveryId),
+    /// Deletes the expired row with this key.
+    #[serde(rename = "Forget")]
+    ExpireRow(String),
+}
+impl Row for GatewayMessage {}
+
+/// Hashes a gateway password for storage.
+pub(crate) fn hash_password(password: &str) -> PasswordHash {
+    PasswordHash(blake3::derive_key("heliograph 2026 mesh gateway v1", password.as_bytes()))
 }

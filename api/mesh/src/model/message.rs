@@ -5,8 +5,11 @@
 
 use std::fmt;
 
-use heliograph_cluster_api::entities::Row;
+use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
+
+/// Maximum number of messages stored per account.
+pub(crate) const MAX_MESSAGES: u32 = 10_000;
 
 /// The id and payload of one mesh packet.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -202,3 +205,22 @@ impl Row for InboundRateRow {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MessageIdRow(pub(crate) String);
 impl Row for MessageIdRow {}
+
+/// Returns a message's row key. The id is hashed because row keys may be stored unencrypted.
+pub(crate) fn message_key(id: &str) -> String {
+    let hash = blake3::hash(id.as_bytes()).to_hex();
+    format!("m/{}", &hash[..32])
+}
+
+/// Returns the row key of the change with sequence number `seq`.
+pub(crate) fn change_key(seq: u64) -> String {
+    format!("c/{seq:016x}")
+}
+
+/// Returns the message with `id`, if it exists.
+pub(crate) fn get_message(
+    txn: &mut Transaction<'_>,
+    id: &str,
+) -> Result<Option<MessageRow>, TxnError> {
+    txn.get(message_key(id))
+}

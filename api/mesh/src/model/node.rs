@@ -1,9 +1,9 @@
-//! Stored rows of mesh nodes.
+//! Stored rows of a mesh node and the messages that its entity receives.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use crate::model::message::{PacketContent, RxMetadata};
+use super::message::{PacketContent, RxMetadata};
 
 /// Entity kind of mesh nodes. The entity key is the node number as 8 hexadecimal digits.
 pub(crate) const NODE_KIND: EntityKind = EntityKind(22);
@@ -173,4 +173,40 @@ impl DeliveryRequest {
 /// Returns the entity id of a mesh node.
 pub(crate) fn node_entity(number: u32) -> EntityId {
     EntityId::new(NODE_KIND, &format!("{number:08x}")).expect("hex digits are a valid entity key")
+}
+
+/// A message to a mesh node's entity.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum NodeMessage {
+    /// Requests delivery of a message to this radio.
+    #[serde(rename = "Offer")]
+    Deliver(DeliveryRequest),
+    /// A gateway accepted a packet. Carries the delivery id, gateway number and packet id.
+    Transmitted(DeliveryId, u32, u32),
+    /// A delivery's gateway timeout or acknowledgment timeout has passed.
+    #[serde(rename = "Due")]
+    Timeout(DeliveryId),
+    /// A delivery has reached its maximum lifetime.
+    Expired(DeliveryId),
+    /// The account that owns this virtual node was deleted.
+    #[serde(rename = "Left")]
+    AccountDeleted,
+    /// The radio has not been heard for `RADIO_TTL`.
+    #[serde(rename = "Silent")]
+    ExpireRadio,
+}
+impl Row for NodeMessage {}
+
+/// Stores a delivery under its id.
+pub(crate) fn store_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
+    txn.put(format!("o/{}", delivery.request.delivery_id()), delivery);
+}
+
+/// Returns the radio's deliveries whose hexadecimal sender number starts with `sender_prefix`.
+pub(crate) fn list_deliveries(
+    txn: &mut Transaction<'_>,
+    sender_prefix: &str,
+) -> Result<Vec<(bytes::Bytes, PendingDelivery)>, TxnError> {
+    // '~' sorts after all hex digits, so the range covers every key with the prefix.
+    txn.scan(format!("o/{sender_prefix}"), format!("o/{sender_prefix}~"), usize::MAX)
 }

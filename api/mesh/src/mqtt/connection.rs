@@ -22,8 +22,9 @@ use tokio::{
 };
 
 use super::{
-    Downlink, GatewayLink, Login, MqttPeer, SessionRegistry,
+    Downlink, GatewayLink, Login, SessionRegistry,
     codec::{CONNACK_UNSUPPORTED_PROTOCOL, ConnAck, Connect, DisconnectReasonCode, MqttCodec},
+    link::MqttPeer,
     session::{CloseReason, MAX_PENDING_UPLINKS, MqttSession, SessionEvent, negotiate_keep_alive},
     session_registry::SessionGuard,
 };

@@ -108,7 +108,7 @@ impl Harness {
         tokio::spawn(async move {
             run_connection(
                 Box::new(server),
-                Box::new(super::MqttPeer::loopback()),
+                Box::new(super::link::MqttPeer::loopback()),
                 registry,
                 reservation,
                 Box::pin(drain.notified_owned()),
@@ -258,7 +258,7 @@ async fn publishes_sent_before_connection_loss_are_processed() {
 
     let mut tunnel = tunnel(
         Arc::clone(&harness.registry),
-        super::MqttPeer::loopback(),
+        super::link::MqttPeer::loopback(),
         MemoryBudget::standalone(1 << 20).reservation(),
     );
     tunnel.on_binary(&bytes, &mut SendBuffer::default(), &mut Context::from_waker(Waker::noop()));
@@ -274,7 +274,7 @@ async fn connection_future_fits_in_384_bytes() {
     let drain = Box::pin(sleep(TEST_TIMEOUT));
     let future = run_connection(
         Box::new(server),
-        Box::new(super::MqttPeer::loopback()),
+        Box::new(super::link::MqttPeer::loopback()),
         Arc::clone(&harness.registry),
         reservation,
         drain,

@@ -5,7 +5,7 @@ use std::{future::pending, sync::Arc, time::Duration};
 use heliograph_server::{MemoryReservation, Problem, UpgradeRequest};
 use heliograph_websocket::{Protocol, Tunnel, WebSocketConfig};
 
-use super::{MqttPeer, SessionRegistry, connection::run_connection};
+use super::{SessionRegistry, connection::run_connection, link::MqttPeer};
 
 /// The WebSocket subprotocol that phones request by default, at `PATH`.
 pub(crate) const SUBPROTOCOL: &str = "mqtt";

@@ -4,12 +4,11 @@ use std::{cmp::Reverse, time::Duration};
 
 use heliograph_cluster_api::entities::Transaction;
 
-use super::{NodeMessage, rules::store_delivery};
 use crate::{
-    gateways,
     model::{
         account::SERVICE_ACCOUNT,
-        node::{GatewaySighting, NodeRow, PendingDelivery},
+        gateway::{GatewayMessage, TransmitJob, gateway_entity},
+        node::{GatewaySighting, NodeMessage, NodeRow, PendingDelivery, store_delivery},
     },
     packets::web_display_name,
 };
@@ -36,7 +35,7 @@ fn rank_gateways(sightings: &[GatewaySighting]) -> Vec<GatewaySighting> {
 
 /// Assigns the delivery to the best gateway that does not have it yet. Each retry starts with the
 /// next gateway, because a radio link may work in only one direction.
-pub(crate) fn assign_next_gateway(
+pub(super) fn assign_next_gateway(
     txn: &mut Transaction<'_>,
     node: &NodeRow,
     delivery: &mut PendingDelivery,
@@ -58,12 +57,12 @@ pub(crate) fn assign_next_gateway(
 }
 
 /// Sends a transmit job for the delivery to `gateway`.
-pub(crate) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &PendingDelivery) {
+pub(super) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &PendingDelivery) {
     let mut sender = delivery.request.sender.clone();
     if delivery.request.account != SERVICE_ACCOUNT {
         sender.name = web_display_name(&sender.name);
     }
-    let job = gateways::TransmitJob {
+    let job = TransmitJob {
         delivery_id: delivery.request.delivery_id(),
         to: delivery.request.to,
         sender,
@@ -72,10 +71,7 @@ pub(crate) fn send_job(txn: &mut Transaction<'_>, gateway: u32, delivery: &Pendi
         // The previous packet may have failed because the radio did not have the sender's key.
         needs_announcement: delivery.packet_index > 0,
     };
-    txn.send_to_entity(
-        &gateways::gateway_entity(gateway),
-        &gateways::GatewayMessage::Transmit(job),
-    );
+    txn.send_to_entity(&gateway_entity(gateway), &GatewayMessage::Transmit(job));
 }
 
 #[cfg(test)]

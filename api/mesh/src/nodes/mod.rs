@@ -6,8 +6,7 @@ mod reply_target;
 mod routes;
 pub(crate) mod rules;
 
-pub(crate) use crate::model::node::{DeliveryRequest, ReplyTarget, SenderInfo, node_entity};
 pub(crate) use opt_out::apply_command;
 pub(crate) use reply_target::find_reply_target;
-pub(crate) use routes::parse_node_id;
-pub(crate) use rules::{NodeHandler, NodeMessage};
+pub(crate) use routes::NodeService;
+pub(crate) use rules::NodeHandler;

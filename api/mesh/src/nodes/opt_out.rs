@@ -2,13 +2,13 @@
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
-use super::rules::{abandon_delivery, is_sender_blocked, list_deliveries};
-use crate::{
-    blocks::{ALL_WEB_USERS, AUTHENTICATED_BLOCKS, BLOCKED_NODES, BlockChange, MAX_BLOCKED_NODES},
-    model::{
-        message::FailureReason,
-        node::{DeliveryPhase, NodeRow},
+use super::rules::{abandon_delivery, is_sender_blocked};
+use crate::model::{
+    blocklist::{
+        ALL_WEB_USERS, AUTHENTICATED_BLOCKS, BLOCKED_NODES, BlockChange, MAX_BLOCKED_NODES,
     },
+    message::FailureReason,
+    node::{DeliveryPhase, NodeRow, list_deliveries},
 };
 
 /// Number of command packet ids remembered per radio to detect replays.

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 
-use crate::{
-    blocks::is_blocked,
-    model::node::{NodeRow, ReplyTarget},
+use crate::model::{
+    blocklist::is_blocked,
+    node::{NodeRow, ReplyTarget},
 };
 
 /// Time after a plaintext delivery in which the radio's replies go to that message's sender.

@@ -9,14 +9,17 @@ use heliograph_mesh_wire::NodeNum;
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde_json::{Value, json};
-use tokio::time::Instant;
+use tokio::{sync::Mutex, time::Instant};
 
-use super::node_entity;
 use crate::{
-    accounts::routes::invalid_field,
+    auth::TokenAuthenticator,
+    cluster::ClusterClient,
     codes, gateways,
-    model::node::{GeoPosition, NodeRow, NodeUser},
-    state::MeshState,
+    model::{
+        gateway::{gateway_entity, gateway_list_entity},
+        node::{GeoPosition, NodeRow, NodeUser, node_entity},
+    },
+    request::parse_node_id,
 };
 
 /// Maximum number of gateway neighbor lists that are read concurrently.
@@ -34,21 +37,25 @@ struct RadioSummary {
     supports_text: bool,
 }
 
-/// Parses a unicast node id, such as `!a1b2c3d4`, from a request field.
-pub(crate) fn parse_node_id(field: &'static str, text: &str) -> Result<u32, Problem> {
-    match text.parse::<NodeNum>() {
-        Ok(number) if number.is_unicast() => Ok(number.0),
-        _ => Err(invalid_field(field, "invalid", "must be a node id, like !a1b2c3d4")),
-    }
+/// Lists the public radios.
+pub(crate) struct NodeService {
+    cluster: Arc<ClusterClient>,
+    auth: Arc<TokenAuthenticator>,
+    /// The cached list of reachable radios and the time when it was built.
+    node_list_cache: Mutex<Option<(Instant, Arc<Value>)>>,
 }
 
-impl MeshState {
+impl NodeService {
+    pub(crate) fn new(cluster: Arc<ClusterClient>, auth: Arc<TokenAuthenticator>) -> Self {
+        Self { cluster, auth, node_list_cache: Mutex::new(None) }
+    }
+
     /// Handles `GET nodes`: lists the public radios that gateways hear.
     pub(crate) async fn list_nodes(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        self.authorize(ctx).await?;
+        self.auth.authorize(ctx).await?;
         // Hold the lock while refreshing, so that concurrent requests share one refresh.
         let mut cache = self.node_list_cache.lock().await;
         let nodes = match &*cache {
@@ -64,13 +71,13 @@ impl MeshState {
     }
 
     async fn collect_nodes(&self) -> Result<Vec<Value>, Problem> {
-        let deadline = self.deadline();
-        let list = crate::model::gateway::gateway_list_entity();
+        let deadline = self.cluster.deadline();
+        let list = gateway_list_entity();
         let gateway_list =
-            self.entities.read(&list, deadline, gateways::rules::list_gateways).await?;
+            self.cluster.entities.read(&list, deadline, gateways::rules::list_gateways).await?;
         let read_neighbors = |(gateway, _)| async move {
-            let entity = gateways::gateway_entity(gateway);
-            self.entities.read(&entity, deadline, gateways::rules::list_neighbors).await
+            let entity = gateway_entity(gateway);
+            self.cluster.entities.read(&entity, deadline, gateways::rules::list_neighbors).await
         };
         let mut reads =
             stream::iter(gateway_list).map(read_neighbors).buffer_unordered(MAX_CONCURRENT_READS);
@@ -105,10 +112,10 @@ impl MeshState {
 
     /// Handles `GET nodes/{node}`: returns one public radio.
     pub(crate) async fn get_node(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        self.authorize(ctx).await?;
+        self.auth.authorize(ctx).await?;
         let number = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
         let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
-        let radio = self.entities.read(&node_entity(number), self.deadline(), read).await?;
+        let radio = self.cluster.read(&node_entity(number), read).await?;
         let radio = radio.unwrap_or_default();
         let user = radio.user.filter(NodeUser::is_public);
         let (Some(user), Some(last)) = (user, radio.heard_by.first()) else {
@@ -128,9 +135,8 @@ impl MeshState {
 
 fn radio_json(number: u32, summary: &RadioSummary) -> Value {
     let degrees = |number: i32| f64::from(number) / 1e7;
-    let position_json = |position_json: GeoPosition| {
-        json!([degrees(position_json.latitude), degrees(position_json.longitude)])
-    };
+    let position_json =
+        |position: GeoPosition| json!([degrees(position.latitude), degrees(position.longitude)]);
     json!({
         "node_id": NodeNum(number),
         "long_name": summary.user.long_name,

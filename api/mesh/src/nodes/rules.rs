@@ -6,23 +6,20 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, Row, Transaction, TxnError, time_until,
+    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError, time_until,
 };
 use serde::{Deserialize, Serialize};
 
-use super::{
-    ReplyTarget,
-    gateway_selection::{assign_next_gateway, send_job},
-};
+use super::gateway_selection::{assign_next_gateway, send_job};
 use crate::{
-    blocks::{BLOCKED_NODES, is_blocked},
-    gateways, messages,
     model::{
-        account::{DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
+        account::{AccountMessage, DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
+        blocklist::{BLOCKED_NODES, is_blocked},
+        gateway::{GatewayMessage, gateway_entity},
         message::{FailureReason, MessageState, RxMetadata},
         node::{
-            DeliveryId, DeliveryPhase, DeliveryRequest, GatewaySighting, NODE_KIND, NodeRow,
-            NodeUser, PendingDelivery,
+            DeliveryId, DeliveryPhase, DeliveryRequest, GatewaySighting, NODE_KIND, NodeMessage,
+            NodeRow, NodeUser, PendingDelivery, ReplyTarget, list_deliveries, store_delivery,
         },
         node_set::parse_hex_number,
     },
@@ -60,28 +57,6 @@ const PKI_UNKNOWN_KEY: u32 = 35;
 const DECRYPT_ERRORS: [u32; 2] = [6, 34];
 const MAX_RETRANSMIT: u32 = 5;
 
-/// A message to a mesh node's entity.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum NodeMessage {
-    /// Requests delivery of a message to this radio.
-    #[serde(rename = "Offer")]
-    Deliver(DeliveryRequest),
-    /// A gateway accepted a packet. Carries the delivery id, gateway number and packet id.
-    Transmitted(DeliveryId, u32, u32),
-    /// A delivery's gateway timeout or acknowledgment timeout has passed.
-    #[serde(rename = "Due")]
-    Timeout(DeliveryId),
-    /// A delivery has reached its maximum lifetime.
-    Expired(DeliveryId),
-    /// The account that owns this virtual node was deleted.
-    #[serde(rename = "Left")]
-    AccountDeleted,
-    /// The radio has not been heard for `RADIO_TTL`.
-    #[serde(rename = "Silent")]
-    ExpireRadio,
-}
-impl Row for NodeMessage {}
-
 /// Error from claiming a node number for a virtual node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ClaimError {
@@ -118,7 +93,7 @@ pub(crate) fn claim_number(txn: &mut Transaction<'_>, account: &str) -> Result<(
 
 /// Returns `true` if the radio has blocked the sender. The service node is exempt because it only
 /// sends replies.
-pub(crate) fn is_sender_blocked(
+pub(super) fn is_sender_blocked(
     txn: &mut Transaction<'_>,
     request: &DeliveryRequest,
 ) -> Result<bool, TxnError> {
@@ -197,7 +172,7 @@ pub(crate) fn record_heard(
             {
                 assign_next_gateway(txn, &node, &mut delivery);
                 if was_delayed {
-                    notify_account(txn, &delivery, messages::AccountMessage::DelayChanged, false);
+                    notify_account(txn, &delivery, AccountMessage::DelayChanged, false);
                 }
             }
         }
@@ -382,14 +357,14 @@ fn on_delivery_request(
     }
     txn.put("", &node);
     txn.set_timer(format!("x/{delivery_id}"), DELIVERY_TTL, &NodeMessage::Expired(delivery_id));
-    let message = messages::AccountMessage::Queued(
+    let message = AccountMessage::Queued(
         delivery.request.message_id.clone(),
         node.user.as_ref().and_then(|user| user.key),
     );
     txn.send_to_entity(&account_entity(&delivery.request.account), &message);
     assign_next_gateway(txn, &node, &mut delivery);
     if delivery.assigned_gateways.is_empty() {
-        notify_account(txn, &delivery, messages::AccountMessage::DelayChanged, true);
+        notify_account(txn, &delivery, AccountMessage::DelayChanged, true);
     }
     Ok(())
 }
@@ -445,7 +420,7 @@ fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
             let assigned_before = delivery.assigned_gateways.len();
             assign_next_gateway(txn, &node, &mut delivery);
             if since_transmit.is_none() && assigned_before <= 1 {
-                notify_account(txn, &delivery, messages::AccountMessage::DelayChanged, true);
+                notify_account(txn, &delivery, AccountMessage::DelayChanged, true);
             }
             // All gateways are already assigned. Resend the job in case a queue was full.
             if delivery.assigned_gateways.len() == assigned_before {
@@ -492,7 +467,7 @@ fn on_expired(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), 
 }
 
 /// Marks the message as failed. A late acknowledgment is still accepted until the delivery expires.
-pub(crate) fn abandon_delivery(
+pub(super) fn abandon_delivery(
     txn: &mut Transaction<'_>,
     mut delivery: PendingDelivery,
     reason: FailureReason,
@@ -516,22 +491,9 @@ fn remove_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
 /// Cancels the delivery's jobs at all assigned gateways other than `except`.
 fn cancel_jobs(txn: &mut Transaction<'_>, delivery: &PendingDelivery, except: Option<u32>) {
     for gateway in delivery.assigned_gateways.iter().filter(|gateway| Some(**gateway) != except) {
-        let message = gateways::GatewayMessage::Cancel(delivery.request.delivery_id());
-        txn.send_to_entity(&gateways::gateway_entity(*gateway), &message);
+        let message = GatewayMessage::Cancel(delivery.request.delivery_id());
+        txn.send_to_entity(&gateway_entity(*gateway), &message);
     }
-}
-
-pub(crate) fn store_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
-    txn.put(format!("o/{}", delivery.request.delivery_id()), delivery);
-}
-
-/// Returns the radio's deliveries whose hexadecimal sender number starts with `sender_prefix`.
-pub(crate) fn list_deliveries(
-    txn: &mut Transaction<'_>,
-    sender_prefix: &str,
-) -> Result<Vec<(bytes::Bytes, PendingDelivery)>, TxnError> {
-    // '~' sorts after all hex digits, so the range covers every key with the prefix.
-    txn.scan(format!("o/{sender_prefix}"), format!("o/{sender_prefix}~"), usize::MAX)
 }
 
 fn notify_state(
@@ -543,19 +505,14 @@ fn notify_state(
     let DeliveryRequest { account: name, message_id, .. } = &delivery.request;
     txn.send_to_entity(
         &account_entity(name),
-        &messages::AccountMessage::StateChanged(
-            message_id.clone(),
-            state,
-            reason,
-            delivery.last_gateway,
-        ),
+        &AccountMessage::StateChanged(message_id.clone(), state, reason, delivery.last_gateway),
     );
 }
 
 fn notify_account(
     txn: &mut Transaction<'_>,
     delivery: &PendingDelivery,
-    make_message: fn(String, bool) -> messages::AccountMessage,
+    make_message: fn(String, bool) -> AccountMessage,
     value: bool,
 ) {
     let DeliveryRequest { account: name, message_id, .. } = &delivery.request;
@@ -599,11 +556,15 @@ mod tests {
     use super::*;
     use crate::{
         accounts::rules::set_node,
-        blocks::{ALL_WEB_USERS, BlockChange},
-        gateways::gateway_entity,
-        messages::rules::{SendRequest, get_message, send},
-        model::{account::VirtualNode, message::PacketContent},
-        nodes::{apply_command, node_entity},
+        gateways,
+        messages::rules::{SendRequest, send},
+        model::{
+            account::VirtualNode,
+            blocklist::{ALL_WEB_USERS, BlockChange},
+            message::{PacketContent, get_message},
+            node::node_entity,
+        },
+        nodes::apply_command,
         plans::PlanCatalog,
         test_world::TestWorld,
     };

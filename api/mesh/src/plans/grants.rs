@@ -4,50 +4,15 @@
 //! starts immediately and suspends the current plan, which later resumes unchanged.
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
-use serde::{Deserialize, Serialize};
 
-use super::{BILLING_MONTH, PlanGrant, QuotaUsage, members, quota::current_usage};
-use crate::{messages::AccountMessage, model::account::AccountRow};
+use super::{members, quota::current_usage};
+use crate::model::{
+    account::{AccountMessage, AccountRow},
+    grant::{BILLING_MONTH, PaidPeriod, PlanGrant, QuotaUsage, SuspendedGrant},
+};
 
 /// Name of the timer that resumes a suspended plan when the current plan expires.
 pub(crate) const PLAN_EXPIRY_TIMER: &str = "plan";
-
-/// A plan that is suspended while another plan is active.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SuspendedGrant {
-    /// The grant at the time of suspension.
-    pub(crate) grant: PlanGrant,
-    /// The quota usage at the time of suspension.
-    pub(super) usage: QuotaUsage,
-    /// Time of suspension, in milliseconds since the Unix epoch.
-    suspended_at_ms: u64,
-}
-
-impl SuspendedGrant {
-    /// Returns the plan's remaining time in milliseconds.
-    pub(crate) fn remaining_ms(&self) -> u64 {
-        self.grant.period_ms.1.saturating_sub(self.suspended_at_ms)
-    }
-
-    /// Returns the grant and its usage, shifted forward by the duration of the suspension.
-    fn resume(self, now_ms: u64) -> (PlanGrant, QuotaUsage) {
-        let Self { grant: PlanGrant { plan, period_ms: (from, until) }, usage, suspended_at_ms } =
-            self;
-        let suspended_ms = now_ms.saturating_sub(suspended_at_ms);
-        let grant = PlanGrant { plan, period_ms: (from + suspended_ms, until + suspended_ms) };
-        (grant, QuotaUsage { suspended_ms: usage.suspended_ms + suspended_ms, ..usage })
-    }
-}
-
-/// The part of a plan's duration that one order paid for.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PaidPeriod {
-    /// Id of the order that paid for the period.
-    order_id: String,
-    plan: String,
-    /// Start and end of the period, in milliseconds since the plan began.
-    period_ms: (u64, u64),
-}
 
 /// Grants `plan` to the account for `months`, or extends it if the account already has it.
 pub(crate) fn grant_plan(

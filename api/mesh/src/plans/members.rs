@@ -4,10 +4,10 @@
 use heliograph_cluster_api::entities::{Row, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::{PlanCatalog, PlanGrant};
-use crate::{
-    messages::AccountMessage,
-    model::account::{AccountRow, account_entity},
+use super::catalog::PlanCatalog;
+use crate::model::{
+    account::{AccountMessage, AccountRow, account_entity},
+    grant::PlanGrant,
 };
 
 /// Key range of the member rows in the owner's account. '0' is the byte after '/'.

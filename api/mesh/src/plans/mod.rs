@@ -1,74 +1,16 @@
 //! Plans, which limit how many messages a web user can send and to which radios. If no plans are
 //! configured, there are no quotas.
 
-pub(crate) mod amount;
+mod amount;
+mod catalog;
 pub(crate) mod grants;
-mod member_routes;
 pub(crate) mod members;
 pub(crate) mod quota;
 pub(crate) mod refunds;
-pub(crate) mod routes;
+mod routes;
 
-use std::time::Duration;
-
-use serde::{Deserialize, Serialize};
-
-use crate::{billing::Amount, model::account::AccountRow};
-
-pub(crate) use quota::{PlanGrant, QuotaError, QuotaUsage};
-
-/// Length of a billing month. Each account's months start when its plan starts.
-pub(crate) const BILLING_MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-
-/// The quotas, features and price of a plan.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub struct Plan {
-    /// Name of the plan. The first configured plan is the default for accounts without one.
-    pub name: String,
-    /// Maximum messages to radios per month. Unlimited if not set.
-    #[serde(default)]
-    pub messages: Option<u32>,
-    /// Maximum messages from radios per month. Unlimited if not set.
-    #[serde(default)]
-    pub answers: Option<u32>,
-    /// Maximum size of the account's allowlist of radios. If not set, the account can send to any
-    /// radio.
-    #[serde(default)]
-    pub nodes: Option<u32>,
-    /// Maximum number of other accounts that can share the plan, for organizations. Each member
-    /// gets the full quota.
-    #[serde(default)]
-    pub members: Option<u32>,
-    /// Whether the plan includes bulk sending and webhooks.
-    #[serde(default)]
-    pub api: bool,
-    /// Monthly price in `mesh.billing.currency`, such as "4.99". If not set, the plan cannot be
-    /// bought.
-    #[serde(default)]
-    pub price: Option<String>,
-}
-
-impl Plan {
-    /// Returns the monthly price, or `None` if the plan cannot be bought.
-    pub(crate) fn price(&self) -> Option<Amount> {
-        self.price.as_ref()?.parse().ok().filter(|price| *price > Amount(0))
-    }
-}
-
-/// The plans that the operator has configured.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PlanCatalog(pub(crate) Vec<Plan>);
-
-impl PlanCatalog {
-    /// Returns the plan named `name`.
-    pub(crate) fn by_name(&self, name: &str) -> Option<&Plan> {
-        self.0.iter().find(|plan| plan.name == name)
-    }
-
-    /// Returns the account's current plan, or `None` if no plans are configured.
-    pub(crate) fn for_account(&self, account: &AccountRow, now_ms: u64) -> Option<&Plan> {
-        let grant = account.active_grant(now_ms);
-        grant.and_then(|grant| self.by_name(&grant.plan)).or_else(|| self.0.first())
-    }
-}
+pub(crate) use amount::Amount;
+pub use catalog::Plan;
+pub(crate) use catalog::PlanCatalog;
+pub(crate) use quota::QuotaError;
+pub(crate) use routes::{PlanService, plan_json};

@@ -8,63 +8,20 @@ use std::time::Duration;
 use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
-use super::{BILLING_MONTH, Plan, PlanCatalog, refunds};
-use crate::model::{account::AccountRow, node_set::NodeSet};
+use super::{
+    catalog::{Plan, PlanCatalog},
+    refunds,
+};
+use crate::model::{
+    account::AccountRow,
+    grant::{BILLING_MONTH, PlanGrant, QuotaUsage},
+    node_set::NodeSet,
+};
 
 /// The account's allowlist of radios, for plans that require one.
 pub(crate) const ALLOWED_NODES: NodeSet = NodeSet("n/");
 /// Maximum duration of one grant or order, in months.
 pub(crate) const MAX_GRANT_MONTHS: u32 = 120;
-
-/// A plan that an account bought or was granted, with its validity period.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PlanGrant {
-    /// Name of the plan.
-    pub(crate) plan: String,
-    /// Start and end of the grant, in milliseconds since the Unix epoch.
-    pub(crate) period_ms: (u64, u64),
-}
-
-impl PlanGrant {
-    /// Returns `true` if the grant has not expired.
-    pub(crate) fn is_active(&self, now_ms: u64) -> bool {
-        now_ms < self.period_ms.1
-    }
-}
-
-/// Quota usage in one billing period.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct QuotaUsage {
-    /// Start of the period, in milliseconds since the Unix epoch. Charged messages use it to
-    /// identify the period.
-    pub(crate) period_start_ms: u64,
-    /// Total time for which the plan was suspended during the period, in milliseconds.
-    pub(crate) suspended_ms: u64,
-    /// Months added by renewals during the period. Each extends the period and adds one month's
-    /// quota.
-    pub(crate) extra_months: u32,
-    /// Number of messages sent to radios.
-    pub(crate) sent: u32,
-    /// Number of messages received from radios.
-    pub(crate) received: u32,
-    /// Number of radios added to the allowlist. It is limited so that swapping radios cannot bypass
-    /// the allowlist size.
-    pub(crate) nodes_added: u32,
-}
-
-impl QuotaUsage {
-    /// Returns the end of the billing period, in milliseconds since the Unix epoch.
-    pub(crate) fn period_end_ms(&self) -> u64 {
-        self.period_start_ms
-            + self.suspended_ms
-            + BILLING_MONTH.as_millis() as u64 * u64::from(1 + self.extra_months)
-    }
-
-    /// Scales a monthly limit to the number of months in this period.
-    pub(crate) fn scaled_limit(&self, monthly_limit: u32) -> u32 {
-        monthly_limit.saturating_mul(1 + self.extra_months)
-    }
-}
 
 /// The reason why an account's plan does not allow a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

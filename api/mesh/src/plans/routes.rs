@@ -1,4 +1,6 @@
-//! HTTP handlers for plans, subscriptions and allowlists, and for operators' grants and refunds.
+//! HTTP handlers for plans, allowlists and members, and for operators' grants and refunds.
+
+use std::sync::Arc;
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::NodeNum;
@@ -8,17 +10,22 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    Plan, grants,
-    quota::{self, MAX_GRANT_MONTHS, PlanGrant},
+    catalog::{Plan, PlanCatalog},
+    grants, members,
+    quota::{self, MAX_GRANT_MONTHS},
 };
 use crate::{
-    accounts::routes::invalid_field,
+    auth::{AccountResolver, TokenAuthenticator},
+    cluster::ClusterClient,
     codes,
-    model::account::{AccountRow, account_entity},
-    nodes::parse_node_id,
-    state::MeshState,
-    webhooks,
+    model::{account::account_entity, grant::PlanGrant},
+    request::{NodeIdRequest, invalid_field, parse_node_id},
 };
+
+#[derive(Deserialize)]
+struct AddMemberRequest {
+    account: String,
+}
 
 #[derive(Deserialize)]
 struct GrantRequest {
@@ -38,57 +45,21 @@ fn default_months() -> u32 {
     1
 }
 
-#[derive(Deserialize)]
-pub(crate) struct NodeIdRequest {
-    pub(crate) node_id: String,
+/// Lists plans and manages an account's plan, allowlist and members.
+pub(crate) struct PlanService {
+    pub(crate) cluster: Arc<ClusterClient>,
+    pub(crate) auth: Arc<TokenAuthenticator>,
+    pub(crate) accounts: Arc<AccountResolver>,
+    pub(crate) plans: Arc<PlanCatalog>,
+    /// Currency of the plan prices, or `None` if billing is not configured.
+    pub(crate) currency: Option<String>,
 }
 
-impl MeshState {
+impl PlanService {
     /// Handles `GET plans`: lists the available plans.
     pub(crate) async fn list_plans(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let plans: Vec<_> = self.plans.0.iter().map(plan_json).collect();
-        Ok(json_response(
-            StatusCode::OK,
-            &json!({ "plans": plans, "currency": self.btcpay.as_ref().map(|btcpay| btcpay.currency()) }),
-        ))
-    }
-
-    /// Handles `GET billing/subscription`: returns the account's plan and remaining quota.
-    pub(crate) async fn get_subscription(
-        &self,
-        ctx: &mut RequestContext,
-    ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
-        let read = |txn: &mut Transaction<'_>| {
-            Ok::<_, TxnError>((
-                txn.get::<AccountRow>("")?.unwrap_or_default(),
-                quota::ALLOWED_NODES.list(txn)?,
-                webhooks::rules::count_disabled(txn)?,
-                txn.now()?,
-            ))
-        };
-        let read =
-            self.entities.read(&account_entity(&account_name), self.deadline(), read).await?;
-        let (account, nodes, disabled_webhooks, now_ms) = read;
-        let usage = quota::current_usage(&account, now_ms);
-        let (grant, plan) =
-            (account.active_grant(now_ms), self.plans.for_account(&account, now_ms));
-        let remaining = |monthly_limit: Option<u32>, used: u32| {
-            monthly_limit
-                .map(|monthly_limit| usage.scaled_limit(monthly_limit).saturating_sub(used))
-        };
-        let body = json!({
-            "plan": plan.map(plan_json),
-            "until": grant.map(|grant| grant.period_ms.1 / 1000),
-            "messages_left": plan.and_then(|plan| remaining(plan.messages, usage.sent)),
-            "answers_left": plan.and_then(|plan| remaining(plan.answers, usage.received)),
-            "month_ends": usage.period_end_ms() / 1000,
-            // Reverse the stack, so that the plan that resumes next is listed first.
-            "resting": account.suspended_grants.iter().rev().map(suspended_grant_json).collect::<Vec<_>>(),
-            "webhooks_off": disabled_webhooks,
-            "nodes": nodes.into_iter().map(NodeNum).collect::<Vec<_>>(),
-        });
-        Ok(json_response(StatusCode::OK, &body))
+        Ok(json_response(StatusCode::OK, &json!({ "plans": plans, "currency": self.currency })))
     }
 
     /// Handles `POST account/nodes`: adds a radio to the account's allowlist.
@@ -96,16 +67,11 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let NodeIdRequest { node_id } = ctx.json("Send {\"node_id\": \"!a1b2c3d4\"}.").await?;
         let node = parse_node_id("node_id", &node_id)?;
         let add = |txn: &mut Transaction<'_>| quota::allow_node(txn, &self.plans, node);
-        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
-        match self
-            .entities
-            .transact(&account_entity(&account_name), idempotency_key, deadline, add)
-            .await?
-        {
+        match self.cluster.transact(&account_entity(&account_name), add).await? {
             true => Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) }))),
             false => Err(codes::NODES_MAX.into()),
         }
@@ -116,17 +82,55 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let node = parse_node_id("node_id", ctx.path_param("node").unwrap_or_default())?;
         let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
             quota::ALLOWED_NODES.remove(txn, node);
             Ok(())
         };
-        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
-        self.entities
-            .transact(&account_entity(&account_name), idempotency_key, deadline, remove)
-            .await?;
+        self.cluster.transact(&account_entity(&account_name), remove).await?;
         Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) })))
+    }
+
+    /// Handles `GET members`: lists the accounts that share this account's plan.
+    pub(crate) async fn list_members(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.auth.authorize(ctx).await?;
+        let members = self.cluster.read(&account_entity(&account_name), members::list).await?;
+        let members: Vec<_> = members.into_iter().map(|(_, label)| label).collect();
+        Ok(json_response(StatusCode::OK, &json!({ "members": members })))
+    }
+
+    /// Handles `POST members`: shares the account's plan with another account.
+    pub(crate) async fn add_member(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.auth.authorize(ctx).await?;
+        let AddMemberRequest { account: label } = ctx.json("Send {\"account\": \"…\"}.").await?;
+        let member = self.accounts.resolve_account(&label).await?;
+        let add = |txn: &mut Transaction<'_>| members::add(txn, &self.plans, (&member, &label));
+        match self.cluster.transact(&account_entity(&account_name), add).await? {
+            // Return the caller's label, so that the response does not reveal which account owns a
+            // node.
+            true => Ok(json_response(StatusCode::OK, &json!({ "account": label }))),
+            false => Err(codes::MEMBERS_MAX.into()),
+        }
+    }
+
+    /// Handles `DELETE members/{account}`: stops sharing the plan with an account.
+    pub(crate) async fn remove_member(
+        &self,
+        ctx: &mut RequestContext,
+    ) -> Result<HttpResponse, Problem> {
+        let account_name = self.auth.authorize(ctx).await?;
+        let label = ctx.path_param("account").unwrap_or_default().to_owned();
+        let member = self.accounts.resolve_account(&label).await?;
+        let remove = |txn: &mut Transaction<'_>| members::remove(txn, &member);
+        self.cluster.transact(&account_entity(&account_name), remove).await?;
+        Ok(json_response(StatusCode::OK, &json!({ "account": label })))
     }
 
     /// Handles the admin route `POST grants`: grants a plan to an account.
@@ -136,7 +140,7 @@ impl MeshState {
     ) -> Result<HttpResponse, Problem> {
         let hint = "Send {\"account\": \"…\", \"plan\": \"…\", \"months\": 1}.";
         let GrantRequest { account: account_name, plan, months } = ctx.json(hint).await?;
-        let account_name = self.resolve_account_or_subject(&account_name).await?;
+        let account_name = self.accounts.resolve_account_or_subject(&account_name).await?;
         if self.plans.by_name(&plan).is_none() {
             let names: Vec<_> = self.plans.0.iter().map(|plan| plan.name.as_str()).collect();
             let detail = match names.as_slice() {
@@ -155,8 +159,9 @@ impl MeshState {
         let apply = |txn: &mut Transaction<'_>| grants::grant_plan(txn, &plan, months);
         // The idempotency key prevents a repeated request from granting the plan twice.
         let (idempotency_key, deadline) =
-            (ctx.idempotency_key("operator", &self.entities)?, self.deadline());
+            (ctx.idempotency_key("operator", &self.cluster.entities)?, self.cluster.deadline());
         let PlanGrant { plan, period_ms } = self
+            .cluster
             .entities
             .transact(&account_entity(&account_name), idempotency_key, deadline, apply)
             .await?;
@@ -164,9 +169,7 @@ impl MeshState {
         let body = json!({ "plan": plan, "until": period_ms.1 / 1000 });
         Ok(json_response(StatusCode::OK, &body))
     }
-}
 
-impl MeshState {
     /// Handles the admin route `POST refunds`: refunds messages to an account's current period.
     pub(crate) async fn refund_messages(
         &self,
@@ -174,11 +177,12 @@ impl MeshState {
     ) -> Result<HttpResponse, Problem> {
         let RefundRequest { account: account_name, messages } =
             ctx.json("Send {\"account\": \"…\", \"messages\": 1}.").await?;
-        let account_name = self.resolve_account_or_subject(&account_name).await?;
+        let account_name = self.accounts.resolve_account_or_subject(&account_name).await?;
         let apply = |txn: &mut Transaction<'_>| quota::refund_messages(txn, messages);
         let (idempotency_key, deadline) =
-            (ctx.idempotency_key("operator", &self.entities)?, self.deadline());
-        self.entities
+            (ctx.idempotency_key("operator", &self.cluster.entities)?, self.cluster.deadline());
+        self.cluster
+            .entities
             .transact(&account_entity(&account_name), idempotency_key, deadline, apply)
             .await?;
         tracing::info!(messages, "messages refunded by operator");
@@ -186,11 +190,8 @@ impl MeshState {
     }
 }
 
-fn suspended_grant_json(suspended: &grants::SuspendedGrant) -> Value {
-    json!({ "plan": suspended.grant.plan, "seconds": suspended.remaining_ms() / 1000 })
-}
-
-fn plan_json(plan: &Plan) -> Value {
+/// Returns a plan as JSON.
+pub(crate) fn plan_json(plan: &Plan) -> Value {
     json!({
         "name": plan.name,
         "messages": plan.messages,

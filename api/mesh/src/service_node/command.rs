@@ -2,7 +2,7 @@
 
 use heliograph_mesh_wire::NodeNum;
 
-use crate::blocks::{ALL_WEB_USERS, BlockChange};
+use crate::model::blocklist::{ALL_WEB_USERS, BlockChange};
 
 /// A command from a radio user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,20 +5,24 @@
 
 mod command;
 
+use std::sync::Arc;
+
 use heliograph_cluster_api::entities::{
     ChangeError, EntityId, IdempotencyKey, Transaction, TxnError,
 };
 use heliograph_mesh_wire::{Data, NodeNum, SecretKey};
+use tokio::sync::OnceCell;
 
 use self::command::RadioCommand;
 use crate::{
-    accounts::{self, SecretRow},
+    accounts,
+    cluster::{ClusterClient, ClusterError},
     model::{
-        account::{SECRET_KIND, SERVICE_ACCOUNT, VirtualNode, account_entity},
+        account::{SECRET_KIND, SERVICE_ACCOUNT, SecretRow, VirtualNode, account_entity},
         message::PacketContent,
+        node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
     },
-    nodes::{self, DeliveryRequest, SenderInfo, node_entity, rules::ClaimError},
-    state::MeshState,
+    nodes::{self, rules::ClaimError},
 };
 
 /// The service node's name on radios. It doubles as a usage hint.
@@ -29,18 +33,18 @@ const MAX_KEY_ATTEMPTS: u8 = 16;
 const PACKET_IDS_PER_REPLY: u32 = 3;
 
 /// The private key and node number of the relay's own mesh node.
-pub(crate) struct ServiceNode {
+struct ServiceIdentity {
     key: SecretKey,
     number: u32,
 }
 
-impl ServiceNode {
+impl ServiceIdentity {
     /// Loads the cluster's service node, generating its key if no node has done so yet.
-    async fn load_or_create(state: &MeshState) -> Result<Self, ChangeError<TxnError>> {
-        let (entities, deadline) = (&state.entities, state.deadline());
+    async fn load_or_create(cluster: &ClusterClient) -> Result<Self, ClusterError> {
+        let (entities, deadline) = (&cluster.entities, cluster.deadline());
         let entity = EntityId::new(SECRET_KIND, SERVICE_ACCOUNT)
             .expect("the constant is a valid entity key");
-        let generate = || SecretRow::generate(&state.env);
+        let generate = || SecretRow::generate(&cluster.env);
         let SecretRow(seed) = entities.get_or_init(&entity, deadline, generate).await?;
         for attempt in 0..MAX_KEY_ATTEMPTS {
             let mut hasher = blake3::Hasher::new_keyed(&seed);
@@ -76,34 +80,56 @@ impl ServiceNode {
         }
         Err(TxnError::Malformed.into())
     }
+
+    fn sender_info(&self, packet_id: u32) -> SenderInfo {
+        let (number, key, name) =
+            (self.number, self.key.public_key(), SERVICE_NODE_NAME.to_owned());
+        SenderInfo { number, key, name, announcement_id: packet_id }
+    }
 }
 
-impl MeshState {
-    /// Returns the service node, loading it on first use.
-    async fn service_node(&self) -> Result<&ServiceNode, ChangeError<TxnError>> {
-        self.service_node.get_or_try_init(|| ServiceNode::load_or_create(self)).await
+/// Executes the commands of radio users and replies to them.
+pub(crate) struct ServiceNode {
+    cluster: Arc<ClusterClient>,
+    identity: OnceCell<ServiceIdentity>,
+}
+
+impl ServiceNode {
+    pub(crate) fn new(cluster: Arc<ClusterClient>) -> Self {
+        Self { cluster, identity: OnceCell::new() }
+    }
+
+    /// Returns the key and node number, loading them on first use.
+    async fn identity(&self) -> Result<&ServiceIdentity, ClusterError> {
+        self.identity.get_or_try_init(|| ServiceIdentity::load_or_create(&self.cluster)).await
     }
 
     /// Returns the service node's number.
-    pub(crate) async fn service_node_number(&self) -> Result<u32, ChangeError<TxnError>> {
-        Ok(self.service_node().await?.number)
+    pub(crate) async fn number(&self) -> Result<u32, ClusterError> {
+        Ok(self.identity().await?.number)
     }
 
     /// Returns the identity with which gateways announce the service node, with a new packet id.
-    pub(crate) async fn service_announcement(&self) -> Result<SenderInfo, ChangeError<TxnError>> {
+    pub(crate) async fn announcement(&self) -> Result<SenderInfo, ClusterError> {
         let packet_id =
-            self.allocate_service_packet_ids(self.entities.new_idempotency_key(), 1).await?[0];
-        Ok(self.service_node().await?.sender_info(packet_id))
+            self.allocate_packet_ids(self.cluster.entities.new_idempotency_key(), 1).await?[0];
+        Ok(self.identity().await?.sender_info(packet_id))
     }
 
-    async fn allocate_service_packet_ids(
+    async fn allocate_packet_ids(
         &self,
         idempotency_key: IdempotencyKey,
         count: u32,
-    ) -> Result<Vec<u32>, ChangeError<TxnError>> {
+    ) -> Result<Vec<u32>, ClusterError> {
         let allocate = |txn: &mut Transaction<'_>| accounts::rules::allocate_packet_ids(txn, count);
-        self.entities
-            .transact(&account_entity(SERVICE_ACCOUNT), idempotency_key, self.deadline(), allocate)
+        self.cluster
+            .entities
+            .transact(
+                &account_entity(SERVICE_ACCOUNT),
+                idempotency_key,
+                self.cluster.deadline(),
+                allocate,
+            )
             .await
     }
 
@@ -114,8 +140,8 @@ impl MeshState {
         from: u32,
         key: Option<[u8; 32]>,
         content: &PacketContent,
-    ) -> Result<Option<u32>, ChangeError<TxnError>> {
-        let service = self.service_node().await?;
+    ) -> Result<Option<u32>, ClusterError> {
+        let service = self.identity().await?;
         let Some(shared_key) = key.and_then(|key| service.key.shared_key(&key).ok()) else {
             return Ok(None);
         };
@@ -126,7 +152,7 @@ impl MeshState {
             let encrypt = |text: &str, packet_ids: &[u32]| {
                 let encrypt = |packet_id: &u32| {
                     let mut extra_nonce = [0; 4];
-                    self.env.entropy.fill(&mut extra_nonce);
+                    self.cluster.env.entropy.fill(&mut extra_nonce);
                     let extra_nonce = u32::from_le_bytes(extra_nonce);
                     PacketContent::encrypted(
                         *packet_id,
@@ -140,7 +166,7 @@ impl MeshState {
         // Use a new id for each acknowledgment, because radios drop packets whose ids they have
         // seen.
         Ok(self
-            .allocate_service_packet_ids(self.entities.new_idempotency_key(), 1)
+            .allocate_packet_ids(self.cluster.entities.new_idempotency_key(), 1)
             .await?
             .first()
             .copied())
@@ -152,7 +178,7 @@ impl MeshState {
         &self,
         from: u32,
         content: &PacketContent,
-    ) -> Result<bool, ChangeError<TxnError>> {
+    ) -> Result<bool, ClusterError> {
         let command = content.as_text().map_or(RadioCommand::Help, RadioCommand::parse_strict);
         if command == RadioCommand::Help {
             return Ok(false);
@@ -174,10 +200,10 @@ impl MeshState {
         command: RadioCommand,
         (from, content): (u32, &PacketContent),
         build_reply: impl FnOnce(&str, &[u32]) -> Vec<PacketContent>,
-    ) -> Result<(), ChangeError<TxnError>> {
+    ) -> Result<(), ClusterError> {
         let (packet_id, is_encrypted) = (content.packet_id, content.is_encrypted);
         let step_key = |name| {
-            self.entities.derive_idempotency_key(
+            self.cluster.entities.derive_idempotency_key(
                 SERVICE_ACCOUNT,
                 &format!("{name} {from:08x} {packet_id:08x}"),
             )
@@ -185,39 +211,35 @@ impl MeshState {
         let apply = |txn: &mut Transaction<'_>| {
             nodes::apply_command(txn, packet_id, command.block_change(), is_encrypted)
         };
-        let (idempotency_key, deadline) = (step_key("obey")?, self.deadline());
-        let accepts_web_users =
-            self.entities.transact(&node_entity(from), idempotency_key, deadline, apply).await?;
-        let ids = self.allocate_service_packet_ids(step_key("ids")?, PACKET_IDS_PER_REPLY).await?;
+        let (idempotency_key, deadline) = (step_key("obey")?, self.cluster.deadline());
+        let accepts_web_users = self
+            .cluster
+            .entities
+            .transact(&node_entity(from), idempotency_key, deadline, apply)
+            .await?;
+        let ids = self.allocate_packet_ids(step_key("ids")?, PACKET_IDS_PER_REPLY).await?;
         let [announcement_id, packet_ids @ ..] = ids.as_slice() else { return Ok(()) };
         let reply = DeliveryRequest {
             to: from,
             account: SERVICE_ACCOUNT.to_owned(),
             message_id: String::new(),
-            sender: self.service_node().await?.sender_info(*announcement_id),
+            sender: self.identity().await?.sender_info(*announcement_id),
             contents: build_reply(&command.reply_text(accepts_web_users), packet_ids),
             hops: u8::try_from(heliograph_mesh_wire::DEFAULT_HOPS).unwrap_or_default(),
         };
         let send_reply = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            txn.send_to_entity(&node_entity(from), &nodes::NodeMessage::Deliver(reply.clone()));
+            txn.send_to_entity(&node_entity(from), &NodeMessage::Deliver(reply.clone()));
             Ok(())
         };
         let idempotency_key = step_key("answer")?;
-        self.entities
+        self.cluster
+            .entities
             .transact(
                 &account_entity(SERVICE_ACCOUNT),
                 idempotency_key,
-                self.deadline(),
+                self.cluster.deadline(),
                 send_reply,
             )
             .await
-    }
-}
-
-impl ServiceNode {
-    fn sender_info(&self, packet_id: u32) -> SenderInfo {
-        let (number, key, name) =
-            (self.number, self.key.public_key(), SERVICE_NODE_NAME.to_owned());
-        SenderInfo { number, key, name, announcement_id: packet_id }
     }
 }

@@ -4,25 +4,27 @@ use std::{collections::HashMap, convert::Infallible, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use heliograph_cluster_api::entities::{ChangeError, Transaction, TxnError};
-use heliograph_egress::RequestLimits;
+use heliograph_cluster_api::entities::Transaction;
+use heliograph_egress::{EgressClient, RequestLimits};
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use metrics::counter;
 use ring::hmac;
 use serde_json::json;
-use tokio_util::{sync::CancellationToken, sync::DropGuard};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
     rows::{WebhookRow, webhook_lease_entity, webhook_list_entity},
     rules::{self, DeliveryOutcome, WebhookAction},
 };
 use crate::{
+    cluster::{ClusterClient, ClusterError},
     lease,
-    messages::routes::message_metadata_json,
+    messages::message_metadata_json,
     metrics::WEBHOOK_DELIVERIES,
     model::{account::account_entity, message::MessageRow},
-    state::MeshState,
+    plans::PlanCatalog,
+    push::PushNotifier,
 };
 
 /// Duration of the dispatcher lease. If the holder dies, another node takes over after this time.
@@ -33,13 +35,24 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(20), max_body_bytes: 64 * 1024 };
 
-impl MeshState {
+/// The task that delivers webhook events.
+pub(crate) struct WebhookDispatcher {
+    pub(crate) cluster: Arc<ClusterClient>,
+    pub(crate) plans: Arc<PlanCatalog>,
+    /// HTTP client for customer-supplied URLs.
+    pub(crate) egress: EgressClient,
+    pub(crate) push: Arc<PushNotifier>,
+    /// Random id that identifies this cluster node as a lease holder.
+    pub(crate) lease_holder_id: u64,
+}
+
+impl WebhookDispatcher {
     /// Starts and stops webhook workers as the webhook list and the lease change. Never returns.
-    pub(crate) async fn run_webhook_dispatcher(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         // Dropping a guard cancels its worker.
         let mut workers = HashMap::<String, DropGuard>::new();
         let mut watch = loop {
-            match self.entities.watch(&webhook_list_entity()) {
+            match self.cluster.entities.watch(&webhook_list_entity()) {
                 Ok(watch) => break watch,
                 // The cluster has not formed yet.
                 Err(_) => tokio::time::sleep(RETRY_DELAY).await,
@@ -54,7 +67,7 @@ impl MeshState {
                     for (id, account_name) in assigned {
                         workers
                             .entry(id.clone())
-                            .or_insert_with(|| self.spawn_webhook_worker(id, account_name));
+                            .or_insert_with(|| self.spawn_worker(id, account_name));
                     }
                 }
                 Err(error) => tracing::debug!(%error, "failed to read webhook list"),
@@ -63,30 +76,26 @@ impl MeshState {
     }
 
     /// Returns all enabled webhooks if this node holds the lease, and an empty list otherwise.
-    async fn assigned_webhooks(&self) -> Result<Vec<(String, String)>, ChangeError<TxnError>> {
+    async fn assigned_webhooks(&self) -> Result<Vec<(String, String)>, ClusterError> {
         let read = |txn: &mut Transaction<'_>| rules::list_all(txn, true);
-        let listed = self.entities.read(&webhook_list_entity(), self.deadline(), read).await?;
+        let listed = self.cluster.read(&webhook_list_entity(), read).await?;
         if listed.is_empty() {
             return Ok(listed);
         }
         let acquire =
             |txn: &mut Transaction<'_>| lease::try_acquire(txn, self.lease_holder_id, LEASE_TTL);
-        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
-        let holds_lease = self
-            .entities
-            .transact(&webhook_lease_entity(), idempotency_key, deadline, acquire)
-            .await?;
+        let holds_lease = self.cluster.transact(&webhook_lease_entity(), acquire).await?;
         Ok(if holds_lease { listed } else { Vec::new() })
     }
 
     /// Spawns the worker for one webhook. Dropping the returned guard stops it.
-    fn spawn_webhook_worker(&self, id: String, account_name: String) -> DropGuard {
-        let (state, cancel) = (self.to_arc(), CancellationToken::new());
+    fn spawn_worker(self: &Arc<Self>, id: String, account_name: String) -> DropGuard {
+        let (dispatcher, cancel) = (Arc::clone(self), CancellationToken::new());
         let guard = cancel.clone().drop_guard();
         tokio::spawn(async move {
             let worker = async {
                 loop {
-                    let Err(error) = state.run_webhook_worker(&id, &account_name).await;
+                    let Err(error) = dispatcher.run_worker(&id, &account_name).await;
                     tracing::debug!(%error, "webhook worker cannot reach cluster, retrying");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -98,46 +107,40 @@ impl MeshState {
 
     /// Delivers one webhook's events. Returns only on error, because a disabled webhook can be
     /// enabled again.
-    async fn run_webhook_worker(
-        &self,
-        id: &str,
-        account_name: &str,
-    ) -> Result<Infallible, ChangeError<TxnError>> {
+    async fn run_worker(&self, id: &str, account_name: &str) -> Result<Infallible, ClusterError> {
         let entity = account_entity(account_name);
-        let mut watch = self.entities.watch(&entity)?;
+        let mut watch = self.cluster.entities.watch(&entity)?;
         loop {
             let next = |txn: &mut Transaction<'_>| rules::next_action(txn, &self.plans, id);
-            match self.entities.read(&entity, self.deadline(), next).await? {
+            match self.cluster.read(&entity, next).await? {
                 WebhookAction::Idle => watch.changed().await,
                 WebhookAction::Wait(wait) => {
                     drop(tokio::time::timeout(wait, watch.changed()).await)
                 }
                 WebhookAction::Deliver(webhook, message_id, row) => {
-                    let outcome = self.deliver_webhook(id, &webhook, &message_id, &row).await;
+                    let outcome = self.deliver(id, &webhook, &message_id, &row).await;
                     let seq_range = (webhook.cursor, row.change_seq);
                     let record = |txn: &mut Transaction<'_>| {
                         rules::record_attempt(txn, id, seq_range, outcome)
                     };
-                    let (idempotency_key, deadline) =
-                        (self.entities.new_idempotency_key(), self.deadline());
-                    if self.entities.transact(&entity, idempotency_key, deadline, record).await? {
+                    if self.cluster.transact(&entity, record).await? {
                         // The webhook was just disabled. Notify the user, whose page shows the
                         // status.
-                        self.spawn_push_notification(account_name.to_owned());
+                        self.push.spawn_notification(account_name.to_owned());
                     }
                 }
             }
         }
     }
 
-    async fn deliver_webhook(
+    async fn deliver(
         &self,
         id: &str,
         webhook: &WebhookRow,
         message_id: &str,
         row: &MessageRow,
     ) -> DeliveryOutcome {
-        let now_ms = self.now_ms();
+        let now_ms = self.cluster.now_ms();
         let body = json!({
             "type": format!("message.{}", row.state().as_str()),
             "timestamp": humantime::format_rfc3339_millis(

@@ -9,4 +9,6 @@ mod routes;
 mod rows;
 pub(crate) mod rules;
 
+pub(crate) use dispatcher::WebhookDispatcher;
+pub(crate) use routes::WebhookService;
 pub(crate) use rules::WebhookListHandler;

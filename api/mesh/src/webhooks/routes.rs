@@ -1,7 +1,10 @@
 //! HTTP handlers that add, list, remove and replay webhooks.
 
+use std::sync::Arc;
+
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::entities::{Transaction, TxnError};
+use heliograph_egress::EgressClient;
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::{StatusCode, Uri};
 use serde::Deserialize;
@@ -12,10 +15,12 @@ use super::{
     rules::{self, MAX_WEBHOOKS_PER_ACCOUNT},
 };
 use crate::{
-    accounts::routes::invalid_field,
+    auth::TokenAuthenticator,
+    cluster::ClusterClient,
     codes,
     model::account::{AccountRow, account_entity},
-    state::MeshState,
+    plans::PlanCatalog,
+    request::invalid_field,
 };
 
 /// Maximum length of a webhook URL.
@@ -32,21 +37,30 @@ struct ReplayRequest {
     after: u64,
 }
 
-impl MeshState {
+/// Manages each account's webhooks.
+pub(crate) struct WebhookService {
+    pub(crate) cluster: Arc<ClusterClient>,
+    pub(crate) auth: Arc<TokenAuthenticator>,
+    pub(crate) plans: Arc<PlanCatalog>,
+    /// Decides which endpoint URLs are allowed.
+    pub(crate) egress: EgressClient,
+}
+
+impl WebhookService {
     /// Handles `POST webhooks`: creates a webhook. The response shows its secret only once.
     pub(crate) async fn add_webhook(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let AddWebhookRequest { url } = ctx.json("Send {\"url\": \"https://…\"}.").await?;
         let uri = url.parse::<Uri>().ok().filter(|uri| uri.host().is_some());
         if url.len() > MAX_URL_BYTES || !uri.is_some_and(|uri| self.egress.is_allowed(&uri)) {
             return Err(invalid_field("url", "invalid", "must be a public https:// URL"));
         }
         let (mut id, mut secret) = ([0; 8], [0; 32]);
-        self.env.entropy.fill(&mut id);
-        self.env.entropy.fill(&mut secret);
+        self.cluster.env.entropy.fill(&mut id);
+        self.cluster.env.entropy.fill(&mut secret);
         let id = hex::encode(id);
         let add = |txn: &mut Transaction<'_>| -> Result<Result<bool, ()>, _> {
             let account: AccountRow = txn.get("")?.unwrap_or_default();
@@ -56,12 +70,7 @@ impl MeshState {
                 _ => rules::add(txn, &id, (&url, secret)).map(Ok),
             }
         };
-        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
-        match self
-            .entities
-            .transact(&account_entity(&account_name), idempotency_key, deadline, add)
-            .await?
-        {
+        match self.cluster.transact(&account_entity(&account_name), add).await? {
             Err(()) => Err(codes::API_NEEDED.into()),
             Ok(false) => {
                 Err(Problem::from(codes::WEBHOOKS_MAX)
@@ -80,11 +89,9 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
-        let webhooks = self
-            .entities
-            .read(&account_entity(&account_name), self.deadline(), rules::list_for_account)
-            .await?;
+        let account_name = self.auth.authorize(ctx).await?;
+        let webhooks =
+            self.cluster.read(&account_entity(&account_name), rules::list_for_account).await?;
         let webhooks: Vec<_> = webhooks
             .iter()
             .map(|(id, webhook)| {
@@ -105,15 +112,16 @@ impl MeshState {
         &self,
         _: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let deadline = self.deadline();
+        let deadline = self.cluster.deadline();
         let mut failing = Vec::new();
         let read = |txn: &mut Transaction<'_>| {
             Ok::<_, TxnError>([rules::list_all(txn, true)?, rules::list_all(txn, false)?])
         };
-        let listed = self.entities.read(&webhook_list_entity(), deadline, read).await?;
+        let listed = self.cluster.entities.read(&webhook_list_entity(), deadline, read).await?;
         for (id, owner) in listed.into_iter().flatten() {
             let entity = account_entity(&owner);
-            let webhooks = self.entities.read(&entity, deadline, rules::list_for_account).await?;
+            let webhooks =
+                self.cluster.entities.read(&entity, deadline, rules::list_for_account).await?;
             let webhook = webhooks
                 .into_iter()
                 .find(|(existing, _)| *existing == id)
@@ -139,7 +147,7 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let id = ctx.path_param("webhook").unwrap_or_default().to_owned();
         let remove = |txn: &mut Transaction<'_>| rules::remove(txn, &id);
         self.update_webhook(&account_name, remove).await
@@ -151,7 +159,7 @@ impl MeshState {
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let account_name = self.authorize(ctx).await?;
+        let account_name = self.auth.authorize(ctx).await?;
         let id = ctx.path_param("webhook").unwrap_or_default().to_owned();
         let ReplayRequest { after } = ctx.json("Send {\"after\": 0}.").await?;
         self.update_webhook(&account_name, |txn| rules::replay(txn, &id, after)).await
@@ -162,12 +170,7 @@ impl MeshState {
         account_name: &str,
         update: impl FnMut(&mut Transaction<'_>) -> Result<bool, TxnError>,
     ) -> Result<HttpResponse, Problem> {
-        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
-        match self
-            .entities
-            .transact(&account_entity(account_name), idempotency_key, deadline, update)
-            .await?
-        {
+        match self.cluster.transact(&account_entity(account_name), update).await? {
             true => Ok(json_response(StatusCode::OK, &json!({ "success": true }))),
             false => Err(codes::NOT_FOUND.into()),
         }

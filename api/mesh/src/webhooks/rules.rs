@@ -10,7 +10,7 @@ use super::rows::{
     WEBHOOK_LIST_KIND, WebhookListUpdate, WebhookOwnerRow, WebhookRow, webhook_list_entity,
 };
 use crate::{
-    messages::rules as messages,
+    messages,
     model::{account::AccountRow, message::MessageRow},
     plans::PlanCatalog,
 };
@@ -82,7 +82,7 @@ pub(super) fn add(
 ) -> Result<bool, TxnError> {
     let has_capacity = list_for_account(txn)?.len() < MAX_WEBHOOKS_PER_ACCOUNT;
     if has_capacity {
-        let cursor = messages::last_change_seq(txn)?;
+        let cursor = messages::rules::last_change_seq(txn)?;
         let url = url.to_owned();
         let webhook =
             WebhookRow { url, secret, cursor, failures: 0, retry_at_ms: 0, is_disabled: false };
@@ -143,7 +143,7 @@ pub(super) fn next_action(
         return Ok(WebhookAction::Idle);
     };
     let Some((message_id, row)) =
-        messages::list_changes(txn, webhook.cursor, 1)?.into_iter().next()
+        messages::rules::list_changes(txn, webhook.cursor, 1)?.into_iter().next()
     else {
         return Ok(WebhookAction::Idle);
     };

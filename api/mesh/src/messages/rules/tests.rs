@@ -1,16 +1,20 @@
-use heliograph_cluster_api::entities::TxnError;
-
 use super::*;
 use crate::{
-    accounts::rules::set_node,
-    blocks::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange},
-    gateways::{self, TransmitJob},
+    accounts::rules::{delete_account, set_node},
+    gateways,
+    messages::deletion,
     model::{
-        account::{VirtualNode, account_entity},
-        message::PacketContent,
-        node::NodeUser,
+        account::account_entity,
+        blocklist::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange},
+        gateway::{GatewayMessage, TransmitJob, gateway_entity},
+        grant::BILLING_MONTH,
+        message::get_message,
+        node::{DeliveryId, NodeUser},
     },
-    nodes::rules::PacketOrigin,
+    nodes::{
+        self,
+        rules::{ClaimError, PacketOrigin},
+    },
     packets::UplinkPayload,
     test_world::TestWorld,
 };
@@ -43,7 +47,7 @@ impl Fixture {
         let record = |txn: &mut Transaction<'_>| {
             nodes::rules::record_heard(txn, &payload, (rx, supports_text))
         };
-        assert!(self.0.transact(&nodes::node_entity(RADIO), record).unwrap().is_some());
+        assert!(self.0.transact(&node_entity(RADIO), record).unwrap().is_some());
     }
 
     fn send(&mut self, id: &str, packet_ids: &[u32]) -> Result<MessageState, SendError> {
@@ -72,18 +76,13 @@ impl Fixture {
     }
 
     fn jobs(&mut self, gateway: u32) -> Vec<(bytes::Bytes, TransmitJob)> {
-        self.0
-            .transact(&gateways::gateway_entity(gateway), gateways::rules::read_schedule)
-            .unwrap()
-            .jobs
+        self.0.transact(&gateway_entity(gateway), gateways::rules::read_schedule).unwrap().jobs
     }
 
     /// Returns `true` if the gateway has announced Alice.
     fn is_alice_announced(&mut self, gateway: u32) -> bool {
-        let schedule = self
-            .0
-            .transact(&gateways::gateway_entity(gateway), gateways::rules::read_schedule)
-            .unwrap();
+        let schedule =
+            self.0.transact(&gateway_entity(gateway), gateways::rules::read_schedule).unwrap();
         schedule.announced.contains(&WEB_USER)
     }
 
@@ -92,7 +91,7 @@ impl Fixture {
         let (key, job) = self.jobs(gateway).into_iter().next()?;
         let complete =
             |txn: &mut Transaction<'_>| gateways::rules::complete_job(txn, &key, gateway);
-        self.0.transact(&gateways::gateway_entity(gateway), complete).unwrap();
+        self.0.transact(&gateway_entity(gateway), complete).unwrap();
         Some(job.content.packet_id)
     }
 
@@ -101,14 +100,14 @@ impl Fixture {
         let origin = PacketOrigin::Gateway(gateway);
         let report =
             |txn: &mut Transaction<'_>| nodes::rules::on_routing_status(txn, origin, packet, 0);
-        self.0.transact(&nodes::node_entity(RADIO), report).unwrap();
+        self.0.transact(&node_entity(RADIO), report).unwrap();
     }
 
     fn report_status(&mut self, packet: u32, error: u32) {
         let origin = PacketOrigin::WebUser { number: WEB_USER, via_gateway: 4 };
         let report =
             |txn: &mut Transaction<'_>| nodes::rules::on_routing_status(txn, origin, packet, error);
-        self.0.transact(&nodes::node_entity(RADIO), report).unwrap();
+        self.0.transact(&node_entity(RADIO), report).unwrap();
     }
 }
 
@@ -319,7 +318,7 @@ fn inbound_messages_over_monthly_quota_are_not_acknowledged() {
         // Duplicates count once and are acknowledged even after the quota is exhausted.
         let acks = [1, 1, 2, 3, 4, 5, 6, 5].map(|id| is_acknowledged(&mut mesh, 10 * month + id));
         assert_eq!(acks, [true, true, true, true, true, true, false, true], "month {month}");
-        mesh.0.advance(plans::BILLING_MONTH);
+        mesh.0.advance(BILLING_MONTH);
     }
     let all = mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 99)).unwrap();
     assert_eq!(all.len(), 10);
@@ -364,7 +363,7 @@ fn untransmitted_message_is_refunded_to_quota() {
     mesh.transmit(9);
     mesh.send("b", &[6]).unwrap();
     let is_quota_exceeded =
-        |result| matches!(result, Err(SendError::Quota(plans::QuotaError::Exhausted(_))));
+        |result| matches!(result, Err(SendError::Quota(QuotaError::Exhausted(_))));
     assert!(is_quota_exceeded(mesh.send("c", &[7])));
     // Both messages fail within a day. Only the one that was never transmitted is refunded.
     mesh.0.advance(Duration::from_secs(25 * 3600));
@@ -381,7 +380,7 @@ fn block_by_either_side_stops_messages() {
     let mut apply_block = |mesh: &mut Fixture, block| {
         packet_id += 1;
         mesh.0
-            .transact(&nodes::node_entity(RADIO), |txn| {
+            .transact(&node_entity(RADIO), |txn| {
                 nodes::apply_command(txn, packet_id, Some(block), true)
             })
             .unwrap();
@@ -439,10 +438,7 @@ fn bulk_send_is_all_or_nothing() {
     };
     mesh.1 = PlanCatalog(vec![plan]);
     let all: Vec<_> = (300..311).map(|number| request(number, RADIO)).collect();
-    assert!(matches!(
-        send_all(&mut mesh, &all),
-        Err(SendError::Quota(plans::QuotaError::Exhausted(_)))
-    ));
+    assert!(matches!(send_all(&mut mesh, &all), Err(SendError::Quota(QuotaError::Exhausted(_)))));
     let found = mesh.0.transact(&account_entity("alice"), |txn| get_message(txn, "m300")).unwrap();
     assert_eq!(found, None);
     assert!(send_all(&mut mesh, &all[..10]).is_ok());
@@ -455,17 +451,14 @@ fn deleted_account_leaves_only_reserved_node_number() {
         mesh.0.advance(10 * SECOND);
         mesh.send(&format!("m{number}"), &[number + 1]).unwrap();
     }
-    mesh.0.transact(&account_entity("alice"), deletion::delete_account).unwrap();
+    mesh.0.transact(&account_entity("alice"), delete_account).unwrap();
     mesh.0.advance(SECOND);
     assert_eq!(
         mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 1)).unwrap(),
         []
     );
     let claim = |txn: &mut Transaction<'_>| nodes::rules::claim_number(txn, "bob");
-    assert_eq!(
-        mesh.0.transact(&nodes::node_entity(WEB_USER), claim),
-        Err(nodes::rules::ClaimError::Taken)
-    );
+    assert_eq!(mesh.0.transact(&node_entity(WEB_USER), claim), Err(ClaimError::Taken));
     mesh.0.advance(Duration::from_secs(91 * 24 * 3600));
     assert!(mesh.0.is_empty(&account_entity("alice")));
 }
@@ -495,7 +488,7 @@ fn queued_message_cannot_be_deleted() {
 fn gateway_serves_at_most_twenty_active_senders() {
     let mut mesh = Fixture::new(&[9]);
     mesh.send("a", &[5]).unwrap();
-    let gateway = gateways::gateway_entity(9);
+    let gateway = gateway_entity(9);
     for number in 0..20 {
         assert_eq!(mesh.jobs(9).len(), 1, "{number}");
         mesh.0
@@ -526,14 +519,14 @@ fn new_gateway_takes_stalled_message_and_retries_rotate() {
 #[test]
 fn same_packet_id_to_two_radios_creates_two_jobs() {
     let mut mesh = Fixture::new(&[9]);
-    let gateway = gateways::gateway_entity(9);
+    let gateway = gateway_entity(9);
     mesh.send("a", &[5]).unwrap();
     let (_, job) = mesh.jobs(9).remove(0);
-    let delivery_id = crate::model::node::DeliveryId(WEB_USER, 5, 77);
-    let message = gateways::GatewayMessage::Transmit(TransmitJob { delivery_id, to: 77, ..job });
+    let delivery_id = DeliveryId(WEB_USER, 5, 77);
+    let message = GatewayMessage::Transmit(TransmitJob { delivery_id, to: 77, ..job });
     mesh.0
         .transact(&gateway, |txn| -> Result<(), TxnError> {
-            txn.send_to_entity(&gateways::gateway_entity(9), &message);
+            txn.send_to_entity(&gateway_entity(9), &message);
             Ok(())
         })
         .unwrap();
@@ -624,7 +617,7 @@ fn delivered_plaintext_sets_reply_target() {
     mesh.hear_radio_with(8, true);
     let target = |mesh: &mut Fixture, gateway| {
         let read = |txn: &mut Transaction<'_>| nodes::find_reply_target(txn, gateway);
-        let existing = mesh.0.transact(&nodes::node_entity(RADIO), read).unwrap();
+        let existing = mesh.0.transact(&node_entity(RADIO), read).unwrap();
         existing.map(|(target, is_deliverable)| (target.account, is_deliverable))
     };
     mesh.send_contents("m", text("m", "hi")).unwrap();
@@ -645,6 +638,6 @@ fn delivered_plaintext_sets_reply_target() {
     let stop = |txn: &mut Transaction<'_>| {
         nodes::apply_command(txn, 1, Some(BlockChange::Block(WEB_USER)), true)
     };
-    mesh.0.transact(&nodes::node_entity(RADIO), stop).unwrap();
+    mesh.0.transact(&node_entity(RADIO), stop).unwrap();
     assert_eq!(target(&mut mesh, 8), Some(("alice".into(), false)));
 }

@@ -3,11 +3,9 @@
 //! A web user can block radios. A radio can block one web user or all of them. Each side stores its
 //! own list, and errors do not reveal which side set the block.
 
-mod routes;
-
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
-use crate::model::node_set::NodeSet;
+use super::node_set::NodeSet;
 
 /// The nodes that this account or radio has blocked.
 pub(crate) const BLOCKED_NODES: NodeSet = NodeSet("b/");

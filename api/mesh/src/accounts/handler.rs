@@ -1,0 +1,65 @@
+//! Dispatches the messages that an account entity receives to the domain that handles them.
+
+use heliograph_cluster_api::entities::{
+    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,
+};
+
+use crate::{
+    messages::{self, deletion},
+    model::account::{ACCOUNT_KIND, AccountMessage},
+    plans::{self, grants},
+};
+
+/// Handles messages sent to account entities.
+pub(crate) struct AccountHandler;
+
+impl EntityHandler for AccountHandler {
+    fn kind(&self) -> EntityKind {
+        ACCOUNT_KIND
+    }
+
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        Ok(handle_message(txn, message.from.key.as_str(), message.decode()?)?)
+    }
+}
+
+fn handle_message(
+    txn: &mut Transaction<'_>,
+    source: &str,
+    message: AccountMessage,
+) -> Result<(), TxnError> {
+    match message {
+        AccountMessage::Queued(id, key) => messages::rules::on_queued(txn, &id, key),
+        AccountMessage::StateChanged(id, state, reason, gateway) => {
+            messages::rules::on_state_changed(txn, &id, state, reason, gateway)
+        }
+        AccountMessage::DelayChanged(id, is_delayed) => {
+            messages::rules::on_delay_changed(txn, &id, is_delayed)
+        }
+        AccountMessage::ExpireMessage(id) => deletion::remove_message(txn, &id),
+        AccountMessage::ExpireChallenge(nonce) => {
+            txn.delete(format!("s/{nonce}"));
+            Ok(())
+        }
+        AccountMessage::OrderPaid(plan, months) => {
+            grants::apply_payment(txn, source, (&plan, months))
+        }
+        AccountMessage::OrderReversed => grants::reverse_payment(txn, source),
+        AccountMessage::ResumePlan => grants::resume_if_expired(txn),
+        AccountMessage::ExpireInboundRate(gateway) => {
+            txn.delete(format!("i/{gateway:08x}"));
+            Ok(())
+        }
+        AccountMessage::PlanShared(owner, grant) => {
+            plans::quota::set_shared_grant(txn, owner, grant)
+        }
+        AccountMessage::SweepMessages(until_seq) => deletion::sweep_messages(txn, until_seq),
+        AccountMessage::DeleteConversation(node, before_seq) => {
+            deletion::delete_conversation(txn, node, before_seq)
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Authenticates gateways that connect over MQTT.
+
+use std::{net::IpAddr, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use heliograph_cluster_api::entities::Transaction;
+use heliograph_mesh_wire::Channel;
+use heliograph_server::{ClientAddr, Subnet};
+use metrics::counter;
+use tokio::time::Instant;
+
+use super::{connection::ConnectedGateway, login_limiter::LoginLimiter, uplink::UplinkHandler};
+use crate::{
+    cluster::ClusterClient,
+    gateways::rules,
+    metrics::FAILED_LOGINS,
+    model::gateway::{PasswordHash, gateway_entity, hash_password},
+    mqtt::{Authenticator, GatewayLink, Login, LoginError},
+    plans::PlanCatalog,
+    push::PushNotifier,
+    service_node::ServiceNode,
+};
+
+/// Checks each gateway's login and creates its link to the cluster.
+pub(crate) struct GatewayAuthenticator {
+    cluster: Arc<ClusterClient>,
+    channel: Arc<Channel>,
+    plans: Arc<PlanCatalog>,
+    push: Arc<PushNotifier>,
+    service_node: Arc<ServiceNode>,
+    /// Networks from which gateways can connect without a password.
+    trusted_networks: Vec<Subnet>,
+    login_limiter: LoginLimiter,
+}
+
+impl GatewayAuthenticator {
+    pub(crate) fn new(
+        cluster: Arc<ClusterClient>,
+        channel: Arc<Channel>,
+        plans: Arc<PlanCatalog>,
+        push: Arc<PushNotifier>,
+        service_node: Arc<ServiceNode>,
+        trusted_networks: Vec<Subnet>,
+    ) -> Self {
+        Self {
+            cluster,
+            channel,
+            plans,
+            push,
+            service_node,
+            trusted_networks,
+            login_limiter: LoginLimiter::new(),
+        }
+    }
+
+    /// Checks a gateway's password. An unknown gateway gets the same error as a wrong password.
+    async fn check_password(
+        &self,
+        number: u32,
+        presented_hash: PasswordHash,
+        client_addr: ClientAddr,
+    ) -> Result<(), LoginError> {
+        // Phones stop retrying after a login error, so the limit is reported as unavailability.
+        let check_limit = || {
+            if self.login_limiter.allows(client_addr, number, Instant::now()) {
+                return Ok(());
+            }
+            counter!(FAILED_LOGINS, "reason" => "rate-limited").increment(1);
+            Err(LoginError::Unavailable)
+        };
+        check_limit()?;
+        let read = |txn: &mut Transaction<'_>| txn.get::<PasswordHash>("");
+        let stored_hash = self.cluster.read(&gateway_entity(number), read).await;
+        let stored_hash = stored_hash.map_err(|_| LoginError::Unavailable)?;
+        // Check again, because concurrent guesses can all pass the first check.
+        check_limit()?;
+        // Both are hashes, so the time that the comparison takes reveals nothing.
+        if stored_hash != Some(presented_hash) {
+            counter!(FAILED_LOGINS, "reason" => "bad-credentials").increment(1);
+            return Err(self.login_limiter.record_failure(client_addr, number, Instant::now()));
+        }
+        self.login_limiter.record_success(client_addr, number);
+        Ok(())
+    }
+
+    fn is_trusted(&self, address: Option<IpAddr>) -> bool {
+        let networks = &self.trusted_networks;
+        address.is_some_and(|address| networks.iter().any(|network| network.contains(address)))
+    }
+}
+
+impl Authenticator for GatewayAuthenticator {
+    fn authenticate_gateway(
+        &self,
+        login: Login,
+    ) -> BoxFuture<'_, Result<Arc<dyn GatewayLink>, LoginError>> {
+        Box::pin(async move {
+            let number = login.node_number().ok_or(LoginError::BadCredentials)?.0;
+            let entity = gateway_entity(number);
+            let is_trusted = self.is_trusted(login.peer.address);
+            let presented_hash = (!is_trusted).then(|| hash_password(&login.password));
+            if let Some(presented_hash) = presented_hash {
+                self.check_password(number, presented_hash, login.peer.client_addr).await?;
+            }
+            let watch =
+                self.cluster.entities.watch(&entity).map_err(|_| LoginError::Unavailable)?;
+            let recorded = self.cluster.transact(&entity, rules::record_login);
+            recorded.await.map_err(|_| LoginError::Unavailable)?;
+            let uplink = UplinkHandler::new(
+                number,
+                Arc::clone(&self.cluster),
+                Arc::clone(&self.plans),
+                Arc::clone(&self.push),
+                Arc::clone(&self.service_node),
+            );
+            let link: Arc<dyn GatewayLink> = Arc::new(ConnectedGateway::new(
+                number,
+                presented_hash,
+                watch,
+                uplink,
+                Arc::clone(&self.cluster),
+                Arc::clone(&self.channel),
+                Arc::clone(&self.service_node),
+            ));
+            Ok(link)
+        })
+    }
+}

@@ -1,0 +1,160 @@
+//! The interface between the MQTT endpoint and the rest of the frontend.
+
+use std::{fmt, net::IpAddr, sync::Arc};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use heliograph_mesh_wire::{NodeNum, plaintext};
+use heliograph_server::ClientAddr;
+use zeroize::Zeroizing;
+
+use super::topics::TopicFilters;
+
+/// Credentials from a gateway's CONNECT packet.
+pub(crate) struct Login {
+    /// The MQTT client id. It is the node id, with extra text if a phone connects for the radio.
+    pub(crate) client_id: String,
+    /// The MQTT user name, or empty if none was sent.
+    pub(crate) username: String,
+    /// The MQTT password, or empty if none was sent.
+    pub(crate) password: Zeroizing<String>,
+    /// The remote end of the connection.
+    pub(crate) peer: MqttPeer,
+}
+
+/// The remote end of an MQTT connection.
+#[derive(Clone, Copy)]
+pub(crate) struct MqttPeer {
+    /// The address to compare with the trusted networks. `None` over WebSocket, which always needs
+    /// a password.
+    pub(crate) address: Option<IpAddr>,
+    /// The client's network, for rate limits.
+    pub(crate) client_addr: ClientAddr,
+}
+
+#[cfg(test)]
+impl MqttPeer {
+    pub(super) fn loopback() -> Self {
+        Self { address: None, client_addr: IpAddr::from([127, 0, 0, 1]).into() }
+    }
+}
+
+impl Login {
+    /// Returns the node number from the client id or user name. If both contain one, they must
+    /// match, so that one node's password cannot authenticate another.
+    pub(crate) fn node_number(&self) -> Option<NodeNum> {
+        match (find_node_id(&self.client_id), find_node_id(&self.username)) {
+            (Some(from_client_id), Some(from_username)) if from_client_id != from_username => None,
+            (from_client_id, from_username) => from_client_id.or(from_username),
+        }
+    }
+}
+
+/// Returns the first node id in `text` that is not followed by another hex digit.
+fn find_node_id(text: &str) -> Option<NodeNum> {
+    text.match_indices('!').find_map(|(index, _)| {
+        let is_terminated = !text.as_bytes().get(index + 9).is_some_and(u8::is_ascii_hexdigit);
+        let node: Option<NodeNum> = text.get(index..index + 9)?.parse().ok();
+        node.filter(|node| is_terminated && node.is_unicast())
+    })
+}
+
+/// Omits all fields to keep identities and credentials out of logs.
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Login(…)")
+    }
+}
+
+/// The reason why a gateway's login is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LoginError {
+    /// The user name or password is wrong. Phones then prompt the user and stop retrying.
+    BadCredentials,
+    /// The cluster is unavailable, or too many logins have failed. Radios retry after 30 s.
+    Unavailable,
+}
+
+/// Authenticates gateways that connect over MQTT.
+pub(crate) trait Authenticator: Send + Sync + 'static {
+    /// Authenticates a gateway and returns its link. Radios wait 15 s for the response.
+    fn authenticate_gateway(
+        &self,
+        login: Login,
+    ) -> BoxFuture<'_, Result<Arc<dyn GatewayLink>, LoginError>>;
+}
+
+/// The application side of a connected gateway. Dropped when the connection closes.
+pub(crate) trait GatewayLink: Send + Sync + 'static {
+    /// Handles a publish that the gateway made under its own id. The PUBACK is sent only after the
+    /// returned future completes.
+    fn on_publish(&self, published: GatewayPublish) -> BoxFuture<'_, ()>;
+
+    /// Handles a change of the gateway's subscriptions.
+    fn on_filters_changed(&self, filters: TopicFilters);
+
+    /// Waits for the next due envelope that matches the gateway's subscriptions. Each envelope is
+    /// returned once per connection. This method is cancel-safe.
+    fn next_downlink(&self) -> BoxFuture<'_, Downlink>;
+
+    /// Handles the gateway's acknowledgment of the downlink `id`.
+    fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, ()>;
+}
+
+/// A decoded publish from a gateway.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum GatewayPublish {
+    /// An encoded envelope with a packet that the gateway heard.
+    Envelope(Bytes),
+    /// A plaintext message addressed to the gateway's own node.
+    Text(plaintext::InboundText),
+    /// A delivery report for a plaintext message that the gateway sent.
+    TextStatus(plaintext::TextStatus),
+}
+
+/// An MQTT message to send to a gateway.
+#[derive(Clone)]
+pub(crate) struct Downlink {
+    /// The id that is passed to [`GatewayLink::on_downlink_acked`].
+    pub(crate) id: u64,
+    /// The topic, as `…/2/e/{channel}/{sender}`. Its root is replaced by the gateway's own.
+    /// Plaintext messages use [`plaintext::OUTBOUND_TOPIC_PREFIX`] instead.
+    pub(crate) topic: String,
+    /// The envelope or JSON document to transmit.
+    pub(crate) payload: Bytes,
+    /// Whether to report the gateway's acknowledgment. If `false`, the message may be lost.
+    pub(crate) needs_ack: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(client_id: &str, username: &str) -> Option<u32> {
+        let password = Zeroizing::default();
+        let login = Login {
+            client_id: client_id.into(),
+            username: username.into(),
+            password,
+            peer: MqttPeer::loopback(),
+        };
+        login.node_number().map(|node| node.0)
+    }
+
+    #[test]
+    fn node_id_is_parsed_from_client_id_or_username() {
+        assert_eq!(node("!a1b2c3d4", ""), Some(0xa1b2_c3d4));
+        assert_eq!(node("!a1b2c3d4", "meshdev"), Some(0xa1b2_c3d4));
+        let phone = "MeshtasticAndroidMqttProxy-!a1b2c3d4-5f0c88aa-1111-2222";
+        assert_eq!(node(phone, ""), Some(0xa1b2_c3d4));
+        assert_eq!(node("anything", "!a1b2c3d4"), Some(0xa1b2_c3d4));
+        assert_eq!(node("hey! it is !a1b2c3d4", ""), Some(0xa1b2_c3d4));
+        assert_eq!(node("!a1b2c3d4", "!a1b2c3d4"), Some(0xa1b2_c3d4));
+        assert_eq!(node("!a1b2c3d4", "!a1b2c3d5"), None, "conflicting node ids should be rejected");
+        for invalid in
+            ["", "!", "!a1b2c3d", "!a1b2c3d4e", "a1b2c3d4", "!ffffffff", "!00000003", "!é1b2c3d4"]
+        {
+            assert_eq!(node(invalid, ""), None, "{invalid}");
+        }
+    }
+}

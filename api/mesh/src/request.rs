@@ -1,0 +1,46 @@
+//! Parses and validates request fields that several HTTP handlers accept.
+
+use std::borrow::Cow;
+
+use heliograph_mesh_wire::NodeNum;
+use heliograph_server::{FieldError, Problem};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::codes;
+
+/// A request body that names one mesh node.
+#[derive(Deserialize)]
+pub(crate) struct NodeIdRequest {
+    pub(crate) node_id: String,
+}
+
+/// Returns a validation problem for one invalid request field.
+pub(crate) fn invalid_field(
+    field: &'static str,
+    code: &'static str,
+    detail: impl Into<Cow<'static, str>>,
+) -> Problem {
+    let error = FieldError { field, code, detail: detail.into() };
+    Problem::from(codes::VALIDATION_FAILED).extension("errors", json!([error]))
+}
+
+/// Decodes standard or URL-safe Base64, with or without padding.
+pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
+    // Release 0.2 accepted both alphabets within one value.
+    heliograph_cluster_api::base64::decode(&text.replace('-', "+").replace('_', "/")).ok()
+}
+
+/// Parses a unicast node id, such as `!a1b2c3d4`, from a request field.
+pub(crate) fn parse_node_id(field: &'static str, text: &str) -> Result<u32, Problem> {
+    match text.parse::<NodeNum>() {
+        Ok(number) if number.is_unicast() => Ok(number.0),
+        _ => Err(invalid_field(field, "invalid", "must be a node id, like !a1b2c3d4")),
+    }
+}
+
+/// Parses a 32-byte key in Base64 from a request field.
+pub(crate) fn parse_key(field: &'static str, text: &str) -> Result<[u8; 32], Problem> {
+    let key = decode_base64(text).and_then(|key| key.try_into().ok());
+    key.ok_or_else(|| invalid_field(field, "invalid", "must be a 32-byte key in Base64"))
+}
