@@ -49,7 +49,7 @@ impl BlocklistService {
         let add = |txn: &mut Transaction<'_>| BLOCKED_NODES.insert(txn, node, MAX_BLOCKED_NODES);
         match self.cluster.transact(&account_entity(&account_name), add).await? {
             true => Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) }))),
-            false => Err(codes::BLOCKS_MAX.into()),
+            false => Err(codes::TOO_MANY_BLOCKS.into()),
         }
     }
 

@@ -10,31 +10,31 @@ heliograph_server::codes! {
          that key (Ed25519), and send `signature` and `challenge`. A challenge can be used once \
          and expires after 5 minutes.";
     /// The billing webhook has a missing or invalid signature.
-    WEBHOOK_UNSIGNED = 401 "webhook_signature_invalid", "Invalid webhook signature", "Put the webhook's secret in the file that `mesh.billing.webhook-secret-file` names.";
+    WEBHOOK_SIGNATURE_INVALID = 401 "webhook_signature_invalid", "Invalid webhook signature", "Put the webhook's secret in the file that `mesh.billing.webhook-secret-file` names.";
     /// The billing server is unreachable or rejected the request.
-    BILLING_AWAY = 503 "billing_unavailable", "The billing server is unavailable", "Retry with the same Idempotency-Key to avoid creating a second order.";
+    BILLING_UNAVAILABLE = 503 "billing_unavailable", "The billing server is unavailable", "Retry with the same Idempotency-Key to avoid creating a second order.";
     /// The account's plan does not allow sending messages.
-    PLAN_NEEDED = 402 "plan_required", "The account's plan does not include messages to radios", "Choose a plan from /api/v1/mesh/plans and ask the operator for it.";
+    PLAN_REQUIRED = 402 "plan_required", "The account's plan does not include messages to radios", "Choose a plan from /api/v1/mesh/plans and ask the operator for it.";
     /// The monthly message quota is exhausted.
-    QUOTA_SPENT = 402 "quota_exceeded", "Monthly message quota exceeded", "Wait until the quota resets at `month_ends`, or upgrade to a larger plan.";
+    QUOTA_EXCEEDED = 402 "quota_exceeded", "Monthly message quota exceeded", "Wait until the quota resets at `month_ends`, or upgrade to a larger plan.";
     /// The account's plan does not include bulk sending or webhooks.
-    API_NEEDED = 403 "api_plan_required", "The account's plan does not include API features", "Send one message at a time, or upgrade to a plan with `api` enabled.";
+    API_PLAN_REQUIRED = 403 "api_plan_required", "The account's plan does not include API features", "Send one message at a time, or upgrade to a plan with `api` enabled.";
     /// The account has blocked the radio, or the radio has blocked the account.
     BLOCKED = 403 "blocked", "Messages between you and this radio are blocked", "Either you or the radio's owner blocked the other. To remove your own block, call \
          DELETE /api/v1/mesh/blocks/….";
     /// The plan's member limit is reached.
-    MEMBERS_MAX = 409 "too_many_members", "The plan's member limit is reached", "Remove a member with DELETE /api/v1/mesh/members/…, or upgrade to a plan with more \
+    TOO_MANY_MEMBERS = 409 "too_many_members", "The plan's member limit is reached", "Remove a member with DELETE /api/v1/mesh/members/…, or upgrade to a plan with more \
          `members`.";
     /// The account has blocked the maximum number of radios.
-    BLOCKS_MAX = 409 "too_many_blocks", "Too many blocked radios", "Unblock a radio with DELETE /api/v1/mesh/blocks/….";
+    TOO_MANY_BLOCKS = 409 "too_many_blocks", "Too many blocked radios", "Unblock a radio with DELETE /api/v1/mesh/blocks/….";
     /// The account has the maximum number of webhooks.
-    WEBHOOKS_MAX = 409 "too_many_webhooks", "The account's webhook limit is reached", "Remove a webhook with DELETE /api/v1/mesh/webhooks/….";
+    TOO_MANY_WEBHOOKS = 409 "too_many_webhooks", "The account's webhook limit is reached", "Remove a webhook with DELETE /api/v1/mesh/webhooks/….";
     /// The plan requires an allowlist of radios, and the recipient is not on it.
-    NODE_NOT_NAMED = 403 "node_not_allowed", "The radio is not on the account's allowlist", "Add the radio with POST /api/v1/mesh/account/nodes.";
+    NODE_NOT_ALLOWED = 403 "node_not_allowed", "The radio is not on the account's allowlist", "Add the radio with POST /api/v1/mesh/account/nodes.";
     /// The allowlist has as many radios as the plan permits.
-    NODES_MAX = 409 "too_many_nodes", "The plan's radio limit is reached", "Remove a radio with DELETE /api/v1/mesh/account/nodes/…, or upgrade to a larger plan.";
+    TOO_MANY_NODES = 409 "too_many_nodes", "The plan's radio limit is reached", "Remove a radio with DELETE /api/v1/mesh/account/nodes/…, or upgrade to a larger plan.";
     /// The token is invalid, expired or revoked.
-    SIGN_IN = 401 "session_invalid", "The token is not valid", "Sign in again at /api/v1/mesh/auth/token.";
+    SESSION_INVALID = 401 "session_invalid", "The token is not valid", "Sign in again at /api/v1/mesh/auth/token.";
     /// No gateway has heard the radio yet.
     NODE_UNKNOWN = 404 "node_unknown", "No gateway has heard this radio", "Choose a radio from /api/v1/mesh/nodes, or wait until the radio broadcasts its node \
          info. This can take up to 3 hours.";
@@ -43,23 +43,23 @@ heliograph_server::codes! {
     /// The account has no virtual node.
     NODE_MISSING = 409 "node_missing", "The account has no virtual node yet", "Create a virtual node with PUT /api/v1/mesh/account/node.";
     /// The message id is already used by a different message.
-    ID_USED = 409 "message_id_in_use", "The message id is already used by a different message", "Use a new message_id.";
+    MESSAGE_ID_IN_USE = 409 "message_id_in_use", "The message id is already used by a different message", "Use a new message_id.";
     /// The packet id is already used by another pending message.
-    PACKET_USED = 409 "packet_id_in_use", "The packet id is already in use", "Get new ids from /api/v1/mesh/packet-ids and encrypt the message again.";
+    PACKET_ID_IN_USE = 409 "packet_id_in_use", "The packet id is already in use", "Get new ids from /api/v1/mesh/packet-ids and encrypt the message again.";
     /// The message cannot be deleted because it has not been transmitted yet.
-    MESSAGE_WAITS = 409 "message_pending", "The message is still waiting for a gateway", "Delete the message after it is transmitted or fails. If no gateway transmits it within \
+    MESSAGE_PENDING = 409 "message_pending", "The message is still waiting for a gateway", "Delete the message after it is transmitted or fails. If no gateway transmits it within \
          a day, it fails and is refunded.";
     /// The message is plaintext, but no gateway that hears the radio can send plaintext.
     MUST_BE_SEALED = 422 "must_be_sealed", "The message must be encrypted", "Encrypt the message for the radio's `public_key` and send it in `sealed`. No gateway \
          that hears this radio supports plaintext (see `takes_texts`).";
     /// The plaintext message contains a word that the operator has blocked.
-    TEXT_REFUSED = 422 "text_blocked", "The text contains a blocked word", "Reword the text, or send it encrypted.";
+    TEXT_BLOCKED = 422 "text_blocked", "The text contains a blocked word", "Reword the text, or send it encrypted.";
     /// The account has tried too many keys for its virtual node.
-    NODE_DRAWN = 429 "too_many_key_changes", "The account has changed its node key too many times", "Keep using the current node key.";
+    TOO_MANY_KEY_CHANGES = 429 "too_many_key_changes", "The account has changed its node key too many times", "Keep using the current node key.";
     /// The account stores the maximum number of messages.
     ACCOUNT_FULL = 429 "account_full", "The account's message storage is full", "Delete old messages, or wait until they expire after 90 days.";
     /// The radio's hourly limit for messages from web users is reached.
-    NODE_BUSY = 429 "node_rate_limited", "Too many messages were sent to this radio", "Retry later. A radio accepts 10 messages per hour from all web users combined.";
+    NODE_RATE_LIMITED = 429 "node_rate_limited", "Too many messages were sent to this radio", "Retry later. A radio accepts 10 messages per hour from all web users combined.";
     /// The radio has the maximum number of pending messages.
-    NODE_FULL = 429 "node_queue_full", "Too many messages are queued for this radio", "Retry after the radio acknowledges its pending messages.";
+    NODE_QUEUE_FULL = 429 "node_queue_full", "Too many messages are queued for this radio", "Retry after the radio acknowledges its pending messages.";
 }

@@ -116,7 +116,7 @@ impl AccountService {
             .transact(&account_entity(&account_name), idempotency_key, deadline, count_attempt)
             .await?
         {
-            return Err(codes::NODE_DRAWN.into());
+            return Err(codes::TOO_MANY_KEY_CHANGES.into());
         }
         let claim = |txn: &mut Transaction<'_>| nodes::rules::claim_number(txn, &account_name);
         let entity = node_entity(number.0);

@@ -60,7 +60,7 @@ impl TokenAuthenticator {
                 .external_issuers
                 .verify(bearer.expose(), self.cluster.now_ms())
                 .await
-                .ok_or(codes::SIGN_IN)?,
+                .ok_or(codes::SESSION_INVALID)?,
         };
         let limit = self.request_limiter.acquire(&token.account, REQUEST_RATE, Instant::now());
         limit.write_headers(&mut ctx.response_headers);
@@ -68,7 +68,7 @@ impl TokenAuthenticator {
         ctx.buffer_body().await?;
         let check = |txn: &mut Transaction<'_>| revocation::is_revoked(txn, &token);
         if self.cluster.read(&account_entity(&token.account), check).await? {
-            return Err(codes::SIGN_IN.into());
+            return Err(codes::SESSION_INVALID.into());
         }
         Ok(token)
     }

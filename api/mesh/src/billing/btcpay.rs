@@ -123,11 +123,11 @@ impl From<BtcPayError> for Problem {
     fn from(error: BtcPayError) -> Self {
         match error {
             BtcPayError::NotFound => codes::NOT_FOUND.into(),
-            BtcPayError::Unavailable => codes::BILLING_AWAY.into(),
+            BtcPayError::Unavailable => codes::BILLING_UNAVAILABLE.into(),
             BtcPayError::Rejected(status) => {
                 // Log an error, because the operator must fix the configuration.
                 tracing::error!(%status, "billing server rejected request, check its URL, store id and API key");
-                codes::BILLING_AWAY.into()
+                codes::BILLING_UNAVAILABLE.into()
             }
         }
     }

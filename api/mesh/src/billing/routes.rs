@@ -236,7 +236,7 @@ impl BillingService {
         let signature = signature.unwrap_or_default().to_owned();
         let body = ctx.body(MAX_WEBHOOK_BYTES).await?;
         if !btcpay.verify_webhook_signature(&body, &signature) {
-            return Err(codes::WEBHOOK_UNSIGNED.into());
+            return Err(codes::WEBHOOK_SIGNATURE_INVALID.into());
         }
         let event: Option<WebhookEvent> = serde_json::from_slice(&body).ok();
         let id = event.as_ref().and_then(|event| event.metadata["orderId"].as_str());

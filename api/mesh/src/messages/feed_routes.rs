@@ -209,7 +209,7 @@ async fn wait_for_changes(
             false => rules::list_changes(txn, after, PAGE_SIZE).map(Some),
         };
         let messages = cluster.read(&account_entity(&token.account), read).await?;
-        let messages = messages.ok_or(codes::SIGN_IN)?;
+        let messages = messages.ok_or(codes::SESSION_INVALID)?;
         let is_done = !messages.is_empty()
             || tokio::select! {
                 () = watch.changed() => false,

@@ -96,13 +96,13 @@ impl MessageService {
             match row.and_then(|row| row.reason) {
                 Some(FailureReason::UnknownNode) => return Err(codes::NODE_UNKNOWN.into()),
                 Some(FailureReason::Blocked) => return Err(codes::BLOCKED.into()),
-                Some(FailureReason::PacketUsed) => return Err(codes::PACKET_USED.into()),
+                Some(FailureReason::PacketUsed) => return Err(codes::PACKET_ID_IN_USE.into()),
                 Some(FailureReason::EncryptionRequired) => return Err(codes::MUST_BE_SEALED.into()),
                 Some(FailureReason::NodeBusy) => {
-                    return Err(Problem::from(codes::NODE_BUSY).retry_after(600));
+                    return Err(Problem::from(codes::NODE_RATE_LIMITED).retry_after(600));
                 }
                 Some(FailureReason::NodeFull) => {
-                    return Err(Problem::from(codes::NODE_FULL).retry_after(600));
+                    return Err(Problem::from(codes::NODE_QUEUE_FULL).retry_after(600));
                 }
                 _ => {}
             }
@@ -246,7 +246,7 @@ impl MessageService {
             return Err(invalid_field("text", "invalid", "must be a single non-empty line"));
         }
         if self.word_filter.contains_blocked_word(text) {
-            Err(codes::TEXT_REFUSED.into())
+            Err(codes::TEXT_BLOCKED.into())
         } else {
             Ok(())
         }
@@ -274,7 +274,7 @@ impl MessageService {
             DeleteOutcome::Deleted => {
                 Ok(json_response(StatusCode::OK, &json!({ "message_id": id })))
             }
-            DeleteOutcome::StillQueued => Err(codes::MESSAGE_WAITS.into()),
+            DeleteOutcome::StillQueued => Err(codes::MESSAGE_PENDING.into()),
             DeleteOutcome::NotFound => Err(message_not_found()),
         }
     }
@@ -335,19 +335,19 @@ impl From<SendError> for Problem {
     fn from(error: SendError) -> Self {
         match error {
             SendError::NoNode => codes::NODE_MISSING.into(),
-            SendError::DuplicateId => codes::ID_USED.into(),
+            SendError::DuplicateId => codes::MESSAGE_ID_IN_USE.into(),
             SendError::RateLimited(wait_ms) => {
                 let seconds = u32::try_from(wait_ms.div_ceil(1000)).unwrap_or(u32::MAX);
                 Self::from(codes::RATE_LIMITED)
                     .detail("The limit is 1 message every 10 seconds, with bursts of up to 5.")
                     .retry_after(seconds)
             }
-            SendError::Quota(QuotaError::NoPlan) => codes::PLAN_NEEDED.into(),
-            SendError::Quota(QuotaError::NodeNotAllowed) => codes::NODE_NOT_NAMED.into(),
+            SendError::Quota(QuotaError::NoPlan) => codes::PLAN_REQUIRED.into(),
+            SendError::Quota(QuotaError::NodeNotAllowed) => codes::NODE_NOT_ALLOWED.into(),
             SendError::Quota(QuotaError::Exhausted(until_ms)) => {
-                Self::from(codes::QUOTA_SPENT).extension("month_ends", until_ms / 1000)
+                Self::from(codes::QUOTA_EXCEEDED).extension("month_ends", until_ms / 1000)
             }
-            SendError::Quota(QuotaError::ApiNotIncluded) => codes::API_NEEDED.into(),
+            SendError::Quota(QuotaError::ApiNotIncluded) => codes::API_PLAN_REQUIRED.into(),
             SendError::Blocked => codes::BLOCKED.into(),
             SendError::TextTooLong(max_bytes) => invalid_field(
                 "text",

@@ -73,7 +73,7 @@ impl PlanService {
         let add = |txn: &mut Transaction<'_>| quota::allow_node(txn, &self.plans, node);
         match self.cluster.transact(&account_entity(&account_name), add).await? {
             true => Ok(json_response(StatusCode::OK, &json!({ "node_id": NodeNum(node) }))),
-            false => Err(codes::NODES_MAX.into()),
+            false => Err(codes::TOO_MANY_NODES.into()),
         }
     }
 
@@ -116,7 +116,7 @@ impl PlanService {
             // Return the caller's label, so that the response does not reveal which account owns a
             // node.
             true => Ok(json_response(StatusCode::OK, &json!({ "account": label }))),
-            false => Err(codes::MEMBERS_MAX.into()),
+            false => Err(codes::TOO_MANY_MEMBERS.into()),
         }
     }
 

@@ -71,11 +71,9 @@ impl WebhookService {
             }
         };
         match self.cluster.transact(&account_entity(&account_name), add).await? {
-            Err(()) => Err(codes::API_NEEDED.into()),
-            Ok(false) => {
-                Err(Problem::from(codes::WEBHOOKS_MAX)
-                    .extension("webhooks", MAX_WEBHOOKS_PER_ACCOUNT))
-            }
+            Err(()) => Err(codes::API_PLAN_REQUIRED.into()),
+            Ok(false) => Err(Problem::from(codes::TOO_MANY_WEBHOOKS)
+                .extension("webhooks", MAX_WEBHOOKS_PER_ACCOUNT)),
             Ok(true) => {
                 let secret = format!("whsec_{}", STANDARD.encode(secret));
                 let body = json!({ "webhook_id": id, "secret": secret });
