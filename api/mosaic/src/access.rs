@@ -1,22 +1,29 @@
 //! Read access control. Every code path that returns a record to a client checks access here.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use heliograph_cluster_api::entities::{RowRange, Transaction};
+use heliograph_cluster_api::{
+    Cluster, Env,
+    entities::{Entities, RowRange, Transaction},
+};
 use heliograph_mosaic_wire::{PublicKey, Tag};
 use heliograph_server::ClientAddr;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::{
+    blocklist::Blocklist,
+    config::MosaicConfig,
+    error::MosaicError,
+    limits::read::ReadLimiter,
     records::{
         rows::{
             AUTHOR, Audience, SubkeyRow, attestation_prefix, author_entity, revocation_key,
-            subkey_key,
+            subkey_key, timestamp_from_ms,
         },
-        store::{MosaicError, StoredRecord},
+        store::{RecordStore, StoredRecord},
     },
-    state::MosaicState,
+    timeout::ClusterTimeout,
 };
 
 /// Maximum number of revocation lookups cached per request. A page of records has fewer signers.
@@ -44,7 +51,34 @@ impl<'a> ReaderContext<'a> {
     }
 }
 
-impl MosaicState {
+/// Decides which records a client may read.
+pub(crate) struct AccessControl {
+    entities: Entities,
+    env: Env,
+    timeout: ClusterTimeout,
+    read_limiter: Arc<ReadLimiter>,
+    blocklist: Arc<Blocklist>,
+    records: Arc<RecordStore>,
+}
+
+impl AccessControl {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaicConfig,
+        read_limiter: &Arc<ReadLimiter>,
+        blocklist: &Arc<Blocklist>,
+        records: &Arc<RecordStore>,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            env: cluster.env.clone(),
+            timeout: ClusterTimeout(config.cluster_timeout),
+            read_limiter: Arc::clone(read_limiter),
+            blocklist: Arc::clone(blocklist),
+            records: Arc::clone(records),
+        }
+    }
+
     /// Returns `true` if the reader is allowed to read the record.
     pub(crate) async fn can_read(
         &self,
@@ -74,8 +108,9 @@ impl MosaicState {
     ) -> Result<Option<PublicKey>, MosaicError> {
         let Some(key) = reader.key else { return Ok(None) };
         let resolve = || async {
-            self.charge_index_lookup(reader.client_addr)?;
+            self.read_limiter.charge_index_lookup(reader.client_addr)?;
             let schedules = self
+                .records
                 .scan_indexes(
                     AUTHOR,
                     &[RowRange::with_prefix(&attestation_prefix(key), MAX_SCHEDULE_LOOKUPS)],
@@ -83,8 +118,10 @@ impl MosaicState {
                 .await?;
             for (_, user) in schedules.iter().take(MAX_SCHEDULE_LOOKUPS) {
                 let read = |txn: &mut Transaction<'_>| txn.get::<SubkeyRow>(subkey_key(key));
-                let authorization = self.entities.read(user, self.deadline(), read).await?;
-                if authorization.is_some_and(|SubkeyRow(valid_until)| self.now().0 < valid_until) {
+                let authorization = self.entities.read(user, self.timeout.deadline(), read).await?;
+                if authorization.is_some_and(|SubkeyRow(valid_until)| {
+                    timestamp_from_ms(self.env.clock.wall_ms()).0 < valid_until
+                }) {
                     return Ok(user.key.as_str().parse().unwrap_or(*key));
                 }
             }
@@ -119,9 +156,9 @@ impl MosaicState {
         if let Some(cached) = reader.revocations.lock().get(&(user, key)) {
             return Ok(*cached);
         }
-        self.charge_reads(reader.client_addr, 1)?;
+        self.read_limiter.charge_reads(reader.client_addr, 1)?;
         let read = |txn: &mut Transaction<'_>| txn.get::<SubkeyRow>(revocation_key(&key));
-        let read = self.entities.read(&author_entity(&user), self.deadline(), read).await?;
+        let read = self.entities.read(&author_entity(&user), self.timeout.deadline(), read).await?;
         let mut cached = reader.revocations.lock();
         if cached.len() >= MAX_CACHED_REVOCATIONS {
             cached.clear();

@@ -96,4 +96,10 @@ impl MosaicConfig {
             storage,
         }
     }
+
+    /// Returns `true` if any client that has the hash of a blob may download the blob.
+    pub(crate) fn has_public_blobs(&self) -> bool {
+        self.roles.contains(&ServerRole::Outbox)
+            || self.roles.contains(&ServerRole::Inbox) && self.inbox == InboxPolicy::Public
+    }
 }

@@ -1,16 +1,18 @@
 //! HTML pages that show public records and their replies to visitors without a Mosaic client.
 
-use std::time::UNIX_EPOCH;
+use std::{sync::Arc, time::UNIX_EPOCH};
 
 use bytes::Bytes;
 use heliograph_mosaic_wire::{Filter, FilterElement, PublicKey, Record, Reference, Tag, Timestamp};
 use heliograph_server::{HttpResponse, Problem, RequestContext, codes, escape_html, page_response};
 
 use crate::{
-    access::ReaderContext,
-    records::store::MosaicError,
-    requests::query::{MergeCursor, QueryPlan},
-    state::MosaicState,
+    access::{AccessControl, ReaderContext},
+    blocklist::Blocklist,
+    error::MosaicError,
+    limits::read::ReadLimiter,
+    records::store::RecordStore,
+    requests::query::{MergeCursor, QueryHandler, QueryPlan},
 };
 
 /// The Content Security Policy of the pages. It allows only same-origin styles and images, and no
@@ -32,7 +34,7 @@ const SHORT_KEY_CHARS: usize = 14;
 /// Page labels by language: the byline, the link to older records, the replies heading, and the
 /// text for an empty list.
 const TRANSLATIONS: [(&str, [&str; 4]); 5] = [
-    ("en", ["Published by", "Older", "Answers", "There is nothing to read here."]),
+    ("en", ["Published by", "Older", "Replies", "There is nothing to read here."]),
     ("de", ["Veröffentlicht von", "Ältere", "Antworten", "Hier gibt es nichts zu lesen."]),
     ("es", ["Publicado por", "Anteriores", "Respuestas", "Aquí no hay nada que leer."]),
     ("fr", ["Publié par", "Plus anciens", "Réponses", "Il n’y a rien à lire ici."]),
@@ -48,7 +50,32 @@ struct PageBuilder {
     author: Option<PublicKey>,
 }
 
-impl MosaicState {
+/// Renders public records as HTML pages.
+pub(crate) struct PageService {
+    read_limiter: Arc<ReadLimiter>,
+    blocklist: Arc<Blocklist>,
+    records: Arc<RecordStore>,
+    access: Arc<AccessControl>,
+    queries: Arc<QueryHandler>,
+}
+
+impl PageService {
+    pub(crate) fn new(
+        read_limiter: &Arc<ReadLimiter>,
+        blocklist: &Arc<Blocklist>,
+        records: &Arc<RecordStore>,
+        access: &Arc<AccessControl>,
+        queries: &Arc<QueryHandler>,
+    ) -> Self {
+        Self {
+            read_limiter: Arc::clone(read_limiter),
+            blocklist: Arc::clone(blocklist),
+            records: Arc::clone(records),
+            access: Arc::clone(access),
+            queries: Arc::clone(queries),
+        }
+    }
+
     /// Serves the HTML page for the user or record that the URL path names.
     pub(crate) async fn serve_page(
         &self,
@@ -122,12 +149,12 @@ impl MosaicState {
         reference: &Reference,
     ) -> Result<PublicKey, Problem> {
         let client_addr = ctx.client_addr().ok_or(codes::UNAVAILABLE)?;
-        self.charge_index_lookup(&client_addr)?;
-        let positions = self.resolve_reference(reference).await?;
+        self.read_limiter.charge_index_lookup(&client_addr)?;
+        let positions = self.records.resolve_reference(reference).await?;
         let (entity, position) = positions.first().ok_or(codes::NOT_FOUND)?;
-        let stored = self.load_record(entity, position).await?.ok_or(codes::NOT_FOUND)?;
+        let stored = self.records.load_record(entity, position).await?.ok_or(codes::NOT_FOUND)?;
         if !is_plain_text(&stored.record)
-            || !self.can_read(&ReaderContext::new(None, &client_addr), &stored).await?
+            || !self.access.can_read(&ReaderContext::new(None, &client_addr), &stored).await?
         {
             return Err(codes::NOT_FOUND.into());
         }
@@ -158,8 +185,9 @@ impl MosaicState {
         let filter = Filter::new(elements).expect("a few short elements fit in a filter");
         let client_addr = ctx.client_addr().ok_or(codes::UNAVAILABLE)?;
         let reader = ReaderContext::new(None, &client_addr);
-        let plan = QueryPlan::build(self, &reader, &filter).await?;
-        let mut search = MergeCursor::new(self, &plan, ctx.budget().reservation(), |_| u64::MAX);
+        let plan = QueryPlan::build(&self.queries, &reader, &filter).await?;
+        let mut search =
+            MergeCursor::new(&self.queries, &plan, ctx.budget().reservation(), |_| u64::MAX);
         let mut records = Vec::new();
         for _ in 0..MAX_SCANNED_RECORDS {
             let record = match search.next(&reader).await {

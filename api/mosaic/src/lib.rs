@@ -1,40 +1,70 @@
 //! The Mosaic frontend: users publish signed records, and authorized clients read them.
 //!
-//! - `net`: connections over QUIC, TCP, WebSocket and in-process pipes.
+//! - `routes`, `services`: frontend registration, and the construction of all services.
+//! - `net`, `in_process`: connections over QUIC, TCP, WebSocket and in-process pipes.
+//! - `client`, `writer`: a connected client, and the stream that carries its responses.
 //! - `requests`: handlers that submit, get, query, subscribe to and withdraw records.
 //! - `records`: record storage, with one entity per author and one per tag.
 //! - `blobs`: data that is too large for a record.
 //! - `verifier`: signature verification on blocking threads.
-//! - `access`: read access control.
-//! - `storage`: the quota and expiry of anonymous data, Mosaic's share of the disk, and pruning.
+//! - `access`, `write_checks`, `limits`: read access, write access and per-address rate limits.
+//! - `storage`, `lease`: Mosaic's share of the disk, and the quota and expiry of anonymous data.
+//! - `usage`: admin endpoints that list and prune stored data.
 //! - `users`: the users that this server serves, and its roles for them.
 //! - `dht`: publication and lookup of server lists and URLs in the BitTorrent DHT.
-//! - `moderation`: the operator's blocklist, the approval queue and the moderation log.
+//! - `blocklist`, `moderation`: hidden content, the moderation log and the approval queue.
 //! - `html`: web pages that show public records.
 //! - `identity`: the server key, which all nodes share.
-//! - `config`, `metrics`, `routes`, `state`: configuration, metric names, frontend registration and
-//!   shared state.
+//! - `config`, `error`, `metrics`, `timeout`: configuration, errors, metric names and deadlines.
 //!
 //! `docs/reference/mosaic.md` describes the supported features, and the choices made where the
 //! specification leaves behavior open.
+//!
+//! # Example
+//!
+//! Create a frontend that stores data only for users that the operator has added. The cluster needs
+//! the entity handlers before the frontend is passed to [`heliograph_server::Server::start`].
+//!
+//! ```
+//! use heliograph_cluster_api::entities::HandlerRegistry;
+//! use heliograph_mosaic::{MosaicConfig, MosaicFrontend, UserPolicy};
+//! use heliograph_server::Frontend;
+//!
+//! let mut config = MosaicConfig::new("127.0.0.1:8081".parse()?);
+//! config.users = UserPolicy::Added;
+//! let frontend = MosaicFrontend(config);
+//! let handlers = HandlerRegistry::new(frontend.entity_handlers())?;
+//! assert_eq!(frontend.name(), "mosaic");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod access;
 mod blobs;
+mod blocklist;
+mod client;
 mod config;
 mod dht;
+mod error;
 mod html;
 mod identity;
+mod in_process;
+mod lease;
+mod limits;
 mod metrics;
 mod moderation;
 mod net;
 mod records;
 mod requests;
 mod routes;
-mod state;
+mod services;
 mod storage;
+mod timeout;
+mod usage;
 mod users;
 mod verifier;
+mod write_checks;
+mod writer;
 
 pub use config::{InboxPolicy, MosaicConfig, StorageLimits, UserPolicy};
-pub use net::in_process::InProcessServer;
+pub use in_process::InProcessServer;
 pub use routes::{MosaicFrontend, entity_handlers};

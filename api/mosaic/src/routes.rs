@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
 use heliograph_server::{
-    Frontend, FrontendContext, HttpResponse, Port, Problem, RequestContext, Security,
+    Frontend, FrontendContext, HttpResponse, Port, Problem, RequestContext, Routes, Security,
     ServerBuilder, json_response,
 };
 use http::{Method, StatusCode};
@@ -12,17 +12,23 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    blobs::BlobHandler,
+    blobs::rows::BlobHandler,
+    blocklist::rows::{MODERATION, moderation_entity},
     config::{InboxPolicy, MosaicConfig},
-    dht::{self, DHT_PUBLICATIONS},
+    dht::DHT_PUBLICATIONS,
+    html::PageService,
     identity::ServerIdentity,
+    lease::{LedgerHandler, ledger_entity},
     metrics::METRICS,
-    moderation::{self, MODERATION},
-    net::{connection, websocket},
+    moderation::{approval::ApprovalQueue, routes::ModerationService},
+    net::{
+        connection,
+        websocket::{self, WebSocketEndpoint},
+    },
     records::{AuthorHandler, TagHandler, rows::SERVER},
-    state::MosaicState,
-    storage::{self, lease::LedgerHandler},
-    users::USERS,
+    services::Services,
+    usage::UsageService,
+    users::{USERS, UserService},
 };
 
 /// The ALPN protocol id of Mosaic.
@@ -46,67 +52,99 @@ impl Frontend for MosaicFrontend {
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         builder.register_metrics(METRICS);
         builder.add_openapi(include_str!("../openapi.json"));
-        let identity = Arc::new(ServerIdentity::default());
+        let services = Services::new(&self.0, context.cluster.clone(), builder.limit_cpu());
+        let Services { identity, pages, handlers, .. } = &services;
         let key_ready = CancellationToken::new();
-        let security = Security::SelfSigned(Arc::clone(&identity) as _, key_ready.clone());
-        let state = Arc::new(MosaicState::new(
-            &self.0,
-            identity,
-            context.cluster.clone(),
-            builder.limit_cpu(),
-        ));
-        dht::spawn_publisher(context, &state);
-        context.spawn(load_server_key(Arc::clone(&state), key_ready));
+        let security = Security::SelfSigned(Arc::clone(identity) as _, key_ready.clone());
+        spawn_tasks(context, &self.0, &services, key_ready);
+
+        let info = Arc::new(ServerInfo { identity: Arc::clone(identity), urls: self.0.urls });
+        let endpoint = Arc::new(WebSocketEndpoint {
+            identity: Arc::clone(identity),
+            env: context.cluster.env.clone(),
+            handlers: Arc::clone(handlers),
+        });
         builder
             .routes(Port::Client)
-            .get("/api/v1/mosaic", "mosaic", &state, MosaicState::server_info)
-            .get("/mosaic/{key}", "mosaic_page", &state, MosaicState::serve_page)
-            .get("/mosaic/style.css", "mosaic_page", &state, MosaicState::serve_stylesheet)
+            .get("/api/v1/mosaic", "mosaic", &info, ServerInfo::get)
+            .get("/mosaic/{key}", "mosaic_page", pages, PageService::serve_page)
+            .get("/mosaic/style.css", "mosaic_page", pages, PageService::serve_stylesheet)
             .websocket(
                 websocket::PATH,
                 websocket::SUBPROTOCOL,
                 websocket::config(),
-                &state,
+                &endpoint,
                 websocket::accept,
             );
-        let (hidden_path, item_path) = ("/admin/v1/mosaic/hidden", "/admin/v1/mosaic/hidden/{key}");
-        builder
-            .routes(Port::Admin)
-            .get(hidden_path, "admin_mosaic", &state, MosaicState::list_hidden)
-            .route(Method::PUT, item_path, "admin_mosaic", &state, MosaicState::hide)
-            .route(Method::DELETE, item_path, "admin_mosaic", &state, MosaicState::unhide);
-        let (users_path, item_path) = ("/admin/v1/mosaic/users", "/admin/v1/mosaic/users/{key}");
-        builder
-            .routes(Port::Admin)
-            .get(users_path, "admin_mosaic", &state, MosaicState::list_users)
-            .route(Method::PUT, item_path, "admin_mosaic", &state, MosaicState::add_user)
-            .route(Method::DELETE, item_path, "admin_mosaic", &state, MosaicState::remove_user);
-        let unapproved_path = "/admin/v1/mosaic/unapproved";
-        let approve_path = "/admin/v1/mosaic/unapproved/{key}/approve";
-        let decline_path = "/admin/v1/mosaic/unapproved/{key}/decline";
-        builder
-            .routes(Port::Admin)
-            .get("/admin/v1/mosaic/log", "admin_mosaic", &state, MosaicState::list_moderation_log)
-            .get(unapproved_path, "admin_mosaic", &state, MosaicState::list_unapproved)
-            .route(Method::POST, approve_path, "admin_mosaic", &state, MosaicState::approve)
-            .route(Method::POST, decline_path, "admin_mosaic", &state, MosaicState::decline);
-        storage::start(context, builder, &state);
-        if self.0.inbox == InboxPolicy::Moderated {
-            context.spawn(Arc::clone(&state).run_unapproved_gauge());
-        }
-        let watch_state = Arc::clone(&state);
-        context.watch_entity(moderation::moderation_entity(), move || {
-            let state = Arc::clone(&watch_state);
-            async move { state.reload_blocklist().await }
-        });
-        let (listen, tcp_state) = (self.0.listen, Arc::clone(&state));
+        add_admin_routes(&mut builder.routes(Port::Admin), &services);
+
+        let (listen, tcp_handlers) = (self.0.listen, Arc::clone(handlers));
         builder.listen(ALPN_PROTOCOL, listen, security.clone(), None, move |stream, conn| {
-            connection::serve_tcp(stream, conn, Arc::clone(&tcp_state))
+            connection::serve_tcp(stream, conn, Arc::clone(&tcp_handlers))
         });
+        let handlers = services.handlers;
         builder.listen_quic(ALPN_PROTOCOL, listen, security, move |quic, conn| {
-            connection::serve_quic(quic, conn, Arc::clone(&state))
+            connection::serve_quic(quic, conn, Arc::clone(&handlers))
         });
     }
+}
+
+fn add_admin_routes(routes: &mut Routes<'_>, services: &Services) {
+    let Services { moderation, users, approvals, usage, .. } = services;
+    let (hidden_path, item_path) = ("/admin/v1/mosaic/hidden", "/admin/v1/mosaic/hidden/{key}");
+    routes
+        .get(hidden_path, "admin_mosaic", moderation, ModerationService::list_hidden)
+        .route(Method::PUT, item_path, "admin_mosaic", moderation, ModerationService::hide)
+        .route(Method::DELETE, item_path, "admin_mosaic", moderation, ModerationService::unhide);
+    let (users_path, item_path) = ("/admin/v1/mosaic/users", "/admin/v1/mosaic/users/{key}");
+    routes
+        .get(users_path, "admin_mosaic", users, UserService::list_users)
+        .route(Method::PUT, item_path, "admin_mosaic", users, UserService::add_user)
+        .route(Method::DELETE, item_path, "admin_mosaic", users, UserService::remove_user);
+    let unapproved_path = "/admin/v1/mosaic/unapproved";
+    let approve_path = "/admin/v1/mosaic/unapproved/{key}/approve";
+    let decline_path = "/admin/v1/mosaic/unapproved/{key}/decline";
+    routes
+        .get(
+            "/admin/v1/mosaic/log",
+            "admin_mosaic",
+            moderation,
+            ModerationService::list_moderation_log,
+        )
+        .get(unapproved_path, "admin_mosaic", approvals, ApprovalQueue::list_unapproved)
+        .route(Method::POST, approve_path, "admin_mosaic", approvals, ApprovalQueue::approve)
+        .route(Method::POST, decline_path, "admin_mosaic", approvals, ApprovalQueue::decline);
+    routes.get("/admin/v1/mosaic/usage", "admin_mosaic", usage, UsageService::list_usage).post(
+        "/admin/v1/mosaic/prune",
+        "admin_mosaic",
+        usage,
+        UsageService::prune,
+    );
+}
+
+/// Starts the background tasks, which run until the server stops.
+fn spawn_tasks(
+    context: &FrontendContext,
+    config: &MosaicConfig,
+    services: &Services,
+    key_ready: CancellationToken,
+) {
+    context.spawn(Arc::clone(&services.publisher).run());
+    context.spawn(load_server_key(Arc::clone(&services.identity), key_ready));
+    let storage = Arc::clone(&services.storage);
+    context.spawn(Arc::clone(&storage).monitor_disk(context.cluster.alarms.clone()));
+    context.watch_entity(ledger_entity(), move || {
+        let storage = Arc::clone(&storage);
+        async move { storage.update_anonymous_gauge().await }
+    });
+    if config.inbox == InboxPolicy::Moderated {
+        context.spawn(Arc::clone(&services.approvals).run_unapproved_gauge());
+    }
+    let blocklist = Arc::clone(&services.blocklist);
+    context.watch_entity(moderation_entity(), move || {
+        let blocklist = Arc::clone(&blocklist);
+        async move { blocklist.reload().await }
+    });
 }
 
 /// Returns the handlers for Mosaic's entity kinds. Every node needs them, even if the Mosaic
@@ -126,17 +164,23 @@ pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
 
 /// Retries until the server key is loaded, then signals `key_ready`. Clients cannot connect before
 /// that.
-async fn load_server_key(state: Arc<MosaicState>, key_ready: CancellationToken) {
-    while state.server_key().await.is_err() {
+async fn load_server_key(identity: Arc<ServerIdentity>, key_ready: CancellationToken) {
+    while identity.load_or_create().await.is_err() {
         tokio::time::sleep(KEY_RETRY_INTERVAL).await;
     }
     key_ready.cancel();
 }
 
-impl MosaicState {
+/// The information that clients need to connect to this server.
+struct ServerInfo {
+    identity: Arc<ServerIdentity>,
+    urls: Vec<String>,
+}
+
+impl ServerInfo {
     /// Handles `GET /api/v1/mosaic`, which returns the server's public key and URLs.
-    async fn server_info(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let key = self.server_key().await?.to_string();
+    async fn get(&self, _: &mut RequestContext) -> Result<HttpResponse, Problem> {
+        let key = self.identity.load_or_create().await?.to_string();
         Ok(json_response(StatusCode::OK, &json!({ "server_key": key, "urls": self.urls })))
     }
 }

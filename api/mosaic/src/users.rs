@@ -2,35 +2,31 @@
 //!
 //! Mosaic messages do not name a server role, so the role is derived from a record's read access.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use heliograph_cluster_api::entities::{
-    EntityId, EntityKind, Row, RowRange, Transaction, TxnError,
+use heliograph_cluster_api::{
+    Cluster,
+    entities::{Entities, EntityId, EntityKind, Row, RowRange, Transaction, TxnError},
 };
 use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, ServerRole, Tag};
 use heliograph_server::{
-    ClientAddr, FieldError, HttpResponse, Problem, Rate, RequestContext, json_response,
+    ClientAddr, FieldError, HttpResponse, Problem, RequestContext, json_response,
 };
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::time::Instant;
 
 use crate::{
-    config::{InboxPolicy, UserPolicy},
-    records::{
-        rows::Audience,
-        store::{MAX_INLINE_BYTES, MosaicError},
-    },
-    state::MosaicState,
+    config::{InboxPolicy, MosaicConfig, UserPolicy},
+    error::MosaicError,
+    limits::write::WriteLimiter,
+    records::{rows::Audience, store::MAX_INLINE_BYTES},
+    timeout::ClusterTimeout,
 };
 
 /// The entity kind that stores the users that operators have added.
 pub(crate) const USERS: EntityKind = EntityKind(36);
-/// Per-address rate limit on key schedules that would otherwise be rejected: a burst of 10, then
-/// one every 10 minutes.
-const SCHEDULE_RATE: Rate = Rate { per_second: 1, burst: 10 * SCHEDULE_COST };
-const SCHEDULE_COST: u32 = 10 * 60;
+
 /// Maximum number of users in one page of the user list.
 const PAGE_SIZE: usize = 1000;
 
@@ -63,7 +59,32 @@ fn relevant_users(roles: &BTreeSet<ServerRole>, record: &Record) -> Vec<PublicKe
     author.into_iter().chain(notified).collect()
 }
 
-impl MosaicState {
+/// Manages the users of this server and decides whose records it accepts.
+pub(crate) struct UserService {
+    entities: Entities,
+    timeout: ClusterTimeout,
+    roles: BTreeSet<ServerRole>,
+    user_policy: UserPolicy,
+    inbox_policy: InboxPolicy,
+    write_limiter: Arc<WriteLimiter>,
+}
+
+impl UserService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaicConfig,
+        write_limiter: &Arc<WriteLimiter>,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            timeout: ClusterTimeout(config.cluster_timeout),
+            roles: config.roles.clone(),
+            user_policy: config.users,
+            inbox_policy: config.inbox,
+            write_limiter: Arc::clone(write_limiter),
+        }
+    }
+
     /// Returns the audience to store a record for, or `None` if this server does not accept the
     /// record.
     pub(crate) async fn choose_audience(
@@ -88,16 +109,8 @@ impl MosaicState {
         let is_schedule = record.kind() == Kind::KEY_SCHEDULE
             && record.bytes().len() <= MAX_INLINE_BYTES
             && record.tags().all(|tag| tag.as_subkey().is_some());
-        Ok((is_schedule && self.try_charge_schedule(client_addr)).then_some(Audience::ByKind))
-    }
-
-    /// Charges one key schedule against the address's rate limit. Returns `false` if the limit is
-    /// exceeded.
-    pub(crate) fn try_charge_schedule(&self, client_addr: &ClientAddr) -> bool {
-        self.schedule_limiter
-            .acquire_many(client_addr, SCHEDULE_COST, SCHEDULE_RATE, Instant::now())
-            .check()
-            .is_ok()
+        Ok((is_schedule && self.write_limiter.try_charge_schedule(client_addr))
+            .then_some(Audience::ByKind))
     }
 
     /// Returns `true` if this server serves at least one of `users`.
@@ -117,7 +130,7 @@ impl MosaicState {
                 .iter()
                 .any(|(_, membership)| membership.until_ms.is_none_or(|until| now < until)))
         };
-        Ok(self.entities.read(&users_entity(), self.deadline(), any_active).await?)
+        Ok(self.entities.read(&users_entity(), self.timeout.deadline(), any_active).await?)
     }
 
     /// Handles `GET users`, which returns one page of the users that operators have added.
@@ -130,7 +143,7 @@ impl MosaicState {
         let from = after.map_or_else(Vec::new, |PublicKey(key)| [&key[..], &[0]].concat());
         let page =
             |txn: &mut Transaction<'_>| txn.scan::<MembershipRow>(&from, [0xff; 33], PAGE_SIZE);
-        let page = self.entities.read(&users_entity(), self.deadline(), page).await?;
+        let page = self.entities.read(&users_entity(), self.timeout.deadline(), page).await?;
         let key = |key: &[u8]| key.try_into().map(|key| PublicKey(key).to_string()).ok();
         let next = page.get(PAGE_SIZE - 1).and_then(|(last, _)| key(last));
         let to_json = |(row_key, membership): &(bytes::Bytes, MembershipRow)| {
@@ -161,7 +174,12 @@ impl MosaicState {
             Ok(())
         };
         self.entities
-            .transact(&users_entity(), self.entities.new_idempotency_key(), self.deadline(), add)
+            .transact(
+                &users_entity(),
+                self.entities.new_idempotency_key(),
+                self.timeout.deadline(),
+                add,
+            )
             .await?;
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
@@ -178,7 +196,12 @@ impl MosaicState {
             Ok(())
         };
         self.entities
-            .transact(&users_entity(), self.entities.new_idempotency_key(), self.deadline(), remove)
+            .transact(
+                &users_entity(),
+                self.entities.new_idempotency_key(),
+                self.timeout.deadline(),
+                remove,
+            )
             .await?;
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }

@@ -1,20 +1,30 @@
 //! Publishes the cluster's URLs and its users' server lists in the DHT.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
-use heliograph_cluster_api::entities::Transaction;
-use heliograph_mosaic_wire::{
-    Bootstrap, BootstrapKind, PublicKey, Record, ResultCode, ServerUsage, format_server_urls,
+use heliograph_cluster_api::{
+    Cluster, Env,
+    entities::{Entities, Transaction},
 };
-use heliograph_server::{FrontendContext, Rate};
+use heliograph_mosaic_wire::{
+    Bootstrap, BootstrapKind, PublicKey, Record, ResultCode, ServerRole, ServerUsage,
+    format_server_urls,
+};
+use heliograph_server::{ClientAddr, Rate, RateLimiter};
 use tokio::time::{Instant, sleep};
 
-use super::{
-    PutResult,
-    rows::{self, ScheduleResult, publications_entity},
+use super::rows::{self, ScheduleResult, publications_entity};
+use crate::{
+    blocklist::Blocklist,
+    client::Client,
+    config::MosaicConfig,
+    dht::client::{DhtClient, PutResult},
+    error::MosaicError,
+    identity::ServerIdentity,
+    timeout::ClusterTimeout,
+    users::UserService,
 };
-use crate::{net::connection::Client, records::store::MosaicError, state::MosaicState};
 
 /// Interval between checks for due DHT publications while there is no work.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -31,7 +41,44 @@ const NEW_USER_COST: u32 = 30 * 60;
 /// new entry.
 const UPDATE_COST: u32 = 60;
 
-impl MosaicState {
+/// Schedules and publishes DHT entries.
+pub(crate) struct DhtPublisher {
+    entities: Entities,
+    env: Env,
+    timeout: ClusterTimeout,
+    roles: BTreeSet<ServerRole>,
+    /// The cluster's public Mosaic URLs, in order of preference.
+    urls: Vec<String>,
+    publish_limiter: RateLimiter<ClientAddr>,
+    identity: Arc<ServerIdentity>,
+    dht: Arc<DhtClient>,
+    blocklist: Arc<Blocklist>,
+    users: Arc<UserService>,
+}
+
+impl DhtPublisher {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaicConfig,
+        identity: &Arc<ServerIdentity>,
+        dht: &Arc<DhtClient>,
+        blocklist: &Arc<Blocklist>,
+        users: &Arc<UserService>,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            env: cluster.env.clone(),
+            timeout: ClusterTimeout(config.cluster_timeout),
+            roles: config.roles.clone(),
+            urls: config.urls.clone(),
+            publish_limiter: RateLimiter::new(),
+            identity: Arc::clone(identity),
+            dht: Arc::clone(dht),
+            blocklist: Arc::clone(blocklist),
+            users: Arc::clone(users),
+        }
+    }
+
     /// Publishes a user's signed server list in the DHT and schedules it for republication.
     pub(crate) async fn publish_user_servers(
         &self,
@@ -42,7 +89,7 @@ impl MosaicState {
         if !self.dht.is_enabled() {
             return Ok(ResultCode::PERSISTENT_ERROR);
         }
-        if request.signer() != user || !self.serves_any(&[user]).await? {
+        if request.signer() != user || !self.users.serves_any(&[user]).await? {
             return Ok(ResultCode::UNAUTHORIZED);
         }
         let bootstrap = Bootstrap::from_payload(user, request.payload());
@@ -50,7 +97,7 @@ impl MosaicState {
         let (Ok(bootstrap), Ok(Ok(servers))) = (&bootstrap, servers) else {
             return Ok(ResultCode::INVALID);
         };
-        let server = self.server_key().await?;
+        let server = self.identity.load_or_create().await?;
         let roles_match = |servers: &ServerUsage| {
             servers.server != server || servers.roles.is_subset(&self.roles)
         };
@@ -60,7 +107,7 @@ impl MosaicState {
         let is_new = self.load_publication(BootstrapKind::User, user).await?.is_none();
         let cost = if is_new { NEW_USER_COST } else { UPDATE_COST };
         let (client_addr, now) = (&client.addr, Instant::now());
-        let status = self.dht.publish_limiter.acquire_many(
+        let status = self.publish_limiter.acquire_many(
             client_addr,
             cost,
             client_addr.scale_rate(PUBLISH_RATE),
@@ -73,7 +120,7 @@ impl MosaicState {
         let idempotency_key = self.entities.new_idempotency_key();
         match self
             .entities
-            .transact(&publications_entity(), idempotency_key, self.deadline(), schedule)
+            .transact(&publications_entity(), idempotency_key, self.timeout.deadline(), schedule)
             .await?
         {
             ScheduleResult::Scheduled => {}
@@ -105,34 +152,54 @@ impl MosaicState {
     /// Returns the DHT entry that the cluster publishes for a key, if any.
     pub(super) async fn load_publication(
         &self,
-        about: BootstrapKind,
+        kind: BootstrapKind,
         key: PublicKey,
     ) -> Result<Option<Bootstrap>, MosaicError> {
-        let load = |txn: &mut Transaction<'_>| rows::load(txn, about, key);
-        Ok(self.entities.read(&publications_entity(), self.deadline(), load).await?)
+        let load = |txn: &mut Transaction<'_>| rows::load(txn, kind, key);
+        Ok(self.entities.read(&publications_entity(), self.timeout.deadline(), load).await?)
     }
 
     async fn remove_publication(
         &self,
-        about: BootstrapKind,
+        kind: BootstrapKind,
         key: PublicKey,
         seq: Option<i64>,
     ) -> Result<(), MosaicError> {
-        let remove = |txn: &mut Transaction<'_>| rows::remove(txn, about, &key, seq);
+        let remove = |txn: &mut Transaction<'_>| rows::remove(txn, kind, &key, seq);
         Ok(self
             .entities
             .transact(
                 &publications_entity(),
                 self.entities.new_idempotency_key(),
-                self.deadline(),
+                self.timeout.deadline(),
                 remove,
             )
             .await?)
     }
 
+    /// Publishes due DHT entries. Returns immediately if the DHT is disabled, and otherwise never.
+    pub(crate) async fn run(self: Arc<Self>) {
+        if !self.dht.is_enabled() {
+            return;
+        }
+        loop {
+            let tick = async {
+                if !self.urls.is_empty() {
+                    self.publish_server_urls().await?;
+                }
+                self.publish_due().await
+            };
+            let had_work = tick.await.unwrap_or_else(|error| {
+                tracing::debug!(%error, "failed to read or update DHT publication schedule");
+                false
+            });
+            sleep(if had_work { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL }).await;
+        }
+    }
+
     /// Schedules the cluster's URLs for publication in the DHT, if they have changed.
     async fn publish_server_urls(&self) -> Result<(), MosaicError> {
-        let (key, text) = (self.server_key().await?, format_server_urls(&self.urls));
+        let (key, text) = (self.identity.load_or_create().await?, format_server_urls(&self.urls));
         let existing = self.load_publication(BootstrapKind::Server, key).await?;
         if existing.as_ref().is_some_and(|existing| existing.text == text) {
             return Ok(());
@@ -147,7 +214,7 @@ impl MosaicState {
             .transact(
                 &publications_entity(),
                 self.entities.new_idempotency_key(),
-                self.deadline(),
+                self.timeout.deadline(),
                 schedule,
             )
             .await?;
@@ -156,7 +223,11 @@ impl MosaicState {
 
     /// Publishes one batch of due DHT entries. Returns `true` if any entry was due.
     async fn publish_due(&self) -> Result<bool, MosaicError> {
-        if !self.entities.read(&publications_entity(), self.deadline(), rows::is_due).await? {
+        if !self
+            .entities
+            .read(&publications_entity(), self.timeout.deadline(), rows::is_due)
+            .await?
+        {
             return Ok(false);
         }
         let due = |txn: &mut Transaction<'_>| rows::claim_due(txn, PUBLISH_BATCH_SIZE);
@@ -165,12 +236,12 @@ impl MosaicState {
             .transact(
                 &publications_entity(),
                 self.entities.new_idempotency_key(),
-                self.deadline(),
+                self.timeout.deadline(),
                 due,
             )
             .await?;
-        let publish = async |(about, key)| {
-            if let Err(error) = self.republish(about, PublicKey(key)).await {
+        let publish = async |(kind, key)| {
+            if let Err(error) = self.republish(kind, PublicKey(key)).await {
                 tracing::debug!(%error, "failed to republish DHT entry");
             }
         };
@@ -179,10 +250,10 @@ impl MosaicState {
     }
 
     /// Republishes a key's DHT entry, or removes the entry if it should no longer be published.
-    async fn republish(&self, about: BootstrapKind, key: PublicKey) -> Result<(), MosaicError> {
-        let Some(bootstrap) = self.load_publication(about, key).await? else { return Ok(()) };
-        let is_served = about == BootstrapKind::Server || self.serves_any(&[key]).await?;
-        let result = match about {
+    async fn republish(&self, kind: BootstrapKind, key: PublicKey) -> Result<(), MosaicError> {
+        let Some(bootstrap) = self.load_publication(kind, key).await? else { return Ok(()) };
+        let is_served = kind == BootstrapKind::Server || self.users.serves_any(&[key]).await?;
+        let result = match kind {
             BootstrapKind::User if !self.blocklist.wait_until_loaded().await => PutResult::Failed,
             BootstrapKind::User if !is_served || self.blocklist.blocks_user(&key) => {
                 PutResult::Superseded
@@ -193,12 +264,12 @@ impl MosaicState {
             PutResult::Done => {}
             PutResult::Failed => {
                 let schedule_retry =
-                    |txn: &mut Transaction<'_>| rows::schedule_retry(txn, about, &key);
+                    |txn: &mut Transaction<'_>| rows::schedule_retry(txn, kind, &key);
                 self.entities
                     .transact(
                         &publications_entity(),
                         self.entities.new_idempotency_key(),
-                        self.deadline(),
+                        self.timeout.deadline(),
                         schedule_retry,
                     )
                     .await?;
@@ -206,32 +277,9 @@ impl MosaicState {
             // If this is the cluster's own entry, the publisher task recreates it with a higher
             // sequence number.
             PutResult::Superseded => {
-                self.remove_publication(about, key, Some(bootstrap.seq)).await?
+                self.remove_publication(kind, key, Some(bootstrap.seq)).await?
             }
         }
         Ok(())
     }
-}
-
-/// Spawns the task that publishes due DHT entries until the server stops.
-pub(crate) fn spawn_publisher(context: &FrontendContext, state: &Arc<MosaicState>) {
-    if !state.dht.is_enabled() {
-        return;
-    }
-    let state = Arc::clone(state);
-    context.spawn(async move {
-        loop {
-            let tick = async {
-                if !state.urls.is_empty() {
-                    state.publish_server_urls().await?;
-                }
-                state.publish_due().await
-            };
-            let had_work = tick.await.unwrap_or_else(|error| {
-                tracing::debug!(%error, "failed to read or update DHT publication schedule");
-                false
-            });
-            sleep(if had_work { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL }).await;
-        }
-    });
 }

@@ -54,20 +54,20 @@ impl Row for PublicationRow {}
 
 /// Returns the key byte for an entry kind. The cluster's own entry sorts before the entries of
 /// users.
-fn subject_tag(about: BootstrapKind) -> u8 {
-    u8::from(about == BootstrapKind::User)
+fn kind_tag(kind: BootstrapKind) -> u8 {
+    u8::from(kind == BootstrapKind::User)
 }
 
-fn publication_id(about: BootstrapKind, key: &PublicKey) -> Vec<u8> {
-    [&[subject_tag(about)], &key.0[..]].concat()
+fn publication_id(kind: BootstrapKind, key: &PublicKey) -> Vec<u8> {
+    [&[kind_tag(kind)], &key.0[..]].concat()
 }
 
 fn publication_key(id: &[u8]) -> Vec<u8> {
     [b"b", id].concat()
 }
 
-fn due_key(about: BootstrapKind, at_ms: u64, key: &[u8]) -> Vec<u8> {
-    [&[b'd', subject_tag(about)], &at_ms.to_be_bytes()[..], key].concat()
+fn due_key(kind: BootstrapKind, at_ms: u64, key: &[u8]) -> Vec<u8> {
+    [&[b'd', kind_tag(kind)], &at_ms.to_be_bytes()[..], key].concat()
 }
 
 fn add_duration(now_ms: u64, duration: Duration) -> u64 {
@@ -136,21 +136,21 @@ pub(super) fn schedule(
 /// the clock has been set back.
 fn find_due(
     txn: &mut Transaction<'_>,
-    about: BootstrapKind,
+    kind: BootstrapKind,
     now: u64,
     limit: usize,
 ) -> Result<Vec<(bytes::Bytes, DueRow)>, TxnError> {
-    let mut entries = txn.scan(due_key(about, 0, &[]), due_key(about, now, &[0xff]), limit)?;
-    let implausible = due_key(about, add_duration(now, 2 * REPUBLISH_INTERVAL), &[]);
-    entries.extend(txn.scan(implausible, due_key(about, u64::MAX, &[]), limit)?);
+    let mut entries = txn.scan(due_key(kind, 0, &[]), due_key(kind, now, &[0xff]), limit)?;
+    let implausible = due_key(kind, add_duration(now, 2 * REPUBLISH_INTERVAL), &[]);
+    entries.extend(txn.scan(implausible, due_key(kind, u64::MAX, &[]), limit)?);
     Ok(entries)
 }
 
 /// Returns `true` if any DHT publication is due.
 pub(super) fn is_due(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     let now = txn.now()?;
-    for about in PUBLISH_ORDER {
-        if !find_due(txn, about, now, 1)?.is_empty() {
+    for kind in PUBLISH_ORDER {
+        if !find_due(txn, kind, now, 1)?.is_empty() {
             return Ok(true);
         }
     }
@@ -165,24 +165,24 @@ pub(super) fn claim_due(
 ) -> Result<Vec<(BootstrapKind, [u8; 32])>, TxnError> {
     let now = txn.now()?;
     let mut claimed = Vec::new();
-    for about in PUBLISH_ORDER {
-        let entries = find_due(txn, about, now, limit)?;
+    for kind in PUBLISH_ORDER {
+        let entries = find_due(txn, kind, now, limit)?;
         for (index_key, _) in entries.into_iter().take(limit - claimed.len()) {
             let key = PublicKey(*index_key.last_chunk().ok_or(TxnError::Malformed)?);
             txn.delete(index_key);
             let Some(publication) =
-                txn.get::<PublicationRow>(publication_key(&self::publication_id(about, &key)))?
+                txn.get::<PublicationRow>(publication_key(&publication_id(kind, &key)))?
             else {
                 continue;
             };
-            if about == BootstrapKind::User
+            if kind == BootstrapKind::User
                 && add_duration(publication.requested_ms, USER_PUBLICATION_TTL) < now
             {
-                remove(txn, about, &key, None)?;
+                remove(txn, kind, &key, None)?;
                 continue;
             }
-            claimed.push((about, key.0));
-            reschedule(txn, about, &key, publication, add_duration(now, REPUBLISH_INTERVAL));
+            claimed.push((kind, key.0));
+            reschedule(txn, kind, &key, publication, add_duration(now, REPUBLISH_INTERVAL));
         }
     }
     Ok(claimed)
@@ -190,30 +190,27 @@ pub(super) fn claim_due(
 
 fn reschedule(
     txn: &mut Transaction<'_>,
-    about: BootstrapKind,
+    kind: BootstrapKind,
     key: &PublicKey,
     publication: PublicationRow,
     due_ms: u64,
 ) {
-    txn.put(due_key(about, due_ms, &key.0), &DueRow(true));
-    txn.put(
-        publication_key(&publication_id(about, key)),
-        &PublicationRow { due_ms, ..publication },
-    );
+    txn.put(due_key(kind, due_ms, &key.0), &DueRow(true));
+    txn.put(publication_key(&publication_id(kind, key)), &PublicationRow { due_ms, ..publication });
 }
 
 /// Reschedules a failed publication to be retried after `RETRY_BACKOFF`.
 pub(super) fn schedule_retry(
     txn: &mut Transaction<'_>,
-    about: BootstrapKind,
+    kind: BootstrapKind,
     key: &PublicKey,
 ) -> Result<(), TxnError> {
     let now = txn.now()?;
     if let Some(publication) =
-        txn.get::<PublicationRow>(publication_key(&publication_id(about, key)))?
+        txn.get::<PublicationRow>(publication_key(&publication_id(kind, key)))?
     {
-        txn.delete(due_key(about, publication.due_ms, &key.0));
-        reschedule(txn, about, key, publication, add_duration(now, RETRY_BACKOFF));
+        txn.delete(due_key(kind, publication.due_ms, &key.0));
+        reschedule(txn, kind, key, publication, add_duration(now, RETRY_BACKOFF));
     }
     Ok(())
 }
@@ -222,16 +219,16 @@ pub(super) fn schedule_retry(
 /// sequence number.
 pub(super) fn remove(
     txn: &mut Transaction<'_>,
-    about: BootstrapKind,
+    kind: BootstrapKind,
     key: &PublicKey,
     seq: Option<i64>,
 ) -> Result<(), TxnError> {
-    let row_key = publication_key(&publication_id(about, key));
+    let row_key = publication_key(&publication_id(kind, key));
     let publication = txn.get::<PublicationRow>(&row_key)?;
     if let Some(publication) =
         publication.filter(|publication| seq.is_none_or(|seq| seq == publication.seq))
     {
-        txn.delete(due_key(about, publication.due_ms, &key.0));
+        txn.delete(due_key(kind, publication.due_ms, &key.0));
         txn.delete(row_key);
         let CountRow(count) = txn.get("")?.unwrap_or_default();
         txn.put("", &CountRow(count.saturating_sub(1)));
@@ -253,7 +250,7 @@ mod tests {
         const HOUR: u64 = 60 * 60 * 1000;
         let mut entity = TestEntity::new(publications_entity());
         let key = SecretKey::new(&[1; 32]);
-        let text = |about, seq, text: &str| Bootstrap::sign(&key, about, seq, text.into());
+        let text = |kind, seq, text: &str| Bootstrap::sign(&key, kind, seq, text.into());
         let (user, server) =
             (text(BootstrapKind::User, 2, "U"), text(BootstrapKind::Server, 1, "S"));
         let older = text(BootstrapKind::User, 1, "U older");
@@ -267,7 +264,7 @@ mod tests {
         let due = |entity: &mut TestEntity| -> Vec<Bootstrap> {
             let due = entity.transact(|txn| claim_due(txn, 9)).unwrap().0;
             let load =
-                |(about, key)| entity.transact(|txn| load(txn, about, PublicKey(key))).unwrap().0;
+                |(kind, key)| entity.transact(|txn| load(txn, kind, PublicKey(key))).unwrap().0;
             due.into_iter().filter_map(load).collect()
         };
         assert_eq!(due(&mut entity), [server.clone(), user.clone()]);

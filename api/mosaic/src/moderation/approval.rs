@@ -10,13 +10,13 @@ use metrics::gauge;
 use serde_json::json;
 
 use crate::{
+    blocklist::{Blocklist, rows::ModerationAction, target::ModerationTarget},
+    error::MosaicError,
     metrics::UNAPPROVED_RECORDS,
-    moderation::{ModerationAction, ModerationTarget},
     records::{
         rows::{AUTHOR, Audience, RecordPosition, UNAPPROVED_PREFIX},
-        store::{MosaicError, StoredRecord},
+        store::{RecordStore, StoredRecord},
     },
-    state::MosaicState,
 };
 
 /// Maximum number of unapproved records that are listed or counted.
@@ -29,7 +29,17 @@ const MAX_PREVIEW_CHARS: usize = 2000;
 /// Interval between updates of the unapproved records gauge.
 const METRICS_INTERVAL: Duration = Duration::from_secs(60);
 
-impl MosaicState {
+/// Lists, approves and declines outside replies.
+pub(crate) struct ApprovalQueue {
+    blocklist: Arc<Blocklist>,
+    records: Arc<RecordStore>,
+}
+
+impl ApprovalQueue {
+    pub(crate) fn new(blocklist: &Arc<Blocklist>, records: &Arc<RecordStore>) -> Self {
+        Self { blocklist: Arc::clone(blocklist), records: Arc::clone(records) }
+    }
+
     /// Handles `GET unapproved`, which lists the newest records awaiting approval.
     pub(crate) async fn list_unapproved(
         &self,
@@ -38,7 +48,7 @@ impl MosaicState {
         let mut records = Vec::new();
         for (entity, position) in self.scan_unapproved().await? {
             let Some(StoredRecord { record, received_ms, .. }) =
-                self.load_record(&entity, &position).await?
+                self.records.load_record(&entity, &position).await?
             else {
                 continue;
             };
@@ -94,7 +104,7 @@ impl MosaicState {
         let (mut pending, mut range) =
             (Vec::new(), [RowRange::with_prefix(UNAPPROVED_PREFIX, PAGE_SIZE)]);
         for _ in 0..MAX_SCANNED_PAGES {
-            let page = self.scan_indexes(AUTHOR, &range).await?;
+            let page = self.records.scan_indexes(AUTHOR, &range).await?;
             pending.extend(page.iter().take(PAGE_SIZE).filter_map(|(key, entity)| {
                 let (position, author) =
                     (RecordPosition::from_key(key)?, entity.key.as_str().parse().ok()?);
@@ -122,15 +132,16 @@ impl MosaicState {
             Problem::from(codes::NOT_FOUND).detail("No record with this id is awaiting approval.")
         };
         let ModerationTarget::Record(id) = target else { return Err(not_found()) };
-        let (entity, position) = self.resolve_reference(&id).await?.pop().ok_or_else(not_found)?;
-        let stored = self.load_record(&entity, &position).await?.ok_or_else(not_found)?;
+        let (entity, position) =
+            self.records.resolve_reference(&id).await?.pop().ok_or_else(not_found)?;
+        let stored = self.records.load_record(&entity, &position).await?.ok_or_else(not_found)?;
         if stored.audience != audience {
             if stored.audience == Audience::ByKind {
                 return Err(not_found());
             }
             // Write the moderation log first, so that no action takes effect without a log entry.
-            self.record_moderation(action, &target, "").await?;
-            self.set_audience(&stored.record, audience).await?;
+            self.blocklist.record_moderation(action, &target, "").await?;
+            self.records.set_audience(&stored.record, audience).await?;
         }
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }

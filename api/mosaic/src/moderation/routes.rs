@@ -1,21 +1,27 @@
 //! Admin API handlers for the blocklist and the moderation log.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use heliograph_cluster_api::entities::Transaction;
-use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, codes, json_response};
+use heliograph_cluster_api::{
+    Cluster,
+    entities::{Entities, Transaction},
+};
+use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{
-    rows::{self, ModerationAction, moderation_entity},
-    target::ModerationTarget,
-};
 use crate::{
-    records::{rows::RecordPosition, rules},
-    state::MosaicState,
+    blobs::store::BlobStore,
+    blocklist::{
+        Blocklist,
+        rows::{self, ModerationAction, moderation_entity},
+        target::ModerationTarget,
+    },
+    config::MosaicConfig,
+    records::{rows::RecordPosition, rules, store::RecordStore},
+    timeout::ClusterTimeout,
 };
 
 /// Time for all nodes to load a blocklist change and finish the submissions already in progress.
@@ -33,7 +39,32 @@ struct HideRequest {
     remove: bool,
 }
 
-impl MosaicState {
+/// Hides, unhides and removes content for operators.
+pub(crate) struct ModerationService {
+    entities: Entities,
+    timeout: ClusterTimeout,
+    blocklist: Arc<Blocklist>,
+    records: Arc<RecordStore>,
+    blobs: Arc<BlobStore>,
+}
+
+impl ModerationService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaicConfig,
+        blocklist: &Arc<Blocklist>,
+        records: &Arc<RecordStore>,
+        blobs: &Arc<BlobStore>,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            timeout: ClusterTimeout(config.cluster_timeout),
+            blocklist: Arc::clone(blocklist),
+            records: Arc::clone(records),
+            blobs: Arc::clone(blobs),
+        }
+    }
+
     /// Handles `PUT hidden/{key}`, which hides a user, record or blob. With `remove`, the data is
     /// also deleted permanently.
     pub(crate) async fn hide(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
@@ -43,47 +74,22 @@ impl MosaicState {
             let detail = format!("must have 1 to {MAX_REASON_CHARS} characters").into();
             return Err(vec![FieldError { field: "reason", code: "invalid", detail }].into());
         }
-        self.record_moderation(ModerationAction::Hidden, &target, &reason).await?;
+        self.blocklist.record_moderation(ModerationAction::Hidden, &target, &reason).await?;
         if remove {
             // Nodes keep accepting the hidden content until they have loaded the new blocklist.
             sleep(PROPAGATION_DELAY).await;
             self.remove_target(&target).await?;
-            self.record_moderation(ModerationAction::Removed, &target, &reason).await?;
+            self.blocklist.record_moderation(ModerationAction::Removed, &target, &reason).await?;
         }
         tracing::info!(is_removed = remove, "operator hid Mosaic content");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
-    }
-
-    /// Applies a moderation action to the blocklist and appends it to the moderation log.
-    pub(crate) async fn record_moderation(
-        &self,
-        action: ModerationAction,
-        target: &ModerationTarget,
-        reason: &str,
-    ) -> Result<(), Problem> {
-        let apply = |txn: &mut Transaction<'_>| {
-            rows::apply_action(txn, action, &target.to_string(), reason)
-        };
-        match self
-            .entities
-            .transact(
-                &moderation_entity(),
-                self.entities.new_idempotency_key(),
-                self.deadline(),
-                apply,
-            )
-            .await?
-        {
-            true => Ok(()),
-            false => Err(codes::OVERLOADED.into()),
-        }
     }
 
     /// Handles `DELETE hidden/{key}`, which makes hidden content available again unless it was
     /// deleted.
     pub(crate) async fn unhide(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let target = ModerationTarget::from_request(ctx)?;
-        self.record_moderation(ModerationAction::Shown, &target, "").await?;
+        self.blocklist.record_moderation(ModerationAction::Shown, &target, "").await?;
         tracing::info!("operator unhid Mosaic content");
         Ok(json_response(StatusCode::OK, &json!({ "outcome": "done" })))
     }
@@ -93,8 +99,10 @@ impl MosaicState {
         &self,
         _: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
-        let entries =
-            self.entities.read(&moderation_entity(), self.deadline(), rows::load_blocklist).await?;
+        let entries = self
+            .entities
+            .read(&moderation_entity(), self.timeout.deadline(), rows::load_blocklist)
+            .await?;
         let to_json = |(target, row): &(String, rows::BlocklistRow)| {
             json!({
                 "key": target,
@@ -118,19 +126,20 @@ impl MosaicState {
             vec![FieldError { field: "before", code: "invalid", detail }]
         })?;
         let page = |txn: &mut Transaction<'_>| rows::load_log(txn, before, PAGE_SIZE);
-        let entries = self.entities.read(&moderation_entity(), self.deadline(), page).await?;
+        let entries =
+            self.entities.read(&moderation_entity(), self.timeout.deadline(), page).await?;
         Ok(json_response(StatusCode::OK, &json!({ "entries": entries })))
     }
 
     async fn remove_target(&self, target: &ModerationTarget) -> Result<(), Problem> {
         match target {
             ModerationTarget::User(user) => {
-                self.erase_user_records(user, RecordPosition::NEWEST).await?;
-                self.remove_user_blobs(user).await?;
+                self.records.erase_user_records(user, RecordPosition::NEWEST).await?;
+                self.blobs.remove_user_blobs(user).await?;
             }
-            ModerationTarget::Blob(hash) => self.remove_blob(hash).await?,
+            ModerationTarget::Blob(hash) => self.blobs.remove_blob(hash).await?,
             ModerationTarget::Record(id) => {
-                self.remove_referenced(id, None, rules::remove).await?;
+                self.records.remove_referenced(id, None, rules::remove).await?;
             }
         }
         Ok(())

@@ -1,40 +1,54 @@
 //! Reads Mosaic requests from a stream and writes the responses to the same stream.
 
-use std::{collections::HashMap, io, pin::pin, slice, sync::Arc, time::Duration};
+use std::{collections::HashMap, io, pin::pin, sync::Arc, time::Duration};
 
-use bytes::{Bytes, BytesMut};
-use heliograph_cluster_api::{
-    entities::EntityId,
-    model::{Blob, CHUNK_BYTES},
-};
+use bytes::Bytes;
+use heliograph_cluster_api::model::CHUNK_BYTES;
 use heliograph_mosaic_wire::{
-    Filter, HEADER_BYTES, MessageHeader, MosaicMessage, QueryId, Record, ResultCode, VERSION,
+    Filter, HEADER_BYTES, MessageHeader, MosaicMessage, QueryId, ResultCode, VERSION,
 };
-use heliograph_server::{Io, MemoryReservation};
-use metrics::counter;
+use heliograph_server::{CpuBudget, Io, MemoryReservation};
 use parking_lot::Mutex;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _, WriteHalf},
-    sync::Mutex as AsyncMutex,
+    io::AsyncReadExt as _,
     task::JoinSet,
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    metrics::RECORDS_SENT,
-    net::{connection::Client, reader::StreamReader},
-    records::store::MosaicError,
-    requests::{submit::is_batchable, subscribe::Subscriber},
-    state::MosaicState,
+    blobs::{store::BlobStore, upload::BlobUploader},
+    blocklist::Blocklist,
+    client::Client,
+    dht::lookup::DhtLookup,
+    limits::read::ReadLimiter,
+    net::reader::StreamReader,
+    requests::{
+        get::GetHandler,
+        query::QueryHandler,
+        submit::{SubmissionHandler, is_batchable},
+        subscribe::{Subscriber, SubscriptionHandler},
+    },
+    writer::{HASH_BYTES, READ_BYTES, StreamWriter},
 };
 
-/// Length of a blob's hash, in bytes.
-const HASH_BYTES: usize = 32;
 /// Time after which a silent single-stream client without subscriptions is disconnected.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// Maximum number of bytes per read or write.
-const READ_BYTES: usize = 16 * 1024;
+
+/// The handlers that a stream dispatches its requests to.
+pub(crate) struct Handlers {
+    pub(crate) blocklist: Arc<Blocklist>,
+    pub(crate) read_limiter: Arc<ReadLimiter>,
+    pub(crate) gets: GetHandler,
+    pub(crate) queries: Arc<QueryHandler>,
+    pub(crate) subscriptions: SubscriptionHandler,
+    pub(crate) submissions: SubmissionHandler,
+    pub(crate) blobs: Arc<BlobStore>,
+    pub(crate) uploads: BlobUploader,
+    pub(crate) lookups: DhtLookup,
+    /// The CPU budget for the tasks that connections spawn.
+    pub(crate) cpu: CpuBudget,
+}
 
 /// The result of reading the next message from a stream.
 enum Incoming {
@@ -49,168 +63,35 @@ enum Incoming {
     Malformed,
 }
 
-/// The write half of a stream, shared by subscriptions and request handlers.
-///
-/// Writes are not cancel-safe: dropping a write future can leave a partial message, which corrupts
-/// the stream.
-pub(crate) struct StreamWriter {
-    stream: AsyncMutex<WriteHalf<Box<dyn Io>>>,
-    /// A token that is cancelled when a write fails and the stream becomes unusable.
-    broken: CancellationToken,
-    /// Timeout for reading or writing one chunk.
-    io_timeout: Duration,
-}
-
-impl StreamWriter {
-    /// Writes a message, waiting if the client reads slowly.
-    pub(crate) async fn send(&self, message: &MosaicMessage) -> io::Result<()> {
-        self.send_unless_cancelled(&CancellationToken::new(), message).await
-    }
-
-    /// Writes several messages with a single flush.
-    async fn send_all(&self, messages: &[MosaicMessage]) -> io::Result<()> {
-        self.write(&CancellationToken::new(), messages).await
-    }
-
-    /// Writes a message unless `cancel` has been cancelled. This ensures that no message of a
-    /// subscription follows its `QueryClosed`.
-    pub(crate) async fn send_unless_cancelled(
-        &self,
-        cancel: &CancellationToken,
-        message: &MosaicMessage,
-    ) -> io::Result<()> {
-        self.write(cancel, slice::from_ref(message)).await
-    }
-
-    async fn write(
-        &self,
-        cancel: &CancellationToken,
-        messages: &[MosaicMessage],
-    ) -> io::Result<()> {
-        let mut bytes = BytesMut::new();
-        messages.iter().for_each(|message| message.encode(&mut bytes));
-        let mut stream = self.stream.lock().await;
-        if cancel.is_cancelled() {
-            return Ok(());
-        }
-        if self.broken.is_cancelled() {
-            return Err(io::ErrorKind::BrokenPipe.into());
-        }
-        let write_all = async {
-            for chunk in bytes.chunks(READ_BYTES) {
-                timeout(self.io_timeout, stream.write_all(chunk)).await??;
-            }
-            timeout(self.io_timeout, stream.flush()).await?
-        };
-        write_all.await.inspect_err(|_| self.broken.cancel())
-    }
-
-    /// Streams a blob to the client. Other writes to the stream wait until the blob is complete.
-    async fn send_blob(
-        &self,
-        state: &MosaicState,
-        hash: &[u8; HASH_BYTES],
-        (entity, blob): (&EntityId, &Blob),
-        reservation: &mut MemoryReservation,
-    ) -> io::Result<()> {
-        let mut stream = self.stream.lock().await;
-        let write_all = async {
-            let bytes = usize::try_from(blob.bytes).map_err(io::Error::other)?;
-            stream.write_all(&[&MessageHeader::for_blob_result(bytes)[..], hash].concat()).await?;
-            let mut offset = 0;
-            while offset < blob.bytes {
-                reservation.try_resize(CHUNK_BYTES).map_err(io::Error::other)?;
-                let chunk =
-                    state.blobs.read(entity, blob, offset..blob.bytes, state.deadline()).await;
-                let chunk = chunk.map_err(io::Error::other)?;
-                offset += chunk.len() as u64;
-                for part in chunk.chunks(READ_BYTES) {
-                    timeout(self.io_timeout, stream.write_all(part)).await??;
-                }
-            }
-            timeout(self.io_timeout, stream.flush()).await?
-        };
-        // Close the stream after a partial blob, so that the client retries the download.
-        write_all.await.inspect_err(|_| self.broken.cancel())
-    }
-
-    /// Sends `QueryClosed` with the result code of a finished query.
-    async fn close_query(
-        &self,
-        query_id: QueryId,
-        result: Result<ResultCode, MosaicError>,
-    ) -> io::Result<()> {
-        let outcome = match result {
-            Ok(outcome) => outcome,
-            Err(MosaicError::Disconnected(error)) => return Err(error),
-            Err(MosaicError::FilterTooBroad) => ResultCode::TOO_OPEN,
-            Err(MosaicError::RateLimited) => ResultCode::TOO_FAST,
-            Err(error) => {
-                tracing::debug!(%error, "failed to read records for query");
-                ResultCode::TEMPORARY_ERROR
-            }
-        };
-        self.send(&MosaicMessage::QueryClosed(query_id, outcome)).await
-    }
-
-    /// Writes a record that has passed the access check. `reservation` accounts for its memory
-    /// during the write.
-    pub(crate) async fn send_record(
-        &self,
-        query_id: QueryId,
-        record: &Record,
-        reservation: &mut MemoryReservation,
-    ) -> Result<(), MosaicError> {
-        self.send_record_unless_cancelled(query_id, record, reservation, &CancellationToken::new())
-            .await
-    }
-
-    /// Writes a record for a subscription, unless `cancel` has been cancelled.
-    pub(crate) async fn send_record_unless_cancelled(
-        &self,
-        query_id: QueryId,
-        record: &Record,
-        reservation: &mut MemoryReservation,
-        cancel: &CancellationToken,
-    ) -> Result<(), MosaicError> {
-        reservation.try_resize(2 * record.bytes().len())?;
-        let message = MosaicMessage::Record(query_id, record.bytes().clone());
-        let result = self.send_unless_cancelled(cancel, &message).await;
-        reservation.clear();
-        counter!(RECORDS_SENT).increment(1);
-        Ok(result?)
-    }
-}
-
 /// Serves a stream until the client closes it or the node drains. `io_timeout` applies to each
 /// chunk of a message.
 pub(crate) async fn serve(
     stream: Box<dyn Io>,
     client: Arc<Client>,
-    state: Arc<MosaicState>,
+    handlers: Arc<Handlers>,
     io_timeout: Duration,
 ) {
     let (read_half, write_half) = tokio::io::split(stream);
-    let (stream, broken) = (AsyncMutex::new(write_half), CancellationToken::new());
-    let writer = Arc::new(StreamWriter { stream, broken, io_timeout });
+
+    let writer = Arc::new(StreamWriter::new(write_half, io_timeout));
     let mut session = StreamSession {
         reservation: client.budget.reservation(),
         reader: StreamReader::new(read_half, client.budget.reservation()),
         writer: Arc::clone(&writer),
         client,
-        state,
+        handlers,
         subscriptions: Arc::default(),
         subscription_tasks: JoinSet::new(),
     };
     // Ignore I/O errors, because they cannot be reported on a broken stream.
     let _ = session.run().await;
     session.cancel_subscriptions().await;
-    let _ = writer.stream.lock().await.shutdown().await;
+    let _ = writer.shutdown().await;
 }
 
 struct StreamSession {
     client: Arc<Client>,
-    state: Arc<MosaicState>,
+    handlers: Arc<Handlers>,
     reader: StreamReader,
     writer: Arc<StreamWriter>,
     /// Memory reserved for the request that is being processed.
@@ -329,23 +210,25 @@ impl StreamSession {
     async fn receive_blob(&mut self, bytes: usize) -> io::Result<()> {
         let mut hash = [0; HASH_BYTES];
         timeout(self.writer.io_timeout, self.reader.read_exact(&mut hash)).await??;
-        let state = Arc::clone(&self.state);
-        let mut upload = state.start_blob_upload(&self.client, hash, bytes).await;
+        let handlers = Arc::clone(&self.handlers);
+        let mut upload = handlers.uploads.start_blob_upload(&self.client, hash, bytes).await;
         let mut remaining = bytes;
         while remaining > 0 {
             let chunk = self.read_body(remaining.min(CHUNK_BYTES)).await?;
             remaining -= chunk.len();
             if let Ok(incoming) = &mut upload
-                && let Err(error) = state.write_blob_chunk(incoming, chunk).await
+                && let Err(error) = handlers.uploads.write_blob_chunk(incoming, chunk).await
             {
                 tracing::debug!(%error, "failed to write blob chunk");
                 upload = Err(ResultCode::TEMPORARY_ERROR);
             }
         }
         let outcome = match upload {
-            Ok(incoming) => {
-                state.finish_blob_upload(incoming).await.unwrap_or(ResultCode::TEMPORARY_ERROR)
-            }
+            Ok(incoming) => handlers
+                .uploads
+                .finish_blob_upload(incoming)
+                .await
+                .unwrap_or(ResultCode::TEMPORARY_ERROR),
             Err(outcome) => outcome,
         };
         self.writer.send(&MosaicMessage::BlobSubmissionResult(outcome, hash)).await
@@ -366,19 +249,19 @@ impl StreamSession {
 
     /// Handles one message from the client. Returns `false` if the stream must be closed.
     async fn handle_message(&mut self, message: MosaicMessage) -> io::Result<bool> {
-        let (client, state, writer) = (&self.client, &self.state, &self.writer);
+        let (client, handlers, writer) = (&self.client, &self.handlers, &self.writer);
         match message {
             // A starting node must not serve content before it has loaded the blocklist.
             MosaicMessage::Get(query_id, _)
             | MosaicMessage::Query(query_id, ..)
             | MosaicMessage::Subscribe(query_id, ..)
-                if !state.blocklist.wait_until_loaded().await =>
+                if !handlers.blocklist.wait_until_loaded().await =>
             {
                 writer
                     .send(&MosaicMessage::QueryClosed(query_id, ResultCode::TEMPORARY_ERROR))
                     .await?;
             }
-            MosaicMessage::BlobGet(hash) if !state.blocklist.wait_until_loaded().await => {
+            MosaicMessage::BlobGet(hash) if !handlers.blocklist.wait_until_loaded().await => {
                 writer
                     .send(&MosaicMessage::BlobResult(
                         ResultCode::TEMPORARY_ERROR,
@@ -393,24 +276,17 @@ impl StreamSession {
                     .send(&MosaicMessage::HelloAck(ResultCode::SUCCESS, VERSION, applications))
                     .await?;
             }
-            MosaicMessage::BlobGet(_) if state.charge_reads(&client.addr, 1).is_err() => {
+            MosaicMessage::BlobGet(_)
+                if handlers.read_limiter.charge_reads(&client.addr, 1).is_err() =>
+            {
                 writer.send(&MosaicMessage::Closing(ResultCode::TOO_FAST)).await?;
                 return Ok(false);
             }
-            MosaicMessage::DhtLookup(about, key) => {
-                let (outcome, text) = state.handle_dht_lookup(client, about, key).await;
+            MosaicMessage::DhtLookup(kind, key) => {
+                let (outcome, text) = handlers.lookups.handle_dht_lookup(client, kind, key).await;
                 writer.send(&MosaicMessage::DhtResponse(outcome, text)).await?;
             }
-            MosaicMessage::BlobGet(hash) => match state.find_blob(&client.reader(), &hash).await {
-                Ok(Some((entity, blob))) => {
-                    writer.send_blob(state, &hash, (&entity, &blob), &mut self.reservation).await?;
-                }
-                found => {
-                    let outcome =
-                        found.map_or(ResultCode::TEMPORARY_ERROR, |_| ResultCode::NOT_FOUND);
-                    writer.send(&MosaicMessage::BlobResult(outcome, hash, Bytes::new())).await?;
-                }
-            },
+            MosaicMessage::BlobGet(hash) => self.send_blob(hash).await?,
             MosaicMessage::HelloAuth(signature) => {
                 if !client.authenticate(&signature) {
                     writer.send(&MosaicMessage::Closing(ResultCode::UNAUTHORIZED)).await?;
@@ -418,45 +294,60 @@ impl StreamSession {
                 }
             }
             MosaicMessage::Get(query_id, references) => {
-                writer
-                    .close_query(
-                        query_id,
-                        state.handle_get(client, writer, query_id, &references).await,
-                    )
-                    .await?;
+                let result = handlers.gets.handle_get(client, writer, query_id, &references).await;
+                writer.close_query(query_id, result).await?;
             }
             MosaicMessage::Query(query_id, limit, filter) => {
-                writer
-                    .close_query(
-                        query_id,
-                        state.handle_query(client, writer, query_id, limit, &filter).await,
-                    )
-                    .await?;
+                let result =
+                    handlers.queries.handle_query(client, writer, query_id, limit, &filter).await;
+                writer.close_query(query_id, result).await?;
             }
             MosaicMessage::Subscribe(query_id, limit, filter) => {
                 self.subscribe(query_id, limit, filter).await?;
             }
-            MosaicMessage::Unsubscribe(query_id) => {
-                let cancel = self.subscriptions.lock().remove(&query_id);
-                let outcome = match cancel {
-                    Some(cancel) => {
-                        cancel.cancel();
-                        ResultCode::SUCCESS
-                    }
-                    None => ResultCode::NOT_FOUND,
-                };
-                writer.send(&MosaicMessage::QueryClosed(query_id, outcome)).await?;
-            }
+            MosaicMessage::Unsubscribe(query_id) => self.unsubscribe(query_id).await?,
             MosaicMessage::Submission(record) => {
-                let max_extra = if is_batchable(&record) { state.max_batch_size() - 1 } else { 0 };
+                let max_extra = if is_batchable(&record) {
+                    handlers.submissions.max_batch_size() - 1
+                } else {
+                    0
+                };
                 let mut records = self.reader.take_ready_submissions(max_extra, is_batchable).await;
                 records.insert(0, record);
-                writer.send_all(&state.handle_submissions(client, records).await).await?;
+                writer
+                    .send_all(&handlers.submissions.handle_submissions(client, records).await)
+                    .await?;
             }
             // Only servers send the remaining message types, so close the stream.
             _ => return Ok(false),
         }
         Ok(true)
+    }
+
+    /// Sends the blob with this hash, or the reason why it is not available.
+    async fn send_blob(&mut self, hash: [u8; HASH_BYTES]) -> io::Result<()> {
+        let (blobs, writer) = (&self.handlers.blobs, &self.writer);
+        match blobs.find_blob(&self.client.reader(), &hash).await {
+            Ok(Some((entity, blob))) => {
+                writer.send_blob(blobs, &hash, (&entity, &blob), &mut self.reservation).await
+            }
+            found => {
+                let outcome = found.map_or(ResultCode::TEMPORARY_ERROR, |_| ResultCode::NOT_FOUND);
+                writer.send(&MosaicMessage::BlobResult(outcome, hash, Bytes::new())).await
+            }
+        }
+    }
+
+    async fn unsubscribe(&mut self, query_id: QueryId) -> io::Result<()> {
+        let cancel = self.subscriptions.lock().remove(&query_id);
+        let outcome = match cancel {
+            Some(cancel) => {
+                cancel.cancel();
+                ResultCode::SUCCESS
+            }
+            None => ResultCode::NOT_FOUND,
+        };
+        self.writer.send(&MosaicMessage::QueryClosed(query_id, outcome)).await
     }
 
     async fn subscribe(&mut self, query_id: QueryId, limit: u16, filter: Filter) -> io::Result<()> {
@@ -469,13 +360,13 @@ impl StreamSession {
         };
         let cancel = CancellationToken::new();
         self.subscriptions.lock().insert(query_id, cancel.clone());
-        let (client, state) = (Arc::clone(&self.client), Arc::clone(&self.state));
+        let (client, handlers) = (Arc::clone(&self.client), Arc::clone(&self.handlers));
         let (writer, subscriptions) = (Arc::clone(&self.writer), Arc::clone(&self.subscriptions));
         let task = async move {
             let _permit = permit;
             let subscriber =
                 Subscriber { client: &client, writer: &writer, query_id, cancel: &cancel };
-            let result = state.handle_subscribe(&subscriber, limit, &filter).await;
+            let result = handlers.subscriptions.handle_subscribe(&subscriber, limit, &filter).await;
             // A cancelled subscription needs no further response. Otherwise, free the query id so
             // that the client can subscribe again.
             if !cancel.is_cancelled()
@@ -485,7 +376,7 @@ impl StreamSession {
                 let _ = writer.close_query(query_id, result).await;
             }
         };
-        self.subscription_tasks.spawn(self.state.cpu.limit(self.client.addr, Box::pin(task)));
+        self.subscription_tasks.spawn(self.handlers.cpu.limit(self.client.addr, Box::pin(task)));
         Ok(())
     }
 }

@@ -7,14 +7,16 @@
 use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use heliograph_cluster_api::Env;
 use heliograph_mosaic_wire::{HEADER_BYTES, MessageHeader, PublicKey, VERSION};
 use heliograph_server::{Problem, UpgradeRequest, codes};
 use heliograph_websocket::{Protocol, Tunnel, WebSocketConfig};
 use http::{HeaderValue, header::SEC_WEBSOCKET_PROTOCOL};
 
 use crate::{
-    net::{connection::Client, stream},
-    state::MosaicState,
+    client::{AuthChallenge, Client},
+    identity::ServerIdentity,
+    net::stream::{self, Handlers},
 };
 
 /// The WebSocket endpoint. Mosaic server URLs cannot have any other path.
@@ -34,20 +36,21 @@ const SERVER_SIGNATURE_HEADER: &str = "x-mosaic-server-authentication";
 const CLIENT_KEY_HEADER: &str = "x-mosaic-authenticate-as";
 const CLIENT_NONCE_HEADER: &str = "x-mosaic-client-authenticate-nonce";
 
+/// The state that the WebSocket handshake needs.
+pub(crate) struct WebSocketEndpoint {
+    pub(crate) identity: Arc<ServerIdentity>,
+    pub(crate) env: Env,
+    pub(crate) handlers: Arc<Handlers>,
+}
+
 /// Returns the WebSocket configuration for Mosaic, whose largest message is a record.
 pub(crate) fn config() -> WebSocketConfig {
     WebSocketConfig::default()
 }
 
-/// The public key that a client claims, and the nonce that the client must sign to prove it.
-pub(crate) struct AuthChallenge {
-    pub(crate) key: PublicKey,
-    pub(crate) nonce: String,
-}
-
 /// Validates a WebSocket upgrade request and returns the handler for the connection.
 pub(crate) fn accept(
-    state: &Arc<MosaicState>,
+    endpoint: &Arc<WebSocketEndpoint>,
     upgrade: UpgradeRequest<'_>,
 ) -> Result<Box<dyn Protocol>, Problem> {
     let UpgradeRequest { request, response_headers, budget, client_addr, .. } = upgrade;
@@ -70,7 +73,7 @@ pub(crate) fn accept(
     }
     response_headers.insert(VERSION_HEADER, u16::from(VERSION).into());
     if let Some(nonce) = header(SERVER_NONCE_HEADER) {
-        let signature = state.identity.sign(nonce.as_bytes()).ok_or(codes::UNAVAILABLE)?;
+        let signature = endpoint.identity.sign(nonce.as_bytes()).ok_or(codes::UNAVAILABLE)?;
         response_headers
             .insert(SERVER_SIGNATURE_HEADER, to_header_value(&STANDARD.encode(signature)));
     }
@@ -80,14 +83,14 @@ pub(crate) fn accept(
         })?;
         // The server signs any nonce on request, so any client could otherwise authenticate with
         // the server's key.
-        if state.identity.public_key() == Some(key) {
+        if endpoint.identity.public_key() == Some(key) {
             return Err(reject("Clients cannot authenticate with the server's own key."));
         }
         let mut nonce = [0; 32];
-        state.env.entropy.fill(&mut nonce);
+        endpoint.env.entropy.fill(&mut nonce);
         // The nonce includes the server's key, so that a client can detect a challenge forwarded by
         // another server.
-        let server = state.identity.public_key().ok_or(codes::UNAVAILABLE)?;
+        let server = endpoint.identity.public_key().ok_or(codes::UNAVAILABLE)?;
         let nonce = format!("{server} {}", STANDARD.encode(nonce));
         Ok::<_, Problem>(AuthChallenge { key, nonce })
     });
@@ -97,8 +100,8 @@ pub(crate) fn accept(
     }
     let mut reservation = budget.reservation();
     let client = Arc::new(Client { challenge, ..Client::new(client_addr, budget) });
-    let state = Arc::clone(state);
-    let serve = |pipe| stream::serve(Box::new(pipe), client, state, IO_TIMEOUT);
+    let handlers = Arc::clone(&endpoint.handlers);
+    let serve = |pipe| stream::serve(Box::new(pipe), client, handlers, IO_TIMEOUT);
     let reserve = move |bytes| reservation.try_resize(bytes).is_ok();
     Ok(Box::new(Tunnel::new(serve, complete_message_len, reserve)))
 }

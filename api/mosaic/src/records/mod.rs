@@ -11,7 +11,7 @@ use heliograph_cluster_api::entities::{
 };
 
 use self::rows::{AUTHOR, EphemeralExpiry, TAG};
-use crate::storage::lease::Expiry;
+use crate::lease::Expiry;
 
 /// The handler for author entities, which expires ephemeral and anonymous records when their timers
 /// fire.

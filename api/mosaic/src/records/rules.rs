@@ -18,18 +18,19 @@ use super::{
         ArrivalRow, Audience, AuthorKey, CountersRow, EphemeralExpiry, MarkerRow, PositionRow,
         RecordContent, RecordPosition, RecordRow, SignerRow, SubkeyRow, TagUpdate,
         UNAPPROVED_PREFIX, address_prefix, arrival_key, attestation_prefix, blob_link_prefix,
-        ephemeral_key, kind_prefix, lease_key, record_key as key, revocation_key, signer_prefix,
+        ephemeral_key, kind_prefix, lease_key, record_key, revocation_key, signer_prefix,
         subkey_key, tag_entity, tombstone_key,
     },
 };
-use crate::storage::lease::{Expiry, Lease, record_cost};
+use crate::lease::{Expiry, Lease, record_cost};
 
 /// Time for which an ephemeral record stays available to subscribers, long enough to survive a
 /// leader failure.
 ///
 /// Older ephemeral records are rejected to prevent replays.
 pub(crate) const EPHEMERAL_TTL: Duration = Duration::from_secs(5 * 60);
-/// Maximum number of tags on a record. The server indexes every tag, and rejects a record with more.
+/// Maximum number of tags on a record. The server indexes every tag, and rejects a record with
+/// more.
 /// Each tag costs another shard as much as a message. With 64 tags, a key schedule that replaces
 /// another one still fits in one change.
 pub(crate) const MAX_TAGS: usize = 64;
@@ -85,7 +86,7 @@ impl CheckKeys {
             row_key: if is_ephemeral {
                 ephemeral_key(&id)
             } else {
-                key(&RecordPosition::from_id(&id))
+                record_key(&RecordPosition::from_id(&id))
             },
             tombstone_keys: [
                 tombstone_key(&[]),
@@ -204,7 +205,7 @@ pub(crate) fn expire(txn: &mut Transaction<'_>, expiry: &Expiry) -> Result<(), T
 /// Removes a record for an operator. Unlike [`remove`], this also unlists a large record's tags.
 pub(crate) fn prune(txn: &mut Transaction<'_>, record: &Record) -> Result<(), TxnError> {
     let (position, kind) = (RecordPosition::from_id(&record.id()), record.kind());
-    let row = txn.get::<RecordRow>(key(&position))?;
+    let row = txn.get::<RecordRow>(record_key(&position))?;
     if row.is_some_and(|row| row.inline_bytes() == 0) && !has_lease(txn, &position, kind)? {
         notify_tags(txn, record, &TagUpdate::Removed { position, kind: kind.0 });
     }
@@ -228,7 +229,7 @@ fn is_superseded(
     };
     let Some(signer) = signer.key() else { return Ok(true) };
     let Some(signer) = txn.get::<SubkeyRow>(revocation_key(&signer))? else { return Ok(true) };
-    let row = txn.get::<RecordRow>(key(&newest))?;
+    let row = txn.get::<RecordRow>(record_key(&newest))?;
     Ok(row.is_some_and(|row| signer.is_valid_for(newest.id().timestamp(), row.received_ms)))
 }
 
@@ -285,11 +286,11 @@ pub(crate) fn store(
     txn.put(position.to_key(&address_prefix(&address)), &row.signer);
     index_keys(&position, kind, &row).for_each(|key| txn.index(key));
     match blob {
-        Some(blob) => txn.put_blob(key(&position), blob, |blob| RecordRow {
+        Some(blob) => txn.put_blob(record_key(&position), blob, |blob| RecordRow {
             content: RecordContent::Blob(blob),
             ..row
         }),
-        None => txn.put(key(&position), &row),
+        None => txn.put(record_key(&position), &row),
     }
     if kind == Kind::KEY_SCHEDULE {
         key_schedule::apply(txn, record, position)?;
@@ -342,7 +343,7 @@ fn index_keys(
     } else if row.audience == Audience::Unapproved {
         prefixes.push(UNAPPROVED_PREFIX.to_vec());
     }
-    prefixes.into_iter().map(|prefix| position.to_key(&prefix)).chain([key(position)])
+    prefixes.into_iter().map(|prefix| position.to_key(&prefix)).chain([record_key(position)])
 }
 
 /// Changes the audience of a restricted record. A record that becomes public is announced again, so
@@ -353,7 +354,7 @@ pub(crate) fn set_audience(
     audience: Audience,
 ) -> Result<(), TxnError> {
     let (position, kind) = (RecordPosition::from_id(&record.id()), record.kind());
-    let row = txn.get::<RecordRow>(key(&position))?;
+    let row = txn.get::<RecordRow>(record_key(&position))?;
     let Some(mut row) = row.filter(|row| ![Audience::ByKind, audience].contains(&row.audience))
     else {
         return Ok(());
@@ -368,7 +369,7 @@ pub(crate) fn set_audience(
         index_keys(&position, kind, &row).for_each(|key| txn.index(key));
         publish_arrival(txn, record, audience);
     }
-    txn.put(key(&position), &row);
+    txn.put(record_key(&position), &row);
     Ok(())
 }
 
@@ -437,7 +438,7 @@ pub(crate) fn apply_tag_update(
     if is_ephemeral {
         store_ephemeral(txn, position, &row);
     } else {
-        txn.put(key(&position), &row);
+        txn.put(record_key(&position), &row);
         txn.put(position.to_key(&kind_prefix(Kind(kind))), &MarkerRow(true));
     }
     Ok(())
@@ -450,8 +451,8 @@ fn remove_from_lists(
     position: &RecordPosition,
     kind: u64,
 ) -> Result<(), TxnError> {
-    if let Some(row) = txn.get::<RecordRow>(key(position))? {
-        txn.delete(key(position));
+    if let Some(row) = txn.get::<RecordRow>(record_key(position))? {
+        txn.delete(record_key(position));
         txn.delete(position.to_key(&kind_prefix(Kind(kind))));
         txn.delete(arrival_key(row.seq));
         let CountersRow { next_seq, stored } = txn.get("")?.unwrap_or_default();
@@ -509,7 +510,9 @@ pub(crate) fn erase_page(
     let entries = txn.scan::<SignerRow>([b"a", from].concat(), b"b", MAX_ERASED_RECORDS)?;
     let positions = entries.iter().filter_map(|(key, _)| RecordPosition::from_key(key));
     txn.prefetch(
-        positions.flat_map(|position| [key(&position), lease_key(&position)]).map(RowRange::single),
+        positions
+            .flat_map(|position| [record_key(&position), lease_key(&position)])
+            .map(RowRange::single),
     )?;
     // Removing the current key schedule also deletes one row for each subkey.
     let mut parts = MAX_SUBKEYS;
@@ -520,7 +523,7 @@ pub(crate) fn erase_page(
             (key.get(1..17), RecordPosition::from_key(key))
             && position >= newest
         {
-            parts += txn.get(self::key(&position))?.as_ref().map_or(0, removal_parts);
+            parts += txn.get(record_key(&position))?.as_ref().map_or(0, removal_parts);
             if parts > MAX_CHANGE_OPS {
                 return Ok(Some(key[1..].to_vec()));
             }
@@ -593,7 +596,7 @@ pub(crate) fn remove(
     position: &RecordPosition,
     address: &Reference,
 ) -> Result<(), TxnError> {
-    let Some(row) = txn.get::<RecordRow>(key(position))? else {
+    let Some(row) = txn.get::<RecordRow>(record_key(position))? else {
         // The record may be ephemeral and still available to subscribers.
         return expire_ephemeral(txn, &EphemeralExpiry(position.id().0));
     };
@@ -643,8 +646,8 @@ mod tests {
 
     use super::*;
     use crate::{
+        lease::ledger_entity,
         records::{AuthorHandler, rows::author_entity, scan_plan::ScanPlan},
-        storage::lease::ledger_entity,
     };
 
     const UNIQUE: Kind = Kind(0b1100);
@@ -775,7 +778,7 @@ mod tests {
         let (results, change) =
             user.entity.transact(|txn| store(txn, &second, &DEFAULT_OPTIONS, None)).unwrap();
         assert_eq!(results, StoreResult::New);
-        let removed = (key(&RecordPosition::from_id(&first.id())).into(), false);
+        let removed = (record_key(&RecordPosition::from_id(&first.id())).into(), false);
         assert!(
             change.index.keys.contains(&removed),
             "the replaced record should be removed from the index"

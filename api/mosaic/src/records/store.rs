@@ -1,30 +1,30 @@
 //! Reads and writes records across the shards of the cluster.
 
-use std::{io, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::FuturesUnordered};
 use heliograph_cluster_api::{
-    Feature,
-    blobs::{BlobError, Upload},
+    Cluster, Feature,
+    blobs::{BlobError, BlobService, Upload},
     entities::{
-        ChangeError, EntityError, EntityId, EntityKind, RowRange, Transaction, TxnError, index,
+        ChangeError, Entities, EntityError, EntityId, EntityKind, RowRange, Transaction, TxnError,
+        index,
     },
     model::UploadedBlob,
 };
 use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, attested_subkeys};
-use heliograph_server::{MemoryExhausted, Problem, codes};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     key_schedule::MAX_ATTESTED_SUBKEYS,
     rows::{
         AUTHOR, Audience, AuthorKey, RecordContent, RecordPosition, RecordRow, author_entity,
-        ephemeral_key, record_key as key,
+        ephemeral_key, record_key,
     },
     rules::{self, MAX_BATCH_RECORDS, StoreOptions, StoreResult},
 };
-use crate::state::MosaicState;
+use crate::{config::MosaicConfig, error::MosaicError, timeout::ClusterTimeout};
 
 /// Maximum size of a record that is stored in a row. Larger records are stored as blobs.
 ///
@@ -34,43 +34,6 @@ pub(crate) const MAX_INLINE_BYTES: usize = 16 * 1024;
 const MAX_FINISH_ATTEMPTS: usize = 3;
 /// Maximum number of records returned for one address.
 const MAX_VERSIONS: usize = 100;
-
-/// An error from a Mosaic operation. A later retry may succeed for every variant.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum MosaicError {
-    #[error("client disconnected")]
-    Disconnected(#[from] io::Error),
-    #[error(transparent)]
-    OutOfMemory(#[from] MemoryExhausted),
-    /// The filter requires scanning too many records.
-    #[error("filter matches or scans too many records")]
-    FilterTooBroad,
-    /// The client's address has exceeded its rate limit.
-    #[error("rate limit exceeded")]
-    RateLimited,
-    #[error(transparent)]
-    Blob(#[from] BlobError),
-    #[error(transparent)]
-    Txn(#[from] ChangeError<TxnError>),
-}
-
-impl From<MosaicError> for Problem {
-    fn from(error: MosaicError) -> Self {
-        match error {
-            MosaicError::Disconnected(_) => codes::UNAVAILABLE.into(),
-            MosaicError::OutOfMemory(_) | MosaicError::FilterTooBroad => codes::OVERLOADED.into(),
-            MosaicError::RateLimited => codes::RATE_LIMITED.into(),
-            MosaicError::Blob(error) => error.into(),
-            MosaicError::Txn(error) => error.into(),
-        }
-    }
-}
-
-impl From<EntityError> for MosaicError {
-    fn from(error: EntityError) -> Self {
-        Self::Txn(error.into())
-    }
-}
 
 /// A parsed record with the metadata stored in its author's entity.
 pub(crate) struct StoredRecord {
@@ -101,10 +64,25 @@ pub(crate) async fn store_options(
     options
 }
 
-impl MosaicState {
+/// Stores, loads and removes records. It does not check access.
+pub(crate) struct RecordStore {
+    entities: Entities,
+    blob_service: Arc<dyn BlobService>,
+    timeout: ClusterTimeout,
+}
+
+impl RecordStore {
+    pub(crate) fn new(cluster: &Cluster, config: &MosaicConfig) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            blob_service: Arc::clone(&cluster.blobs),
+            timeout: ClusterTimeout(config.cluster_timeout),
+        }
+    }
+
     /// Stores verified records of one author in as few transactions as possible.
     ///
-    /// Pass at most [`MosaicState::max_batch_size`] records. Pass a key schedule or a record above
+    /// Pass at most [`Self::max_batch_size`] records. Pass a key schedule or a record above
     /// the inline size limit alone.
     ///
     /// On success, the records are on disk on a majority of replicas and readable from every node.
@@ -150,7 +128,10 @@ impl MosaicState {
         audience: Audience,
     ) -> Result<(), MosaicError> {
         let update = |txn: &mut Transaction<'_>| rules::set_audience(txn, record, audience);
-        Ok(self.entities.ensure(&author_entity(&record.author()), self.deadline(), update).await?)
+        Ok(self
+            .entities
+            .ensure(&author_entity(&record.author()), self.timeout.deadline(), update)
+            .await?)
     }
 
     async fn store_inline(
@@ -170,7 +151,7 @@ impl MosaicState {
                 .for_each(|(was_new, results)| *was_new |= *results == StoreResult::New);
             Ok(results)
         };
-        let results = self.entities.ensure(entity, self.deadline(), store).await?;
+        let results = self.entities.ensure(entity, self.timeout.deadline(), store).await?;
         let first_attempt_result = |(results, was_new)| match results {
             // An earlier attempt stored the record, but its response was lost.
             StoreResult::Duplicate | StoreResult::DuplicateRestricted if was_new => {
@@ -193,7 +174,7 @@ impl MosaicState {
     > {
         let query = move |index| async move {
             let entries = |txn: &mut Transaction<'_>| index::entries(txn, ranges);
-            let entries = self.entities.read(&index, self.deadline(), entries).await?;
+            let entries = self.entities.read(&index, self.timeout.deadline(), entries).await?;
             Ok(entries
                 .into_iter()
                 .map(|(key, entry)| (key, EntityId { kind, key: entry.entity }))
@@ -223,20 +204,20 @@ impl MosaicState {
             rules::prefetch(txn, [record])?;
             rules::check_and_renew(txn, record, options)
         };
-        if let Some(result) = self.entities.ensure(entity, self.deadline(), check).await? {
+        if let Some(result) = self.entities.ensure(entity, self.timeout.deadline(), check).await? {
             return Ok(result);
         }
         let bytes = record.bytes().len() as u64;
-        let upload = self.blobs.start_upload(entity)?;
+        let upload = self.blob_service.start_upload(entity)?;
         let chunk = record.bytes().clone();
-        self.blobs.write_chunk(entity, &upload, 0, chunk, self.deadline()).await?;
+        self.blob_service.write_chunk(entity, &upload, 0, chunk, self.timeout.deadline()).await?;
         let store = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
             rules::prefetch(txn, [record])?;
             rules::store(txn, record, options, Some(blob))
         };
         let result = self.commit_upload(entity, &upload, bytes, store).await?;
         if result != StoreResult::New {
-            self.blobs.abort_upload(entity, &upload, bytes, self.deadline()).await;
+            self.blob_service.abort_upload(entity, &upload, bytes, self.timeout.deadline()).await;
         }
         Ok(result)
     }
@@ -252,9 +233,16 @@ impl MosaicState {
     ) -> Result<T, MosaicError> {
         let idempotency_key = self.entities.new_idempotency_key();
         for _ in 0..MAX_FINISH_ATTEMPTS {
-            let uploaded = self.blobs.finish_upload(entity, upload, bytes, self.deadline()).await?;
+            let uploaded = self
+                .blob_service
+                .finish_upload(entity, upload, bytes, self.timeout.deadline())
+                .await?;
             let change = |txn: &mut Transaction<'_>| change(txn, &uploaded);
-            match self.entities.transact(entity, idempotency_key, self.deadline(), change).await {
+            match self
+                .entities
+                .transact(entity, idempotency_key, self.timeout.deadline(), change)
+                .await
+            {
                 // The shard's voters changed during the upload, so finish the upload again.
                 Err(ChangeError::Failed(EntityError::NotUploaded)) => {}
                 result => return Ok(result?),
@@ -273,11 +261,11 @@ impl MosaicState {
             let positions = |txn: &mut Transaction<'_>| {
                 rules::positions_at_address(txn, reference, MAX_VERSIONS)
             };
-            let positions = self.entities.read(&entity, self.deadline(), positions).await?;
+            let positions = self.entities.read(&entity, self.timeout.deadline(), positions).await?;
             return Ok(positions.into_iter().map(|position| (entity.clone(), position)).collect());
         }
         let position = RecordPosition::from_id(reference);
-        let ranges = [RowRange::single(key(&position))];
+        let ranges = [RowRange::single(record_key(&position))];
         let (mut responses, mut fallback) = (self.query_indexes(AUTHOR, &ranges)?, Ok(Vec::new()));
         // An unavailable shard must not delay or fail the lookup of a record that another shard
         // has.
@@ -318,7 +306,9 @@ impl MosaicState {
                 let address = found.record.address();
                 let remove = |txn: &mut Transaction<'_>| remove(txn, &position, &address);
                 let idempotency_key = self.entities.new_idempotency_key();
-                self.entities.transact(&entity, idempotency_key, self.deadline(), remove).await?;
+                self.entities
+                    .transact(&entity, idempotency_key, self.timeout.deadline(), remove)
+                    .await?;
                 (removed_any, has_more) = (true, !is_id);
             }
             // An address may have more records than one lookup returns.
@@ -340,7 +330,12 @@ impl MosaicState {
                 |txn: &mut Transaction<'_>| rules::erase_page(txn, user, newest, &start);
             from = self
                 .entities
-                .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), erase_page)
+                .transact(
+                    &entity,
+                    self.entities.new_idempotency_key(),
+                    self.timeout.deadline(),
+                    erase_page,
+                )
                 .await?;
         }
         Ok(())
@@ -354,10 +349,10 @@ impl MosaicState {
         position: &RecordPosition,
     ) -> Result<Option<StoredRecord>, MosaicError> {
         let row = |txn: &mut Transaction<'_>| -> Result<Option<RecordRow>, TxnError> {
-            let row = txn.get(key(position))?;
+            let row = txn.get(record_key(position))?;
             if row.is_some() { Ok(row) } else { txn.get(ephemeral_key(&position.id())) }
         };
-        match self.entities.read(entity, self.deadline(), row).await? {
+        match self.entities.read(entity, self.timeout.deadline(), row).await? {
             Some(row) => self.load_content(entity, position, row).await,
             None => Ok(None),
         }
@@ -377,7 +372,11 @@ impl MosaicState {
             }
             RecordContent::Inline(bytes) => bytes,
             RecordContent::Blob(blob) => {
-                match self.blobs.read(entity, &blob, 0..blob.bytes, self.deadline()).await {
+                match self
+                    .blob_service
+                    .read(entity, &blob, 0..blob.bytes, self.timeout.deadline())
+                    .await
+                {
                     // Mosaic has no error for a single record, and a lost record must not fail
                     // every query that matches it.
                     Err(BlobError::Gone | BlobError::Lost) => return Ok(None),

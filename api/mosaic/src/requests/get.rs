@@ -1,20 +1,38 @@
 //! Handles `Get` requests, which fetch records by id or address.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use heliograph_mosaic_wire::{QueryId, ReadAccess, Reference, ResultCode};
 use heliograph_server::MemoryReservation;
 
 use crate::{
-    net::{connection::Client, stream::StreamWriter},
-    records::store::MosaicError,
-    state::MosaicState,
+    access::AccessControl, client::Client, error::MosaicError, limits::read::ReadLimiter,
+    records::store::RecordStore, writer::StreamWriter,
 };
 
 /// Maximum number of attempts to read an address whose record is being replaced concurrently.
 const MAX_ATTEMPTS: usize = 3;
 
-impl MosaicState {
+/// Fetches records by id or address.
+pub(crate) struct GetHandler {
+    read_limiter: Arc<ReadLimiter>,
+    records: Arc<RecordStore>,
+    access: Arc<AccessControl>,
+}
+
+impl GetHandler {
+    pub(crate) fn new(
+        read_limiter: &Arc<ReadLimiter>,
+        records: &Arc<RecordStore>,
+        access: &Arc<AccessControl>,
+    ) -> Self {
+        Self {
+            read_limiter: Arc::clone(read_limiter),
+            records: Arc::clone(records),
+            access: Arc::clone(access),
+        }
+    }
+
     /// Sends the referenced records in request order, and newest first within an address. Records
     /// that the client may not read are treated as missing.
     pub(crate) async fn handle_get(
@@ -55,15 +73,17 @@ impl MosaicState {
     ) -> Result<bool, MosaicError> {
         let reader = client.reader();
         for _ in 0..MAX_ATTEMPTS {
-            self.charge_index_lookup(&client.addr)?;
+            self.read_limiter.charge_index_lookup(&client.addr)?;
             let (mut exists, mut sent_any) = (false, false);
-            let found = self.resolve_reference(reference).await?;
+            let found = self.records.resolve_reference(reference).await?;
             for (entity, position) in &found {
-                self.charge_reads(&client.addr, 1)?;
-                let Some(found) = self.load_record(entity, position).await? else { continue };
-                self.charge_bytes(&client.addr, found.record.bytes().len());
+                self.read_limiter.charge_reads(&client.addr, 1)?;
+                let Some(found) = self.records.load_record(entity, position).await? else {
+                    continue;
+                };
+                self.read_limiter.charge_bytes(&client.addr, found.record.bytes().len());
                 exists = true;
-                if self.can_read(&reader, &found).await? {
+                if self.access.can_read(&reader, &found).await? {
                     writer.send_record(query_id, &found.record, reservation).await?;
                     sent_any = true;
                 }

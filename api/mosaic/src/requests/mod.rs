@@ -1,8 +1,8 @@
 //! Handlers for Mosaic requests: submit, get, query, subscribe and withdraw.
 
-mod get;
+pub(crate) mod get;
 pub(crate) mod query;
 pub(crate) mod submit;
 pub(crate) mod subscribe;
 pub(crate) mod watch_quota;
-mod withdraw;
+pub(crate) mod withdraw;

@@ -1,17 +1,26 @@
 //! Handles `Query` requests by merging records from authors, tags or shard indexes, newest first.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+};
 
 use futures_util::future::try_join_all;
-use heliograph_cluster_api::entities::{EntityId, Transaction, index::INDEX_KIND};
+use heliograph_cluster_api::{
+    Cluster,
+    entities::{Entities, EntityId, Transaction, index::INDEX_KIND},
+};
 use heliograph_mosaic_wire::{
     Filter, FilterElement, FilterMatcher, QueryId, ReadAccess, Record, ResultCode, Tag, Tags,
 };
 use heliograph_server::MemoryReservation;
 
 use crate::{
-    access::ReaderContext,
-    net::{connection::Client, stream::StreamWriter},
+    access::{AccessControl, ReaderContext},
+    client::Client,
+    config::MosaicConfig,
+    error::MosaicError,
+    limits::read::ReadLimiter,
     records::{
         rows::{
             AUTHOR, Audience, RecordContent, RecordPosition, RecordRow, TAG, author_entity,
@@ -19,9 +28,10 @@ use crate::{
         },
         rules::tag_entities_in_order,
         scan_plan::ScanPlan,
-        store::{MosaicError, StoredRecord},
+        store::{RecordStore, StoredRecord},
     },
-    state::MosaicState,
+    timeout::ClusterTimeout,
+    writer::StreamWriter,
 };
 
 /// Number of records that a query reads ahead, across all of its sources.
@@ -70,21 +80,23 @@ impl<'a> QueryPlan<'a> {
     /// Fails with [`MosaicError::FilterTooBroad`] if the filter is not selective or names too many
     /// sources.
     pub(crate) async fn build(
-        state: &MosaicState,
+        handler: &QueryHandler,
         reader: &ReaderContext<'_>,
         filter: &'a Filter,
     ) -> Result<Self, MosaicError> {
-        state.charge_work(reader.client_addr, filter.bytes().len() / FILTER_BYTES_PER_WORK)?;
+        handler
+            .read_limiter
+            .charge_work(reader.client_addr, filter.bytes().len() / FILTER_BYTES_PER_WORK)?;
         let (scan, matcher) = (ScanPlan::from_filter(filter), FilterMatcher::new(filter));
         match explicit_sources(filter) {
             Some(sources) if (1..=MAX_SOURCES).contains(&sources.len()) => {
                 Ok(Self { matcher, scan, sources, has_explicit_sources: true })
             }
             None if scan.is_selective() => {
-                let mut sources = BTreeSet::from_iter(state.entities.indexes(AUTHOR)?);
+                let mut sources = BTreeSet::from_iter(handler.entities.indexes(AUTHOR)?);
                 // Shard indexes are searched only for public records. The reader's non-public
                 // records are in the reader's own entity or inbox.
-                let user = state.resolve_user(reader).await?;
+                let user = handler.access.resolve_user(reader).await?;
                 sources
                     .extend(scan.signers().into_iter().flatten().chain(&user).map(author_entity));
                 let inbox = user.as_ref().map(Tag::notify).unwrap_or_default();
@@ -136,7 +148,7 @@ struct SourceCursor {
 
 /// A cursor that merges the matching records of all query sources, newest first.
 pub(crate) struct MergeCursor<'a> {
-    state: &'a MosaicState,
+    handler: &'a QueryHandler,
     plan: &'a QueryPlan<'a>,
     cursors: Vec<SourceCursor>,
     /// Memory reserved for the records that were read ahead.
@@ -147,7 +159,7 @@ impl<'a> MergeCursor<'a> {
     /// Creates a cursor over the plan's sources. Each source yields only records whose sequence
     /// number is below its `end_seq`.
     pub(crate) fn new(
-        state: &'a MosaicState,
+        handler: &'a QueryHandler,
         plan: &'a QueryPlan<'a>,
         reservation: MemoryReservation,
         end_seq: impl Fn(&EntityId) -> u64,
@@ -159,7 +171,7 @@ impl<'a> MergeCursor<'a> {
             is_exhausted: false,
             end_seq: end_seq(entity),
         });
-        Self { state, plan, cursors: cursors.collect(), reservation }
+        Self { handler, plan, cursors: cursors.collect(), reservation }
     }
 
     /// Returns the next record that matches the filter and that the reader may read.
@@ -174,7 +186,7 @@ impl<'a> MergeCursor<'a> {
                 return Ok(None);
             };
             let found = (&entity, position, row);
-            let found = self.state.load_if_matches(reader, self.plan, found).await?;
+            let found = self.handler.load_if_matches(reader, self.plan, found).await?;
             if found.is_some() {
                 return Ok(found);
             }
@@ -188,11 +200,11 @@ impl<'a> MergeCursor<'a> {
         reader: &ReaderContext<'_>,
     ) -> Result<Option<(EntityId, RecordPosition, RecordRow)>, MosaicError> {
         let page_size = (READ_AHEAD_RECORDS / self.cursors.len().max(1)).max(1);
-        let (state, scan) = (self.state, &self.plan.scan);
+        let (handler, scan) = (self.handler, &self.plan.scan);
         let mut fills = Vec::new();
         for source in &mut self.cursors {
             if source.needs_fill() {
-                fills.push(source.fill(state, reader, scan, page_size));
+                fills.push(source.fill(handler, reader, scan, page_size));
             }
         }
         if !try_join_all(fills).await?.is_empty() {
@@ -218,16 +230,17 @@ impl SourceCursor {
     /// Reads pages until a record is buffered or the source is exhausted.
     async fn fill(
         &mut self,
-        state: &MosaicState,
+        handler: &QueryHandler,
         reader: &ReaderContext<'_>,
         scan: &ScanPlan,
         limit: usize,
     ) -> Result<(), MosaicError> {
         while self.needs_fill() {
-            state.charge_reads(reader.client_addr, scan.read_cost())?;
+            handler.read_limiter.charge_reads(reader.client_addr, scan.read_cost())?;
             let page = |txn: &mut Transaction<'_>| scan.read_page(txn, self.after, limit);
-            let (page, last) = state.entities.read(&self.entity, state.deadline(), page).await?;
-            state.charge_bytes(
+            let (page, last) =
+                handler.entities.read(&self.entity, handler.timeout.deadline(), page).await?;
+            handler.read_limiter.charge_bytes(
                 reader.client_addr,
                 page.iter().map(|(_, row)| row.inline_bytes()).sum(),
             );
@@ -242,7 +255,32 @@ impl SourceCursor {
     }
 }
 
-impl MosaicState {
+/// Finds the stored records that match a filter.
+pub(crate) struct QueryHandler {
+    entities: Entities,
+    timeout: ClusterTimeout,
+    read_limiter: Arc<ReadLimiter>,
+    records: Arc<RecordStore>,
+    access: Arc<AccessControl>,
+}
+
+impl QueryHandler {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaicConfig,
+        read_limiter: &Arc<ReadLimiter>,
+        records: &Arc<RecordStore>,
+        access: &Arc<AccessControl>,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            timeout: ClusterTimeout(config.cluster_timeout),
+            read_limiter: Arc::clone(read_limiter),
+            records: Arc::clone(records),
+            access: Arc::clone(access),
+        }
+    }
+
     /// Loads a record and returns it if it matches the filter, `entity` is its canonical source,
     /// and the reader may read it.
     pub(crate) async fn load_if_matches(
@@ -253,21 +291,21 @@ impl MosaicState {
     ) -> Result<Option<Record>, MosaicError> {
         let is_inline = matches!(row.content, RecordContent::Inline(_));
         if !is_inline {
-            self.charge_reads(reader.client_addr, 1)?;
+            self.read_limiter.charge_reads(reader.client_addr, 1)?;
         }
-        let Some(stored) = self.load_content(entity, &position, row).await? else {
+        let Some(stored) = self.records.load_content(entity, &position, row).await? else {
             return Ok(None);
         };
         if !is_inline {
-            self.charge_bytes(reader.client_addr, stored.record.bytes().len());
+            self.read_limiter.charge_bytes(reader.client_addr, stored.record.bytes().len());
         }
         let work = plan.matcher.max_lookups(&stored.record) / LOOKUPS_PER_WORK;
         if work > 0 {
-            self.charge_work(reader.client_addr, work)?;
+            self.read_limiter.charge_work(reader.client_addr, work)?;
         }
         let is_match = plan.matcher.matches(&stored.record, timestamp_from_ms(stored.received_ms))
             && plan.is_canonical_source(entity, &stored)
-            && self.can_read(reader, &stored).await?;
+            && self.access.can_read(reader, &stored).await?;
         Ok(is_match.then_some(stored.record))
     }
 

@@ -1,33 +1,30 @@
 //! Validates and stores submitted records.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use heliograph_cluster_api::{Cluster, Env};
 use heliograph_mosaic_wire::{
     DuplicateHandling, InvalidRecord, Kind, MosaicMessage, Record, ResultCode,
 };
-use heliograph_server::{ClientAddr, Rate};
 use metrics::counter;
-use tokio::time::Instant;
 
 use crate::{
+    client::Client,
+    dht::publish::DhtPublisher,
+    error::error_to_outcome,
     metrics::SUBMISSIONS,
-    net::connection::Client,
     records::{
+        rows::timestamp_from_ms,
         rules::{EPHEMERAL_TTL, MAX_TAGS, StoreOptions, StoreResult, tag_entities},
-        store::{MAX_INLINE_BYTES, MosaicError, store_options},
+        store::{MAX_INLINE_BYTES, RecordStore, store_options},
     },
-    state::MosaicState,
+    requests::withdraw::WithdrawalHandler,
+    verifier::Verifier,
+    write_checks::WriteChecks,
 };
 
-/// Per-address rate limit on submitted records, above what the users of a busy gateway write.
-///
-/// Each tag counts as one more record, because it causes a write to the tag's entity.
-const RECORD_RATE: Rate = Rate { per_second: 4, burst: 500 };
-/// Per-address rate limit on the size of records and blobs, in KiB. The limit is low because the
-/// data is stored permanently.
-const VOLUME_RATE: Rate = Rate { per_second: 16, burst: 32 * 1024 };
 /// Maximum time by which a record's timestamp may be in the future. Without a limit, a future-dated
 /// record would always sort first.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60 * 60);
@@ -43,10 +40,37 @@ pub(crate) fn is_batchable(bytes: &Bytes) -> bool {
             .is_ok_and(|record| !UNBATCHED_KINDS.contains(&record.kind()))
 }
 
-impl MosaicState {
+/// Validates and stores submitted records.
+pub(crate) struct SubmissionHandler {
+    env: Env,
+    verifier: Verifier,
+    records: Arc<RecordStore>,
+    publisher: Arc<DhtPublisher>,
+    withdrawals: WithdrawalHandler,
+    checks: WriteChecks,
+}
+
+impl SubmissionHandler {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        records: &Arc<RecordStore>,
+        publisher: &Arc<DhtPublisher>,
+        withdrawals: WithdrawalHandler,
+        checks: &WriteChecks,
+    ) -> Self {
+        Self {
+            env: cluster.env.clone(),
+            verifier: Verifier::new(),
+            records: Arc::clone(records),
+            publisher: Arc::clone(publisher),
+            withdrawals,
+            checks: checks.clone(),
+        }
+    }
+
     /// Processes submissions and returns one response for each.
     ///
-    /// Pass one record, or up to [`MosaicState::max_batch_size`] records that satisfy
+    /// Pass one record, or up to [`Self::max_batch_size`] records that satisfy
     /// [`is_batchable`]. Each author's records are stored in order as a batch. Different authors
     /// are processed concurrently.
     pub(crate) async fn handle_submissions(
@@ -69,7 +93,8 @@ impl MosaicState {
             }
         }
         let stored =
-            join_all(by_author.values().map(|(_, records)| self.store_records(records))).await;
+            join_all(by_author.values().map(|(_, records)| self.records.store_records(records)))
+                .await;
         for ((indexes, _), result) in by_author.values().zip(stored) {
             let result = result.map_err(error_to_outcome).unwrap_or_default();
             indexes
@@ -84,17 +109,9 @@ impl MosaicState {
             .collect()
     }
 
-    /// Charges `bytes` against the address's volume limit. Returns `false` if the limit is
-    /// exceeded.
-    pub(crate) fn try_charge_volume(&self, client_addr: &ClientAddr, bytes: usize) -> bool {
-        let cost = u32::try_from(1 + bytes / 1024).unwrap_or(u32::MAX);
-        let status = self.volume_limiter.acquire_many(
-            client_addr,
-            cost,
-            client_addr.scale_rate(VOLUME_RATE),
-            Instant::now(),
-        );
-        status.check().is_ok()
+    /// Returns the maximum number of submissions that can be processed together.
+    pub(crate) fn max_batch_size(&self) -> usize {
+        self.records.max_batch_size()
     }
 
     /// Validates a submission and returns the record with its storage options. Returns the final
@@ -104,7 +121,7 @@ impl MosaicState {
         client: &Client,
         bytes: Bytes,
     ) -> Result<(Record, StoreOptions), ResultCode> {
-        if !self.try_charge_volume(&client.addr, bytes.len()) {
+        if !self.checks.limiter.try_charge_volume(&client.addr, bytes.len()) {
             return Err(ResultCode::TOO_FAST);
         }
         let record = match self.verifier.verify(bytes).await {
@@ -115,21 +132,14 @@ impl MosaicState {
         if record.tags().nth(MAX_TAGS).is_some() {
             return Err(ResultCode::TOO_LARGE);
         }
-        let (author, client_addr, now) = (record.author(), &client.addr, Instant::now());
-        let cost = u32::try_from(1 + tag_entities(&record).len()).unwrap_or(u32::MAX);
-        let status = self.record_limiter.acquire_many(
-            client_addr,
-            cost,
-            client_addr.scale_rate(RECORD_RATE),
-            now,
-        );
-        if status.check().is_err() {
+        let (author, client_addr) = (record.author(), &client.addr);
+        if !self.checks.limiter.try_charge_record(client_addr, tag_entities(&record).len()) {
             return Err(ResultCode::TOO_FAST);
         }
-        if !self.blocklist.wait_until_loaded().await {
+        if !self.checks.blocklist.wait_until_loaded().await {
             return Err(ResultCode::TEMPORARY_ERROR);
         }
-        if self.blocklist.blocks_record(&record) {
+        if self.checks.blocklist.blocks_record(&record) {
             return Err(ResultCode::BANNED_KEY);
         }
         match client.key.get() {
@@ -144,7 +154,8 @@ impl MosaicState {
             record.bytes().len(),
             record.kind().duplicate_handling() == DuplicateHandling::Ephemeral,
         );
-        let (now, created_at) = (self.now().0, record.timestamp().0);
+        let (now, created_at) =
+            (timestamp_from_ms(self.env.clock.wall_ms()).0, record.timestamp().0);
         if created_at > now.saturating_add(as_nanos(MAX_CLOCK_SKEW))
             || is_ephemeral && created_at.abs_diff(now) > as_nanos(EPHEMERAL_TTL)
         {
@@ -154,17 +165,25 @@ impl MosaicState {
             return Err(ResultCode::TOO_LARGE);
         }
         let handled = match record.kind() {
-            Kind::WITHDRAWAL => Some(Box::pin(self.handle_withdrawal(client, &record)).await),
-            Kind::BOOTSTRAP => Some(Box::pin(self.publish_user_servers(client, &record)).await),
+            Kind::WITHDRAWAL => {
+                Some(Box::pin(self.withdrawals.handle_withdrawal(client, &record)).await)
+            }
+            Kind::BOOTSTRAP => {
+                Some(Box::pin(self.publisher.publish_user_servers(client, &record)).await)
+            }
             _ => None,
         };
         if let Some(result) = handled {
             return Err(result.unwrap_or_else(error_to_outcome));
         }
-        let audience =
-            self.choose_audience(client_addr, &record).await.map_err(error_to_outcome)?;
+        let audience = self
+            .checks
+            .users
+            .choose_audience(client_addr, &record)
+            .await
+            .map_err(error_to_outcome)?;
         let audience = audience.ok_or(ResultCode::UNAUTHORIZED)?;
-        let retention = self.admit_to_storage(client, &record).await?;
+        let retention = self.checks.storage.admit_to_storage(client, &record).await?;
         let options = store_options(&record, audience, retention).await;
         Ok((record, options))
     }
@@ -178,11 +197,6 @@ fn to_outcome(result: StoreResult) -> ResultCode {
         }
         StoreResult::UnauthorizedSigner | StoreResult::Withdrawn => ResultCode::UNAUTHORIZED,
     }
-}
-
-pub(crate) fn error_to_outcome(error: MosaicError) -> ResultCode {
-    tracing::debug!(%error, "failed to process Mosaic submission");
-    ResultCode::TEMPORARY_ERROR
 }
 
 /// Counts a submission's outcome in the metrics and returns the response, which carries a prefix of

@@ -1,21 +1,31 @@
 //! Handles `Subscribe` requests: sends the stored matching records, then each new record exactly
 //! once.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::{join_all, try_join_all};
-use heliograph_cluster_api::entities::{EntityId, EntityWatch, Transaction, index::INDEX_KIND};
+use heliograph_cluster_api::{
+    Cluster,
+    entities::{Entities, EntityId, EntityWatch, Transaction, index::INDEX_KIND},
+};
 use heliograph_mosaic_wire::{Filter, MosaicMessage, QueryId, ResultCode};
 use heliograph_server::{MemoryReservation, metrics::GaugeGuard};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    client::Client,
+    config::MosaicConfig,
+    error::MosaicError,
+    limits::read::{ReadLimiter, SHARD_LOOKUPS_PER_READ, WORK_PER_READ},
     metrics::SUBSCRIPTIONS,
-    net::{connection::Client, stream::StreamWriter},
-    records::{scan_plan, store::MosaicError},
-    requests::query::{MergeCursor, QueryPlan},
-    state::{MosaicState, SHARD_LOOKUPS_PER_READ, WORK_PER_READ},
+    records::scan_plan,
+    requests::{
+        query::{MergeCursor, QueryHandler, QueryPlan},
+        watch_quota::WatchQuota,
+    },
+    timeout::ClusterTimeout,
+    writer::StreamWriter,
 };
 
 /// Delay before a subscription retries a failed read.
@@ -58,7 +68,31 @@ pub(crate) struct Subscriber<'a> {
     pub(crate) cancel: &'a CancellationToken,
 }
 
-impl MosaicState {
+/// Runs subscriptions.
+pub(crate) struct SubscriptionHandler {
+    entities: Entities,
+    timeout: ClusterTimeout,
+    watch_quota: Arc<WatchQuota>,
+    read_limiter: Arc<ReadLimiter>,
+    queries: Arc<QueryHandler>,
+}
+
+impl SubscriptionHandler {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaicConfig,
+        read_limiter: &Arc<ReadLimiter>,
+        queries: &Arc<QueryHandler>,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            timeout: ClusterTimeout(config.cluster_timeout),
+            watch_quota: Arc::default(),
+            read_limiter: Arc::clone(read_limiter),
+            queries: Arc::clone(queries),
+        }
+    }
+
     /// Sends matching records until the subscription ends.
     ///
     /// Returns `None` if the subscription was cancelled, or the result code with which the server
@@ -71,7 +105,7 @@ impl MosaicState {
     ) -> Result<Option<ResultCode>, MosaicError> {
         let Subscriber { client, writer, query_id, cancel } = *subscriber;
         let reader = client.reader();
-        let plan = QueryPlan::build(self, &reader, filter).await?;
+        let plan = QueryPlan::build(&self.queries, &reader, filter).await?;
         let Some(_permit) = self.watch_quota.try_acquire(client.addr, plan.sources.len()) else {
             return Ok(Some(ResultCode::TOO_FAST));
         };
@@ -87,7 +121,9 @@ impl MosaicState {
         let end_seqs: BTreeMap<_, _> =
             watches.iter().map(|cursor| (&cursor.entity, cursor.next_seq)).collect();
         let mut backfill =
-            MergeCursor::new(self, &plan, client.budget.reservation(), |entity| end_seqs[entity]);
+            MergeCursor::new(&self.queries, &plan, client.budget.reservation(), |entity| {
+                end_seqs[entity]
+            });
         let (mut remaining, mut record_reservation) = (limit, client.budget.reservation());
         while (limit == 0 || remaining > 0)
             && !cancel.is_cancelled()
@@ -114,7 +150,8 @@ impl MosaicState {
         let mut watch = self.entities.watch(&entity)?;
         // The first notification confirms that the watch is active, so no later change is missed.
         watch.changed().await;
-        let next_seq = self.entities.read(&entity, self.deadline(), scan_plan::next_seq).await?;
+        let next_seq =
+            self.entities.read(&entity, self.timeout.deadline(), scan_plan::next_seq).await?;
         Ok(WatchCursor { entity, watch, next_seq })
     }
 
@@ -163,18 +200,20 @@ impl MosaicState {
         let is_index = cursor.entity.kind == INDEX_KIND;
         // Checking for new records is a small read. A subscriber over its limit falls behind and
         // catches up later, so it misses nothing.
-        self.charge_work(reader.client_addr, WORK_PER_READ as usize / SHARD_LOOKUPS_PER_READ)?;
+        self.read_limiter
+            .charge_work(reader.client_addr, WORK_PER_READ as usize / SHARD_LOOKUPS_PER_READ)?;
         // A subscriber that falls behind the change feed receives an error instead of silently
         // missing records.
-        let arrivals = self.entities.read(&cursor.entity, self.deadline(), arrivals).await?;
+        let arrivals =
+            self.entities.read(&cursor.entity, self.timeout.deadline(), arrivals).await?;
         let (arrivals, next_seq) = arrivals.ok_or(MosaicError::FilterTooBroad)?;
-        self.charge_bytes(
+        self.read_limiter.charge_bytes(
             reader.client_addr,
             arrivals.iter().map(|(_, row)| row.inline_bytes()).sum(),
         );
         for (position, row) in arrivals {
             let (seq, candidate) = (row.seq, (&cursor.entity, position, row));
-            if let Some(record) = self.load_if_matches(&reader, plan, candidate).await? {
+            if let Some(record) = self.queries.load_if_matches(&reader, plan, candidate).await? {
                 writer.send_record_unless_cancelled(query_id, &record, reservation, cancel).await?;
             }
             cursor.next_seq = seq + 1;

@@ -3,23 +3,65 @@
 //! Mosaic has no delete message, so the request is a record, which every transport can carry. The
 //! record is never stored. See [`Kind::WITHDRAWAL`](heliograph_mosaic_wire::Kind::WITHDRAWAL).
 
-use heliograph_cluster_api::entities::Transaction;
+use std::sync::Arc;
+
+use heliograph_cluster_api::{
+    Cluster,
+    entities::{Entities, Transaction},
+};
 use heliograph_mosaic_wire::{Record, Reference, ResultCode};
 
 use crate::{
-    net::connection::Client,
+    blobs::store::BlobStore,
+    client::Client,
+    config::MosaicConfig,
+    dht::publish::DhtPublisher,
+    error::MosaicError,
+    identity::ServerIdentity,
+    limits::read::ReadLimiter,
     records::{
         rows::{RecordPosition, author_entity},
         rules,
-        store::MosaicError,
+        store::RecordStore,
     },
-    state::MosaicState,
+    timeout::ClusterTimeout,
 };
 
 /// Maximum number of record ids, addresses and blobs in one withdrawal.
 const MAX_REFERENCES: usize = 100;
 
-impl MosaicState {
+/// Deletes the data that a user withdraws.
+pub(crate) struct WithdrawalHandler {
+    entities: Entities,
+    timeout: ClusterTimeout,
+    identity: Arc<ServerIdentity>,
+    read_limiter: Arc<ReadLimiter>,
+    records: Arc<RecordStore>,
+    blobs: Arc<BlobStore>,
+    publisher: Arc<DhtPublisher>,
+}
+
+impl WithdrawalHandler {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaicConfig,
+        identity: &Arc<ServerIdentity>,
+        read_limiter: &Arc<ReadLimiter>,
+        records: &Arc<RecordStore>,
+        blobs: &Arc<BlobStore>,
+        publisher: &Arc<DhtPublisher>,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            timeout: ClusterTimeout(config.cluster_timeout),
+            identity: Arc::clone(identity),
+            read_limiter: Arc::clone(read_limiter),
+            records: Arc::clone(records),
+            blobs: Arc::clone(blobs),
+            publisher: Arc::clone(publisher),
+        }
+    }
+
     /// Removes the records and blobs that a verified withdrawal lists. An empty list removes all of
     /// the author's data up to the withdrawal's timestamp.
     pub(crate) async fn handle_withdrawal(
@@ -33,7 +75,7 @@ impl MosaicState {
         };
         // The withdrawal must name this server. Otherwise another server could replay a withdrawal
         // that it received.
-        if request.signer() != user || *server != self.server_key().await?.0 {
+        if request.signer() != user || *server != self.identity.load_or_create().await?.0 {
             return Ok(ResultCode::UNAUTHORIZED);
         }
         let (references, rest) = references.as_chunks();
@@ -46,28 +88,32 @@ impl MosaicState {
         let (entity, mut outcome) = (author_entity(&user), ResultCode::NOT_FOUND);
         if references.is_empty() {
             let newest = RecordPosition::first_until(request.timestamp());
-            let was_published = self.unpublish_user_servers(user).await?;
+            let was_published = self.publisher.unpublish_user_servers(user).await?;
             let has_records =
-                self.entities.read(&entity, self.deadline(), rules::has_published).await?;
+                self.entities.read(&entity, self.timeout.deadline(), rules::has_published).await?;
             if has_records {
                 let write_tombstone = |txn: &mut Transaction<'_>| rules::withdraw_all(txn, newest);
                 let idempotency_key = self.entities.new_idempotency_key();
                 self.entities
-                    .transact(&entity, idempotency_key, self.deadline(), write_tombstone)
+                    .transact(&entity, idempotency_key, self.timeout.deadline(), write_tombstone)
                     .await?;
-                self.erase_user_records(&user, newest).await?;
+                self.records.erase_user_records(&user, newest).await?;
             }
-            if self.remove_user_blobs(&user).await? || was_published || has_records {
+            if self.blobs.remove_user_blobs(&user).await? || was_published || has_records {
                 outcome = ResultCode::ACCEPTED;
             }
         }
         for reference in references {
-            self.charge_reads(&client.addr, 1)?;
+            self.read_limiter.charge_reads(&client.addr, 1)?;
             // Users can withdraw only their own records and their own claims on blobs.
             let reference = Reference(*reference);
             let removed = match reference.as_blob_hash().filter(|hash| *hash != user.0) {
-                Some(hash) => self.withdraw_blob(&hash, &user).await?,
-                None => self.remove_referenced(&reference, Some(&entity), rules::withdraw).await?,
+                Some(hash) => self.blobs.withdraw_blob(&hash, &user).await?,
+                None => {
+                    self.records
+                        .remove_referenced(&reference, Some(&entity), rules::withdraw)
+                        .await?
+                }
             };
             if removed {
                 outcome = ResultCode::ACCEPTED;

@@ -14,10 +14,10 @@ use crate::{TestNode, draft, now, submit, user_key, with_timeout};
 
 async fn lookup(
     connection: &MosaicConnection,
-    about: BootstrapKind,
+    kind: BootstrapKind,
     key: PublicKey,
 ) -> (ResultCode, String) {
-    let mut stream = connection.request(&MosaicMessage::DhtLookup(about, key)).await.unwrap();
+    let mut stream = connection.request(&MosaicMessage::DhtLookup(kind, key)).await.unwrap();
     match with_timeout(stream.recv()).await.unwrap() {
         MosaicMessage::DhtResponse(outcome, text) => {
             (outcome, String::from_utf8(text.to_vec()).unwrap())

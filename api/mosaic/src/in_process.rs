@@ -6,27 +6,28 @@ use heliograph_cluster_api::Cluster;
 use heliograph_server::{CpuBudget, Io, MemoryBudget};
 
 use crate::{
+    client::Client,
     config::MosaicConfig,
     net::{
-        connection::{Client, IO_TIMEOUT},
-        stream,
+        connection::IO_TIMEOUT,
+        stream::{self, Handlers},
     },
-    state::MosaicState,
+    services::Services,
 };
 
 /// Memory budget per client, in bytes. The budget holds several records of the maximum size.
 const CLIENT_MEMORY_BYTES: usize = 16 << 20;
 
 /// A Mosaic server that clients reach through in-memory pipes.
-pub struct InProcessServer(Arc<MosaicState>);
+pub struct InProcessServer(Arc<Handlers>);
 
 impl InProcessServer {
     /// Creates the server and waits until it has loaded the blocklist. Later changes to the
     /// blocklist are not applied.
     pub async fn open(config: &MosaicConfig, cluster: Cluster) -> Self {
-        let state = MosaicState::new(config, Arc::default(), cluster, CpuBudget::default());
-        state.reload_blocklist().await;
-        Self(Arc::new(state))
+        let Services { handlers, .. } = Services::new(config, cluster, CpuBudget::default());
+        handlers.blocklist.reload().await;
+        Self(handlers)
     }
 
     /// Serves an unauthenticated single-stream client until the client closes the stream.

@@ -23,12 +23,12 @@ pub(crate) fn moderation_entity() -> EntityId {
 
 /// A blocklist entry, which records why and when its target was hidden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct BlocklistRow {
-    pub(super) reason: String,
+pub(crate) struct BlocklistRow {
+    pub(crate) reason: String,
     /// The time at which the target was hidden, in milliseconds since the Unix epoch.
-    pub(super) since_ms: u64,
+    pub(crate) since_ms: u64,
     /// Whether the target's data was also deleted.
-    pub(super) is_removed: bool,
+    pub(crate) is_removed: bool,
 }
 impl Row for BlocklistRow {}
 
@@ -45,7 +45,7 @@ pub(crate) enum ModerationAction {
 
 /// An entry of the moderation log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LogEntryRow {
+pub(crate) struct LogEntryRow {
     /// The sequence number of the log entry, starting at 1.
     pub(super) number: u64,
     /// The time of the action, in seconds since the Unix epoch.
@@ -89,7 +89,7 @@ pub(super) fn apply_action(
 }
 
 /// Returns all blocklist entries.
-pub(super) fn load_blocklist(
+pub(crate) fn load_blocklist(
     txn: &mut Transaction<'_>,
 ) -> Result<Vec<(String, BlocklistRow)>, TxnError> {
     let entries = txn.scan::<BlocklistRow>("h", "i", usize::MAX)?.into_iter();
@@ -97,7 +97,7 @@ pub(super) fn load_blocklist(
 }
 
 /// Returns up to `limit` moderation log entries numbered below `before`, newest first.
-pub(super) fn load_log(
+pub(crate) fn load_log(
     txn: &mut Transaction<'_>,
     before: u64,
     limit: usize,

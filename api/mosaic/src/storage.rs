@@ -4,28 +4,31 @@
 //!
 //! - Anonymous data has a cluster-wide quota and expires (`lease`). It consists of blobs uploaded
 //!   without a key, and author-only records that their author did not submit.
-//! - As the disk fills, data is rejected in the order of [`DataClass`]. Keys cost nothing to create, so
-//!   only users that the operator has added may use the last part of Mosaic's share.
+//! - As the disk fills, data is rejected in the order of [`DataClass`]. Keys cost nothing to
+//!   create, so only users that the operator has added may use the last part of Mosaic's share.
 //!
 //! Operators list and remove stored data with the routes in `usage`.
-
-pub(crate) mod lease;
-mod usage;
 
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    Feature, QuotaCheck,
+    Cluster, Feature, QuotaCheck, Relay,
     admin::{AlarmKind, Alarms},
+    entities::Entities,
     model::DeviceId,
 };
 use heliograph_mosaic_wire::{DuplicateHandling, Kind, PublicKey, ReadAccess, Record, ResultCode};
-use heliograph_server::{FrontendContext, Port, ServerBuilder};
 use metrics::gauge;
 
 use crate::{
-    metrics::ANONYMOUS_BYTES, net::connection::Client, records::store::MosaicError,
-    requests::submit::error_to_outcome, state::MosaicState,
+    client::Client,
+    config::{MosaicConfig, StorageLimits},
+    error::{MosaicError, error_to_outcome},
+    lease,
+    limits::write::WriteLimiter,
+    metrics::ANONYMOUS_BYTES,
+    timeout::ClusterTimeout,
+    users::UserService,
 };
 
 /// The part of the disk, in percent, that is reserved for each class above [`DataClass::Bulk`].
@@ -47,31 +50,33 @@ pub(crate) enum DataClass {
     AddedUser,
 }
 
-/// Registers the storage admin routes and starts the tasks that report usage.
-pub(crate) fn start(
-    context: &FrontendContext,
-    builder: &mut ServerBuilder<'_>,
-    state: &Arc<MosaicState>,
-) {
-    builder
-        .routes(Port::Admin)
-        .get("/admin/v1/mosaic/usage", "admin_mosaic", state, MosaicState::list_usage)
-        .post("/admin/v1/mosaic/prune", "admin_mosaic", state, MosaicState::prune);
-    context.spawn(Arc::clone(state).monitor_disk(context.cluster.alarms.clone()));
-    let state = Arc::clone(state);
-    context.watch_entity(lease::ledger_entity(), move || {
-        let state = Arc::clone(&state);
-        async move {
-            if let Ok(bytes) = state.anonymous_bytes().await {
-                gauge!(ANONYMOUS_BYTES).set(bytes as f64);
-            }
-            // Throttle the gauge updates, because the ledger may change many times per second.
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
-    });
+/// Decides whether there is space for new data.
+pub(crate) struct StorageAdmission {
+    relay: Arc<dyn Relay>,
+    entities: Entities,
+    timeout: ClusterTimeout,
+    limits: StorageLimits,
+    write_limiter: Arc<WriteLimiter>,
+    users: Arc<UserService>,
 }
 
-impl MosaicState {
+impl StorageAdmission {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaicConfig,
+        write_limiter: &Arc<WriteLimiter>,
+        users: &Arc<UserService>,
+    ) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            entities: cluster.entities.clone(),
+            timeout: ClusterTimeout(config.cluster_timeout),
+            limits: config.storage,
+            write_limiter: Arc::clone(write_limiter),
+            users: Arc::clone(users),
+        }
+    }
+
     /// Checks that there is space for a record, and returns its retention if it is anonymous.
     pub(crate) async fn admit_to_storage(
         &self,
@@ -89,7 +94,7 @@ impl MosaicState {
             // Any key schedule may revoke a key, if only by leaving it out. Its size and its rate
             // limit keep this exception from filling the disk.
             let is_revocation = kind == Kind::KEY_SCHEDULE && bytes <= MAX_SCHEDULE_BYTES;
-            if !(is_revocation && self.try_charge_schedule(&client.addr)) {
+            if !(is_revocation && self.write_limiter.try_charge_schedule(&client.addr)) {
                 return Err(ResultCode::TEMPORARY_ERROR);
             }
         }
@@ -97,7 +102,7 @@ impl MosaicState {
             client.key.get().is_some_and(|key| [author, record.signer()].contains(key));
         if !is_author_only
             || is_from_author
-            || self.is_any_added(&[author]).await.map_err(error_to_outcome)?
+            || self.users.is_any_added(&[author]).await.map_err(error_to_outcome)?
         {
             return Ok(None);
         }
@@ -118,7 +123,7 @@ impl MosaicState {
             recipient: None,
             bytes: bytes as u64,
         };
-        let allowed = self.relay.check_quota(check, self.deadline()).await;
+        let allowed = self.relay.check_quota(check, self.timeout.deadline()).await;
         allowed.map(drop).map_err(|_| ResultCode::TEMPORARY_ERROR)
     }
 
@@ -132,7 +137,7 @@ impl MosaicState {
         match owner {
             _ if used < self.disk_limit(class) => Ok(true),
             Some(owner) if used < self.disk_limit(DataClass::AddedUser) => {
-                self.is_any_added(&[*owner]).await
+                self.users.is_any_added(&[*owner]).await
             }
             _ => Ok(false),
         }
@@ -140,7 +145,7 @@ impl MosaicState {
 
     /// Returns the retention of anonymous data, or `None` while some nodes cannot expire it.
     pub(crate) fn anonymous_retention(&self) -> Option<Duration> {
-        self.entities.has_feature(Feature::MosaicExpiry).then_some(self.storage.anonymous_retention)
+        self.entities.has_feature(Feature::MosaicExpiry).then_some(self.limits.anonymous_retention)
     }
 
     /// Checks that the quota has space for anonymous data of this cost.
@@ -149,23 +154,35 @@ impl MosaicState {
     /// submissions can exceed it.
     pub(crate) async fn check_anonymous_quota(&self, cost: u64) -> Result<(), ResultCode> {
         let used = self.anonymous_bytes().await.map_err(error_to_outcome)?;
-        if used.saturating_add(cost) > self.storage.anonymous_bytes {
+        if used.saturating_add(cost) > self.limits.anonymous_bytes {
             return Err(ResultCode::REQUIRES_AUTHENTICATION);
         }
         Ok(())
     }
 
+    /// Updates the gauge of anonymous data after a change to the ledger.
+    pub(crate) async fn update_anonymous_gauge(&self) {
+        if let Ok(bytes) = self.anonymous_bytes().await {
+            gauge!(ANONYMOUS_BYTES).set(bytes as f64);
+        }
+        // Throttle the gauge updates, because the ledger may change many times per second.
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+
     async fn anonymous_bytes(&self) -> Result<u64, MosaicError> {
-        Ok(self.entities.read(&lease::ledger_entity(), self.deadline(), lease::total).await?)
+        Ok(self
+            .entities
+            .read(&lease::ledger_entity(), self.timeout.deadline(), lease::total)
+            .await?)
     }
 
     /// Returns the disk usage, in percent, from which data of this class is rejected.
     fn disk_limit(&self, class: DataClass) -> u8 {
-        self.storage.disk_percent.saturating_add(class as u8 * RESERVE_PERCENT)
+        self.limits.disk_percent.saturating_add(class as u8 * RESERVE_PERCENT)
     }
 
     /// Keeps the alarm raised while any class of data is rejected.
-    async fn monitor_disk(self: Arc<Self>, alarms: Alarms) {
+    pub(crate) async fn monitor_disk(self: Arc<Self>, alarms: Alarms) {
         let rejected = [
             (DataClass::AddedUser, "all new data except key schedules"),
             (DataClass::Posts, "new data, except key schedules and the data of added users"),
@@ -179,7 +196,7 @@ impl MosaicState {
                         "The disk is {used}% full and `mosaic.disk-share` is {}%, so Mosaic \
                          rejects {rejected}. Add disk space, or free some with `heliograph mosaic \
                          usage` and `heliograph mosaic prune`.",
-                        self.storage.disk_percent
+                        self.limits.disk_percent
                     );
                     alarms.raise(AlarmKind::MosaicStorageFull, None, detail);
                 }

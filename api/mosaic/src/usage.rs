@@ -3,12 +3,13 @@
 //! Both routes scan the indexes that every release has written, so they also cover data from before
 //! an upgrade. One request scans one page and returns a cursor for the next page.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    entities::{EntityId, RowRange, Transaction, TxnError, index},
+    Cluster,
+    entities::{Entities, EntityId, RowRange, Transaction, TxnError, index},
     model::Blob,
 };
 use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess};
@@ -17,16 +18,22 @@ use http::StatusCode;
 use serde_json::json;
 
 use crate::{
-    blobs::{ANONYMOUS_OWNER, BLOB},
+    blobs::{
+        rows::{ANONYMOUS_OWNER, BLOB},
+        store::BlobStore,
+    },
+    config::MosaicConfig,
+    error::MosaicError,
     records::{
         rows::{
             AUTHOR, ArrivalRow, MarkerRow, RecordContent, RecordPosition, RecordRow, arrival_key,
             author_entity, record_key,
         },
         rules,
-        store::MosaicError,
+        store::RecordStore,
     },
-    state::MosaicState,
+    timeout::ClusterTimeout,
+    users::UserService,
 };
 
 /// Items that one request scans. Pruning this many records of one author takes a few seconds.
@@ -104,9 +111,34 @@ impl Selector {
     }
 }
 
-impl MosaicState {
+/// Lists and prunes stored data for operators.
+pub(crate) struct UsageService {
+    entities: Entities,
+    timeout: ClusterTimeout,
+    records: Arc<RecordStore>,
+    users: Arc<UserService>,
+    blobs: Arc<BlobStore>,
+}
+
+impl UsageService {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaicConfig,
+        records: &Arc<RecordStore>,
+        users: &Arc<UserService>,
+        blobs: &Arc<BlobStore>,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            timeout: ClusterTimeout(config.cluster_timeout),
+            records: Arc::clone(records),
+            users: Arc::clone(users),
+            blobs: Arc::clone(blobs),
+        }
+    }
+
     /// `GET usage`: returns the selected items of one page, added up by owner and kind.
-    pub(super) async fn list_usage(
+    pub(crate) async fn list_usage(
         &self,
         ctx: &mut RequestContext,
     ) -> Result<HttpResponse, Problem> {
@@ -115,7 +147,7 @@ impl MosaicState {
     }
 
     /// `POST prune`: removes the selected items of one page, and returns them as `GET usage` does.
-    pub(super) async fn prune(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
+    pub(crate) async fn prune(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         let selector = Selector::parse(ctx)?;
         if selector.owner.is_none() && selector.kind.is_none() && selector.min_age.is_none() {
             let detail = "is required unless `kind` or `older_than` is given".into();
@@ -148,19 +180,19 @@ impl MosaicState {
     ) -> Result<Option<Item>, MosaicError> {
         let is_schedule = item.record.is_some_and(|(_, kind)| kind == Kind::KEY_SCHEDULE);
         if (is_schedule && selector.kind.is_none())
-            || (selector.owner.is_none() && self.is_any_added(&[item.owner]).await?)
+            || (selector.owner.is_none() && self.users.is_any_added(&[item.owner]).await?)
         {
             return Ok(None);
         }
         match item.record {
             _ if is_dry_run => {}
-            None => self.remove_owners(&item.entity, Some(&item.owner)).await?,
+            None => self.blobs.remove_owners(&item.entity, Some(&item.owner)).await?,
             Some((position, _)) => {
-                let Some(stored) = self.load_record(&item.entity, &position).await? else {
+                let Some(stored) = self.records.load_record(&item.entity, &position).await? else {
                     return Ok(None);
                 };
                 let remove = |txn: &mut Transaction<'_>| rules::prune(txn, &stored.record);
-                self.entities.ensure(&item.entity, self.deadline(), remove).await?;
+                self.entities.ensure(&item.entity, self.timeout.deadline(), remove).await?;
             }
         }
         Ok(Some(item))
@@ -233,7 +265,7 @@ impl MosaicState {
             let entries = index::entries(txn, &range)?.into_iter();
             Ok(entries.map(|(key, entry)| (key, EntityId { kind, key: entry.entity })).collect())
         };
-        Ok(self.entities.read(entity, self.deadline(), read).await?)
+        Ok(self.entities.read(entity, self.timeout.deadline(), read).await?)
     }
 
     /// Reads the item that a scanned key names. Returns `None` if it was removed in the meantime.
@@ -242,7 +274,7 @@ impl MosaicState {
             BLOB => read_blob(txn, &key),
             _ => read_record(txn, &key),
         };
-        Ok(self.entities.read(&entity, self.deadline(), read).await?)
+        Ok(self.entities.read(&entity, self.timeout.deadline(), read).await?)
     }
 }
 

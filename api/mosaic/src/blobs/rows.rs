@@ -1,0 +1,202 @@
+//! The stored form of a blob and its owners.
+//!
+//! Each blob is an entity keyed by its hash. The blob is deleted when its last owner is removed.
+//!
+//! ```text
+//! (empty key)      Blob
+//! l                Lease, if the blob was uploaded without a key
+//! o  key (32)      MarkerRow for an owner, indexed by the owner's key and the hex hash
+//! ```
+
+use std::time::Duration;
+
+use heliograph_cluster_api::{
+    entities::{
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,
+    },
+    model::{Blob, UploadedBlob},
+};
+use heliograph_mosaic_wire::PublicKey;
+
+use crate::{
+    lease::{Expiry, Lease, blob_cost},
+    records::rows::MarkerRow,
+};
+
+/// The entity kind that stores one blob and its owners.
+pub(crate) const BLOB: EntityKind = EntityKind(35);
+/// The placeholder owner for unauthenticated uploads and for owners beyond `MAX_OWNERS`. No client
+/// has this key.
+pub(crate) const ANONYMOUS_OWNER: PublicKey = PublicKey([0; 32]);
+/// Maximum number of owners that are tracked individually for one blob.
+pub(super) const MAX_OWNERS: usize = 16;
+/// The key of the lease on [`ANONYMOUS_OWNER`]'s claim. Without a lease, that claim is permanent.
+const LEASE_KEY: &[u8] = b"l";
+
+/// The entity handler that expires anonymous blobs when their timers fire.
+pub(crate) struct BlobHandler;
+
+impl EntityHandler for BlobHandler {
+    fn kind(&self) -> EntityKind {
+        BLOB
+    }
+
+    fn on_message(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: &EntityMessage,
+    ) -> Result<(), HandlerError> {
+        if message.decode::<Expiry>()?.check_expired(txn)?.is_some() {
+            remove_owners(txn, Some(&ANONYMOUS_OWNER))?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn blob_entity(hash: &[u8; 32]) -> EntityId {
+    EntityId::new(BLOB, &hex::encode(hash)).expect("64 hex digits are a valid entity key")
+}
+
+pub(super) fn load_owners(txn: &mut Transaction<'_>) -> Result<Vec<PublicKey>, TxnError> {
+    let markers = txn.scan::<MarkerRow>(b"o", b"p", usize::MAX)?;
+    Ok(markers.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
+}
+
+/// Returns the row key and the index key of a blob's owner.
+fn owner_keys(txn: &Transaction<'_>, PublicKey(owner): &PublicKey) -> (Vec<u8>, Vec<u8>) {
+    ([b"o", &owner[..]].concat(), [owner, txn.entity().key.as_str().as_bytes()].concat())
+}
+
+/// Adds an owner to a blob. Returns whether the blob is new, or `None` if the existing blob was
+/// deleted during the upload.
+pub(super) fn add_owner(
+    txn: &mut Transaction<'_>,
+    owner: PublicKey,
+    retention: Option<Duration>,
+    uploaded: Option<&UploadedBlob>,
+) -> Result<Option<bool>, TxnError> {
+    let owners = load_owners(txn)?;
+    if owners.is_empty() {
+        let Some(uploaded) = uploaded else { return Ok(None) };
+        txn.put_blob("", uploaded, |blob| blob);
+    }
+    if let Some(retention) = retention {
+        // An anonymous upload must not cause a permanent claim to expire.
+        if !owners.contains(&ANONYMOUS_OWNER) || txn.get::<Lease>(LEASE_KEY)?.is_some() {
+            let blob = txn.get::<Blob>("")?.ok_or(TxnError::Malformed)?;
+            Lease::new(blob_cost(blob.bytes)).grant(txn, LEASE_KEY, retention)?;
+        }
+    } else if owners.len() >= MAX_OWNERS && !owners.contains(&owner) {
+        // The owner list is full, so this owner shares the claim of `ANONYMOUS_OWNER`, which must
+        // no longer expire.
+        Lease::release(txn, LEASE_KEY)?;
+    }
+    if !owners.contains(&owner) {
+        let (row_key, index_key) =
+            owner_keys(txn, if owners.len() < MAX_OWNERS { &owner } else { &ANONYMOUS_OWNER });
+        txn.put(row_key, &MarkerRow(true));
+        txn.index(index_key);
+    }
+    Ok(Some(owners.is_empty()))
+}
+
+/// Removes the owner `only`, or all owners if `only` is `None`. Deletes the blob if no owner
+/// remains.
+pub(super) fn remove_owners(
+    txn: &mut Transaction<'_>,
+    only: Option<&PublicKey>,
+) -> Result<(), TxnError> {
+    for owner in load_owners(txn)?.iter().filter(|owner| only.is_none_or(|only| only == *owner)) {
+        let (row_key, index_key) = owner_keys(txn, owner);
+        txn.delete(row_key);
+        txn.unindex(index_key);
+    }
+    if only.is_none_or(|only| *only == ANONYMOUS_OWNER) {
+        Lease::release(txn, LEASE_KEY)?;
+    }
+    if load_owners(txn)?.is_empty() {
+        txn.delete("");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_cluster_api::entities::{ChangeSet, OutboxMessage, decode, encode};
+    use heliograph_testkit::TestEntity;
+
+    use super::*;
+
+    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+    const DAY_MS: u64 = DAY.as_secs() * 1000;
+    const COST: i64 = 1_512;
+
+    /// A blob of 1,000 bytes, and the total that its entity has sent to the ledger.
+    struct TestBlob(TestEntity, i64);
+
+    impl TestBlob {
+        fn new() -> Self {
+            Self(TestEntity::new(blob_entity(&[1; 32])), 0)
+        }
+
+        fn record_ledger_delta(&mut self, change: &ChangeSet) {
+            for message in &change.outbox {
+                let OutboxMessage::Entity(_, body) = message else { panic!("{message:?}") };
+                self.1 += decode::<i64>(body).unwrap();
+            }
+        }
+
+        fn upload(&mut self, owner: PublicKey, retention: Option<Duration>) {
+            let blob = Blob { id: [0; 16], key: [0; 32], bytes: 1_000 };
+            let blob =
+                UploadedBlob { blob, root: [0; 32], replicas: Vec::new(), from_new_device: false };
+            let (_, change) =
+                self.0.transact(|txn| add_owner(txn, owner, retention, Some(&blob))).unwrap();
+            assert!(change.timers.iter().all(|timer| timer.name == LEASE_KEY));
+            self.record_ledger_delta(&change);
+        }
+
+        /// Advances the clock, fires the expiry timer, and returns the blob's remaining owners.
+        fn owners_after(&mut self, ms: u64) -> Vec<PublicKey> {
+            self.0.now_ms += ms;
+            let message =
+                EntityMessage::new(blob_entity(&[1; 32]), encode(&Expiry(LEASE_KEY.into())));
+            let ((), change) =
+                self.0.transact(|txn| BlobHandler.on_message(txn, &message)).unwrap();
+            self.record_ledger_delta(&change);
+            self.0.transact(load_owners).unwrap().0
+        }
+    }
+
+    #[test]
+    fn anonymous_blob_expires_one_retention_after_last_upload() {
+        let mut blob = TestBlob::new();
+        blob.upload(ANONYMOUS_OWNER, Some(DAY));
+        assert_eq!(blob.owners_after(DAY_MS - 1), [ANONYMOUS_OWNER]);
+        blob.upload(ANONYMOUS_OWNER, Some(DAY));
+        assert_eq!((blob.owners_after(DAY_MS - 1), blob.1), (vec![ANONYMOUS_OWNER], COST));
+        assert_eq!((blob.owners_after(1), blob.1), (vec![], 0));
+        assert!(blob.0.is_empty());
+    }
+
+    #[test]
+    fn anonymous_upload_does_not_expire_other_claims() {
+        let user = PublicKey([1; 32]);
+        // Release 0.2 stored anonymous claims without a lease.
+        for owner in [user, ANONYMOUS_OWNER] {
+            let mut blob = TestBlob::new();
+            blob.upload(owner, None);
+            blob.upload(ANONYMOUS_OWNER, Some(DAY));
+            assert_eq!((blob.owners_after(DAY_MS), blob.1), (vec![owner], 0));
+        }
+    }
+
+    #[test]
+    fn owner_beyond_limit_makes_shared_claim_permanent() {
+        let mut blob = TestBlob::new();
+        blob.upload(ANONYMOUS_OWNER, Some(DAY));
+        (1..=16).for_each(|seed| blob.upload(PublicKey([seed; 32]), None));
+        assert!(blob.owners_after(DAY_MS).contains(&ANONYMOUS_OWNER));
+        assert_eq!(blob.1, 0);
+    }
+}

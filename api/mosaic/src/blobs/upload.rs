@@ -1,0 +1,224 @@
+//! Receives blobs from clients, one chunk at a time.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use heliograph_cluster_api::{
+    Cluster,
+    blobs::{BlobService, Upload},
+    entities::{Entities, EntityId, Transaction},
+    model::UploadedBlob,
+};
+use heliograph_mosaic_wire::{PublicKey, ResultCode};
+
+use crate::{
+    access::AccessControl,
+    blobs::rows::{ANONYMOUS_OWNER, MAX_OWNERS, add_owner, blob_entity, load_owners},
+    client::Client,
+    config::{MosaicConfig, UserPolicy},
+    error::MosaicError,
+    lease::blob_cost,
+    records::store::RecordStore,
+    storage::DataClass,
+    timeout::ClusterTimeout,
+    write_checks::WriteChecks,
+};
+
+/// A blob upload in progress.
+pub(crate) struct BlobUpload {
+    hash: [u8; 32],
+    entity: EntityId,
+    owner: PublicKey,
+    /// The time after which the owner's claim expires. `None` unless the upload is anonymous.
+    retention: Option<Duration>,
+    /// The upload to the blob store. `None` if the blob already exists, in which case the data is
+    /// only hashed to prove possession.
+    upload: Option<Upload>,
+    hasher: blake3::Hasher,
+    chunks: u32,
+    bytes: u64,
+}
+
+/// Checks and stores blob uploads.
+pub(crate) struct BlobUploader {
+    entities: Entities,
+    blob_service: Arc<dyn BlobService>,
+    timeout: ClusterTimeout,
+    user_policy: UserPolicy,
+    has_public_blobs: bool,
+    records: Arc<RecordStore>,
+    access: Arc<AccessControl>,
+    checks: WriteChecks,
+}
+
+impl BlobUploader {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        config: &MosaicConfig,
+        records: &Arc<RecordStore>,
+        access: &Arc<AccessControl>,
+        checks: &WriteChecks,
+    ) -> Self {
+        Self {
+            entities: cluster.entities.clone(),
+            blob_service: Arc::clone(&cluster.blobs),
+            timeout: ClusterTimeout(config.cluster_timeout),
+            user_policy: config.users,
+            has_public_blobs: config.has_public_blobs(),
+            records: Arc::clone(records),
+            access: Arc::clone(access),
+            checks: checks.clone(),
+        }
+    }
+
+    /// Starts the upload of a blob of `bytes` bytes, or returns the result code that rejects it.
+    pub(crate) async fn start_blob_upload(
+        &self,
+        client: &Client,
+        hash: [u8; 32],
+        bytes: usize,
+    ) -> Result<BlobUpload, ResultCode> {
+        if bytes == 0 {
+            return Err(ResultCode::INVALID);
+        }
+        if !self.checks.limiter.try_charge_volume(&client.addr, bytes) {
+            return Err(ResultCode::TOO_FAST);
+        }
+        let to_outcome = |error: MosaicError| {
+            tracing::debug!(%error, "failed to start blob upload");
+            ResultCode::TEMPORARY_ERROR
+        };
+        let owner = self
+            .access
+            .resolve_user(&client.reader())
+            .await
+            .map_err(to_outcome)?
+            .unwrap_or(ANONYMOUS_OWNER);
+        if owner == ANONYMOUS_OWNER
+            && (self.user_policy == UserPolicy::Added || !self.has_public_blobs)
+        {
+            return Err(ResultCode::REQUIRES_AUTHENTICATION);
+        }
+        if !self.checks.blocklist.wait_until_loaded().await {
+            return Err(ResultCode::TEMPORARY_ERROR);
+        }
+        if self.checks.blocklist.blocks_user(&owner) {
+            return Err(ResultCode::BANNED_KEY);
+        }
+        // A blob does not name its recipients, so the uploader must be a user of this server.
+        if self.checks.blocklist.blocks_blob(&hash)
+            || !self.checks.users.serves_any(&[owner]).await.map_err(to_outcome)?
+        {
+            return Err(ResultCode::UNAUTHORIZED);
+        }
+        let entity = blob_entity(&hash);
+        let current_owners =
+            self.entities.read(&entity, self.timeout.deadline(), load_owners).await;
+        let current_owners = current_owners.map_err(|error| to_outcome(error.into()))?;
+        let retention =
+            self.checks.storage.anonymous_retention().filter(|_| owner == ANONYMOUS_OWNER);
+        if !current_owners.contains(&owner) {
+            self.checks.storage.check_relay_space(entity.key.as_str(), bytes).await?;
+            let user = (owner != ANONYMOUS_OWNER).then_some(&owner);
+            if !self
+                .checks
+                .storage
+                .has_disk_share(DataClass::Bulk, user)
+                .await
+                .map_err(to_outcome)?
+            {
+                return Err(ResultCode::TEMPORARY_ERROR);
+            }
+            if owner == ANONYMOUS_OWNER {
+                self.checks.storage.check_anonymous_quota(blob_cost(bytes as u64)).await?;
+            }
+        } else if retention.is_none() {
+            // An anonymous duplicate continues instead, and renews the lease once it is verified.
+            return Err(ResultCode::DUPLICATE);
+        }
+        // A private blob has no room for another owner, so links in this uploader's records would
+        // not grant access.
+        if current_owners.len() >= MAX_OWNERS && !self.has_public_blobs {
+            return Err(ResultCode::UNAUTHORIZED);
+        }
+        let upload =
+            current_owners.is_empty().then(|| self.blob_service.start_upload(&entity)).transpose();
+        let upload = upload.map_err(|error| to_outcome(error.into()))?;
+        let (hasher, chunks, bytes) = (blake3::Hasher::new(), 0, 0);
+        Ok(BlobUpload { hash, entity, owner, retention, upload, hasher, chunks, bytes })
+    }
+
+    /// Hashes and writes the next chunk of a blob upload.
+    pub(crate) async fn write_blob_chunk(
+        &self,
+        incoming: &mut BlobUpload,
+        chunk: Bytes,
+    ) -> Result<(), MosaicError> {
+        incoming.hasher.update(&chunk);
+        incoming.bytes += chunk.len() as u64;
+        if let Some(upload) = &incoming.upload {
+            self.blob_service
+                .write_chunk(
+                    &incoming.entity,
+                    upload,
+                    incoming.chunks,
+                    chunk,
+                    self.timeout.deadline(),
+                )
+                .await?;
+        }
+        incoming.chunks += 1;
+        Ok(())
+    }
+
+    /// Completes a blob upload, and stores the blob if its content matches its hash.
+    pub(crate) async fn finish_blob_upload(
+        &self,
+        incoming: BlobUpload,
+    ) -> Result<ResultCode, MosaicError> {
+        let BlobUpload { hash, entity, owner, retention, upload, hasher, bytes, .. } = incoming;
+        let to_outcome = |is_new| match is_new {
+            Some(true) => ResultCode::ACCEPTED,
+            Some(false) => ResultCode::DUPLICATE,
+            None => ResultCode::TEMPORARY_ERROR,
+        };
+        // Check the quota again, because many concurrent uploads may have passed the first check.
+        let quota = match (retention, &upload) {
+            (Some(_), Some(_)) => self.checks.storage.check_anonymous_quota(blob_cost(bytes)).await,
+            _ => Ok(()),
+        };
+        let outcome = match (&upload, quota) {
+            _ if *hasher.finalize().as_bytes() != hash => ResultCode::INVALID,
+            // An operator may have blocked the blob or its owner during the upload.
+            _ if self.checks.blocklist.blocks_blob(&hash)
+                || self.checks.blocklist.blocks_user(&owner) =>
+            {
+                ResultCode::UNAUTHORIZED
+            }
+            (_, Err(outcome)) => outcome,
+            (Some(upload), Ok(())) => {
+                let add_owner = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
+                    add_owner(txn, owner, retention, Some(blob))
+                };
+                to_outcome(self.records.commit_upload(&entity, upload, bytes, add_owner).await?)
+            }
+            (None, Ok(())) => {
+                let add_owner = |txn: &mut Transaction<'_>| add_owner(txn, owner, retention, None);
+                to_outcome(
+                    self.entities
+                        .transact(
+                            &entity,
+                            self.entities.new_idempotency_key(),
+                            self.timeout.deadline(),
+                            add_owner,
+                        )
+                        .await?,
+                )
+            }
+        };
+        if let Some(upload) = upload.filter(|_| outcome != ResultCode::ACCEPTED) {
+            self.blob_service.abort_upload(&entity, &upload, bytes, self.timeout.deadline()).await;
+        }
+        Ok(outcome)
+    }
+}

@@ -1,0 +1,73 @@
+//! The state of a connected client, on any transport.
+
+use std::sync::{Arc, OnceLock};
+
+use heliograph_mosaic_wire::{PublicKey, cert_public_key};
+use heliograph_server::{ClientAddr, ConnectionContext, MemoryBudget};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use crate::access::ReaderContext;
+
+/// Maximum number of subscriptions per connection.
+const MAX_SUBSCRIPTIONS: usize = 64;
+
+/// The public key that a client claims, and the nonce that the client must sign to prove it.
+pub(crate) struct AuthChallenge {
+    pub(crate) key: PublicKey,
+    pub(crate) nonce: String,
+}
+
+/// The state of one connected client.
+pub(crate) struct Client {
+    /// The public key that the client has authenticated with, if any.
+    pub(crate) key: OnceLock<PublicKey>,
+    /// The challenge that a WebSocket client can sign to authenticate.
+    pub(crate) challenge: Option<AuthChallenge>,
+    pub(crate) addr: ClientAddr,
+    pub(crate) budget: MemoryBudget,
+    /// Permits that limit the connection to `MAX_SUBSCRIPTIONS` subscriptions.
+    pub(crate) subscription_permits: Arc<Semaphore>,
+    /// A token that is cancelled when the connection is closing and the client must reconnect.
+    pub(crate) draining: CancellationToken,
+    /// Whether end of input means that the client has disconnected. A QUIC client can keep reading
+    /// a half-closed stream.
+    pub(crate) is_single_stream: bool,
+}
+
+impl Client {
+    /// Creates an unauthenticated client with a single stream.
+    pub(crate) fn new(addr: ClientAddr, budget: MemoryBudget) -> Self {
+        Self {
+            key: OnceLock::new(),
+            challenge: None,
+            addr,
+            budget,
+            subscription_permits: Arc::new(Semaphore::new(MAX_SUBSCRIPTIONS)),
+            draining: CancellationToken::new(),
+            is_single_stream: true,
+        }
+    }
+
+    /// Creates a client that is authenticated by the connection's TLS certificate, if there is one.
+    pub(crate) fn from_connection(conn: &ConnectionContext, is_single_stream: bool) -> Self {
+        let key =
+            conn.certificate().and_then(cert_public_key).map(OnceLock::from).unwrap_or_default();
+        Self { key, is_single_stream, ..Self::new(conn.client_addr(), conn.budget().clone()) }
+    }
+
+    /// Returns the access control context for one read request by this client.
+    pub(crate) fn reader(&self) -> ReaderContext<'_> {
+        ReaderContext::new(self.key.get(), &self.addr)
+    }
+
+    /// Verifies the client's signature of the challenge. Returns `true` if the signature
+    /// authenticates the client.
+    pub(crate) fn authenticate(&self, signature: &[u8; 64]) -> bool {
+        let verified = self
+            .challenge
+            .as_ref()
+            .filter(|challenge| challenge.key.verify(challenge.nonce.as_bytes(), signature));
+        verified.is_some_and(|challenge| self.key.set(challenge.key).is_ok())
+    }
+}

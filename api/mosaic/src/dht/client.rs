@@ -1,0 +1,167 @@
+//! A client for the BitTorrent DHT, with a cache of recent lookups.
+
+use std::{collections::HashMap, io, net::SocketAddrV4, time::Duration};
+
+use bytes::Bytes;
+use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey};
+use mainline::{
+    Dht, MutableItem, RequestFilter, RequestSpecific, ServerSettings,
+    async_dht::AsyncDht,
+    errors::{ConcurrencyError, PutMutableError},
+};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{OnceCell, Semaphore},
+    time::{Instant, timeout},
+};
+
+/// Time for which a successful DHT lookup is cached.
+const CACHE_TTL: Duration = Duration::from_secs(30 * 60);
+/// Time for which a DHT lookup that found nothing is cached.
+const NEGATIVE_CACHE_TTL: Duration = Duration::from_secs(60);
+/// Maximum number of cached DHT lookups.
+const MAX_CACHE_ENTRIES: usize = 10_000;
+/// Maximum number of concurrent DHT lookups.
+const MAX_CONCURRENT_LOOKUPS: usize = 64;
+/// Timeout for one DHT get or put.
+const DHT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of attempts to join the DHT before an error is returned.
+const MAX_BOOTSTRAP_ATTEMPTS: usize = 3;
+
+/// A node's client for the BitTorrent DHT.
+pub(crate) struct DhtClient {
+    /// Bootstrap nodes of the BitTorrent DHT, as `host:port`. An empty list disables the DHT.
+    bootstrap_nodes: Vec<String>,
+    node: OnceCell<AsyncDht>,
+    pub(super) lookups: LookupCache,
+}
+
+/// The outcome of a DHT put.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PutResult {
+    Done,
+    Failed,
+    /// The DHT already has an entry with a higher sequence number.
+    Superseded,
+}
+
+impl DhtClient {
+    pub(crate) fn new(bootstrap_nodes: &[String]) -> Self {
+        Self {
+            bootstrap_nodes: bootstrap_nodes.to_vec(),
+            node: OnceCell::new(),
+            lookups: LookupCache::default(),
+        }
+    }
+
+    /// Returns `true` if any DHT bootstrap nodes are configured.
+    pub(super) fn is_enabled(&self) -> bool {
+        !self.bootstrap_nodes.is_empty()
+    }
+
+    async fn node(&self) -> io::Result<&AsyncDht> {
+        let connect = async || {
+            for _ in 0..MAX_BOOTSTRAP_ATTEMPTS {
+                let bootstrap_nodes = self.bootstrap_nodes.clone();
+                let connect = move || {
+                    let filter = Box::new(DenyAllRequests);
+                    let settings = ServerSettings { filter, ..Default::default() };
+                    Dht::builder().bootstrap(&bootstrap_nodes).server_settings(settings).build()
+                };
+                // Building the DHT node blocks on DNS resolution.
+                let node =
+                    tokio::task::spawn_blocking(connect).await.map_err(io::Error::other)??;
+                let node = node.as_async();
+                // A DHT node that failed to bootstrap never recovers. The next attempt builds a new
+                // node, which resolves the addresses again.
+                if node.bootstrapped().await {
+                    return Ok(node);
+                }
+            }
+            Err(io::ErrorKind::HostUnreachable.into())
+        };
+        self.node.get_or_try_init(connect).await
+    }
+
+    /// Returns the sequence number and text of the latest DHT entry for a key. Fails if the DHT is
+    /// unreachable.
+    pub(super) async fn get(
+        &self,
+        kind: BootstrapKind,
+        key: &PublicKey,
+    ) -> io::Result<Option<(i64, Bytes)>> {
+        let get = async {
+            let salt = Some(kind.salt().as_bytes());
+            io::Result::Ok(self.node().await?.get_mutable_most_recent(&key.0, salt).await)
+        };
+        let item = timeout(DHT_TIMEOUT, get).await??;
+        Ok(item.map(|item| (item.seq(), Bytes::copy_from_slice(item.value()))))
+    }
+
+    pub(super) async fn put(&self, bootstrap: &Bootstrap) -> PutResult {
+        let Bootstrap { kind, key, seq, text, signature } = bootstrap;
+        let salt = Some(kind.salt().as_bytes());
+        let item =
+            MutableItem::new_signed_unchecked(key.0, *signature, text.as_bytes(), *seq, salt);
+        let put = async {
+            match self.node().await {
+                Ok(node) => node.put_mutable(item, None).await.map(Some),
+                Err(_) => Ok(None),
+            }
+        };
+        match timeout(DHT_TIMEOUT, put).await {
+            Ok(Ok(Some(_))) => PutResult::Done,
+            Ok(Err(PutMutableError::Concurrency(ConcurrencyError::NotMostRecent))) => {
+                PutResult::Superseded
+            }
+            Ok(_) | Err(_) => PutResult::Failed,
+        }
+    }
+}
+
+/// A filter that rejects all incoming DHT requests, so that the relay stores no data for other DHT
+/// nodes.
+#[derive(Clone, Debug)]
+struct DenyAllRequests;
+
+impl RequestFilter for DenyAllRequests {
+    fn allow_request(&self, _: &RequestSpecific, _: SocketAddrV4) -> bool {
+        false
+    }
+}
+
+/// Cached DHT lookup results with their expiry times.
+type CacheEntries = HashMap<(BootstrapKind, PublicKey), (Instant, Option<Bytes>)>;
+
+/// The cache and concurrency limit for clients' DHT lookups.
+pub(super) struct LookupCache {
+    entries: Mutex<CacheEntries>,
+    pub(super) permits: Semaphore,
+}
+
+impl Default for LookupCache {
+    fn default() -> Self {
+        Self { entries: Mutex::default(), permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS) }
+    }
+}
+
+impl LookupCache {
+    /// Caches a lookup result, unless the cache is full.
+    pub(super) fn insert(&self, kind: BootstrapKind, key: PublicKey, value: Option<Bytes>) {
+        let now = Instant::now();
+        let expires_at = now + if value.is_some() { CACHE_TTL } else { NEGATIVE_CACHE_TTL };
+        let mut entries = self.entries.lock();
+        if entries.len() >= MAX_CACHE_ENTRIES {
+            entries.retain(|_, (expires_at, _)| now < *expires_at);
+        }
+        if entries.len() < MAX_CACHE_ENTRIES {
+            entries.insert((kind, key), (expires_at, value));
+        }
+    }
+
+    pub(super) fn get(&self, kind: BootstrapKind, key: PublicKey) -> Option<Option<Bytes>> {
+        let entries = self.entries.lock();
+        let (expires_at, value) = entries.get(&(kind, key))?;
+        (Instant::now() < *expires_at).then(|| value.clone())
+    }
+}

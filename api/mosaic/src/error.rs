@@ -1,0 +1,53 @@
+//! The error type of Mosaic operations, and its conversion to responses.
+
+use std::io;
+
+use heliograph_cluster_api::{
+    blobs::BlobError,
+    entities::{ChangeError, EntityError, TxnError},
+};
+use heliograph_mosaic_wire::ResultCode;
+use heliograph_server::{MemoryExhausted, Problem, codes};
+
+/// An error from a Mosaic operation. A later retry may succeed for every variant.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MosaicError {
+    #[error("client disconnected")]
+    Disconnected(#[from] io::Error),
+    #[error(transparent)]
+    OutOfMemory(#[from] MemoryExhausted),
+    /// The filter requires scanning too many records.
+    #[error("filter matches or scans too many records")]
+    FilterTooBroad,
+    /// The client's address has exceeded its rate limit.
+    #[error("rate limit exceeded")]
+    RateLimited,
+    #[error(transparent)]
+    Blob(#[from] BlobError),
+    #[error(transparent)]
+    Txn(#[from] ChangeError<TxnError>),
+}
+
+impl From<MosaicError> for Problem {
+    fn from(error: MosaicError) -> Self {
+        match error {
+            MosaicError::Disconnected(_) => codes::UNAVAILABLE.into(),
+            MosaicError::OutOfMemory(_) | MosaicError::FilterTooBroad => codes::OVERLOADED.into(),
+            MosaicError::RateLimited => codes::RATE_LIMITED.into(),
+            MosaicError::Blob(error) => error.into(),
+            MosaicError::Txn(error) => error.into(),
+        }
+    }
+}
+
+impl From<EntityError> for MosaicError {
+    fn from(error: EntityError) -> Self {
+        Self::Txn(error.into())
+    }
+}
+
+/// Logs a failed submission and returns the result code for the client.
+pub(crate) fn error_to_outcome(error: MosaicError) -> ResultCode {
+    tracing::debug!(%error, "failed to process Mosaic submission");
+    ResultCode::TEMPORARY_ERROR
+}

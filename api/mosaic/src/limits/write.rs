@@ -1,0 +1,63 @@
+//! Per-address rate limits on submitted records, key schedules and blobs.
+
+use heliograph_server::{ClientAddr, Rate, RateLimiter};
+use tokio::time::Instant;
+
+/// Per-address rate limit on submitted records, above what the users of a busy gateway write.
+///
+/// Each tag counts as one more record, because it causes a write to the tag's entity.
+const RECORD_RATE: Rate = Rate { per_second: 4, burst: 500 };
+/// Per-address rate limit on the size of records and blobs, in KiB. The limit is low because the
+/// data is stored permanently.
+const VOLUME_RATE: Rate = Rate { per_second: 16, burst: 32 * 1024 };
+/// Per-address rate limit on key schedules that would otherwise be rejected: a burst of 10, then
+/// one every 10 minutes.
+const SCHEDULE_RATE: Rate = Rate { per_second: 1, burst: 10 * SCHEDULE_COST };
+const SCHEDULE_COST: u32 = 10 * 60;
+
+/// Charges submitted data to client addresses.
+pub(crate) struct WriteLimiter {
+    record_limiter: RateLimiter<ClientAddr>,
+    schedule_limiter: RateLimiter<ClientAddr>,
+    volume_limiter: RateLimiter<ClientAddr>,
+}
+
+impl WriteLimiter {
+    pub(crate) fn new() -> Self {
+        Self {
+            record_limiter: RateLimiter::new(),
+            schedule_limiter: RateLimiter::new(),
+            volume_limiter: RateLimiter::new(),
+        }
+    }
+
+    /// Charges a record with `tags` distinct tags against the address's rate limit. Returns `false`
+    /// if the limit is exceeded.
+    pub(crate) fn try_charge_record(&self, client_addr: &ClientAddr, tags: usize) -> bool {
+        let cost = u32::try_from(1 + tags).unwrap_or(u32::MAX);
+        let rate = client_addr.scale_rate(RECORD_RATE);
+        self.record_limiter.acquire_many(client_addr, cost, rate, Instant::now()).check().is_ok()
+    }
+
+    /// Charges `bytes` against the address's volume limit. Returns `false` if the limit is
+    /// exceeded.
+    pub(crate) fn try_charge_volume(&self, client_addr: &ClientAddr, bytes: usize) -> bool {
+        let cost = u32::try_from(1 + bytes / 1024).unwrap_or(u32::MAX);
+        let status = self.volume_limiter.acquire_many(
+            client_addr,
+            cost,
+            client_addr.scale_rate(VOLUME_RATE),
+            Instant::now(),
+        );
+        status.check().is_ok()
+    }
+
+    /// Charges one key schedule against the address's rate limit. Returns `false` if the limit is
+    /// exceeded.
+    pub(crate) fn try_charge_schedule(&self, client_addr: &ClientAddr) -> bool {
+        self.schedule_limiter
+            .acquire_many(client_addr, SCHEDULE_COST, SCHEDULE_RATE, Instant::now())
+            .check()
+            .is_ok()
+    }
+}

@@ -1,0 +1,111 @@
+//! Creates the services and connects them to each other.
+
+use std::sync::Arc;
+
+use heliograph_cluster_api::Cluster;
+use heliograph_server::CpuBudget;
+
+use crate::{
+    access::AccessControl,
+    blobs::{store::BlobStore, upload::BlobUploader},
+    blocklist::Blocklist,
+    config::MosaicConfig,
+    dht::{client::DhtClient, lookup::DhtLookup, publish::DhtPublisher},
+    html::PageService,
+    identity::ServerIdentity,
+    limits::{read::ReadLimiter, write::WriteLimiter},
+    moderation::{approval::ApprovalQueue, routes::ModerationService},
+    net::stream::Handlers,
+    records::store::RecordStore,
+    requests::{
+        get::GetHandler, query::QueryHandler, submit::SubmissionHandler,
+        subscribe::SubscriptionHandler, withdraw::WithdrawalHandler,
+    },
+    storage::StorageAdmission,
+    usage::UsageService,
+    users::UserService,
+    write_checks::WriteChecks,
+};
+
+/// The services that routes, listeners and background tasks use.
+pub(crate) struct Services {
+    pub(crate) identity: Arc<ServerIdentity>,
+    pub(crate) blocklist: Arc<Blocklist>,
+    pub(crate) users: Arc<UserService>,
+    pub(crate) storage: Arc<StorageAdmission>,
+    pub(crate) publisher: Arc<DhtPublisher>,
+    pub(crate) pages: Arc<PageService>,
+    pub(crate) moderation: Arc<ModerationService>,
+    pub(crate) approvals: Arc<ApprovalQueue>,
+    pub(crate) usage: Arc<UsageService>,
+    pub(crate) handlers: Arc<Handlers>,
+}
+
+impl Services {
+    pub(crate) fn new(config: &MosaicConfig, cluster: Cluster, cpu: CpuBudget) -> Self {
+        // Mosaic's entities are large, because an author can have a million records.
+        let cluster = &Cluster { entities: cluster.entities.for_large_entities(), ..cluster };
+        let identity = Arc::new(ServerIdentity::new(cluster, config));
+        let dht = Arc::new(DhtClient::new(&config.dht_bootstrap_nodes));
+        let read_limiter = Arc::new(ReadLimiter::new(cluster));
+        let write_limiter = Arc::new(WriteLimiter::new());
+        let blocklist = Arc::new(Blocklist::new(cluster, config));
+        let records = Arc::new(RecordStore::new(cluster, config));
+        let access =
+            Arc::new(AccessControl::new(cluster, config, &read_limiter, &blocklist, &records));
+        let users = Arc::new(UserService::new(cluster, config, &write_limiter));
+        let storage = Arc::new(StorageAdmission::new(cluster, config, &write_limiter, &users));
+        let blobs =
+            Arc::new(BlobStore::new(cluster, config, &read_limiter, &blocklist, &records, &access));
+        let publisher =
+            Arc::new(DhtPublisher::new(cluster, config, &identity, &dht, &blocklist, &users));
+        let queries =
+            Arc::new(QueryHandler::new(cluster, config, &read_limiter, &records, &access));
+        let withdrawals = WithdrawalHandler::new(
+            cluster,
+            config,
+            &identity,
+            &read_limiter,
+            &records,
+            &blobs,
+            &publisher,
+        );
+        let checks = WriteChecks {
+            limiter: write_limiter,
+            blocklist: Arc::clone(&blocklist),
+            users: Arc::clone(&users),
+            storage: Arc::clone(&storage),
+        };
+
+        Self {
+            pages: PageService::new(&read_limiter, &blocklist, &records, &access, &queries).into(),
+            moderation: ModerationService::new(cluster, config, &blocklist, &records, &blobs)
+                .into(),
+            approvals: ApprovalQueue::new(&blocklist, &records).into(),
+            usage: UsageService::new(cluster, config, &records, &users, &blobs).into(),
+            handlers: Arc::new(Handlers {
+                gets: GetHandler::new(&read_limiter, &records, &access),
+                subscriptions: SubscriptionHandler::new(cluster, config, &read_limiter, &queries),
+                submissions: SubmissionHandler::new(
+                    cluster,
+                    &records,
+                    &publisher,
+                    withdrawals,
+                    &checks,
+                ),
+                uploads: BlobUploader::new(cluster, config, &records, &access, &checks),
+                lookups: DhtLookup::new(config, &identity, &dht, &read_limiter, &publisher),
+                blocklist: Arc::clone(&blocklist),
+                read_limiter,
+                queries,
+                blobs,
+                cpu,
+            }),
+            identity,
+            blocklist,
+            users,
+            storage,
+            publisher,
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! The checks that records and blobs must pass before they are stored.
+
+use std::sync::Arc;
+
+use crate::{
+    blocklist::Blocklist, limits::write::WriteLimiter, storage::StorageAdmission,
+    users::UserService,
+};
+
+/// The services that decide whether a client may store data.
+#[derive(Clone)]
+pub(crate) struct WriteChecks {
+    pub(crate) limiter: Arc<WriteLimiter>,
+    pub(crate) blocklist: Arc<Blocklist>,
+    pub(crate) users: Arc<UserService>,
+    pub(crate) storage: Arc<StorageAdmission>,
+}

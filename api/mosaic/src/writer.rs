@@ -1,0 +1,166 @@
+//! Writes responses to a client stream.
+
+use std::{io, slice, time::Duration};
+
+use bytes::BytesMut;
+use heliograph_cluster_api::{
+    entities::EntityId,
+    model::{Blob, CHUNK_BYTES},
+};
+use heliograph_mosaic_wire::{MessageHeader, MosaicMessage, QueryId, Record, ResultCode};
+use heliograph_server::{Io, MemoryReservation};
+use metrics::counter;
+use tokio::{
+    io::{AsyncWriteExt as _, WriteHalf},
+    sync::Mutex as AsyncMutex,
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{blobs::store::BlobStore, error::MosaicError, metrics::RECORDS_SENT};
+
+/// Maximum number of bytes per read or write.
+pub(crate) const READ_BYTES: usize = 16 * 1024;
+/// Length of a blob's hash, in bytes.
+pub(crate) const HASH_BYTES: usize = 32;
+
+/// The write half of a stream, shared by subscriptions and request handlers.
+///
+/// Writes are not cancel-safe: dropping a write future can leave a partial message, which corrupts
+/// the stream.
+pub(crate) struct StreamWriter {
+    stream: AsyncMutex<WriteHalf<Box<dyn Io>>>,
+    /// A token that is cancelled when a write fails and the stream becomes unusable.
+    pub(crate) broken: CancellationToken,
+    /// Timeout for reading or writing one chunk.
+    pub(crate) io_timeout: Duration,
+}
+
+impl StreamWriter {
+    pub(crate) fn new(stream: WriteHalf<Box<dyn Io>>, io_timeout: Duration) -> Self {
+        Self { stream: AsyncMutex::new(stream), broken: CancellationToken::new(), io_timeout }
+    }
+
+    /// Closes the sending side of the stream.
+    pub(crate) async fn shutdown(&self) -> io::Result<()> {
+        self.stream.lock().await.shutdown().await
+    }
+
+    /// Writes a message, waiting if the client reads slowly.
+    pub(crate) async fn send(&self, message: &MosaicMessage) -> io::Result<()> {
+        self.send_unless_cancelled(&CancellationToken::new(), message).await
+    }
+
+    /// Writes several messages with a single flush.
+    pub(crate) async fn send_all(&self, messages: &[MosaicMessage]) -> io::Result<()> {
+        self.write(&CancellationToken::new(), messages).await
+    }
+
+    /// Writes a message unless `cancel` has been cancelled. This ensures that no message of a
+    /// subscription follows its `QueryClosed`.
+    pub(crate) async fn send_unless_cancelled(
+        &self,
+        cancel: &CancellationToken,
+        message: &MosaicMessage,
+    ) -> io::Result<()> {
+        self.write(cancel, slice::from_ref(message)).await
+    }
+
+    async fn write(
+        &self,
+        cancel: &CancellationToken,
+        messages: &[MosaicMessage],
+    ) -> io::Result<()> {
+        let mut bytes = BytesMut::new();
+        messages.iter().for_each(|message| message.encode(&mut bytes));
+        let mut stream = self.stream.lock().await;
+        if cancel.is_cancelled() {
+            return Ok(());
+        }
+        if self.broken.is_cancelled() {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        let write_all = async {
+            for chunk in bytes.chunks(READ_BYTES) {
+                timeout(self.io_timeout, stream.write_all(chunk)).await??;
+            }
+            timeout(self.io_timeout, stream.flush()).await?
+        };
+        write_all.await.inspect_err(|_| self.broken.cancel())
+    }
+
+    /// Streams a blob to the client. Other writes to the stream wait until the blob is complete.
+    pub(crate) async fn send_blob(
+        &self,
+        blobs: &BlobStore,
+        hash: &[u8; HASH_BYTES],
+        (entity, blob): (&EntityId, &Blob),
+        reservation: &mut MemoryReservation,
+    ) -> io::Result<()> {
+        let mut stream = self.stream.lock().await;
+        let write_all = async {
+            let bytes = usize::try_from(blob.bytes).map_err(io::Error::other)?;
+            stream.write_all(&[&MessageHeader::for_blob_result(bytes)[..], hash].concat()).await?;
+            let mut offset = 0;
+            while offset < blob.bytes {
+                reservation.try_resize(CHUNK_BYTES).map_err(io::Error::other)?;
+                let chunk = blobs.read_chunk(entity, blob, offset).await;
+                let chunk = chunk.map_err(io::Error::other)?;
+                offset += chunk.len() as u64;
+                for part in chunk.chunks(READ_BYTES) {
+                    timeout(self.io_timeout, stream.write_all(part)).await??;
+                }
+            }
+            timeout(self.io_timeout, stream.flush()).await?
+        };
+        // Close the stream after a partial blob, so that the client retries the download.
+        write_all.await.inspect_err(|_| self.broken.cancel())
+    }
+
+    /// Sends `QueryClosed` with the result code of a finished query.
+    pub(crate) async fn close_query(
+        &self,
+        query_id: QueryId,
+        result: Result<ResultCode, MosaicError>,
+    ) -> io::Result<()> {
+        let outcome = match result {
+            Ok(outcome) => outcome,
+            Err(MosaicError::Disconnected(error)) => return Err(error),
+            Err(MosaicError::FilterTooBroad) => ResultCode::TOO_OPEN,
+            Err(MosaicError::RateLimited) => ResultCode::TOO_FAST,
+            Err(error) => {
+                tracing::debug!(%error, "failed to read records for query");
+                ResultCode::TEMPORARY_ERROR
+            }
+        };
+        self.send(&MosaicMessage::QueryClosed(query_id, outcome)).await
+    }
+
+    /// Writes a record that has passed the access check. `reservation` accounts for its memory
+    /// during the write.
+    pub(crate) async fn send_record(
+        &self,
+        query_id: QueryId,
+        record: &Record,
+        reservation: &mut MemoryReservation,
+    ) -> Result<(), MosaicError> {
+        self.send_record_unless_cancelled(query_id, record, reservation, &CancellationToken::new())
+            .await
+    }
+
+    /// Writes a record for a subscription, unless `cancel` has been cancelled.
+    pub(crate) async fn send_record_unless_cancelled(
+        &self,
+        query_id: QueryId,
+        record: &Record,
+        reservation: &mut MemoryReservation,
+        cancel: &CancellationToken,
+    ) -> Result<(), MosaicError> {
+        reservation.try_resize(2 * record.bytes().len())?;
+        let message = MosaicMessage::Record(query_id, record.bytes().clone());
+        let result = self.send_unless_cancelled(cancel, &message).await;
+        reservation.clear();
+        counter!(RECORDS_SENT).increment(1);
+        Ok(result?)
+    }
+}
