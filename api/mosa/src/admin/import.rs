@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
-use heliograph_cluster_api::{Cluster, Relay, RelayError, model::DeviceId};
+use heliograph_cluster_api::{Auth, Cluster, RelayError, model::DeviceId};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde::Deserialize;
@@ -53,7 +53,7 @@ enum ImportOutcome {
 
 /// Imports device ids from a previous gateway.
 pub(crate) struct ImportService {
-    relay: Arc<dyn Relay>,
+    relay: Arc<dyn Auth>,
     timeout: RequestTimeout,
     confusables: ConfusableIds,
 }
@@ -61,7 +61,7 @@ pub(crate) struct ImportService {
 impl ImportService {
     pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
         Self {
-            relay: Arc::clone(&cluster.relay),
+            relay: cluster.relay.clone(),
             timeout: RequestTimeout(config.request_timeout),
             confusables: ConfusableIds::new(cluster),
         }

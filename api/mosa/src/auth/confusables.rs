@@ -7,7 +7,7 @@
 use std::{iter::once, sync::Arc};
 
 use heliograph_cluster_api::{
-    Cluster, Feature, Relay,
+    Cluster, DeviceAdmin, Feature,
     entities::{Entities, EntityId, EntityKind, Row, Transaction, TxnError, time_until},
     model::DeviceId,
 };
@@ -189,13 +189,13 @@ fn skeleton_entities(device: &DeviceId) -> Vec<EntityId> {
 
 /// Cluster-wide index of skeletons, used to detect look-alike device ids.
 pub(crate) struct ConfusableIds {
-    relay: Arc<dyn Relay>,
+    relay: Arc<dyn DeviceAdmin>,
     entities: Entities,
 }
 
 impl ConfusableIds {
     pub(crate) fn new(cluster: &Cluster) -> Self {
-        Self { relay: Arc::clone(&cluster.relay), entities: cluster.entities.clone() }
+        Self { relay: cluster.relay.clone(), entities: cluster.entities.clone() }
     }
 
     /// Rejects a new id that looks like another device's id.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::{
-    ApiKey, Cluster, RecoveryCode, RecoveryProof, Registration, Relay, RelayError,
+    ApiKey, Auth, Cluster, RecoveryCode, RecoveryProof, Registration, RelayError,
 };
 use heliograph_server::{FieldError, HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
@@ -33,7 +33,7 @@ pub(crate) fn parse_recovery_code(
 
 /// Sets recovery codes and recovers devices with them.
 pub(crate) struct RecoveryService {
-    relay: Arc<dyn Relay>,
+    relay: Arc<dyn Auth>,
     timeout: RequestTimeout,
     authorizer: Arc<Authorizer>,
     key_verifier: Arc<KeyVerifier>,
@@ -49,7 +49,7 @@ impl RecoveryService {
         code_attempts: &Arc<CodeAttemptLimiter>,
     ) -> Self {
         Self {
-            relay: Arc::clone(&cluster.relay),
+            relay: cluster.relay.clone(),
             timeout: RequestTimeout(config.request_timeout),
             authorizer: Arc::clone(authorizer),
             key_verifier: Arc::clone(key_verifier),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{Cluster, Relay, RevokeScope};
+use heliograph_cluster_api::{Auth, Cluster, RevokeScope};
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
 use serde_json::json;
@@ -17,7 +17,7 @@ use crate::{
 
 /// Rotates and revokes a device's API keys.
 pub(crate) struct ApiKeyService {
-    relay: Arc<dyn Relay>,
+    relay: Arc<dyn Auth>,
     timeout: RequestTimeout,
     authorizer: Arc<Authorizer>,
     push: Arc<PushService>,
@@ -31,7 +31,7 @@ impl ApiKeyService {
         push: &Arc<PushService>,
     ) -> Self {
         Self {
-            relay: Arc::clone(&cluster.relay),
+            relay: cluster.relay.clone(),
             timeout: RequestTimeout(config.request_timeout),
             authorizer: Arc::clone(authorizer),
             push: Arc::clone(push),

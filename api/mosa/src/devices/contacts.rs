@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    AcceptPolicy, Cluster, ContactChange, ContactState, Principal, Relay, model::DeviceId,
+    AcceptPolicy, Cluster, ContactChange, ContactState, Contacts, Principal, model::DeviceId,
 };
 use heliograph_server::{HttpResponse, Problem, RequestContext, json_response};
 use http::StatusCode;
@@ -24,7 +24,7 @@ const APPROVAL_CONCURRENCY: usize = 16;
 
 /// Reads and changes a device's contacts and accept policy.
 pub(crate) struct ContactService {
-    relay: Arc<dyn Relay>,
+    relay: Arc<dyn Contacts>,
     timeout: RequestTimeout,
     authorizer: Arc<Authorizer>,
 }
@@ -36,7 +36,7 @@ impl ContactService {
         authorizer: &Arc<Authorizer>,
     ) -> Self {
         Self {
-            relay: Arc::clone(&cluster.relay),
+            relay: cluster.relay.clone(),
             timeout: RequestTimeout(config.request_timeout),
             authorizer: Arc::clone(authorizer),
         }

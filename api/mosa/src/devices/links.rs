@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Cluster, DeviceLink, Env, Relay, RelayError,
+    Cluster, Contacts, DeviceLink, Env, RelayError,
     entities::{
         Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row,
         Transaction, TxnError,
@@ -110,7 +110,7 @@ struct LinkParty {
 
 /// Links, lists and unlinks the devices of one user.
 pub(crate) struct LinkService {
-    relay: Arc<dyn Relay>,
+    relay: Arc<dyn Contacts>,
     entities: Entities,
     env: Env,
     timeout: RequestTimeout,
@@ -128,7 +128,7 @@ impl LinkService {
         code_attempts: &Arc<CodeAttemptLimiter>,
     ) -> Self {
         Self {
-            relay: Arc::clone(&cluster.relay),
+            relay: cluster.relay.clone(),
             entities: cluster.entities.clone(),
             env: cluster.env.clone(),
             timeout: RequestTimeout(config.request_timeout),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::{
-    Cluster, MessageRef, MessageStatus, Relay,
+    Cluster, MessageRef, MessageStatus, Messaging,
     entities::{Entities, EntityId, Transaction},
     model::{DeviceId, MessageId},
 };
@@ -21,7 +21,7 @@ use crate::{config::MosaConfig, timeout::RequestTimeout};
 
 /// Looks up, cancels and deletes the files that devices have sent.
 pub(crate) struct SentFiles {
-    relay: Arc<dyn Relay>,
+    relay: Arc<dyn Messaging>,
     entities: Entities,
     timeout: RequestTimeout,
 }
@@ -29,7 +29,7 @@ pub(crate) struct SentFiles {
 impl SentFiles {
     pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
         Self {
-            relay: Arc::clone(&cluster.relay),
+            relay: cluster.relay.clone(),
             entities: cluster.entities.clone(),
             timeout: RequestTimeout(config.request_timeout),
         }

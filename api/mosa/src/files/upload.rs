@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    ClientPolicy, Cluster, Env, Feature, Principal, Relay,
+    ClientPolicy, Cluster, Env, Feature, NodeInfo, Principal,
     entities::{Entities, EntityId, Transaction},
     model::{DeviceId, MessageId},
 };
@@ -45,7 +45,7 @@ const MAX_TEXT_FIELD_BYTES: usize = 1024;
 
 /// Accepts file uploads.
 pub(crate) struct UploadService {
-    relay: Arc<dyn Relay>,
+    relay: Arc<dyn NodeInfo>,
     entities: Entities,
     env: Env,
     timeout: RequestTimeout,
@@ -63,7 +63,7 @@ impl UploadService {
         file_store: FileStore,
     ) -> Self {
         Self {
-            relay: Arc::clone(&cluster.relay),
+            relay: cluster.relay.clone(),
             entities: cluster.entities.clone(),
             env: cluster.env.clone(),
             timeout: RequestTimeout(config.request_timeout),

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{Stream, future::BoxFuture};
 use heliograph_cluster_api::{
-    Cluster, DeliveryWindow, Principal, Relay, Session,
+    Cluster, DeliveryWindow, Messaging, Principal, Session,
     model::{Message, Priority},
 };
 use heliograph_server::{
@@ -39,7 +39,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 
 /// Opens event streams for authenticated devices.
 pub(crate) struct SseService {
-    relay: Arc<dyn Relay>,
+    relay: Arc<dyn Messaging>,
     socket: SocketConfig,
     authorizer: Arc<Authorizer>,
     public_urls: Arc<PublicUrlCache>,
@@ -55,7 +55,7 @@ impl SseService {
         drain: &Arc<DrainController>,
     ) -> Self {
         Self {
-            relay: Arc::clone(&cluster.relay),
+            relay: cluster.relay.clone(),
             socket: config.socket.clone(),
             authorizer: Arc::clone(authorizer),
             public_urls: Arc::clone(public_urls),

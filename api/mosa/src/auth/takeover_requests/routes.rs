@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::{
-    Cluster, Registration, Relay,
+    Auth, Cluster, Registration,
     entities::{Entities, Transaction},
     model::DeviceId,
 };
@@ -32,7 +32,7 @@ const TAKEOVER_REQUEST_RATE: Rate = Rate { per_second: 1, burst: 20 };
 
 /// Records, lists and approves requests to take over a device id.
 pub(crate) struct TakeoverService {
-    relay: Arc<dyn Relay>,
+    relay: Arc<dyn Auth>,
     entities: Entities,
     timeout: RequestTimeout,
     takeover_limiter: RateLimiter<ClientAddr>,
@@ -41,7 +41,7 @@ pub(crate) struct TakeoverService {
 impl TakeoverService {
     pub(crate) fn new(cluster: &Cluster, config: &MosaConfig) -> Self {
         Self {
-            relay: Arc::clone(&cluster.relay),
+            relay: cluster.relay.clone(),
             entities: cluster.entities.clone(),
             timeout: RequestTimeout(config.request_timeout),
             takeover_limiter: RateLimiter::new(),
