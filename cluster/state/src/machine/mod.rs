@@ -3,6 +3,17 @@
 //! Applying a command to a shard's rows yields new rows, an outcome and effects. This module uses
 //! no system clock, randomness, I/O or `async`, so replicas that apply the same commands hold the
 //! same rows.
+//!
+//! The modules of the shard state machine, from the bottom up:
+//!
+//! - `config`, `time` and `types`: limits, shard time and plain data types.
+//! - `rows` and `shard_quotas`: the keys and values of the stored rows.
+//! - `command`: the commands in the Raft log, with their outcomes and effects.
+//! - [`blobs`], `mailbox`, `quota`, `devices` and [`entities`]: the rules for each kind of state.
+//! - `shard`: [`ShardStateMachine`], which applies commands with those rules.
+//! - [`queries`]: read-only access to the rows.
+//!
+//! `delivery` is a separate state machine, which decides when to offer a message to a subscriber.
 
 mod apply_context;
 pub mod blobs;
@@ -16,41 +27,41 @@ pub mod queries;
 mod quota;
 mod rows;
 mod shard;
+mod shard_quotas;
 #[doc(hidden)]
 pub mod test_support;
 mod time;
+mod types;
 
 pub use blobs::{BlobOwner, BlobRow, ReleasedBlob};
 pub use command::{
-    codec::DecodeError,
-    outcome::{Effect, Outcome, RemovalReason},
-    *,
+    Ban, Command, CommandBatch, ContactsChange, DecodeError, Enqueue, ReceiptCommand, Register,
+    RegistrationRules, ReleaseDevice, RotateKey, SendOrder, UpdateContacts,
+    devices::{LinkCommand, LinkedCopy, RecoveryCommand, RecoveryProofHash, SetRecoveryCode},
+    entities::{
+        EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,
+    },
+    outcome::{Effect, Outcome},
 };
 pub use config::{SenderShares, ShardConfig};
 pub use delivery::{
     DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, PassivatedDelivery,
     SubscriptionId, SubscriptionResume,
 };
-pub use devices::{
-    links::{LinkCommand, LinkRow, LinkedCopy, MAX_LINKS},
-    recovery_codes::{RecoveryCommand, RecoveryProofHash, SetRecoveryCode},
-};
-pub use entities::{
-    EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,
-};
-pub use mailbox::senders::hash as sender_hash;
-pub use queries::types::{Gap, MailboxCounts, MessageSummary, QueueCounts, QueuePage};
-pub use quota::{
-    check::QuotaQuery, overrides::QuotaOverrides, sender_usage::UsageTotals,
-    shard_quotas::ShardQuotas,
-};
+pub use devices::links::MAX_LINKS;
+pub use mailbox::merged_rows::MergedRows;
+pub use quota::{check::QuotaQuery, sender_usage::UsageTotals};
 pub use rows::{
-    ApiKeyRow, DeviceRow, OwnershipProof,
+    ApiKeyRow, DeviceRow, LinkRow, OwnershipProof,
     layout::{RowKind, row_kind},
-    merged::MergedRows,
+    senders::hash as sender_hash,
 };
 pub use shard::{ApplyResult, ShardStateMachine};
+pub use shard_quotas::{QuotaOverrides, ShardQuotas};
 pub use time::{
     calendar::{Calendar, ClockCommand},
     clock::{ClockReadings, JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, ShardClock},
+};
+pub use types::{
+    Gap, MailboxCounts, MessageOrigin, MessageSummary, QueueCounts, QueuePage, RemovalReason,
 };

@@ -3,7 +3,8 @@
 //! Each Raft entry holds one [`CommandBatch`], encoded as a version byte followed by positional
 //! MessagePack. Add new enum variants at the end.
 
-pub(crate) mod codec;
+pub(crate) mod devices;
+pub(crate) mod entities;
 pub(crate) mod outcome;
 
 use std::num::NonZeroU16;
@@ -13,9 +14,16 @@ use heliograph_cluster_api::{AcceptPolicy, ContactState};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::{
-    ClockCommand, EntityCommand, LinkCommand, QuotaOverrides, RecoveryCommand, ShardQuotas,
+    ClockCommand, EntityCommand, LinkCommand, MessageOrigin, QuotaOverrides, RecoveryCommand,
+    ShardQuotas,
 };
 use crate::model::{DeviceId, MailboxKey, MessageId, Priority, ShardId, UploadedBlob};
+
+/// The format version that this build writes.
+const VERSION: u8 = 1;
+
+/// Approximate encoded size of a command excluding its content, in bytes.
+const COMMAND_OVERHEAD_BYTES: usize = 192;
 
 /// The payload of one Raft entry: an ordered list of commands and the leader's timestamp.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -25,6 +33,50 @@ pub struct CommandBatch {
     pub time_ms: u64,
     /// The commands, in the order in which they are applied.
     pub commands: Vec<Command>,
+}
+
+/// An error from decoding a command batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DecodeError {
+    /// The input is empty, so it has no version byte.
+    #[error("command batch is empty")]
+    Empty,
+    /// The batch has a format version that this build does not support.
+    #[error("command batch has unsupported format version {0}")]
+    Version(u8),
+    /// The bytes after the version are not a valid batch.
+    #[error("command batch is malformed")]
+    Malformed,
+}
+
+impl CommandBatch {
+    /// Encodes the batch for the Raft log.
+    pub fn encode(&self) -> Bytes {
+        let content_bytes: usize = self.commands.iter().map(Command::content_bytes).sum();
+        let mut bytes =
+            Vec::with_capacity(16 + content_bytes + self.commands.len() * COMMAND_OVERHEAD_BYTES);
+        bytes.push(VERSION);
+        rmp_serde::encode::write(&mut bytes, self)
+            .expect("serializing commands into a Vec cannot fail");
+        Bytes::from(bytes)
+    }
+
+    /// Decodes a batch produced by [`CommandBatch::encode`].
+    ///
+    /// Message contents are copied, so that a message does not keep its whole batch in memory.
+    ///
+    /// # Errors
+    /// Returns a [`DecodeError`] if the input is empty, malformed or has an unsupported version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        match bytes.split_first() {
+            Some((&VERSION, body)) => {
+                rmp_serde::from_slice(body).map_err(|_| DecodeError::Malformed)
+            }
+            Some((&version, _)) => Err(DecodeError::Version(version)),
+            None => Err(DecodeError::Empty),
+        }
+    }
 }
 
 /// A replicated operation on a shard.
@@ -100,8 +152,8 @@ pub enum Command {
     SetQuotaOverrides(Box<QuotaOverrides>),
     /// Adds or removes one device's side of a link between two devices.
     Link(Box<LinkCommand>),
-    /// Like [`Command::EnqueueUnregisteredLegacy`], but each sender may fill only its share of the mailbox.
-    /// Requires the feature `UnregisteredShares`.
+    /// Like [`Command::EnqueueUnregisteredLegacy`], but each sender may fill only its share of
+    /// the mailbox. Requires the feature `UnregisteredShares`.
     EnqueueUnregistered(Box<Enqueue>),
     /// Marks pending messages as retained after an early WebSocket Pong confirmed them. This
     /// command is idempotent and requires the feature `RetainedMessages`.
@@ -374,7 +426,7 @@ impl Serialize for Enqueue {
         state.serialize_field("sender_fingerprint", &self.sender_fingerprint)?;
         state.serialize_field("content_fingerprint", &self.content_fingerprint)?;
         state.serialize_field("content", &self.content)?;
-        state.serialize_field("turn", &self.order)?;
+        state.serialize_field("order", &self.order)?;
         if has_blob {
             state.serialize_field("blob", &self.blob)?;
         }
@@ -385,53 +437,6 @@ impl Serialize for Enqueue {
             state.serialize_field("receipt", &self.receipt)?;
         }
         state.end()
-    }
-}
-
-/// The kind of sender of a message, which determines the mailbox quotas that apply.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "u8", try_from = "u8")]
-pub enum MessageOrigin {
-    /// Legacy behavior, compatible with nodes that support neither sender shares nor message id
-    /// suffixes.
-    #[default]
-    Unspecified,
-    /// A device that registered more than a day ago.
-    EstablishedDevice,
-    /// A device that registered within the last day.
-    NewDevice,
-    /// A delivery receipt. The recipient requested it, so the mailbox's accept policy does not
-    /// apply.
-    Receipt,
-    /// A message that an entity sends on behalf of a device. That device's sender share does not
-    /// apply.
-    Entity,
-}
-
-impl MessageOrigin {
-    /// Returns `true` if a message with this origin counts toward its sender's quota.
-    pub fn counts_toward_sender_quota(self) -> bool {
-        matches!(self, Self::EstablishedDevice | Self::NewDevice)
-    }
-}
-
-impl From<MessageOrigin> for u8 {
-    fn from(origin: MessageOrigin) -> Self {
-        origin as Self
-    }
-}
-
-impl TryFrom<u8> for MessageOrigin {
-    type Error = &'static str;
-    fn try_from(origin: u8) -> Result<Self, Self::Error> {
-        match origin {
-            0 => Ok(Self::Unspecified),
-            1 => Ok(Self::EstablishedDevice),
-            2 => Ok(Self::NewDevice),
-            3 => Ok(Self::Receipt),
-            4 => Ok(Self::Entity),
-            _ => Err("message origin must be between 0 and 4"),
-        }
     }
 }
 
@@ -467,5 +472,111 @@ impl SendOrder {
     pub fn predecessor(&self) -> Option<(u128, u16)> {
         self.predecessor
             .map(|predecessor| (u128::from_be_bytes(predecessor.0), predecessor.1.get()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::machine::test_support::{mailbox, message, register};
+
+    fn hex(bytes: &[u8]) -> String {
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    fn single_command_batch(command: Command) -> CommandBatch {
+        CommandBatch { time_ms: 1, commands: vec![command] }
+    }
+
+    fn encode_hex(command: Command) -> String {
+        hex(&single_command_batch(command).encode())
+    }
+
+    #[test]
+    fn batch_encoding_is_stable() {
+        let mut enqueue = message(0xab, "s", "m", "content");
+        enqueue.fingerprint = 0x0102;
+        enqueue.sender_fingerprint = 3;
+        enqueue.content_fingerprint = 4;
+        enqueue.ttl_ms = 5;
+        let key = "c410abababababababababababababababab";
+        // The layout is a version byte, then `[time, [{"Enqueue": [...]}]]`. The content is a
+        // MessagePack bin (0xc4), not an array.
+        let expected = format!(
+            "01\
+             92019181a7456e7175657565\
+             9a{key}a173a16d0105c4100000000000000000000000000000010203 04c407636f6e74656e74 9200c0"
+        );
+        assert_eq!(encode_hex(Command::Enqueue(enqueue)), expected.replace(' ', ""));
+
+        let items = vec![(Priority::Urgent, 7)];
+        let acknowledge = Command::Acknowledge { mailbox: mailbox(0xab), items };
+        let expected = format!("0192019181ab41636b6e6f776c6564676592{key}91920307");
+        assert_eq!(encode_hex(acknowledge), expected);
+
+        let expected = "0192019181a6457870697265 9109";
+        assert_eq!(encode_hex(Command::Expire { limit: 9 }), expected.replace(' ', ""));
+
+        let revoke = Command::RevokeKey { mailbox: mailbox(0xab), key_id: None };
+        assert_eq!(encode_hex(revoke), format!("0192019181a95265766f6b654b657992{key}c0"));
+
+        let (seven, nine) = ("07".repeat(32), "09".repeat(32));
+        let expected = format!(
+            "0192019181a852656769737465729 6{key}aa6465766963652d313731c420{seven}c305c420{nine}"
+        );
+        assert_eq!(encode_hex(Command::Register(register(0xab, 7, 5))), expected.replace(' ', ""));
+    }
+
+    #[test]
+    fn malformed_batches_are_rejected() {
+        assert_eq!(CommandBatch::decode(&[]), Err(DecodeError::Empty));
+        assert_eq!(CommandBatch::decode(&[2, 0]), Err(DecodeError::Version(2)));
+        assert_eq!(CommandBatch::decode(&[1, 0xc1]), Err(DecodeError::Malformed));
+        let encoded =
+            single_command_batch(Command::Enqueue(message(1, "s", "m", "content"))).encode();
+        for len in 1..encoded.len() {
+            assert_eq!(CommandBatch::decode(&encoded[..len]), Err(DecodeError::Malformed), "{len}");
+        }
+    }
+
+    fn arb_command() -> impl Strategy<Value = Command> {
+        let position = (0..4u8, any::<u64>()).prop_map(|(level, seq)| {
+            (Priority::try_from(level).expect("levels 0 to 3 are valid priorities"), seq)
+        });
+        prop_oneof![
+            ("[a-z]{1,20}", "[a-z]{1,20}", ".{0,200}", any::<u64>(), any::<u128>()).prop_map(
+                |(sender, id, content, ttl_ms, fingerprint)| {
+                    let message = message(1, &sender, &id, &content);
+                    Command::Enqueue(Enqueue { ttl_ms, fingerprint, ..message })
+                }
+            ),
+            prop::collection::vec(position, 0..20)
+                .prop_map(|items| Command::Acknowledge { mailbox: mailbox(2), items }),
+            any::<u32>().prop_map(|limit| Command::Expire { limit }),
+            any::<Option<u64>>()
+                .prop_map(|key_id| Command::RevokeKey { mailbox: mailbox(3), key_id }),
+            (any::<u8>(), any::<u64>())
+                .prop_map(|(key, key_id)| Command::Register(register(4, key, key_id))),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn batches_round_trip(
+            time_ms in any::<u64>(),
+            commands in prop::collection::vec(arb_command(), 0..20),
+        ) {
+            let batch = CommandBatch { time_ms, commands };
+            prop_assert_eq!(CommandBatch::decode(&batch.encode()), Ok(batch));
+        }
+
+        #[test]
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+            let mut batch = vec![1];
+            batch.extend(bytes);
+            let _ = CommandBatch::decode(&batch);
+        }
     }
 }

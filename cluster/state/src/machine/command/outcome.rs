@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    machine::{EntityAddress, EntityOutcome},
+    machine::{EntityAddress, EntityOutcome, RemovalReason},
     model::{MailboxKey, Message, Priority},
 };
 
@@ -147,51 +147,4 @@ pub enum Effect {
         /// The address of the entity that changed.
         entity: EntityAddress,
     },
-}
-
-/// The reason why a message was removed from its mailbox.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "u8", try_from = "u8")]
-pub enum RemovalReason {
-    /// The recipient confirmed that it received the message.
-    Acknowledged,
-    /// The message's TTL passed. The recipient sees its sequence number in a `skipped` frame.
-    Expired,
-    /// The sender canceled the message. The recipient sees its sequence number in a `skipped`
-    /// frame.
-    Cancelled,
-}
-
-impl RemovalReason {
-    /// Returns the reason to send in a `skipped` frame, or `None` if the removal is not reported to
-    /// clients.
-    pub fn skip_reason(self) -> Option<&'static str> {
-        match self {
-            Self::Acknowledged => None,
-            Self::Expired => Some("expired"),
-            Self::Cancelled => Some("cancelled"),
-        }
-    }
-}
-
-impl From<RemovalReason> for u8 {
-    fn from(reason: RemovalReason) -> Self {
-        match reason {
-            RemovalReason::Acknowledged => 1,
-            RemovalReason::Expired => 2,
-            RemovalReason::Cancelled => 3,
-        }
-    }
-}
-
-impl TryFrom<u8> for RemovalReason {
-    type Error = &'static str;
-    fn try_from(reason: u8) -> Result<Self, Self::Error> {
-        match reason {
-            1 => Ok(Self::Acknowledged),
-            2 => Ok(Self::Expired),
-            3 => Ok(Self::Cancelled),
-            _ => Err("removal reason must be between 1 and 3"),
-        }
-    }
 }

@@ -5,97 +5,27 @@
 //! if the peer's row has the same link id. Both devices must therefore consent to a link, and
 //! resetting either device breaks it.
 
-use bytes::Bytes;
-use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
-use serde::{Deserialize, Serialize};
+use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
-use crate::machine::devices;
 use crate::{
     machine::{
-        Effect, Enqueue, MessageOrigin, Outcome, RoutedMessage, SendOrder, ShardStateMachine,
+        LinkCommand, LinkRow, Outcome,
         apply_context::ApplyContext,
-        blobs::{BlobTracker, is_referenced},
-        entities,
-        mailbox::{
-            dedup::{DedupMatch, DedupStatus},
-            senders,
-        },
-        rows::{OwnershipProof, layout},
+        rows::{self, OwnershipProof},
     },
-    model::{DeviceId, MAX_INLINE_CONTENT_BYTES, MailboxKey, Priority, ShardId, UploadedBlob},
+    model::MailboxKey,
 };
 
 /// Maximum number of links per device. 8 is more phones than a user has, and each link costs one
 /// copy per message.
 pub const MAX_LINKS: usize = 8;
 
-/// Extra bytes allowed in a copied message's row for the link's content prefix. The MOSA frontend
-/// needs 145 bytes.
-const MAX_CONTENT_PREFIX_BYTES: usize = 256;
-
-/// One device's side of a link to another device.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LinkRow {
-    /// The random link id, shared by both devices.
-    pub id: u64,
-    /// The id of the peer device.
-    pub device: DeviceId,
-    /// The peer device's mailbox.
-    pub mailbox: MailboxKey,
-    /// The shard of the peer's mailbox, or `None` if both mailboxes are in the same shard.
-    pub shard: Option<ShardId>,
-    /// Bytes prepended to the content of each copy sent to the peer.
-    pub content_prefix: Bytes,
-    /// Opaque data that the peer device provided when the link was created.
-    pub peer_data: Bytes,
-}
-
-/// A change to a device's links, applied by [`crate::machine::Command::Link`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LinkCommand {
-    /// Adds a link, replacing any existing link to the same peer.
-    Add {
-        /// The device's mailbox.
-        mailbox: MailboxKey,
-        /// The public key that the device proved it owns.
-        #[serde(with = "serde_bytes")]
-        public_key: [u8; 32],
-        /// The link to add.
-        link: LinkRow,
-    },
-    /// Removes a link. This command is idempotent.
-    Remove {
-        /// The device's mailbox.
-        mailbox: MailboxKey,
-        /// The id of the link to remove.
-        id: u64,
-    },
-}
-
-impl LinkCommand {
-    /// Returns the mailbox of the device whose links are changed.
-    pub fn mailbox(&self) -> MailboxKey {
-        match self {
-            Self::Add { mailbox, .. } | Self::Remove { mailbox, .. } => *mailbox,
-        }
-    }
-}
-
-/// A copy of a message, addressed to a linked device.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct LinkedCopy {
-    /// The id of the link that authorizes the copy.
-    pub link_id: u64,
-    /// The message to store in the linked device's mailbox.
-    pub message: Enqueue,
-}
-
 /// Adds or removes one device's side of a link.
 pub(crate) fn apply<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     command: &LinkCommand,
 ) -> Result<Outcome, storage::Error> {
-    let Some(mut device) = devices::read(ctx.rows, &command.mailbox())? else {
+    let Some(mut device) = rows::read_device(ctx.rows, &command.mailbox())? else {
         return Ok(match command {
             LinkCommand::Add { .. } => Outcome::DeviceTaken,
             LinkCommand::Remove { .. } => Outcome::LinkUpdated,
@@ -120,7 +50,7 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
         // The mailbox's `has_links` flag is cleared lazily, when the next message arrives.
         LinkCommand::Remove { id, .. } => device.links.retain(|existing| existing.id != *id),
     }
-    devices::write(ctx.rows, &command.mailbox(), &device);
+    rows::write_device(ctx.rows, &command.mailbox(), &device);
     Ok(Outcome::LinkUpdated)
 }
 
@@ -129,171 +59,22 @@ pub(crate) fn read_links(
     source: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
 ) -> Result<Vec<LinkRow>, storage::Error> {
-    Ok(devices::read(source, mailbox)?.map_or_else(Vec::new, |device| device.links))
-}
-
-impl ShardStateMachine {
-    /// Sends copies of a message to the devices that are linked with its recipient.
-    pub(crate) fn send_copies<R: RowsWrite + ?Sized>(
-        &mut self,
-        ctx: &mut ApplyContext<'_, R>,
-        enqueue: &Enqueue,
-    ) -> Result<(), storage::Error> {
-        let links = read_links(ctx.rows, &enqueue.mailbox)?;
-        if links.is_empty() {
-            // The links were removed or the device was reset, so clear the stale `has_links` flag.
-            let row = &mut ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?.row;
-            if let Some(senders) = &mut row.senders {
-                senders.has_links = false;
-            }
-        }
-        // The device that sent the message does not need a copy.
-        for link in links.iter().filter(|link| link.device != enqueue.sender) {
-            let copy = RoutedMessage::LinkedCopy(make_copy(enqueue, link).into());
-            let routed = entities::route(ctx.rows, link.shard, &copy)?;
-            self.enqueue_copies(ctx, &routed.copies)?;
-            if routed.needs_dispatch {
-                ctx.emit(|| Effect::EntityMessagesPending);
-            }
-        }
-        Ok(())
-    }
-
-    /// Stores message copies in linked devices' mailboxes. A copy is dropped if its recipient does
-    /// not have the link.
-    pub(crate) fn enqueue_copies<R: RowsWrite + ?Sized>(
-        &mut self,
-        ctx: &mut ApplyContext<'_, R>,
-        copies: &[LinkedCopy],
-    ) -> Result<(), storage::Error> {
-        for LinkedCopy { link_id, message } in copies {
-            if read_links(ctx.rows, &message.mailbox)?.iter().any(|other| other.id == *link_id) {
-                let quota = self.mailbox_quota(&message.mailbox);
-                let outcome = self.enqueue(ctx, message, &quota, EnqueuePath::LinkedCopy)?;
-                if matches!(outcome, Outcome::MailboxFull | Outcome::TooLarge) {
-                    entities::count_rejected(ctx.rows)?;
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-/// The route by which a message reaches a mailbox.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EnqueuePath {
-    Direct,
-    /// The message is a copy from a linked device's mailbox.
-    LinkedCopy,
-}
-
-impl EnqueuePath {
-    /// Returns whether the message id needs a suffix to be unique, and the pending messages that
-    /// must be removed before this message is delivered.
-    pub(crate) fn resolve_id_collision(
-        self,
-        enqueue: &Enqueue,
-        duplicates: &[DedupMatch],
-    ) -> (bool, Vec<(Priority, u64)>) {
-        match enqueue.origin {
-            // The id of a linked copy already has a suffix.
-            _ if self == Self::LinkedCopy => (false, Vec::new()),
-            // Match the behavior of releases that do not support message id suffixes.
-            MessageOrigin::Unspecified => {
-                let pending = duplicates
-                    .iter()
-                    .filter(|duplicate| duplicate.entry.status == DedupStatus::Pending);
-                let positions =
-                    pending.map(|duplicate| (duplicate.entry.priority, duplicate.entry.seq));
-                (!duplicates.is_empty(), positions.collect())
-            }
-            _ => (
-                !duplicates.is_empty() || enqueue.message_id.without_suffix().is_some(),
-                Vec::new(),
-            ),
-        }
-    }
-
-    /// Returns the maximum size of inline message content, in bytes.
-    pub(crate) fn max_content_bytes(self) -> usize {
-        match self {
-            Self::Direct => MAX_INLINE_CONTENT_BYTES,
-            Self::LinkedCopy => MAX_INLINE_CONTENT_BYTES + MAX_CONTENT_PREFIX_BYTES,
-        }
-    }
-
-    /// Returns `true` if the message may reference the blob. A copy within the same shard shares
-    /// the original's blob.
-    pub(crate) fn can_acquire_blob(
-        self,
-        rows: &(impl RowsRead + ?Sized),
-        (blobs, time_ms): (&BlobTracker, u64),
-        uploaded: &UploadedBlob,
-    ) -> Result<bool, storage::Error> {
-        let is_shared = self == Self::LinkedCopy && is_referenced(rows, BlobId(uploaded.blob.id))?;
-        Ok(is_shared || blobs.can_acquire(rows, time_ms, uploaded)?)
-    }
-
-    /// Returns `true` if the message must be rejected, given that the mailbox's contact settings do
-    /// not accept its sender.
-    pub(crate) fn rejects_unaccepted_sender(
-        self,
-        rows: &(impl RowsRead + ?Sized),
-        enqueue: &Enqueue,
-    ) -> Result<bool, storage::Error> {
-        match self {
-            Self::Direct => Ok(enqueue.origin != MessageOrigin::Receipt),
-            // The original recipient accepted the message, so only an explicit block rejects the
-            // copy.
-            Self::LinkedCopy => {
-                senders::is_blocked(rows, &enqueue.mailbox, enqueue.sender_fingerprint)
-            }
-        }
-    }
-}
-
-/// Builds the copy of a message for a linked device. The link's prefix is stored inline, even if
-/// the content is in a blob.
-fn make_copy(enqueue: &Enqueue, link: &LinkRow) -> LinkedCopy {
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(&enqueue.fingerprint.to_le_bytes());
-    hasher.update(&enqueue.sender_fingerprint.to_le_bytes());
-    hasher.update(&link.id.to_le_bytes());
-    let mut fingerprint = [0; 16];
-    fingerprint.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
-    let fingerprint = u128::from_le_bytes(fingerprint);
-    let message = Enqueue {
-        mailbox: link.mailbox,
-        sender: enqueue.sender.clone(),
-        // The sender is unaware of the copy and may use the same id for the linked device, so add a
-        // suffix.
-        message_id: enqueue.message_id.with_suffix(layout::id_hash(fingerprint)),
-        priority: enqueue.priority,
-        ttl_ms: enqueue.ttl_ms,
-        fingerprint,
-        sender_fingerprint: enqueue.sender_fingerprint,
-        content_fingerprint: enqueue.content_fingerprint,
-        content: [&link.content_prefix[..], &enqueue.content].concat().into(),
-        order: SendOrder::default(),
-        blob: enqueue.blob.clone(),
-        origin: enqueue.origin,
-        receipt: None,
-    };
-    LinkedCopy { link_id: link.id, message }
+    Ok(rows::read_device(source, mailbox)?.map_or_else(Vec::new, |device| device.links))
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use heliograph_cluster_api::{AcceptPolicy, ContactState};
 
     use super::*;
     use crate::{
         machine::{
             Ban, Command, ContactsChange, EntityCommand, EntityOutcome, OutboxEpoch, ReleaseDevice,
-            RoutedMessage, ShardConfig, UpdateContacts, blobs, entities, queries, rows,
+            RoutedMessage, ShardConfig, UpdateContacts, blobs, entities, queries,
             test_support::{TestShard, mailbox, message, register, with_blob},
         },
-        model::{Message, Priority},
+        model::{DeviceId, MAX_INLINE_CONTENT_BYTES, Message, Priority, ShardId},
     };
 
     const LINK: u64 = 77;

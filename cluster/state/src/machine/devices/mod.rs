@@ -4,18 +4,16 @@ pub(crate) mod links;
 pub(crate) mod recovery_codes;
 
 use heliograph_cluster_api::RecoveryCodes;
-use heliograph_storage::{self as storage, RowsRead, RowsWrite};
+use heliograph_storage::{self as storage, RowsWrite};
 
 use super::{
     Ban, Effect, Outcome, Register, RegistrationRules, ReleaseDevice, RotateKey, ShardConfig,
     apply_context::ApplyContext,
-    mailbox::senders,
-    rows::{self, ApiKeyRow, DeviceRow, OwnershipProof, layout},
+    mailbox::contacts,
+    rows::{self, ApiKeyRow, DEVICE_ROW_BYTES, DeviceRow, OwnershipProof, layout},
 };
 use crate::model::{DeviceId, MailboxKey};
 
-/// Approximate size of a device or API key row excluding the device id, in bytes.
-const ROW_BYTES: usize = 128;
 /// Time after which a registration expires if none of its API keys was used (1 week).
 const UNUSED_REGISTRATION_TTL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
@@ -27,7 +25,7 @@ pub(super) fn register<R: RowsWrite + ?Sized>(
     config: &ShardConfig,
     now_ms: u64,
 ) -> Result<Outcome, storage::Error> {
-    let existing = read(ctx.rows, &register.mailbox)?;
+    let existing = rows::read_device(ctx.rows, &register.mailbox)?;
     let row_key = layout::api_key(register.mailbox.slot(), register.key_id);
     if let Some(value) = ctx.rows.get(&row_key)? {
         let stored_key: ApiKeyRow = rows::decode(&value)?;
@@ -62,7 +60,7 @@ pub(super) fn register<R: RowsWrite + ?Sized>(
                 delete_keys(ctx, &register.mailbox, &std::mem::take(&mut device.key_ids));
             }
             if register.clears_contacts && device.ownership == OwnershipProof::UsedUnproven {
-                senders::clear_contacts(ctx.rows, &mut ctx.mailboxes, &register.mailbox)?;
+                contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, &register.mailbox)?;
             }
             DeviceRow { ownership: new_ownership, ..device }
         }
@@ -98,8 +96,8 @@ pub(super) fn issue_key<R: RowsWrite + ?Sized>(
 ) {
     device.key_ids.push(register.key_id);
     let row_key = layout::api_key(register.mailbox.slot(), register.key_id);
-    ctx.rows.put(&row_key, rows::encode(&key_row(register), ROW_BYTES));
-    write(ctx.rows, &register.mailbox, device);
+    ctx.rows.put(&row_key, rows::encode(&key_row(register), DEVICE_ROW_BYTES));
+    rows::write_device(ctx.rows, &register.mailbox, device);
 }
 
 /// Builds the row for a newly registered device.
@@ -137,13 +135,14 @@ pub(super) fn use_key<R: RowsWrite + ?Sized>(
     key_id: u64,
 ) -> Result<Outcome, storage::Error> {
     let none_revoked = Outcome::KeysRevoked { key_ids: Vec::new() };
-    let Some(mut device) = read(ctx.rows, mailbox)? else { return Ok(none_revoked) };
+    let Some(mut device) = rows::read_device(ctx.rows, mailbox)? else { return Ok(none_revoked) };
     let row_key = layout::api_key(mailbox.slot(), key_id);
     let key = ctx.rows.get(&row_key)?.map(|value| rows::decode::<ApiKeyRow>(&value)).transpose()?;
     if let Some(key) = key.filter(|key| key.mailbox == *mailbox)
         && let Some(old_key_id) = key.replaces
     {
-        ctx.rows.put(&row_key, rows::encode(&ApiKeyRow { replaces: None, ..key }, ROW_BYTES));
+        ctx.rows
+            .put(&row_key, rows::encode(&ApiKeyRow { replaces: None, ..key }, DEVICE_ROW_BYTES));
         return revoke(ctx, mailbox, Some(old_key_id));
     }
     if !device.ownership.is_unused() || !device.key_ids.contains(&key_id) {
@@ -158,7 +157,7 @@ pub(super) fn use_key<R: RowsWrite + ?Sized>(
         _ => OwnershipProof::Established,
     };
     delete_keys(ctx, mailbox, &others);
-    write(ctx.rows, mailbox, &device);
+    rows::write_device(ctx.rows, mailbox, &device);
     Ok(Outcome::KeysRevoked { key_ids: others })
 }
 
@@ -169,7 +168,8 @@ pub(super) fn rotate<R: RowsWrite + ?Sized>(
     &RotateKey { mailbox, old_key_id, key_id, key_hash }: &RotateKey,
     config: &ShardConfig,
 ) -> Result<Outcome, storage::Error> {
-    let device = read(ctx.rows, &mailbox)?.filter(|device| device.key_ids.contains(&old_key_id));
+    let device = rows::read_device(ctx.rows, &mailbox)?
+        .filter(|device| device.key_ids.contains(&old_key_id));
     let Some(mut device) = device else { return Ok(Outcome::DeviceTaken) };
     let (row_key, replaces) = (layout::api_key(mailbox.slot(), key_id), Some(old_key_id));
     let key = ApiKeyRow { mailbox, device: device.device.clone(), hash: key_hash, replaces };
@@ -185,8 +185,8 @@ pub(super) fn rotate<R: RowsWrite + ?Sized>(
     dropped.truncate(excess);
     device.key_ids.retain(|id| !dropped.contains(id));
     delete_keys(ctx, &mailbox, &dropped);
-    ctx.rows.put(&row_key, rows::encode(&key, ROW_BYTES));
-    write(ctx.rows, &mailbox, &device);
+    ctx.rows.put(&row_key, rows::encode(&key, DEVICE_ROW_BYTES));
+    rows::write_device(ctx.rows, &mailbox, &device);
     Ok(Outcome::Registered)
 }
 
@@ -196,7 +196,7 @@ pub(super) fn release<R: RowsWrite + ?Sized>(
     ReleaseDevice { mailbox, device, public_key, requested_ms, clears_contacts }: &ReleaseDevice,
     now_ms: u64,
 ) -> Result<Outcome, storage::Error> {
-    let existing = read(ctx.rows, mailbox)?;
+    let existing = rows::read_device(ctx.rows, mailbox)?;
     if existing.as_ref().is_some_and(|existing| existing.ownership == OwnershipProof::Banned) {
         return Ok(Outcome::Banned);
     }
@@ -212,9 +212,9 @@ pub(super) fn release<R: RowsWrite + ?Sized>(
     let key_ids = existing.map(|existing| existing.key_ids).unwrap_or_default();
     delete_keys(ctx, mailbox, &key_ids);
     if *clears_contacts {
-        senders::clear_contacts(ctx.rows, &mut ctx.mailboxes, mailbox)?;
+        contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, mailbox)?;
     }
-    write(ctx.rows, mailbox, &reserved_device_row(device, *public_key, now_ms));
+    rows::write_device(ctx.rows, mailbox, &reserved_device_row(device, *public_key, now_ms));
     Ok(Outcome::KeysRevoked { key_ids })
 }
 
@@ -238,7 +238,11 @@ fn reserve<R: RowsWrite + ?Sized>(
                 mailbox,
                 &existing.map(|existing| existing.key_ids).unwrap_or_default(),
             );
-            write(ctx.rows, mailbox, &reserved_device_row(device, *public_key, now_ms));
+            rows::write_device(
+                ctx.rows,
+                mailbox,
+                &reserved_device_row(device, *public_key, now_ms),
+            );
             Outcome::Registered
         }
     }
@@ -263,7 +267,7 @@ pub(super) fn ban<R: RowsWrite + ?Sized>(
     Ban { mailbox, device, is_banned }: &Ban,
     now_ms: u64,
 ) -> Result<Outcome, storage::Error> {
-    let existing = read(ctx.rows, mailbox)?;
+    let existing = rows::read_device(ctx.rows, mailbox)?;
     let was_banned =
         existing.as_ref().is_some_and(|existing| existing.ownership == OwnershipProof::Banned);
     let none_revoked = Outcome::KeysRevoked { key_ids: Vec::new() };
@@ -275,7 +279,7 @@ pub(super) fn ban<R: RowsWrite + ?Sized>(
         // becomes free again.
         match existing.filter(|existing| existing.public_key != [0; 32]) {
             Some(existing) => {
-                write(
+                rows::write_device(
                     ctx.rows,
                     mailbox,
                     &DeviceRow { ownership: OwnershipProof::UsedUnproven, ..existing },
@@ -304,7 +308,7 @@ pub(super) fn ban<R: RowsWrite + ?Sized>(
         links: Vec::new(),
         ..existing
     };
-    write(ctx.rows, mailbox, &banned);
+    rows::write_device(ctx.rows, mailbox, &banned);
     Ok(Outcome::KeysRevoked { key_ids })
 }
 
@@ -315,7 +319,7 @@ pub(super) fn revoke<R: RowsWrite + ?Sized>(
     mailbox: &MailboxKey,
     key_id: Option<u64>,
 ) -> Result<Outcome, storage::Error> {
-    let Some(mut device) = read(ctx.rows, mailbox)? else {
+    let Some(mut device) = rows::read_device(ctx.rows, mailbox)? else {
         return Ok(Outcome::KeysRevoked { key_ids: Vec::new() });
     };
     let (revoked, remaining): (Vec<u64>, Vec<u64>) =
@@ -328,25 +332,9 @@ pub(super) fn revoke<R: RowsWrite + ?Sized>(
             // An attacker with a stolen API key may have created the links.
             device.links = Vec::new();
         }
-        write(ctx.rows, mailbox, &device);
+        rows::write_device(ctx.rows, mailbox, &device);
     }
     Ok(Outcome::KeysRevoked { key_ids: revoked })
-}
-
-/// Reads the row of the device that owns the mailbox.
-pub(super) fn read(
-    source: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-) -> Result<Option<DeviceRow>, storage::Error> {
-    source.get(&layout::device(mailbox))?.map(|value| rows::decode(&value)).transpose()
-}
-
-pub(super) fn write(
-    target: &mut (impl RowsWrite + ?Sized),
-    mailbox: &MailboxKey,
-    device: &DeviceRow,
-) {
-    target.put(&layout::device(mailbox), rows::encode(device, ROW_BYTES));
 }
 
 pub(super) fn delete_keys<R: RowsWrite + ?Sized>(

@@ -5,65 +5,13 @@
 
 use heliograph_cluster_api::SetCodeError;
 use heliograph_storage::{self as storage, RowsWrite};
-use serde::{Deserialize, Serialize};
 
-use crate::machine::devices;
-use crate::{
-    machine::{
-        Outcome, Register, ShardConfig,
-        apply_context::ApplyContext,
-        rows::{DeviceRow, OwnershipProof, layout},
-    },
-    model::MailboxKey,
+use crate::machine::{
+    Outcome, RecoveryCommand, RecoveryProofHash, Register, SetRecoveryCode, ShardConfig,
+    apply_context::ApplyContext,
+    devices,
+    rows::{self, DeviceRow, OwnershipProof, layout},
 };
-
-/// A recovery code operation, applied by [`crate::machine::Command::Recovery`]. Codes are
-/// identified by their hashes, keyed with the cluster key.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum RecoveryCommand {
-    /// Sets a new recovery code for a device.
-    Set(SetRecoveryCode),
-    /// Redeems a recovery code to move a device to a new phone.
-    #[serde(rename = "Use")]
-    Redeem {
-        /// The hash of the recovery code.
-        #[serde(with = "serde_bytes")]
-        code: [u8; 32],
-        /// The new phone's registration.
-        register: Register,
-    },
-}
-
-/// Arguments of [`RecoveryCommand::Set`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SetRecoveryCode {
-    /// The device's mailbox.
-    pub mailbox: MailboxKey,
-    /// The hash of the new recovery code.
-    #[serde(with = "serde_bytes")]
-    pub code: [u8; 32],
-    /// Proof that the client may set a recovery code.
-    pub proof: RecoveryProofHash,
-}
-
-/// The form of a [`heliograph_cluster_api::RecoveryProof`] that is stored in the Raft log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RecoveryProofHash {
-    /// The hash of a valid recovery code.
-    Code(#[serde(with = "serde_bytes")] [u8; 32]),
-    /// The device's public key. Its signature is verified before the command is proposed.
-    PublicKey(#[serde(with = "serde_bytes")] [u8; 32]),
-}
-
-impl RecoveryCommand {
-    /// Returns the mailbox of the affected device.
-    pub fn mailbox(&self) -> MailboxKey {
-        match self {
-            Self::Set(set) => set.mailbox,
-            Self::Redeem { register, .. } => register.mailbox,
-        }
-    }
-}
 
 /// Sets or redeems a recovery code. Applying the same command twice has no further effect.
 pub(crate) fn apply<R: RowsWrite + ?Sized>(
@@ -72,7 +20,7 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
     config: &ShardConfig,
     now_ms: u64,
 ) -> Result<Outcome, storage::Error> {
-    let Some(device) = devices::read(ctx.rows, &command.mailbox())? else {
+    let Some(device) = rows::read_device(ctx.rows, &command.mailbox())? else {
         return Ok(Outcome::RecoveryInvalid);
     };
     if device.ownership == OwnershipProof::Banned {
@@ -109,7 +57,7 @@ fn set<R: RowsWrite + ?Sized>(
     };
     match device.recovery.set(&set.code, presented_code, now_ms) {
         Ok(()) => {
-            devices::write(ctx.rows, &set.mailbox, &device);
+            rows::write_device(ctx.rows, &set.mailbox, &device);
             Outcome::RecoverySet
         }
         Err(SetCodeError::Unknown) => Outcome::RecoveryInvalid,
@@ -150,7 +98,7 @@ mod tests {
     use crate::machine::{
         Ban, Command, CommandBatch, ContactsChange, Register, RegistrationRules, ReleaseDevice,
         ShardConfig, UpdateContacts,
-        mailbox::senders,
+        mailbox::contacts,
         queries,
         test_support::{TestShard, mailbox, message, register},
     };
@@ -332,7 +280,7 @@ mod tests {
     /// Returns which of the four settings from `shard_with_contact_settings` are still in effect.
     fn contact_settings(shard: &TestShard, number: u8) -> [bool; 4] {
         let (rows, mailbox) = (shard.merged_rows(), mailbox(number));
-        let is_blocked = |sender| senders::is_blocked(&rows, &mailbox, sender).unwrap();
+        let is_blocked = |sender| contacts::is_blocked(&rows, &mailbox, sender).unwrap();
         let is_listed = queries::accept_policy(&rows, &mailbox).unwrap() == AcceptPolicy::Listed;
         [
             is_listed,

@@ -8,13 +8,12 @@
 //! without rows has no version and uses no storage.
 
 mod apply;
-mod command;
 mod layout;
 mod outbox;
 pub mod queries;
 mod rows;
 
-pub use command::{
+pub use super::command::entities::{
     EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,
 };
 

@@ -12,7 +12,7 @@ use super::{
     rows::{self, HeadRow, InboxRow, SendCursorRow},
 };
 use crate::{
-    machine::{queries::Pager, rows as shard_rows},
+    machine::{rows as shard_rows, rows::pager::Pager},
     model::ShardId,
 };
 

@@ -8,16 +8,14 @@ use bytes::Bytes;
 use hashbrown::hash_map::EntryRef;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
-use super::{
-    senders::{self, SenderCharge},
-    unflushed::{UnflushedMessage, UnflushedMessages},
-};
+use super::unflushed::{UnflushedMessage, UnflushedMessages};
 use crate::{
     machine::{
         RemovalReason,
         rows::{
             self, GapsRow, KEY_ONLY, MailboxRow, MessageRow,
             layout::{self, MailboxRowKind},
+            senders::{self, SenderCharge},
         },
     },
     model::{Blob, MailboxKey, MailboxMap, Priority},
@@ -204,7 +202,7 @@ impl MailboxCache {
     }
 
     /// Returns the unwritten value for `key`, if the cache has one.
-    pub(crate) fn dirty(&self, key: &[u8]) -> Option<Bytes> {
+    pub(crate) fn get_unflushed(&self, key: &[u8]) -> Option<Bytes> {
         let (mailbox, row) = layout::parse_mailbox_row(key)?;
         let cached = self.entries.get(&mailbox)?;
         match row {
@@ -385,11 +383,11 @@ mod tests {
         let row_key = layout::mailbox(&key(1));
         assert_eq!(
             dirty_rows,
-            [(Bytes::copy_from_slice(&row_key), cache.dirty(&row_key).unwrap())]
+            [(Bytes::copy_from_slice(&row_key), cache.get_unflushed(&row_key).unwrap())]
         );
         cache.flush(&mut rows);
         assert_eq!(rows.get(&row_key).unwrap(), Some(dirty_rows[0].1.clone()));
-        assert_eq!((rows.len(), cache.dirty(&row_key)), (1, None));
+        assert_eq!((rows.len(), cache.get_unflushed(&row_key)), (1, None));
     }
 
     #[test]

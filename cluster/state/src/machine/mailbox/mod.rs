@@ -1,7 +1,8 @@
 //! Mailbox state inside the shard state machine: the write-back cache, deduplication table and
-//! sender controls.
+//! contacts.
 
 pub(crate) mod cache;
+pub(crate) mod contacts;
 pub(crate) mod dedup;
-pub(crate) mod senders;
+pub(crate) mod merged_rows;
 pub(crate) mod unflushed;

@@ -24,7 +24,7 @@ pub(crate) struct UnflushedMessage {
     pub(crate) value: Bytes,
     /// The blob that holds the content, if the content is too large for a row.
     pub(crate) blob: Option<Box<Blob>>,
-    /// The hash of the sender's device id, from [`super::senders::hash`].
+    /// The hash of the sender's device id, from [`crate::machine::sender_hash`].
     pub(crate) sender_hash: u64,
     /// The message's location in the deduplication table, as returned by
     /// [`super::dedup::DedupTable::insert`].

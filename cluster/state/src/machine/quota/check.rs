@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::mailbox_quota::MailboxQuota;
 use crate::{
     machine::{
-        MessageOrigin, Outcome, QuotaOverrides, ShardConfig, ShardQuotas, devices,
-        mailbox::{cache, senders::sender_access},
+        MessageOrigin, Outcome, QuotaOverrides, ShardConfig, ShardQuotas,
+        mailbox::{cache, contacts::sender_access},
+        rows,
     },
     model::MailboxKey,
 };
@@ -52,7 +53,7 @@ impl QuotaQuery {
         let quotas = ShardQuotas::read(rows, config)?;
         // A registered mailbox only needs room for the message that announces the data. For an
         // unregistered id, the data itself must fit in the mailbox quota.
-        let quota = match devices::read(rows, &self.mailbox)? {
+        let quota = match rows::read_device(rows, &self.mailbox)? {
             Some(_) => {
                 let quota_override = QuotaOverrides::read(rows)?.0.get(&self.mailbox).copied();
                 MailboxQuota::for_registered(&quotas, config).with_override(quota_override)

@@ -1,7 +1,7 @@
 //! The effective quota of a single mailbox, and the admission check for new messages.
 
 use crate::machine::{
-    MessageOrigin, SenderShares, ShardConfig, ShardQuotas, mailbox::senders::SenderAccess,
+    MessageOrigin, SenderShares, ShardConfig, ShardQuotas, mailbox::contacts::SenderAccess,
     rows::MailboxRow,
 };
 

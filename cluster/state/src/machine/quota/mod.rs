@@ -1,7 +1,5 @@
-//! Mailbox quotas, per-mailbox overrides and per-sender usage accounting.
+//! Enforcement of mailbox quotas, and per-sender usage accounting.
 
 pub(crate) mod check;
 pub(crate) mod mailbox_quota;
-pub(crate) mod overrides;
 pub(crate) mod sender_usage;
-pub(crate) mod shard_quotas;

@@ -8,10 +8,7 @@ use std::collections::{BTreeMap, btree_map::Entry};
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
-use crate::machine::{
-    mailbox::senders::SenderCharge,
-    rows::{self, layout},
-};
+use crate::machine::rows::{self, layout, senders::SenderCharge};
 
 /// Usage at which a sender counts as heavy and is reported to other leaders. With 16 shards, about
 /// 10% of a sender's quota can go unreported.
@@ -55,7 +52,7 @@ struct CachedUsage {
     flushed: UsageTotals,
 }
 
-/// Shard-wide usage per sender, keyed by [`crate::machine::mailbox::senders::hash`].
+/// Shard-wide usage per sender, keyed by [`crate::machine::sender_hash`].
 #[derive(Debug, Default)]
 pub(crate) struct ShardSenderUsage {
     cached: BTreeMap<u64, CachedUsage>,

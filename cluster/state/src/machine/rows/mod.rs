@@ -4,26 +4,30 @@
 //! new version, and keep older versions readable.
 
 pub(crate) mod layout;
-pub(crate) mod merged;
+pub(crate) mod pager;
+pub(crate) mod senders;
 
 use std::{path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use heliograph_cluster_api::RecoveryCodes;
-use heliograph_storage as storage;
+use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
-use super::{
-    Gap, LinkRow, MailboxCounts, MessageSummary, QueueCounts, RemovalReason,
-    mailbox::senders::{SenderCharge, SendersRow},
+use self::senders::{SenderCharge, SendersRow};
+use super::{Gap, MailboxCounts, MessageSummary, QueueCounts, RemovalReason};
+use crate::model::{
+    Blob, DeviceId, MailboxKey, Message, MessageId, PRIORITY_COUNT, Priority, ShardId,
 };
-use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, PRIORITY_COUNT, Priority};
 
 /// The row format version that this build writes.
 pub(super) const VERSION: u8 = 1;
 
 /// The value of a row that stores all of its information in the key.
 pub(super) const KEY_ONLY: Bytes = Bytes::from_static(&[VERSION]);
+
+/// Approximate size of a device or API key row excluding the device id, in bytes.
+pub(super) const DEVICE_ROW_BYTES: usize = 128;
 
 /// The stored state of a device, keyed by its mailbox.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -63,7 +67,7 @@ impl Serialize for DeviceRow {
         state.serialize_field("registered_ms", &self.registered_ms)?;
         state.serialize_field("key_ids", &self.key_ids)?;
         if has_ownership {
-            state.serialize_field("standing", &self.ownership)?;
+            state.serialize_field("ownership", &self.ownership)?;
         }
         if has_recovery {
             state.serialize_field("recovery", &self.recovery)?;
@@ -73,6 +77,40 @@ impl Serialize for DeviceRow {
         }
         state.end()
     }
+}
+
+/// One device's side of a link to another device.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkRow {
+    /// The random link id, shared by both devices.
+    pub id: u64,
+    /// The id of the peer device.
+    pub device: DeviceId,
+    /// The peer device's mailbox.
+    pub mailbox: MailboxKey,
+    /// The shard of the peer's mailbox, or `None` if both mailboxes are in the same shard.
+    pub shard: Option<ShardId>,
+    /// Bytes prepended to the content of each copy sent to the peer.
+    pub content_prefix: Bytes,
+    /// Opaque data that the peer device provided when the link was created.
+    pub peer_data: Bytes,
+}
+
+/// Reads the row of the device that owns the mailbox.
+pub(super) fn read_device(
+    source: &(impl RowsRead + ?Sized),
+    mailbox: &MailboxKey,
+) -> Result<Option<DeviceRow>, storage::Error> {
+    source.get(&layout::device(mailbox))?.map(|value| decode(&value)).transpose()
+}
+
+/// Writes the row of the device that owns the mailbox.
+pub(super) fn write_device(
+    target: &mut (impl RowsWrite + ?Sized),
+    mailbox: &MailboxKey,
+    device: &DeviceRow,
+) {
+    target.put(&layout::device(mailbox), encode(device, DEVICE_ROW_BYTES));
 }
 
 /// The ownership state of a device id: whether its public key was proven and whether an API key was
@@ -167,9 +205,9 @@ impl Serialize for MailboxRow {
         let has_senders = has_retained || senders.is_some();
         let fields = 3 + usize::from(has_senders) + usize::from(has_retained);
         let mut state = serializer.serialize_struct("MailboxRow", fields)?;
-        state.serialize_field("lanes", &self.queues)?;
+        state.serialize_field("queues", &self.queues)?;
         state.serialize_field("bytes", &self.bytes)?;
-        state.serialize_field("accepted", &self.total_accepted)?;
+        state.serialize_field("total_accepted", &self.total_accepted)?;
         if has_senders {
             state.serialize_field("senders", &senders)?;
         }

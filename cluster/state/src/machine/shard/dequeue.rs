@@ -10,7 +10,7 @@ use crate::{
         BlobOwner, Effect, Outcome, ReceiptCommand, RemovalReason,
         apply_context::ApplyContext,
         entities::{self, RoutedMessage},
-        mailbox::senders,
+        mailbox::contacts,
         rows::{self, layout},
     },
     model::{MailboxKey, Priority},
@@ -108,7 +108,7 @@ impl ShardStateMachine {
         senders.pending_receipts -= 1;
         let (sender_fingerprint, ReceiptCommand { shard, mut message, expired_content }) =
             rows::decode(&value)?;
-        if !senders::sender_access(ctx.rows, mailbox, Some(senders), sender_fingerprint)?
+        if !contacts::sender_access(ctx.rows, mailbox, Some(senders), sender_fingerprint)?
             .is_accepted
         {
             // A sender that the mailbox no longer accepts gets no receipt.

@@ -3,20 +3,22 @@
 use bytes::Bytes;
 use heliograph_storage::{self as storage, RowsWrite};
 
-use super::ShardStateMachine;
+use super::{ShardStateMachine, linked_copies::EnqueuePath};
 use crate::{
     machine::{
         BlobOwner, Effect, Enqueue, Outcome,
         apply_context::ApplyContext,
         blobs::BlobTracker,
-        devices::links::EnqueuePath,
         mailbox::{
+            contacts,
             dedup::{DedupMatch, NewDedupEntry},
-            senders::{self, SenderCharge, SendersRow},
             unflushed::UnflushedMessage,
         },
         quota::mailbox_quota::MailboxQuota,
-        rows::{self, MessageRow, layout},
+        rows::{
+            self, MailboxRow, MessageRow, layout,
+            senders::{self, SenderCharge, SendersRow},
+        },
     },
     model::{MAX_CONTENT_BYTES, Message, Priority},
 };
@@ -55,7 +57,8 @@ impl ShardStateMachine {
         Ok(outcome)
     }
 
-    pub(crate) fn enqueue<R: RowsWrite + ?Sized>(
+    /// Stores a message, unless it is a duplicate or the mailbox rejects it.
+    pub(super) fn enqueue<R: RowsWrite + ?Sized>(
         &mut self,
         ctx: &mut ApplyContext<'_, R>,
         enqueue: &Enqueue,
@@ -79,27 +82,15 @@ impl ShardStateMachine {
         {
             return Ok(Outcome::NotUploaded);
         }
-        let (has_suffix, blocked_by) = path.resolve_id_collision(enqueue, &duplicates);
+        let id_collision = path.resolve_id_collision(enqueue, &duplicates);
         let mailbox = ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?;
-        let (senders_row, sender_fingerprint) =
-            (mailbox.row.senders.as_deref(), enqueue.sender_fingerprint);
-        let access =
-            senders::sender_access(ctx.rows, &enqueue.mailbox, senders_row, sender_fingerprint)?;
+        let (senders_row, sender) = (mailbox.row.senders.as_deref(), enqueue.sender_fingerprint);
+        let access = contacts::sender_access(ctx.rows, &enqueue.mailbox, senders_row, sender)?;
         if !access.is_accepted && path.rejects_unaccepted_sender(ctx.rows, enqueue)? {
             return Ok(Outcome::SenderNotAccepted);
         }
-        let row = MessageRow {
-            fingerprint: enqueue.fingerprint,
-            ordinal: mailbox.row.total_accepted,
-            accepted_ms: self.time_ms,
-            expires_ms: self.time_ms.saturating_add(enqueue.ttl_ms.clamp(1, quota.max_ttl_ms)),
-            has_suffix,
-            blocked_by,
-            sender: enqueue.sender.as_str(),
-            message_id: enqueue.message_id.as_str(),
-            content: &enqueue.content,
-            blob: blob.map(|uploaded| uploaded.blob.clone()),
-        };
+        let ordinal = mailbox.row.total_accepted;
+        let row = self.message_row(enqueue, ordinal, quota, id_collision);
         let value = encode_message(&row);
         let sender_hash = senders::hash(enqueue.sender.as_str());
         let request = (sender_hash, enqueue.origin, row.bytes(&value) as u64);
@@ -109,27 +100,14 @@ impl ShardStateMachine {
             .flatten();
         let Some(is_new_device) = reservation else { return Ok(Outcome::MailboxFull) };
         if enqueue.origin.counts_toward_sender_quota() {
-            self.sender_usage.add(
-                ctx.rows,
-                SenderCharge { sender: sender_hash, bytes: request.2, is_new_device },
-            )?;
+            let charge = SenderCharge { sender: sender_hash, bytes: request.2, is_new_device };
+            self.sender_usage.add(ctx.rows, charge)?;
         }
         self.eviction_queue.extend(mailbox.row.has_retained().then_some((enqueue.mailbox, *quota)));
         let queue = mailbox.row.queue_mut(enqueue.priority);
         queue.last_seq = queue.last_seq.max(self.seq_floor) + 1;
         let (priority, seq, expires_ms) = (enqueue.priority, queue.last_seq, row.expires_ms);
-        if let Some(uploaded) = blob {
-            BlobTracker::acquire(
-                ctx.rows,
-                uploaded,
-                BlobOwner::Message(enqueue.mailbox, priority, seq),
-            )?;
-        }
-        if let Some(receipt) = &enqueue.receipt {
-            let key = layout::receipt(&enqueue.mailbox, (priority, seq));
-            ctx.rows.put(&key, rows::encode(&(sender_fingerprint, receipt), RECEIPT_BYTES));
-            mailbox.row.senders.get_or_insert_default().pending_receipts += 1;
-        }
+        store_blob_and_receipt(ctx.rows, &mut mailbox.row, enqueue, (priority, seq))?;
         let (fingerprint, blob) = (enqueue.fingerprint, row.blob.map(Box::new));
         let flag = |flag: fn(&SendersRow) -> bool| mailbox.row.senders.as_deref().is_some_and(flag);
         let (push_enabled, has_links) = (flag(|row| row.push_enabled), flag(|row| row.has_links));
@@ -147,13 +125,35 @@ impl ShardStateMachine {
         ctx.mailboxes.insert_message(ctx.rows, &enqueue.mailbox, unflushed)?;
         ctx.emit(|| {
             let message =
-                build_message(enqueue, seq, (self.time_ms, expires_ms), has_suffix).into();
+                build_message(enqueue, seq, (self.time_ms, expires_ms), row.has_suffix).into();
             Effect::Enqueued { mailbox: enqueue.mailbox, message, push_enabled }
         });
         if has_links && path == EnqueuePath::Direct {
             self.send_copies(ctx, enqueue)?;
         }
         Ok(self.enqueued_outcome(seq, self.time_ms, false))
+    }
+
+    /// Builds the row of a message that is accepted now.
+    fn message_row<'a>(
+        &self,
+        enqueue: &'a Enqueue,
+        ordinal: u64,
+        quota: &MailboxQuota,
+        (has_suffix, blocked_by): (bool, Vec<(Priority, u64)>),
+    ) -> MessageRow<'a> {
+        MessageRow {
+            fingerprint: enqueue.fingerprint,
+            ordinal,
+            accepted_ms: self.time_ms,
+            expires_ms: self.time_ms.saturating_add(enqueue.ttl_ms.clamp(1, quota.max_ttl_ms)),
+            has_suffix,
+            blocked_by,
+            sender: enqueue.sender.as_str(),
+            message_id: enqueue.message_id.as_str(),
+            content: &enqueue.content,
+            blob: enqueue.blob.as_ref().map(|uploaded| uploaded.blob.clone()),
+        }
     }
 
     /// Returns the outcome for a message that was accepted at shard time `time_ms`.
@@ -190,6 +190,24 @@ impl ShardStateMachine {
         }
         self.enqueued_outcome(original.entry.seq, original.accepted_ms, true)
     }
+}
+
+/// Acquires the message's blob and stores its receipt request, if it has them.
+fn store_blob_and_receipt(
+    target: &mut (impl RowsWrite + ?Sized),
+    mailbox: &mut MailboxRow,
+    enqueue: &Enqueue,
+    (priority, seq): (Priority, u64),
+) -> Result<(), storage::Error> {
+    if let Some(uploaded) = &enqueue.blob {
+        BlobTracker::acquire(target, uploaded, BlobOwner::Message(enqueue.mailbox, priority, seq))?;
+    }
+    if let Some(receipt) = &enqueue.receipt {
+        let key = layout::receipt(&enqueue.mailbox, (priority, seq));
+        target.put(&key, rows::encode(&(enqueue.sender_fingerprint, receipt), RECEIPT_BYTES));
+        mailbox.senders.get_or_insert_default().pending_receipts += 1;
+    }
+    Ok(())
 }
 
 fn encode_message(row: &MessageRow<'_>) -> Bytes {

@@ -12,6 +12,7 @@
 mod clock_jumps;
 mod dequeue;
 mod enqueue;
+mod linked_copies;
 #[cfg(test)]
 mod model_tests;
 mod retention;
@@ -20,15 +21,15 @@ use std::collections::BTreeSet;
 
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
-use self::clock_jumps::ClockJumpState;
+use self::{clock_jumps::ClockJumpState, linked_copies::EnqueuePath};
 use super::{
     Command, CommandBatch, Effect, Enqueue, MergedRows, Outcome, QuotaOverrides, ReleasedBlob,
     RemovalReason, SenderShares, ShardConfig, ShardQuotas,
     apply_context::ApplyContext,
     blobs::BlobTracker,
-    devices::links::{self, EnqueuePath},
+    devices::links,
     entities::{self, EntityCommand},
-    mailbox::{cache::MailboxCache, dedup::DedupTable, senders},
+    mailbox::{cache::MailboxCache, contacts, dedup::DedupTable},
     quota::{
         mailbox_quota::MailboxQuota,
         sender_usage::{ShardSenderUsage, UsageTotals},
@@ -323,7 +324,7 @@ impl ShardStateMachine {
             Command::EnqueueUnregisteredLegacy(enqueue) | Command::EnqueueUnregistered(enqueue) => {
                 // Check again, because the device may have registered since the leader checked, or
                 // a newly elected leader had stale state.
-                let is_unregistered = super::devices::read(ctx.rows, &enqueue.mailbox)?.is_none();
+                let is_unregistered = rows::read_device(ctx.rows, &enqueue.mailbox)?.is_none();
                 let has_shares = matches!(command, Command::EnqueueUnregistered(_));
                 let quota = match is_unregistered {
                     true => MailboxQuota::for_unregistered(&self.quotas, has_shares),
@@ -341,8 +342,8 @@ impl ShardStateMachine {
             }
             Command::Clock(command) => Ok(self.adjust_clock(ctx.rows, *command)),
             Command::Entities(command) => self.apply_entity_command(ctx, command),
-            Command::UpdateContacts(contacts) => {
-                senders::change(ctx.rows, &mut ctx.mailboxes, contacts)
+            Command::UpdateContacts(update) => {
+                contacts::change(ctx.rows, &mut ctx.mailboxes, update)
             }
             Command::RotateKey(rotate) => super::devices::rotate(ctx, rotate, &self.config),
             Command::Ban(ban) => super::devices::ban(ctx, ban, self.time_ms),
@@ -356,11 +357,13 @@ impl ShardStateMachine {
             Command::Cancel { mailbox, position } => self.cancel(ctx, mailbox, *position),
             Command::SetQuotas(quotas) => {
                 self.quotas = **quotas;
-                Ok(quotas.write(ctx.rows))
+                quotas.write(ctx.rows);
+                Ok(Outcome::QuotasSet)
             }
             Command::SetQuotaOverrides(quota_overrides) => {
                 self.quota_overrides = (**quota_overrides).clone();
-                Ok(quota_overrides.write(ctx.rows))
+                quota_overrides.write(ctx.rows);
+                Ok(Outcome::QuotasSet)
             }
         }
     }

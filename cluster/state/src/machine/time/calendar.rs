@@ -1,8 +1,8 @@
 //! The mapping from shard time to dates.
 //!
 //! Shard time measures retention, so it never follows a large jump of the wall clock (see
-//! [`crate::machine::ShardClock`]). The calendar records those jumps instead. It is replicated, and changes
-//! only through a [`ClockCommand`]. `docs/adr/0020-clock-jumps.md` explains the design.
+//! [`crate::machine::ShardClock`]). The calendar records those jumps instead. It is replicated, and
+//! changes only through a [`ClockCommand`]. `docs/adr/0020-clock-jumps.md` explains the design.
 
 use std::sync::Arc;
 

@@ -1,21 +1,10 @@
-//! Per-mailbox sender controls: the accept policy, contacts, and each sender's share of the quota.
+//! The part of a mailbox's row that tracks its senders and their shares of the quota.
 
-use heliograph_cluster_api::{AcceptPolicy, ContactState};
-use heliograph_storage::{self as storage, RowsRead, RowsWrite};
+use heliograph_cluster_api::AcceptPolicy;
 use serde::{Deserialize, Serialize};
 
-use super::cache::MailboxCache;
-use crate::{
-    machine::{
-        ContactsChange, MessageOrigin, Outcome, SenderShares, UpdateContacts, devices,
-        rows::{self, layout},
-    },
-    model::MailboxKey,
-};
+use crate::machine::{MessageOrigin, SenderShares};
 
-/// Maximum number of approved or blocked senders per mailbox. 10,000 is more contacts than a user
-/// needs.
-const MAX_CONTACTS: u32 = 10_000;
 /// Maximum number of senders with pending messages in one mailbox. Each sender takes up to 25 bytes
 /// in the mailbox's row, which is limited to 64 KiB.
 const MAX_SENDERS: usize = 2_000;
@@ -27,9 +16,9 @@ const APPROVED_SENDER_RESERVE: usize = 100;
 pub(crate) struct SendersRow {
     pub(crate) accept_policy: AcceptPolicy,
     /// The fingerprint of the mailbox's own device, or 0 until the device sets an accept policy.
-    own_fingerprint: u64,
+    pub(crate) own_fingerprint: u64,
     /// Number of contact rows that belong to the mailbox.
-    contact_count: u32,
+    pub(crate) contact_count: u32,
     /// Usage of each sender with pending messages, sorted by the sender's [`hash`].
     usage: Vec<SenderUsageRow>,
     /// Whether the device has enabled push notifications for pending messages.
@@ -159,200 +148,10 @@ impl SendersRow {
     }
 }
 
-/// Reads whether a mailbox has approved or blocked the sender with the given fingerprint.
-pub(crate) fn read_contact(
-    source: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-    sender: u64,
-) -> Result<Option<ContactState>, storage::Error> {
-    source.get(&layout::contact(mailbox, sender))?.map(|value| rows::decode(&value)).transpose()
-}
-
-/// Returns `true` if the mailbox has blocked the sender with the given fingerprint.
-pub(crate) fn is_blocked(
-    source: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-    sender: u64,
-) -> Result<bool, storage::Error> {
-    Ok(read_contact(source, mailbox, sender)? == Some(ContactState::Blocked))
-}
-
-/// The access that a mailbox's contact settings grant to a sender.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SenderAccess {
-    /// Whether the mailbox accepts messages and calls from the sender.
-    pub is_accepted: bool,
-    /// Whether the mailbox's owner has approved the sender.
-    pub is_approved: bool,
-}
-
-/// Evaluates a mailbox's contact settings for the sender with the given fingerprint.
-pub(crate) fn sender_access(
-    source: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-    senders: Option<&SendersRow>,
-    sender: u64,
-) -> Result<SenderAccess, storage::Error> {
-    let Some(senders) = senders else {
-        return Ok(SenderAccess { is_accepted: true, is_approved: false });
-    };
-    let contact = match senders.contact_count {
-        _ if sender == senders.own_fingerprint => Some(ContactState::Approved),
-        0 => None,
-        _ => read_contact(source, mailbox, sender)?,
-    };
-    let is_accepted = match contact {
-        Some(state) => state == ContactState::Approved,
-        None => senders.accept_policy == AcceptPolicy::Everyone,
-    };
-    Ok(SenderAccess { is_accepted, is_approved: contact == Some(ContactState::Approved) })
-}
-
-/// Applies a change to a mailbox's contact settings.
-pub(crate) fn change(
-    target: &mut (impl RowsWrite + ?Sized),
-    mailboxes: &mut MailboxCache,
-    UpdateContacts { mailbox, change, key_id }: &UpdateContacts,
-) -> Result<Outcome, storage::Error> {
-    if let Some(key_id) = key_id
-        && !devices::read(target, mailbox)?.is_some_and(|device| device.key_ids.contains(key_id))
-    {
-        return Ok(Outcome::DeviceTaken);
-    }
-    let senders = mailboxes.get_mut(target, mailbox)?.row.senders.get_or_insert_default();
-    let (sender, state) = match *change {
-        ContactsChange::SetPolicy(accept_policy, own_fingerprint) => {
-            (senders.accept_policy, senders.own_fingerprint) = (accept_policy, own_fingerprint);
-            return Ok(Outcome::ContactsChanged);
-        }
-        ContactsChange::SetPushEnabled(push_enabled) => {
-            senders.push_enabled = push_enabled;
-            return Ok(Outcome::ContactsChanged);
-        }
-        ContactsChange::Set(sender, state) => (sender, state),
-        ContactsChange::AutoApprove(_) if senders.accept_policy == AcceptPolicy::Everyone => {
-            return Ok(Outcome::ContactsChanged);
-        }
-        ContactsChange::AutoApprove(sender) => (sender, Some(ContactState::Approved)),
-    };
-    let previous = read_contact(target, mailbox, sender)?;
-    if previous == state || previous.is_some() && matches!(change, ContactsChange::AutoApprove(_)) {
-        return Ok(Outcome::ContactsChanged);
-    }
-    let key = layout::contact(mailbox, sender);
-    let Some(state) = state else {
-        senders.contact_count -= 1;
-        target.delete(&key);
-        return Ok(Outcome::ContactsChanged);
-    };
-    if previous.is_none() {
-        if senders.contact_count >= MAX_CONTACTS {
-            return Ok(Outcome::TooManyContacts);
-        }
-        senders.contact_count += 1;
-    }
-    target.put(&key, rows::encode(&state, 16));
-    Ok(Outcome::ContactsChanged)
-}
-
-/// Resets a mailbox's accept policy, contacts and push setting when its device id gets a new owner.
-///
-/// The new owner's client may not support these settings, and would otherwise receive only what the
-/// previous owner allowed.
-pub(crate) fn clear_contacts(
-    target: &mut (impl RowsWrite + ?Sized),
-    mailboxes: &mut MailboxCache,
-    mailbox: &MailboxKey,
-) -> Result<(), storage::Error> {
-    let Some(senders) = &mut mailboxes.get_mut(target, mailbox)?.row.senders else { return Ok(()) };
-    (senders.accept_policy, senders.own_fingerprint) = (AcceptPolicy::default(), 0);
-    senders.push_enabled = false;
-    let contact_count = std::mem::take(&mut senders.contact_count);
-    let end = [&layout::contact(mailbox, u64::MAX)[..], &[0]].concat();
-    for (key, _) in target.scan(&layout::contact(mailbox, 0), &end, contact_count as usize)? {
-        target.delete(&key);
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
-    use heliograph_storage::MemoryRows;
-
     use super::*;
-
-    const MAILBOX: MailboxKey = MailboxKey([7; 16]);
-
-    struct TestMailbox {
-        rows: MemoryRows,
-        mailboxes: MailboxCache,
-    }
-
-    impl TestMailbox {
-        fn change(&mut self, change: ContactsChange) -> Outcome {
-            let update = UpdateContacts { mailbox: MAILBOX, change, key_id: None };
-            super::change(&mut self.rows, &mut self.mailboxes, &update).unwrap()
-        }
-
-        /// Returns `true` if the mailbox accepts messages from the sender.
-        fn accepts_sender(&mut self, sender: u64) -> bool {
-            let senders = self.mailboxes.get_mut(&self.rows, &MAILBOX).unwrap().row.senders.clone();
-            sender_access(&self.rows, &MAILBOX, senders.as_deref(), sender).unwrap().is_accepted
-        }
-    }
-
-    #[test]
-    fn accept_policy_and_contacts_decide_sender_access() {
-        let mut mailbox =
-            TestMailbox { rows: MemoryRows::default(), mailboxes: MailboxCache::default() };
-        assert!(mailbox.accepts_sender(1));
-        mailbox.change(ContactsChange::Set(1, Some(ContactState::Blocked)));
-        assert!(!mailbox.accepts_sender(1) && mailbox.accepts_sender(2));
-        mailbox.change(ContactsChange::SetPolicy(AcceptPolicy::Contacted, 9));
-        assert!(
-            !mailbox.accepts_sender(2) && mailbox.accepts_sender(9),
-            "a device should always be able to send to itself"
-        );
-        mailbox.change(ContactsChange::AutoApprove(2));
-        mailbox.change(ContactsChange::AutoApprove(1));
-        assert!(
-            mailbox.accepts_sender(2) && !mailbox.accepts_sender(1),
-            "auto-approval should not unblock a sender"
-        );
-        mailbox.change(ContactsChange::Set(2, None));
-        mailbox.change(ContactsChange::Set(3, None));
-        assert!(!mailbox.accepts_sender(2));
-        mailbox.change(ContactsChange::SetPolicy(AcceptPolicy::Everyone, 9));
-        assert!(mailbox.accepts_sender(2) && !mailbox.accepts_sender(1));
-        mailbox.change(ContactsChange::Set(1, None));
-        assert!(mailbox.accepts_sender(1) && mailbox.rows.is_empty());
-    }
-
-    #[test]
-    fn contacts_over_limit_are_rejected() {
-        let mut mailbox =
-            TestMailbox { rows: MemoryRows::default(), mailboxes: MailboxCache::default() };
-        assert_eq!(mailbox.change(ContactsChange::AutoApprove(1)), Outcome::ContactsChanged);
-        assert!(
-            mailbox.rows.is_empty(),
-            "auto-approval should store no contact under the Everyone policy"
-        );
-        mailbox.change(ContactsChange::SetPolicy(AcceptPolicy::Contacted, 9));
-        for sender in 0..u64::from(MAX_CONTACTS) {
-            assert_eq!(
-                mailbox.change(ContactsChange::AutoApprove(sender)),
-                Outcome::ContactsChanged
-            );
-        }
-        assert_eq!(mailbox.change(ContactsChange::AutoApprove(1 << 40)), Outcome::TooManyContacts);
-        assert_eq!(mailbox.change(ContactsChange::AutoApprove(7)), Outcome::ContactsChanged);
-        let blocked = ContactsChange::Set(7, Some(ContactState::Blocked));
-        assert_eq!(
-            mailbox.change(blocked),
-            Outcome::ContactsChanged,
-            "an existing contact should be changeable at the limit"
-        );
-    }
+    use crate::machine::rows;
 
     #[test]
     fn senders_and_new_devices_are_limited_to_their_shares() {

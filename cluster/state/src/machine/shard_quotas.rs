@@ -1,14 +1,19 @@
-//! Default mailbox quotas, which operators can change at run time.
+//! Default mailbox quotas and per-mailbox overrides, which operators can change at run time.
 //!
 //! All replicas must use the same values, so changes are replicated through the Raft log and stored
-//! in a row.
+//! in rows.
+
+use std::collections::BTreeMap;
 
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
-use crate::machine::{
-    Outcome, SenderShares, ShardConfig,
-    rows::{self, layout},
+use crate::{
+    machine::{
+        SenderShares, ShardConfig,
+        rows::{self, layout},
+    },
+    model::MailboxKey,
 };
 
 /// Approximate encoded size of the quota row, in bytes.
@@ -57,8 +62,32 @@ impl ShardQuotas {
     }
 
     /// Stores the quotas in the shard's rows.
-    pub(crate) fn write(&self, target: &mut (impl RowsWrite + ?Sized)) -> Outcome {
+    pub(crate) fn write(&self, target: &mut (impl RowsWrite + ?Sized)) {
         target.put(&layout::quotas(), rows::encode(self, ROW_BYTES));
-        Outcome::QuotasSet
+    }
+}
+
+/// The message and byte limits of each mailbox that has its own quota.
+///
+/// A cluster allows at most 1,000 overrides of about 30 bytes each, so they fit in one row.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaOverrides(pub BTreeMap<MailboxKey, (u32, u64)>);
+
+impl QuotaOverrides {
+    /// Reads a shard's quota overrides.
+    ///
+    /// # Errors
+    /// Returns a storage error if the row is unreadable or corrupt.
+    pub fn read(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
+        let value = source.get(&layout::quota_overrides())?;
+        value.map_or(Ok(Self::default()), |value| rows::decode(&value))
+    }
+
+    /// Stores the overrides, or deletes their row if there are none.
+    pub(crate) fn write(&self, target: &mut (impl RowsWrite + ?Sized)) {
+        match self.0.is_empty() {
+            true => target.delete(&layout::quota_overrides()),
+            false => target.put(&layout::quota_overrides(), rows::encode(self, self.0.len() * 30)),
+        }
     }
 }

@@ -188,7 +188,7 @@ impl EntityCommand {
 
 impl EntityChange {
     /// Returns the keys and feed payloads that the change writes to the index.
-    pub(super) fn index_payloads(&self) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn index_payloads(&self) -> impl Iterator<Item = &Bytes> {
         let indexing = self.index.iter().map(|index| &index.1);
         indexing
             .flat_map(|index| index.keys.iter().map(|(key, _)| key).chain(index.feed_payloads()))

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use heliograph_storage::{Error, RowsRead};
 
-use super::layout::{self, MailboxRangeKind};
-use crate::machine::mailbox::cache::MailboxCache;
+use crate::machine::{
+    mailbox::cache::MailboxCache,
+    rows::layout::{self, MailboxRangeKind},
+};
 
 /// A shard's stored rows merged with the unflushed changes in its mailbox cache. Created by
 /// [`ShardStateMachine::merged_rows`](crate::machine::ShardStateMachine::merged_rows).
@@ -24,7 +26,9 @@ impl<'a, R: RowsRead + ?Sized> MergedRows<'a, R> {
 
 impl<R: RowsRead + ?Sized> RowsRead for MergedRows<'_, R> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.mailboxes.dirty(key).map_or_else(|| self.flushed.get(key), |value| Ok(Some(value)))
+        self.mailboxes
+            .get_unflushed(key)
+            .map_or_else(|| self.flushed.get(key), |value| Ok(Some(value)))
     }
 
     /// Scans a key range. A range that spans several mailboxes may iterate over all unflushed data,

@@ -2,8 +2,6 @@
 //!
 //! Scans size each page from the rows seen so far, so a query reads little more than it returns.
 
-pub(crate) mod types;
-
 use std::{cmp::Reverse, collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
@@ -11,17 +9,15 @@ use heliograph_cluster_api::{AcceptPolicy, ContactState};
 use heliograph_storage::{self as storage, RowsRead};
 
 use super::{
-    LinkRow, MailboxCounts, MessageSummary, QueuePage, devices,
-    mailbox::{cache, senders},
-    rows::{self, ApiKeyRow, DeviceRow, MailboxRow, MessageRow, layout},
+    LinkRow, MailboxCounts, MessageSummary, QueuePage,
+    mailbox::{cache, contacts},
+    rows::{
+        self, ApiKeyRow, DeviceRow, MailboxRow, MessageRow, layout,
+        pager::{MAX_PAGE_ROWS, Pager, successor_key},
+        senders,
+    },
 };
 use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, Priority, Slot};
-
-/// Number of rows in the first page of a scan, when row sizes are still unknown. A row can be 64
-/// KiB, so the page is at most 512 KiB.
-const FIRST_PAGE_ROWS: usize = 8;
-/// Maximum number of rows per page of a scan.
-const MAX_PAGE_ROWS: usize = 128;
 
 /// Returns the pending and retained messages after position `after`, highest priority first and
 /// then oldest first.
@@ -287,10 +283,10 @@ pub fn device(
     rows: &(impl RowsRead + ?Sized),
     mailbox: &MailboxKey,
 ) -> Result<Option<DeviceRow>, storage::Error> {
-    devices::read(rows, mailbox)
+    rows::read_device(rows, mailbox)
 }
 
-pub use super::mailbox::senders::SenderAccess;
+pub use super::mailbox::contacts::SenderAccess;
 
 /// Evaluates a mailbox's contact settings for the sender with the given fingerprint.
 ///
@@ -302,7 +298,7 @@ pub fn sender_access(
     sender: u64,
 ) -> Result<SenderAccess, storage::Error> {
     let row = cache::read_mailbox(rows, mailbox)?;
-    senders::sender_access(rows, mailbox, row.senders.as_deref(), sender)
+    contacts::sender_access(rows, mailbox, row.senders.as_deref(), sender)
 }
 
 /// Returns the policy that decides which senders a mailbox accepts by default.
@@ -327,7 +323,7 @@ pub fn contact(
     mailbox: &MailboxKey,
     sender: u64,
 ) -> Result<(AcceptPolicy, Option<ContactState>), storage::Error> {
-    Ok((accept_policy(rows, mailbox)?, senders::read_contact(rows, mailbox, sender)?))
+    Ok((accept_policy(rows, mailbox)?, contacts::read_contact(rows, mailbox, sender)?))
 }
 
 /// Returns `true` if the mailbox has pending messages and push notifications are enabled.
@@ -487,51 +483,6 @@ fn decode_message<'a>(
 ) -> Result<((Priority, u64), MessageRow<'a>), storage::Error> {
     let position = layout::parse_message_position(key).ok_or(rows::corruption("message key"))?;
     Ok((position, rows::decode(value)?))
-}
-
-/// A paginated range scan that adapts its page size to avoid reading unneeded rows.
-pub(super) struct Pager {
-    from: Vec<u8>,
-    end: Vec<u8>,
-    /// Average row size in the previous page, in bytes.
-    average_row_bytes: Option<usize>,
-}
-
-pub(super) struct Page {
-    pub(super) rows: Vec<(Bytes, Bytes)>,
-    pub(super) is_last: bool,
-}
-
-impl Pager {
-    /// Creates a scan over the rows with `from <= key < end`.
-    pub(super) fn new(from: Vec<u8>, end: Vec<u8>) -> Self {
-        Self { from, end, average_row_bytes: None }
-    }
-
-    pub(super) fn next_page(
-        &mut self,
-        source: &(impl RowsRead + ?Sized),
-        limit: usize,
-        max_bytes: usize,
-    ) -> Result<Page, storage::Error> {
-        let rows_by_size = self
-            .average_row_bytes
-            .map_or(FIRST_PAGE_ROWS, |average_row_bytes| max_bytes / average_row_bytes.max(1));
-        let page_size = rows_by_size.clamp(1, MAX_PAGE_ROWS).min(limit);
-        let rows = source.scan(&self.from, &self.end, page_size)?;
-        let is_last = rows.len() < page_size || page_size == 0;
-        if let Some((key, _)) = rows.last() {
-            self.from = successor_key(key);
-            let bytes: usize = rows.iter().map(|(_, value)| value.len()).sum();
-            self.average_row_bytes = Some(bytes / rows.len());
-        }
-        Ok(Page { rows, is_last })
-    }
-}
-
-/// Returns the smallest key greater than `key`.
-fn successor_key(key: &[u8]) -> Vec<u8> {
-    [key, &[0]].concat()
 }
 
 /// Computes a digest of the device, mailbox, entity and blob rows.

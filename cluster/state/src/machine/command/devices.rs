@@ -1,0 +1,96 @@
+//! Raft commands for device links and recovery codes.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    machine::{Enqueue, LinkRow, Register},
+    model::MailboxKey,
+};
+
+/// A change to a device's links, applied by [`crate::machine::Command::Link`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LinkCommand {
+    /// Adds a link, replacing any existing link to the same peer.
+    Add {
+        /// The device's mailbox.
+        mailbox: MailboxKey,
+        /// The public key that the device proved it owns.
+        #[serde(with = "serde_bytes")]
+        public_key: [u8; 32],
+        /// The link to add.
+        link: LinkRow,
+    },
+    /// Removes a link. This command is idempotent.
+    Remove {
+        /// The device's mailbox.
+        mailbox: MailboxKey,
+        /// The id of the link to remove.
+        id: u64,
+    },
+}
+
+impl LinkCommand {
+    /// Returns the mailbox of the device whose links are changed.
+    pub fn mailbox(&self) -> MailboxKey {
+        match self {
+            Self::Add { mailbox, .. } | Self::Remove { mailbox, .. } => *mailbox,
+        }
+    }
+}
+
+/// A copy of a message, addressed to a linked device.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct LinkedCopy {
+    /// The id of the link that authorizes the copy.
+    pub link_id: u64,
+    /// The message to store in the linked device's mailbox.
+    pub message: Enqueue,
+}
+
+/// A recovery code operation, applied by [`crate::machine::Command::Recovery`]. Codes are
+/// identified by their hashes, keyed with the cluster key.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum RecoveryCommand {
+    /// Sets a new recovery code for a device.
+    Set(SetRecoveryCode),
+    /// Redeems a recovery code to move a device to a new phone.
+    #[serde(rename = "Use")]
+    Redeem {
+        /// The hash of the recovery code.
+        #[serde(with = "serde_bytes")]
+        code: [u8; 32],
+        /// The new phone's registration.
+        register: Register,
+    },
+}
+
+/// Arguments of [`RecoveryCommand::Set`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetRecoveryCode {
+    /// The device's mailbox.
+    pub mailbox: MailboxKey,
+    /// The hash of the new recovery code.
+    #[serde(with = "serde_bytes")]
+    pub code: [u8; 32],
+    /// Proof that the client may set a recovery code.
+    pub proof: RecoveryProofHash,
+}
+
+/// The form of a [`heliograph_cluster_api::RecoveryProof`] that is stored in the Raft log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RecoveryProofHash {
+    /// The hash of a valid recovery code.
+    Code(#[serde(with = "serde_bytes")] [u8; 32]),
+    /// The device's public key. Its signature is verified before the command is proposed.
+    PublicKey(#[serde(with = "serde_bytes")] [u8; 32]),
+}
+
+impl RecoveryCommand {
+    /// Returns the mailbox of the affected device.
+    pub fn mailbox(&self) -> MailboxKey {
+        match self {
+            Self::Set(set) => set.mailbox,
+            Self::Redeem { register, .. } => register.mailbox,
+        }
+    }
+}
