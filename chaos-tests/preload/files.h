@@ -1,4 +1,4 @@
-/* Which files are under test, and the C library's own calls. */
+/* Identifies the files under test and looks up the C library's real functions. */
 #pragma once
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -17,7 +17,7 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-/* POWERCUT_DIR as given and as resolved; empty while the library does nothing. */
+/* POWERCUT_DIR as given and as a canonical path. Both are empty while the library is inactive. */
 static char dir_given[PATH_MAX], dir[PATH_MAX];
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 
@@ -41,18 +41,18 @@ struct statvfs;
 static int (*real_statvfs)(const char *, struct statvfs *);
 static int (*real_fstatvfs)(int, struct statvfs *);
 
-__attribute__((noreturn)) static void give_up(const char *what) {
-    fprintf(stderr, "powercut: %s: %s\n", what, strerror(errno));
+__attribute__((noreturn)) static void fatal(const char *context) {
+    fprintf(stderr, "powercut: %s: %s\n", context, strerror(errno));
     _exit(99);
 }
 
 static void *symbol(const char *name) {
     void *found = dlsym(RTLD_NEXT, name);
-    if (!found) give_up(name);
+    if (!found) fatal(name);
     return found;
 }
 
-/* Done at the first call as well: other constructors may run, and open files, before ours. */
+/* Every wrapper calls this, because other constructors may open files before ours runs. */
 static void find_symbols(void) {
     if (real_write) return;
     real_pwrite = symbol("pwrite64");
@@ -75,7 +75,8 @@ static void find_symbols(void) {
     real_write = symbol("write");
 }
 
-/* What comes after the directory in `path`; "" for the directory itself, NULL for other paths. */
+/* Returns `path` relative to POWERCUT_DIR: "" for the directory itself, or NULL for a path outside
+ * it. */
 static const char *relative(const char *path) {
     const char *roots[] = {dir, dir_given};
     if (!dir[0]) return NULL;
@@ -88,19 +89,19 @@ static const char *relative(const char *path) {
     return NULL;
 }
 
-enum kind { OTHER, FILE_OF_OURS, DIRECTORY_OF_OURS };
+enum kind { OTHER, TRACKED_FILE, TRACKED_DIRECTORY };
 
-/* What `fd` is; its path goes to `path` (PATH_MAX), from which `relative` answers the name. */
-static enum kind kind_of(int fd, struct stat *stat, char *path) {
+/* Classifies `fd` and writes its absolute path to `path`, which must hold PATH_MAX bytes. */
+static enum kind classify_fd(int fd, struct stat *stat, char *path) {
     char link[64];
     if (!dir[0] || fstat(fd, stat) != 0) return OTHER;
     if (!S_ISREG(stat->st_mode) && !S_ISDIR(stat->st_mode)) return OTHER;
-    /* What was removed while it is open comes back by no power cut. */
+    /* An unlinked file cannot reappear after a power cut, so it needs no tracking. */
     if (stat->st_nlink == 0) return OTHER;
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
     ssize_t length = readlink(link, path, PATH_MAX - 1);
     if (length < 0) return OTHER;
     path[length] = 0;
     if (!relative(path)) return OTHER;
-    return S_ISDIR(stat->st_mode) ? DIRECTORY_OF_OURS : FILE_OF_OURS;
+    return S_ISDIR(stat->st_mode) ? TRACKED_DIRECTORY : TRACKED_FILE;
 }

@@ -1,11 +1,10 @@
-/* Faults: what is in the control file, and whether a call meets one. The format is told in
- * powercut.c. */
+/* Parses the control file and matches calls against its rules. powercut.c documents the format. */
 #pragma once
 #include "files.h"
 #include <fnmatch.h>
 
-#define RULES_MAX 32
-#define PATTERN_MAX 256
+#define MAX_RULES 32
+#define MAX_PATTERN_BYTES 256
 
 enum operation {
     WRITE = 1,
@@ -20,22 +19,22 @@ enum operation {
 };
 
 struct rule {
-    char text[PATTERN_MAX + 128];
+    char text[MAX_PATTERN_BYTES + 128];
     unsigned operations;
-    char pattern[PATTERN_MAX];
+    char pattern[MAX_PATTERN_BYTES];
     int error;
     long delay_ms;
     int stalls;
     long long free_bytes;
     long after, count, chance;
-    long met;
+    long hits;
 };
 
-static struct rule rules[RULES_MAX];
+static struct rule rules[MAX_RULES];
 static int rule_count;
-/* Counts how often the control file was read. */
+/* Increases each time the control file is read. */
 static long rules_version;
-static char control[PATH_MAX], met_path[PATH_MAX + 8];
+static char control[PATH_MAX], hits_path[PATH_MAX + 8];
 static struct stat control_seen;
 static uint64_t fault_random;
 
@@ -46,11 +45,12 @@ static uint64_t next_random(void) {
     return z ^ (z >> 31);
 }
 
-static unsigned operations_of(char *words) {
+static unsigned parse_operations(char *words) {
     static const struct { const char *word; unsigned operations; } known[] = {
         {"write", WRITE}, {"sync", SYNC}, {"allocate", ALLOCATE}, {"create", CREATE},
         {"truncate", TRUNCATE}, {"rename", RENAME}, {"remove", REMOVE}, {"space", SPACE},
-        /* All that takes space, and all that a read-only file system refuses. */
+        /* `grow` covers the calls that use space. `modify` covers those that fail on a read-only
+         * disk. */
         {"grow", WRITE | ALLOCATE | CREATE},
         {"modify", WRITE | SYNC | ALLOCATE | CREATE | OPEN | TRUNCATE | RENAME | REMOVE},
     };
@@ -58,13 +58,13 @@ static unsigned operations_of(char *words) {
     for (char *rest, *word = strtok_r(words, ",", &rest); word; word = strtok_r(NULL, ",", &rest)) {
         size_t i = 0;
         while (i < sizeof known / sizeof *known && strcmp(known[i].word, word) != 0) i++;
-        if (i == sizeof known / sizeof *known) give_up(word);
+        if (i == sizeof known / sizeof *known) fatal(word);
         operations |= known[i].operations;
     }
     return operations;
 }
 
-static void read_effect(struct rule *rule, const char *word) {
+static void parse_effect(struct rule *rule, const char *word) {
     static const struct { const char *word; int error; } errors[] = {
         {"EIO", EIO}, {"ENOSPC", ENOSPC}, {"EROFS", EROFS}, {"EDQUOT", EDQUOT},
     };
@@ -78,27 +78,27 @@ static void read_effect(struct rule *rule, const char *word) {
     else {
         size_t i = 0;
         while (i < sizeof errors / sizeof *errors && strcmp(errors[i].word, word) != 0) i++;
-        if (i == sizeof errors / sizeof *errors) give_up(word);
+        if (i == sizeof errors / sizeof *errors) fatal(word);
         rule->error = errors[i].error;
     }
 }
 
-static void read_rule(char *line) {
+static void parse_rule(char *line) {
     line[strcspn(line, "\n")] = 0;
     if (!line[0] || line[0] == '#') return;
-    if (rule_count == RULES_MAX) give_up("too many rules");
+    if (rule_count == MAX_RULES) fatal("too many rules");
     struct rule *rule = &rules[rule_count++];
     *rule = (struct rule){.free_bytes = -1, .count = LONG_MAX, .chance = 100};
     snprintf(rule->text, sizeof rule->text, "%s", line);
     char *rest, *operations = strtok_r(line, " ", &rest), *pattern = strtok_r(NULL, " ", &rest);
-    if (!pattern || strlen(pattern) >= sizeof rule->pattern) give_up(rule->text);
-    rule->operations = operations_of(operations);
+    if (!pattern || strlen(pattern) >= sizeof rule->pattern) fatal(rule->text);
+    rule->operations = parse_operations(operations);
     strcpy(rule->pattern, pattern);
-    for (char *word; (word = strtok_r(NULL, " ", &rest));) read_effect(rule, word);
+    for (char *word; (word = strtok_r(NULL, " ", &rest));) parse_effect(rule, word);
 }
 
-/* Reads the control file again where it is another one than before. Whoever writes it puts a new
- * file in its place by renaming, so that no half of it is read. */
+/* Reloads the control file if it has been replaced. Writers replace it with a rename, so a partial
+ * file is never read. */
 static void refresh_rules(void) {
     struct stat now;
     if (!control[0]) return;
@@ -111,24 +111,24 @@ static void refresh_rules(void) {
     rules_version++;
     rule_count = 0;
     FILE *file = fopen(control, "re");
-    char line[PATTERN_MAX + 128];
-    while (file && fgets(line, sizeof line, file)) read_rule(line);
+    char line[MAX_PATTERN_BYTES + 128];
+    while (file && fgets(line, sizeof line, file)) parse_rule(line);
     if (file) fclose(file);
 }
 
-/* The first rule for this call that acts now. Called with the lock held. */
-static struct rule *rule_for(enum operation operation, const char *name) {
+/* Returns the first rule that applies to this call, or NULL. The caller holds the lock. */
+static struct rule *match_rule(enum operation operation, const char *name) {
     refresh_rules();
     for (struct rule *rule = rules; rule < rules + rule_count; rule++) {
         if (!(rule->operations & operation) || fnmatch(rule->pattern, name, 0) != 0) continue;
         if (rule->chance < 100 && (long)(next_random() % 100) >= rule->chance) continue;
-        long met = ++rule->met;
-        if (met <= rule->after || met - rule->after > rule->count) continue;
-        if (met - rule->after == 1) {
+        long hits = ++rule->hits;
+        if (hits <= rule->after || hits - rule->after > rule->count) continue;
+        if (hits - rule->after == 1) {
             /* Tells whoever waits for it that the fault has begun to be felt. */
-            int fd = real_openat(AT_FDCWD, met_path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC,
+            int fd = real_openat(AT_FDCWD, hits_path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC,
                                  0600);
-            if (fd < 0 || dprintf(fd, "%s\n", rule->text) < 0) give_up(met_path);
+            if (fd < 0 || dprintf(fd, "%s\n", rule->text) < 0) fatal(hits_path);
             close(fd);
         }
         return rule;
@@ -136,15 +136,15 @@ static struct rule *rule_for(enum operation operation, const char *name) {
     return NULL;
 }
 
-/* The error this call has to answer, or 0; a delay is waited for here. Called without the lock.
- * `is_first` tells whether the rule was met for the first time. */
+/* Applies any delay or stall, and returns the errno with which the call must fail, or 0. Sets
+ * `is_first` on the rule's first hit. The caller must not hold the lock. */
 static int fault(enum operation operation, const char *name, int *is_first) {
     if (!control[0]) return 0;
     pthread_mutex_lock(&lock);
-    struct rule *rule = rule_for(operation, name);
+    struct rule *rule = match_rule(operation, name);
     int error = rule ? rule->error : 0;
     long delay_ms = rule ? rule->delay_ms : 0;
-    if (is_first) *is_first = rule && rule->met - rule->after == 1;
+    if (is_first) *is_first = rule && rule->hits - rule->after == 1;
     /* A stalled call waits, without the lock, until the control file is replaced. */
     long stalled_version = rule && rule->stalls ? rules_version : -1;
     while (rules_version == stalled_version) {
