@@ -20,7 +20,6 @@ mod replica_state_tests;
 mod rollback_gate;
 mod rpc;
 mod runtime;
-mod runtime_watch;
 #[cfg(test)]
 pub(crate) mod samples_tests;
 mod state_machine;

@@ -1,10 +1,15 @@
-//! Tests for adding and removing nodes, lost disks, corruption and backups.
+//! Tests for adding and removing nodes, lost nodes and disks, corruption and backups.
 
 use std::time::Duration;
 
 use heliograph_cluster::{NodeFailure, model::ShardId};
 
-use crate::{for_each_seed, seeds::seeds_or, simulate, world::World};
+use crate::{
+    for_each_seed,
+    seeds::seeds_or,
+    simulate,
+    world::{ClusterSpec, World},
+};
 
 /// The default seeds. There are few because each run moves every Raft group while nodes crash. The
 /// nightly CI job runs more.
@@ -244,6 +249,24 @@ fn sim_backup_is_consistent_across_shards() {
             restored.check_balances().await;
             restored.run_transfers(Duration::from_secs(2)).await;
             restored.check_balances().await;
+        });
+    });
+}
+
+#[test]
+fn sim_replicas_of_lost_node_are_recreated_elsewhere() {
+    for_each_seed(seeds_or(SEEDS), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
+            let lost = usize::try_from(seed).unwrap() % world.node_count();
+            // Wait for the features first, because a lost node that never announced them would keep
+            // them disabled.
+            world.wait_for_features().await;
+            world.kill_permanently(lost);
+            world.run_with_faults(Duration::from_secs(20)).await;
+            world.heal_and_settle().await;
+            world.wait_until_replicated().await;
+            world.check().await;
         });
     });
 }

@@ -15,7 +15,6 @@ mod clocks;
 mod faults;
 mod health;
 mod lifecycle;
-mod membership;
 mod rollback;
 mod seeds;
 mod world;
