@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::admin::{ClockAction, DeadLetter, DeadLetterAction};
-use heliograph_storage as storage;
+use heliograph_storage::{Error as StorageError, RowsRead};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
@@ -195,7 +195,7 @@ impl AdminHandler {
             let seqs: Vec<u64> = match number {
                 Some(number) => vec![number],
                 None => {
-                    let page = |rows: &dyn storage::RowsRead| {
+                    let page = |rows: &dyn RowsRead| {
                         queries::list_dead_letters(rows, shard.id(), next, MAX_RESOLVE_BATCH_SIZE)
                     };
                     shard.read(page).ok()?.iter().map(|message| message.id.number).collect()
@@ -222,7 +222,7 @@ impl AdminHandler {
 fn read_dead_letters(
     shard: &ShardHandle,
     limit: usize,
-) -> Result<(Vec<DeadLetter>, u64), storage::Error> {
+) -> Result<(Vec<DeadLetter>, u64), StorageError> {
     let calendar = shard.calendar();
     shard.read(|rows| {
         let total = queries::counts(rows)?.dead_letters.iter().sum();

@@ -58,11 +58,11 @@ pub async fn restore(
     backup: &dyn SnapshotStore,
     blobs: Option<&dyn BlobStore>,
     config: &Config,
-    storages: &Stores,
+    stores: &Stores,
     on_progress: impl Fn(&str),
 ) -> Result<RestoreSummary, RestoreError> {
     validate_restore(manifest, config)?;
-    if !storages.log.groups().is_empty() {
+    if !stores.log.groups().is_empty() {
         return Err(RestoreError::NotEmpty);
     }
     let plan = RestorePlan::new(manifest, backup, config)?;
@@ -78,7 +78,7 @@ pub async fn restore(
         if !placement.involves(config.node) {
             continue;
         }
-        plan.restore_group(entry, placement, (backup, blobs), storages).await?;
+        plan.restore_group(entry, placement, (backup, blobs), stores).await?;
         summary.groups += 1;
         summary.local_messages += entry.stats.messages;
         on_progress(&entry.name);
@@ -185,7 +185,7 @@ impl RestorePlan {
         entry: &ManifestGroup,
         placement: &Placement,
         (backup, blobs): (&dyn SnapshotStore, Option<&dyn BlobStore>),
-        storages: &Stores,
+        stores: &Stores,
     ) -> Result<(), RestoreError> {
         let group = GroupId(entry.snapshot.group);
         let info = find_snapshot(entry, backup)?;
@@ -205,15 +205,15 @@ impl RestorePlan {
             .collect();
         let applied =
             AppliedState::with_membership(start, forced_membership(&voters, &BTreeSet::new()));
-        let state = GroupState::open(Arc::clone(&storages.state), group)
-            .map_err(map_storage_error(group))?;
+        let state =
+            GroupState::open(Arc::clone(&stores.state), group).map_err(map_storage_error(group))?;
         backup.install(&state, &info).map_err(map_storage_error(group))?;
         let mut rows = state.write();
         match group {
             METADATA_GROUP => MetadataStateMachine::overwrite(&mut rows, &self.topology),
             _ => {
                 let (limits, stores) =
-                    (self.topology.settings.shard_config, (blobs, &*storages.blobs));
+                    (self.topology.settings.shard_config, (blobs, &*stores.blobs));
                 super::blobs::restore_blobs(group, &mut rows, limits, entry.blobs, stores)?;
                 ShardStateMachine::advance_seq_floor(&mut rows)
                     .map_err(map_storage_error(group))?;
@@ -222,9 +222,9 @@ impl RestorePlan {
         rows.set_applied(applied.encode());
         let frozen = rows.freeze().expect("no other checkpoint of this state is running");
         drop(rows);
-        storages.snapshots.write(&state, frozen).map_err(map_storage_error(group))?;
+        stores.snapshots.write(&state, frozen).map_err(map_storage_error(group))?;
         let leader = placement.target.first().map_or(0, |first| raft_id(first.node, 0));
-        let log = GroupLog::new(Arc::clone(&storages.log), group, 0);
+        let log = GroupLog::new(Arc::clone(&stores.log), group, 0);
         log.initialize_at(leader, &start).await.map_err(|error| storage_error(group, error))
     }
 }
@@ -361,16 +361,16 @@ mod tests {
         config
     }
 
-    fn storages() -> (Stores, Arc<MemoryLog>) {
+    fn new_stores() -> (Stores, Arc<MemoryLog>) {
         let log = Arc::new(MemoryLog::new(MemoryLogDisk::new(), Box::new(|| {})));
-        let storages = Stores {
+        let stores = Stores {
             log: log.clone(),
             state: Arc::new(MemoryStore::open(&MemoryStateDisk::new())),
             snapshots: Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap()),
             blobs: Arc::new(MemoryBlobStore::open(&MemoryBlobDisk::new())),
             keys: Keyring::unencrypted(),
         };
-        (storages, log)
+        (stores, log)
     }
 
     /// Runs a restore into in-memory stores whose log syncs immediately.
@@ -379,8 +379,8 @@ mod tests {
         store: &MemorySnapshots,
         config: &Config,
     ) -> Result<(RestoreSummary, Stores), RestoreError> {
-        let (storages, log) = storages();
-        let mut restoring = Box::pin(restore(manifest, store, None, config, &storages, |_| {}));
+        let (stores, log) = new_stores();
+        let mut restoring = Box::pin(restore(manifest, store, None, config, &stores, |_| {}));
         let summary = loop {
             tokio::select! {
                 biased; // Check for completion before syncing again.
@@ -391,11 +391,11 @@ mod tests {
             }
         };
         drop(restoring);
-        Ok((summary, storages))
+        Ok((summary, stores))
     }
 
-    fn load_topology(storages: &Stores) -> Topology {
-        let state = GroupState::open(Arc::clone(&storages.state), METADATA_GROUP).unwrap();
+    fn load_topology(stores: &Stores) -> Topology {
+        let state = GroupState::open(Arc::clone(&stores.state), METADATA_GROUP).unwrap();
         MetadataStateMachine::load(&state.read()).unwrap().topology().cloned().unwrap()
     }
 
@@ -404,24 +404,24 @@ mod tests {
         let (manifest, store) = sample_backup();
         let (mut replica_counts, mut topologies) = ([0, 0], Vec::new());
         for node_id in 1..=5 {
-            let (summary, storages) =
+            let (summary, stores) =
                 run_restore(&manifest, &store, &config(node_id, 5)).await.unwrap();
-            let metadata = load_topology(&storages);
+            let metadata = load_topology(&stores);
             for shard in 0..2 {
                 let group = GroupId(shard + 1);
-                let log_state = storages.log.group(group);
-                let state = GroupState::open(Arc::clone(&storages.state), group).unwrap();
+                let log_state = stores.log.group(group);
+                let state = GroupState::open(Arc::clone(&stores.state), group).unwrap();
                 let has_replica = metadata.placement_of(group).unwrap().involves(node(node_id));
                 assert_eq!(log_state.last.is_some(), has_replica);
                 assert_eq!(state.read().get(b"row").unwrap().is_some(), has_replica);
                 assert_eq!(state.read().get(b"\xff\xff\x04").unwrap().is_some(), has_replica);
-                assert_eq!(storages.snapshots.current(group).is_some(), has_replica);
+                assert_eq!(stores.snapshots.current(group).is_some(), has_replica);
                 replica_counts[shard as usize] += usize::from(has_replica);
             }
-            let meta = storages.log.group(METADATA_GROUP);
+            let meta = stores.log.group(METADATA_GROUP);
             assert_eq!((meta.purged, meta.last.unwrap().index), (meta.last, 40));
             assert!(meta.last.unwrap().term > 5 && meta.vote.is_some());
-            assert_eq!(summary.groups, storages.log.groups().len());
+            assert_eq!(summary.groups, stores.log.groups().len());
             topologies.push((metadata, meta.last));
         }
         assert_eq!(replica_counts, [3, 3]);
@@ -442,8 +442,8 @@ mod tests {
         for (manifest, config) in
             [(&manifest, config(1, 1)), (&manifest, config(1, 3)), (&other, config(1, 1))]
         {
-            let (_, storages) = run_restore(manifest, &store, &config).await.unwrap();
-            terms.insert(storages.log.group(METADATA_GROUP).last.unwrap().term);
+            let (_, stores) = run_restore(manifest, &store, &config).await.unwrap();
+            terms.insert(stores.log.group(METADATA_GROUP).last.unwrap().term);
         }
         assert_eq!(terms.len(), 3, "{terms:?}");
     }

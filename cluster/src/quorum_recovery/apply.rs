@@ -18,8 +18,8 @@ use crate::{
 /// # Errors
 /// Returns [`RecoveryError::Storage`] if a log cannot be written.
 pub async fn apply(plan: &RecoveryPlan, survivors: &[Survivor]) -> Result<(), RecoveryError> {
-    for Survivor { node, storages } in survivors {
-        let cleared = integrity::clear_counters(storages.log.as_ref()).await;
+    for Survivor { node, stores } in survivors {
+        let cleared = integrity::clear_counters(stores.log.as_ref()).await;
         cleared.map_err(|error| storage_error(*node, METADATA_GROUP, &error))?;
     }
     for group in plan.lost_groups().filter(|group| group.group != METADATA_GROUP) {
@@ -67,7 +67,7 @@ async fn force_append(
     let replica =
         group.surviving_voters().into_iter().find(|(replica_node, _)| *replica_node == node);
     let (_, incarnation) = replica.expect("the source node is a voter");
-    let log = GroupLog::new(Arc::clone(&survivor.storages.log), group.group, incarnation);
+    let log = GroupLog::new(Arc::clone(&survivor.stores.log), group.group, incarnation);
     log.force_append(raft_id(node, incarnation), group.forced_term, payloads)
         .await
         .map_err(|error| storage_error(node, group.group, &error))

@@ -64,5 +64,5 @@ pub enum RecoveryError {
     UnknownNode(NodeId),
     /// No survivor has any cluster metadata.
     #[error("these nodes were never part of a bootstrapped cluster")]
-    NotFormed,
+    NotBootstrapped,
 }

@@ -27,7 +27,7 @@ pub struct Survivor {
     /// The node's id.
     pub node: NodeId,
     /// The node's stores. They must not be open anywhere else.
-    pub storages: Stores,
+    pub stores: Stores,
 }
 
 /// The state of one survivor's replica of one group.
@@ -64,12 +64,12 @@ pub struct Survey {
 /// make.
 ///
 /// # Errors
-/// Returns [`RecoveryError::Storage`] if a store cannot be read, and [`RecoveryError::NotFormed`]
+/// Returns [`RecoveryError::Storage`] if a store cannot be read, and [`RecoveryError::NotBootstrapped`]
 /// if no survivor has cluster metadata.
 pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
     let mut groups: BTreeMap<GroupId, Vec<ReplicaReport>> = BTreeMap::new();
     for survivor in survivors {
-        let stored = survivor.storages.log.groups().into_iter();
+        let stored = survivor.stores.log.groups().into_iter();
         for group in stored.filter(|group| !is_reserved(*group)) {
             if let Some(report) = inspect_replica(survivor, group).await? {
                 groups.entry(group).or_default().push(report);
@@ -83,7 +83,7 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
         });
     }
     let best = groups.get(&METADATA_GROUP).and_then(|reports| reports.first());
-    let best = best.ok_or(RecoveryError::NotFormed)?.node;
+    let best = best.ok_or(RecoveryError::NotBootstrapped)?.node;
     let source = survivors.iter().find(|survivor| survivor.node == best);
     let topology = load_topology(source.expect("every report comes from a survivor")).await?;
     Ok(Survey { groups, topology })
@@ -93,11 +93,11 @@ async fn inspect_replica(
     survivor: &Survivor,
     group: GroupId,
 ) -> Result<Option<ReplicaReport>, RecoveryError> {
-    let storages = &survivor.storages;
+    let stores = &survivor.stores;
     let to_error = |error: &dyn Display| storage_error(survivor.node, group, error);
-    let log = GroupLog::open_existing(Arc::clone(&storages.log), group);
+    let log = GroupLog::open_existing(Arc::clone(&stores.log), group);
     let mut log = log.map_err(|error| to_error(&error))?;
-    let (rows, snapshot) = read_applied(storages, group).map_err(|error| to_error(&error))?;
+    let (rows, snapshot) = read_applied(stores, group).map_err(|error| to_error(&error))?;
     // A received snapshot may be ahead of the log. Align the log so that forced entries follow the
     // snapshot.
     log.align_with_snapshot(snapshot.log_id, rows.log_id)
@@ -131,19 +131,19 @@ pub(super) fn storage_error(node: NodeId, group: GroupId, error: &dyn Display) -
 
 /// Returns the cluster topology after applying the whole metadata log of `survivor`.
 async fn load_topology(survivor: &Survivor) -> Result<Topology, RecoveryError> {
-    let storages = &survivor.storages;
+    let stores = &survivor.stores;
     let to_error = |error: &dyn Display| storage_error(survivor.node, METADATA_GROUP, error);
-    let state = GroupState::open(Arc::clone(&storages.state), METADATA_GROUP);
+    let state = GroupState::open(Arc::clone(&stores.state), METADATA_GROUP);
     let state = state.map_err(|error| to_error(&error))?;
     let topology_tx = watch::Sender::new(None);
     let kind = GroupKind::Meta(topology_tx.clone());
-    let log = GroupLog::open_existing(Arc::clone(&storages.log), METADATA_GROUP);
+    let log = GroupLog::open_existing(Arc::clone(&stores.log), METADATA_GROUP);
     let mut log = log.map_err(|error| to_error(&error))?;
     let replica_state = ReplicaState::open(
         kind,
         state,
         METADATA_GROUP,
-        Arc::clone(&storages.snapshots),
+        Arc::clone(&stores.snapshots),
         log.clone(),
         Arc::default(),
     );
@@ -152,18 +152,18 @@ async fn load_topology(survivor: &Survivor) -> Result<Topology, RecoveryError> {
     for entry in entries.map_err(|error| to_error(&error))? {
         replica_state.apply(entry, Proposer::Remote).map_err(|error| to_error(&error))?;
     }
-    let topology = topology_tx.borrow().clone().ok_or(RecoveryError::NotFormed)?;
+    let topology = topology_tx.borrow().clone().ok_or(RecoveryError::NotBootstrapped)?;
     Ok(Topology::clone(&topology))
 }
 
 /// Returns the applied state of a group's checkpoint and of its snapshot.
 fn read_applied(
-    storages: &Stores,
+    stores: &Stores,
     group: GroupId,
 ) -> Result<(AppliedState, AppliedState), std::io::Error> {
-    let state = GroupState::open(Arc::clone(&storages.state), group);
+    let state = GroupState::open(Arc::clone(&stores.state), group);
     let rows = state.map_err(std::io::Error::other)?.durable_applied();
-    let snapshot = storages.snapshots.current(group).map(|info| info.applied);
+    let snapshot = stores.snapshots.current(group).map(|info| info.applied);
     let decode = |bytes: Option<Bytes>| bytes.map(|bytes| AppliedState::decode(&bytes)).transpose();
     Ok((decode(rows)?.unwrap_or_default(), decode(snapshot)?.unwrap_or_default()))
 }

@@ -231,7 +231,7 @@ impl ShardState {
             commands.insert(0, Command::Clock(clock));
             responders.insert(0, detached_responder());
         }
-        self.batch_policy.proposed_at(urgent - self.urgent, Instant::now());
+        self.batch_policy.on_proposed(urgent - self.urgent, Instant::now());
         let data = CommandBatch { time_ms, commands }.encode();
         self.proposal = ProposalState::InFlight;
         let (group, myself) = (Arc::clone(&self.group), myself.clone());

@@ -44,7 +44,7 @@ impl BatchPolicy {
     }
 
     /// Records that an entry with `batch_size` commands was proposed.
-    pub(crate) fn proposed_at(&mut self, batch_size: usize, now: Instant) {
+    pub(crate) fn on_proposed(&mut self, batch_size: usize, now: Instant) {
         self.proposed_entries += 1;
         self.batch_size = batch_size;
         self.proposed_at = now;
@@ -84,7 +84,7 @@ mod tests {
         latency: Duration,
     ) {
         let now = Instant::now();
-        policy.proposed_at(batch_size, now);
+        policy.on_proposed(batch_size, now);
         policy.on_completed(queued, now + latency);
     }
 

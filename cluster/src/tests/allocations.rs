@@ -13,7 +13,7 @@ use crate::{
         ShardStateMachine, queries,
     },
     model::{DeviceId, MailboxKey, MessageId, Priority},
-    raft::allocations_tests as raft,
+    raft::allocations_tests,
     relay::wire::{self, RelayRequest},
 };
 
@@ -139,12 +139,14 @@ fn entry_replication_stays_within_allocation_budget() {
     let payload = batch(0).encode();
     let mut request = Bytes::new();
     assert_max_allocations(3, "encoding an append", || {
-        request = raft::encode_append(GroupId(3), payload.clone())
+        request = allocations_tests::encode_append(GroupId(3), payload.clone())
     });
     let mut payloads = Vec::new();
-    assert_max_allocations(2, "decoding an append", || payloads = raft::decode_append(request));
+    assert_max_allocations(2, "decoding an append", || {
+        payloads = allocations_tests::decode_append(request)
+    });
     assert_eq!(payloads, [payload]);
     assert_max_allocations(1, "writing a payload to the log and reading it back", || {
-        raft::round_trip_log_payload(&payloads[0])
+        allocations_tests::round_trip_log_payload(&payloads[0])
     });
 }

@@ -311,7 +311,7 @@ impl World {
         let mut config = self.config(index);
         let env = Env { clock: Arc::new(clock), entropy: Arc::new(SimEntropy(Mutex::new(rng))) };
         let blobs = Arc::new(MemoryBlobStore::open(&disk.blobs));
-        let storages = Stores {
+        let stores = Stores {
             log: log.clone(),
             state: state.clone(),
             snapshots: snapshots.clone(),
@@ -326,7 +326,7 @@ impl World {
         config.entity_handlers =
             HandlerRegistry::new([Arc::new(AccountHandler) as Arc<dyn EntityHandler>]).unwrap();
         let network = self.fabric.start_node_with(node_id(index), announcement);
-        let started = Node::start(config, storages, network, env).await;
+        let started = Node::start(config, stores, network, env).await;
         let node = started.unwrap_or_else(|error| panic!("node {index} failed to start: {error}"));
         self.relays.borrow_mut()[index] = Some(node.relay());
         self.entity_clients.borrow_mut()[index] = Some((self.boot_count, node.entities()));

@@ -108,7 +108,7 @@ impl SimNode {
         let mut config = Config::new(self.id, [7; 16], members.into());
         (config.shards, config.features) = (3, SUPPORTED_FEATURES);
         config.entity_handlers = HandlerRegistry::new(mosaic::entity_handlers())?;
-        let storages = Stores {
+        let stores = Stores {
             log: log.clone(),
             state: Arc::new(MemoryStore::open(&self.disks.1)),
             snapshots: Arc::new(MemorySnapshots::open(&self.disks.2)?),
@@ -118,7 +118,7 @@ impl SimNode {
         let network =
             self.fabric.start_node_with(self.id, Capabilities::new(0, SUPPORTED_FEATURES));
         let env = self.env.clone();
-        let node = Node::start(config, storages, network, env.clone()).await?;
+        let node = Node::start(config, stores, network, env.clone()).await?;
         node.ready().await?;
         let (relay, entities) = (node.relay(), node.entities());
         let cluster = Cluster {

@@ -184,7 +184,7 @@ impl Cluster {
             clock: Arc::new(SimClock(self.origin)),
             entropy: Arc::new(SimEntropy(Mutex::new(rng))),
         };
-        let storages = Stores {
+        let stores = Stores {
             log: Arc::new(SlowLog { log: log.clone(), read_delay: self.log_read_delay }),
             state: Arc::new(MemoryStore::open(state_disk)),
             snapshots: Arc::new(MemorySnapshots::open(snapshot_disk).unwrap()),
@@ -193,7 +193,7 @@ impl Cluster {
         };
         let announcement = Capabilities::new(0, self.features[index]);
         let network = self.bulk_faults.wrap(self.fabric.start_node_with(id(index), announcement));
-        let node = Node::start(config, storages, network, env).await.unwrap();
+        let node = Node::start(config, stores, network, env).await.unwrap();
         self.running[index] = Some(RunningNode { node, log, sync_task });
     }
 

@@ -118,10 +118,10 @@ impl World {
         let state = Arc::new(MemoryStore::open(&disk.state));
         let (snapshots, blobs) =
             (Arc::new(snapshots), Arc::new(MemoryBlobStore::open(&disk.blobs)));
-        let storages = Stores { log: log.clone(), state, snapshots, blobs, keys };
+        let stores = Stores { log: log.clone(), state, snapshots, blobs, keys };
         let config = self.config(index);
         let Backup { manifest, groups } = backup;
-        let mut restoring = pin!(restore(manifest, groups, None, &config, &storages, |_| ()));
+        let mut restoring = pin!(restore(manifest, groups, None, &config, &stores, |_| ()));
         loop {
             tokio::select! {
                 biased; // Check for completion first.

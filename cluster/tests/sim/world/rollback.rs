@@ -65,7 +65,7 @@ impl World {
         let stalled_until = Arc::new(parking_lot::Mutex::new(Instant::now()));
         tokio::spawn(run_disk_sync(Arc::clone(&log), queued, stalled_until, self.rng.clone()));
         let keys = Keyring::open_memory(&disk.keys, Box::new(|bytes| bytes.fill(1)), 0).unwrap();
-        let storages = Stores {
+        let stores = Stores {
             log,
             state: Arc::new(MemoryStore::open(&disk.state)),
             snapshots: Arc::new(
@@ -74,7 +74,7 @@ impl World {
             blobs: Arc::new(MemoryBlobStore::open(&disk.blobs)),
             keys,
         };
-        let survivors = [Survivor { node, storages }];
+        let survivors = [Survivor { node, stores }];
         let plan =
             quorum_recovery::plan(&quorum_recovery::survey(&survivors).await.unwrap(), &[node])
                 .unwrap();

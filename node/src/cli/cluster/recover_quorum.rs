@@ -41,7 +41,7 @@ pub(super) fn run(args: &RecoverQuorumArgs) -> Result<(), ExitError> {
         let (survivors, _locks) = open_survivors(args)?;
         let result = recover(args, &survivors).await;
         for survivor in &survivors {
-            survivor.storages.log.close();
+            survivor.stores.log.close();
         }
         result
     })
@@ -86,7 +86,7 @@ fn open_survivors(args: &RecoverQuorumArgs) -> Result<(Vec<Survivor>, Vec<DataDi
         }
         // The default storage limits are sufficient, because recovery writes only a few bytes.
         let stores = serve::open_stores(&StorageSection::default(), &dir)?;
-        survivors.push(Survivor { node, storages: stores });
+        survivors.push(Survivor { node, stores });
         locks.push(dir);
     }
     Ok((survivors, locks))
