@@ -3,23 +3,90 @@
 //! This crate implements the traits of `heliograph_cluster_api`, which is all that frontends depend
 //! on. Start with [`Node`] and [`Config`].
 //!
+//! # Example
+//!
+//! Start a cluster of one node, with in-memory stores and a simulated network, and register a
+//! device:
+//!
+//! ```
+//! use std::{sync::Arc, time::Duration};
+//!
+//! use heliograph_cluster::{Config, InitialMember, Node, NodeId, Stores};
+//! use heliograph_cluster_api::{Env, Registration, RegistrationProof, model::DeviceId};
+//! use heliograph_storage::{
+//!     Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
+//!     MemorySnapshots, MemoryStateDisk, MemoryStore,
+//! };
+//! use heliograph_transport::SimFabric;
+//! use tokio::time::{Instant, sleep};
+//!
+//! # #[tokio::main(flavor = "current_thread", start_paused = true)]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let log = Arc::new(MemoryLog::new(MemoryLogDisk::new(), Box::new(|| {})));
+//! let stores = Stores {
+//!     log: log.clone(),
+//!     state: Arc::new(MemoryStore::open(&MemoryStateDisk::new())),
+//!     snapshots: Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new())?),
+//!     blobs: Arc::new(MemoryBlobStore::open(&MemoryBlobDisk::new())),
+//!     keys: Keyring::unencrypted(),
+//! };
+//! // The in-memory log completes writes only when it is synced.
+//! tokio::spawn(async move {
+//!     loop {
+//!         log.sync();
+//!         sleep(Duration::from_millis(1)).await;
+//!     }
+//! });
+//!
+//! let id = NodeId(1);
+//! let members = vec![InitialMember::new(id, "node-1:7000".into())];
+//! let config = Config { shards: 2, replicas: 1, ..Config::new(id, [7; 16], members) };
+//! let network = SimFabric::new(0).start_node(id);
+//! let node = Node::start(config, stores, network, Env::system()).await?;
+//! node.ready().await?;
+//!
+//! let (relay, timeout) = (node.relay(), Duration::from_secs(5));
+//! let device = DeviceId::new("alice")?;
+//! let proof = RegistrationProof::Signature;
+//! let registration = Registration { device: device.clone(), public_key: [9; 32], proof };
+//! let api_key = relay.register(registration, Instant::now() + timeout).await?;
+//! let principal = relay.authenticate(&api_key, Instant::now() + timeout).await?;
+//! assert_eq!(principal.device, device);
+//!
+//! node.shutdown(timeout).await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Modules
+//!
 //! The deterministic code is in `heliograph_cluster_state`: the shard and metadata state machines
 //! and the placement planner. Its [`machine`] and [`model`] modules are re-exported here.
 //!
-//! - `node`: startup, supervision, readiness and draining of one node.
-//! - `membership`: bootstrap, failure detection, elections and Raft membership changes.
-//! - `raft`: openraft on top of our log, state store and network.
-//! - `rpc`: dispatch of requests between nodes.
-//! - `shard`: batching of commands into Raft proposals.
-//! - `relay` and `mailbox`: routing, sessions and message delivery.
-//! - `entities`: entity transactions, outboxes and watches.
-//! - `blobs`: replication of large data outside the Raft log.
-//! - `maintenance`: checkpoints, scrubbing and storage key rotation.
-//! - `integrity`: detection of rolled-back disks and diverged replicas, and salvage.
+//! The modules form layers. Each module imports only modules that come later in this list.
+//!
+//! - `node`: creates and connects all components, supervises the actors and dispatches peer RPCs.
+//! - `replica_moves`: decides where replicas should be, and changes Raft memberships to match.
 //! - `admin`: handlers for operator requests.
-//! - [`backup`]: backup and restore.
+//! - [`backup`]: the backup format, and restore.
 //! - [`quorum_recovery`]: offline recovery after a group has lost its quorum.
+//! - `integrity`: detection of rolled-back disks and diverged replicas, and salvage.
+//! - `maintenance`: checkpoints, scrubbing and storage key rotation.
+//! - `coordination`: bootstrap, heartbeats, elections, draining and reactions to disk failures.
+//! - `relay`, `entities` and `mailbox`: routing, sessions, entity transactions and delivery.
+//! - `blobs`: replication of large data outside the Raft log.
+//! - `readiness`: decides whether the node is ready to serve clients.
+//! - `replicas`: the Raft replicas that run on this node, and their stores.
+//! - `shard`: batching of commands into Raft proposals.
+//! - `membership`: this node's view of the members, their liveness and the shard leaders.
+//! - `health`: disk health and alarms.
+//! - `process`: the identity and lifetime of this node's process.
+//! - `config`: the startup configuration.
+//! - `raft`: openraft on top of our log, state store and network.
+//! - `rpc`: service tags, and the join and heartbeat messages between nodes.
+//! - `traces`: sampling and recording of trace spans.
 //! - [`metrics`]: metric names and descriptions.
+//! - [`watch`]: a watch channel that wakes receivers in a fixed order.
 
 mod admin;
 pub mod backup;

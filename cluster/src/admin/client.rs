@@ -46,8 +46,8 @@ impl AdminClient {
         })
     }
 
-    /// Sends a request to `node`, which may be this node. Returns `None` if the request fails, times
-    /// out or the response cannot be decoded.
+    /// Sends a request to `node`, which may be this node. Returns `None` if the request fails,
+    /// times out or the response cannot be decoded.
     pub(super) async fn call_node(
         &self,
         node: NodeId,
@@ -63,8 +63,8 @@ impl AdminClient {
         wire::decode(&response)
     }
 
-    /// Sends a request to the leader of `group`, retrying until a leader responds. Returns `None` if
-    /// the deadline passes. The request must be idempotent.
+    /// Sends a request to the leader of `group`, retrying until a leader responds. Returns `None`
+    /// if the deadline passes. The request must be idempotent.
     pub(super) async fn call_leader(
         &self,
         group: GroupId,

@@ -13,7 +13,6 @@ use super::{
     wire::{AdminRequest, AdminResponse, NodePendingIssues},
 };
 use crate::{
-    ShardHandle,
     blobs::BlobRepairer,
     machine::{ClockCommand, Command, EntityCommand, EntityOutcome, Outcome, entities::queries},
     membership::Membership,
@@ -21,7 +20,7 @@ use crate::{
     model::ShardId,
     process::Process,
     replicas::Replicas,
-    shard::time::WallClocks,
+    shard::{handle::ShardHandle, time::WallClocks},
 };
 
 /// Maximum number of blobs that one request writes off per shard. Confirming each loss with every

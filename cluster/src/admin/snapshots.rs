@@ -17,12 +17,11 @@ use tokio::{
 
 use super::wire::AdminResponse;
 use crate::{
-    Fence,
     membership::Membership,
     metadata::group_ids::shard_of,
     raft::{RaftGroup, position, spawn_blocking},
     replicas::Replicas,
-    shard::backup_barrier::BackupBarrier,
+    shard::{backup_barrier::BackupBarrier, handle::Fence},
     watch,
 };
 
@@ -91,8 +90,8 @@ impl BackupSnapshots {
         }
     }
 
-    /// Resumes the outbox of a shard that this node leads. The response reports whether the outbox was
-    /// still paused.
+    /// Resumes the outbox of a shard that this node leads. The response reports whether the outbox
+    /// was still paused.
     pub(super) async fn resume_outbox(&self, group: u32, deadline: Instant) -> AdminResponse {
         let Some((group, term)) = self.confirm_leadership(group, deadline).await else {
             return AdminResponse::NotLeader;
@@ -121,8 +120,8 @@ impl BackupSnapshots {
         Some(AdminResponse::Frozen(PendingSnapshot { group: id.0, node, applied }))
     }
 
-    /// Writes a backup snapshot. Sends the applied position on `frozen_tx` once the state is frozen,
-    /// and the result on `result_tx` at the end.
+    /// Writes a backup snapshot. Sends the applied position on `frozen_tx` once the state is
+    /// frozen, and the result on `result_tx` at the end.
     async fn write_snapshot(
         self: Arc<Self>,
         group: Arc<RaftGroup>,
@@ -131,7 +130,8 @@ impl BackupSnapshots {
     ) {
         let write_permits = &self.write_permits;
         let on_frozen = |applied| async move {
-            // If the requester is gone, the snapshot is still written and serves as a regular snapshot.
+            // If the requester is gone, the snapshot is still written and serves as a regular
+            // snapshot.
             let _ = frozen_tx.send(applied);
             write_permits.acquire().await
         };
@@ -194,7 +194,8 @@ impl BackupSnapshots {
     ) -> Option<(Arc<RaftGroup>, u64)> {
         let group = self.replicas.group(GroupId(group))?;
         let term = group.leased_term()?;
-        // Once the read index resolves, this replica has applied every entry committed before the call.
+        // Once the read index resolves, this replica has applied every entry committed before the
+        // call.
         let read_index = group.raft.ensure_linearizable(ReadPolicy::ReadIndex);
         timeout_at(deadline, read_index).await.ok()?.ok()?;
         (group.leased_term() == Some(term)).then_some((group, term))

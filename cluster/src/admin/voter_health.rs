@@ -1,4 +1,5 @@
-//! Applies the definition of a healthy replica ([`crate::readiness::replica_health`]) to the reports of nodes.
+//! Applies the definition of a healthy replica ([`crate::readiness::replica_health`]) to the
+//! reports of nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

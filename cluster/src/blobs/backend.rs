@@ -69,8 +69,8 @@ impl ClusterBlobs {
         })
     }
 
-    /// Copies a message's blob from shard `from` to shard `to`. Returns `None` if the source blob was
-    /// released or lost.
+    /// Copies a message's blob from shard `from` to shard `to`. Returns `None` if the source blob
+    /// was released or lost.
     ///
     /// # Errors
     /// Returns `Overloaded` if too many transfers are running, `Unavailable` if the replicas do not

@@ -26,7 +26,6 @@ use crate::{
 const MAX_CONCURRENT_DISK_OPS: usize = 16;
 
 /// The group and incarnation that identify a local replica.
-
 pub(super) type ReplicaKey = (GroupId, u32);
 
 /// The result of scrubbing one chunk.
@@ -59,7 +58,8 @@ impl LocalBlobs {
         })
     }
 
-    /// Reads a chunk from the local replica of `group`. Returns `None` if the replica is not running.
+    /// Reads a chunk from the local replica of `group`. Returns `None` if the replica is not
+    /// running.
     pub(super) async fn get_chunk(
         &self,
         (group, blob, index): (GroupId, BlobId, u32),
@@ -68,8 +68,8 @@ impl LocalBlobs {
         self.read_local_chunk(&replica, (blob, index)).await
     }
 
-    /// Reads a chunk from the local replica, and schedules a repair if the chunk should exist but is
-    /// unreadable. Returns `None` if the chunk may exist but cannot be read now.
+    /// Reads a chunk from the local replica, and schedules a repair if the chunk should exist but
+    /// is unreadable. Returns `None` if the chunk may exist but cannot be read now.
     async fn read_local_chunk(
         &self,
         group: &RaftGroup,
@@ -111,8 +111,8 @@ impl LocalBlobs {
         let _blob_guard = replica.state.blob_lock().await?;
         let store = Arc::clone(&self.replicas.stores.blobs);
         let result = spawn_blocking(move || store.put(group, blob, index, &chunk)).await;
-        // The blob store reports write failures through its health status, so the error is not logged
-        // here.
+        // The blob store reports write failures through its health status, so the error is not
+        // logged here.
         result.ok()?;
         Some(BlobResponse::Stored { replica: *replica.raft.node_id() })
     }
@@ -131,7 +131,6 @@ impl LocalBlobs {
     }
 
     /// Returns `true` if this replica has all chunks of a blob. Reads only the chunk headers.
-
     pub(super) async fn has_all_chunks(
         &self,
         group: GroupId,
@@ -143,7 +142,6 @@ impl LocalBlobs {
     }
 
     /// Returns the blobs of which at least one file does not exist.
-
     pub(super) async fn find_absent(
         &self,
         group: GroupId,
@@ -200,6 +198,7 @@ impl LocalBlobs {
         Some(())
     }
 
+    /// Deletes the chunks of the blobs that the replica has released since the last call.
     pub(super) async fn remove_released(&self, group: &Arc<RaftGroup>) -> Option<()> {
         let released = group.state.take_released();
         if released.is_empty() {
@@ -211,7 +210,6 @@ impl LocalBlobs {
     }
 
     /// Deletes the chunks of unreferenced blobs whose commit deadline has passed.
-
     pub(super) async fn collect_garbage(&self, group: &Arc<RaftGroup>, now_ms: u64) -> Option<()> {
         let _blob_guard = group.state.blob_lock().await?;
         let (store, replica) = (Arc::clone(&self.replicas.stores.blobs), Arc::clone(group));
@@ -251,7 +249,6 @@ pub(super) fn replica_key(group: &RaftGroup) -> ReplicaKey {
 
 /// Runs `reader` on a replica's rows. Logs an error and returns `None` if the read fails. Corrupt
 /// replicas are detected elsewhere.
-
 pub(super) fn read_rows<T>(
     group: &RaftGroup,
     reader: impl FnOnce(&dyn heliograph_storage::RowsRead) -> Result<T, heliograph_storage::Error>,

@@ -81,8 +81,8 @@ impl BlobReader {
         self.read_chunk(chunk_id, deadline, decrypt).await
     }
 
-    /// Reads a chunk from any replica and returns the result of `decrypt`. Retries until the deadline
-    /// while replicas are unavailable.
+    /// Reads a chunk from any replica and returns the result of `decrypt`. Retries until the
+    /// deadline while replicas are unavailable.
     pub(crate) async fn read_chunk(
         &self,
         (group, blob, index): (GroupId, BlobId, u32),
@@ -111,7 +111,8 @@ impl BlobReader {
     /// Requests a chunk from one replica after another, allowing each replica `timeout`.
     ///
     /// A loss is reported only after two rounds. In one round, a replica could repair its copy just
-    /// after responding. The source of that repair could then lose its own copy before it is queried.
+    /// after responding. The source of that repair could then lose its own copy before it is
+    /// queried.
     pub(super) async fn find_chunk(
         &self,
         (group, blob, index): (GroupId, BlobId, u32),

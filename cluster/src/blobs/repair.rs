@@ -241,8 +241,8 @@ impl BlobRepairer {
             for group in groups {
                 if group.id != METADATA_GROUP && !self.health.disk.has_failed() {
                     let repairer = Arc::clone(&self);
-                    // The task needs no cancellation, and exits at once if the replica is already being
-                    // repaired.
+                    // The task needs no cancellation, and exits at once if the replica is already
+                    // being repaired.
                     tokio::spawn(async move { repairer.tick(&group, budget).await });
                 }
             }
@@ -399,7 +399,8 @@ impl BlobRepairer {
         }
     }
 
-    /// Repairs a blob if necessary. Returns `false` while the blob is missing and may still be found.
+    /// Repairs a blob if necessary. Returns `false` while the blob is missing and may still be
+    /// found.
     async fn ensure_blob(
         &self,
         group: &Arc<RaftGroup>,
@@ -430,8 +431,8 @@ impl BlobRepairer {
         let mut outcome = self.fetch_missing_chunks(group, (blob, row)).await?;
         if outcome == RepairOutcome::Done && !self.local.has_all_chunks(group.id, (blob, row)).await
         {
-            // A chunk is left over from another attempt at the upload. The root checksum does not show
-            // which chunk, so the whole blob must come from one replica.
+            // A chunk is left over from another attempt at the upload. The root checksum does not
+            // show which chunk, so the whole blob must come from one replica.
             outcome = RepairOutcome::Unavailable;
             for node in replica_nodes(&self.membership, group.id) {
                 if node != self.membership.local_id()

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{ShardHandle, model::ShardId, process::Process, replicas::Replicas};
+use crate::{model::ShardId, process::Process, replicas::Replicas, shard::handle::ShardHandle};
 
 /// Estimates the time of any shard, with or without a local replica.
 pub(crate) struct ShardTimeEstimator {
@@ -36,7 +36,8 @@ impl ShardTimeEstimator {
         };
         let local_ms = match self.replicas.shards.get(shard) {
             Some(replica) => estimate(&replica),
-            // Clock jumps affect all shards alike, so the other local shards give the best estimate.
+            // Clock jumps affect all shards alike, so the other local shards give the best
+            // estimate.
             None => self.replicas.shards.all().iter().map(estimate).max().unwrap_or(wall_ms),
         };
         local_ms.max(self.reported_ms(shard).unwrap_or(0))

@@ -24,8 +24,8 @@ use crate::{
 const COMPLETENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl BlobServer {
-    /// Checks that `voters` have the blobs needed to replace the current voters. Returns `None` if they
-    /// do not. The leader accepts no new blobs until the returned guard is dropped.
+    /// Checks that `voters` have the blobs needed to replace the current voters. Returns `None` if
+    /// they do not. The leader accepts no new blobs until the returned guard is dropped.
     pub(crate) async fn prepare_voter_change(
         &self,
         group: &Arc<RaftGroup>,
@@ -44,7 +44,7 @@ impl BlobServer {
         self.wait_until_complete(group, voters, index, deadline).await.then_some(pause_guard)
     }
 
-    /// Polls [`have_all_blobs`] until it returns `true` or the deadline passes.
+    /// Polls [`Self::have_all_blobs`] until it returns `true` or the deadline passes.
     async fn wait_until_complete(
         &self,
         group: &RaftGroup,

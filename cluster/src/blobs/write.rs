@@ -73,13 +73,14 @@ impl BlobWriter {
         })
     }
 
-    /// Writes `content` as a blob to the replicas of `shard`. The caller must then commit a row that
-    /// references the blob.
+    /// Writes `content` as a blob to the replicas of `shard`. The caller must then commit a row
+    /// that references the blob.
     ///
     /// # Errors
     /// Returns [`RelayError::NoSpace`] if the replicas have no space for blobs, and
-    /// [`RelayError::Overloaded`] if too many uploads are running. Returns [`RelayError::Unavailable`]
-    /// if no majority responds before `deadline`. Chunks of a failed write are garbage collected.
+    /// [`RelayError::Overloaded`] if too many uploads are running. Returns
+    /// [`RelayError::Unavailable`] if no majority responds before `deadline`. Chunks of a failed
+    /// write are garbage collected.
     pub(crate) async fn write(
         &self,
         shard: ShardId,

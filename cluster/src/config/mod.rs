@@ -1,5 +1,9 @@
 //! Startup configuration of a cluster node.
 
+mod stores;
+
+pub use stores::Stores;
+
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
@@ -7,7 +11,6 @@ use heliograph_cluster_api::{
     admin::{Host, NullHost},
     entities::HandlerRegistry,
 };
-use heliograph_storage::{BlobStore, Keyring, LogStore, SnapshotStore, StateStore, StoreHealth};
 use heliograph_transport::NodeId;
 
 use crate::{
@@ -303,38 +306,4 @@ pub enum ConfigError {
         "raft timings must satisfy 500 ms <= heartbeat-interval and 2 x heartbeat-interval < election-timeout-min < election-timeout-max"
     )]
     InvalidRaftTimings,
-}
-
-/// The storage backends of a node.
-#[derive(Clone)]
-pub struct Stores {
-    /// The Raft log of all groups.
-    pub log: Arc<dyn LogStore>,
-    /// The state store, which holds the rows of all groups.
-    pub state: Arc<dyn StateStore>,
-    /// The snapshot files of all groups.
-    pub snapshots: Arc<dyn SnapshotStore>,
-    /// The blob chunks of all groups.
-    pub blobs: Arc<dyn BlobStore>,
-    /// The encryption keys for the log, state and snapshot stores.
-    pub keys: Keyring,
-}
-
-impl Stores {
-    /// Returns the error of the first store that has stopped accepting writes, or `None` if all
-    /// stores are healthy.
-    pub(crate) fn failure(&self) -> Option<Arc<str>> {
-        let healths =
-            [self.log.health(), self.state.health(), self.snapshots.health(), self.blobs.health()];
-        healths.into_iter().find_map(|health| match health {
-            StoreHealth::Healthy => None,
-            StoreHealth::FailSafe(error) => Some(error.to_string().into()),
-        })
-    }
-}
-
-impl std::fmt::Debug for Stores {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Stores")
-    }
 }

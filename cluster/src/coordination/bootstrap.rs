@@ -56,8 +56,8 @@ impl Bootstrap {
     /// Retries until this node is an admitted member of a bootstrapped cluster.
     ///
     /// # Errors
-    /// Returns a [`NodeFailure`] if the cluster permanently rejects the node, for example after a disk
-    /// loss or for a wrong token.
+    /// Returns a [`NodeFailure`] if the cluster permanently rejects the node, for example after a
+    /// disk loss or for a wrong token.
     pub(crate) async fn run(&self) -> Result<(), NodeFailure> {
         let mut rng = SmallRng::seed_from_u64(self.process.env.random_u64());
         let mut topology = self.membership.topology.subscribe();
@@ -70,8 +70,8 @@ impl Bootstrap {
                             self.membership.clear_discovered_peers();
                             return Ok(());
                         }
-                        // No leader contacts the local metadata replica, which may have been replaced.
-                        // Join again to learn the current incarnation.
+                        // No leader contacts the local metadata replica, which may have been
+                        // replaced. Join again to learn the current incarnation.
                         if rounds % REJOIN_AFTER_ROUNDS == REJOIN_AFTER_ROUNDS - 1 {
                             self.join().await?;
                         }
@@ -111,11 +111,11 @@ impl Bootstrap {
 
     /// Probes all initial members to decide whether a node with an empty disk bootstraps or joins.
     ///
-    /// If any member reports an existing cluster, this node joins it. If all members are empty, the one
-    /// with the lowest id bootstraps the cluster.
+    /// If any member reports an existing cluster, this node joins it. If all members are empty, the
+    /// one with the lowest id bootstraps the cluster.
     ///
-    /// The metadata replica does not start before the probes complete. Otherwise, a member that lost
-    /// its disk would act as its former voter and could vote twice in one term.
+    /// The metadata replica does not start before the probes complete. Otherwise, a member that
+    /// lost its disk would act as its former voter and could vote twice in one term.
     async fn bootstrap_or_join(&self, metadata: Option<&RaftGroup>) -> Result<(), NodeFailure> {
         if !self.membership.is_initial_member() {
             return self.join().await;
@@ -127,8 +127,8 @@ impl Bootstrap {
             }
             let deadline = Instant::now() + JOIN_TIMEOUT;
             match self.metadata.call(member.id, &NodeRequest::Probe, deadline).await {
-                // Joining fails if the node has a different disk. With the same disk, it has lost only
-                // its metadata replica.
+                // Joining fails if the node has a different disk. With the same disk, it has lost
+                // only its metadata replica.
                 Ok(NodeResponse::Probe(ProbeResult::CallerAdmitted | ProbeResult::Formed)) => {
                     return self.join().await;
                 }
@@ -208,8 +208,8 @@ impl Bootstrap {
                 self.replicas.request(ReplicaRequest::StartMetadata(metadata_incarnation));
                 Ok(())
             }
-            // Members admitted by older releases have no storage id on record, so accept the mismatch
-            // if a metadata log exists.
+            // Members admitted by older releases have no storage id on record, so accept the
+            // mismatch if a metadata log exists.
             Ok(NodeResponse::Outcome(MetadataOutcome::StorageIdMismatch))
                 if self.has_metadata_log() =>
             {
@@ -258,8 +258,8 @@ impl Bootstrap {
         Some(NodeResponse::Probe(probe))
     }
 
-    /// Requests a re-seed until the corrupt replica is replaced. A re-seed needs the approval of the
-    /// metadata group.
+    /// Requests a re-seed until the corrupt replica is replaced. A re-seed needs the approval of
+    /// the metadata group.
     pub(crate) async fn request_reseed(&self, group: GroupId, incarnation: u32) {
         /// Delay between re-seed requests.
         const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -124,8 +124,8 @@ impl Elections {
         remaining
     }
 
-    /// Returns the voters that can take over the leadership: live, not draining and with enough disk
-    /// space.
+    /// Returns the voters that can take over the leadership: live, not draining and with enough
+    /// disk space.
     ///
     /// If there are none, a draining node falls back to any live voter. A node that is only low on
     /// space keeps the leadership, which would otherwise circulate among full nodes.

@@ -76,7 +76,8 @@ impl Elections {
         })
     }
 
-    /// Expires a dead leader's lease on this follower, then campaigns after a delay based on its rank.
+    /// Expires a dead leader's lease on this follower, then campaigns after a delay based on its
+    /// rank.
     pub(crate) async fn replace_leader(self: Arc<Self>, group: Arc<RaftGroup>, dead: NodeId) {
         if self.process.stopping.is_cancelled() {
             return;
@@ -104,8 +105,8 @@ impl Elections {
 
     /// Campaigns shortly after startup if the group has no leader.
     ///
-    /// After a restart of all nodes, Raft's election timeout would take several seconds. If a leader
-    /// does exist, the other voters reject the campaign.
+    /// After a restart of all nodes, Raft's election timeout would take several seconds. If a
+    /// leader does exist, the other voters reject the campaign.
     pub(crate) async fn campaign_after_start(self: Arc<Self>, group: Arc<RaftGroup>) {
         let mut delay = STARTUP_DELAY;
         for _ in 0..MAX_CAMPAIGNS {
@@ -132,8 +133,8 @@ impl Elections {
 
     /// Campaigns for a leaderless group after a delay based on this node's rank.
     ///
-    /// A node without a known leader has voted for another candidate since the last leader. Its vote
-    /// therefore cannot violate a leader lease.
+    /// A node without a known leader has voted for another candidate since the last leader. Its
+    /// vote therefore cannot violate a leader lease.
     pub(crate) async fn campaign_if_leaderless(self: Arc<Self>, group: Arc<RaftGroup>) {
         let leadership = group.current_leadership();
         let is_stopping = group.is_stopped() || self.process.stopping.is_cancelled();
@@ -152,10 +153,11 @@ impl Elections {
         }
     }
 
-    /// Returns this node's campaign rank among the group's live voters, or `None` if it is not a voter.
+    /// Returns this node's campaign rank among the group's live voters, or `None` if it is not a
+    /// voter.
     ///
-    /// Ranks follow the group's leader preference, so a dead node's shards are spread evenly over the
-    /// other nodes.
+    /// Ranks follow the group's leader preference, so a dead node's shards are spread evenly over
+    /// the other nodes.
     fn rank(&self, group: &RaftGroup, dead: Option<NodeId>) -> Option<u32> {
         let voters: Vec<NodeId> = group.raft.voter_ids().map(node_of).collect();
         let mut order: Vec<NodeId> = Vec::new();
@@ -181,8 +183,8 @@ impl Elections {
         None
     }
 
-    /// Transfers each leadership to the group's preferred leader if that replica is ready. A node that
-    /// must not lead transfers to any eligible voter.
+    /// Transfers each leadership to the group's preferred leader if that replica is ready. A node
+    /// that must not lead transfers to any eligible voter.
     pub(crate) async fn balance_leaders(&self) {
         let Some(topology) = self.membership.topology() else { return };
         if self.membership.is_draining() || self.health.disk.is_degraded() {
@@ -200,7 +202,8 @@ impl Elections {
         }
     }
 
-    /// Transfers the leadership if this node is the leader and `transferee` is a live, caught-up voter.
+    /// Transfers the leadership if this node is the leader and `transferee` is a live, caught-up
+    /// voter.
     pub(crate) async fn transfer_if_ready(&self, group: &RaftGroup, transferee: NodeId) {
         let leadership = group.current_leadership();
         if leadership.role != Role::Leader
@@ -228,8 +231,8 @@ impl Elections {
 
     /// Retries leadership transfers whose target died or did not take over in time.
     ///
-    /// The retry goes to another live voter, or to the same one if there is no other. Without it, the
-    /// group would accept no proposals until a follower's election timeout.
+    /// The retry goes to another live voter, or to the same one if there is no other. Without it,
+    /// the group would accept no proposals until a follower's election timeout.
     pub(crate) async fn retry_transfers(&self) {
         let pending = self.transfers.lock().clone();
         for (id, in_flight) in pending {

@@ -51,7 +51,8 @@ impl Heartbeats {
         })
     }
 
-    /// Sends all peers a heartbeat with the shards that this node leads and the peers that it suspects.
+    /// Sends all peers a heartbeat with the shards that this node leads and the peers that it
+    /// suspects.
     pub(crate) fn send(&self) {
         let mut led_shards = Vec::new();
         let is_disk_operational = self.health.disk.is_operational();
@@ -171,7 +172,8 @@ impl Heartbeats {
                         let members = group.raft.voter_ids().chain(group.raft.learner_ids());
                         let peer_replicas: Vec<u64> =
                             members.filter(|id| node_of(*id) == node).collect();
-                        // Resume replication to the reconnected node without waiting for the backoff.
+                        // Resume replication to the reconnected node without waiting for the
+                        // backoff.
                         let _ = group.raft.trigger().reset_backoff(peer_replicas).await;
                     }
                 });
@@ -207,7 +209,8 @@ impl Heartbeats {
         }
         for node in changes.dead {
             for group in self.replicas.all_groups() {
-                // Include leaderless groups, whose election may have depended on the dead node's vote.
+                // Include leaderless groups, whose election may have depended on the dead node's
+                // vote.
                 if group.current_leadership().leader.is_none_or(|leader| leader == node) {
                     tokio::spawn(Arc::clone(&self.elections).replace_leader(group, node));
                 }

@@ -2,8 +2,8 @@
 //!
 //! `docs/adr/0019-disk-rollback.md` explains the design. There are three lines of defense:
 //!
-//! - [`progress_counter`]: peers remember each node's progress counter. A node that returns with a lower
-//!   counter is re-seeded before it votes.
+//! - [`progress_counter`]: peers remember each node's progress counter. A node that returns with a
+//!   lower counter is re-seeded before it votes.
 //! - [`divergence`]: a replica compares its history with a leader's before it follows that leader.
 //! - [`digests`]: running replicas compare digests of their rows.
 //!

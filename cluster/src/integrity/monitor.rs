@@ -99,7 +99,8 @@ pub(super) fn update_alarms(checker: &IntegrityChecker) {
 
 /// Copies a stopped replica, retrying until the copy is durable or the node stops.
 ///
-/// The caller has added `group` to `IntegrityChecker::copying`. This function removes it on success.
+/// The caller has added `group` to `IntegrityChecker::copying`. This function removes it on
+/// success.
 pub(crate) async fn save_copy(
     checker: &IntegrityChecker,
     observer: Arc<dyn ShardObserver>,

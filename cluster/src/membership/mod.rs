@@ -1,6 +1,6 @@
 //! This node's view of the cluster: its members, their liveness, and the leaders of the shards.
 //!
-//! This module only records and answers. [`crate::coordination`] acts on the view.
+//! This module only stores the view. [`crate::coordination`] updates it and acts on it.
 
 pub(crate) mod failure_detector;
 pub(crate) mod leader_table;
@@ -19,9 +19,8 @@ use heliograph_transport::{Network, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::{failure_detector::FailureDetector, peer_table::PeerTable};
+use self::{failure_detector::FailureDetector, leader_table::LeaderTable, peer_table::PeerTable};
 use crate::{
-    LeaderTable,
     metadata::{
         features::Feature, group_placement::Placement, member::MemberState, topology::Topology,
     },

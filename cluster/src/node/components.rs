@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use heliograph_transport::Network;
 
-use super::{context::Context, opener::ReplicaOpener};
+use super::context::Context;
 use crate::{
     admin::{
         AdminClient, AdminHandler, AdminService, BackupSnapshots, ControllerHandle, NodeReporter,
@@ -43,7 +43,6 @@ pub(super) struct Components {
     pub(super) heartbeats: Arc<Heartbeats>,
     pub(super) fail_safe: Arc<FailSafe>,
     pub(super) reverted: Arc<RevertedReplicas>,
-    pub(super) opener: Arc<ReplicaOpener>,
     pub(super) local_blobs: Arc<LocalBlobs>,
     pub(super) blob_repairer: Arc<BlobRepairer>,
     pub(super) blob_server: Arc<BlobServer>,
@@ -111,14 +110,6 @@ impl Components {
             voter_check: VoterCheck::new(&membership, &client),
             bootstrap: Bootstrap::new(&process, &membership, &replicas, &metadata),
             fail_safe: FailSafe::new(&process, &replicas, &health, &heartbeats),
-            opener: ReplicaOpener::new(
-                &membership,
-                &replicas,
-                &health,
-                &checker,
-                &reverted,
-                &process.config,
-            ),
             blob_repairer: repairer,
             process,
             membership,

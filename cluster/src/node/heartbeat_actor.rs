@@ -23,6 +23,7 @@ const LEADER_BALANCE_TICKS: u32 = 10;
 /// Number of ticks between free disk space checks (2 s). At 200 MB/s, 400 MB can be written in that
 /// time, which the default minimum free space allows for.
 const SPACE_CHECK_TICKS: u32 = 4;
+
 /// Messages for the heartbeat actor.
 pub(crate) enum HeartbeatMessage {
     /// The heartbeat interval has elapsed.

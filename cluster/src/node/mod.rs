@@ -24,7 +24,6 @@ use tokio_util::task::TaskTracker;
 
 use self::components::Components;
 use crate::{
-    LocalShards,
     config::{Config, ConfigError, Stores},
     coordination::{disk_watchdog::DiskWatchdog, drain},
     integrity,
@@ -34,10 +33,11 @@ use crate::{
         actor::{NodeActor, NodeArguments},
         rpc_handler::RpcHandler,
     },
-    process::{NodeFailure, Process},
+    process::{NodeFailure, Process, storage_id},
     raft::GroupLog,
     readiness::monitor,
     replicas::{ReplicaRequest, Replicas},
+    shard::local_shards::LocalShards,
 };
 
 const ACTOR_DIED: NodeFailure = NodeFailure::ActorDied("node");
@@ -94,7 +94,7 @@ impl Node {
         env: Env,
     ) -> Result<Self, StartError> {
         config.validate()?;
-        let storage_id = crate::process::storage_id::load_or_create(&stores, &env)
+        let storage_id = storage_id::load_or_create(&stores, &env)
             .await
             .map_err(|error| NodeFailure::DiskUnusable { reason: error.to_string().into() })?;
         let node =
@@ -322,7 +322,7 @@ fn spawn_tasks(node: &Components, actor: &ActorRef<ReplicaRequest>, tasks: &Task
     });
 }
 
-/// Returns the incarnation of the metadata replica on disk. If there is none, [`bootstrap`] gets
+/// Returns the incarnation of the metadata replica on disk. If there is none, the join request gets
 /// the incarnation from the cluster.
 fn stored_metadata_incarnation(replicas: &Replicas) -> Option<u32> {
     let stored = GroupLog::stored_incarnation(replicas.stores.log.as_ref(), METADATA_GROUP);

@@ -64,8 +64,8 @@ pub struct Survey {
 /// make.
 ///
 /// # Errors
-/// Returns [`RecoveryError::Storage`] if a store cannot be read, and [`RecoveryError::NotBootstrapped`]
-/// if no survivor has cluster metadata.
+/// Returns [`RecoveryError::Storage`] if a store cannot be read, and
+/// [`RecoveryError::NotBootstrapped`] if no survivor has cluster metadata.
 pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
     let mut groups: BTreeMap<GroupId, Vec<ReplicaReport>> = BTreeMap::new();
     for survivor in survivors {

@@ -14,11 +14,11 @@ use ractor::ActorRef;
 use tokio::sync::oneshot;
 
 use crate::{
-    LocalShards,
     config::Stores,
     membership::Membership,
     process::NodeFailure,
     raft::{RaftGroup, spawn_blocking, write_durably},
+    shard::local_shards::LocalShards,
 };
 
 /// A request to the node actor to start, stop or re-seed replicas.
@@ -35,7 +35,7 @@ pub(crate) enum ReplicaRequest {
     /// Re-seeds the corrupt replica of this group and incarnation. The incarnation keeps a late
     /// report from affecting a replica that was already re-seeded.
     Reseed(GroupId, u32),
-    /// Stop the running replica of this group and incarnation, and have it re-seeded.
+    /// Stops the running replica of this group and incarnation, and has it re-seeded.
     Quarantine(GroupId, u32, QuarantineReason),
 }
 

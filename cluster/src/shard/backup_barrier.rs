@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::Fence;
+use super::handle::Fence;
 
 /// Maximum duration of a backup pause. Freezing all groups takes tens of milliseconds, or longer on
 /// a busy disk. Messages to mailboxes are never paused.

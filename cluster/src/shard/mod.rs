@@ -1,4 +1,4 @@
-//! A local shard replica: its handle, the batching of commands into Raft entries, and shard time.
+//! Local shard replicas: their handles, the batching of commands into Raft entries, and shard time.
 
 pub(crate) mod actor;
 pub(crate) mod backup_barrier;
