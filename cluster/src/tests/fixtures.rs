@@ -62,23 +62,14 @@ fn key_commands() -> Vec<Command> {
     ]
 }
 
-fn batches() -> Vec<CommandBatch> {
-    let mailbox = MailboxKey([0xab; 16]);
-    let commands = vec![
-        Command::Register(relay::register()),
-        Command::RevokeKey { mailbox, key_id: None },
-        Command::Enqueue(relay::enqueue()),
-        Command::Acknowledge { mailbox, items: vec![(Priority::High, 300)] },
-        Command::Expire { limit: 1000 },
-    ];
-    let outbox_messages = vec![];
+fn entity_commands() -> Vec<Command> {
     let entities = [
         relay::entity_command(),
         EntityCommand::Receive {
             from: ShardId(1),
             epoch: OutboxEpoch { number: 4, previous_last_seq: 1 },
             first_seq: 2,
-            messages: outbox_messages,
+            messages: vec![],
         },
         EntityCommand::TruncateOutbox { to: ShardId(1), last_seq: 3 },
         EntityCommand::StartEpoch,
@@ -91,7 +82,18 @@ fn batches() -> Vec<CommandBatch> {
         },
         EntityCommand::ResolveDeadLetters { seqs: vec![5], resolution: DeadLetterAction::Retry },
     ];
-    let entities = entities.map(|command| Command::Entities(Box::new(command)));
+    entities.map(|command| Command::Entities(Box::new(command))).into()
+}
+
+fn batches() -> Vec<CommandBatch> {
+    let mailbox = MailboxKey([0xab; 16]);
+    let commands = vec![
+        Command::Register(relay::register()),
+        Command::RevokeKey { mailbox, key_id: None },
+        Command::Enqueue(relay::enqueue()),
+        Command::Acknowledge { mailbox, items: vec![(Priority::High, 300)] },
+        Command::Expire { limit: 1000 },
+    ];
     let time_ms = 1_800_000_000_000;
     let (sender, device) = (6, relay::register().device);
     let contacts = [
@@ -125,7 +127,7 @@ fn batches() -> Vec<CommandBatch> {
     links.push(Command::Entities(arrive.into()));
     [
         commands,
-        entities.into(),
+        entity_commands(),
         key_commands(),
         senders,
         recovery,
