@@ -125,7 +125,7 @@ static struct rule *match_rule(enum operation operation, const char *name) {
         long hits = ++rule->hits;
         if (hits <= rule->after || hits - rule->after > rule->count) continue;
         if (hits - rule->after == 1) {
-            /* Tells whoever waits for it that the fault has begun to be felt. */
+            /* Record the first hit, so that the test knows that the fault took effect. */
             int fd = real_openat(AT_FDCWD, hits_path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC,
                                  0600);
             if (fd < 0 || dprintf(fd, "%s\n", rule->text) < 0) fatal(hits_path);

@@ -12,7 +12,7 @@ fn api_conforms_to_openapi_spec_under_schemathesis() {
     let nodes = dev.wait_until_ready();
     let output = run_script(
         "python3",
-        "document.py",
+        "openapi_fuzz.py",
         "python/schemathesis",
         &[&nodes[0].url],
         Path::new(""),

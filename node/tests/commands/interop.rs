@@ -54,22 +54,22 @@ fn clients_written_from_mosa_spec_register_and_exchange_messages() {
     let python = run_script("python3", "phone.py", "python/websockets", &args, &ca_file);
     let node = run_script("node", "phone.js", "node_modules/ws", &[&gateway(&nodes[1])], &ca_file);
     for output in [python, node].into_iter().flatten() {
-        assert_eq!(output, "they talked");
+        assert_eq!(output, "passed");
     }
 }
 
 #[test]
 fn web_app_encryption_interoperates_with_pyhpke() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/web/files");
-    let output = run_script("python3", "seal.py", "python/pyhpke", &[page], Path::new(""));
-    assert!(output.is_none_or(|output| output == "they agree"));
+    let output = run_script("python3", "web_hpke.py", "python/pyhpke", &[page], Path::new(""));
+    assert!(output.is_none_or(|output| output == "passed"));
 }
 
 #[test]
 fn web_app_encryption_interoperates_with_meshtastic() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/web/files");
     let output = run_script("node", "radio.mjs", "node_modules", &[page], Path::new(""));
-    assert!(output.is_none_or(|output| output == "they agree"));
+    assert!(output.is_none_or(|output| output == "passed"));
 }
 
 #[test]
@@ -78,8 +78,8 @@ fn cli_encryption_interoperates_with_pyhpke() {
     let mut dev = DevCluster::start(dir.path(), 1);
     let nodes = dev.wait_until_ready();
     let args = [env!("CARGO_BIN_EXE_heliograph"), &nodes[0].url];
-    let output = run_script("python3", "client.py", "python/pyhpke", &args, Path::new(""));
-    assert!(output.is_none_or(|output| output == "they agree"));
+    let output = run_script("python3", "cli_hpke.py", "python/pyhpke", &args, Path::new(""));
+    assert!(output.is_none_or(|output| output == "passed"));
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn clients_generated_from_openapi_exchange_messages() {
         ("node", "generated.js", "node_modules/openapi-fetch"),
     ] {
         let output = run_script(program, script, required_package, &[&nodes[0].url], Path::new(""));
-        assert!(output.is_none_or(|output| output == "they talked"), "{script}");
+        assert!(output.is_none_or(|output| output == "passed"), "{script}");
     }
 }
 
@@ -103,8 +103,8 @@ fn mqtt_listener_interoperates_with_paho() {
     dev.wait_until_ready();
     let cluster = dir.path().join("cluster.json");
     let args = [cluster.to_str().unwrap()];
-    let output = run_script("python3", "gateway.py", "python/paho", &args, Path::new(""));
-    assert!(output.is_none_or(|output| output == "they understand each other"));
+    let output = run_script("python3", "mqtt_clients.py", "python/paho", &args, Path::new(""));
+    assert!(output.is_none_or(|output| output == "passed"));
 }
 
 /// In a real browser, over two nodes, as whoever follows the README sees it.
@@ -124,7 +124,7 @@ fn two_browsers_exchange_messages_in_web_app() {
         &[&nodes[0].url],
         Path::new(""),
     );
-    assert!(output.is_none_or(|output| output == "they talked"));
+    assert!(output.is_none_or(|output| output == "passed"));
 }
 
 /// The same for the page that writes to radios, by somebody who has none: a second terminal is one.
@@ -143,5 +143,5 @@ fn web_app_exchanges_messages_with_radio() {
     let args = [&nodes[0].url, name, reply];
     let packages_dir = "node_modules/playwright-core";
     let output = run_script("node", "messages.js", packages_dir, &args, Path::new(""));
-    assert!(output.is_none_or(|output| output == "they talked"));
+    assert!(output.is_none_or(|output| output == "passed"));
 }

@@ -1,12 +1,12 @@
-// Makes types of a node's OpenAPI document, checks generated.ts against them as strictly as there is, and runs it.
-// generated.js URL: a node's address.
+// Generates TypeScript types from a node's OpenAPI document, type-checks generated.ts in strict
+// mode, and runs it. Usage: generated.js NODE_URL
 const { execFileSync } = require("node:child_process");
 const fs = require("node:fs");
 const path = require("node:path");
 
 const url = process.argv[2].replace(/\/$/, "");
 const packages = process.env.NODE_PATH;
-// Beside the packages, where all of the tools look for them.
+// Work next to node_modules, so that the tools can find the packages.
 const home = fs.mkdtempSync(path.join(packages, "..", "generated-"));
 const run = (...command) => execFileSync("node", command, { cwd: home, encoding: "utf8" });
 const tool = (name) => path.join(packages, ".bin", name);

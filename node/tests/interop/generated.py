@@ -1,6 +1,6 @@
-"""A client that openapi-python-client makes of a node's OpenAPI document is one: nobody has to write their own.
+"""Generates a client from a node's OpenAPI document with openapi-python-client, and uses it.
 
-generated.py URL: a node's address. Prints "they talked".
+Usage: generated.py NODE_URL
 """
 
 import base64
@@ -15,7 +15,7 @@ url = sys.argv[1].rstrip("/")
 home = tempfile.TemporaryDirectory()
 generate = [sys.executable, "-m", "openapi_python_client", "generate", "--meta", "none"]
 options = ["--url", f"{url}/openapi.json", "--output-path", f"{home.name}/heliograph"]
-# It tidies up with ruff, which lies beside it.
+# The generator formats its output with ruff, which is installed next to it.
 tools = os.pathsep.join([os.environ["PYTHONPATH"] + "/bin", os.environ["PATH"]])
 subprocess.run(
     [*generate, *options, "--fail-on-warning"],
@@ -31,24 +31,24 @@ def now():
     return int(time.time())
 
 
-def enter(name):
-    """A client for a new device."""
+def new_client(name):
+    """Registers a device and returns a client for it."""
     device = models.Registration(device_id=name, public_key=secrets.token_hex(32))
-    answer = register.sync(client=Client(url), body=device, x_mosa_timestamp=now())
-    assert isinstance(answer, models.Registered), answer
-    return AuthenticatedClient(url, token=answer.api_key)
+    response = register.sync(client=Client(url), body=device, x_mosa_timestamp=now())
+    assert isinstance(response, models.Registered), response
+    return AuthenticatedClient(url, token=response.api_key)
 
 
-ada, ben = enter("ada"), enter("ben")
+ada, ben = new_client("ada"), new_client("ben")
 content = base64.b64encode(b"sealed").decode()
 message = models.OutgoingMessage(recipient_id="ben", message_id="1", content=content)
 sent = send_message.sync(client=ada, body=message, x_mosa_timestamp=now())
 assert isinstance(sent, models.Sent), sent
 [got] = receive_messages.sync("ben", client=ben, x_mosa_timestamp=now())
 assert isinstance(got, models.TextMessage) and (got.sender_id, got.content) == ("ada", content), got
-gone = models.AcknowledgedIds(message_ids=[got.message_id])
-assert acknowledge_messages.sync(client=ben, body=gone, x_mosa_timestamp=now()).acknowledged == 1
+ids = models.AcknowledgedIds(message_ids=[got.message_id])
+assert acknowledge_messages.sync(client=ben, body=ids, x_mosa_timestamp=now()).acknowledged == 1
 assert receive_messages.sync("ben", client=ben, x_mosa_timestamp=now()) == []
-refused = receive_messages.sync("ben", client=ada, x_mosa_timestamp=now())
-assert isinstance(refused, models.Problem) and refused.code == "forbidden", refused
-print("they talked")
+rejected = receive_messages.sync("ben", client=ada, x_mosa_timestamp=now())
+assert isinstance(rejected, models.Problem) and rejected.code == "forbidden", rejected
+print("passed")

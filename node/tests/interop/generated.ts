@@ -1,15 +1,15 @@
-// Types that openapi-typescript makes of a node's OpenAPI document, with openapi-fetch, are a client: nobody has to
-// write their own. generated.js has them made, and this checked and run.
+// A client built from openapi-fetch and the types that openapi-typescript generates from a node's
+// OpenAPI document. generated.js generates the types, then type-checks and runs this file.
 import createClient from "openapi-fetch";
 import type { paths } from "./heliograph";
 
 const url = process.argv[2]!.replace(/\/$/, "");
 
-/** What every call has. */
+/** Returns the header that every request needs. */
 const now = () => ({ "X-MOSA-Timestamp": Math.floor(Date.now() / 1000) });
 
-/** A client for a new device. */
-async function enter(name: string) {
+/** Registers a device and returns a client for it. */
+async function newClient(name: string) {
   const client = createClient<paths>({ baseUrl: url });
   const key = Buffer.from(crypto.getRandomValues(new Uint8Array(32))).toString("base64");
   const { data, error } = await client.POST("/api/v1/auth/register", {
@@ -23,7 +23,7 @@ async function enter(name: string) {
 }
 
 async function main() {
-  const [eve, dan] = [await enter("eve"), await enter("dan")];
+  const [eve, dan] = [await newClient("eve"), await newClient("dan")];
   const content = Buffer.from("sealed").toString("base64");
   const sent = await eve.POST("/api/v1/messages/send", {
     params: { header: now() },
@@ -36,15 +36,15 @@ async function main() {
     });
   const [got] = (await receive(dan)).data ?? [];
   if (got?.type !== "message" || got.content !== content) throw new Error(JSON.stringify(got));
-  const gone = await dan.POST("/api/v1/messages/acknowledge", {
+  const acknowledgement = await dan.POST("/api/v1/messages/acknowledge", {
     params: { header: now() },
     body: { message_ids: [got.message_id] },
   });
-  if (gone.data?.acknowledged !== 1) throw new Error(gone.error?.detail);
-  if ((await receive(dan)).data?.length !== 0) throw new Error("it is still there");
-  const refused = await receive(eve);
-  if (refused.error?.code !== "forbidden") throw new Error(JSON.stringify(refused.data));
-  console.log("they talked");
+  if (acknowledgement.data?.acknowledged !== 1) throw new Error(acknowledgement.error?.detail);
+  if ((await receive(dan)).data?.length !== 0) throw new Error("the acknowledged message is still pending");
+  const rejected = await receive(eve);
+  if (rejected.error?.code !== "forbidden") throw new Error(JSON.stringify(rejected.data));
+  console.log("passed");
 }
 
 main();

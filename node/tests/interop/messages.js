@@ -2,7 +2,7 @@
 // reads the answer; comes back by twelve words on another device; blocks the radio, pays for a plan, keeps a copy; and
 // leaves nothing behind. It fits a phone's width, works by keyboard, and reports no errors.
 //
-// node messages.js ADDRESS RADIO ANSWER: the radio's name, and what it answers. Prints "they talked".
+// node messages.js ADDRESS RADIO ANSWER: the radio's name, and what it answers. Prints "passed".
 // Where SCREENSHOTS names a folder, each view is kept there: narrow and wide, light and dark.
 
 const assert = require("node:assert");
@@ -209,7 +209,7 @@ async function main() {
   await desk.getByRole("button", { name: "Begin" }).waitFor();
   assert.deepEqual(wrong, []);
   await browser.close();
-  console.log("they talked");
+  console.log("passed");
 }
 
 main();

@@ -1,6 +1,6 @@
-"""A Mosaic client that knows the wire alone, over `aioquic`: bytes that another program made, and what has to come back.
+"""An independent Mosaic client on `aioquic`. It sends fixed bytes and compares the responses.
 
-mosaic.py CLUSTER NODE publish | read | tcp: at that node of the cluster (0 is the first). Prints "as it should be".
+Usage: mosaic.py CLUSTER_JSON NODE_INDEX publish|read|tcp
 """
 
 import asyncio
@@ -29,8 +29,8 @@ FILTER = bytes.fromhex(f"""
 found = bytes.fromhex("8000070010010000") + RECORD
 closed = bytes.fromhex("8201070008000000")
 
-# What is said, and what has to come back to the byte.
-TALKS = {
+# For each scenario: the request header, the request body and the exact expected response.
+SCENARIOS = {
     "publish": [
         ("10000000100000000000000001000000", b"", bytes.fromhex("90010000100000000000000001000000")),
         ("0500000010010000", RECORD, bytes.fromhex("8302000028000000") + RECORD[:32]),
@@ -46,7 +46,7 @@ TALKS = {
 
 
 def server_key():
-    """Its 32 bytes, from 52 digits of z-base-32."""
+    """Decodes the 32-byte server key from its 52 z-base-32 digits."""
     digits = "ybndrfg8ejkmcpqxot1uwisza345h769"
     number = 0
     for digit in cluster["mosaic_key"].removeprefix("mopub0"):
@@ -54,30 +54,30 @@ def server_key():
     return (number >> 4).to_bytes(32, "big")
 
 
-async def talk():
+async def run_over_quic():
     settings = QuicConfiguration(alpn_protocols=["mosaic"], verify_mode=ssl.CERT_NONE, server_name="mosaic")
     async with connect(node.hostname, node.port, configuration=settings) as client:
-        shown = client._quic.tls._peer_certificate.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
-        assert shown == server_key(), "another server"
-        for head, body, expected in TALKS[sys.argv[3]]:
+        presented = client._quic.tls._peer_certificate.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
+        assert presented == server_key(), "the certificate does not contain the server key"
+        for head, body, expected in SCENARIOS[sys.argv[3]]:
             reader, writer = await client.create_stream()
             writer.write(bytes.fromhex(head) + body)
-            answer = await asyncio.wait_for(reader.readexactly(len(expected)), 20)
-            assert answer == expected, f"{head}: {answer.hex()}"
+            response = await asyncio.wait_for(reader.readexactly(len(expected)), 20)
+            assert response == expected, f"{head}: {response.hex()}"
 
 
-async def talk_by_tcp():
-    """The same as `read`, one after the other over one stream of TLS."""
+async def run_over_tcp():
+    """Runs the `read` scenario sequentially over one TLS connection."""
     settings = ssl.create_default_context()
     settings.check_hostname, settings.verify_mode = False, ssl.CERT_NONE
     reader, writer = await asyncio.open_connection(node.hostname, node.port, ssl=settings)
-    shown = x509.load_der_x509_certificate(writer.get_extra_info("ssl_object").getpeercert(True)).public_key()
-    assert shown.public_bytes(Encoding.Raw, PublicFormat.Raw) == server_key(), "another server"
-    for head, body, expected in TALKS["read"]:
+    presented = x509.load_der_x509_certificate(writer.get_extra_info("ssl_object").getpeercert(True)).public_key()
+    assert presented.public_bytes(Encoding.Raw, PublicFormat.Raw) == server_key(), "the certificate does not contain the server key"
+    for head, body, expected in SCENARIOS["read"]:
         writer.write(bytes.fromhex(head) + body)
-        answer = await asyncio.wait_for(reader.readexactly(len(expected)), 20)
-        assert answer == expected, f"{head}: {answer.hex()}"
+        response = await asyncio.wait_for(reader.readexactly(len(expected)), 20)
+        assert response == expected, f"{head}: {response.hex()}"
 
 
-asyncio.run(talk_by_tcp() if sys.argv[3] == "tcp" else talk())
-print("as it should be")
+asyncio.run(run_over_tcp() if sys.argv[3] == "tcp" else run_over_quic())
+print("passed")

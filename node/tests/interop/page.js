@@ -1,7 +1,7 @@
 // The page at a node's address in a real browser: two phones talk over two nodes; it fits a phone's width, works by
 // keyboard, and reports no errors. It speaks the reader's language, and opens without a network.
 //
-// node page.js ADDRESS. Prints "they talked".
+// node page.js ADDRESS. Prints "passed".
 
 const assert = require("node:assert");
 const { execFileSync } = require("node:child_process");
@@ -140,7 +140,7 @@ async function main() {
   await refuse(browser);
   await keep(browser);
   await browser.close();
-  console.log("they talked");
+  console.log("passed");
 }
 
 main();

@@ -1,7 +1,7 @@
-// A client written from nothing but the published document, with Node's `fetch` and the package `ws`.
+// A MOSA client written only from the published specification, with Node's `fetch` and `ws`. Two
+// devices register, exchange messages over WebSocket and REST, and acknowledge them.
 //
-// node phone.js GATEWAY: two phones register, talk over WebSocket and REST, acknowledge. Prints "they talked".
-// Certificates: NODE_EXTRA_CA_CERTS.
+// Usage: node phone.js GATEWAY_URL. Set NODE_EXTRA_CA_CERTS to trust the gateway's CA.
 
 const assert = require("node:assert");
 const crypto = require("node:crypto");
@@ -16,9 +16,9 @@ async function call(method, path, key, body) {
     "X-MOSA-Timestamp": String(Math.floor(Date.now() / 1000)),
   };
   if (key) headers.Authorization = `Bearer ${key}`;
-  const answer = await fetch(gateway + path, { method, headers, body: body && JSON.stringify(body) });
-  const text = await answer.text();
-  assert(answer.ok, `${method} ${path}: ${answer.status} ${text}`);
+  const response = await fetch(gateway + path, { method, headers, body: body && JSON.stringify(body) });
+  const text = await response.text();
+  assert(response.ok, `${method} ${path}: ${response.status} ${text}`);
   return JSON.parse(text);
 }
 
@@ -26,8 +26,8 @@ async function register(name) {
   const device = `${name}-${crypto.randomUUID()}`;
   const pair = crypto.generateKeyPairSync("ec", { namedCurve: "P-256" });
   const public_key = pair.publicKey.export({ type: "spki", format: "pem" });
-  const answer = await call("POST", "/api/v1/auth/register", null, { device_id: device, public_key });
-  return [device, answer.api_key];
+  const response = await call("POST", "/api/v1/auth/register", null, { device_id: device, public_key });
+  return [device, response.api_key];
 }
 
 function connect(url, token) {
@@ -57,17 +57,17 @@ async function main() {
   assert.deepEqual([got.type, got.sender_id, got.content], ["message", alice, "c2VhbGVk"]);
 
   phone.socket.send(JSON.stringify({ type: "message", recipient_id: alice, content: "b2s=" }));
-  let answer = [];
-  for (let attempt = 0; attempt < 100 && !answer.length; attempt++) {
-    answer = await call("GET", `/api/v1/messages/receive/${alice}`, alicesKey);
-    await new Promise((resolve) => setTimeout(resolve, answer.length ? 0 : 100));
+  let response = [];
+  for (let attempt = 0; attempt < 100 && !response.length; attempt++) {
+    response = await call("GET", `/api/v1/messages/receive/${alice}`, alicesKey);
+    await new Promise((resolve) => setTimeout(resolve, response.length ? 0 : 100));
   }
-  assert.deepEqual(answer.map((message) => message.content), ["b2s="]);
-  const ids = answer.map((message) => message.message_id);
+  assert.deepEqual(response.map((message) => message.content), ["b2s="]);
+  const ids = response.map((message) => message.message_id);
   assert((await call("POST", "/api/v1/messages/acknowledge", alicesKey, { message_ids: ids })).success);
   assert.deepEqual(await call("GET", `/api/v1/messages/receive/${alice}`, alicesKey), []);
   phone.socket.terminate();
-  console.log("they talked");
+  console.log("passed");
 }
 
 main();

@@ -1,7 +1,7 @@
 // What the messaging page seals is what a Meshtastic radio took: the vectors were accepted by firmware 2.7.26. And its
 // twelve words are those of BIP 39.
 //
-// node radio.mjs PAGE: the folder of the page's scripts. Prints "they agree".
+// node radio.mjs PAGE: the folder of the page's scripts. Prints "passed".
 
 import assert from "node:assert";
 import { readFileSync } from "node:fs";
@@ -80,4 +80,4 @@ assert.equal(account.publicKey, "I48nlUrTy6s217GbnEEUVCAeUycd1RH9cV9uwcd7o04=");
 const node = await makeKey("X25519", ["deriveBits"], entropy, "node 0");
 assert.equal(node.publicKey, "7vUf9cWqZJKavRgeIFZQrvMNdxiRzrmuI/EF8IfyyRs=");
 assert(!account.privateKey.extractable && !node.privateKey.extractable);
-console.log("they agree");
+console.log("passed");

@@ -26,7 +26,7 @@ fn record_survives_kill_of_accepting_node() {
         let args = [cluster.to_str().unwrap(), node, action];
         let output =
             interop::run_script("python3", "mosaic.py", "python/aioquic", &args, Path::new(""));
-        assert!(output.is_none_or(|output| output == "as it should be"), "{action} at {node}");
+        assert!(output.is_none_or(|output| output == "passed"), "{action} at {node}");
     };
     run_interop_client("0", "publish");
     let (data, key) = (dir.path().to_str().unwrap(), dir.path().join("key"));

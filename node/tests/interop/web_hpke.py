@@ -1,6 +1,6 @@
-"""What the page seals opens with another implementation of HPKE (`pyhpke`), and the other way round.
+"""Checks the web app's encryption against another HPKE implementation (`pyhpke`), in both directions.
 
-seal.py PAGE: the folder of the page's scripts. Prints "they agree".
+Usage: web_hpke.py SCRIPT_FOLDER
 """
 
 import json
@@ -17,31 +17,32 @@ private = X25519PrivateKey.generate()
 public = private.public_key().public_bytes_raw()
 key = KEMKey.from_pyca_cryptography_key(private)
 
-# The page's side keeps its key: it seals, prints, and opens what it is answered.
+# The web app's code runs in one process so that it keeps its key. It prints a ciphertext and then
+# decrypts the reply.
 browser = subprocess.Popen(
     ["node", "--input-type=module", "-e", f"""
 import {{ createInterface }} from "node:readline/promises";
 import {{ exportKey, makeKeys, open, seal }} from "{page}";
 const hex = (bytes) => Buffer.from(bytes).toString("hex"), unhex = (text) => new Uint8Array(Buffer.from(text, "hex"));
 const [info, data, keys] = [new TextEncoder().encode("info"), new TextEncoder().encode("data"), await makeKeys()];
-const theirs = unhex("{public.hex()}");
-const sealed = await seal(keys, theirs, info, data, new TextEncoder().encode("from the page"));
+const peer_key = unhex("{public.hex()}");
+const sealed = await seal(keys, peer_key, info, data, new TextEncoder().encode("from the page"));
 console.log(JSON.stringify({{ sealed: hex(sealed), key: hex(await exportKey(keys.publicKey)) }}));
 const lines = createInterface({{ input: process.stdin }});
 for await (const line of lines) {{
-  console.log(new TextDecoder().decode(await open(keys, theirs, info, data, unhex(line))));
+  console.log(new TextDecoder().decode(await open(keys, peer_key, info, data, unhex(line))));
   break;
 }}
 lines.close();
 """],
     stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
 )
-said = json.loads(browser.stdout.readline())
-sealed, theirs = bytes.fromhex(said["sealed"]), suite.kem.deserialize_public_key(bytes.fromhex(said["key"]))
-recipient = suite.create_recipient_context(sealed[:32], key, info=b"info", pks=theirs)
+output = json.loads(browser.stdout.readline())
+sealed, peer_key = bytes.fromhex(output["sealed"]), suite.kem.deserialize_public_key(bytes.fromhex(output["key"]))
+recipient = suite.create_recipient_context(sealed[:32], key, info=b"info", pks=peer_key)
 assert recipient.open(sealed[32:], aad=b"data") == b"from the page"
-encapsulated, sender = suite.create_sender_context(theirs, info=b"info", sks=key)
-answer = encapsulated + sender.seal(b"to the page", aad=b"data")
-opened, _ = browser.communicate(answer.hex() + "\n", timeout=20)
+encapsulated, sender = suite.create_sender_context(peer_key, info=b"info", sks=key)
+reply = encapsulated + sender.seal(b"to the page", aad=b"data")
+opened, _ = browser.communicate(reply.hex() + "\n", timeout=20)
 assert opened.strip() == "to the page", opened
-print("they agree")
+print("passed")

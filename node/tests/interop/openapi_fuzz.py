@@ -1,6 +1,6 @@
-"""What a node says of itself in its OpenAPI document is so, as schemathesis finds out.
+"""Uses schemathesis to check that a node behaves as its OpenAPI document says.
 
-document.py URL [OPTION...]: a node's address, and options of `schemathesis run`. Prints what it found.
+Usage: openapi_fuzz.py NODE_URL [SCHEMATHESIS_OPTION...]
 """
 
 import base64
@@ -19,7 +19,7 @@ from hypothesis import strategies
 from schemathesis.cli import schemathesis as command
 
 url, options = sys.argv[1].rstrip("/"), sys.argv[2:]
-CLOCK = "X-MOSA-Timestamp"
+TIMESTAMP_HEADER = "X-MOSA-Timestamp"
 RUN = secrets.token_hex(4)
 DEVICE = f"tester-{RUN}"
 MESH = "/api/v1/mesh"
@@ -30,50 +30,50 @@ def now():
 
 
 def post(path, body, key=""):
-    headers = {CLOCK: now(), "Content-Type": "application/json", "Authorization": f"Bearer {key}"}
+    headers = {TIMESTAMP_HEADER: now(), "Content-Type": "application/json", "Authorization": f"Bearer {key}"}
     request = urllib.request.Request(url + path, json.dumps(body).encode(), headers)
     return json.load(urllib.request.urlopen(request))
 
 
 def register(device):
-    """The device's API key."""
+    """Registers a device and returns its API key."""
     body = {"device_id": device, "public_key": secrets.token_hex(32)}
     return post("/api/v1/auth/register", body)["api_key"]
 
 
 def sign_in():
-    """A token of a new account that writes to radios, and its key."""
+    """Creates a mesh account and returns its token and public key."""
     key = Ed25519PrivateKey.generate()
     public_key = base64.b64encode(key.public_key().public_bytes_raw()).decode()
     query = urllib.parse.urlencode({"public_key": public_key})
-    with urllib.request.urlopen(f"{url}{MESH}/auth/challenge?{query}") as answer:
-        drawn = json.load(answer)
-    signature = base64.b64encode(key.sign(drawn["text"].encode())).decode()
-    proof = {"public_key": public_key, "challenge": drawn["challenge"], "signature": signature}
+    with urllib.request.urlopen(f"{url}{MESH}/auth/challenge?{query}") as response:
+        challenge = json.load(response)
+    signature = base64.b64encode(key.sign(challenge["text"].encode())).decode()
+    proof = {"public_key": public_key, "challenge": challenge["challenge"], "signature": signature}
     return post(f"{MESH}/auth/token", proof)["token"], public_key
 
 
 KEY = register(DEVICE)
-# Each of them may ask for something a hundred times at once.
+# Each account allows a burst of 100 requests, so the test rotates through several.
 ACCOUNTS = itertools.cycle([sign_in() for _ in range(20)])
-# Messages that are there to be asked for, and a file.
+# Messages and a file that generated requests can refer to.
 SENT = {"recipient_id": DEVICE, "content": "aGk=", "file_data": "aGk="}
-for name in ("kept", "taken back"):
+for name in ("pending", "to cancel"):
     post("/api/v1/messages/send", SENT | {"message_id": name}, KEY)
 FILE = post("/api/v1/files/send", SENT | {"message_id": "file"}, KEY)["file_id"]
 
-# What the document names and cannot describe.
+# Generators for the custom string formats in the OpenAPI document.
 letters = strategies.characters(codec="ascii", categories=["L", "N", "P"], exclude_characters="./")
 schemathesis.openapi.format("id", strategies.text(letters, min_size=1, max_size=128))
 schemathesis.openapi.format("node-name", strategies.text(letters, min_size=1, max_size=32))
 schemathesis.openapi.format("node-id", strategies.integers(4, 2**32 - 2).map(lambda number: f"!{number:08x}"))
-# Whom there is: any account's key.
+# Any well-formed public key is a valid account id.
 schemathesis.openapi.format("account-id", strategies.just(base64.urlsafe_b64encode(bytes(32)).decode().rstrip("=")))
 schemathesis.openapi.format("webhook-url", strategies.just("https://customer.example/hook"))
 
 
-def encoded(least, most):
-    return strategies.binary(min_size=least, max_size=most).map(lambda data: base64.b64encode(data).decode())
+def encoded(min_bytes, max_bytes):
+    return strategies.binary(min_size=min_bytes, max_size=max_bytes).map(lambda data: base64.b64encode(data).decode())
 
 
 schemathesis.openapi.format("key32", encoded(32, 32))
@@ -81,13 +81,13 @@ schemathesis.openapi.format("sealed-packet", encoded(13, 245))
 
 
 @schemathesis.auth(refresh_interval=None)
-class Tester:
-    """Who asks; another device where the call ends its keys."""
+class Credentials:
+    """Supplies credentials. A request that revokes keys gets a throwaway device."""
 
     def get(self, case, context):
         if case.path.startswith(MESH):
             return next(ACCOUNTS)[0]
-        return register(f"leaver-{secrets.token_hex(8)}") if case.path.endswith("revoke") else KEY
+        return register(f"throwaway-{secrets.token_hex(8)}") if case.path.endswith("revoke") else KEY
 
     def set(self, case, key, context):
         case.headers["Authorization"] = f"Bearer {key}"
@@ -95,20 +95,20 @@ class Tester:
 
 @schemathesis.hook
 def before_call(context, case, kwargs):
-    """Has a call that is right by the document be about what there is."""
-    if str(case.headers.get(CLOCK, "")).isdigit():
-        case.headers[CLOCK] = now()
+    """Points valid generated requests at resources that exist."""
+    if str(case.headers.get(TIMESTAMP_HEADER, "")).isdigit():
+        case.headers[TIMESTAMP_HEADER] = now()
     if case.path.endswith("stream"):
-        # Else it is silent once all is acknowledged.
+        # Send a message, because the stream is empty once everything is acknowledged.
         post("/api/v1/messages/send", SENT | {"message_id": secrets.token_hex(8)}, KEY)
     if case.path == f"{MESH}/messages/stream":
-        # This one stays silent: no radio is there.
+        # This stream stays empty because no radio is connected.
         kwargs["timeout"] = 1
     if str(case.query.get("wait", "")).isdigit():
         case.query["wait"] = 0
     if not case.meta.generation.mode.is_positive:
         return
-    message = "taken back" if case.method == "DELETE" else "kept"
+    message = "to cancel" if case.method == "DELETE" else "pending"
     known = {"userId": DEVICE, "file_id": FILE, "message_id": message}
     for name in case.path_parameters.keys() & known.keys():
         case.path_parameters[name] = known[name]
@@ -125,10 +125,10 @@ def before_call(context, case, kwargs):
     if case.method == "POST" and case.path.endswith(("register", "link")):
         case.body["public_key"] = secrets.token_hex(32)
     if case.method == "POST" and case.path.endswith("link"):
-        # One that does not verify.
+        # Send a well-formed signature that does not verify.
         case.body |= {"signature": "00", "challenge": "0"}
     if case.path.endswith("recovery"):
-        # A code that is not the device's, since no signature is right.
+        # The test cannot produce a valid signature, so it sends a wrong recovery code instead.
         case.body |= {"new_code": secrets.token_hex(16), "recovery_code": secrets.token_hex(16)}
     if case.path.endswith("register") and case.body.get("recovery_code") is not None:
         case.body["recovery_code"] = secrets.token_hex(16)
@@ -136,7 +136,7 @@ def before_call(context, case, kwargs):
         case.body["chunk_index"] = min(case.body["chunk_index"], case.body["total_chunks"])
 
 
-settings = pathlib.Path(__file__).with_name("document.toml")
+settings = pathlib.Path(__file__).with_name("openapi_fuzz.toml")
 run = ["run", f"{url}/openapi.json", "--checks=all", "--no-color", *options]
 sys.argv[1:] = ["--config-file", str(settings), *run]
 command()
