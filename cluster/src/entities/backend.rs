@@ -14,8 +14,8 @@ use heliograph_transport::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    WatchClient,
     routing::{locate, route_proposal},
+    watch_client::WatchClient,
 };
 use crate::{
     Topology,

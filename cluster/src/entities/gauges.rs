@@ -5,20 +5,20 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::admin::IssueKind;
 
 use crate::{
+    LocalShards,
+    health::NodeHealth,
     machine::entities::queries::{self, EntityCounts},
     metrics,
-    node::context::Context,
 };
 
 /// Interval between gauge updates. Each update reads one row per shard.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Updates the entity gauges periodically until the future is dropped.
-pub(crate) async fn report_gauges(context: Arc<Context>) {
+pub(crate) async fn report_gauges(shards: Arc<LocalShards>, health: Arc<NodeHealth>) {
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
-        let led_shards =
-            context.replicas.shards.all().into_iter().filter(|shard| shard.fence().is_some());
+        let led_shards = shards.all().into_iter().filter(|shard| shard.fence().is_some());
         // Ignore read errors here, because storage failures are reported elsewhere.
         let counts = led_shards.filter_map(|shard| shard.read(|rows| queries::counts(rows)).ok());
         let EntityCounts {
@@ -34,7 +34,7 @@ pub(crate) async fn report_gauges(context: Arc<Context>) {
             let count = match reason {
                 IssueKind::MessageRejected => rejected,
                 IssueKind::MessageFaulty => faulty,
-                IssueKind::DiskSpace => context.health.disk.is_low_on_space().into(),
+                IssueKind::DiskSpace => health.disk.is_low_on_space().into(),
             };
             ::metrics::gauge!(metrics::PENDING_ISSUES, "reason" => reason.name()).set(count as f64);
         }

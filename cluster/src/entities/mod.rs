@@ -1,28 +1,53 @@
-//! Implements [`heliograph_cluster_api::entities`] on top of the shards.
+//! Implements [`heliograph_cluster_api::entities`] on top of the relay.
 //!
-//! This module routes entity reads and changes to shard leaders, serves them on the leader, reports
-//! changes to watchers, and dispatches messages between entities.
+//! This module routes entity reads and changes to shard leaders, reports changes to watchers, and
+//! dispatches messages between entities. `relay::leader::entities` serves the requests on the
+//! leader.
 
 mod backend;
 mod gauges;
-mod leader;
 mod outbox_dispatcher;
 mod retry_queue;
 mod routing;
 mod watch_client;
-mod watch_registry;
-mod write_queue;
 
-pub(super) use backend::ClusterEntityBackend;
-pub(super) use gauges::report_gauges;
-pub(super) use outbox_dispatcher::OutboxDispatcher;
-pub(super) use watch_client::WatchClient;
+use std::sync::Arc;
 
-/// A leader's in-memory state for entities. The state is not replicated, and losing it loses no
-/// data.
-#[derive(Debug, Default)]
-pub(super) struct EntityLeaderState {
-    write_queue: write_queue::WriteQueue,
-    pub(super) dispatch_signal: outbox_dispatcher::DispatchSignal,
-    pub(super) watch_registry: watch_registry::WatchRegistry,
+use heliograph_cluster_api::entities::Entities;
+
+use self::{
+    backend::ClusterEntityBackend, gauges::report_gauges, outbox_dispatcher::OutboxDispatcher,
+    watch_client::WatchClient,
+};
+use crate::{
+    blobs::ClusterBlobs, health::NodeHealth, process::Process, relay::RelayService,
+    shard::backup_barrier::BackupBarrier,
+};
+
+/// Returns the client for the cluster's entities, and starts the tasks that dispatch entity
+/// messages and update the gauges. The tasks stop with the relay.
+pub(crate) fn start(
+    relay: &RelayService,
+    process: &Process,
+    health: &Arc<NodeHealth>,
+    blobs: &Arc<ClusterBlobs>,
+    backup_barrier: &Arc<BackupBarrier>,
+) -> Entities {
+    let RelayService { shards, router, tasks, .. } = relay;
+    let watches = WatchClient::new(Arc::clone(router), tasks.clone());
+    let backend =
+        ClusterEntityBackend { router: Arc::clone(router), env: process.env.clone(), watches };
+    let entities = Entities::new(Arc::new(backend));
+    let dispatcher = OutboxDispatcher {
+        shards: Arc::clone(shards),
+        signal: relay.dispatch_signal(),
+        blobs: Arc::clone(blobs),
+        router: Arc::clone(router),
+        entities: entities.clone(),
+        handlers: process.config.entity_handlers.clone(),
+        backup_barrier: Arc::clone(backup_barrier),
+    };
+    tasks.spawn(dispatcher.run());
+    tasks.spawn(report_gauges(Arc::clone(&shards.replicas), Arc::clone(health)));
+    entities
 }

@@ -4,7 +4,7 @@
 //! handlers. All progress is stored in replicated rows, so a new leader continues where the
 //! previous leader stopped.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use heliograph_cluster_api::{
@@ -12,19 +12,22 @@ use heliograph_cluster_api::{
     admin::IssueKind,
     entities::{ChangeError, Entities, HandlerPanicked, HandlerRegistry},
 };
-use parking_lot::Mutex;
-use tokio::{sync::Notify, time::Instant};
+use tokio::time::Instant;
 
 use super::retry_queue::{DispatchJob, JobOutcome, RetryQueue};
 use crate::{
     Fence, ShardHandle,
+    blobs::ClusterBlobs,
     machine::{
-        EntityAddress, EntityCommand, EntityOutcome, Outcome, RoutedMessage,
+        Command, EntityAddress, EntityCommand, EntityOutcome, Outcome, RoutedMessage,
         entities::queries::{self, OutboxBatch},
     },
     model::ShardId,
     relay::{
-        leader::service::ShardService,
+        leader::{
+            dispatch_signal::DispatchSignal,
+            led_shards::{LedShards, propose_to},
+        },
         router::{RequestClass, ShardRouter},
         wire::{LeaderError, RelayRequest, RelayResponse},
     },
@@ -50,24 +53,11 @@ const MAX_ATTEMPTS: u32 = 6;
 /// limit, a failing message stays in the inbox and blocks its entity.
 const MAX_DEAD_LETTERS: u64 = 10_000;
 
-/// Wakes the outbox dispatcher and records which shards to scan.
-#[derive(Debug, Default)]
-pub(crate) struct DispatchSignal {
-    shards: Mutex<BTreeSet<ShardId>>,
-    notify: Notify,
-}
-
-impl DispatchSignal {
-    /// Schedules a scan of the shard for pending entity messages.
-    pub(crate) fn wake(&self, shard: ShardId) {
-        self.shards.lock().insert(shard);
-        self.notify.notify_one();
-    }
-}
-
 /// Background task that sends entity messages between shards and runs their handlers.
 pub(crate) struct OutboxDispatcher {
-    pub(crate) service: Arc<ShardService>,
+    pub(crate) shards: Arc<LedShards>,
+    pub(crate) signal: Arc<DispatchSignal>,
+    pub(crate) blobs: Arc<ClusterBlobs>,
     pub(crate) router: Arc<ShardRouter>,
     pub(crate) entities: Entities,
     pub(crate) handlers: HandlerRegistry,
@@ -79,9 +69,9 @@ impl OutboxDispatcher {
     pub(crate) async fn run(self) {
         let mut queue = RetryQueue::default();
         let mut running = FuturesUnordered::new();
-        let signal = &self.service.entities.dispatch_signal;
+        let signal = &self.signal;
         loop {
-            let dirty_shards = std::mem::take(&mut *signal.shards.lock());
+            let dirty_shards = signal.take_shards();
             for shard in dirty_shards {
                 for (job, failures) in self.start_ready_jobs(shard, &mut queue) {
                     running.push(self.run_job(job, failures));
@@ -103,7 +93,7 @@ impl OutboxDispatcher {
                     queue.finish(&job, outcome, Instant::now());
                     signal.wake(job.shard());
                 }
-                () = signal.notify.notified() => {}
+                () = signal.notified() => {}
                 shard = retry_timer => signal.wake(shard),
             }
         }
@@ -113,7 +103,7 @@ impl OutboxDispatcher {
     /// failure count.
     fn start_ready_jobs(&self, shard: ShardId, queue: &mut RetryQueue) -> Vec<(DispatchJob, u32)> {
         queue.on_scan_started(shard, Instant::now());
-        let handle = match self.service.require_leader(shard) {
+        let handle = match self.shards.require_leader(shard) {
             Ok((handle, _)) => handle,
             Err(error) => {
                 queue.remove_shard(shard);
@@ -173,7 +163,7 @@ impl OutboxDispatcher {
     /// Sends the outbox messages of shard `from` that are addressed to shard `to`.
     async fn send_outbox(&self, from: ShardId, to: ShardId) -> Result<(), JobError> {
         loop {
-            let (handle, fence) = self.service.require_leader(from)?;
+            let (handle, fence) = self.shards.require_leader(from)?;
             let batch = handle
                 .read(|rows| queries::outbox_batch(rows, to, MAX_BATCH_MESSAGES, MAX_BATCH_BYTES));
             let OutboxBatch { epoch, first_seq, mut messages } =
@@ -208,9 +198,7 @@ impl OutboxDispatcher {
                     "entity messages between shards were lost, starting a new outbox epoch"
                 );
                 let epoch = EntityCommand::StartEpoch;
-                self.service
-                    .propose_entity_command(&handle, epoch, Instant::now() + STEP_TIMEOUT)
-                    .await?;
+                propose(&handle, epoch).await?;
                 return Err(JobError::Unavailable);
             }
             if last.is_some_and(|last| last < last_sent) {
@@ -220,9 +208,7 @@ impl OutboxDispatcher {
             // the barrier was raised must remain in this shard's snapshot.
             self.check_backup_barrier(fence)?;
             let sent = EntityCommand::TruncateOutbox { to, last_seq: last_sent };
-            self.service
-                .propose_entity_command(&handle, sent, Instant::now() + STEP_TIMEOUT)
-                .await?;
+            propose(&handle, sent).await?;
         }
     }
 
@@ -242,7 +228,7 @@ impl OutboxDispatcher {
         let Some(RoutedMessage::LinkedCopy(copied)) = messages.first_mut() else { return Ok(()) };
         let Some(uploaded) = &copied.message.blob else { return Ok(()) };
         let deadline = Instant::now() + BLOB_COPY_TIMEOUT;
-        let copy = self.router.context().blobs.copy(shards, &uploaded.blob, deadline);
+        let copy = self.blobs.copy(shards, &uploaded.blob, deadline);
         copied.message.blob = match Box::pin(copy).await {
             Ok(uploaded) => uploaded.map(Box::new),
             // The destination is out of space. Send the message without its content, so that the
@@ -269,7 +255,7 @@ impl OutboxDispatcher {
         mut failures: u32,
     ) -> Result<(), JobError> {
         for _ in 0..MAX_MESSAGES_PER_JOB {
-            let (handle, _) = self.service.require_leader(shard)?;
+            let (handle, _) = self.shards.require_leader(shard)?;
             let first = handle.read(|rows| queries::first_inbox_message(rows, entity));
             let Some((seq, message)) = first.map_err(|_| JobError::Unavailable)? else {
                 return Ok(());
@@ -335,9 +321,14 @@ impl OutboxDispatcher {
         }
         let entity = entity.clone();
         let command = EntityCommand::DeadLetter { entity, seq, attempts, reason, detail };
-        self.service.propose_entity_command(shard, command, Instant::now() + STEP_TIMEOUT).await?;
+        propose(shard, command).await?;
         Ok(())
     }
+}
+
+/// Proposes an entity command without checking the shard's entity limits.
+async fn propose(shard: &ShardHandle, command: EntityCommand) -> Result<Outcome, LeaderError> {
+    propose_to(shard, Command::Entities(Box::new(command)), Instant::now() + STEP_TIMEOUT).await
 }
 
 /// The reason that a dispatch job failed.

@@ -12,7 +12,7 @@ use crate::{
     Topology,
     machine::{EntityAddress, EntityChange, MessageOrigin, RoutedMessage},
     model::{MAX_INLINE_CONTENT_BYTES, ShardId, Slot},
-    relay::router::outbound::build_enqueue,
+    relay::enqueue::build_enqueue,
 };
 
 /// Returns the entity's address, which includes its slot.

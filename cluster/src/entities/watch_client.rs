@@ -1,7 +1,7 @@
 //! Client side of entity watches.
 //!
 //! One task per shard long-polls the shard's leader for changes and wakes this node's watchers. The
-//! leader side is in [`super::watch_registry`].
+//! leader side is in `relay::leader::entities`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use crate::{
     model::ShardId,
     relay::{
         router::{RequestClass, ShardRouter},
-        session::manager::SessionManager,
+        tasks::Tasks,
         wire::{EntityChanges, RelayRequest, RelayResponse, WatchRequest},
     },
 };
@@ -36,7 +36,7 @@ const MAX_WATCHES: usize = 100_000;
 /// Maximum number of entities added or removed in one watch request (at most 600 KiB).
 const MAX_ENTITIES_PER_REQUEST: usize = 4096;
 /// Timeout for a watch request. Must be longer than the leader's
-/// [`super::leader::WATCH_POLL_TIMEOUT`].
+/// `WATCH_POLL_TIMEOUT`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a failed watch request is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
@@ -80,13 +80,13 @@ struct WatchState {
 /// Manages this node's entity watches, with one polling task per shard.
 pub(crate) struct WatchClient {
     router: Arc<ShardRouter>,
-    sessions: Arc<SessionManager>,
+    tasks: Tasks,
     state: Mutex<WatchState>,
 }
 
 impl WatchClient {
-    pub(crate) fn new(router: Arc<ShardRouter>, sessions: Arc<SessionManager>) -> Arc<Self> {
-        Arc::new(Self { router, sessions, state: Mutex::default() })
+    pub(crate) fn new(router: Arc<ShardRouter>, tasks: Tasks) -> Arc<Self> {
+        Arc::new(Self { router, tasks, state: Mutex::default() })
     }
 
     /// Watches an entity until the returned [`EntityWatch`] is dropped.
@@ -117,7 +117,7 @@ impl WatchClient {
         shard_watches.watched.insert((entity.clone(), id), Arc::clone(&signal));
         drop(state);
         if is_new {
-            self.sessions.spawn(Arc::clone(self).run_shard_watch(shard));
+            self.tasks.spawn(Arc::clone(self).run_shard_watch(shard));
         }
         Ok(EntityWatch::new(
             WatchStream { client: Arc::clone(self), shard, entity, id, signal }.boxed(),

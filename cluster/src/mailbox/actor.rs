@@ -1,7 +1,7 @@
 //! The mailbox actor, which drives a [`DeliveryState`] on the shard's leader.
 //!
 //! An actor runs only while its mailbox is active. An idle mailbox with subscribers is passivated
-//! (see [`super::passivation`]). The mailbox registry owns and supervises the actors.
+//! (see [`PassivatedMailbox`]). The mailbox registry owns and supervises the actors.
 //!
 //! All events arrive through a bounded inbox. The ractor queue carries only [`Run`], because a
 //! second queue would add an enqueue and a dequeue for every event.
@@ -25,8 +25,13 @@ use tokio::{
 };
 
 use super::{
-    handle::{FetchMode, MailboxEvent, MailboxHandle, PendingFetch, RemovalPolicy},
-    passivation::{PassivatedMailbox, SubscriptionCursor},
+    event::{
+        Deliver, DeliveryPayload, FetchMode, MailboxEvent, MessagePosition, PendingFetch,
+        UpdateResult,
+    },
+    handle::{
+        MailboxHandle, MailboxHost, PassivatedMailbox, RemovalPolicy, Run, SubscriptionCursor,
+    },
 };
 use crate::{
     Role, ShardHandle,
@@ -35,8 +40,7 @@ use crate::{
         SubscriptionId, queries,
     },
     metrics,
-    model::{DeviceId, Message, MessageId},
-    relay::wire::{Deliver, DeliveryPayload, MessagePosition, UpdateResult},
+    model::{Message, MessageId},
 };
 
 /// An actor with nothing in flight stops after this long without an event.
@@ -53,25 +57,6 @@ const MAX_DELIVERY_BYTES: usize = 1024 * 1024;
 ///
 /// A device normally has only a few polls, and each poll adds work for every new message.
 const MAX_WAITERS: usize = 256;
-
-/// The services that a mailbox actor needs from its node.
-pub(crate) trait MailboxHost: Send + Sync + 'static {
-    /// Sends a delivery to the connection's node.
-    fn deliver(&self, id: SubscriptionId, deliver: Deliver);
-    /// Closes a connection that was evicted because its device has too many connections.
-    fn on_subscription_dropped(&self, id: SubscriptionId, generation: u32);
-    /// Called when the actor stops because its mailbox has no subscribers or long polls left.
-    fn on_stopped(&self, handle: &Arc<MailboxHandle>);
-    /// Returns the lookup fingerprint for a recipient and message id, or `None` before the cluster
-    /// is formed.
-    fn fingerprint(&self, recipient: &DeviceId, id: &MessageId) -> Option<u128>;
-    /// Starts an actor for a passivated mailbox that received an event.
-    fn activate(&self, handle: &Arc<MailboxHandle>, passivated: Box<PassivatedMailbox>);
-}
-
-/// The only ractor message of a mailbox actor. Starts the event loop once the actor is attached to
-/// its inbox.
-pub(crate) struct Run;
 
 /// The actor that delivers one mailbox's messages.
 pub(crate) struct MailboxActor;

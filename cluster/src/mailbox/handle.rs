@@ -1,4 +1,4 @@
-//! The handle of a mailbox actor: its event types and its bounded inbox.
+//! The handle of a mailbox: its bounded inbox, and its saved state while it has no actor.
 
 use std::{
     collections::VecDeque,
@@ -7,17 +7,14 @@ use std::{
     task::{Poll, Waker},
 };
 
-use heliograph_cluster_api::{AckItem, DeliveryWindow};
 use parking_lot::Mutex;
 use ractor::ActorRef;
-use tokio::sync::oneshot;
 
-use super::{actor::Run, passivation::PassivatedMailbox};
+use super::event::{Deliver, MailboxEvent};
 use crate::{
-    Fence,
-    machine::{RemovalReason, SubscriptionId, SubscriptionResume},
-    model::{MailboxKey, Message},
-    relay::wire::{MessagePosition, UpdateResult},
+    Fence, ShardHandle,
+    machine::{PassivatedDelivery, SubscriptionId},
+    model::{DeviceId, MailboxKey, MessageId},
 };
 
 /// Inbox capacity: enough for 2 full Raft entries that are all for one mailbox.
@@ -34,85 +31,49 @@ const MAX_RETAINED_CAPACITY: usize = 4;
 /// the next event or idle check.
 pub(crate) const MAX_DEFERRED_EVENTS: usize = 32;
 
-/// An event for a mailbox actor.
-pub(crate) enum MailboxEvent {
-    /// A message was accepted into the mailbox.
-    Enqueued(Arc<Message>),
-    /// Messages were removed from the mailbox.
-    Removed {
-        /// Positions of the removed messages.
-        items: Vec<MessagePosition>,
-        /// The reason that the messages were removed.
-        reason: RemovalReason,
-    },
-    /// A connection subscribes to the mailbox.
-    Subscribe {
-        /// The node and session id of the connection.
-        id: SubscriptionId,
-        /// The subscription's generation, which increases each time the connection resubscribes.
-        generation: u32,
-        /// Time at which the client connected, in milliseconds since the Unix epoch.
-        connected_ms: u64,
-        /// The connection's flow control window.
-        window: DeliveryWindow,
-        /// The messages that the connection has already received.
-        resume: SubscriptionResume,
-    },
-    /// A connection closed or its subscription ended.
-    Unsubscribe(SubscriptionId),
-    /// A connection reports the messages that it wrote and that its client acknowledged.
-    Update {
-        /// The node and session id of the connection.
-        id: SubscriptionId,
-        /// The subscription's generation, which increases each time the connection resubscribes.
-        generation: u32,
-        /// Messages written to the client's socket.
-        written: Vec<MessagePosition>,
-        /// Messages that the device acknowledged.
-        acked: Vec<MessagePosition>,
-        /// Receives the acknowledgements to propose, or [`UpdateResult::Unknown`] if the
-        /// subscription does not exist.
-        reply: oneshot::Sender<Result<Vec<MessagePosition>, UpdateResult>>,
-    },
-    /// A REST client reads pending messages.
-    Fetch(PendingFetch),
-    /// Resolves a REST client's acknowledgement to message positions.
-    Resolve {
-        /// The message ids or sequence numbers that the client acknowledged.
-        items: Vec<AckItem>,
-        /// Receives the positions of the messages to acknowledge through Raft.
-        reply: oneshot::Sender<Vec<MessagePosition>>,
-    },
-    /// A sender queries whether its message was delivered.
-    IsDelivered {
-        /// The message's position in the mailbox.
-        position: MessagePosition,
-        /// Receives `true` if the message was delivered but not yet acknowledged.
-        reply: oneshot::Sender<bool>,
-    },
+/// The services that a mailbox actor needs from its node.
+pub(crate) trait MailboxHost: Send + Sync + 'static {
+    /// Sends a delivery to the connection's node.
+    fn deliver(&self, id: SubscriptionId, deliver: Deliver);
+    /// Closes a connection that was evicted because its device has too many connections.
+    fn on_subscription_dropped(&self, id: SubscriptionId, generation: u32);
+    /// Called when the actor stops because its mailbox has no subscribers or long polls left.
+    fn on_stopped(&self, handle: &Arc<MailboxHandle>);
+    /// Returns the lookup fingerprint for a recipient and message id, or `None` before the cluster
+    /// is formed.
+    fn fingerprint(&self, recipient: &DeviceId, id: &MessageId) -> Option<u128>;
+    /// Starts an actor for a passivated mailbox that received an event.
+    fn activate(&self, handle: &Arc<MailboxHandle>, passivated: Box<PassivatedMailbox>);
 }
 
-/// A REST client's request to read pending messages.
-pub(crate) struct PendingFetch {
-    /// Maximum number of messages to return.
-    pub(crate) limit: usize,
-    /// Maximum number of bytes to return. The first message is returned even if it is larger.
-    pub(crate) max_bytes: usize,
-    /// If set, only messages after this position are returned.
-    pub(crate) after: Option<MessagePosition>,
-    /// Whether to wait for a message if none is pending.
-    pub(crate) mode: FetchMode,
-    /// Receives the messages, or `None` if the mailbox already has too many long polls.
-    pub(crate) reply: oneshot::Sender<Option<Vec<Arc<Message>>>>,
+/// The only ractor message of a mailbox actor. Starts the event loop once the actor is attached to
+/// its inbox.
+pub(crate) struct Run;
+
+/// A subscription's generation and the number of its last delivery.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SubscriptionCursor {
+    pub(crate) generation: u32,
+    pub(crate) delivery_no: u64,
 }
 
-/// Whether a mailbox read waits for a message when none is pending.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FetchMode {
-    /// The read returns immediately, possibly with no messages.
-    Immediate,
-    /// The read waits until at least one message is pending.
-    LongPoll,
+/// The saved state of an idle mailbox that has subscribers but no actor.
+///
+/// An actor takes about 20 times as much memory as the saved state. The mailbox's next event starts
+/// a new actor from that state.
+pub(crate) struct PassivatedMailbox {
+    pub(crate) shard: ShardHandle,
+    pub(crate) host: Arc<dyn MailboxHost>,
+    pub(crate) delivery: PassivatedDelivery,
+    pub(crate) subscriptions: Box<[(SubscriptionId, SubscriptionCursor)]>,
+}
+
+impl PassivatedMailbox {
+    /// Starts an actor that resumes from this saved state.
+    pub(crate) fn activate(self: Box<Self>, handle: &Arc<MailboxHandle>) {
+        let host = Arc::clone(&self.host);
+        host.activate(handle, self);
+    }
 }
 
 /// The reason that a mailbox's inbox rejected an event.

@@ -1,10 +1,10 @@
 //! Mailbox actors, which run on a shard's leader and deliver messages to connections and REST
 //! clients.
 //!
-//! `actor` is the event loop, `handle` is its inbox, `passivation` holds the state of idle
-//! mailboxes, and `registry` starts and supervises the actors.
+//! `actor` is the event loop, `event` defines its inputs and outputs, `handle` is its inbox and
+//! holds the state of an idle mailbox, and `registry` starts and supervises the actors.
 
-pub(crate) mod actor;
+mod actor;
+pub(crate) mod event;
 pub(crate) mod handle;
-pub(crate) mod passivation;
 pub(crate) mod registry;

@@ -8,14 +8,13 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::RwLock;
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, ActorRuntime, SupervisionEvent};
 
+use super::{
+    actor::{MailboxActor, MailboxArguments},
+    event::MailboxEvent,
+    handle::{MailboxHandle, MailboxHost, PassivatedMailbox, TrySendError},
+};
 use crate::{
-    Fence, ShardHandle,
-    mailbox::{
-        actor::{MailboxActor, MailboxArguments, MailboxHost},
-        handle::{MailboxEvent, MailboxHandle, TrySendError},
-        passivation::PassivatedMailbox,
-    },
-    metrics,
+    Fence, ShardHandle, metrics,
     model::{MailboxKey, MailboxMap, ShardId},
 };
 

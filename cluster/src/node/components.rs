@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use heliograph_cluster_api::entities::Entities;
 use heliograph_transport::Network;
 
-use super::context::Context;
 use crate::{
     admin::{
         AdminClient, AdminHandler, AdminService, BackupSnapshots, ControllerHandle, NodeReporter,
@@ -19,6 +19,7 @@ use crate::{
         bootstrap::Bootstrap, election::Elections, fail_safe::FailSafe, heartbeat::Heartbeats,
         metadata_client::MetadataClient,
     },
+    entities,
     health::NodeHealth,
     integrity::{IntegrityChecker, Salvager},
     membership::Membership,
@@ -48,6 +49,7 @@ pub(super) struct Components {
     pub(super) blob_server: Arc<BlobServer>,
     pub(super) blobs: Arc<ClusterBlobs>,
     pub(super) relay: Arc<RelayService>,
+    pub(super) entities: Entities,
     pub(super) checker: Arc<IntegrityChecker>,
     pub(super) salvager: Arc<Salvager>,
     pub(super) controller: Arc<ControllerHandle>,
@@ -77,15 +79,9 @@ impl Components {
         let blobs = ClusterBlobs::new(&membership, &blob_server, &reader, &writer);
 
         let barrier = Arc::default();
-        let relay = RelayService::start(&Context::new(
-            &process,
-            &membership,
-            &replicas,
-            &health,
-            &readiness,
-            &blobs,
-            &barrier,
-        ));
+        let relay =
+            RelayService::start(&process, &membership, &replicas, &health, &readiness, &blobs);
+        let entities = entities::start(&relay, &process, &health, &blobs, &barrier);
         let checker = Arc::new(IntegrityChecker::load(&process, &membership, &replicas, &health));
         let salvager = Salvager::new(&membership, &replicas, &checker, &shard_time, &relay);
 
@@ -124,6 +120,7 @@ impl Components {
             blob_server,
             blobs,
             relay,
+            entities,
             checker,
             salvager,
             controller,

@@ -3,7 +3,6 @@
 
 mod actor;
 mod components;
-pub(crate) mod context;
 mod heartbeat_actor;
 mod local_replica;
 mod opener;
@@ -122,7 +121,7 @@ impl Node {
 
     /// Returns the API for the cluster's entities.
     pub fn entities(&self) -> Entities {
-        self.components.relay.entities()
+        self.components.entities.clone()
     }
 
     /// Returns the API for blobs, which hold data that is too large for the Raft log.

@@ -16,7 +16,7 @@ use tokio::{sync::OnceCell, time::Instant};
 use super::{
     fingerprint,
     router::{RequestClass, ShardRouter},
-    session::manager::SessionManager,
+    session::index::SessionIndex,
     wire::{RelayNotice, RelayRequest, RelayResponse},
 };
 use crate::{metrics, model::MailboxKey};
@@ -55,14 +55,14 @@ impl LocationEntry {
 /// Forwards ephemeral frames to the nodes that hold the recipient's connections.
 pub(crate) struct EphemeralRouter {
     router: Arc<ShardRouter>,
-    sessions: Arc<SessionManager>,
+    sessions: Arc<SessionIndex>,
     /// Cached locations, keyed by recipient and sender fingerprint, because a recipient may block
     /// some senders.
     cache: Mutex<BTreeMap<(MailboxKey, u64), Arc<LocationEntry>>>,
 }
 
 impl EphemeralRouter {
-    pub(crate) fn new(router: Arc<ShardRouter>, sessions: Arc<SessionManager>) -> Self {
+    pub(crate) fn new(router: Arc<ShardRouter>, sessions: Arc<SessionIndex>) -> Self {
         Self { router, sessions, cache: Mutex::default() }
     }
 

@@ -2,27 +2,28 @@
 //!
 //! Every node plays two roles:
 //!
-//! - For its client connections, it runs the [`router::ShardRouter`], the
-//!   [`session::manager::SessionManager`], the API key cache and the
-//!   [`ephemeral::EphemeralRouter`].
-//! - For the shards that it leads, it runs the [`leader::service::ShardService`], which owns the
-//!   mailbox actors and the [`leader::granted_leases::GrantedLeases`].
+//! - For its client connections, it implements the frontends' [`api`], runs their [`session`]s, and
+//!   sends their requests to shard leaders through the [`router`].
+//! - For the shards that it leads, it runs the [`leader`] side, which owns the mailbox actors and
+//!   grants leases to other nodes.
 //!
 //! The two roles exchange [`wire`] messages, either over the network or by a direct call on the
 //! same node.
 
-mod devices;
+mod api;
+mod api_keys;
+mod contact_cache;
+pub(crate) mod enqueue;
 mod ephemeral;
 pub(crate) mod fingerprint;
-mod handle;
+mod held_leases;
 mod large_content;
 pub(crate) mod leader;
-mod pull;
 mod replay;
 pub(crate) mod router;
-mod sender_queries;
-pub(crate) mod session;
-pub(crate) mod traces;
+mod session;
+pub(crate) mod tasks;
+mod traces;
 pub(crate) mod wire;
 
 use std::{
@@ -31,98 +32,135 @@ use std::{
 };
 
 use bytes::Bytes;
-use ephemeral::EphemeralRouter;
-use handle::RelayHandle;
-use heliograph_cluster_api::{Accepted, CloseReason, Relay, RelayError, entities::Entities};
+use heliograph_cluster_api::{Accepted, CloseReason, Relay, RelayError};
 use heliograph_transport::{BoxFuture, NodeId, PeerEvent};
-use leader::service::{NoticeSink, ShardService, ShardServiceDeps};
-use router::ShardRouter;
-use session::{
-    manager::{SessionManager, SessionManagerDeps},
-    tickets::TicketVerifier,
-};
 use tokio::time::Instant;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use wire::{RelayNotice, RelayRequest};
 
+use self::{
+    api::{
+        RelayHandle, auth::AuthApi, contacts::ContactsApi, device_admin::DeviceAdminApi,
+        messaging::MessagingApi, node_info::NodeInfoApi, tickets::TicketVerifier,
+    },
+    ephemeral::EphemeralRouter,
+    large_content::LargeContent,
+    leader::{
+        dispatch_signal::DispatchSignal,
+        led_shards::LedShards,
+        notifier::{NoticeSink, Notifier},
+        service::ShardService,
+    },
+    router::ShardRouter,
+    session::manager::SessionManager,
+    tasks::Tasks,
+    traces::MessageTracer,
+    wire::{RelayNotice, RelayRequest},
+};
 use crate::{
-    entities::{ClusterEntityBackend, OutboxDispatcher, WatchClient},
+    blobs::ClusterBlobs,
+    health::NodeHealth,
     machine::{Effect, queries::StoredMessage},
+    membership::Membership,
     model::ShardId,
-    node::context::Context,
+    process::Process,
     raft::{Leadership, ShardObserver},
+    readiness::Readiness,
+    replicas::Replicas,
     rpc::peer_client::PeerClient,
 };
 
 /// A node's message relay. Serves requests from peers, and from frontends through
 /// [`RelayService::relay`].
 pub(crate) struct RelayService {
+    pub(crate) shards: Arc<LedShards>,
+    pub(crate) router: Arc<ShardRouter>,
+    pub(crate) tasks: Tasks,
     service: Arc<ShardService>,
+    large_content: Arc<LargeContent>,
     sessions: Arc<SessionManager>,
     ephemeral: Arc<EphemeralRouter>,
     handle: Arc<RelayHandle>,
-    entities: Entities,
-    tasks: TaskTracker,
-    shutdown: CancellationToken,
 }
 
 impl std::fmt::Debug for RelayService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Delivery")
+        f.write_str("RelayService")
     }
 }
 
 impl RelayService {
     /// Starts the relay's background tasks. Must be called within a Tokio runtime, before any shard
     /// starts.
-    pub(crate) fn start(context: &Arc<Context>) -> Arc<Self> {
-        let env = context.process.env.clone();
-        let service = ShardService::new(ShardServiceDeps {
-            local: context.membership.local_id(),
-            shards: Arc::clone(&context.replicas.shards),
-            leaders: Arc::clone(&context.membership.leaders),
-            topology: context.membership.topology.subscribe(),
-            peers: PeerClient::new(Arc::clone(&context.membership.network)),
-            env: env.clone(),
+    pub(crate) fn start(
+        process: &Arc<Process>,
+        membership: &Arc<Membership>,
+        replicas: &Arc<Replicas>,
+        health: &Arc<NodeHealth>,
+        readiness: &Arc<Readiness>,
+        blobs: &Arc<ClusterBlobs>,
+    ) -> Arc<Self> {
+        let (local, env, tasks) = (membership.local_id(), &process.env, Tasks::default());
+        let shards = Arc::new(LedShards {
+            replicas: Arc::clone(&replicas.shards),
+            leaders: Arc::clone(&membership.leaders),
+            topology: membership.topology.subscribe(),
         });
-        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
-        let router = Arc::new(ShardRouter::new(Arc::clone(&service), Arc::clone(context)));
-        let sessions = SessionManager::new(SessionManagerDeps {
-            router: Arc::clone(&router),
-            tasks: tasks.clone(),
-            shutdown: shutdown.clone(),
-            boot_id: env.random_u64(),
-        });
+        let peers = PeerClient::new(Arc::clone(&membership.network));
+        let notifier = Arc::new(Notifier::new(local, peers));
+        let service = ShardService::new(&shards, &notifier, env.clone());
+        let router = Arc::new(ShardRouter::new(&service, membership, env.clone()));
+        let large_content = Arc::new(LargeContent::new(&router, blobs, health));
+        let tracer = MessageTracer::new(process, membership);
+        let boot_id = env.random_u64();
+        let sessions =
+            Arc::new(SessionManager::new(&router, &large_content, &tracer, &tasks, boot_id));
         let sink: Weak<SessionManager> = Arc::downgrade(&sessions);
-        service.set_local_sink(sink);
-        let ephemeral = Arc::new(EphemeralRouter::new(Arc::clone(&router), Arc::clone(&sessions)));
-        sessions.spawn(Arc::clone(&service).run_lease_sweeper());
-        sessions.spawn(Arc::clone(&service).run_revocation_notifier());
-        sessions.spawn(Arc::clone(&service).run_quota_sync());
-        sessions.spawn(Arc::clone(&service).run_usage_exchange(Arc::clone(context)));
-        sessions.spawn(SessionManager::run_lease_renewal(Arc::downgrade(&sessions)));
-        let leaders = Arc::clone(&context.membership.leaders);
-        sessions.spawn(SessionManager::watch_leaders(Arc::downgrade(&sessions), leaders));
-        let watches = WatchClient::new(Arc::clone(&router), Arc::clone(&sessions));
-        let backend = ClusterEntityBackend { router: Arc::clone(&router), env, watches };
-        let entities = Entities::new(Arc::new(backend));
-        let dispatcher = OutboxDispatcher {
-            service: Arc::clone(&service),
-            router: Arc::clone(&router),
-            entities: entities.clone(),
-            handlers: context.process.config.entity_handlers.clone(),
-            backup_barrier: Arc::clone(&context.backup_barrier),
-        };
-        sessions.spawn(dispatcher.run());
-        sessions.spawn(crate::entities::report_gauges(Arc::clone(context)));
+        notifier.set_local_sink(sink);
+        let ephemeral =
+            Arc::new(EphemeralRouter::new(Arc::clone(&router), Arc::clone(&sessions.index)));
+        service.spawn_tasks(&tasks, health);
+        sessions.spawn_tasks(&membership.leaders);
         let handle = Arc::new(RelayHandle {
-            router,
-            sessions: Arc::clone(&sessions),
+            auth: AuthApi {
+                router: Arc::clone(&router),
+                leases: Arc::clone(&sessions.leases),
+                keys: Arc::clone(&sessions.keys),
+                process: Arc::clone(process),
+                membership: Arc::clone(membership),
+                tickets: TicketVerifier::new(local, process.boot_id),
+                boot_id,
+            },
+            messaging: MessagingApi {
+                router: Arc::clone(&router),
+                large_content: Arc::clone(&large_content),
+                sessions: Arc::clone(&sessions),
+                quotas: Arc::clone(&service.sender_quotas),
+                tracer,
+                membership: Arc::clone(membership),
+                env: env.clone(),
+            },
+            contacts: ContactsApi { router: Arc::clone(&router) },
+            device_admin: DeviceAdminApi { router: Arc::clone(&router) },
+            node_info: NodeInfoApi {
+                process: Arc::clone(process),
+                membership: Arc::clone(membership),
+                replicas: Arc::clone(replicas),
+                health: Arc::clone(health),
+                readiness: Arc::clone(readiness),
+            },
             ephemeral: Arc::clone(&ephemeral),
-            tickets: TicketVerifier::new(context.membership.local_id(), context.process.boot_id),
-            context: Arc::clone(context),
+            push_triggers: Arc::clone(&service.push_triggers),
+            quotas: Arc::clone(&service.sender_quotas),
         });
-        Arc::new(Self { service, sessions, ephemeral, handle, entities, tasks, shutdown })
+        Arc::new(Self {
+            shards,
+            router,
+            tasks,
+            service,
+            large_content,
+            sessions,
+            ephemeral,
+            handle,
+        })
     }
 
     /// Returns the [`Relay`] implementation for frontends.
@@ -130,9 +168,9 @@ impl RelayService {
         Arc::clone(&self.handle) as Arc<dyn Relay>
     }
 
-    /// Returns the handle for reading and changing the cluster's entities.
-    pub(crate) fn entities(&self) -> Entities {
-        self.entities.clone()
+    /// Returns the signal that reports shards with pending entity messages.
+    pub(crate) fn dispatch_signal(&self) -> Arc<DispatchSignal> {
+        Arc::clone(&self.service.dispatch_signal)
     }
 
     /// Returns whether a salvaged message waits in its mailbox or has recently left it.
@@ -141,7 +179,7 @@ impl RelayService {
         message: &StoredMessage,
         deadline: Instant,
     ) -> Result<bool, RelayError> {
-        replay::contains_message(&self.handle.router, message, deadline).await
+        replay::contains_message(&self.router, message, deadline).await
     }
 
     /// Stores a salvaged message again.
@@ -151,13 +189,13 @@ impl RelayService {
         ttl_ms: u64,
         deadline: Instant,
     ) -> Result<Accepted, RelayError> {
-        replay::replay(&self.handle.router, message, ttl_ms, deadline).await
+        replay::replay(&self.router, &self.large_content, message, ttl_ms, deadline).await
     }
 
     /// Closes all remaining connections before shutdown, then waits up to `timeout` for their last
     /// acknowledgements to be committed.
     pub(crate) async fn drain(&self, timeout: Duration) {
-        self.sessions.close_all(CloseReason::NodeRestarting);
+        self.sessions.index.close_all(CloseReason::NodeRestarting);
         if !self.sessions.flush_acks(timeout).await {
             tracing::info!(
                 "drain timed out with unconfirmed acknowledgements, their messages will be \
@@ -168,9 +206,8 @@ impl RelayService {
 
     /// Stops all relay tasks and mailbox actors.
     pub(crate) async fn stop(&self) {
-        self.shutdown.cancel();
+        self.tasks.cancel();
         self.service.stop();
-        self.tasks.close();
         self.tasks.wait().await;
     }
 
@@ -199,7 +236,9 @@ impl RelayService {
                 self.ephemeral.on_frame(from, mailbox, &payload);
             }
             Some(RelayNotice::RecipientOffline { mailbox }) => self.ephemeral.invalidate(&mailbox),
-            Some(RelayNotice::SenderUsage(report)) => self.service.on_usage_report(report),
+            Some(RelayNotice::SenderUsage(report)) => {
+                self.service.sender_quotas.on_usage_report(report)
+            }
             Some(notice) => self.sessions.on_notice(from, notice),
             None => {
                 tracing::warn!(peer = %from, "ignoring relay notice that this version cannot decode")
@@ -211,7 +250,7 @@ impl RelayService {
     pub(crate) fn on_peer_event(&self, event: PeerEvent) {
         match event {
             PeerEvent::Disconnected(node) | PeerEvent::TripwireBroken(node) => {
-                self.sessions.on_peer_lost(node);
+                self.sessions.leases.on_peer_lost(node);
             }
             PeerEvent::Connected(_) => {}
         }

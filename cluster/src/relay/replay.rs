@@ -4,8 +4,10 @@ use heliograph_cluster_api::{Accepted, RelayError};
 use tokio::time::Instant;
 
 use super::{
-    fingerprint, large_content,
-    router::{RequestClass, ShardRouter, outbound},
+    enqueue::to_send_result,
+    fingerprint,
+    large_content::{LargeContent, reset_if_upload_rejected},
+    router::{RequestClass, ShardRouter},
     wire::{MessageStatusRequest, RelayRequest, RelayResponse},
 };
 use crate::{
@@ -39,6 +41,7 @@ pub(crate) async fn contains_message(
 /// Appends the message to its mailbox under its original id. The content must be complete.
 pub(crate) async fn replay(
     router: &ShardRouter,
+    large_content: &LargeContent,
     message: StoredMessage,
     ttl_ms: u64,
     deadline: Instant,
@@ -47,7 +50,7 @@ pub(crate) async fn replay(
     let StoredMessage { mailbox, priority, sender, message_id, fingerprint, mut content, .. } =
         message;
     let content_fingerprint = fingerprint::hash_content(&content, &key);
-    let large_content =
+    let blob_content =
         (content.len() > MAX_INLINE_CONTENT_BYTES).then(|| std::mem::take(&mut content));
     let mut request = RelayRequest::Enqueue(Enqueue {
         mailbox,
@@ -66,13 +69,13 @@ pub(crate) async fn replay(
         receipt: None,
     });
     loop {
-        if let Some(content) = &large_content {
-            large_content::upload(router, &mut request, content, deadline).await?;
+        if let Some(content) = &blob_content {
+            large_content.upload(&mut request, content, deadline).await?;
         }
         let response =
             router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response;
-        if !large_content::reset_if_upload_rejected(&mut request, &response) {
-            return outbound::to_send_result(response);
+        if !reset_if_upload_rejected(&mut request, &response) {
+            return to_send_result(response);
         }
     }
 }

@@ -26,6 +26,11 @@ impl MessageTracer {
         Arc::new(Self { process: Arc::clone(process), membership: Arc::clone(membership) })
     }
 
+    /// Returns `true` if this node records traces.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.process.config.tracer.is_some()
+    }
+
     /// Starts a span for a message to `recipient`, if the message is sampled.
     fn start_message_span(&self, recipient: &DeviceId, id: &MessageId) -> Option<ActiveSpan> {
         let tracer = self.process.config.tracer.as_ref()?;

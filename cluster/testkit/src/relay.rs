@@ -254,7 +254,8 @@ impl Mailbox {
     }
 }
 
-/// An in-memory [`Relay`](heliograph_cluster_api::Relay) for tests, with one mailbox per device and one session per connection.
+/// An in-memory [`Relay`](heliograph_cluster_api::Relay) for tests, with one mailbox per device and
+/// one session per connection.
 #[derive(Clone, Default)]
 pub struct InMemoryRelay {
     state: Arc<Mutex<State>>,

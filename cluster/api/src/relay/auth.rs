@@ -87,8 +87,8 @@ pub trait Auth: Send + Sync + 'static {
 
     /// Redeems a resume ticket locally, without contacting other nodes.
     ///
-    /// The returned principal may be passed to [`crate::Messaging::connect`], which checks its API key. Any
-    /// other action requires a successful [`Auth::verify_principal`] first.
+    /// The returned principal may be passed to [`crate::Messaging::connect`], which checks its API
+    /// key. Any other action requires a successful [`Auth::verify_principal`] first.
     ///
     /// # Errors
     /// Returns [`RelayError::Unauthenticated`] if the ticket is expired, used, forged or for

@@ -26,9 +26,9 @@ pub trait Session: Send + Sync + 'static {
     /// may have missed them.
     ///
     /// The messages become *retained*. They are not pushed again and no longer count against their
-    /// senders' quotas, but [`crate::Messaging::receive`] returns them until they are acknowledged, until the
-    /// `pong-retention` setting has passed, or until the mailbox needs the space. While the feature
-    /// `RetainedMessages` is disabled, they stay pending instead.
+    /// senders' quotas, but [`crate::Messaging::receive`] returns them until they are acknowledged,
+    /// until the `pong-retention` setting has passed, or until the mailbox needs the space. While
+    /// the feature `RetainedMessages` is disabled, they stay pending instead.
     ///
     /// Returns at once. The session retries until the change is committed.
     fn retain(&self, items: &[(Priority, u64)]);

@@ -1,41 +1,58 @@
-//! Leader side of device administration: listing devices, banning them and purging their messages.
+//! Leader side of device administration: listing devices and purging a sender's messages.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use heliograph_cluster_api::{DeviceInfo, Feature};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::service::{ShardService, storage_error};
+use super::{
+    granted_leases::GrantedLeases,
+    led_shards::{LedShards, storage_error},
+};
 use crate::{
     ShardHandle,
-    machine::{Ban, Command, DeviceRow, Outcome, OwnershipProof, queries},
+    machine::{Command, DeviceRow, Outcome, OwnershipProof, queries},
     model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
     relay::wire::{LeaderError, RelayResponse},
 };
 
 /// Maximum number of devices in one response.
 const MAX_DEVICES_PER_PAGE: usize = 500;
+
 /// Time limit for one purge request. The caller sends another request to continue.
 const PURGE_TIME_BUDGET: Duration = Duration::from_secs(1);
+
 /// Maximum number of messages that are read and purged in one batch.
 const PURGE_BATCH_SIZE: usize = 500;
+
 const PURGE_BATCH_BYTES: usize = 1024 * 1024;
 
-impl ShardService {
+/// Handles an operator's requests about the devices of a shard.
+pub(super) struct DeviceAdminHandler {
+    shards: Arc<LedShards>,
+    leases: Arc<Mutex<GrantedLeases>>,
+}
+
+impl DeviceAdminHandler {
+    pub(super) fn new(shards: &Arc<LedShards>, leases: &Arc<Mutex<GrantedLeases>>) -> Self {
+        Self { shards: Arc::clone(shards), leases: Arc::clone(leases) }
+    }
+
     /// Returns the shard's slots, starting at `from`.
     fn slots(&self, shard: ShardId, from: Slot) -> Result<Vec<Slot>, LeaderError> {
-        let topology = self.deps.topology.borrow().clone().ok_or(LeaderError::NotReady)?;
+        let topology = self.shards.topology().ok_or(LeaderError::NotReady)?;
         let slots = (from.0..SLOT_COUNT).map(Slot);
         Ok(slots.filter(|slot| topology.shard_of(*slot) == shard).collect())
     }
 
-    pub(crate) fn devices(
+    pub(super) fn devices(
         &self,
         from: MailboxKey,
         is_single: bool,
     ) -> Result<RelayResponse, LeaderError> {
-        let (shard, fence) = self.require_slot_leader(from.slot())?;
+        let (shard, fence) = self.shards.require_slot_leader(from.slot())?;
         let mut devices = Vec::new();
         if is_single {
             let row = shard.read(|rows| queries::device(rows, &from)).map_err(storage_error)?;
@@ -59,12 +76,12 @@ impl ShardService {
         Ok(RelayResponse::Devices { devices, next: None })
     }
 
-    pub(crate) fn sender_usage(
+    pub(super) fn sender_usage(
         &self,
         shard: ShardId,
         senders: &[u64],
     ) -> Result<RelayResponse, LeaderError> {
-        let (shard, _) = self.require_leader(shard)?;
+        let (shard, _) = self.shards.require_leader(shard)?;
         Ok(RelayResponse::SenderUsage(shard.usage_by_sender(senders).map_err(storage_error)?))
     }
 
@@ -76,12 +93,7 @@ impl ShardService {
     ) -> Result<DeviceInfo, LeaderError> {
         let counts = shard.read(|rows| queries::mailbox_counts(rows, mailbox));
         let counts = counts.map_err(storage_error)?;
-        let is_supported = self
-            .deps
-            .topology
-            .borrow()
-            .as_ref()
-            .is_some_and(|topology| topology.has_feature(Feature::OwnerChangeReset));
+        let is_supported = self.shards.has_feature(Feature::OwnerChangeReset);
         let is_push_enabled = is_supported
             && shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
         Ok(DeviceInfo {
@@ -93,29 +105,21 @@ impl ShardService {
             is_unused: row.ownership.is_unused(),
             is_banned: row.ownership == OwnershipProof::Banned,
             is_connected: !self.leases.lock().subscribed_nodes(mailbox).is_empty(),
-            messages: counts.queues.iter().map(|lane| lane.count).sum(),
+            messages: counts.queues.iter().map(|queue| queue.count).sum(),
             bytes: counts.bytes,
             is_push_enabled,
         })
     }
 
-    pub(crate) async fn ban(
-        &self,
-        ban: Box<Ban>,
-        deadline: Instant,
-    ) -> Result<RelayResponse, LeaderError> {
-        self.revoke(ban.mailbox, None, Command::Ban(ban), deadline).await
-    }
-
     /// Deletes a sender's pending messages from a shard, starting at slot `from`. Returns the
     /// number deleted and the slot to continue from.
-    pub(crate) async fn purge_sender(
+    pub(super) async fn purge_sender(
         &self,
         shard: ShardId,
         (sender, from): (&DeviceId, Slot),
         deadline: Instant,
     ) -> Result<RelayResponse, LeaderError> {
-        let (handle, _) = self.require_leader(shard)?;
+        let (handle, _) = self.shards.require_leader(shard)?;
         let (budget_end, mut purged) = (Instant::now() + PURGE_TIME_BUDGET, 0);
         for slot in self.slots(shard, from)? {
             if Instant::now() >= budget_end {

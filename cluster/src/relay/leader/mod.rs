@@ -1,19 +1,35 @@
 //! The leader side of the relay: serves requests for the shards that this node leads.
 //!
-//! `service` dispatches each request. The other modules handle acknowledgements, REST reads,
-//! leases, quotas, push notifications and device administration.
+//! `service` assembles the parts and dispatches each request to the handler of its family:
+//! `auth`, `contacts`, `device_admin`, `entities`, `pull`, `sender_queries` or `subscriptions`.
+//! The handlers build on these parts:
+//!
+//! - `led_shards` checks leadership and proposes commands.
+//! - `granted_leases` records each node's subscriptions and cached API keys, and `lease_grantor`
+//!   creates and ends those leases.
+//! - `mailboxes` runs the mailbox actors.
+//! - `notifier` and `key_holders` send notices and key revocations to other nodes.
+//! - `sender_quotas` and `recipients` decide which quotas apply to a new message.
+//! - `push_triggers` finds the devices that need a push notification.
 
-mod acks;
+mod auth;
+mod contacts;
 mod device_admin;
 mod disk_admission;
-mod events;
+pub(crate) mod dispatch_signal;
+mod entities;
 pub(crate) mod granted_leases;
-pub(crate) mod grants;
+mod key_holders;
+mod lease_grantor;
+pub(crate) mod led_shards;
+mod mailboxes;
+pub(crate) mod notifier;
 mod pull;
-mod push_triggers;
+pub(crate) mod push_triggers;
 mod quota_sync;
 mod recipients;
-mod sender_quotas;
-pub(crate) mod sender_usage;
-mod senders;
+mod sender_queries;
+pub(crate) mod sender_quotas;
+mod sender_usage;
 pub(crate) mod service;
+mod subscriptions;

@@ -5,21 +5,41 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::AckItem;
 use tokio::{sync::oneshot, time::Instant};
 
-use super::service::{MAX_ACK_ITEMS, MAX_RECEIVE_WAIT, ShardService};
+use super::{led_shards::LedShards, mailboxes::Mailboxes, push_triggers::PushTriggers};
 use crate::{
     machine::{Command, Outcome},
-    mailbox::handle::{FetchMode, MailboxEvent, PendingFetch},
+    mailbox::event::{FetchMode, MailboxEvent, PendingFetch},
     model::{MailboxKey, Message},
-    relay::wire::{LeaderError, MessagePosition, RelayResponse},
+    relay::wire::{LeaderError, MAX_ACK_ITEMS, MAX_RECEIVE_WAIT, MessagePosition, RelayResponse},
 };
 
 /// Maximum total size of the messages in one read response: half of the transport's frame limit.
 const MAX_RECEIVE_BYTES: usize = 2 * 1024 * 1024;
+
 /// Maximum number of messages that a frontend can read in one request.
 const MAX_RECEIVE_MESSAGES: usize = 1000;
 
-impl ShardService {
-    pub(crate) async fn receive(
+/// Handles reads and acknowledgements from clients that have no session.
+pub(super) struct PullHandler {
+    shards: Arc<LedShards>,
+    mailboxes: Arc<Mailboxes>,
+    push_triggers: Arc<PushTriggers>,
+}
+
+impl PullHandler {
+    pub(super) fn new(
+        shards: &Arc<LedShards>,
+        mailboxes: &Arc<Mailboxes>,
+        push_triggers: &Arc<PushTriggers>,
+    ) -> Self {
+        Self {
+            shards: Arc::clone(shards),
+            mailboxes: Arc::clone(mailboxes),
+            push_triggers: Arc::clone(push_triggers),
+        }
+    }
+
+    pub(super) async fn receive(
         &self,
         mailbox: MailboxKey,
         limit: u32,
@@ -27,7 +47,7 @@ impl ShardService {
         after: Option<MessagePosition>,
         deadline: Instant,
     ) -> Result<RelayResponse, LeaderError> {
-        self.push_triggers.on_mailbox_read(&mailbox);
+        self.push_triggers.queue.on_mailbox_read(&mailbox);
         let wait = Duration::from_millis(wait_ms.into());
         if !wait.is_zero() {
             let wait_deadline = deadline.min(Instant::now() + wait.min(MAX_RECEIVE_WAIT));
@@ -62,11 +82,11 @@ impl ShardService {
         let limit = (limit as usize).clamp(1, MAX_RECEIVE_MESSAGES);
         let max_bytes = MAX_RECEIVE_BYTES;
         let request = PendingFetch { limit, max_bytes, after, mode: wait_mode, reply };
-        self.send_to_mailbox(mailbox, MailboxEvent::Fetch(request))?;
+        self.mailboxes.send(mailbox, MailboxEvent::Fetch(request))?;
         reply_rx.await.map_err(|_| LeaderError::NotReady)
     }
 
-    pub(crate) async fn acknowledge(
+    pub(super) async fn acknowledge(
         &self,
         mailbox: MailboxKey,
         mut items: Vec<AckItem>,
@@ -74,12 +94,12 @@ impl ShardService {
     ) -> Result<RelayResponse, LeaderError> {
         items.truncate(MAX_ACK_ITEMS);
         let (reply, reply_rx) = oneshot::channel();
-        self.send_to_mailbox(mailbox, MailboxEvent::Resolve { items, reply })?;
+        self.mailboxes.send(mailbox, MailboxEvent::Resolve { items, reply })?;
         let positions = tokio::time::timeout_at(deadline, reply_rx).await;
         let Ok(Ok(items)) = positions else { return Err(LeaderError::NotReady) };
         if items.is_empty() {
             return Ok(RelayResponse::Done(Outcome::Acknowledged { count: 0 }));
         }
-        self.propose(mailbox.slot(), Command::Acknowledge { mailbox, items }, deadline).await
+        self.shards.propose(mailbox.slot(), Command::Acknowledge { mailbox, items }, deadline).await
     }
 }

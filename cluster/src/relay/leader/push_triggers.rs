@@ -12,7 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use super::service::ShardService;
+use super::{granted_leases::GrantedLeases, led_shards::LedShards};
 use crate::{
     machine::queries,
     model::{DeviceId, MailboxKey, MailboxMap, SLOT_COUNT, ShardId, Slot},
@@ -21,23 +21,27 @@ use crate::{
 /// Minimum time before a device is notified again about the same messages, or while it has not read
 /// its mailbox.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
 /// Each device gets at most one push notification per this interval, with bursts of up to
 /// [`RATE_LIMIT_BURST`].
 ///
 /// The limit prevents abuse: a device chooses its own push endpoint and can trigger notifications
 /// by writing to itself.
 const RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(60);
+
 const RATE_LIMIT_BURST: u32 = 10;
+
 /// Maximum number of queued push triggers. Further triggers are dropped, and the device's next
 /// message triggers it again.
 const MAX_PENDING_TRIGGERS: usize = 65_536;
+
 /// Delay between becoming leader and scanning the shard for devices to notify. Online devices
 /// resubscribe within this time.
 const SCAN_DELAY: Duration = Duration::from_secs(30);
 
 /// Rate-limited queue of the devices that need a push notification.
 #[derive(Default)]
-pub(crate) struct PushTriggers {
+pub(super) struct TriggerQueue {
     state: Mutex<State>,
     notify: Notify,
 }
@@ -71,7 +75,7 @@ struct TriggerHistory {
     rate_limit_at: Instant,
 }
 
-impl PushTriggers {
+impl TriggerQueue {
     /// Requests a push notification for an offline device. `is_new` is `false` if the device may
     /// already have been notified of its pending messages.
     fn trigger(&self, mailbox: MailboxKey, is_new: bool) {
@@ -108,7 +112,7 @@ impl PushTriggers {
     }
 
     /// Records that a device has read its mailbox.
-    pub(crate) fn on_mailbox_read(&self, mailbox: &MailboxKey) {
+    pub(super) fn on_mailbox_read(&self, mailbox: &MailboxKey) {
         let mut state = self.state.lock();
         if !state.history.is_empty()
             && let Some(entry) = state.history.get_mut(mailbox)
@@ -119,7 +123,7 @@ impl PushTriggers {
 
     /// Schedules a scan of a newly led shard, to send notifications that the previous leader
     /// missed.
-    pub(crate) fn schedule_scan(&self, shard: ShardId) {
+    pub(super) fn schedule_scan(&self, shard: ShardId) {
         let mut state = self.state.lock();
         state.scans.retain(|(_, queued)| *queued != shard);
         state.scans.push_back((Instant::now() + SCAN_DELAY, shard));
@@ -156,49 +160,65 @@ enum NextAction {
     Wait(Option<Instant>),
 }
 
-impl ShardService {
+/// Finds the offline devices that need a push notification.
+pub(crate) struct PushTriggers {
+    shards: Arc<LedShards>,
+    leases: Arc<Mutex<GrantedLeases>>,
+    pub(super) queue: TriggerQueue,
+}
+
+impl PushTriggers {
+    pub(super) fn new(shards: &Arc<LedShards>, leases: &Arc<Mutex<GrantedLeases>>) -> Self {
+        Self {
+            shards: Arc::clone(shards),
+            leases: Arc::clone(leases),
+            queue: TriggerQueue::default(),
+        }
+    }
+
     /// Requests a push notification if the device has no connection. `is_new` is `true` for a newly
     /// accepted message.
-    pub(crate) fn trigger_push_if_offline(&self, mailbox: MailboxKey, is_new: bool) {
+    pub(super) fn trigger_if_offline(&self, mailbox: MailboxKey, is_new: bool) {
         if self.leases.lock().subscribed_nodes(&mailbox).is_empty() {
-            self.push_triggers.trigger(mailbox, is_new);
+            self.queue.trigger(mailbox, is_new);
         }
     }
 
     /// Requests a push notification if a device that disconnected still has pending messages.
-    pub(crate) fn trigger_push_if_pending(&self, mailbox: &MailboxKey) {
+    pub(super) fn trigger_if_pending(&self, mailbox: &MailboxKey) {
         if self.needs_push(mailbox) {
-            self.trigger_push_if_offline(*mailbox, false);
+            self.trigger_if_offline(*mailbox, false);
         }
     }
 
     fn needs_push(&self, mailbox: &MailboxKey) -> bool {
-        let Ok((shard, _)) = self.require_slot_leader(mailbox.slot()) else { return false };
+        let Ok((shard, _)) = self.shards.require_slot_leader(mailbox.slot()) else { return false };
         // Ignore read errors here, because storage failures are reported elsewhere.
         shard.read(|rows| queries::needs_push(rows, mailbox)).unwrap_or(false)
     }
 
     /// Waits for the next device that needs a push notification and returns its id.
-    pub(crate) async fn next_device_to_wake(self: &Arc<Self>) -> DeviceId {
+    pub(crate) async fn next_device_to_wake(&self) -> DeviceId {
         loop {
-            match self.push_triggers.next() {
+            match self.queue.next() {
                 NextAction::Mailbox(mailbox) => {
-                    let Ok((shard, _)) = self.require_slot_leader(mailbox.slot()) else { continue };
+                    let Ok((shard, _)) = self.shards.require_slot_leader(mailbox.slot()) else {
+                        continue;
+                    };
                     if let Ok(Some(row)) = shard.read(|rows| queries::device(rows, &mailbox)) {
                         return row.device;
                     }
                 }
                 NextAction::Deferred(mailbox) => {
                     if self.needs_push(&mailbox) {
-                        self.trigger_push_if_offline(mailbox, true);
+                        self.trigger_if_offline(mailbox, true);
                     }
                 }
                 NextAction::Scan(shard) => self.scan_shard(shard).await,
-                NextAction::Wait(None) => self.push_triggers.notify.notified().await,
+                NextAction::Wait(None) => self.queue.notify.notified().await,
                 NextAction::Wait(Some(until)) => {
                     // Wait for a new trigger or the next due time. A timeout is not an error.
-                    let _ =
-                        tokio::time::timeout_at(until, self.push_triggers.notify.notified()).await;
+                    let _ = tokio::time::timeout_at(until, self.queue.notify.notified()).await;
                 }
             }
         }
@@ -206,15 +226,15 @@ impl ShardService {
 
     async fn scan_shard(&self, shard: ShardId) {
         for slot in (0..SLOT_COUNT).map(Slot) {
-            if self.shard_of(slot) != Ok(shard) {
+            if self.shards.shard_of(slot) != Ok(shard) {
                 continue;
             }
-            let Ok((handle, _)) = self.require_leader(shard) else { return };
+            let Ok((handle, _)) = self.shards.require_leader(shard) else { return };
             let mailboxes = handle.read(|rows| queries::mailboxes_needing_push(rows, slot));
             mailboxes
                 .unwrap_or_default()
                 .into_iter()
-                .for_each(|mailbox| self.trigger_push_if_offline(mailbox, false));
+                .for_each(|mailbox| self.trigger_if_offline(mailbox, false));
             // A shard has hundreds of slots, so yield between slots to let other tasks run.
             tokio::task::yield_now().await;
         }
@@ -228,7 +248,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pushes_per_device_are_limited_to_one_per_minute() {
         const HOUR: Duration = Duration::from_secs(3600);
-        let (triggers, greedy) = (PushTriggers::default(), MailboxKey([1; 16]));
+        let (triggers, greedy) = (TriggerQueue::default(), MailboxKey([1; 16]));
         let (started, mut pushes) = (Instant::now(), 0);
         while started.elapsed() < HOUR {
             // The device sends itself a message and reads it immediately.
@@ -258,7 +278,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn device_disconnecting_with_pending_messages_is_triggered_later() {
-        let (triggers, phone) = (PushTriggers::default(), MailboxKey([1; 16]));
+        let (triggers, phone) = (TriggerQueue::default(), MailboxKey([1; 16]));
         triggers.trigger(phone, true);
         assert!(matches!(triggers.next(), NextAction::Mailbox(_)));
         triggers.on_mailbox_read(&phone);

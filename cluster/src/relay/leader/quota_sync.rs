@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use heliograph_cluster_api::Feature;
 use tokio::time::Instant;
 
-use super::service::ShardService;
+use super::led_shards::LedShards;
 use crate::{
     ShardHandle, Topology,
     machine::{Command, Outcome, QuotaOverrides, ShardQuotas},
@@ -25,40 +25,38 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The quotas that each shard is known to enforce, with the leader term in which this was verified.
 type SyncedQuotas = BTreeMap<ShardId, (u64, ShardQuotas, QuotaOverrides)>;
 
-impl ShardService {
-    /// Keeps the quotas of the shards that this node leads equal to the cluster settings, until the
-    /// future is dropped.
-    pub(crate) async fn run_quota_sync(self: Arc<Self>) {
-        let (mut topology, mut synced) = (self.deps.topology.clone(), SyncedQuotas::new());
-        loop {
-            let current = topology.borrow_and_update().clone();
-            if let Some(current) =
-                current.filter(|current| current.has_feature(Feature::RuntimeSettings))
-            {
-                self.sync_shards(&current, &mut synced).await;
-            }
-            tokio::select! {
-                biased; // Apply a settings change immediately.
-                changed = topology.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(SYNC_INTERVAL) => {}
-            }
+/// Keeps the quotas of the shards that this node leads equal to the cluster settings, until the
+/// future is dropped.
+pub(super) async fn run_quota_sync(shards: Arc<LedShards>) {
+    let (mut topology, mut synced) = (shards.topology.clone(), SyncedQuotas::new());
+    loop {
+        let current = topology.borrow_and_update().clone();
+        if let Some(current) =
+            current.filter(|current| current.has_feature(Feature::RuntimeSettings))
+        {
+            sync_shards(&shards, &current, &mut synced).await;
+        }
+        tokio::select! {
+            biased; // Apply a settings change immediately.
+            changed = topology.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(SYNC_INTERVAL) => {}
         }
     }
+}
 
-    async fn sync_shards(&self, topology: &Topology, synced: &mut SyncedQuotas) {
-        let quotas = topology.settings.shard_quotas();
-        let outdated = self.deps.shards.all().into_iter().filter_map(|shard| {
-            let fence = shard.fence()?;
-            let desired = (fence.term, quotas, topology.quota_overrides(fence.shard));
-            (synced.get(&fence.shard) != Some(&desired)).then_some((shard, desired))
-        });
-        let syncs = outdated.map(|(shard, desired)| async move {
-            let is_synced = sync_quotas(&shard, topology, desired.1).await
-                && sync_overrides(&shard, &desired.2).await;
-            is_synced.then_some((shard.id(), desired))
-        });
-        synced.extend(join_all(syncs).await.into_iter().flatten());
-    }
+async fn sync_shards(shards: &LedShards, topology: &Topology, synced: &mut SyncedQuotas) {
+    let quotas = topology.settings.shard_quotas();
+    let outdated = shards.replicas.all().into_iter().filter_map(|shard| {
+        let fence = shard.fence()?;
+        let desired = (fence.term, quotas, topology.quota_overrides(fence.shard));
+        (synced.get(&fence.shard) != Some(&desired)).then_some((shard, desired))
+    });
+    let syncs = outdated.map(|(shard, desired)| async move {
+        let is_synced = sync_quotas(&shard, topology, desired.1).await
+            && sync_overrides(&shard, &desired.2).await;
+        is_synced.then_some((shard.id(), desired))
+    });
+    synced.extend(join_all(syncs).await.into_iter().flatten());
 }
 
 /// Updates a shard's quotas if they differ from `desired`. Returns `true` if the shard is now up to

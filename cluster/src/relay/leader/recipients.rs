@@ -3,11 +3,13 @@
 //! Unregistered recipients get a small quota, so that senders cannot fill the disks with messages
 //! that will never be read.
 
+use std::sync::Arc;
+
 use heliograph_cluster_api::Feature;
 use heliograph_storage as storage;
 use parking_lot::Mutex;
 
-use super::service::ShardService;
+use super::led_shards::LedShards;
 use crate::{
     ShardHandle,
     machine::{Command, Enqueue, queries},
@@ -20,7 +22,7 @@ const MAX_CACHED_RECIPIENTS: usize = 100_000;
 /// Cache of the mailboxes that have a registered device. Registration is permanent, so entries
 /// never become stale.
 #[derive(Default)]
-pub(crate) struct RecipientCache(Mutex<MailboxMap<()>>);
+struct RecipientCache(Mutex<MailboxMap<()>>);
 
 impl RecipientCache {
     fn is_registered(
@@ -43,21 +45,31 @@ impl RecipientCache {
     }
 }
 
-impl ShardService {
+/// Chooses the command that stores a message, based on the message's recipient.
+pub(super) struct Recipients {
+    shards: Arc<LedShards>,
+    cache: RecipientCache,
+}
+
+impl Recipients {
+    pub(super) fn new(shards: &Arc<LedShards>) -> Self {
+        Self { shards: Arc::clone(shards), cache: RecipientCache::default() }
+    }
+
     /// Returns the command that stores a message. Messages for unregistered recipients use a
     /// command with a smaller quota.
-    pub(crate) fn enqueue_command(&self, enqueue: Enqueue) -> Command {
-        let topology = self.deps.topology.borrow().clone();
+    pub(super) fn enqueue_command(&self, enqueue: Enqueue) -> Command {
+        let topology = self.shards.topology();
         let has_shares = topology
             .as_ref()
             .is_some_and(|topology| topology.has_feature(Feature::UnregisteredShares));
         let limited =
             topology.filter(|topology| topology.has_feature(Feature::ReregisterUntilFirstUse));
         let shard = limited.map(|topology| topology.shard_of(enqueue.mailbox.slot()));
-        let Some(shard) = shard.and_then(|shard| self.deps.shards.get(shard)) else {
+        let Some(shard) = shard.and_then(|shard| self.shards.replicas.get(shard)) else {
             return Command::Enqueue(enqueue);
         };
-        match self.recipients.is_registered(&shard, &enqueue.mailbox) {
+        match self.cache.is_registered(&shard, &enqueue.mailbox) {
             Ok(false) if has_shares => Command::EnqueueUnregistered(enqueue.into()),
             Ok(false) => Command::EnqueueUnregisteredLegacy(enqueue.into()),
             // Ignore read errors here, because storage failures are reported elsewhere.

@@ -19,24 +19,26 @@ use tokio::time::Instant;
 
 use super::{
     disk_admission::{self, DiskAdmission},
-    sender_usage::{ClusterSenderUsage, MAX_REPORTED_SENDERS, SenderLimit, ShardUsageReport},
-    service::ShardService,
+    led_shards::LedShards,
+    notifier::Notifier,
+    sender_usage::{ClusterSenderUsage, MAX_REPORTED_SENDERS, SenderLimit},
 };
 use crate::{
     Topology,
+    health::NodeHealth,
     machine::{Enqueue, MessageOrigin, Outcome, UsageTotals, queries, sender_hash},
     model::{DeviceId, ShardId},
-    node::context::Context,
     raft::ShardUsage,
-    relay::wire::RelayNotice,
+    relay::wire::{RelayNotice, ShardUsageReport},
 };
 
 /// Interval at which leaders measure sender usage and report it to other nodes.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// This node's view of cluster-wide sender usage and the resulting admission limits.
-#[derive(Default)]
 pub(crate) struct SenderQuotas {
+    shards: Arc<LedShards>,
+    notifier: Arc<Notifier>,
     usage: Mutex<ClusterSenderUsage>,
     /// Usage of the senders that have reached the smallest configured quota, keyed by sender hash.
     heavy_senders: RwLock<HashMap<u64, UsageTotals>>,
@@ -47,24 +49,36 @@ pub(crate) struct SenderQuotas {
     is_enforcing: AtomicBool,
 }
 
-impl ShardService {
+impl SenderQuotas {
+    pub(super) fn new(shards: &Arc<LedShards>, notifier: &Arc<Notifier>) -> Self {
+        Self {
+            shards: Arc::clone(shards),
+            notifier: Arc::clone(notifier),
+            usage: Mutex::default(),
+            heavy_senders: RwLock::default(),
+            admission: Mutex::default(),
+            disk_used_percent: AtomicU8::default(),
+            is_enforcing: AtomicBool::default(),
+        }
+    }
+
     /// Exchanges sender usage with other nodes and updates the admission limits, until the future
     /// is dropped.
-    pub(crate) async fn run_usage_exchange(self: Arc<Self>, context: Arc<Context>) {
+    pub(super) async fn run_usage_exchange(self: Arc<Self>, health: Arc<NodeHealth>) {
         loop {
             tokio::time::sleep(EXCHANGE_INTERVAL).await;
-            let topology = self.deps.topology.borrow().clone();
+            let topology = self.shards.topology();
             if let Some(topology) =
                 topology.filter(|current| current.has_feature(Feature::RuntimeSettings))
             {
-                self.exchange_usage(&topology, context.health.disk.space());
+                self.exchange_usage(&topology, health.disk.space());
             }
         }
     }
 
     fn exchange_usage(&self, topology: &Topology, disk: (u64, u64)) {
         let now = Instant::now();
-        let reports = self.deps.shards.all().into_iter().filter_map(|shard| {
+        let reports = self.shards.replicas.all().into_iter().filter_map(|shard| {
             let fence = shard.fence()?;
             let ShardUsage { mut senders, new_device_bytes } = shard.usage();
             // Sort by descending usage, so that truncation drops the lightest senders.
@@ -77,13 +91,13 @@ impl ShardService {
         });
         let reports: Vec<_> = reports.collect();
         let changed: Vec<ShardUsageReport> = {
-            let mut usage = self.sender_quotas.usage.lock();
+            let mut usage = self.usage.lock();
             reports.into_iter().filter(|reports| usage.record_local(reports, now)).collect()
         };
         for usage in changed {
             let peers = topology.members.iter().map(|member| member.id);
-            for node in peers.filter(|node| *node != self.deps.local) {
-                self.notify(node, usage.shard, RelayNotice::SenderUsage(usage.clone()), 0);
+            for node in peers.filter(|node| *node != self.notifier.local) {
+                self.notifier.notify(node, usage.shard, RelayNotice::SenderUsage(usage.clone()), 0);
             }
         }
         self.update_enforcement(topology, disk, now);
@@ -96,14 +110,14 @@ impl ShardService {
         let default_limit = SenderLimit::new(settings.sender_messages, settings.sender_bytes);
         let min_limit = quotas.fold(default_limit, SenderLimit::min);
         let (heavy_senders, new_device_bytes) = {
-            let mut usage = self.sender_quotas.usage.lock();
+            let mut usage = self.usage.lock();
             (usage.heavy_senders(min_limit, now), usage.new_device_bytes())
         };
         let replicas = topology.shards.first().map_or(1, |shard| shard.target.len().max(1));
         let disk_count = (topology.members.len() / replicas).max(1) as u64;
         let used =
             disk_admission::used_percent(disk, settings.new_device_capacity_percent).unwrap_or(0);
-        self.sender_quotas.disk_used_percent.store(used, Relaxed);
+        self.disk_used_percent.store(used, Relaxed);
         let admission = DiskAdmission::new(
             disk,
             disk_count,
@@ -111,27 +125,23 @@ impl ShardService {
             settings.new_device_capacity_percent,
         );
         let admission = Some(admission).filter(|admission| *admission != disk_admission::UNLIMITED);
-        self.sender_quotas
-            .is_enforcing
-            .store(!heavy_senders.is_empty() || admission.is_some(), Relaxed);
-        *self.sender_quotas.heavy_senders.write() = heavy_senders;
-        *self.sender_quotas.admission.lock() = admission;
+        self.is_enforcing.store(!heavy_senders.is_empty() || admission.is_some(), Relaxed);
+        *self.heavy_senders.write() = heavy_senders;
+        *self.admission.lock() = admission;
     }
 
     /// Records a usage report from another shard leader.
     pub(crate) fn on_usage_report(&self, report: ShardUsageReport) {
-        self.sender_quotas.usage.lock().record_remote(report, Instant::now());
+        self.usage.lock().record_remote(report, Instant::now());
     }
 
     /// Checks a message against the disk limits and its sender's cluster-wide quota. Returns the
     /// rejection, or `None` if the message is admitted.
-    pub(crate) fn check_admission(&self, enqueue: &Enqueue) -> Option<Outcome> {
-        if !enqueue.origin.counts_toward_sender_quota()
-            || !self.sender_quotas.is_enforcing.load(Relaxed)
-        {
+    pub(super) fn check_admission(&self, enqueue: &Enqueue) -> Option<Outcome> {
+        if !enqueue.origin.counts_toward_sender_quota() || !self.is_enforcing.load(Relaxed) {
             return None;
         }
-        let topology = self.deps.topology.borrow().clone()?;
+        let topology = self.shards.topology()?;
         let rejection = self.check_disk_space(enqueue).or_else(|| {
             self.is_over_quota(&topology, &enqueue.sender).then_some(Outcome::SenderQuotaExceeded)
         })?;
@@ -147,20 +157,19 @@ impl ShardService {
 
     /// Returns `true` if the disk limits allow `bytes` bytes from this kind of sender.
     pub(crate) fn has_space(&self, origin: MessageOrigin, bytes: u64) -> bool {
-        let admission = *self.sender_quotas.admission.lock();
+        let admission = *self.admission.lock();
         admission
             .is_none_or(|admission| admission.admits(origin == MessageOrigin::NewDevice, bytes))
     }
 
-    /// Returns the disk usage in percent, for [`heliograph_cluster_api::NodeInfo::disk_used_percent`].
+    /// Returns the disk usage in percent.
     pub(crate) fn disk_used_percent(&self) -> u8 {
-        self.sender_quotas.disk_used_percent.load(Relaxed)
+        self.disk_used_percent.load(Relaxed)
     }
 
     /// Returns `true` if the sender's pending messages have reached its cluster-wide quota.
     pub(crate) fn is_over_quota(&self, topology: &Topology, sender: &DeviceId) -> bool {
-        let total =
-            self.sender_quotas.heavy_senders.read().get(&sender_hash(sender.as_str())).copied();
+        let total = self.heavy_senders.read().get(&sender_hash(sender.as_str())).copied();
         total.is_some_and(|total| {
             let mailbox = topology.key_hasher().mailbox(sender);
             let quota = topology.settings.runtime.quotas.get(&mailbox).copied().unwrap_or_default();
@@ -171,7 +180,7 @@ impl ShardService {
     /// Returns `true` if the message was already accepted. A retry must get the original response
     /// even if the sender is now over quota.
     fn is_duplicate(&self, shard: ShardId, enqueue: &Enqueue) -> bool {
-        let Some(shard) = self.deps.shards.get(shard) else { return false };
+        let Some(shard) = self.shards.replicas.get(shard) else { return false };
         let (fingerprint, sender) = (enqueue.fingerprint, enqueue.sender_fingerprint);
         let found = shard.read(|rows| queries::find_by_id(rows, &enqueue.mailbox, fingerprint));
         shard.removal_reason(fingerprint, sender).is_some()

@@ -8,10 +8,9 @@ use std::{
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::{machine::UsageTotals, model::ShardId};
+use crate::{machine::UsageTotals, model::ShardId, relay::wire::ShardUsageReport};
 
 /// Maximum number of senders in one shard's usage report (50 KiB). The heaviest senders are
 /// included.
@@ -21,25 +20,6 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a usage report expires unless it is refreshed. A shard that stops reporting has
 /// no leader and accepts no messages.
 const REPORT_TTL: Duration = Duration::from_secs(60);
-
-/// A leader's report of the storage that senders use in its shard.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ShardUsageReport {
-    pub(crate) shard: ShardId,
-    /// The reporting leader's term. A report from a later term takes precedence.
-    pub(crate) term: u64,
-    /// Usage of the heaviest senders, identified by the hash of their device id.
-    pub(crate) senders: Vec<(u64, UsageTotals)>,
-    /// Size in MiB of the pending messages whose senders had been registered for less than 24 hours
-    /// when they sent them.
-    pub(crate) new_device_mib: u64,
-}
-
-impl ShardUsageReport {
-    fn is_empty(&self) -> bool {
-        self.senders.is_empty() && self.new_device_mib == 0
-    }
-}
 
 struct ReportEntry {
     report: ShardUsageReport,

@@ -4,32 +4,31 @@
 //! deadline. It follows leader hints and tries each replica if the leader is unknown. It abandons a
 //! pending attempt as soon as another node is known to be the leader.
 
-pub(crate) mod outbound;
 mod plan;
-mod sequencer;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use heliograph_cluster_api::{Env, RelayError};
+use heliograph_cluster_api::{Env, Feature, RelayError};
 use heliograph_transport::{CallError, NodeId, quic::MAX_CALLS_PER_PEER};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::Instant,
 };
 
+use self::plan::{RouteFailure, RoutePlan, RouteStep};
 use super::{
     leader::service::ShardService,
     wire::{self, LeaderError, RelayNotice, RelayRequest, RelayResponse},
 };
 use crate::{
-    LeaderTable, Topology, metrics,
+    LeaderTable, Topology,
+    membership::Membership,
+    metrics,
     model::{MailboxKey, ShardId},
-    node::context::Context,
     rpc::peer_client::PeerClient,
     watch,
 };
-use plan::{RouteFailure, RoutePlan, RouteStep};
 
 /// Maximum number of in-flight requests per node. Further requests are rejected. At 1 KiB and 10 ms
 /// per request, this allows 800,000 requests per second and takes 8 MiB.
@@ -73,38 +72,37 @@ pub(crate) struct ShardRouter {
     env: Env,
     request_permits: Semaphore,
     long_poll_permits: Semaphore,
-    context: Arc<Context>,
 }
 
 impl ShardRouter {
-    /// Returns the service for the shards that this node leads.
-    pub(crate) fn service(&self) -> &Arc<ShardService> {
-        &self.service
-    }
-
-    pub(crate) fn new(service: Arc<ShardService>, context: Arc<Context>) -> Self {
-        let deps = &service.deps;
+    pub(crate) fn new(service: &Arc<ShardService>, membership: &Membership, env: Env) -> Self {
         Self {
-            local: deps.local,
-            peers: deps.peers.clone(),
-            leaders: Arc::clone(&deps.leaders),
-            topology: deps.topology.clone(),
-            env: deps.env.clone(),
+            local: membership.local_id(),
+            service: Arc::clone(service),
+            peers: PeerClient::new(Arc::clone(&membership.network)),
+            leaders: Arc::clone(&membership.leaders),
+            topology: membership.topology.subscribe(),
+            env,
             request_permits: Semaphore::new(MAX_IN_FLIGHT_REQUESTS),
             long_poll_permits: Semaphore::new(MAX_LONG_POLLS),
-            service,
-            context,
         }
-    }
-
-    /// Returns the node's shared context.
-    pub(crate) fn context(&self) -> &Arc<Context> {
-        &self.context
     }
 
     /// Returns the cluster topology, or `Unavailable` if the cluster is not yet formed.
     pub(crate) fn topology(&self) -> Result<Arc<Topology>, RelayError> {
         self.topology.borrow().clone().ok_or(RelayError::Unavailable)
+    }
+
+    /// Returns the topology, or `Unavailable` if the feature is not enabled.
+    pub(crate) fn require_feature(&self, feature: Feature) -> Result<Arc<Topology>, RelayError> {
+        Some(self.topology()?)
+            .filter(|topology| topology.has_feature(feature))
+            .ok_or(RelayError::Unavailable)
+    }
+
+    /// Returns `true` if the cluster is formed and has enabled the feature.
+    pub(crate) fn has_feature(&self, feature: Feature) -> bool {
+        self.require_feature(feature).is_ok()
     }
 
     /// Waits until the topology satisfies `predicate`. Returns `None` if the node shuts down first.

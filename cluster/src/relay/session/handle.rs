@@ -9,12 +9,18 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{Accepted, AckItem, CloseReason, NewMessage, RelayError, Session};
+use heliograph_cluster_api::{
+    Accepted, AckItem, CloseReason, DeliveryWindow, NewMessage, Principal, PushSink, RelayError,
+    Session,
+};
 use heliograph_transport::BoxFuture;
 use tokio::{sync::Mutex, time::Instant};
 
-use super::{entry::SessionEntry, manager::SessionManager};
-use crate::{model::Priority, relay::router::outbound::OrderedSender};
+use super::{manager::SessionManager, ordered_sender::OrderedSender, shard_sessions::SessionEntry};
+use crate::{
+    model::Priority,
+    relay::{large_content::LargeContent, router::ShardRouter},
+};
 
 /// The [`Session`] of one connection. Dropping the handle ends the session.
 pub(crate) struct SessionHandle {
@@ -26,13 +32,22 @@ pub(crate) struct SessionHandle {
 }
 
 impl SessionHandle {
-    pub(crate) fn new(entry: Arc<SessionEntry>, manager: Arc<SessionManager>) -> Self {
-        let outbound = OrderedSender::new(entry.id.rotate_right(16) ^ manager.boot_id());
-        Self { entry, manager, outbound, contact_lock: OnceLock::new() }
+    /// Opens a session for a connection. Returns `None` if the cluster is not yet formed.
+    pub(crate) fn open(
+        manager: &Arc<SessionManager>,
+        principal: &Principal,
+        received: &[(Priority, u64)],
+        window: DeliveryWindow,
+        sink: Arc<dyn PushSink>,
+        connected_ms: u64,
+    ) -> Option<Self> {
+        let entry = manager.register(principal, received, window, sink, connected_ms)?;
+        let outbound = OrderedSender::new(entry.id.rotate_right(16) ^ manager.boot_id);
+        Some(Self { entry, manager: Arc::clone(manager), outbound, contact_lock: OnceLock::new() })
     }
 
     /// Sends a message. If `auto_approves` is set, first records the recipient as a contact (see
-    /// [`crate::relay::devices::contacts`]).
+    /// [`crate::relay::contact_cache`]).
     async fn send_recording_contact(
         &self,
         message: NewMessage,
@@ -41,9 +56,14 @@ impl SessionHandle {
     ) -> Result<Accepted, RelayError> {
         let guard = self.contact_lock.get_or_init(Box::default).lock().await;
         if auto_approves {
-            self.manager.contacts.record(self.manager.router(), &message, deadline).await?;
+            self.manager.contacts.record(&self.manager.router, &message, deadline).await?;
         }
-        let mut send = pin!(self.outbound.send(self.manager.router(), message, deadline));
+        let mut send = pin!(self.outbound.send(
+            &self.manager.router,
+            &self.manager.large_content,
+            message,
+            deadline
+        ));
         // Poll the send once while holding the lock, because the first poll fixes the message's
         // place in the order.
         let first_poll = poll_fn(|cx| Poll::Ready(send.as_mut().poll(cx))).await;
@@ -65,13 +85,12 @@ impl Session for SessionHandle {
             return 0;
         }
         if let Some(device) = &self.entry.device {
-            let context = self.manager.router().context();
             let ids = self.entry.with_state(|state| state.message_ids(items));
-            ids.iter().for_each(|id| context.tracer.trace_ack(device, id));
+            ids.iter().for_each(|id| self.manager.tracer.trace_ack(device, id));
         }
         let (count, has_update) = self.entry.with_state(|state| state.acknowledge(items));
         if has_update {
-            self.entry.subscriber.mark_dirty(self.entry.id);
+            self.entry.shard_sessions.mark_dirty(self.entry.id);
         }
         count
     }
@@ -79,15 +98,15 @@ impl Session for SessionHandle {
     fn retain(&self, items: &[(Priority, u64)]) {
         let is_revoked = self.entry.is_revoked.load(Ordering::Relaxed);
         if !is_revoked && self.entry.with_state(|state| state.retain(items)) {
-            self.entry.subscriber.mark_dirty(self.entry.id);
+            self.entry.shard_sessions.mark_dirty(self.entry.id);
         }
     }
 
     fn resume_after(&self, delay: Duration) {
         let entry = Arc::clone(&self.entry);
-        self.manager.spawn(async move {
+        self.manager.tasks.spawn(async move {
             tokio::time::sleep(delay).await;
-            entry.subscriber.detach(entry.id);
+            entry.shard_sessions.detach(entry.id);
         });
     }
 
@@ -101,7 +120,7 @@ impl Session for SessionHandle {
                 return Err(RelayError::Unauthenticated);
             }
             let auto_approves = self.entry.auto_approves_contacts.load(Ordering::Relaxed);
-            let trace = self.manager.router().context().tracer.trace_send(&message);
+            let trace = self.manager.tracer.trace_send(&message);
             // Once the contact lock exists, earlier sends may be waiting for it. All later sends
             // must use the lock to stay in order.
             let result = match auto_approves || self.contact_lock.get().is_some() {
@@ -109,13 +128,17 @@ impl Session for SessionHandle {
                 true => {
                     Box::pin(self.send_recording_contact(message, auto_approves, deadline)).await
                 }
-                false => self.outbound.send(self.manager.router(), message, deadline).await,
+                false => {
+                    self.outbound
+                        .send(&self.manager.router, &self.manager.large_content, message, deadline)
+                        .await
+                }
             };
             if let Some(trace) = trace {
                 trace.end_send(&result);
             }
             if result.is_err() && self.outbound.is_over_limit() {
-                self.manager.close(&self.entry, CloseReason::TryAgainLater);
+                self.manager.index.close(&self.entry, CloseReason::TryAgainLater);
             }
             result
         })
@@ -126,5 +149,50 @@ impl Drop for SessionHandle {
     fn drop(&mut self) {
         self.entry.is_closed.store(true, Ordering::Relaxed);
         self.manager.on_disconnected(&self.entry);
+    }
+}
+
+/// The session of a connection that was closed immediately. It receives nothing, but the client can
+/// still send messages until it disconnects.
+pub(crate) struct RejectedSession {
+    router: Arc<ShardRouter>,
+    large_content: Arc<LargeContent>,
+    outbound: OrderedSender,
+}
+
+impl RejectedSession {
+    /// Creates a rejected session. `seed` must be random.
+    pub(crate) fn new(
+        router: &Arc<ShardRouter>,
+        large_content: &Arc<LargeContent>,
+        seed: u64,
+    ) -> Self {
+        Self {
+            router: Arc::clone(router),
+            large_content: Arc::clone(large_content),
+            outbound: OrderedSender::new(seed),
+        }
+    }
+}
+
+impl Session for RejectedSession {
+    fn mark_delivered(&self, _items: &[(Priority, u64)]) {}
+
+    fn acknowledge(&self, _items: &[AckItem]) -> u32 {
+        0
+    }
+
+    fn retain(&self, _items: &[(Priority, u64)]) {}
+
+    fn resume_after(&self, _delay: Duration) {}
+
+    fn send(
+        self: Arc<Self>,
+        message: NewMessage,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<Accepted, RelayError>> {
+        Box::pin(async move {
+            self.outbound.send(&self.router, &self.large_content, message, deadline).await
+        })
     }
 }

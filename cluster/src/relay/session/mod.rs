@@ -2,12 +2,20 @@
 //!
 //! A session subscribes to its mailbox at the shard's leader, pushes deliveries to its connection
 //! and reports acknowledgements. Sessions survive leader changes by resubscribing.
+//!
+//! - `handle` is the frontend's side of a session, and `ordered_sender` keeps its sends in order.
+//! - `manager` creates sessions and passes deliveries to them through `pusher`.
+//! - `index` finds and closes sessions, and `state` is the delivery state of one session.
+//! - `shard_sessions` collects each shard's pending work, and `shard_subscriber` sends it.
+//! - `lease_keeper` renews the leases that cover the subscriptions.
 
-pub(crate) mod entry;
-mod handle;
-mod handoff;
-pub(crate) mod held_leases;
+pub(crate) mod handle;
+pub(crate) mod index;
+pub(crate) mod lease_keeper;
 pub(crate) mod manager;
+mod ordered_sender;
+mod pusher;
+mod sequencer;
+mod shard_sessions;
 mod shard_subscriber;
 mod state;
-pub(crate) mod tickets;

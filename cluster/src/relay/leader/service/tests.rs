@@ -1,25 +1,45 @@
 //! Tests of `ShardService` against a fake shard without Raft.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::{
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
-use heliograph_cluster_api::DeliveryWindow;
+use bytes::Bytes;
+use heliograph_cluster_api::{DeliveryWindow, Env};
 use heliograph_storage::{self as storage, MemoryRows, RowsRead};
-use heliograph_transport::{BoxFuture, SimFabric};
+use heliograph_transport::{BoxFuture, NodeId, SimFabric};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use super::*;
+use super::ShardService;
 use crate::{
-    ClusterSettings, Leadership, Placement, ShardObserver,
+    ClusterSettings, Fence, Leadership, LocalShards, Placement, ProposeError, Role, ShardHandle,
+    ShardObserver, Topology,
     machine::{
-        CommandBatch, Effect, Enqueue, MessageOrigin, Register, RegistrationRules, RemovalReason,
-        SendOrder, ShardConfig, ShardStateMachine, UsageTotals,
+        Command, CommandBatch, Effect, Enqueue, MessageOrigin, Outcome, Register,
+        RegistrationRules, RemovalReason, SendOrder, ShardConfig, ShardStateMachine,
+        SubscriptionId, UsageTotals,
     },
-    mailbox::handle::MAX_DEFERRED_EVENTS,
-    model::{DeviceId, MessageId, Priority},
+    mailbox::{event::MailboxEvent, handle::MAX_DEFERRED_EVENTS},
+    model::{DeviceId, MailboxKey, MessageId, Priority, ShardId},
     raft::ShardUsage,
-    relay::wire::{
-        Deliver, DeliveryPayload, SubscribeEntry, SubscribeResult, UpdateEntry, UpdateResult,
+    relay::{
+        leader::{
+            led_shards::LedShards,
+            notifier::{NoticeSink, Notifier},
+        },
+        wire::{
+            Deliver, DeliveryPayload, LeaderError, RelayNotice, RelayRequest, RelayResponse,
+            SubscribeEntry, SubscribeResult, UpdateEntry, UpdateResult,
+        },
     },
+    rpc::peer_client::PeerClient,
     shard::handle::ShardBackend,
+    watch,
 };
 
 mod rest {
@@ -277,17 +297,14 @@ impl Fixture {
         let shard = FakeShard::new();
         let shards = Arc::new(LocalShards::default());
         shards.insert(ShardHandle::new(shard.clone()));
-        let service = ShardService::new(ShardServiceDeps {
-            local: LOCAL,
-            shards,
-            leaders: Arc::default(),
-            topology: watch::Sender::new(Some(Arc::new(topology))).subscribe(),
-            peers: PeerClient::new(SimFabric::new(1).start_node(LOCAL)),
-            env: Env::system(),
-        });
+        let topology = watch::Sender::new(Some(Arc::new(topology))).subscribe();
+        let shards = Arc::new(LedShards { replicas: shards, leaders: Arc::default(), topology });
+        let peers = PeerClient::new(SimFabric::new(1).start_node(LOCAL));
+        let notifier = Arc::new(Notifier::new(LOCAL, peers));
+        let service = ShardService::new(&shards, &notifier, Env::system());
         let notices = Arc::new(RecordingSink::default());
         let sink: Weak<RecordingSink> = Arc::downgrade(&notices);
-        service.set_local_sink(sink);
+        notifier.set_local_sink(sink);
         shard.observer.set(Arc::downgrade(&service)).unwrap();
         let fixture = Self { shard, service, notices, mailbox, sent: 0.into() };
         let register = Register {
@@ -371,7 +388,11 @@ impl Fixture {
     }
 
     fn is_passivated(&self) -> bool {
-        self.service.mailboxes.get(&self.mailbox).is_some_and(|handle| handle.is_passivated())
+        self.service
+            .mailboxes
+            .registry
+            .get(&self.mailbox)
+            .is_some_and(|handle| handle.is_passivated())
     }
 
     /// Drains the deliveries. Returns each delivery's number with the sequence numbers of its
@@ -419,7 +440,7 @@ async fn subscription_with_invalid_key_is_rejected() {
     assert_eq!(fixture.subscribe(1, KEY_ID + 1).await, SubscribeResult::Revoked);
     fixture.send().await;
     assert_eq!(fixture.drain_notices().await, (vec![], 0));
-    assert!(fixture.service.leases.lock().subscribed_nodes(&fixture.mailbox).is_empty());
+    assert!(fixture.service.mailboxes.leases.lock().subscribed_nodes(&fixture.mailbox).is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -444,7 +465,7 @@ async fn leadership_loss_stops_actors_and_revokes_grants() {
     fixture.shard.set_leadership(&fixture.service, 2, Role::Follower);
     fixture.send().await;
     assert_eq!(fixture.drain_notices().await, (vec![], 1));
-    assert!(fixture.service.mailboxes.get(&fixture.mailbox).is_none());
+    assert!(fixture.service.mailboxes.registry.get(&fixture.mailbox).is_none());
     fixture.shard.set_leadership(&fixture.service, 3, Role::Leader);
     assert_eq!(fixture.subscribe(2, KEY_ID).await, SubscribeResult::Subscribed);
     assert_eq!(fixture.drain_notices().await, (vec![1], 0));
@@ -526,7 +547,7 @@ async fn idle_subscribed_mailbox_passivates_and_misses_no_message() {
     fixture.service.on_orphaned(LOCAL, 1);
     fixture.drain_notices().await;
     assert!(
-        fixture.service.mailboxes.get(&fixture.mailbox).is_none(),
+        fixture.service.mailboxes.registry.get(&fixture.mailbox).is_none(),
         "a mailbox without subscribers should be removed"
     );
 }
@@ -538,7 +559,7 @@ async fn removal_wakes_actor_only_when_window_is_full() {
     fixture.drain_notices().await;
     fixture.send().await;
     assert_eq!(fixture.drain_notices().await, (vec![1], 0));
-    let handle = fixture.service.mailboxes.get(&fixture.mailbox).unwrap();
+    let handle = fixture.service.mailboxes.registry.get(&fixture.mailbox).unwrap();
     assert_eq!(fixture.update(1, &[1]).await, UpdateResult::Confirmed);
     assert_eq!(fixture.drain_notices().await, (vec![], 0));
     assert_eq!(handle.queued_events(), 1, "the removal should be deferred until the next event");
@@ -568,7 +589,7 @@ async fn deferred_removals_are_bounded() {
     fixture.subscribe(1, KEY_ID).await;
     fixture.send().await;
     fixture.drain_notices().await;
-    let handle = fixture.service.mailboxes.get(&fixture.mailbox).unwrap();
+    let handle = fixture.service.mailboxes.registry.get(&fixture.mailbox).unwrap();
     for count in 1..=MAX_DEFERRED_EVENTS + 1 {
         let items = vec![(Priority::Normal, 100)];
         let event = MailboxEvent::Removed { items, reason: RemovalReason::Expired };
@@ -597,7 +618,7 @@ async fn passivated_mailbox_is_closed_on_term_change() {
     let fixture = Fixture::new().await;
     fixture.subscribe(1, KEY_ID).await;
     fixture.drain_notices().await;
-    let handle = fixture.service.mailboxes.get(&fixture.mailbox).unwrap();
+    let handle = fixture.service.mailboxes.registry.get(&fixture.mailbox).unwrap();
     assert!(handle.is_passivated());
     fixture.shard.set_leadership(&fixture.service, 3, Role::Leader);
     assert_eq!(fixture.drain_notices().await, (vec![], 1));
@@ -619,10 +640,10 @@ async fn mailbox_without_subscribers_is_evicted() {
     let fixture = Fixture::new().await;
     fixture.subscribe(1, KEY_ID).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(fixture.service.mailboxes.get(&fixture.mailbox).is_some());
+    assert!(fixture.service.mailboxes.registry.get(&fixture.mailbox).is_some());
     fixture.service.on_orphaned(LOCAL, 1);
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert!(fixture.service.mailboxes.get(&fixture.mailbox).is_none());
+    assert!(fixture.service.mailboxes.registry.get(&fixture.mailbox).is_none());
     fixture.send().await;
     let receive =
         RelayRequest::Receive { mailbox: fixture.mailbox, limit: 9, wait_ms: 0, after: None };

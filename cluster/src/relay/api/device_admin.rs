@@ -1,5 +1,7 @@
 //! Operator actions on devices across all shards: listing, usage reports and bans.
 
+use std::sync::Arc;
+
 use heliograph_cluster_api::{
     DeviceCursor, DeviceInfo, DevicePage, Feature, RelayError, SenderUsage,
 };
@@ -9,20 +11,24 @@ use crate::{
     machine::{Ban, UsageTotals, sender_hash},
     model::{DeviceId, MailboxKey, SLOT_COUNT, Slot},
     relay::{
-        handle::RelayHandle,
-        router::RequestClass,
+        router::{RequestClass, ShardRouter},
         wire::{RelayRequest, RelayResponse},
     },
 };
 
-impl RelayHandle {
+/// The implementation of [`heliograph_cluster_api::DeviceAdmin`].
+pub(crate) struct DeviceAdminApi {
+    pub(crate) router: Arc<ShardRouter>,
+}
+
+impl DeviceAdminApi {
     /// Returns the next page of devices, visiting shards in slot order.
-    pub(crate) async fn list_devices(
+    pub(super) async fn list_devices(
         &self,
         DeviceCursor(from): DeviceCursor,
         deadline: Instant,
     ) -> Result<DevicePage, RelayError> {
-        let topology = self.require_senders_feature()?;
+        let topology = self.router.require_feature(Feature::SenderControls)?;
         let mut from = MailboxKey(from);
         loop {
             let shard = topology.shard_of(from.slot());
@@ -49,12 +55,13 @@ impl RelayHandle {
         }
     }
 
-    pub(crate) async fn find_device(
+    pub(super) async fn find_device(
         &self,
         device: DeviceId,
         deadline: Instant,
     ) -> Result<Option<DeviceInfo>, RelayError> {
-        let from = self.require_senders_feature()?.key_hasher().mailbox(&device);
+        let from =
+            self.router.require_feature(Feature::SenderControls)?.key_hasher().mailbox(&device);
         let request = RelayRequest::Devices { from, is_single: true };
         match self.router.call(&from, RequestClass::Normal, &request, deadline).await?.response {
             RelayResponse::Devices { mut devices, .. } => Ok(devices.pop()),
@@ -64,12 +71,12 @@ impl RelayHandle {
 
     /// Returns the cluster-wide totals of pending messages sent by each device, in the order of
     /// `devices`.
-    pub(crate) async fn collect_sender_usage(
+    pub(super) async fn collect_sender_usage(
         &self,
         devices: Vec<DeviceId>,
         deadline: Instant,
     ) -> Result<Vec<SenderUsage>, RelayError> {
-        let topology = self.require_senders_feature()?;
+        let topology = self.router.require_feature(Feature::SenderControls)?;
         let mut totals = vec![UsageTotals::default(); devices.len()];
         if !topology.has_feature(Feature::RuntimeSettings) {
             return Err(RelayError::Unavailable);
@@ -91,13 +98,13 @@ impl RelayHandle {
         Ok(totals.into_iter().map(to_stored).collect())
     }
 
-    pub(crate) async fn ban_device(
+    pub(super) async fn ban_device(
         &self,
         device: DeviceId,
         is_banned: bool,
         deadline: Instant,
     ) -> Result<u64, RelayError> {
-        let topology = self.require_senders_feature()?;
+        let topology = self.router.require_feature(Feature::SenderControls)?;
         let mailbox = topology.key_hasher().mailbox(&device);
         let ban = Ban { mailbox, device: device.clone(), is_banned };
         let request = RelayRequest::Ban(Box::new(ban));
@@ -123,16 +130,5 @@ impl RelayHandle {
             }
         }
         Ok(dropped)
-    }
-
-    /// Returns the topology, or `Unavailable` if the `SenderControls` feature is not enabled.
-    pub(crate) fn require_senders_feature(
-        &self,
-    ) -> Result<std::sync::Arc<crate::Topology>, RelayError> {
-        let topology = self.router.topology()?;
-        match topology.has_feature(Feature::SenderControls) {
-            true => Ok(topology),
-            false => Err(RelayError::Unavailable),
-        }
     }
 }

@@ -1,19 +1,29 @@
-//! Device registration, and API key verification, rotation and revocation, for this node's
-//! frontends.
+//! Device registration, API keys, recovery codes and resume tickets.
 
-use heliograph_cluster_api::{ApiKey, Principal, Registration, RegistrationProof, RelayError};
+use std::sync::Arc;
+
+use heliograph_cluster_api::{
+    ApiKey, Principal, RecoveryCode, RecoveryProof, Registration, RegistrationProof, RelayError,
+    ResumeHint, ResumeTicket,
+};
 use tokio::time::Instant;
 
-use super::api_keys::{CacheInsertResult, KeyParts};
+use super::tickets::{self, Bearer, TICKET_TTL, TicketVerifier};
 use crate::{
-    machine::{Outcome, Register, RegistrationRules, ReleaseDevice, RotateKey},
+    machine::{
+        Outcome, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules, ReleaseDevice,
+        RotateKey, SetRecoveryCode,
+    },
+    membership::Membership,
     metadata::features::Feature,
     metrics,
     model::{DeviceId, MailboxKey, Slot},
+    process::Process,
     relay::{
-        handle::RelayHandle,
-        router::RequestClass,
-        session::held_leases::Grant,
+        api_keys::{CacheInsertResult, KeyCache, KeyParts},
+        held_leases::Grant,
+        router::{RequestClass, ShardRouter},
+        session::lease_keeper::LeaseKeeper,
         wire::{KeyRecord, RelayRequest, RelayResponse, SenderRecord},
     },
 };
@@ -21,11 +31,34 @@ use crate::{
 /// Number of attempts to generate a key id that is unused in the slot. Ids have 64 random bits, so
 /// even one collision is very unlikely.
 const MAX_KEY_ID_ATTEMPTS: usize = 3;
+
 /// Number of attempts to look up an API key when concurrent revocations invalidate the result.
 const MAX_AUTHENTICATE_ATTEMPTS: usize = 8;
 
-impl RelayHandle {
-    pub(crate) async fn register_device(
+/// Returns the hash that the shard stores for a recovery code: BLAKE3 keyed with the cluster's
+/// secret key and salted with the mailbox key.
+fn hash_code(code: &RecoveryCode, mailbox: &MailboxKey, secret_key: &[u8; 32]) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new_keyed(secret_key);
+    hasher.update(b"heliograph recovery code v1");
+    hasher.update(&mailbox.0);
+    hasher.update(code.digits().as_bytes());
+    *hasher.finalize().as_bytes()
+}
+
+/// The implementation of [`heliograph_cluster_api::Auth`].
+pub(crate) struct AuthApi {
+    pub(crate) router: Arc<ShardRouter>,
+    pub(crate) leases: Arc<LeaseKeeper>,
+    pub(crate) keys: Arc<KeyCache>,
+    pub(crate) process: Arc<Process>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) tickets: TicketVerifier,
+    /// The id under which this node holds its leases.
+    pub(crate) boot_id: u64,
+}
+
+impl AuthApi {
+    pub(super) async fn register_device(
         &self,
         request: Registration,
         deadline: Instant,
@@ -39,10 +72,7 @@ impl RelayHandle {
     }
 
     /// Builds the `Register` command for a device. The caller fills in the API key's id and hash.
-    pub(crate) fn build_register_command(
-        &self,
-        request: Registration,
-    ) -> Result<Register, RelayError> {
+    fn build_register_command(&self, request: Registration) -> Result<Register, RelayError> {
         let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&request.device);
         let policy = match (topology.has_feature(Feature::ReregisterUntilFirstUse), request.proof) {
@@ -65,7 +95,7 @@ impl RelayHandle {
 
     /// Generates an API key and stores it on the device's shard. `request` builds the request from
     /// the key's id and hash.
-    pub(crate) async fn issue_key(
+    async fn issue_key(
         &self,
         mailbox: &MailboxKey,
         request: impl Fn(u64, [u8; 32]) -> RelayRequest,
@@ -73,7 +103,7 @@ impl RelayHandle {
     ) -> Result<ApiKey, RelayError> {
         let topology = self.router.topology()?;
         for _ in 0..MAX_KEY_ID_ATTEMPTS {
-            let key = KeyParts::generate(mailbox.slot(), &self.context.process.env);
+            let key = KeyParts::generate(mailbox.slot(), &self.process.env);
             let request = request(key.key_id, key.hash(&topology.settings.secret_key));
             match self
                 .router
@@ -96,12 +126,16 @@ impl RelayHandle {
         Err(RelayError::Unavailable)
     }
 
-    pub(crate) async fn request_key_rotation(
+    pub(super) async fn request_key_rotation(
         &self,
         principal: Principal,
         deadline: Instant,
     ) -> Result<ApiKey, RelayError> {
-        let mailbox = self.require_senders_feature()?.key_hasher().mailbox(&principal.device);
+        let mailbox = self
+            .router
+            .require_feature(Feature::SenderControls)?
+            .key_hasher()
+            .mailbox(&principal.device);
         let rotate = |key_id, key_hash| {
             let old_key_id = principal.key_id;
             RelayRequest::Rotate(Box::new(RotateKey { mailbox, old_key_id, key_id, key_hash }))
@@ -113,7 +147,7 @@ impl RelayHandle {
         })
     }
 
-    pub(crate) async fn request_reassignment(
+    pub(super) async fn request_reassignment(
         &self,
         device: DeviceId,
         (public_key, requested_ms): ([u8; 32], u64),
@@ -141,7 +175,7 @@ impl RelayHandle {
         }
     }
 
-    pub(crate) async fn verify_key(
+    pub(super) async fn verify_key(
         &self,
         key: KeyParts,
         deadline: Instant,
@@ -158,16 +192,16 @@ impl RelayHandle {
     }
 
     /// Returns an API key's record from the cache, or fetches it from the shard's leader.
-    pub(crate) async fn find_key(
+    async fn find_key(
         &self,
         slot: Slot,
         key_id: u64,
         deadline: Instant,
     ) -> Result<KeyRecord, RelayError> {
         let topology = self.router.topology()?;
-        let keys = &self.sessions.keys;
+        let keys = &self.keys;
         if let Some((record, shard, grant)) = keys.get(slot, key_id)
-            && self.sessions.is_grant_valid(shard, grant)
+            && self.leases.is_grant_valid(shard, grant)
         {
             ::metrics::counter!(metrics::KEY_HITS_TOTAL).increment(1);
             return Ok(record);
@@ -176,7 +210,7 @@ impl RelayHandle {
         let shard = topology.shard_of(slot);
         for _ in 0..MAX_AUTHENTICATE_ATTEMPTS {
             let epoch = keys.revocation_epoch(slot);
-            let boot_id = self.sessions.boot_id();
+            let boot_id = self.boot_id;
             let request = RelayRequest::Authenticate { boot_id, slot, key_id };
             let routed =
                 self.router.call_shard(shard, RequestClass::Normal, &request, deadline).await?;
@@ -186,10 +220,10 @@ impl RelayHandle {
             let Some(record) = record else { return Err(RelayError::Unauthenticated) };
             let Some(lease) = lease else { return Ok(record) };
             let grant = Grant { node: routed.node, lease, term };
-            if !self.sessions.on_granted(shard, grant, routed.sent_at) {
+            if !self.leases.on_granted(shard, grant, routed.sent_at) {
                 continue;
             }
-            let is_grant_valid = |shard, grant| self.sessions.is_grant_valid(shard, grant);
+            let is_grant_valid = |shard, grant| self.leases.is_grant_valid(shard, grant);
             let shard_grant = (shard, grant);
             let result =
                 keys.insert((slot, key_id), record.clone(), shard_grant, epoch, is_grant_valid);
@@ -200,7 +234,7 @@ impl RelayHandle {
         Err(RelayError::Unavailable)
     }
 
-    pub(crate) async fn request_key_revocation(
+    pub(super) async fn request_key_revocation(
         &self,
         device: DeviceId,
         key_id: Option<u64>,
@@ -212,5 +246,97 @@ impl RelayHandle {
             RelayResponse::Revoked => Ok(()),
             _ => Err(RelayError::Unavailable),
         }
+    }
+
+    pub(super) async fn redeem_recovery_code(
+        &self,
+        request: Registration,
+        code: RecoveryCode,
+        deadline: Instant,
+    ) -> Result<ApiKey, RelayError> {
+        let topology = self.router.require_feature(Feature::SenderControls)?;
+        let command = self.build_register_command(request)?;
+        let mailbox = command.mailbox;
+        let code = hash_code(&code, &mailbox, &topology.settings.secret_key);
+        let recover = |key_id, key_hash| {
+            let register = Register { key_id, key_hash, ..command.clone() };
+            RelayRequest::Recovery(RecoveryCommand::Redeem { code, register }.into())
+        };
+        self.issue_key(&mailbox, recover, deadline).await
+    }
+
+    pub(super) async fn store_recovery_code(
+        &self,
+        device: DeviceId,
+        code: RecoveryCode,
+        proof: RecoveryProof,
+        deadline: Instant,
+    ) -> Result<(), RelayError> {
+        let topology = self.router.require_feature(Feature::SenderControls)?;
+        let mailbox = topology.key_hasher().mailbox(&device);
+        let hash_code =
+            |code: &RecoveryCode| hash_code(code, &mailbox, &topology.settings.secret_key);
+        let proof = match proof {
+            RecoveryProof::Code(current) => RecoveryProofHash::Code(hash_code(&current)),
+            RecoveryProof::PublicKey(key) => RecoveryProofHash::PublicKey(key),
+        };
+        let set = SetRecoveryCode { mailbox, code: hash_code(&code), proof };
+        let request = RelayRequest::Recovery(RecoveryCommand::Set(set).into());
+        match self.router.call(&mailbox, RequestClass::Normal, &request, deadline).await?.response {
+            RelayResponse::Done(Outcome::RecoverySet) => Ok(()),
+            RelayResponse::Done(Outcome::RecoveryInvalid) => Err(RelayError::InvalidRecoveryCode),
+            RelayResponse::Done(Outcome::TooManyRecoveryCodes) => {
+                Err(RelayError::TooManyRecoveryCodes)
+            }
+            RelayResponse::Done(Outcome::DeviceTaken) => Err(RelayError::DeviceTaken),
+            RelayResponse::Done(Outcome::Banned) => Err(RelayError::Banned),
+            _ => Err(RelayError::Unavailable),
+        }
+    }
+
+    /// Returns the URL of another serving node and a resume ticket for that node.
+    ///
+    /// A ticket is valid on only one node. Returns `None` if the target has no URL or shares this
+    /// node's URL, as it does behind a load balancer.
+    pub(super) fn issue_resume_hint(&self, principal: &Principal) -> Option<ResumeHint> {
+        let topology = self.router.topology().ok()?;
+        let target = self.membership.peer_table.next_redirect_target(Instant::now())?;
+        let url = target
+            .url
+            .clone()
+            .filter(|url| Some(url) != self.process.config.client_url.as_ref())?;
+        let mut nonce = [0; 16];
+        self.process.env.entropy.fill(&mut nonce);
+        let bearer = Bearer { device: principal.device.clone(), key_id: principal.key_id };
+        let ticket = tickets::issue(&topology.settings.secret_key, &target, &bearer, nonce);
+        ::metrics::counter!(metrics::TICKETS_ISSUED_TOTAL).increment(1);
+        Some(ResumeHint { url, ticket, expires_in: TICKET_TTL })
+    }
+
+    pub(super) fn authenticate_ticket(
+        &self,
+        ticket: &ResumeTicket,
+    ) -> Result<Principal, RelayError> {
+        let topology = self.router.topology()?;
+        let secret_key = &topology.settings.secret_key;
+        let bearer = self.tickets.redeem(secret_key, ticket, self.process.uptime_ms());
+        let outcome = if bearer.is_some() { "accepted" } else { "rejected" };
+        ::metrics::counter!(metrics::TICKETS_TOTAL, "outcome" => outcome).increment(1);
+        let Bearer { device, key_id } = bearer.ok_or(RelayError::Unauthenticated)?;
+        // A ticket does not carry the registration time, so the device counts as established until
+        // it reconnects. Contacts are auto-approved until the subscription reports the device's
+        // actual policy.
+        let auto_approves_contacts = topology.has_feature(Feature::SenderControls);
+        Ok(Principal { device, key_id, registered_ms: 0, auto_approves_contacts })
+    }
+
+    pub(super) async fn confirm_key(
+        &self,
+        principal: Principal,
+        deadline: Instant,
+    ) -> Result<(), RelayError> {
+        let mailbox = self.router.topology()?.key_hasher().mailbox(&principal.device);
+        let record = self.find_key(mailbox.slot(), principal.key_id, deadline).await?;
+        if record.device == principal.device { Ok(()) } else { Err(RelayError::Unauthenticated) }
     }
 }

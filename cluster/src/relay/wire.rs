@@ -4,9 +4,7 @@
 //! revocations have no effect, and subscriptions carry a generation. A caller can therefore retry
 //! any request whose outcome is unknown.
 
-mod notice;
-
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -16,7 +14,6 @@ use heliograph_cluster_api::{
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-pub(crate) use self::notice::{Deliver, DeliveryPayload, RelayNotice};
 use crate::{
     machine::{
         Ban, Enqueue, EntityAddress, EntityCommand, LinkCommand, LinkRow, Outcome, QuotaQuery,
@@ -26,15 +23,20 @@ use crate::{
     rpc::{peer_client::PeerClient, service_tag},
 };
 
+pub(crate) use crate::mailbox::event::{Deliver, DeliveryPayload, MessagePosition, UpdateResult};
+
+/// Maximum time that a leader holds a long poll. The requesting node then polls again, possibly at
+/// a new leader.
+pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(10);
+
+/// Maximum number of messages in one acknowledgement request.
+pub(crate) const MAX_ACK_ITEMS: usize = 1000;
 /// Protocol version, written before each encoded message.
 const VERSION: u8 = 1;
 /// Initial buffer size for encoding a request. Most requests fit without reallocation.
 const REQUEST_BUFFER_BYTES: usize = 256;
 /// Initial buffer size for encoding a response. Most responses are short confirmations.
 const RESPONSE_BUFFER_BYTES: usize = 64;
-
-/// A message's position in its mailbox: its priority and sequence number.
-pub(crate) type MessagePosition = (Priority, u64);
 
 /// A request to a shard's leader. The exceptions are `DropKeys` and `RefreshKeys`, which a leader
 /// sends to lease holders.
@@ -326,17 +328,6 @@ pub(crate) enum SubscribeResult {
     SubscribedAutoApproving,
 }
 
-/// The leader's result for one [`UpdateEntry`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum UpdateResult {
-    /// The update was recorded, and a quorum has persisted its acknowledgements.
-    Confirmed,
-    /// The writes were recorded, but the acknowledgements may not have been committed.
-    Unconfirmed,
-    /// The leader has no such subscription.
-    Unknown,
-}
-
 /// The reason that a request to a shard's leader failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeaderError {
@@ -483,6 +474,69 @@ impl std::fmt::Debug for KeyRecord {
     }
 }
 
+/// A one-way message between nodes. A notice has no response and may be lost.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum RelayNotice {
+    /// A delivery from a mailbox actor to a connection.
+    Deliver(Deliver),
+    /// The leader ended these subscriptions, and their sessions must resubscribe.
+    #[serde(rename = "Gone")]
+    Unsubscribed {
+        /// Session id and generation of each ended subscription.
+        subscriptions: Vec<(u64, u32)>,
+    },
+    /// The connection must close because its device has too many connections.
+    #[serde(rename = "Dropped")]
+    Evicted {
+        /// The connection's session id, which is unique on its node.
+        session_id: u64,
+        /// The subscription's generation, which increases each time the connection resubscribes.
+        generation: u32,
+    },
+    /// An ephemeral frame for a device's connections.
+    #[serde(rename = "Live")]
+    Ephemeral {
+        /// Key of the device's mailbox.
+        mailbox: MailboxKey,
+        /// The frame's payload.
+        payload: Bytes,
+    },
+    /// Sent in reply to [`RelayNotice::Ephemeral`] if the device has no connection on the receiving
+    /// node.
+    #[serde(rename = "LiveGone")]
+    RecipientOffline {
+        /// Key of the device's mailbox.
+        mailbox: MailboxKey,
+    },
+    /// Informs the leader that a subscribed session no longer exists.
+    Orphaned {
+        /// Id of the session that no longer exists.
+        session_id: u64,
+    },
+    /// A leader's broadcast of the heaviest senders in its shard.
+    #[serde(rename = "Sums")]
+    SenderUsage(ShardUsageReport),
+}
+
+/// A leader's report of the storage that senders use in its shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ShardUsageReport {
+    pub(crate) shard: ShardId,
+    /// The reporting leader's term. A report from a later term takes precedence.
+    pub(crate) term: u64,
+    /// Usage of the heaviest senders, identified by the hash of their device id.
+    pub(crate) senders: Vec<(u64, UsageTotals)>,
+    /// Size in MiB of the pending messages whose senders had been registered for less than 24 hours
+    /// when they sent them.
+    pub(crate) new_device_mib: u64,
+}
+
+impl ShardUsageReport {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.senders.is_empty() && self.new_device_mib == 0
+    }
+}
+
 /// Encodes a request or notice, prefixed with the relay's service tag.
 pub(crate) fn encode_outgoing(message: &impl Serialize, content_bytes: usize) -> Bytes {
     service_tag::encode_into(
@@ -534,7 +588,6 @@ pub(crate) mod tests {
             UsageTotals,
         },
         model::MessageId,
-        relay::leader::sender_usage::ShardUsageReport,
     };
 
     fn mailbox() -> MailboxKey {

@@ -13,10 +13,8 @@ use heliograph_cluster_api::{ApiKey, Env};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 
-use crate::{
-    model::{MailboxKey, SLOT_COUNT, ShardId, Slot},
-    relay::{session::held_leases::Grant, wire::KeyRecord},
-};
+use super::{held_leases::Grant, wire::KeyRecord};
+use crate::model::{MailboxKey, SLOT_COUNT, ShardId, Slot};
 
 /// Prefix of every API key.
 const PREFIX: &str = "hg1_";

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
-use crate::{model::ShardId, relay::leader::granted_leases::LEASE_TTL};
+use super::leader::granted_leases::LEASE_TTL;
+use crate::model::ShardId;
 
 /// The leader, lease id and term under which a subscription or API key was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,21 +9,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_cluster_api::{Accepted, Feature, NewMessage, Receipt, RelayError};
+use heliograph_cluster_api::{Accepted, NewMessage, RelayError};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::{
-    RequestClass, ShardRouter,
-    sequencer::{self, SendSequencer, SendStep},
-};
+use super::sequencer::{self, SendSequencer, SendStep};
 use crate::{
-    ClusterSettings, Topology,
-    machine::{self, Enqueue, MessageOrigin, Outcome, SendOrder},
-    model::{MailboxKey, MessageId},
+    machine::{Enqueue, Outcome, SendOrder},
     relay::{
-        fingerprint::Fingerprints,
-        large_content,
+        enqueue::to_send_result,
+        large_content::{LargeContent, reset_if_upload_rejected},
+        router::{RequestClass, ShardRouter},
         wire::{RelayRequest, RelayResponse},
     },
 };
@@ -55,10 +51,11 @@ impl OrderedSender {
     pub(crate) async fn send(
         &self,
         router: &ShardRouter,
+        large_content: &LargeContent,
         message: NewMessage,
         deadline: Instant,
     ) -> Result<Accepted, RelayError> {
-        let (enqueue, content) = large_content::prepare_enqueue(message, router)?;
+        let (enqueue, content) = large_content.prepare_enqueue(message)?;
         let id = self.0.lock().sequencer.push(&enqueue);
         let mut in_flight = InFlightSend::new(self, id, enqueue, content);
         loop {
@@ -67,7 +64,9 @@ impl OrderedSender {
             let step = timeout_at(deadline, poll_fn(|cx| self.poll_step(id, cx))).await;
             match step.map_err(|_| RelayError::Unavailable)? {
                 SendStep::Send(after) => {
-                    if let Some(result) = in_flight.attempt(router, after, deadline).await {
+                    if let Some(result) =
+                        in_flight.attempt(router, large_content, after, deadline).await
+                    {
                         return result;
                     }
                 }
@@ -76,7 +75,8 @@ impl OrderedSender {
                     abandoned.is_retry = true;
                     // The abandoned message's caller is gone, so any definite outcome is
                     // sufficient.
-                    let result = Box::pin(abandoned.attempt(router, None, deadline)).await;
+                    let result =
+                        Box::pin(abandoned.attempt(router, large_content, None, deadline)).await;
                     if let Some(Err(error)) = result
                         && abandoned.request.is_some()
                     {
@@ -139,14 +139,13 @@ impl<'a> InFlightSend<'a> {
     async fn attempt(
         &mut self,
         router: &ShardRouter,
+        large_content: &LargeContent,
         after: Option<(u128, u16)>,
         deadline: Instant,
     ) -> Option<Result<Accepted, RelayError>> {
         let Some(request) = &mut self.request else { return None };
         let uploaded = match &self.content {
-            Some(content) => {
-                Box::pin(large_content::upload(router, request, content, deadline)).await
-            }
+            Some(content) => Box::pin(large_content.upload(request, content, deadline)).await,
             None => Ok(()),
         };
         if let Err(error) = uploaded {
@@ -166,7 +165,7 @@ impl<'a> InFlightSend<'a> {
             }
             Ok(routed)
                 if self.content.is_some()
-                    && large_content::reset_if_upload_rejected(request, &routed.response) =>
+                    && reset_if_upload_rejected(request, &routed.response) =>
             {
                 None
             }
@@ -202,88 +201,4 @@ impl Drop for InFlightSend<'_> {
                 .update(self.id, |sequencer| sequencer.on_abandoned(self.id, Box::new(enqueue)));
         }
     }
-}
-
-/// Builds the enqueue command for a message, without ordering information. The origin is included
-/// only if all nodes support `SenderControls`.
-pub(crate) fn build_enqueue(
-    message: NewMessage,
-    origin: MessageOrigin,
-    topology: &Topology,
-) -> Enqueue {
-    let fingerprints = Fingerprints::new(&message, &topology.settings.secret_key);
-    let mailbox = topology.key_hasher().mailbox(&message.recipient);
-    Enqueue {
-        receipt: build_receipt(&message, (mailbox, fingerprints.message), topology),
-        mailbox,
-        ttl_ms: ttl_ms(&message, &topology.settings),
-        sender: message.sender,
-        message_id: message.message_id,
-        priority: message.priority,
-        fingerprint: fingerprints.message,
-        sender_fingerprint: fingerprints.sender,
-        content_fingerprint: fingerprints.content,
-        content: message.content,
-        order: SendOrder::default(),
-        blob: None,
-        origin: if topology.has_feature(Feature::SenderControls) {
-            origin
-        } else {
-            MessageOrigin::Unspecified
-        },
-    }
-}
-
-/// Builds the receipt that is stored with a message and sent to its sender on acknowledgement or
-/// expiry.
-fn build_receipt(
-    message: &NewMessage,
-    (mailbox, fingerprint): (MailboxKey, u128),
-    topology: &Topology,
-) -> Option<Box<machine::ReceiptCommand>> {
-    let Receipt { acknowledged, expired } =
-        message.receipt.as_deref().filter(|_| topology.has_feature(Feature::SenderControls))?;
-    let id = blake3::hash(&fingerprint.to_le_bytes()).to_hex();
-    let notification = NewMessage {
-        sender: message.recipient.clone(),
-        is_new_device: false,
-        auto_approves_contacts: false,
-        recipient: message.sender.clone(),
-        message_id: MessageId::new(&format!("receipt-{}", &id[..32]))
-            .expect("a 40-character receipt id is a valid message id"),
-        priority: message.priority,
-        ttl: None,
-        content: acknowledged.clone(),
-        metadata_bytes: 0,
-        receipt: None,
-    };
-    let notification = build_enqueue(notification, MessageOrigin::Receipt, topology);
-    let to = topology.shard_of(notification.mailbox.slot());
-    let shard = (to != topology.shard_of(mailbox.slot())).then_some(to);
-    Some(Box::new(machine::ReceiptCommand {
-        shard,
-        message: notification,
-        expired_content: expired.clone(),
-    }))
-}
-
-/// Converts a shard's response to the result of a send.
-pub(crate) fn to_send_result(response: RelayResponse) -> Result<Accepted, RelayError> {
-    match response {
-        RelayResponse::Done(Outcome::Enqueued { seq, accepted_ms, duplicate }) => {
-            Ok(Accepted { seq, accepted_ms, duplicate })
-        }
-        RelayResponse::Done(Outcome::Conflict) => Err(RelayError::MessageConflict),
-        RelayResponse::Done(Outcome::MailboxFull) => Err(RelayError::MailboxFull),
-        RelayResponse::Done(Outcome::InsufficientStorage) => Err(RelayError::NoSpace),
-        RelayResponse::Done(Outcome::SenderQuotaExceeded) => Err(RelayError::SenderQuotaExceeded),
-        RelayResponse::Done(Outcome::TooLarge) => Err(RelayError::TooLarge),
-        RelayResponse::Done(Outcome::SenderNotAccepted) => Err(RelayError::NotAccepted),
-        _ => Err(RelayError::Unavailable),
-    }
-}
-
-fn ttl_ms(message: &NewMessage, settings: &ClusterSettings) -> u64 {
-    let Some(requested) = message.ttl else { return settings.default_ttl_ms };
-    u64::try_from(requested.as_millis()).unwrap_or(u64::MAX).min(settings.shard_config.max_ttl_ms)
 }

@@ -1,20 +1,21 @@
 //! Serves entity reads, changes and watches on a shard's leader.
 
-use std::{pin::pin, time::Duration};
+mod watch_registry;
+mod write_queue;
+
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::entities::{ChangeCause, EntityView, RowRange};
 use heliograph_storage::{self as storage, RowsRead};
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
+use self::{watch_registry::WatchRegistry, write_queue::WriteQueue};
+use super::led_shards::{LedShards, propose_to, storage_error};
 use crate::{
-    ShardHandle,
-    machine::{Command, EntityAddress, EntityCommand, Outcome, entities::queries},
+    machine::{Command, EntityAddress, EntityCommand, entities::queries},
     model::ShardId,
-    relay::{
-        leader::service::{ShardService, storage_error},
-        wire::{LeaderError, RelayResponse, WatchRequest},
-    },
+    relay::wire::{LeaderError, RelayResponse, WatchRequest},
 };
 
 /// Per-shard limits on entity bookkeeping rows.
@@ -42,25 +43,42 @@ const LIMITS: EntityLimits = EntityLimits {
     max_inbox_messages: 100_000,
     max_outbox_messages: 20_000,
 };
+
 /// Maximum time that the leader holds a watch request open before it returns an empty list of
 /// changes.
-pub(super) const WATCH_POLL_TIMEOUT: Duration = Duration::from_secs(7);
+const WATCH_POLL_TIMEOUT: Duration = Duration::from_secs(7);
 
-impl ShardService {
+/// Handles entity requests on a shard's leader. Its state is not replicated, and losing the state
+/// loses no data.
+pub(super) struct EntityLeader {
+    shards: Arc<LedShards>,
+    write_queue: WriteQueue,
+    pub(super) watch_registry: WatchRegistry,
+}
+
+impl EntityLeader {
+    pub(super) fn new(shards: &Arc<LedShards>) -> Self {
+        Self {
+            shards: Arc::clone(shards),
+            write_queue: WriteQueue::default(),
+            watch_registry: WatchRegistry::default(),
+        }
+    }
+
     /// Reads an entity's rows. If `lock_for` is set, first waits for the entity's write lock.
-    pub(crate) async fn read_entity(
+    pub(super) async fn read_entity(
         &self,
         entity: &EntityAddress,
         ranges: &[RowRange],
         lock_for: Option<ChangeCause>,
         deadline: Instant,
     ) -> Result<RelayResponse, LeaderError> {
-        self.require_slot_leader(entity.slot)?;
+        self.shards.require_slot_leader(entity.slot)?;
         if let Some(cause) = lock_for {
             self.acquire_write_lock(entity, cause, deadline).await?;
         }
         // Check leadership again, because it may have changed while waiting for the lock.
-        let (shard, _) = self.require_slot_leader(entity.slot)?;
+        let (shard, _) = self.shards.require_slot_leader(entity.slot)?;
         let (now_ms, offsets) = (shard.now_ms(), shard.calendar().offsets());
         let view = shard.read(|rows| queries::view(rows, entity, ranges, now_ms));
         view.map(|view| RelayResponse::View(EntityView { offsets, ..view })).map_err(storage_error)
@@ -72,9 +90,7 @@ impl ShardService {
         cause: ChangeCause,
         deadline: Instant,
     ) -> Result<(), LeaderError> {
-        match tokio::time::timeout_at(deadline, self.entities.write_queue.acquire(entity, cause))
-            .await
-        {
+        match tokio::time::timeout_at(deadline, self.write_queue.acquire(entity, cause)).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(LeaderError::Overloaded),
             Err(_) => Err(LeaderError::NotReady),
@@ -82,13 +98,13 @@ impl ShardService {
     }
 
     /// Proposes an entity command to a shard, unless the shard's entity limits are reached.
-    pub(crate) async fn change_entities(
+    pub(super) async fn change_entities(
         &self,
         shard: ShardId,
         command: Box<EntityCommand>,
         deadline: Instant,
     ) -> Result<RelayResponse, LeaderError> {
-        let (handle, _) = self.require_leader(shard)?;
+        let (handle, _) = self.shards.require_leader(shard)?;
         if !handle.read(|rows| has_capacity(rows, &command, LIMITS)).map_err(storage_error)? {
             return Err(LeaderError::Overloaded);
         }
@@ -101,23 +117,23 @@ impl ShardService {
         if let Some((entity, cause @ ChangeCause::Ensure(_))) = &lock_for {
             self.acquire_write_lock(entity, *cause, deadline).await?;
         }
-        let outcome = self.propose_to(&handle, Command::Entities(command), deadline).await?;
+        let outcome = propose_to(&handle, Command::Entities(command), deadline).await?;
         if let Some((entity, cause)) = lock_for {
-            self.entities.write_queue.release(&entity, cause);
+            self.write_queue.release(&entity, cause);
         }
         Ok(RelayResponse::Done(outcome))
     }
 
     /// Updates a node's watched entities and returns those that changed. A long poll waits for the
     /// first change.
-    pub(crate) async fn watch_entities(
+    pub(super) async fn watch_entities(
         &self,
         from: NodeId,
         shard: ShardId,
         request: &WatchRequest,
     ) -> Result<RelayResponse, LeaderError> {
-        let (_, fence) = self.require_leader(shard)?;
-        let registry = &self.entities.watch_registry;
+        let (_, fence) = self.shards.require_leader(shard)?;
+        let registry = &self.watch_registry;
         let Some(notify) = registry.update(from, fence, request, Instant::now()) else {
             return Ok(RelayResponse::UnknownLease);
         };
@@ -141,17 +157,6 @@ impl ShardService {
                 () = &mut poll_timeout => long_poll = false,
             }
         }
-    }
-
-    /// Proposes an entity command for this node's outbox dispatcher, without checking the entity
-    /// limits.
-    pub(super) async fn propose_entity_command(
-        &self,
-        shard: &ShardHandle,
-        command: EntityCommand,
-        deadline: Instant,
-    ) -> Result<Outcome, LeaderError> {
-        self.propose_to(shard, Command::Entities(Box::new(command)), deadline).await
     }
 }
 

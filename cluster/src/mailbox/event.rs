@@ -1,0 +1,145 @@
+//! The inputs and outputs of a mailbox actor.
+//!
+//! The serializable types are part of the node-to-node relay protocol, so their encoding must not
+//! change.
+
+use std::sync::Arc;
+
+use heliograph_cluster_api::{AckItem, DeliveryWindow};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use crate::{
+    Fence,
+    machine::{RemovalReason, SubscriptionId, SubscriptionResume},
+    model::{Message, Priority},
+};
+
+/// A message's position in its mailbox: its priority and sequence number.
+pub(crate) type MessagePosition = (Priority, u64);
+
+/// An event for a mailbox actor.
+pub(crate) enum MailboxEvent {
+    /// A message was accepted into the mailbox.
+    Enqueued(Arc<Message>),
+    /// Messages were removed from the mailbox.
+    Removed {
+        /// Positions of the removed messages.
+        items: Vec<MessagePosition>,
+        /// The reason that the messages were removed.
+        reason: RemovalReason,
+    },
+    /// A connection subscribes to the mailbox.
+    Subscribe {
+        /// The node and session id of the connection.
+        id: SubscriptionId,
+        /// The subscription's generation, which increases each time the connection resubscribes.
+        generation: u32,
+        /// Time at which the client connected, in milliseconds since the Unix epoch.
+        connected_ms: u64,
+        /// The connection's flow control window.
+        window: DeliveryWindow,
+        /// The messages that the connection has already received.
+        resume: SubscriptionResume,
+    },
+    /// A connection closed or its subscription ended.
+    Unsubscribe(SubscriptionId),
+    /// A connection reports the messages that it wrote and that its client acknowledged.
+    Update {
+        /// The node and session id of the connection.
+        id: SubscriptionId,
+        /// The subscription's generation, which increases each time the connection resubscribes.
+        generation: u32,
+        /// Messages written to the client's socket.
+        written: Vec<MessagePosition>,
+        /// Messages that the device acknowledged.
+        acked: Vec<MessagePosition>,
+        /// Receives the acknowledgements to propose, or [`UpdateResult::Unknown`] if the
+        /// subscription does not exist.
+        reply: oneshot::Sender<Result<Vec<MessagePosition>, UpdateResult>>,
+    },
+    /// A REST client reads pending messages.
+    Fetch(PendingFetch),
+    /// Resolves a REST client's acknowledgement to message positions.
+    Resolve {
+        /// The message ids or sequence numbers that the client acknowledged.
+        items: Vec<AckItem>,
+        /// Receives the positions of the messages to acknowledge through Raft.
+        reply: oneshot::Sender<Vec<MessagePosition>>,
+    },
+    /// A sender queries whether its message was delivered.
+    IsDelivered {
+        /// The message's position in the mailbox.
+        position: MessagePosition,
+        /// Receives `true` if the message was delivered but not yet acknowledged.
+        reply: oneshot::Sender<bool>,
+    },
+}
+
+/// A REST client's request to read pending messages.
+pub(crate) struct PendingFetch {
+    /// Maximum number of messages to return.
+    pub(crate) limit: usize,
+    /// Maximum number of bytes to return. The first message is returned even if it is larger.
+    pub(crate) max_bytes: usize,
+    /// If set, only messages after this position are returned.
+    pub(crate) after: Option<MessagePosition>,
+    /// Whether to wait for a message if none is pending.
+    pub(crate) mode: FetchMode,
+    /// Receives the messages, or `None` if the mailbox already has too many long polls.
+    pub(crate) reply: oneshot::Sender<Option<Vec<Arc<Message>>>>,
+}
+
+/// Whether a mailbox read waits for a message when none is pending.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FetchMode {
+    /// The read returns immediately, possibly with no messages.
+    Immediate,
+    /// The read waits until at least one message is pending.
+    LongPoll,
+}
+
+/// The leader's result for one connection's update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum UpdateResult {
+    /// The update was recorded, and a quorum has persisted its acknowledgements.
+    Confirmed,
+    /// The writes were recorded, but the acknowledgements may not have been committed.
+    Unconfirmed,
+    /// The leader has no such subscription.
+    Unknown,
+}
+
+/// A numbered delivery from a mailbox actor to one connection.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Deliver {
+    /// The connection's session id, which is unique on its node.
+    pub(crate) session_id: u64,
+    /// The subscription's generation, which increases each time the connection resubscribes.
+    pub(crate) generation: u32,
+    /// The delivery's number within the subscription, starting at 1. A gap indicates a lost
+    /// delivery.
+    pub(crate) delivery_no: u64,
+    /// The shard and term of the leader that sent the delivery.
+    pub(crate) fence: Fence,
+    /// The delivered messages or skipped range.
+    pub(crate) payload: DeliveryPayload,
+}
+
+/// The content of a delivery to a connection.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum DeliveryPayload {
+    /// Messages, in delivery order.
+    Messages(Vec<Arc<Message>>),
+    /// A range of sequence numbers that will never be delivered.
+    Skipped {
+        /// The priority that the sequence numbers belong to.
+        priority: Priority,
+        /// First skipped sequence number.
+        from: u64,
+        /// Last skipped sequence number, inclusive.
+        to: u64,
+        /// The reason that the messages were removed.
+        reason: RemovalReason,
+    },
+}

@@ -1,0 +1,94 @@
+//! Converts a frontend's message to a shard command, and the shard's response to a result.
+
+use heliograph_cluster_api::{Accepted, Feature, NewMessage, Receipt, RelayError};
+
+use super::{fingerprint::Fingerprints, wire::RelayResponse};
+use crate::{
+    ClusterSettings, Topology,
+    machine::{self, Enqueue, MessageOrigin, Outcome, SendOrder},
+    model::{MailboxKey, MessageId},
+};
+
+/// Builds the enqueue command for a message, without ordering information. The origin is included
+/// only if all nodes support `SenderControls`.
+pub(crate) fn build_enqueue(
+    message: NewMessage,
+    origin: MessageOrigin,
+    topology: &Topology,
+) -> Enqueue {
+    let fingerprints = Fingerprints::new(&message, &topology.settings.secret_key);
+    let mailbox = topology.key_hasher().mailbox(&message.recipient);
+    Enqueue {
+        receipt: build_receipt(&message, (mailbox, fingerprints.message), topology),
+        mailbox,
+        ttl_ms: ttl_ms(&message, &topology.settings),
+        sender: message.sender,
+        message_id: message.message_id,
+        priority: message.priority,
+        fingerprint: fingerprints.message,
+        sender_fingerprint: fingerprints.sender,
+        content_fingerprint: fingerprints.content,
+        content: message.content,
+        order: SendOrder::default(),
+        blob: None,
+        origin: if topology.has_feature(Feature::SenderControls) {
+            origin
+        } else {
+            MessageOrigin::Unspecified
+        },
+    }
+}
+
+/// Builds the receipt that is stored with a message and sent to its sender on acknowledgement or
+/// expiry.
+fn build_receipt(
+    message: &NewMessage,
+    (mailbox, fingerprint): (MailboxKey, u128),
+    topology: &Topology,
+) -> Option<Box<machine::ReceiptCommand>> {
+    let Receipt { acknowledged, expired } =
+        message.receipt.as_deref().filter(|_| topology.has_feature(Feature::SenderControls))?;
+    let id = blake3::hash(&fingerprint.to_le_bytes()).to_hex();
+    let notification = NewMessage {
+        sender: message.recipient.clone(),
+        is_new_device: false,
+        auto_approves_contacts: false,
+        recipient: message.sender.clone(),
+        message_id: MessageId::new(&format!("receipt-{}", &id[..32]))
+            .expect("a 40-character receipt id is a valid message id"),
+        priority: message.priority,
+        ttl: None,
+        content: acknowledged.clone(),
+        metadata_bytes: 0,
+        receipt: None,
+    };
+    let notification = build_enqueue(notification, MessageOrigin::Receipt, topology);
+    let to = topology.shard_of(notification.mailbox.slot());
+    let shard = (to != topology.shard_of(mailbox.slot())).then_some(to);
+    Some(Box::new(machine::ReceiptCommand {
+        shard,
+        message: notification,
+        expired_content: expired.clone(),
+    }))
+}
+
+/// Converts a shard's response to the result of a send.
+pub(crate) fn to_send_result(response: RelayResponse) -> Result<Accepted, RelayError> {
+    match response {
+        RelayResponse::Done(Outcome::Enqueued { seq, accepted_ms, duplicate }) => {
+            Ok(Accepted { seq, accepted_ms, duplicate })
+        }
+        RelayResponse::Done(Outcome::Conflict) => Err(RelayError::MessageConflict),
+        RelayResponse::Done(Outcome::MailboxFull) => Err(RelayError::MailboxFull),
+        RelayResponse::Done(Outcome::InsufficientStorage) => Err(RelayError::NoSpace),
+        RelayResponse::Done(Outcome::SenderQuotaExceeded) => Err(RelayError::SenderQuotaExceeded),
+        RelayResponse::Done(Outcome::TooLarge) => Err(RelayError::TooLarge),
+        RelayResponse::Done(Outcome::SenderNotAccepted) => Err(RelayError::NotAccepted),
+        _ => Err(RelayError::Unavailable),
+    }
+}
+
+fn ttl_ms(message: &NewMessage, settings: &ClusterSettings) -> u64 {
+    let Some(requested) = message.ttl else { return settings.default_ttl_ms };
+    u64::try_from(requested.as_millis()).unwrap_or(u64::MAX).min(settings.shard_config.max_ttl_ms)
+}

@@ -1,0 +1,192 @@
+//! Notifies the nodes that cache a device's API keys when the keys are revoked or change.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use heliograph_transport::NodeId;
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
+
+use super::{
+    granted_leases::{GrantedLeases, LEASE_TTL},
+    led_shards::LedShards,
+    notifier::Notifier,
+};
+use crate::{
+    model::MailboxKey,
+    relay::wire::{self, LeaderError, RelayRequest, RelayResponse},
+};
+
+/// Delay between attempts to notify a node of a key revocation.
+const NOTIFY_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A notification for the nodes that cache a device's API keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KeyEvent {
+    /// The key with this id was revoked. `None` means all of the device's keys.
+    Revoked(Option<u64>),
+    /// The device's settings changed, so its cached key records are stale.
+    Changed,
+}
+
+impl KeyEvent {
+    fn key_id(self) -> Option<u64> {
+        match self {
+            Self::Revoked(key_id) => key_id,
+            Self::Changed => None,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NotifyResult {
+    Confirmed,
+    Unknown,
+}
+
+/// Queue of revoked API keys whose lease holders have not yet been notified.
+#[derive(Default)]
+pub(super) struct RevokedKeyQueue {
+    pending: Mutex<BTreeSet<(MailboxKey, u64)>>,
+    notify: Notify,
+}
+
+impl RevokedKeyQueue {
+    pub(super) fn push(&self, mailbox: MailboxKey, key_ids: &[u64]) {
+        self.pending.lock().extend(key_ids.iter().map(|key_id| (mailbox, *key_id)));
+        self.notify.notify_one();
+    }
+
+    pub(super) async fn next_batch(&self) -> BTreeSet<(MailboxKey, u64)> {
+        self.notify.notified().await;
+        std::mem::take(&mut *self.pending.lock())
+    }
+}
+
+/// Sends [`KeyEvent`]s to the nodes that hold a lease on an API key.
+pub(super) struct KeyHolders {
+    shards: Arc<LedShards>,
+    leases: Arc<Mutex<GrantedLeases>>,
+    notifier: Arc<Notifier>,
+    /// Revoked API keys whose lease holders are notified in the background.
+    pub(super) revoked_keys: RevokedKeyQueue,
+}
+
+impl KeyHolders {
+    pub(super) fn new(
+        shards: &Arc<LedShards>,
+        leases: &Arc<Mutex<GrantedLeases>>,
+        notifier: &Arc<Notifier>,
+    ) -> Self {
+        Self {
+            shards: Arc::clone(shards),
+            leases: Arc::clone(leases),
+            notifier: Arc::clone(notifier),
+            revoked_keys: RevokedKeyQueue::default(),
+        }
+    }
+
+    /// Notifies every node that may have cached a device's API keys.
+    ///
+    /// # Errors
+    /// Returns [`LeaderError::Unknown`] if a node has not confirmed by the deadline and still holds
+    /// its lease.
+    pub(super) async fn notify_key_holders(
+        &self,
+        mailbox: MailboxKey,
+        event: KeyEvent,
+        deadline: Instant,
+    ) -> Result<(), LeaderError> {
+        let holders = self.leases.lock().holders(&mailbox, event.key_id());
+        let notifications = holders.into_iter().map(|(node, lease)| async move {
+            self.notify_key_holder((node, lease), mailbox, event, deadline).await
+        });
+        match join_all(notifications).await.contains(&NotifyResult::Unknown) {
+            true => Err(LeaderError::Unknown),
+            false => Ok(()),
+        }
+    }
+
+    /// Notifies lease holders of revoked API keys until the future is dropped.
+    pub(super) async fn run_revocation_notifier(self: Arc<Self>) {
+        loop {
+            let revoked = self.revoked_keys.next_batch().await;
+            let deadline = Instant::now() + 2 * LEASE_TTL;
+            let notify = revoked.into_iter().flat_map(|(mailbox, key_id)| {
+                let holders = self.leases.lock().holders(&mailbox, Some(key_id));
+                let this = &self;
+                holders.into_iter().map(move |(node, lease)| async move {
+                    let event = KeyEvent::Revoked(Some(key_id));
+                    let notify = this.notify_key_holder((node, lease), mailbox, event, deadline);
+                    if notify.await == NotifyResult::Unknown {
+                        this.revoked_keys.push(mailbox, &[key_id]);
+                    }
+                })
+            });
+            join_all(notify).await;
+        }
+    }
+
+    /// Notifies one node of a key event, retrying until the node confirms, its lease expires or the
+    /// deadline passes.
+    async fn notify_key_holder(
+        &self,
+        (node, lease): (NodeId, u64),
+        mailbox: MailboxKey,
+        event: KeyEvent,
+        deadline: Instant,
+    ) -> NotifyResult {
+        let request = match event {
+            KeyEvent::Revoked(key_id) => RelayRequest::DropKeys { mailbox, key_id },
+            KeyEvent::Changed => RelayRequest::RefreshKeys { mailbox },
+        };
+        if node == self.notifier.local {
+            self.notify_local_sessions(&mailbox, event);
+            self.on_holder_notified(node, &mailbox, event);
+            return NotifyResult::Confirmed;
+        }
+        let Ok(shard) = self.shards.shard_of(mailbox.slot()) else { return NotifyResult::Unknown };
+        let payload = wire::encode_outgoing(&request, 0);
+        loop {
+            let now = Instant::now();
+            if self.leases.lock().expiry(node, lease, now).is_none() {
+                return NotifyResult::Confirmed;
+            }
+            if now >= deadline {
+                return NotifyResult::Unknown;
+            }
+            let attempt_deadline = deadline.min(now + LEASE_TTL);
+            let call = self.notifier.peers.call(node, shard, payload.clone(), attempt_deadline);
+            if let Ok(response) = call.await
+                && wire::decode(&response) == Some(RelayResponse::Revoked)
+            {
+                self.on_holder_notified(node, &mailbox, event);
+                return NotifyResult::Confirmed;
+            }
+            tokio::time::sleep_until(deadline.min(Instant::now() + NOTIFY_RETRY_DELAY)).await;
+        }
+    }
+
+    /// Applies a key event to this node's own sessions and caches.
+    pub(super) fn notify_local_sessions(
+        &self,
+        mailbox: &MailboxKey,
+        event: KeyEvent,
+    ) -> RelayResponse {
+        match (self.notifier.local_sink(), event) {
+            (Some(sink), KeyEvent::Revoked(key_id)) => sink.on_keys_revoked(mailbox, key_id),
+            (Some(sink), KeyEvent::Changed) => sink.on_keys_changed(mailbox),
+            (None, _) => {}
+        }
+        RelayResponse::Revoked
+    }
+
+    /// Removes revoked keys from a node's lease after the node confirms.
+    ///
+    /// Changed keys stay leased, because the node may already have fetched them again.
+    fn on_holder_notified(&self, node: NodeId, mailbox: &MailboxKey, event: KeyEvent) {
+        if let KeyEvent::Revoked(key_id) = event {
+            self.leases.lock().remove_keys(node, mailbox, key_id);
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Grants leases to nodes, and ends them when they expire or the leader's term ends.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use heliograph_cluster_api::Env;
+use heliograph_transport::NodeId;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{
+    granted_leases::{GrantedLeases, LeasedSubscription},
+    led_shards::LedShards,
+    mailboxes::Mailboxes,
+    notifier::Notifier,
+};
+use crate::{
+    Fence, Role,
+    model::ShardId,
+    relay::wire::{LeaderError, RelayResponse},
+};
+
+/// Time that a new leader waits before it confirms a key revocation.
+///
+/// The previous leader may have leased the key up to 1 s after it last reached a quorum, and that
+/// lease lasts another 1 s.
+const PREVIOUS_LEASE_GRACE_PERIOD: Duration = Duration::from_millis(2500);
+
+/// The term and start time of this node's leadership of a shard.
+#[derive(Clone, Copy)]
+struct LeaderTerm {
+    term: u64,
+    since: Instant,
+}
+
+/// Keeps the [`GrantedLeases`] consistent with time and with this node's leader terms.
+pub(super) struct LeaseGrantor {
+    shards: Arc<LedShards>,
+    leases: Arc<Mutex<GrantedLeases>>,
+    notifier: Arc<Notifier>,
+    mailboxes: Arc<Mailboxes>,
+    env: Env,
+    leader_terms: Mutex<BTreeMap<ShardId, LeaderTerm>>,
+}
+
+impl LeaseGrantor {
+    pub(super) fn new(
+        shards: &Arc<LedShards>,
+        leases: &Arc<Mutex<GrantedLeases>>,
+        notifier: &Arc<Notifier>,
+        mailboxes: &Arc<Mailboxes>,
+        env: Env,
+    ) -> Self {
+        Self {
+            shards: Arc::clone(shards),
+            leases: Arc::clone(leases),
+            notifier: Arc::clone(notifier),
+            mailboxes: Arc::clone(mailboxes),
+            env,
+            leader_terms: Mutex::default(),
+        }
+    }
+
+    /// Returns the time at which this node began leading under `fence`. The first call in a term
+    /// revokes the shard's grants from earlier terms.
+    pub(super) fn enter_term(&self, fence: Fence) -> Instant {
+        let mut leader_terms = self.leader_terms.lock();
+        if let Some(current) = leader_terms.get(&fence.shard)
+            && current.term == fence.term
+        {
+            return current.since;
+        }
+        let since = Instant::now();
+        leader_terms.insert(fence.shard, LeaderTerm { term: fence.term, since });
+        let revoked = self.revoke_grants(fence.shard);
+        drop(leader_terms);
+        self.notifier.notify_unsubscribed(revoked);
+        since
+    }
+
+    /// Revokes the grants of a shard that this node no longer leads.
+    pub(super) fn leave_term(&self, shard: ShardId) {
+        let mut leader_terms = self.leader_terms.lock();
+        if leader_terms.remove(&shard).is_some() {
+            let revoked = self.revoke_grants(shard);
+            drop(leader_terms);
+            self.notifier.notify_unsubscribed(revoked);
+        }
+    }
+
+    fn revoke_grants(&self, shard: ShardId) -> Vec<LeasedSubscription> {
+        let topology = self.shards.topology();
+        let Some(topology) = topology else { return Vec::new() };
+        self.leases.lock().remove_shard(shard, |slot| topology.shard_of(slot) == shard)
+    }
+
+    /// Creates or renews a node's lease, and ends any subscriptions left from its previous lease.
+    pub(super) fn grant_lease(&self, node: NodeId, boot_id: u64) -> u64 {
+        let new_id = self.env.random_u64();
+        let (lease, revoked) = self.leases.lock().grant(node, boot_id, new_id, Instant::now());
+        for leased in revoked {
+            self.mailboxes.unsubscribe(&leased);
+        }
+        lease
+    }
+
+    pub(super) fn renew(
+        &self,
+        from: NodeId,
+        lease: u64,
+        shards: &[(ShardId, u64)],
+        received: &[(u64, u64)],
+    ) -> RelayResponse {
+        let lagging = self.leases.lock().renew(from, lease, received, Instant::now());
+        let Some(lagging) = lagging else { return RelayResponse::UnknownLease };
+        let is_lost = |shard: ShardId, term: u64| match self.shards.replicas.get(shard) {
+            Some(handle) => {
+                let leadership = *handle.leadership().borrow();
+                leadership.term != term || leadership.role != Role::Leader
+            }
+            None => true,
+        };
+        let lost = shards.iter().filter(|(shard, term)| is_lost(*shard, *term));
+        RelayResponse::Renewed { lost_shards: lost.map(|(shard, _)| *shard).collect(), lagging }
+    }
+
+    /// Removes expired leases and ends their subscriptions.
+    pub(super) fn remove_expired(&self) {
+        let expired = self.leases.lock().remove_expired(Instant::now());
+        for leased in expired {
+            self.mailboxes.unsubscribe(&leased);
+        }
+    }
+}
+
+/// Waits until all leases granted by the previous leader have expired. `leader_since` is when this
+/// node became leader.
+pub(super) async fn wait_for_previous_leases(
+    leader_since: Instant,
+    deadline: Instant,
+) -> Result<(), LeaderError> {
+    let expiry = leader_since + PREVIOUS_LEASE_GRACE_PERIOD;
+    tokio::time::sleep_until(expiry.min(deadline)).await;
+    if expiry > deadline { Err(LeaderError::Unknown) } else { Ok(()) }
+}

@@ -1,0 +1,103 @@
+//! Access to the shards that this node leads.
+
+use std::sync::Arc;
+
+use heliograph_cluster_api::Feature;
+use tokio::time::Instant;
+
+use crate::{
+    Fence, LeaderTable, LocalShards, ProposeError, Role, ShardHandle, Topology,
+    machine::{Command, Outcome},
+    model::{ShardId, Slot},
+    relay::wire::{LeaderError, RelayResponse},
+    watch,
+};
+
+/// Finds a shard's local replica and checks that this node leads it.
+pub(crate) struct LedShards {
+    /// All shard replicas on this node, including followers.
+    pub(crate) replicas: Arc<LocalShards>,
+    pub(crate) leaders: Arc<LeaderTable>,
+    pub(crate) topology: watch::Receiver<Option<Arc<Topology>>>,
+}
+
+impl LedShards {
+    /// Returns the topology, or `None` if the cluster is not yet formed.
+    pub(super) fn topology(&self) -> Option<Arc<Topology>> {
+        self.topology.borrow().clone()
+    }
+
+    /// Returns `true` if the cluster is formed and has enabled the feature.
+    pub(super) fn has_feature(&self, feature: Feature) -> bool {
+        self.topology.borrow().as_ref().is_some_and(|topology| topology.has_feature(feature))
+    }
+
+    /// Returns the slot's shard and its fence, or an error if this node holds no valid leader lease
+    /// for the shard.
+    pub(crate) fn require_slot_leader(
+        &self,
+        slot: Slot,
+    ) -> Result<(ShardHandle, Fence), LeaderError> {
+        self.require_leader(self.shard_of(slot)?)
+    }
+
+    pub(crate) fn require_leader(
+        &self,
+        shard: ShardId,
+    ) -> Result<(ShardHandle, Fence), LeaderError> {
+        let Some(handle) = self.replicas.get(shard) else {
+            return Err(LeaderError::NotLeader { leader: self.leaders.leader(shard) });
+        };
+        if let Some(fence) = handle.fence() {
+            return Ok((handle, fence));
+        }
+        Err(not_leader(&handle))
+    }
+
+    pub(super) fn shard_of(&self, slot: Slot) -> Result<ShardId, LeaderError> {
+        let topology = self.topology.borrow();
+        topology.as_ref().map(|topology| topology.shard_of(slot)).ok_or(LeaderError::NotReady)
+    }
+
+    pub(super) async fn propose(
+        &self,
+        slot: Slot,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<RelayResponse, LeaderError> {
+        let shard = self.shard_of(slot)?;
+        let Some(handle) = self.replicas.get(shard) else {
+            return Err(LeaderError::NotLeader { leader: self.leaders.leader(shard) });
+        };
+        let outcome = propose_to(&handle, command, deadline).await?;
+        Ok(RelayResponse::Done(outcome))
+    }
+}
+
+/// Proposes a command to a shard and waits for its outcome.
+pub(crate) async fn propose_to(
+    handle: &ShardHandle,
+    command: Command,
+    deadline: Instant,
+) -> Result<Outcome, LeaderError> {
+    handle.propose(command, deadline).await.map_err(|error| match error {
+        ProposeError::NotLeader { .. } => not_leader(handle),
+        ProposeError::Overloaded => LeaderError::Overloaded,
+        ProposeError::Storage => LeaderError::Storage,
+        ProposeError::Unknown => LeaderError::Unknown,
+    })
+}
+
+fn not_leader(handle: &ShardHandle) -> LeaderError {
+    let leadership = *handle.leadership().borrow();
+    if leadership.role == Role::Follower {
+        let leader = leadership.leader.map(|leader| (leader, leadership.term));
+        return LeaderError::NotLeader { leader };
+    }
+    LeaderError::NotReady
+}
+
+pub(super) fn storage_error(error: heliograph_storage::Error) -> LeaderError {
+    tracing::error!(%error, "failed to read shard rows");
+    LeaderError::Storage
+}

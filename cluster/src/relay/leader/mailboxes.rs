@@ -1,0 +1,155 @@
+//! Connects the mailbox actors to the subscriptions of the nodes that they deliver to.
+
+use std::sync::{Arc, Weak};
+
+use heliograph_transport::NodeId;
+use parking_lot::Mutex;
+
+use super::{
+    granted_leases::{GrantedLeases, LeasedSubscription},
+    led_shards::LedShards,
+    notifier::Notifier,
+    push_triggers::PushTriggers,
+};
+use crate::{
+    machine::SubscriptionId,
+    mailbox::{
+        event::MailboxEvent,
+        handle::{MailboxHandle, MailboxHost, PassivatedMailbox, TrySendError},
+        registry::{MailboxRegistry, MailboxWatcher},
+    },
+    model::{DeviceId, MailboxKey, MessageId},
+    relay::{
+        fingerprint,
+        wire::{Deliver, DeliveryPayload, LeaderError, RelayNotice},
+    },
+};
+
+/// The mailbox actors of the shards that this node leads.
+pub(super) struct Mailboxes {
+    pub(super) registry: MailboxRegistry,
+    shards: Arc<LedShards>,
+    pub(super) leases: Arc<Mutex<GrantedLeases>>,
+    notifier: Arc<Notifier>,
+    push_triggers: Arc<PushTriggers>,
+    weak_self: Weak<Self>,
+}
+
+impl Mailboxes {
+    /// Starts the supervisor of the mailbox actors.
+    pub(super) fn start(
+        shards: &Arc<LedShards>,
+        leases: &Arc<Mutex<GrantedLeases>>,
+        notifier: &Arc<Notifier>,
+        push_triggers: &Arc<PushTriggers>,
+    ) -> Arc<Self> {
+        let mailboxes = Arc::new_cyclic(|weak_self| Self {
+            registry: MailboxRegistry::default(),
+            shards: Arc::clone(shards),
+            leases: Arc::clone(leases),
+            notifier: Arc::clone(notifier),
+            push_triggers: Arc::clone(push_triggers),
+            weak_self: Weak::clone(weak_self),
+        });
+        let watcher: Weak<Self> = Arc::downgrade(&mailboxes);
+        mailboxes.registry.start(watcher);
+        mailboxes
+    }
+
+    /// Sends an event to the actor of a mailbox that this node leads.
+    pub(super) fn send(&self, mailbox: MailboxKey, event: MailboxEvent) -> Result<(), LeaderError> {
+        let (shard, fence) = self.shards.require_slot_leader(mailbox.slot())?;
+        let host: Arc<dyn MailboxHost> = self.weak_self.upgrade().ok_or(LeaderError::NotReady)?;
+        self.registry.send(mailbox, &shard, fence, &host, event).map_err(
+            |rejection| match rejection {
+                TrySendError::Full => LeaderError::Overloaded,
+                TrySendError::Closed => LeaderError::NotReady,
+            },
+        )
+    }
+
+    /// Removes the subscription of a session that no longer exists on node `from`.
+    pub(super) fn on_orphaned(&self, from: NodeId, session_id: u64) {
+        let leased = self
+            .leases
+            .lock()
+            .remove_subscription(SubscriptionId { node: from.0, number: session_id });
+        if let Some(leased) = leased {
+            self.unsubscribe(&leased);
+        }
+    }
+
+    /// Notifies the mailbox's actor that a subscription has ended.
+    pub(super) fn unsubscribe(&self, leased: &LeasedSubscription) {
+        if let Some(handle) = self.registry.get(&leased.mailbox)
+            && let Err((TrySendError::Full, _)) =
+                handle.try_send(MailboxEvent::Unsubscribe(leased.id))
+        {
+            self.stop_mailbox(&handle);
+        }
+        self.push_triggers.trigger_if_pending(&leased.mailbox);
+    }
+
+    /// Stops a mailbox actor that failed or is overloaded, and makes its connections resubscribe.
+    pub(super) fn stop_mailbox(&self, handle: &Arc<MailboxHandle>) {
+        self.registry.remove(handle);
+        handle.close();
+        let leased = self.leases.lock().on_mailbox_stopped(&handle.mailbox);
+        self.notifier.notify_unsubscribed(leased);
+    }
+
+    /// Passes the effect of a Raft entry to the mailbox's actor, if the mailbox has one.
+    pub(super) fn on_applied(&self, mailbox: &MailboxKey, event: MailboxEvent) {
+        let Some(handle) = self.registry.get(mailbox) else { return };
+        if let Err((TrySendError::Full, _)) = handle.try_send(event) {
+            // The actor would miss this event. Stop it, so that its connections resubscribe and
+            // read the mailbox from storage.
+            tracing::warn!("mailbox actor inbox overflowed, restarting the actor");
+            self.stop_mailbox(&handle);
+        }
+    }
+}
+
+impl MailboxHost for Mailboxes {
+    fn deliver(&self, id: SubscriptionId, deliver: Deliver) {
+        let content_bytes = match &deliver.payload {
+            DeliveryPayload::Messages(messages) => {
+                messages.iter().map(|message| message.content.len() + 128).sum()
+            }
+            DeliveryPayload::Skipped { .. } => 0,
+        };
+        let shard = deliver.fence.shard;
+        self.leases.lock().record_sent(id, deliver.generation, deliver.delivery_no);
+        self.notifier.notify(NodeId(id.node), shard, RelayNotice::Deliver(deliver), content_bytes);
+    }
+
+    fn on_subscription_dropped(&self, id: SubscriptionId, generation: u32) {
+        let leased = self.leases.lock().remove_subscription(id);
+        if let Some(leased) = leased {
+            let notice = RelayNotice::Evicted { session_id: id.number, generation };
+            self.notifier.notify(NodeId(id.node), leased.shard, notice, 0);
+        }
+    }
+
+    fn on_stopped(&self, handle: &Arc<MailboxHandle>) {
+        self.registry.remove(handle);
+    }
+
+    fn fingerprint(&self, recipient: &DeviceId, id: &MessageId) -> Option<u128> {
+        let topology = self.shards.topology.borrow();
+        let key = &topology.as_ref()?.settings.secret_key;
+        Some(fingerprint::hash_message_id(recipient, id, key))
+    }
+
+    fn activate(&self, handle: &Arc<MailboxHandle>, passivated: Box<PassivatedMailbox>) {
+        self.registry.reactivate(handle, passivated);
+    }
+}
+
+impl MailboxWatcher for Mailboxes {
+    fn on_actor_failed(&self, actor: ractor::ActorId) {
+        if let Some(handle) = self.registry.get_by_actor(actor) {
+            self.stop_mailbox(&handle);
+        }
+    }
+}

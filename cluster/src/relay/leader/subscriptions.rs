@@ -1,0 +1,250 @@
+//! Leader side of client connections: subscribes them to their mailboxes, and processes the
+//! written and acknowledged messages that they report.
+
+use std::sync::Arc;
+
+use heliograph_cluster_api::AcceptPolicy;
+use heliograph_transport::{BoxFuture, NodeId};
+use parking_lot::Mutex;
+use tokio::{sync::oneshot, time::Instant};
+
+use super::{
+    auth::read_key,
+    granted_leases::{GrantedLeases, SubscribeOutcome},
+    lease_grantor::LeaseGrantor,
+    led_shards::{LedShards, storage_error},
+    mailboxes::Mailboxes,
+    push_triggers::PushTriggers,
+};
+use crate::{
+    Fence, ProposeError, ShardHandle,
+    machine::{Command, Outcome, SubscriptionId, SubscriptionResume, queries},
+    mailbox::event::MailboxEvent,
+    metadata::settings::RuntimeSettings,
+    model::{MailboxKey, ShardId},
+    relay::wire::{
+        LeaderError, MessagePosition, RelayResponse, SubscribeEntry, SubscribeResult, UpdateEntry,
+        UpdateResult,
+    },
+};
+
+/// The processing state of one connection's update.
+enum PendingUpdate {
+    Done(UpdateResult),
+    /// The update's acknowledge and retain commands are queued for Raft.
+    Proposed([Option<Proposal>; 2]),
+}
+
+type Proposal = BoxFuture<'static, Result<Outcome, ProposeError>>;
+
+impl PendingUpdate {
+    async fn result(self) -> UpdateResult {
+        match self {
+            Self::Done(result) => result,
+            Self::Proposed(proposals) => {
+                for proposal in proposals.into_iter().flatten() {
+                    if proposal.await.is_err() {
+                        return UpdateResult::Unconfirmed;
+                    }
+                }
+                UpdateResult::Confirmed
+            }
+        }
+    }
+}
+
+/// An update that was sent to a mailbox actor: the mailbox, the messages to retain, and a receiver
+/// for the accepted acknowledgements.
+type DispatchedUpdate = Option<(
+    MailboxKey,
+    Vec<MessagePosition>,
+    oneshot::Receiver<Result<Vec<MessagePosition>, UpdateResult>>,
+)>;
+
+/// Handles the requests that other nodes send on behalf of their sessions.
+pub(super) struct SubscriptionHandler {
+    shards: Arc<LedShards>,
+    leases: Arc<Mutex<GrantedLeases>>,
+    grantor: Arc<LeaseGrantor>,
+    mailboxes: Arc<Mailboxes>,
+    push_triggers: Arc<PushTriggers>,
+}
+
+impl SubscriptionHandler {
+    pub(super) fn new(
+        shards: &Arc<LedShards>,
+        leases: &Arc<Mutex<GrantedLeases>>,
+        grantor: &Arc<LeaseGrantor>,
+        mailboxes: &Arc<Mailboxes>,
+        push_triggers: &Arc<PushTriggers>,
+    ) -> Self {
+        Self {
+            shards: Arc::clone(shards),
+            leases: Arc::clone(leases),
+            grantor: Arc::clone(grantor),
+            mailboxes: Arc::clone(mailboxes),
+            push_triggers: Arc::clone(push_triggers),
+        }
+    }
+
+    pub(super) fn subscribe(
+        &self,
+        from: NodeId,
+        boot_id: u64,
+        shard: ShardId,
+        entries: Vec<SubscribeEntry>,
+    ) -> Result<RelayResponse, LeaderError> {
+        let (handle, fence) = self.shards.require_leader(shard)?;
+        self.grantor.enter_term(fence);
+        let lease = self.grantor.grant_lease(from, boot_id);
+        let mut results = Vec::with_capacity(entries.len());
+        for entry in entries {
+            results.push(self.subscribe_one(from, &handle, fence, entry)?);
+        }
+        Ok(RelayResponse::Subscribed { lease, term: fence.term, results })
+    }
+
+    fn subscribe_one(
+        &self,
+        from: NodeId,
+        handle: &ShardHandle,
+        fence: Fence,
+        entry: SubscribeEntry,
+    ) -> Result<SubscribeResult, LeaderError> {
+        let id = SubscriptionId { node: from.0, number: entry.session_id };
+        if self.shards.shard_of(entry.mailbox.slot())? != fence.shard {
+            return Ok(SubscribeResult::Rejected);
+        }
+        // Add the subscription before reading the key, so that a revocation after the read notifies
+        // this holder.
+        let outcome =
+            self.leases.lock().add_subscription(id, entry.generation, entry.mailbox, fence.shard);
+        match outcome {
+            SubscribeOutcome::Added => {}
+            SubscribeOutcome::Duplicate => return subscribe_result(handle, &entry.mailbox),
+            SubscribeOutcome::Stale | SubscribeOutcome::Full => {
+                return Ok(SubscribeResult::Rejected);
+            }
+        }
+        let key = read_key(handle, entry.mailbox.slot(), entry.key_id)?;
+        if key.is_none_or(|key| key.mailbox != entry.mailbox) {
+            self.mailboxes.on_orphaned(from, entry.session_id);
+            return Ok(SubscribeResult::Revoked);
+        }
+        let event = MailboxEvent::Subscribe {
+            id,
+            generation: entry.generation,
+            connected_ms: entry.connected_ms,
+            window: entry.window,
+            resume: SubscriptionResume {
+                in_flight: entry.in_flight,
+                delivered: entry.delivered,
+                unconfirmed: entry.unconfirmed,
+            },
+        };
+        let mailbox = entry.mailbox;
+        self.push_triggers.queue.on_mailbox_read(&mailbox);
+        match self.mailboxes.send(mailbox, event) {
+            Ok(()) => subscribe_result(handle, &mailbox),
+            Err(failure) => {
+                self.leases.lock().remove_subscription(id);
+                if failure == LeaderError::Overloaded {
+                    return Ok(SubscribeResult::Rejected);
+                }
+                Err(failure)
+            }
+        }
+    }
+
+    pub(super) async fn update(
+        &self,
+        from: NodeId,
+        shard: ShardId,
+        entries: Vec<UpdateEntry>,
+        closed: Vec<u64>,
+        deadline: Instant,
+    ) -> Result<RelayResponse, LeaderError> {
+        let (handle, _) = self.shards.require_leader(shard)?;
+        for session_id in closed {
+            self.mailboxes.on_orphaned(from, session_id);
+        }
+        let dispatched: Vec<_> =
+            entries.into_iter().map(|entry| self.dispatch_update(from, entry)).collect();
+        // The actors already process all updates concurrently. Awaiting the replies in order needs
+        // fewer wakeups than joining them.
+        let mut pending = Vec::with_capacity(dispatched.len());
+        for dispatched in dispatched {
+            pending.push(self.propose_update(&handle, dispatched, deadline).await);
+        }
+        let mut results = Vec::with_capacity(pending.len());
+        for pending in pending {
+            results.push(pending.result().await);
+        }
+        Ok(RelayResponse::Updated(results))
+    }
+
+    /// Sends a connection's update to its mailbox actor.
+    fn dispatch_update(&self, from: NodeId, entry: UpdateEntry) -> DispatchedUpdate {
+        let UpdateEntry { session_id, generation, written, acked, retained } = entry;
+        let id = SubscriptionId { node: from.0, number: session_id };
+        let mailbox = self.leases.lock().subscription_mailbox(id, generation)?;
+        let handle = self.mailboxes.registry.get(&mailbox)?;
+        let (reply, reply_rx) = oneshot::channel();
+        let event = MailboxEvent::Update { id, generation, written, acked, reply };
+        handle.try_send(event).ok()?;
+        Some((mailbox, retained, reply_rx))
+    }
+
+    /// Waits for the mailbox actor's reply, then proposes the accepted acknowledgements and the
+    /// messages to retain.
+    async fn propose_update(
+        &self,
+        shard: &ShardHandle,
+        dispatched: DispatchedUpdate,
+        deadline: Instant,
+    ) -> PendingUpdate {
+        let Some((mailbox, retained, reply_rx)) = dispatched else {
+            return PendingUpdate::Done(UpdateResult::Unknown);
+        };
+        let items = match tokio::time::timeout_at(deadline, reply_rx).await {
+            Ok(Ok(Ok(items))) => items,
+            Ok(Ok(Err(result))) => return PendingUpdate::Done(result),
+            Ok(Err(_)) => return PendingUpdate::Done(UpdateResult::Unknown),
+            Err(_) => return PendingUpdate::Done(UpdateResult::Unconfirmed),
+        };
+        let acknowledge = (!items.is_empty()).then_some(Command::Acknowledge { mailbox, items });
+        let retain = (!retained.is_empty()).then(|| self.retain_command(mailbox, retained));
+        let propose = |command: Option<Command>| Some(shard.propose(command?, deadline));
+        PendingUpdate::Proposed([acknowledge, retain].map(propose))
+    }
+
+    /// Returns the command that retains `items` for the current `pong-retention`.
+    pub(super) fn retain_command(
+        &self,
+        mailbox: MailboxKey,
+        items: Vec<MessagePosition>,
+    ) -> Command {
+        let topology = self.shards.topology.borrow();
+        let retention_ms = topology.as_ref().map_or_else(
+            || RuntimeSettings::default().pong_retention_ms(),
+            |topology| topology.settings.runtime.pong_retention_ms(),
+        );
+        Command::Retain { mailbox, items, retention_ms }
+    }
+}
+
+/// Returns the result for a successful subscription, which includes whether the device
+/// auto-approves contacts.
+fn subscribe_result(
+    shard: &ShardHandle,
+    mailbox: &MailboxKey,
+) -> Result<SubscribeResult, LeaderError> {
+    // Older nodes never get the newer result variant: the policy is `Everyone` until all nodes
+    // support sender controls.
+    let accepts =
+        shard.read(|rows| queries::accept_policy(rows, mailbox)).map_err(storage_error)?;
+    Ok(match accepts {
+        AcceptPolicy::Contacted => SubscribeResult::SubscribedAutoApproving,
+        _ => SubscribeResult::Subscribed,
+    })
+}

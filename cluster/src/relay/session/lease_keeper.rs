@@ -1,0 +1,184 @@
+//! Renews the leases that cover this node's subscriptions and cached API keys, and resubscribes
+//! sessions when a lease is lost.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use heliograph_cluster_api::Feature;
+use heliograph_transport::NodeId;
+use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
+
+use super::{index::SessionIndex, shard_sessions::ShardSessions};
+use crate::{
+    LeaderTable, metrics,
+    model::ShardId,
+    relay::{
+        held_leases::{Grant, HeldLeases, Renewal},
+        leader::granted_leases::LEASE_TTL,
+        router::ShardRouter,
+        tasks::Tasks,
+        wire::{RelayRequest, RelayResponse},
+    },
+};
+
+/// Interval between lease renewals: about 3 renewals per lease duration.
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(300);
+
+/// Drives the [`HeldLeases`] of this node.
+pub(crate) struct LeaseKeeper {
+    router: Arc<ShardRouter>,
+    tasks: Tasks,
+    shards: RwLock<BTreeMap<ShardId, Arc<ShardSessions>>>,
+    leases: Mutex<HeldLeases>,
+    /// Nodes to which a renewal request is in flight.
+    renewing: Mutex<BTreeSet<NodeId>>,
+}
+
+impl LeaseKeeper {
+    pub(crate) fn new(router: &Arc<ShardRouter>, tasks: Tasks) -> Self {
+        Self {
+            router: Arc::clone(router),
+            tasks,
+            shards: RwLock::default(),
+            leases: Mutex::default(),
+            renewing: Mutex::default(),
+        }
+    }
+
+    /// Returns the sessions of a shard. Calls `on_created` if the shard had no sessions before.
+    pub(super) fn shard_sessions(
+        &self,
+        shard: ShardId,
+        on_created: impl FnOnce(Arc<ShardSessions>),
+    ) -> Arc<ShardSessions> {
+        if let Some(sessions) = self.shards.read().get(&shard) {
+            return Arc::clone(sessions);
+        }
+        let mut shards = self.shards.write();
+        let sessions = shards.entry(shard).or_insert_with(|| {
+            let sessions = Arc::new(ShardSessions::new(shard));
+            on_created(Arc::clone(&sessions));
+            sessions
+        });
+        Arc::clone(sessions)
+    }
+
+    /// Records a leader's grant and resubscribes the sessions that it invalidates. Returns `false`
+    /// if the grant is stale.
+    pub(crate) fn on_granted(&self, shard: ShardId, grant: Grant, sent_at: Instant) -> bool {
+        let invalidated = self.leases.lock().on_granted(shard, grant, sent_at);
+        let Some(invalidated) = invalidated else { return false };
+        for shard in invalidated {
+            let sessions = self.shards.read().get(&shard).cloned();
+            if let Some(sessions) = sessions
+                && sessions.grant() != Some(grant)
+            {
+                sessions.detach_all();
+            }
+        }
+        true
+    }
+
+    /// Returns `true` if the grant's lease and term are still valid for the shard.
+    pub(crate) fn is_grant_valid(&self, shard: ShardId, grant: Grant) -> bool {
+        self.leases.lock().is_valid(shard, grant, Instant::now())
+    }
+
+    /// Invalidates the grants from a lost peer and resubscribes the affected sessions.
+    pub(crate) fn on_peer_lost(&self, node: NodeId) {
+        let invalidated = self.leases.lock().on_node_lost(node);
+        self.detach(invalidated);
+    }
+
+    /// Renews leases and retries pending close notifications until the future is dropped.
+    pub(crate) async fn run_lease_renewal(self: Arc<Self>, index: Arc<SessionIndex>) {
+        let mut ticks = tokio::time::interval(LEASE_RENEW_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut can_retain = false;
+        loop {
+            ticks.tick().await;
+            index.retry_closes();
+            if !can_retain && self.router.has_feature(Feature::RetainedMessages) {
+                can_retain = true;
+                let shard_sessions: Vec<_> = self.shards.read().values().cloned().collect();
+                shard_sessions.iter().for_each(|sessions| sessions.retry_retaining());
+            }
+            let due = self.leases.lock().renewals();
+            for Renewal { node, lease, shards } in due {
+                if self.renewing.lock().insert(node) {
+                    let keeper = Arc::clone(&self);
+                    self.tasks.spawn(async move {
+                        keeper.renew_lease(node, lease, shards).await;
+                        keeper.renewing.lock().remove(&node);
+                    });
+                }
+            }
+        }
+    }
+
+    /// Resubscribes a shard's sessions whenever its leader changes, until the future is dropped.
+    pub(crate) async fn watch_leaders(self: Arc<Self>, leaders: Arc<LeaderTable>) {
+        let mut changes = leaders.changes();
+        while changes.changed().await.is_ok() {
+            let shards: Vec<_> = self.shards.read().keys().copied().collect();
+            let mut invalidated = Vec::new();
+            for shard in shards {
+                if let Some((node, term)) = leaders.leader(shard)
+                    && self.leases.lock().on_leader_changed(shard, node, term)
+                {
+                    invalidated.push(shard);
+                }
+            }
+            self.detach(invalidated);
+        }
+    }
+
+    async fn renew_lease(&self, node: NodeId, lease: u64, shards: Vec<(ShardId, u64)>) {
+        let Some((shard, _)) = shards.first().copied() else { return };
+        let shard_sessions: Vec<_> = self
+            .shards
+            .read()
+            .values()
+            .filter(|sessions| sessions.grant().is_some_and(|grant| grant.node == node))
+            .cloned()
+            .collect();
+        let received: Vec<_> =
+            shard_sessions.iter().map(|sessions| sessions.take_received()).collect();
+        let sent_at = Instant::now();
+        let request = RelayRequest::Renew { lease, shards, received: received.concat() };
+        let response = self.router.call_node(node, shard, request, sent_at + LEASE_TTL).await;
+        match response {
+            Ok(RelayResponse::Renewed { lost_shards, lagging }) => {
+                self.leases.lock().on_renewed(node, lease, &lost_shards, sent_at);
+                self.detach(lost_shards);
+                if !lagging.is_empty() {
+                    ::metrics::counter!(metrics::DELIVERY_GAPS_TOTAL)
+                        .increment(lagging.len() as u64);
+                    shard_sessions.iter().for_each(|sessions| sessions.detach_lagging(&lagging));
+                }
+            }
+            Ok(RelayResponse::UnknownLease) => {
+                let invalidated = self.leases.lock().on_unknown_lease(node, lease);
+                self.detach(invalidated);
+            }
+            _ => {
+                for (sessions, received) in shard_sessions.iter().zip(received) {
+                    sessions.restore_received(&received);
+                }
+            }
+        }
+    }
+
+    fn detach(&self, shards: Vec<ShardId>) {
+        for shard in shards {
+            let sessions = self.shards.read().get(&shard).cloned();
+            if let Some(sessions) = sessions {
+                sessions.detach_all();
+            }
+        }
+    }
+}

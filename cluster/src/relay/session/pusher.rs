@@ -1,0 +1,119 @@
+//! Pushes deliveries to connections in order, and fetches large contents on the way.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use heliograph_cluster_api::{CloseReason, Push};
+use tokio::time::Instant;
+
+use super::{index::SessionIndex, shard_sessions::SessionEntry};
+use crate::{
+    model::Message,
+    relay::{large_content::LargeContent, tasks::Tasks},
+};
+
+/// Timeout for fetching a blob for a connection, after which the client must reconnect. Allows time
+/// for the replicas that hold the blob to start.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Passes pushes to connections.
+pub(super) struct Pusher {
+    pub(super) large_content: Arc<LargeContent>,
+    pub(super) index: Arc<SessionIndex>,
+    pub(super) tasks: Tasks,
+}
+
+impl Pusher {
+    /// Passes a push to its connection, preserving order. While a blob is being fetched, later
+    /// pushes are queued.
+    pub(super) fn push_in_order(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        push: Push,
+    ) -> Result<(), Push> {
+        let mut queue = entry.push_queue.lock();
+        match &mut *queue {
+            Some(queue) => queue.push_back(push),
+            None if !needs_blob_fetch(&push) => return entry.sink.push(push),
+            None => {
+                *queue = Some(VecDeque::from([push]));
+                self.tasks.spawn(Arc::clone(self).drain_push_queue(Arc::clone(entry)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fetches blobs and delivers a connection's queued pushes until the queue is empty.
+    async fn drain_push_queue(self: Arc<Self>, entry: Arc<SessionEntry>) {
+        while let Some(push) = pop_queued(&entry) {
+            let result = match push {
+                Push::Messages(messages) => self.fetch_and_push(&entry, messages).await,
+                push => entry.sink.push(push).or_else(|push| on_push_rejected(&entry, push)),
+            };
+            if let Err(reason) = result {
+                self.index.close(&entry, reason);
+                return;
+            }
+        }
+    }
+
+    async fn fetch_and_push(
+        &self,
+        entry: &Arc<SessionEntry>,
+        mut messages: Vec<Arc<Message>>,
+    ) -> Result<(), CloseReason> {
+        for index in 0..messages.len() {
+            if entry.is_closed() {
+                return Ok(());
+            }
+            // Limit concurrent fetches so that slow clients cannot keep many blobs in memory.
+            let Ok(_permit) = entry.shard_sessions.fetch_permits.acquire().await else {
+                return Ok(());
+            };
+            let message = match self
+                .large_content
+                .load(entry.shard_sessions.shard, &messages[index], Instant::now() + FETCH_TIMEOUT)
+                .await
+            {
+                Ok(Some(loaded)) => Arc::new(loaded),
+                Ok(None) => {
+                    // The message was removed during the fetch. Mark it as written to free its
+                    // window space.
+                    entry.on_written(&[(messages[index].priority, messages[index].seq)]);
+                    continue;
+                }
+                Err(_) => return Err(CloseReason::TryAgainLater),
+            };
+            if entry.sink.push(Push::Messages(vec![message])).is_err() {
+                return on_push_rejected(entry, Push::Messages(messages.split_off(index)));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn needs_blob_fetch(push: &Push) -> bool {
+    let Push::Messages(messages) = push else { return false };
+    messages.iter().any(|message| message.blob.is_some())
+}
+
+/// Handles a push that the connection rejected. If the connection supports backpressure, that push
+/// and all queued pushes are redelivered later.
+fn on_push_rejected(entry: &SessionEntry, push: Push) -> Result<(), CloseReason> {
+    // No push can be queued concurrently, because deliveries hold the same session lock.
+    let can_redeliver = entry.with_state(|state| {
+        let queue = entry.push_queue.lock().as_mut().map(std::mem::take).unwrap_or_default();
+        std::iter::once(push).chain(queue).all(|push| entry.on_push_rejected(state, &push).is_ok())
+    });
+    if can_redeliver { Ok(()) } else { Err(CloseReason::SlowReader) }
+}
+
+/// Pops the next queued push. If the queue is empty, removes it so that later pushes go directly to
+/// the connection.
+fn pop_queued(entry: &SessionEntry) -> Option<Push> {
+    let mut queue = entry.push_queue.lock();
+    let push = queue.as_mut().and_then(VecDeque::pop_front);
+    if push.is_none() {
+        *queue = None;
+    }
+    push
+}
