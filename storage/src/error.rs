@@ -1,4 +1,4 @@
-//! Why storage could not do what it was asked.
+//! The storage error type and I/O error helpers.
 
 use std::{
     fs::File,
@@ -7,79 +7,83 @@ use std::{
     sync::Arc,
 };
 
-/// A storage error. Clonable, since one failed sync fails every write that waited for it.
+/// A storage error. It implements `Clone` because one failed sync fails every write that waited for
+/// it.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A read, write or sync failed. A failed write or sync is final: the store is fail-safe from
-    /// then on and answers every later write with [`Error::FailSafe`].
-    #[error("{operation} of {path}: {source}")]
+    /// A read, write or sync failed. After a failed write or sync, the store rejects all later
+    /// writes with [`Error::FailSafe`].
+    #[error("{operation} failed for {path}: {source}")]
     Io {
-        /// What was tried, e.g. `"fdatasync"`.
+        /// The operation that failed, such as `"fdatasync"`.
         operation: &'static str,
-        /// The file or directory.
+        /// Path of the affected file or directory.
         path: PathBuf,
-        /// The operating system's answer.
+        /// The error returned by the operating system.
         source: Arc<io::Error>,
     },
-    /// Bytes on disk are not what was written: the replica must not vote with them.
-    #[error("damage in {path} at byte {offset}: {reason}")]
+    /// Data on disk is corrupt. The affected replica must not vote.
+    #[error("corrupt data in {path} at byte {offset}: {reason}")]
     Corruption {
-        /// The file.
+        /// Path of the corrupt file.
         path: PathBuf,
-        /// Where in the file.
+        /// Byte offset of the corruption in the file.
         offset: u64,
-        /// What was wrong.
+        /// Description of the check that failed.
         reason: &'static str,
     },
-    /// An earlier write or sync failed; nothing is written until the node restarts on a sound disk.
+    /// An earlier write or sync failed. The store rejects writes until the node restarts on a
+    /// healthy disk.
     #[error(
-        "storage is fail-safe after an earlier write error: restart the node once the disk is sound"
+        "storage rejects writes after an earlier write error: fix the disk, then restart the \
+         node"
     )]
     FailSafe,
-    /// The asked entries are purged.
-    #[error("entries up to {purged} are purged")]
+    /// The requested log entries have been purged.
+    #[error("log entries up to index {purged} have been purged")]
     Purged {
-        /// The last purged index.
+        /// Index of the last purged entry.
         purged: u64,
     },
-    /// A value or batch exceeds what the store takes.
-    #[error("{bytes} bytes exceed the limit of {max_bytes}")]
+    /// A value or batch exceeds the store's size limit.
+    #[error("size of {bytes} bytes exceeds the limit of {max_bytes} bytes")]
     TooLarge {
-        /// The size offered.
+        /// Size of the rejected value or batch, in bytes.
         bytes: usize,
-        /// The limit.
+        /// Maximum allowed size, in bytes.
         max_bytes: usize,
     },
-    /// The file's format version is not known to this build.
-    #[error("{path} has format version {version}, which this build does not read")]
+    /// This build does not support the file's format version.
+    #[error("{path} has format version {version}, which this build does not support")]
     UnsupportedVersion {
-        /// The file.
+        /// Path of the unsupported file.
         path: PathBuf,
-        /// The version found.
+        /// Format version found in the file.
         version: u32,
     },
-    /// The state database failed; it is rebuilt from snapshot and log at the next start.
-    #[error("state database: {0}")]
+    /// The state database failed. It is rebuilt from the snapshot and log at the next startup.
+    #[error("state database error: {0}")]
     State(Arc<sled::Error>),
-    /// The snapshot was replaced by a newer one: start again with that.
+    /// The snapshot was replaced by a newer one. Retry with the newer snapshot.
     #[error("the snapshot was replaced by a newer one")]
     SnapshotSuperseded,
-    /// A chunk or end that does not follow what arrived so far.
-    #[error("byte {expected} is next, not {actual}")]
+    /// A snapshot chunk, or the end of the transfer, does not start where the received data ends.
+    #[error("snapshot data is out of order: expected offset {expected}, got {actual}")]
     OutOfOrder {
-        /// Where the next chunk belongs.
+        /// Byte offset at which the next chunk must start.
         expected: u64,
-        /// Where the offered one begins.
+        /// Byte offset of the rejected chunk.
         actual: u64,
     },
-    /// What is here is sealed, and the key directory was empty: rather a directory that is not
-    /// mounted than damage.
+    /// The data is encrypted but the key directory was empty. The likely cause is an unmounted
+    /// volume, so this is not treated as corruption.
     #[error(
-        "{path} is sealed, but no storage key is there: bring the key directory back, or let this node join anew with an empty data directory"
+        "{path} is encrypted, but no storage key was found: restore the key directory, or \
+         rejoin this node with an empty data directory"
     )]
     KeysMissing {
-        /// What is sealed.
+        /// Path of the encrypted data.
         path: PathBuf,
     },
     /// The store was closed.
@@ -88,8 +92,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the disk is the cause: full, read-only or failing. Nothing is wrong with what is on
-    /// it, as far as that tells.
+    /// Returns `true` if the error means that the disk is full, read-only or failing. Such an error
+    /// does not imply that stored data is corrupt.
     pub fn is_disk_failure(&self) -> bool {
         match self {
             Self::Io { source, .. } => is_disk_failure(source),
@@ -101,21 +105,21 @@ impl Error {
     }
 }
 
-/// Whether an error tells that a disk is full, read-only or failing.
+/// Returns `true` if the I/O error means that the disk is full, read-only or failing.
 pub fn is_disk_failure(error: &io::Error) -> bool {
-    /// `EIO`: the same number on every Linux this runs on.
+    /// The `EIO` error number, which is the same on all supported Linux platforms.
     const EIO: i32 = 5;
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
         || error.raw_os_error() == Some(EIO)
 }
 
-/// An [`Error::Io`].
+/// Creates an [`Error::Io`] for a failed operation on `path`.
 pub(crate) fn io_error(operation: &'static str, path: &Path, source: io::Error) -> Error {
     Error::Io { operation, path: path.to_path_buf(), source: Arc::new(source) }
 }
 
-/// Makes durable which names are in a directory.
+/// Syncs a directory so that file creations, renames and deletions in it are durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), Error> {
     let result = File::open(dir).and_then(|dir| dir.sync_all());
     result.map_err(|source| io_error("fsync", dir, source))

@@ -1,4 +1,4 @@
-//! Files that are read at any time and there are many of: however many, only so many are open.
+//! A bounded cache of open files, which limits the number of file descriptors in use.
 
 use std::{
     collections::VecDeque,
@@ -10,19 +10,18 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Files of one kind that are open at a time: those that are read now and again. Opening one costs
-/// some microseconds.
+/// Maximum number of open files per cache. Reopening an evicted file takes only a few microseconds.
 pub(crate) const MAX_OPEN_FILES: usize = 48;
 
-/// Where an open file is until its turn to be closed comes.
+/// Holds an open file until the cache evicts it.
 type FileSlot = Mutex<Option<Arc<File>>>;
 
-/// Which files are open, the one that was opened first in front.
+/// FIFO cache of open files. The file that was opened first is evicted first.
 #[derive(Debug, Default)]
 pub(crate) struct FileCache(Mutex<VecDeque<Weak<FileSlot>>>);
 
 impl FileCache {
-    /// Notes that one more is open; closes the first one where they are too many.
+    /// Adds a newly opened file, and closes the oldest file if the cache is full.
     fn insert(&self, slot: &Arc<FileSlot>) {
         let evicted = {
             let mut open = self.0.lock();
@@ -30,25 +29,26 @@ impl FileCache {
             if open.len() > MAX_OPEN_FILES { open.pop_front() } else { None }
         };
         if let Some(evicted) = evicted.and_then(|evicted| evicted.upgrade()) {
-            // Whoever reads it at this moment holds it.
+            // Reads in progress hold their own `Arc`, so the file stays open until they finish.
             *evicted.lock() = None;
         }
     }
 }
 
-/// A file that is opened when it is used.
+/// A file that is opened on demand and may be closed by the cache between uses.
 #[derive(Debug)]
 pub(crate) struct LazyFile {
     path: PathBuf,
     options: OpenOptions,
     slot: Arc<FileSlot>,
-    /// Open to the end, since its name is gone.
+    /// A handle that is never evicted, because the file is deleted and cannot be reopened.
     pinned: OnceLock<Arc<File>>,
     cache: Arc<FileCache>,
 }
 
 impl LazyFile {
-    /// The file at `path`, one of `all`, which must stay there until [`LazyFile::pin`].
+    /// Creates a lazy handle in `cache`. The file must remain at `path` until [`LazyFile::pin`] is
+    /// called.
     pub(crate) fn new(cache: &Arc<FileCache>, path: &Path, options: &OpenOptions) -> Self {
         Self {
             path: path.to_owned(),
@@ -59,7 +59,7 @@ impl LazyFile {
         }
     }
 
-    /// The open file.
+    /// Returns the file handle, opening the file if necessary.
     pub(crate) fn get(&self) -> io::Result<Arc<File>> {
         if let Some(pinned) = self.pinned.get() {
             return Ok(Arc::clone(pinned));
@@ -75,7 +75,8 @@ impl LazyFile {
         Ok(file)
     }
 
-    /// Keeps it readable for those who hold it, before its name goes.
+    /// Keeps the file open permanently. Call this before deleting the file so that existing readers
+    /// can continue.
     pub(crate) fn pin(&self) -> io::Result<()> {
         let file = self.get()?;
         self.pinned.get_or_init(|| file);
@@ -116,7 +117,7 @@ mod tests {
             }
         }
         assert_eq!(count_open_files(dir.path()), MAX_OPEN_FILES);
-        // Whoever holds one reads on when its name is gone, however many others are opened.
+        // A pinned file stays readable after deletion, even when many other files are opened.
         files[0].pin().unwrap();
         fs::remove_file(dir.path().join("0")).unwrap();
         files.iter().skip(1).for_each(|file| drop(file.get().unwrap()));

@@ -1,4 +1,4 @@
-//! Locks of files that one process alone may have open.
+//! Exclusive file locks that keep other processes out of a directory.
 
 use std::{fs::File, thread, time::Duration};
 
@@ -7,13 +7,15 @@ use rustix::{
     io::Errno,
 };
 
-/// How long a lock is waited for, and how often it is tried: a killed process is gone within
-/// milliseconds, unless it has gigabytes to free.
+/// Maximum number of lock retries, 2 s in total. A killed process releases its locks within
+/// milliseconds unless it has gigabytes of memory to free.
 const MAX_LOCK_RETRIES: u32 = 400;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// Takes a file's lock. One that is about to be given back is waited for: of a process just killed, or of one
-/// that just started another, which has all its files for a moment.
+/// Locks a file exclusively, retrying briefly if it is already locked.
+///
+/// The lock may still be held by a process that was just killed, or by a newly forked child that
+/// briefly shares its parent's file descriptors.
 pub(crate) fn lock(file: &File) -> Result<(), Errno> {
     let try_lock = || flock(file, FlockOperation::NonBlockingLockExclusive);
     let mut lock = try_lock();

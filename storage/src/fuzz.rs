@@ -1,8 +1,10 @@
-//! What fuzzers feed: each function takes any bytes as a file would hold them, and panics where a
-//! promise is broken. `fuzz/` runs them under libFuzzer, the tests below on a kept corpus.
+//! Fuzz targets for the storage file formats.
 //!
-//! Checksums, which a fuzzer cannot hit, are put right in most inputs, so that it gets to what they
-//! protect.
+//! Each target treats its input as file contents and panics if an invariant is violated. `fuzz/`
+//! runs the targets under libFuzzer, and this module's tests run them on a saved corpus.
+//!
+//! A fuzzer cannot guess checksums, so the targets fix them in most inputs to reach the parsing
+//! code.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -11,7 +13,7 @@ use crate::{
     SegmentLogConfig, SnapshotStore, StateStore,
 };
 
-/// Puts the header right, and then records as long as the fuzzer's bytes allow.
+/// Makes the segment header valid and fixes the checksums of as many records as fit in the input.
 fn fix_log_checksums(sequence: u64, bytes: &[u8]) -> Vec<u8> {
     let mut file = bytes.to_vec();
     if file.len() < 64 || file[12] % 8 == 7 {
@@ -41,13 +43,16 @@ fn fix_log_checksums(sequence: u64, bytes: &[u8]) -> Vec<u8> {
     file
 }
 
-/// Opens a log in the empty directory `dir` whose two segment files are the input's: it must answer,
-/// and open again to the same, by outlines of what was sound.
+/// Splits the input into two segment files in the empty directory `dir` and opens the log.
+///
+/// Opening must terminate without a panic. Reopening with segment indexes must give the same
+/// result.
 pub fn log_reader(dir: &Path, input: &[u8]) {
     let split_at = input.first().map_or(0, |first| usize::from(*first) * input.len() / 256);
     for (sequence, bytes) in [(1, &input[..split_at]), (2, &input[split_at..])] {
         let path = dir.join(format!("{sequence:016x}.log"));
-        fs::write(path, fix_log_checksums(sequence, bytes)).expect("the directory takes files");
+        fs::write(path, fix_log_checksums(sequence, bytes))
+            .expect("the test directory should be writable");
     }
     let open = || {
         let mut config = SegmentLogConfig::new(dir, 1);
@@ -56,17 +61,17 @@ pub fn log_reader(dir: &Path, input: &[u8]) {
     };
     let Ok((log, report)) = open() else { return };
     let groups = log.groups();
-    // The second time by outlines, as far as there is something sound.
-    while log.build_indexes(4 << 10).expect("the directory takes files") > 0 {}
+    // Build segment indexes so that the second open uses them for all intact segments.
+    while log.build_indexes(4 << 10).expect("the test directory should be writable") > 0 {}
     drop(log);
-    let (log, second_report) = open().expect("what was opened once opens again");
+    let (log, second_report) = open().expect("a log that opened once should open again");
     assert_eq!(log.groups(), groups);
     assert!(
         report.corrupt_groups.keys().all(|group| second_report.corrupt_groups.contains_key(group))
     );
 }
 
-/// Puts the head and the checksums of the blocks right.
+/// Makes the snapshot header valid and fixes the block checksums.
 fn fix_snapshot_checksums(input: &[u8]) -> Vec<u8> {
     const BLOCK_BYTES: usize = 64 * 1024;
     let mut file = input.to_vec();
@@ -88,43 +93,50 @@ fn fix_snapshot_checksums(input: &[u8]) -> Vec<u8> {
     file
 }
 
-/// The group of the snapshots.
+/// The Raft group that fuzzed snapshots belong to.
 const GROUP: GroupId = GroupId(2);
 
-/// Installs the input as a snapshot found in the empty directory `dir`: it is taken whole or
-/// refused, and one that verifies gives rows that are written to the same bytes again.
+/// Writes the input as a snapshot file in the empty directory `dir` and installs it.
+///
+/// The snapshot must be installed completely or rejected. Writing the installed rows again must
+/// produce the same bytes.
 pub fn snapshot_reader(dir: &Path, input: &[u8]) {
     let file = fix_snapshot_checksums(input);
-    fs::write(dir.join(format!("{}-1.snapshot", GROUP.0)), &file).expect("a file");
+    fs::write(dir.join(format!("{}-1.snapshot", GROUP.0)), &file)
+        .expect("the test directory should be writable");
     let snapshots = match FileSnapshots::open(dir) {
-        // What is sound and of a later release is not to be taken for damage.
+        // A valid file from a newer release must not be treated as corrupt.
         Err(crate::Error::UnsupportedVersion { .. }) => return,
-        opened => opened.expect("the directory opens"),
+        opened => opened.expect("the snapshot directory should open"),
     };
     let Some(info) = snapshots.current(GROUP) else { return };
     let verified = snapshots.verify(&info).is_ok();
     let store: Arc<dyn StateStore> = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
-    let state = GroupState::open(store, GROUP).expect("an empty state opens");
+    let state = GroupState::open(store, GROUP).expect("an empty state should open");
     let installed = snapshots.install(&state, &info);
     assert_eq!(installed.is_ok(), verified, "{installed:?}");
     if installed.is_err() {
-        assert_eq!(state.applied(), None, "nothing is taken from a refused snapshot");
+        assert_eq!(state.applied(), None, "a rejected snapshot should not change the state");
         return;
     }
     assert_eq!(state.applied().as_ref(), Some(&info.applied));
     let frozen = state.write().freeze();
     let Some(frozen) = frozen else { return };
-    let rewritten = snapshots.write(&state, frozen).expect("what was read is written");
-    let bytes = snapshots.read_chunk(&rewritten, 0, file.len()).expect("and read");
+    let rewritten = snapshots
+        .write(&state, frozen)
+        .expect("the installed rows should be writable as a snapshot");
+    let bytes = snapshots
+        .read_chunk(&rewritten, 0, file.len())
+        .expect("the rewritten snapshot should be readable");
     assert_eq!(bytes, file[..bytes.len()]);
 }
 
-/// Reads the input as a checkpoint journal.
+/// Parses the input as a checkpoint journal.
 pub fn journal(input: &[u8]) {
     crate::state::fuzz_journal(input);
 }
 
-/// Reads the input as a page of rows, as it is before it is sealed.
+/// Parses the input as an unencrypted page of rows.
 pub fn page(input: &[u8]) {
     crate::state::fuzz_page(input);
 }

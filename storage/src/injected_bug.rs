@@ -5,17 +5,17 @@
 
 use std::sync::OnceLock;
 
-/// Names the fault.
+/// Environment variable that selects the injected bug.
 const ENV_VAR: &str = "HELIOGRAPH_MUTANT";
 
-/// A fault.
+/// A deliberate bug that chaos tests can enable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InjectedBug {
-    /// The log answers before it has synced.
+    /// The log reports a write as durable before syncing it.
     AckBeforeSync,
-    /// A leader acts without knowing that a majority still follows it.
+    /// A leader acts without confirming that a majority still follows it.
     NoFence,
-    /// An acknowledgement is answered and not put into the log.
+    /// A message acknowledgement succeeds without being written to the Raft log.
     AcksNotReplicated,
 }
 

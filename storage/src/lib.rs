@@ -1,13 +1,16 @@
-//! What a node keeps on disk.
+//! On-disk storage for a node: Raft log, state store, snapshots, blobs and encryption keys.
 //!
-//! `storage` knows groups (one Raft group each), log entries, rows and snapshot files. It does not
-//! know what they mean: no relays, no mailboxes, no Raft library.
+//! This crate stores log entries, rows and snapshot files for each Raft group as opaque bytes. It
+//! does not depend on the relay's data model or on a Raft library.
 //!
-//! - [`LogStore`]: one segment log for all groups; an entry is durable once its [`WriteCallback`] ran with `Ok`.
-//! - [`StateStore`] and [`GroupState`]: the rows of each group, an in-memory overlay over sled.
-//! - [`Keyring`]: the storage keys that all of it is sealed with, and their end.
-//! - snapshot files: a group's rows at one applied position, streamed to lagging peers.
-//! - [`BlobStore`]: what is too large for a row, in pieces.
+//! - [`LogStore`]: one segmented log shared by all groups. An entry is durable once its
+//!   [`WriteCallback`] has been called with `Ok`.
+//! - [`StateStore`] and [`GroupState`]: the rows of each group, stored in sled with a memtable in
+//!   front.
+//! - [`Keyring`]: creates, rotates and destroys the keys that encrypt data at rest.
+//! - [`SnapshotStore`]: files with a group's rows at one applied position, streamed to lagging
+//!   peers.
+//! - [`BlobStore`]: chunks of data that is too large for a row.
 
 mod blobs;
 mod encryption;
@@ -53,14 +56,15 @@ pub use state::{
 
 use serde::{Deserialize, Serialize};
 
-/// How many files a node with so many groups has open at most: the segments and the values that are read
-/// now and again, a snapshot of each group, and what is written, synced, locked or
-/// received, pieces of blobs too.
+/// Returns the maximum number of files that storage keeps open on a node with `groups` Raft groups.
+///
+/// This covers the file caches for log segments and value files, one snapshot per group, and a
+/// reserve for files that are being written, synced, locked or received, including blob chunks.
 pub const fn max_file_descriptors(groups: usize) -> usize {
     2 * file_cache::MAX_OPEN_FILES + groups + 96
 }
 
-/// A Raft group. Group 0 is `meta`; the shards follow.
+/// Identifier of a Raft group. Group 0 is the metadata group, and higher ids are shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct GroupId(pub u32);

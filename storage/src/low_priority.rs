@@ -1,17 +1,18 @@
-//! Long work beside the serving of clients.
+//! Runs long background work on a low-priority thread so that it does not slow down client
+//! requests.
 
 use std::{panic, sync::mpsc, thread};
 
-/// Where processors are busy, such a thread gets a third of what one that serves clients gets
-/// (`sched(7)`); where they are not, all it can use.
+/// Increase in the thread's nice value. Under CPU contention, the thread gets about a third of the
+/// CPU time of a normal thread (see `sched(7)`). On an idle CPU it is not limited.
 const NICENESS_INCREMENT: i32 = 5;
-/// The most there is.
+/// The highest nice value that Linux allows.
 const MAX_NICENESS: i32 = 19;
 
-/// Does `work` on a thread of its own, which gives way to those that serve clients, and waits for it.
+/// Runs `work` on a new low-priority thread and waits for its result.
 ///
 /// # Panics
-/// When `work` panics.
+/// Panics if `work` panics.
 pub(crate) fn run_low_priority<T, F>(name: &str, work: F) -> T
 where
     T: Send,
@@ -23,23 +24,24 @@ where
             lower_thread_priority();
             work_rx.recv().ok().map(|work| work())
         });
-        // Where no thread is to be had, the work is done all the same.
+        // If the thread cannot be spawned, run the work on the current thread.
         let Ok(thread) = thread else { return work() };
         drop(work_tx.send(work));
         match thread.join() {
-            Ok(output) => output.expect("it was handed over"),
+            Ok(output) => output.expect("the work was sent to the thread"),
             Err(panic) => panic::resume_unwind(panic),
         }
     })
 }
 
-/// Makes this thread nicer, for good: who wants less of that again needs a privilege. On Linux a priority
-/// is a thread's; elsewhere it is a process's, and stays as it is.
+/// Permanently lowers the current thread's priority, since raising it again requires privileges.
+///
+/// This does nothing outside Linux, where the priority applies to the whole process.
 fn lower_thread_priority() {
     if cfg!(target_os = "linux")
         && let Ok(niceness) = rustix::process::getpriority_process(None)
     {
-        // Where it is refused the work is no less due.
+        // Ignore failures, because the work can also run at normal priority.
         let _ = rustix::process::setpriority_process(
             None,
             (niceness + NICENESS_INCREMENT).min(MAX_NICENESS),
@@ -69,8 +71,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "as it was")]
+    #[should_panic(expected = "original panic message")]
     fn worker_panic_propagates_to_caller() {
-        run_low_priority("patient", || panic!("as it was"));
+        run_low_priority("patient", || panic!("original panic message"));
     }
 }

@@ -1,18 +1,24 @@
-//! The metrics of this crate, all of them.
+//! Definitions of all storage metrics, and functions that record them.
 
 use std::{sync::LazyLock, time::Duration};
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
-/// Counters and what they mean.
+/// Names and descriptions of the storage counters.
 pub const COUNTERS: &[(&str, &str)] = &[
-    ("heliograph_storage_log_writes_total", "Writes made durable by the log"),
-    ("heliograph_storage_log_append_bytes_total", "Bytes written to the log"),
-    ("heliograph_storage_log_moved_bytes_total", "Bytes rewritten so that their segment can go"),
-    ("heliograph_storage_log_file_reads_total", "Reads that had to go to the files"),
+    ("heliograph_storage_log_writes_total", "Writes synced to the Raft log"),
+    ("heliograph_storage_log_append_bytes_total", "Bytes written to the Raft log"),
+    (
+        "heliograph_storage_log_moved_bytes_total",
+        "Bytes of live log entries rewritten so that their segment can be deleted",
+    ),
+    (
+        "heliograph_storage_log_file_reads_total",
+        "Log reads that missed the entry cache and read from disk",
+    ),
     (
         "heliograph_storage_log_corruptions_total",
-        "Places where a scrub found bytes of the log that are not what was written",
+        "Corrupt locations found by scrubbing the Raft log",
     ),
     ("heliograph_storage_checkpoints_total", "Checkpoints"),
     ("heliograph_storage_checkpoint_rows_total", "Rows written by checkpoints"),
@@ -23,100 +29,106 @@ pub const COUNTERS: &[(&str, &str)] = &[
     ),
     (
         "heliograph_storage_state_rebuilds_total",
-        "State databases moved aside because they could not be read",
+        "State databases quarantined because they were unreadable",
     ),
     (
         "heliograph_storage_state_reopens_total",
-        "Times the state database was reopened so that a start has less of it to read",
+        "Times the state database was reopened to shorten the next startup",
     ),
-    ("heliograph_storage_state_pages_moved_total", "Pages written anew so that a file can go"),
+    (
+        "heliograph_storage_state_pages_moved_total",
+        "State pages rewritten so that their value file can be deleted",
+    ),
     ("heliograph_storage_snapshots_written_total", "Snapshot files written"),
     ("heliograph_storage_snapshot_written_bytes_total", "Bytes of snapshot files written"),
     ("heliograph_storage_snapshots_installed_total", "Snapshots installed"),
     ("heliograph_storage_keys_destroyed_total", "Storage keys destroyed"),
     (
         "heliograph_storage_reencrypted_bytes_total",
-        "Bytes of unread messages and other living rows, entries and snapshots sealed with a later key",
+        "Bytes of live rows, log entries and snapshots re-encrypted with a newer storage key",
     ),
 ];
-/// Gauges and what they mean.
+/// Names and descriptions of the storage gauges.
 pub const GAUGES: &[(&str, &str)] = &[
-    ("heliograph_storage_log_queue_writes", "Writes that wait for the log"),
-    ("heliograph_storage_log_queue_bytes", "Bytes that wait for the log"),
-    ("heliograph_storage_log_segments", "Files of the log"),
-    ("heliograph_storage_log_live_bytes", "Bytes of the log that are still needed"),
+    ("heliograph_storage_log_queue_writes", "Writes queued for the Raft log"),
+    ("heliograph_storage_log_queue_bytes", "Bytes queued for the Raft log"),
+    ("heliograph_storage_log_segments", "Number of Raft log segment files"),
+    ("heliograph_storage_log_live_bytes", "Bytes of live entries in the Raft log"),
     (
         "heliograph_storage_log_fail_safe",
-        "1 once the log has failed: restart the node when its disk is sound",
+        "1 if the Raft log rejects writes after an I/O error. Fix the disk, then restart the \
+         node",
     ),
     (
         "heliograph_storage_state_value_files",
-        "Files of pages and large values beside the state database",
+        "Number of value files, which store the state database's pages and large values",
     ),
-    ("heliograph_storage_state_value_bytes", "What they take on disk"),
+    ("heliograph_storage_state_value_bytes", "Disk space used by value files, in bytes"),
     (
         "heliograph_storage_keys",
-        "Storage keys there are; one or two in normal running, one more for each start since",
+        "Number of storage keys: normally 1 or 2, plus 1 for each restart since the last key \
+         rotation",
     ),
     (
         "heliograph_storage_oldest_key_age_seconds",
-        "How long ago the key epoch of the oldest storage key began: nothing acknowledged longer ago is readable on this disk",
+        "Seconds since the epoch of the oldest storage key began. Messages acknowledged before \
+         then cannot be recovered from this disk",
     ),
 ];
-/// Histograms and what they mean.
+/// Names and descriptions of the storage histograms.
 pub const HISTOGRAMS: &[(&str, &str)] =
-    &[("heliograph_storage_log_sync_seconds", "One write and sync of the log")];
+    &[("heliograph_storage_log_sync_seconds", "Time to write and sync one batch to the Raft log")];
 
-/// A checkpoint wrote `rows` changed rows.
+/// Records a checkpoint that wrote `rows` changed rows.
 pub(crate) fn checkpoint_committed(rows: usize) {
     counter!("heliograph_storage_checkpoints_total").increment(1);
     counter!("heliograph_storage_checkpoint_rows_total").increment(rows as u64);
 }
 
-/// A write or sync of the state database failed.
+/// Records a failed write or sync of the state database.
 pub(crate) fn state_failed() {
     counter!("heliograph_storage_state_failures_total").increment(1);
 }
 
-/// A state row or snapshot block did not match its checksum.
+/// Records a checksum mismatch in a state row or snapshot block.
 pub(crate) fn state_corruption_found() {
     counter!("heliograph_storage_state_corruptions_total").increment(1);
 }
 
-/// The state database could not be read and was moved aside.
+/// Records that an unreadable state database was quarantined.
 pub(crate) fn state_rebuilt() {
     counter!("heliograph_storage_state_rebuilds_total").increment(1);
 }
 
-/// The state database was reopened, so that a start has less to read.
+/// Records that the state database was reopened to shorten the next startup.
 pub(crate) fn state_reopened() {
     counter!("heliograph_storage_state_reopens_total").increment(1);
 }
 
-/// The files of pages and large values, and what they take on disk.
+/// Records the number of value files and their total size on disk.
 pub(crate) fn value_files(files: usize, bytes: u64) {
     gauge!("heliograph_storage_state_value_files").set(files as f64);
     gauge!("heliograph_storage_state_value_bytes").set(bytes as f64);
 }
 
-/// So many pages of rows were written anew so that a file can go.
+/// Records the number of pages rewritten so that their value file can be deleted.
 pub(crate) fn pages_relocated(pages: usize) {
     counter!("heliograph_storage_state_pages_moved_total").increment(pages as u64);
 }
 
-/// A snapshot file of `bytes` was written.
+/// Records a written snapshot file and its size in bytes.
 pub(crate) fn snapshot_written(bytes: u64) {
     counter!("heliograph_storage_snapshots_written_total").increment(1);
     counter!("heliograph_storage_snapshot_written_bytes_total").increment(bytes);
 }
 
-/// A snapshot was installed.
+/// Records an installed snapshot.
 pub(crate) fn snapshot_installed() {
     counter!("heliograph_storage_snapshots_installed_total").increment(1);
 }
 
-/// What changes with each sync of the log. Resolved once, at the recorder installed by then: seven
-/// look-ups a sync show in a profile.
+/// Cached handles for the metrics that change on every log sync, because seven lookups per sync are
+/// visible in a CPU profile. They bind to the recorder that is installed at first use.
 struct LogMetrics {
     writes: Counter,
     append_bytes: Counter,
@@ -137,61 +149,61 @@ static LOG: LazyLock<LogMetrics> = LazyLock::new(|| LogMetrics {
     live_bytes: gauge!("heliograph_storage_log_live_bytes"),
 });
 
-/// One write and sync made `writes` calls durable, with `bytes` bytes.
+/// Records a log sync that made `writes` writes totaling `bytes` bytes durable.
 pub(crate) fn log_synced(writes: usize, bytes: usize, elapsed: Duration) {
     LOG.writes.increment(writes as u64);
     LOG.append_bytes.increment(bytes as u64);
     LOG.sync_seconds.record(elapsed);
 }
 
-/// What waits to be written.
+/// Records the length and size of the log's write queue.
 pub(crate) fn log_queue(writes: usize, bytes: usize) {
     LOG.queue_writes.set(writes as f64);
     LOG.queue_bytes.set(bytes as f64);
 }
 
-/// The files of the log, and how much in them lives.
+/// Records the number of log segments and the bytes of live entries in them.
 pub(crate) fn log_segments(segments: usize, live_bytes: u64) {
     LOG.segments.set(segments as f64);
     LOG.live_bytes.set(live_bytes as f64);
 }
 
-/// Entries were rewritten so that their segment can go.
+/// Records the bytes of log entries rewritten so that their segment can be deleted.
 pub(crate) fn log_bytes_relocated(bytes: u64) {
     counter!("heliograph_storage_log_moved_bytes_total").increment(bytes);
 }
 
-/// A read had to go to the files.
+/// Records a log read that missed the entry cache.
 pub(crate) fn log_file_read() {
     counter!("heliograph_storage_log_file_reads_total").increment(1);
 }
 
-/// Bytes of the log are not what was written.
+/// Records corruption found in the log.
 pub(crate) fn log_corruption_found() {
     counter!("heliograph_storage_log_corruptions_total").increment(1);
 }
 
-/// The log took its last write.
+/// Records that the log has failed and rejects all further writes.
 pub(crate) fn log_fail_safe() {
     gauge!("heliograph_storage_log_fail_safe").set(1.0);
 }
 
-/// How many storage keys there are.
+/// Records the current number of storage keys.
 pub(crate) fn storage_keys(keys: usize) {
     gauge!("heliograph_storage_keys").set(keys as f64);
 }
 
-/// How long ago the key epoch of the oldest storage key began.
+/// Records the time since the epoch of the oldest storage key began.
 pub(crate) fn oldest_key_age(age_ms: u64) {
     gauge!("heliograph_storage_oldest_key_age_seconds").set(age_ms as f64 / 1000.0);
 }
 
-/// Storage keys were destroyed.
+/// Records the number of storage keys that were just destroyed.
 pub(crate) fn keys_destroyed(keys: usize) {
     counter!("heliograph_storage_keys_destroyed_total").increment(keys as u64);
 }
 
-/// Bytes that live were sealed with a later key.
+/// Records the bytes of live data re-encrypted with a newer key.
 pub(crate) fn bytes_reencrypted(bytes: u64) {
     counter!("heliograph_storage_reencrypted_bytes_total").increment(bytes);
 }

@@ -1,4 +1,4 @@
-//! Ordered byte rows: what a state machine reads and writes.
+//! The ordered key-value interface that state machines read and write.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -8,55 +8,56 @@ use crate::{Error, MAX_VALUE_BYTES};
 
 /// Read access to the rows of one group.
 pub trait RowsRead {
-    /// The value at `key`.
+    /// Returns the value stored at `key`, if any.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
-    /// At most `limit` rows with `from <= key < to`, ascending.
+    /// Returns up to `limit` rows with `from <= key < to`, in ascending key order.
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error>;
 }
 
-/// Write access to the rows of one group. Writes are visible to reads at once.
+/// Write access to the rows of one group. Writes are immediately visible to reads.
 pub trait RowsWrite: RowsRead {
     /// Sets `key` to `value` (≤ 64 KiB).
     fn put(&mut self, key: &[u8], value: Bytes);
 
-    /// Sets `key`, which the caller knows to be absent, e.g. because its number was never given
-    /// out before. A row so put and soon deleted leaves no trace on disk; [`RowsWrite::put`] has to
-    /// allow for an older row. Debug builds panic where the row exists.
+    /// Inserts a key that the caller guarantees is absent, such as one with a new sequence number.
+    ///
+    /// If the row is deleted soon afterward, nothing is written to disk. [`RowsWrite::put`] cannot
+    /// do this because an older row may exist. Debug builds panic if the key exists.
     fn put_new(&mut self, key: &[u8], value: Bytes) {
-        debug_assert!(!matches!(self.get(key), Ok(Some(_))), "put_new of a row that exists");
+        debug_assert!(!matches!(self.get(key), Ok(Some(_))), "put_new called for an existing key");
         self.put(key, value);
     }
 
     /// Removes `key`.
     fn delete(&mut self, key: &[u8]);
 
-    /// Removes `key` and answers its value: [`RowsRead::get`] and [`RowsWrite::delete`] with one
-    /// search, where the row is in memory.
+    /// Removes `key` and returns its value. If the row is in memory, this needs one lookup instead
+    /// of the two for [`RowsRead::get`] and [`RowsWrite::delete`].
     ///
     /// # Errors
-    /// When the row cannot be read. It is still there then.
+    /// Returns an error if the row cannot be read. The row is not removed in that case.
     fn take(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error>;
 }
 
-/// Rows in memory alone: the model that tests of pure state machines run on.
+/// In-memory rows for testing state machines without a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryRows {
     rows: BTreeMap<Bytes, Bytes>,
 }
 
 impl MemoryRows {
-    /// All rows, ascending.
+    /// Returns an iterator over all rows in ascending key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.rows.iter()
     }
 
-    /// How many rows there are.
+    /// Returns the number of rows.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether there are none.
+    /// Returns `true` if there are no rows.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
@@ -79,7 +80,11 @@ impl RowsRead for MemoryRows {
 
 impl RowsWrite for MemoryRows {
     fn put(&mut self, key: &[u8], value: Bytes) {
-        assert!(value.len() <= MAX_VALUE_BYTES, "a row of {} bytes", value.len());
+        assert!(
+            value.len() <= MAX_VALUE_BYTES,
+            "row value of {} bytes exceeds the size limit",
+            value.len()
+        );
         self.rows.insert(Bytes::copy_from_slice(key), value);
     }
 

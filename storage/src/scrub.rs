@@ -1,12 +1,12 @@
-//! What scrubs have in common: reading everything there is, a little at a time.
+//! The result type shared by all scrubbers, which verify stored data in small steps.
 
-/// What one step of a scrub did.
+/// Result of one scrub step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubStep {
-    /// How many bytes it read, about.
+    /// Approximate number of bytes read.
     pub bytes: u64,
-    /// How many damaged places it found.
+    /// Number of corrupt locations found.
     pub corruptions: u32,
-    /// Whether all was read: the next step begins anew.
+    /// Whether this step completed the pass. The next step then starts a new pass.
     pub is_last: bool,
 }

@@ -1,22 +1,23 @@
-//! The bytes of a piece: a header, and what was put.
+//! The chunk file format: a header followed by the chunk's data.
 
 use super::store::{BlobId, Checksum};
 
-/// What a file begins with.
+/// Magic bytes at the start of a chunk file.
 const MAGIC: [u8; 8] = *b"HELIOBL\x01";
-/// Magic, length, checksum.
+/// Size of the chunk header: magic bytes, length and checksum.
 pub(super) const HEADER_BYTES: usize = 8 + 4 + 32;
 
-/// BLAKE3 over name, index and piece: a piece in another's place is found.
+/// Computes the BLAKE3 hash of the blob id, chunk index and data. Including the id and index
+/// detects misplaced chunks.
 pub fn checksum(blob: BlobId, index: u32, chunk: &[u8]) -> Checksum {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&blob.0).update(&index.to_be_bytes()).update(chunk);
     *hasher.finalize().as_bytes()
 }
 
-/// The header of a piece of this length.
+/// Encodes the header for a chunk of `length` bytes.
 pub(super) fn header(length: usize, checksum: &Checksum) -> [u8; HEADER_BYTES] {
-    let length = u32::try_from(length).expect("pieces are bounded");
+    let length = u32::try_from(length).expect("chunks are limited to MAX_BLOB_CHUNK_BYTES");
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(&MAGIC);
     header[8..12].copy_from_slice(&length.to_be_bytes());
@@ -24,7 +25,8 @@ pub(super) fn header(length: usize, checksum: &Checksum) -> [u8; HEADER_BYTES] {
     header
 }
 
-/// The checksum that the header of a file of `bytes` bytes tells; none where it does not fit.
+/// Returns the checksum in a chunk header, or `None` if the magic bytes are wrong or the length
+/// does not match `file_len`.
 pub(super) fn decode_header(header: &[u8; HEADER_BYTES], file_len: u64) -> Option<Checksum> {
     let (magic, rest) = header.split_first_chunk::<8>()?;
     let (length, checksum) = rest.split_first_chunk::<4>()?;
@@ -33,7 +35,7 @@ pub(super) fn decode_header(header: &[u8; HEADER_BYTES], file_len: u64) -> Optio
     checksum.try_into().ok().filter(|_| is_consistent)
 }
 
-/// Whether a file's content is that piece, whole.
+/// Returns `true` if `file` holds the complete, intact chunk for this blob and index.
 pub(super) fn is_valid(blob: BlobId, index: u32, file: &[u8]) -> bool {
     let Some((header, chunk)) = file.split_first_chunk() else { return false };
     decode_header(header, file.len() as u64) == Some(checksum(blob, index, chunk))

@@ -1,4 +1,4 @@
-//! What every [`BlobStore`] promises, run against each of them.
+//! Contract tests that run against every [`BlobStore`] implementation.
 
 use std::{fs, path::PathBuf};
 
@@ -13,7 +13,7 @@ fn blob(number: u8) -> BlobId {
     BlobId([number; 16])
 }
 
-/// A store that can be closed and opened again, and damaged.
+/// A test disk whose blob store can be reopened and whose files can be corrupted.
 trait TestDisk {
     fn open(&self) -> Box<dyn BlobStore>;
     fn file(&self, blob: BlobId, index: u32) -> Option<Vec<u8>>;
@@ -136,7 +136,7 @@ fn corrupt_chunk_reads_as_missing_and_is_deleted() {
             store.put(GROUP, blob(1), 0, b"a piece").unwrap();
             disk.overwrite(blob(1), 0, &file);
             assert_eq!(store.get(GROUP, blob(1), 0), None);
-            assert_eq!(disk.file(blob(1), 0), None, "it is missing from then on");
+            assert_eq!(disk.file(blob(1), 0), None, "the corrupt chunk should be deleted");
             assert_eq!(store.root_checksum(GROUP, blob(1), 1), None);
         }
     });

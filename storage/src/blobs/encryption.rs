@@ -1,7 +1,7 @@
-//! How the pieces of a blob are sealed: AES-256-GCM with a key of the blob's own.
+//! Encryption of blob chunks with AES-256-GCM and a per-blob key.
 //!
-//! The nonce follows from the piece and its number, so that whoever seals the same piece again, on
-//! whichever node, gets the same bytes, and another piece another nonce.
+//! The nonce is derived from the chunk's data and index. Every node therefore encrypts the same
+//! chunk to the same bytes, and different chunks get different nonces.
 
 use std::fmt;
 
@@ -9,45 +9,50 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
-/// The length of a key.
+/// Length of a blob key in bytes.
 pub const BLOB_KEY_BYTES: usize = 32;
-/// What sealing adds: nonce and tag.
+/// Bytes that encryption adds to a chunk: the nonce and the authentication tag.
 pub(super) const ENCRYPTION_OVERHEAD_BYTES: usize = NONCE_LEN + 16;
 
-/// Sets what nonces are made with apart from everything else that is done with the key.
+/// Key derivation context that separates nonce generation from other uses of the blob key.
 const NONCE_CONTEXT: &str = "heliograph 2026 nonces of blobs";
 
-/// The key of one blob: random, used for nothing else.
+/// A random encryption key that is used for only one blob.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobKey(#[serde(with = "serde_bytes")] [u8; BLOB_KEY_BYTES]);
 
 impl BlobKey {
-    /// A key of random bytes.
+    /// Creates a blob key from random bytes.
     pub fn new(random: [u8; BLOB_KEY_BYTES]) -> Self {
         Self(random)
     }
 
     fn cipher(&self) -> LessSafeKey {
-        LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &self.0).expect("the length is AES-256's"))
+        LessSafeKey::new(
+            UnboundKey::new(&AES_256_GCM, &self.0)
+                .expect("the key has the length that AES-256 requires"),
+        )
     }
 
-    /// Seals a piece.
+    /// Encrypts the chunk at `index` and returns the nonce, ciphertext and tag.
     pub fn encrypt(&self, index: u32, chunk: &[u8]) -> Vec<u8> {
         let index_bytes = index.to_be_bytes();
         let mut hasher = blake3::Hasher::new_keyed(&blake3::derive_key(NONCE_CONTEXT, &self.0));
         let hash = hasher.update(&index_bytes).update(chunk).finalize();
-        let nonce: [u8; NONCE_LEN] = *hash.as_bytes().first_chunk().expect("a hash is longer");
+        let nonce: [u8; NONCE_LEN] =
+            *hash.as_bytes().first_chunk().expect("a BLAKE3 hash is longer than a nonce");
         let mut encrypted = Vec::with_capacity(chunk.len() + ENCRYPTION_OVERHEAD_BYTES);
         encrypted.extend_from_slice(&nonce);
         encrypted.extend_from_slice(chunk);
         let nonce = Nonce::assume_unique_for_key(nonce);
         let body = &mut encrypted[NONCE_LEN..];
         let tag = self.cipher().seal_in_place_separate_tag(nonce, Aad::from(index_bytes), body);
-        encrypted.extend_from_slice(tag.expect("pieces are far below AES-GCM's 64 GiB").as_ref());
+        encrypted
+            .extend_from_slice(tag.expect("chunks are far below AES-GCM's 64 GiB limit").as_ref());
         encrypted
     }
 
-    /// Opens what was sealed as this piece; none where it is something else.
+    /// Decrypts the chunk at `index`. Returns `None` if authentication fails.
     pub fn decrypt(&self, index: u32, encrypted: &[u8]) -> Option<Vec<u8>> {
         let (nonce, body) = encrypted.split_first_chunk::<NONCE_LEN>()?;
         let (nonce, mut body) = (Nonce::assume_unique_for_key(*nonce), body.to_vec());
@@ -80,7 +85,7 @@ mod tests {
         for chunk in [&b""[..], b"x", &[9; 70_000]] {
             let encrypted = key.encrypt(3, chunk);
             assert_eq!(encrypted.len(), chunk.len() + ENCRYPTION_OVERHEAD_BYTES);
-            assert_eq!(encrypted, key.encrypt(3, chunk), "the same on every node");
+            assert_eq!(encrypted, key.encrypt(3, chunk), "encryption should be deterministic");
             assert_ne!(encrypted[..NONCE_LEN], key.encrypt(4, chunk)[..NONCE_LEN]);
             assert_eq!(key.decrypt(3, &encrypted).as_deref(), Some(chunk));
             assert_eq!(key.decrypt(4, &encrypted), None);

@@ -1,4 +1,5 @@
-//! Pieces as files: `GROUP/BLOB-INDEX`, and `new/NUMBER` while being written.
+//! File-based blob store. Each chunk is written to `new/NUMBER`, then renamed to
+//! `GROUP/BLOB-INDEX`.
 
 use std::{
     collections::BTreeSet,
@@ -21,26 +22,30 @@ use crate::{
     error::{io_error, sync_dir},
 };
 
-/// Where pieces are written before they have their names.
+/// Directory for chunk files that are still being written.
 const STAGING_DIR: &str = "new";
 
-/// Pieces in a directory. No file is open but while it is read or written.
+/// A blob store with one file per chunk. Files are open only while they are read or written.
 pub struct FileBlobStore {
     dir: PathBuf,
-    /// Numbers files that are being written.
+    /// Counter used to name temporary files.
     next_temp_id: AtomicU64,
-    /// Groups whose directory is there, durably. A directory stays while it is held for reading.
+    /// Groups whose directory has been durably created. Holding the read lock prevents the store
+    /// from deleting a directory.
     groups: RwLock<BTreeSet<GroupId>>,
-    /// The first write or sync that failed. From then on nothing is written or removed.
+    /// The first write or sync error. Once it is set, the store neither writes chunks nor deletes
+    /// corrupt ones.
     failure: Mutex<Option<Error>>,
 }
 
 impl FileBlobStore {
-    /// Opens a directory, creating it where there is none. What an earlier run left unfinished is removed;
-    /// the names of what is complete are made durable before they are relied on.
+    /// Opens the store in `dir`, creating the directory if needed.
+    ///
+    /// Deletes partial files left by an earlier run and syncs the directories so that existing
+    /// chunks are durable.
     ///
     /// # Errors
-    /// [`Error::Io`] where the directory cannot be used.
+    /// Returns [`Error::Io`] if the directory cannot be created, read or synced.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let staging_dir = dir.join(STAGING_DIR);
         fs::create_dir_all(&staging_dir)
@@ -60,11 +65,11 @@ impl FileBlobStore {
         Ok(Self::new(dir, groups, None))
     }
 
-    /// Opens a directory that is to stay as it is, as that of a backup: nothing is written or removed, whatever
-    /// is found damaged.
+    /// Opens an existing store, such as a backup, in read-only mode. Writes fail, and corrupt
+    /// chunks are not deleted.
     ///
     /// # Errors
-    /// [`Error::Io`] where the directory cannot be read.
+    /// Returns [`Error::Io`] if the directory cannot be read.
     pub fn open_read_only(dir: &Path) -> Result<Self, Error> {
         Ok(Self::new(dir, groups(dir)?, Some(Error::FailSafe)))
     }
@@ -86,7 +91,7 @@ impl FileBlobStore {
         self.group(group).join(format!("{:032x}-{index}", u128::from_be_bytes(blob.0)))
     }
 
-    /// Makes a group's directory.
+    /// Durably creates the directory for a group's chunks.
     fn create_group_dir(&self, group: GroupId) -> Result<(), Error> {
         let dir = self.group(group);
         let mut groups = self.groups.write();
@@ -96,8 +101,8 @@ impl FileBlobStore {
         Ok(())
     }
 
-    /// Creates the store's own directories again if they were deleted while the node was running.
-    /// Deleted pieces are fetched from other replicas, and this must not fail the disk.
+    /// Recreates the store's directories if they were deleted while the node was running. This must
+    /// not count as a disk failure, because deleted chunks are fetched from other replicas.
     fn recreate_directories(&self) -> Result<(), Error> {
         for dir in [self.dir.clone(), self.dir.join(STAGING_DIR)] {
             if !is_absent(&dir) {
@@ -113,7 +118,7 @@ impl FileBlobStore {
         Ok(())
     }
 
-    /// Gives a synced file its name, durably.
+    /// Renames a synced temporary file to its final path and syncs the directory.
     fn publish(&self, group: GroupId, temp_path: &Path, target: &Path) -> Result<(), Error> {
         loop {
             let groups = self.groups.read();
@@ -128,7 +133,7 @@ impl FileBlobStore {
     }
 
     fn record_failure(&self, error: &Error) {
-        tracing::error!(%error, "a piece of a blob could not be written: this disk is not trusted");
+        tracing::error!(%error, "failed to write blob chunk, blob store now rejects writes");
         self.failure.lock().get_or_insert(error.clone());
     }
 }
@@ -176,12 +181,12 @@ impl BlobStore for FileBlobStore {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
             Err(error) if is_transient(&error) => {
-                tracing::warn!(?path, %error, "a piece of a blob cannot be read at the moment");
+                tracing::warn!(?path, %error, "temporarily unable to read blob chunk");
                 return None;
             }
-            Ok(_) => tracing::error!(?path, "a piece of a blob is damaged: check this disk"),
+            Ok(_) => tracing::error!(?path, "blob chunk is corrupt, check the disk"),
             Err(error) => {
-                tracing::error!(?path, %error, "a piece of a blob cannot be read: check this disk");
+                tracing::error!(?path, %error, "failed to read blob chunk, check the disk");
             }
         }
         if self.failure.lock().is_none() {
@@ -205,7 +210,7 @@ impl BlobStore for FileBlobStore {
         let path = self.path(group, blob, index);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(?path, %error, "a piece of a blob stays until it is removed again");
+                tracing::warn!(?path, %error, "failed to delete blob chunk");
             }
             _ => {}
         }
@@ -229,7 +234,7 @@ impl BlobStore for FileBlobStore {
 
     fn drop_group(&self, group: GroupId) -> Result<(), Error> {
         let dir = self.group(group);
-        // Whoever puts a piece later makes it anew.
+        // A later `put` for this group creates the directory again.
         let mut groups = self.groups.write();
         match fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -260,12 +265,13 @@ fn is_absent(path: &Path) -> bool {
     matches!(fs::exists(path), Ok(false))
 }
 
-/// Whether an error says nothing of the file.
+/// Returns `true` if the error is a temporary lack of file descriptors or memory, not a problem
+/// with the file.
 fn is_transient(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
 }
 
-/// The groups that have a directory.
+/// Returns the groups that have a subdirectory in `dir`.
 fn groups(dir: &Path) -> Result<BTreeSet<GroupId>, Error> {
     let mut groups = BTreeSet::new();
     for entry in list_dir(dir)? {
@@ -280,7 +286,7 @@ fn list_dir(dir: &Path) -> Result<impl Iterator<Item = Result<fs::DirEntry, Erro
     Ok(fs::read_dir(dir).map_err(list_error)?.map(move |entry| entry.map_err(list_error)))
 }
 
-/// What a file's name says.
+/// Parses the blob id and chunk index from a chunk file name.
 fn parse_file_name(name: &str) -> Option<(BlobId, u32)> {
     let (blob, index) = name.split_once('-')?;
     let id = u128::from_str_radix(blob, 16).ok().filter(|_| blob.len() == 32)?;

@@ -1,4 +1,5 @@
-//! Pieces in memory, for tests and simulations: what a crash keeps lives in a [`MemoryBlobDisk`].
+//! In-memory blob store for tests and simulations. Data that survives a crash is kept in a
+//! [`MemoryBlobDisk`].
 
 use std::{
     collections::BTreeMap,
@@ -17,39 +18,39 @@ use super::{
 };
 use crate::{Error, GroupId, StoreHealth};
 
-/// A piece's place.
+/// Identifies a chunk by group, blob id and index.
 type ChunkKey = (GroupId, BlobId, u32);
 
-/// The disk of a [`MemoryBlobStore`]: survives it, can be looked at, damaged and opened again.
+/// Simulated disk that outlives a [`MemoryBlobStore`]. Tests can inspect, corrupt and reopen it.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryBlobDisk {
     files: Arc<Mutex<BTreeMap<ChunkKey, Bytes>>>,
 }
 
 impl MemoryBlobDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// What is on it.
+    /// Returns a copy of all chunk files on the disk.
     pub fn files(&self) -> BTreeMap<ChunkKey, Bytes> {
         self.files.lock().clone()
     }
 
-    /// Replaces a file's content, as damage does.
+    /// Replaces a file's contents to simulate corruption.
     pub fn overwrite(&self, key: ChunkKey, content: Bytes) {
         self.files.lock().insert(key, content);
     }
 
-    /// Loses a file.
+    /// Deletes a file to simulate data loss.
     pub fn remove(&self, key: ChunkKey) {
         self.files.lock().remove(&key);
     }
 }
 
-/// Pieces in memory: the twin of `FileBlobStore`. A piece is on the disk when [`BlobStore::put`] answers, so
-/// a crash finds nothing that was promised and is not there.
+/// In-memory fake of `FileBlobStore`. A chunk is durable when [`BlobStore::put`] returns, so a
+/// crash never loses a completed write.
 #[derive(Debug)]
 pub struct MemoryBlobStore {
     disk: MemoryBlobDisk,
@@ -57,12 +58,12 @@ pub struct MemoryBlobStore {
 }
 
 impl MemoryBlobStore {
-    /// The pieces on `disk`.
+    /// Opens a store backed by `disk`.
     pub fn open(disk: &MemoryBlobDisk) -> Self {
         Self { disk: disk.clone(), is_crashed: AtomicBool::new(false) }
     }
 
-    /// Crashes: nothing that comes later reaches the disk.
+    /// Simulates a crash. Later writes do not reach the disk.
     pub fn crash(&self) {
         self.is_crashed.store(true, Ordering::SeqCst);
     }

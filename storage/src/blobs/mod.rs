@@ -1,8 +1,8 @@
-//! Pieces of blobs: what is too large for a row, beside log and rows. The layout is in
-//! `docs/reference/blob-format.md`.
+//! Storage for blob chunks, which hold data that is too large for a row.
 //!
-//! A store knows groups, names and numbers; which blobs there are to be, and who else has them, its
-//! user knows. What is damaged is as good as missing: others have it.
+//! The store addresses chunks by group, blob id and index. The caller tracks which blobs should
+//! exist and which replicas have them. A corrupt chunk is treated as missing because other replicas
+//! have a copy. The file format is described in `docs/reference/blob-format.md`.
 
 mod chunk;
 mod encryption;

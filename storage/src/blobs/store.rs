@@ -1,4 +1,4 @@
-//! The contract of the stores of pieces.
+//! The `BlobStore` trait and the types that identify and verify blobs.
 
 use std::fmt;
 
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, GroupId, StoreHealth};
 
-/// The largest piece: a mebibyte, and what sealing it adds.
+/// Maximum size of a stored chunk: 1 MiB plus the encryption overhead.
 pub const MAX_BLOB_CHUNK_BYTES: usize = 1024 * 1024 + super::encryption::ENCRYPTION_OVERHEAD_BYTES;
 
-/// The name of a blob, unique in its group. Given by whoever writes it.
+/// Identifier of a blob, chosen by the writer and unique within its group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobId(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
@@ -20,10 +20,10 @@ impl fmt::Debug for BlobId {
     }
 }
 
-/// BLAKE3 over a piece and its place.
+/// BLAKE3 hash of a chunk's blob id, index and data.
 pub type Checksum = [u8; 32];
 
-/// What tells a whole blob from any other: BLAKE3 over its pieces' checksums.
+/// Computes the checksum of a whole blob: the BLAKE3 hash of its chunk checksums.
 pub fn compute_root_checksum(checksums: impl IntoIterator<Item = Checksum>) -> Checksum {
     let mut hasher = blake3::Hasher::new();
     for checksum in checksums {
@@ -32,13 +32,15 @@ pub fn compute_root_checksum(checksums: impl IntoIterator<Item = Checksum>) -> C
     *hasher.finalize().as_bytes()
 }
 
-/// Pieces of blobs of a node's groups. All calls block.
+/// Stores blob chunks for all groups on a node. All methods block.
 pub trait BlobStore: Send + Sync + 'static {
-    /// Keeps a piece of at most [`MAX_BLOB_CHUNK_BYTES`], in the place of what was there. It is durable when
-    /// this answers, with its checksum; a crash before leaves what was there, or the piece.
+    /// Durably stores a chunk of up to [`MAX_BLOB_CHUNK_BYTES`] and returns its checksum.
+    ///
+    /// Atomically replaces any existing chunk, so a crash leaves either the old or the new data.
     ///
     /// # Errors
-    /// A failed write or sync is final, as everywhere: see [`StoreHealth`].
+    /// Returns [`Error::TooLarge`] if the chunk exceeds the limit, or [`Error::Io`] if a write or
+    /// sync fails. After an I/O error, all later writes return [`Error::FailSafe`].
     fn put(
         &self,
         group: GroupId,
@@ -47,44 +49,47 @@ pub trait BlobStore: Send + Sync + 'static {
         chunk: &[u8],
     ) -> Result<Checksum, Error>;
 
-    /// A piece as it was put, or none. One that is damaged is none, and is removed.
+    /// Returns a chunk, or `None` if it is missing or corrupt. A corrupt chunk is deleted.
     fn get(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Bytes>;
 
-    /// The checksum of a piece by what its header says, or none. Reads no more than that: what is damaged
-    /// inside shows when it is read.
+    /// Returns the checksum in a chunk's header, or `None` if the header is missing or invalid.
+    /// This does not read or verify the chunk's data.
     fn checksum(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Checksum>;
 
-    /// Returns whether the piece's file certainly does not exist. Opens and reads nothing.
+    /// Returns `true` if the chunk's file definitely does not exist. Does not open the file.
     ///
-    /// A piece that cannot be read at the moment, for example for lack of file descriptors, is not
+    /// A chunk that is temporarily unreadable, for example for lack of file descriptors, is not
     /// absent.
     fn is_absent(&self, group: GroupId, blob: BlobId, index: u32) -> bool;
 
-    /// [`compute_root_checksum`] the first `pieces` pieces by their headers, or none where one is missing.
+    /// Computes the blob's checksum from the headers of its first `chunk_count` chunks, using
+    /// [`compute_root_checksum`]. Returns `None` if a chunk is missing.
     fn root_checksum(&self, group: GroupId, blob: BlobId, chunk_count: u32) -> Option<Checksum> {
         let checksums = (0..chunk_count).map(|index| self.checksum(group, blob, index));
         checksums.collect::<Option<Vec<_>>>().map(compute_root_checksum)
     }
 
-    /// Removes a piece. Whether it comes back after a power cut is open: removing it again does no harm.
+    /// Deletes a chunk if it exists. The deletion is not synced, so the chunk may reappear after a
+    /// power loss.
     fn remove(&self, group: GroupId, blob: BlobId, index: u32);
 
-    /// Names every piece of a group, in no order. Pieces that come or go meanwhile may be missed.
+    /// Calls `visit` for every chunk of a group, in no particular order. Chunks added or removed
+    /// concurrently may be skipped.
     ///
     /// # Errors
-    /// When the directory cannot be read.
+    /// Returns [`Error::Io`] if the group's directory cannot be read.
     fn for_each_chunk(
         &self,
         group: GroupId,
         visit: &mut dyn FnMut(BlobId, u32),
     ) -> Result<(), Error>;
 
-    /// Removes everything of a group.
+    /// Deletes all chunks of a group.
     ///
     /// # Errors
-    /// When something may be left.
+    /// Returns an error if the deletion or its sync fails. Some chunks may remain.
     fn drop_group(&self, group: GroupId) -> Result<(), Error>;
 
-    /// Whether the store still takes writes.
+    /// Returns whether the store still accepts writes.
     fn health(&self) -> StoreHealth;
 }

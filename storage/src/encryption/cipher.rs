@@ -1,21 +1,23 @@
-//! One storage key: seals bodies and opens them.
+//! Encryption and decryption with a single storage key.
 //!
-//! A sealed body is a counter (8 bytes, little-endian), the ciphertext, and a tag (16 bytes). The
-//! nonce is four zero bytes and the counter. A key seals only in the life of the process that drew
-//! it, and there counts its seals: so no nonce is used twice, whatever is killed or restored from
-//! an old image, since the next process draws a key of its own.
+//! Encrypted data consists of a counter (8 bytes, little-endian), the ciphertext and a tag (16
+//! bytes). The nonce is four zero bytes followed by the counter.
+//!
+//! Only the process that generated a key encrypts with it, and each new process generates its own
+//! key. A nonce is therefore never reused, even after a crash or a restore from an old disk image.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, Tag, UnboundKey};
 use zeroize::Zeroizing;
 
-/// The length of a key.
+/// Length of a storage key in bytes.
 pub(super) const KEY_BYTES: usize = 32;
-/// What sealing adds to a body.
+/// Bytes that encryption adds to the plaintext: the counter and the authentication tag.
 pub(crate) const ENCRYPTION_OVERHEAD_BYTES: usize = COUNTER_BYTES + TAG_BYTES;
 
-/// Where in a sealed body what it opens to begins.
+/// Offset of the ciphertext in encrypted data. In-place decryption leaves the plaintext at this
+/// offset.
 pub(crate) const CIPHERTEXT_OFFSET: usize = COUNTER_BYTES;
 
 const COUNTER_BYTES: usize = 8;
@@ -24,19 +26,20 @@ const TAG_BYTES: usize = 16;
 /// A key's secret bytes, wiped when dropped.
 pub(super) type Secret = Zeroizing<[u8; KEY_BYTES]>;
 
-/// A key.
+/// An AES-256-GCM key for data at rest, with its nonce counter.
 pub(super) struct StorageKey {
     id: u32,
     cipher: LessSafeKey,
-    /// The next nonce.
+    /// Counter value for the next nonce.
     counter: AtomicU64,
-    /// Who may be sealing with it now.
+    /// Number of encryptors that currently hold this key.
     active_encryptors: AtomicUsize,
 }
 
 impl StorageKey {
     pub(super) fn new(id: u32, secret: &Secret) -> StorageKey {
-        let key = UnboundKey::new(&AES_256_GCM, &secret[..]).expect("the length is AES-256's");
+        let key = UnboundKey::new(&AES_256_GCM, &secret[..])
+            .expect("the key has the length that AES-256 requires");
         let cipher = LessSafeKey::new(key);
         StorageKey {
             id,
@@ -50,14 +53,14 @@ impl StorageKey {
         self.id
     }
 
-    /// A counter that nothing is sealed with.
+    /// Reserves and returns a counter value that has not been used with this key.
     pub(super) fn next_counter(&self) -> u64 {
         self.counter.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Appends `plain`, sealed, to `out`. What is sealed opens only with the same `aad`.
+    /// Encrypts `plaintext` and appends the result to `out`. Decryption requires the same `aad`.
     pub(super) fn encrypt(&self, aad: &[u8], plaintext: &[u8], out: &mut Vec<u8>) {
-        // 2^64 seals do not happen.
+        // The counter cannot overflow, because 2^64 encryptions are unreachable in practice.
         let counter = self.next_counter().to_le_bytes();
         out.extend_from_slice(&counter);
         let start = out.len();
@@ -67,11 +70,11 @@ impl StorageKey {
             Aad::from(aad),
             &mut out[start..],
         );
-        let tag = result.expect("bodies are far below AES-GCM's 64 GiB");
+        let tag = result.expect("plaintexts are far below AES-GCM's 64 GiB limit");
         out.extend_from_slice(tag.as_ref());
     }
 
-    /// Opens what was sealed, in place; answers the body, or `None` where it is not what was sealed.
+    /// Decrypts in place and returns the plaintext, or `None` if authentication fails.
     pub(super) fn decrypt_in_place<'a>(
         &self,
         aad: &[u8],
@@ -81,8 +84,8 @@ impl StorageKey {
         self.cipher.open_in_place(nonce(*counter), Aad::from(aad), body).ok()
     }
 
-    /// Opens what was sealed and answers the body, in memory of just its length; `None` where it is not
-    /// what was sealed.
+    /// Decrypts into a new buffer of exactly the plaintext's length. Returns `None` if
+    /// authentication fails.
     pub(super) fn decrypt(&self, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
         let (counter, encrypted) = encrypted.split_first_chunk::<COUNTER_BYTES>()?;
         let (body, tag) = encrypted.split_last_chunk::<TAG_BYTES>()?;
@@ -100,7 +103,7 @@ impl StorageKey {
         self.active_encryptors.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Whether somebody may be sealing with it.
+    /// Returns `true` if any encryptor currently holds this key.
     pub(super) fn is_in_use(&self) -> bool {
         self.active_encryptors.load(Ordering::Acquire) > 0
     }
@@ -139,8 +142,14 @@ mod tests {
             for offset in [0, 7, encrypted.len() / 2, encrypted.len() - 1] {
                 let mut flipped = encrypted.to_vec();
                 flipped[offset] ^= 1;
-                assert!(key.decrypt(b"place", &flipped).is_none(), "byte {offset}");
-                assert!(key.decrypt_in_place(b"place", &mut flipped).is_none(), "byte {offset}");
+                assert!(
+                    key.decrypt(b"place", &flipped).is_none(),
+                    "a flipped bit in byte {offset} should be detected"
+                );
+                assert!(
+                    key.decrypt_in_place(b"place", &mut flipped).is_none(),
+                    "a flipped bit in byte {offset} should be detected"
+                );
             }
             assert!(
                 key.decrypt_in_place(
@@ -171,7 +180,8 @@ mod tests {
         assert_eq!(nonces.len(), 4_000);
     }
 
-    /// Bytes that an independent implementation (Python's `cryptography`) seals alike.
+    /// Compares the ciphertext with that of an independent implementation (Python's
+    /// `cryptography`).
     #[test]
     fn ciphertext_format_is_stable() {
         let mut encrypted = Vec::new();

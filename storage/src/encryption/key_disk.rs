@@ -1,4 +1,4 @@
-//! Where key files are: a directory, or memory.
+//! Storage backends for key files: a directory, or memory for tests.
 
 use std::{
     collections::BTreeMap,
@@ -19,33 +19,34 @@ use crate::{
 };
 
 const SUFFIX: &str = ".key";
-/// A key that is not yet durable; no byte was sealed with it.
+/// Suffix of a key file that is not yet durable. Such a key has never encrypted any data.
 const TEMP_SUFFIX: &str = ".key.new";
-/// Held by the process that has the keys open: two nodes must not share a directory.
+/// Name of the lock file that prevents two nodes from sharing a key directory.
 const LOCK_FILE: &str = "lock";
-/// A key file is some tens of bytes: what a larger stray file holds is not read into memory.
+/// Maximum bytes read from a key file. Valid files are under 100 bytes, and a large stray file must
+/// not be loaded into memory.
 const MAX_READ_BYTES: u64 = 4096;
 
-/// A key file's name and bytes.
+/// A key id and the raw contents of its file.
 pub(super) type RawKeyFile = (u32, Zeroizing<Vec<u8>>);
 
-/// Where key files are.
+/// Storage backend for key files.
 pub(super) trait KeyDisk: Send + Sync {
-    /// The key files, by number. What never got its name is removed.
+    /// Returns all key files with their ids, and deletes leftover temporary files.
     fn list(&self) -> Result<Vec<RawKeyFile>, Error>;
 
-    /// Makes a key file; durable when it returns.
+    /// Creates a key file, which is durable when this returns.
     fn create(&self, key_id: u32, content: &[u8]) -> Result<(), Error>;
 
-    /// Overwrites a key file with `noise`, removes it, and makes both durable. One that is not
-    /// there is gone already.
+    /// Durably overwrites a key file with `filler`, then deletes it. Succeeds if the file does not
+    /// exist.
     fn destroy(&self, key_id: u32, filler: &[u8]) -> Result<(), Error>;
 
-    /// The path of a key file, for errors.
+    /// Returns the path of a key file, for use in error messages.
     fn path(&self, key_id: u32) -> PathBuf;
 }
 
-/// What is in a directory of a stopped node, in memory: nothing there is changed.
+/// Copies a stopped node's key files into memory without modifying the directory.
 pub(super) fn load_into_memory(dir: &Path) -> Result<MemoryKeyDisk, Error> {
     let list_error = |source| io_error("list", dir, source);
     let disk = MemoryKeyDisk::new();
@@ -63,10 +64,10 @@ pub(super) fn load_into_memory(dir: &Path) -> Result<MemoryKeyDisk, Error> {
     Ok(disk)
 }
 
-/// Key files in a directory that nobody but this user can read.
+/// A directory of key files that only the current user can read.
 pub(super) struct KeyDir {
     dir: PathBuf,
-    /// Keeps other processes out.
+    /// Exclusive lock that keeps other processes out of the directory.
     _lock: File,
 }
 
@@ -78,7 +79,8 @@ impl KeyDir {
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
         let file = file.map_err(|source| io_error("open", &path, source))?;
         lock(&file).map_err(|errno| io_error("lock", &path, errno.into()))?;
-        // A directory just made is as durable as the keys in it must be.
+        // Sync the parent directories, because keys are durable only if a newly created directory
+        // is too.
         for ancestor in
             dir.ancestors().skip(1).filter(|ancestor| !ancestor.as_os_str().is_empty()).take(2)
         {
@@ -106,7 +108,7 @@ impl KeyDisk for KeyDir {
                 read_key_file(&path).map_err(|source| io_error("read", &path, source))?,
             ));
         }
-        // What a killed process renamed last is not durable yet.
+        // A process that was killed may have renamed a key file without syncing the directory.
         sync_dir(&self.dir)?;
         Ok(keys)
     }
@@ -164,17 +166,17 @@ pub struct MemoryKeyDisk {
 #[derive(Default)]
 struct MemoryKeys {
     files: BTreeMap<u32, Vec<u8>>,
-    /// Writes until the power goes, if it goes.
+    /// Number of writes that succeed before a simulated power loss, or `None` for no limit.
     writes_until_power_loss: Option<usize>,
 }
 
 impl MemoryKeyDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The key files, by number.
+    /// Returns a copy of the key files, indexed by key id.
     pub fn files(&self) -> BTreeMap<u32, Vec<u8>> {
         self.inner.lock().files.clone()
     }
@@ -185,24 +187,24 @@ impl MemoryKeyDisk {
         Self { inner: Arc::new(Mutex::new(keys)) }
     }
 
-    /// Deletes a key file, as damage does.
+    /// Deletes a key file to simulate data loss.
     pub fn remove(&self, key_id: u32) {
         self.inner.lock().files.remove(&key_id);
     }
 
-    /// Deletes all files, as a replaced disk.
+    /// Deletes all key files to simulate a replaced disk.
     pub fn wipe(&self) {
         self.inner.lock().files.clear();
     }
 
-    /// Lets `writes` more writes happen; all after that answer [`Error::Closed`] and leave nothing,
-    /// until [`MemoryKeyDisk::power_on`].
+    /// Simulates a power loss after `writes` more writes. Later writes fail with [`Error::Closed`]
+    /// and have no effect until [`MemoryKeyDisk::power_on`] is called.
     pub fn power_off_after(&self, writes: usize) {
         self.inner.lock().writes_until_power_loss = Some(writes);
     }
 
-    /// Takes the files away from a process that is dead: its later writes answer
-    /// [`Error::Closed`] and change nothing.
+    /// Moves the key files to a new disk, as after a process crash. Later writes to the old disk
+    /// fail with [`Error::Closed`] and have no effect.
     pub fn detach(&self) -> MemoryKeyDisk {
         let mut old = self.inner.lock();
         old.writes_until_power_loss = Some(0);
@@ -210,7 +212,7 @@ impl MemoryKeyDisk {
         MemoryKeyDisk { inner: Arc::new(Mutex::new(new_keys)) }
     }
 
-    /// Takes writes again.
+    /// Ends a simulated power loss so that writes succeed again.
     pub fn power_on(&self) {
         self.inner.lock().writes_until_power_loss = None;
     }
@@ -247,7 +249,7 @@ impl KeyDisk for MemoryKeyDisk {
 
     fn destroy(&self, key_id: u32, filler: &[u8]) -> Result<(), Error> {
         let mut inner = self.inner.lock();
-        // Two steps, between which the power may go.
+        // Overwrite and delete are separate writes so that a power loss can occur between them.
         inner.write(|files| {
             files.entry(key_id).and_modify(|file| file.clone_from(&filler.to_vec()));
         })?;

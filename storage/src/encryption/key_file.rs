@@ -1,12 +1,12 @@
-//! The bytes of a key file; `docs/reference/key-format.md` is the same in prose.
+//! The key file format, as described in `docs/reference/key-format.md`.
 
 use zeroize::Zeroizing;
 
 use super::cipher::{KEY_BYTES, Secret};
 
-/// A key file's length.
+/// Length of a key file in bytes.
 pub(super) const KEY_FILE_BYTES: usize = CRC_OFFSET + 4;
-/// The first bytes of a file whose key is destroyed and whose name is still to go.
+/// Magic bytes of a key file that has been overwritten but not yet deleted.
 pub(super) const DESTROYED_MAGIC: [u8; 8] = *b"HELIOGON";
 
 const MAGIC: [u8; 8] = *b"HELIOKEY";
@@ -14,33 +14,34 @@ const VERSION: u32 = 1;
 const KEY_OFFSET: usize = 32;
 const CRC_OFFSET: usize = KEY_OFFSET + KEY_BYTES;
 
-/// A key as its file tells it.
+/// The decoded contents of a key file.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct KeyFile {
-    /// Keys are numbered upwards in the order they were drawn.
+    /// The key's id. Ids increase in the order that keys are generated.
     pub(super) id: u32,
-    /// The key epoch it was drawn in.
+    /// The key epoch in which the key was generated.
     pub(super) epoch: u32,
-    /// When that epoch began, milliseconds since the Unix epoch by this node's clock.
+    /// Start of the key's epoch, in milliseconds since the Unix epoch by this node's clock.
     pub(super) epoch_start_ms: u64,
-    /// The key.
+    /// The secret key bytes.
     pub(super) secret: Secret,
 }
 
-/// Why bytes are no key file.
+/// Reason why a key file could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyFileError {
-    /// Not one, or a damaged one.
+    /// The file is corrupt or is not a key file.
     Invalid,
-    /// Its key was destroyed.
+    /// The key in the file has been destroyed.
     Destroyed,
-    /// A sound one of another build.
+    /// The file is intact, but this build does not support its version.
     UnsupportedVersion(u32),
 }
 
 impl KeyFile {
     pub(super) fn encode(&self) -> Zeroizing<Vec<u8>> {
-        // Sized at once: a vector that grows leaves copies of the key behind.
+        // Allocate the full size first, because a reallocation would leave copies of the key in
+        // memory.
         let mut out = Zeroizing::new(Vec::with_capacity(KEY_FILE_BYTES));
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&VERSION.to_le_bytes());
@@ -69,7 +70,9 @@ impl KeyFile {
             VERSION => Ok(KeyFile {
                 id: u32_at(bytes, 12),
                 epoch: u32_at(bytes, 16),
-                epoch_start_ms: u64::from_le_bytes(bytes[24..32].try_into().expect("8 bytes")),
+                epoch_start_ms: u64::from_le_bytes(
+                    bytes[24..32].try_into().expect("the slice is 8 bytes long"),
+                ),
                 secret,
             }),
             version => Err(KeyFileError::UnsupportedVersion(version)),
@@ -78,7 +81,7 @@ impl KeyFile {
 }
 
 fn u32_at(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("the slice is 4 bytes long"))
 }
 
 #[cfg(test)]
@@ -98,8 +101,14 @@ mod tests {
         for offset in 0..bytes.len() {
             let mut flipped = bytes.clone();
             flipped[offset] ^= 1;
-            assert!(KeyFile::decode(&flipped).is_err(), "byte {offset}");
-            assert!(KeyFile::decode(&bytes[..offset]).is_err(), "cut at {offset}");
+            assert!(
+                KeyFile::decode(&flipped).is_err(),
+                "a flipped bit in byte {offset} should be detected"
+            );
+            assert!(
+                KeyFile::decode(&bytes[..offset]).is_err(),
+                "a file truncated to {offset} bytes should be rejected"
+            );
         }
         let destroyed = [&DESTROYED_MAGIC[..], &[0; KEY_FILE_BYTES - 8]].concat();
         assert_eq!(KeyFile::decode(&destroyed).err(), Some(KeyFileError::Destroyed));
@@ -122,6 +131,6 @@ mod tests {
             .map(|row| format!("{}\n", row.trim_end()))
             .collect();
         let reference = include_str!("../../../docs/reference/key-format.md");
-        assert!(reference.contains(&hex), "the reference does not show these bytes:\n{hex}");
+        assert!(reference.contains(&hex), "key-format.md should contain these bytes:\n{hex}");
     }
 }

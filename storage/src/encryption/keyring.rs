@@ -1,4 +1,4 @@
-//! All storage keys of a node, from the drawing of one to its end.
+//! Generates, rotates and destroys a node's storage keys.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,23 +18,23 @@ use super::{
 };
 use crate::{Error, metrics};
 
-/// The first number of a ring is drawn below this: so that a ring that was lost is not taken for
-/// the new one, and numbers never run out.
+/// Upper bound for a new keyring's random first key id. A random start distinguishes the keyring
+/// from a lost one, and the bound leaves enough ids for future keys.
 const MAX_FIRST_KEY_ID: u32 = 1 << 30;
-/// A stray file with a larger number would leave none for the keys to come.
+/// Key files with this id or higher are ignored, so that a stray file cannot exhaust the id space.
 const MAX_KEY_ID: u32 = 1 << 31;
 
-/// Fills a slice with unpredictable bytes; in production from the operating system.
+/// Fills a slice with random bytes. Production code uses the operating system's generator.
 pub type KeyEntropy = Box<dyn Fn(&mut [u8]) + Send + Sync>;
 
-/// The storage keys of a node. Cloning shares them.
+/// The storage keys of a node. Clones share the same keys.
 ///
-/// Numbers count upwards; each open and each rotation draws a new key, with which everything is
-/// sealed from then on. A rotation also ends the *key epoch*: what lives under keys of earlier ones
-/// is moved forward by [`Keyring::retire_step`], which then destroys them.
+/// Each open and each rotation generates a key with a higher id, which encrypts all new data. A
+/// rotation also starts a new *key epoch*. [`Keyring::retire_step`] then re-encrypts live data from
+/// earlier epochs and destroys their keys.
 #[derive(Clone)]
 pub struct Keyring {
-    /// `None` seals nothing.
+    /// `None` if encryption is disabled.
     inner: Option<Arc<Inner>>,
 }
 
@@ -43,18 +43,19 @@ struct Inner {
     entropy: KeyEntropy,
     state: RwLock<State>,
     stores: Mutex<Vec<Weak<dyn EncryptedStore>>>,
-    /// One rotation or retirement at a time.
+    /// Serializes key rotation and retirement.
     rotation_lock: Mutex<()>,
-    /// There was no key when it was opened.
+    /// Whether the key directory was empty when the keyring was opened.
     is_new: bool,
 }
 
 struct State {
     keys: Arc<BTreeMap<u32, Arc<StorageKey>>>,
     current: Arc<StorageKey>,
-    /// Where and when the epoch of each key began, by number.
+    /// The epoch of each key, indexed by key id.
     epochs: BTreeMap<u32, Epoch>,
-    /// Files that hold no key (any more), to be removed with the next that is destroyed.
+    /// Ids of corrupt or already overwritten key files, which are deleted when keys are next
+    /// destroyed.
     stale_files: BTreeSet<u32>,
 }
 
@@ -64,72 +65,76 @@ struct Epoch {
     start_ms: u64,
 }
 
-/// How a ring stands.
+/// A summary of the keys in a keyring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyStatus {
-    /// The key that seals now.
+    /// Id of the key that encrypts new data.
     pub current: u32,
-    /// The oldest key there is: the current one where no other is left.
+    /// Id of the oldest key. Equals `current` if there is only one key.
     pub oldest: u32,
-    /// When the current key epoch began, milliseconds since the Unix epoch by this node's clock.
+    /// Start of the current key epoch, in milliseconds since the Unix epoch by this node's clock.
     pub epoch_start_ms: u64,
-    /// When the oldest key's epoch began.
+    /// Start of the oldest key's epoch, in milliseconds since the Unix epoch.
     pub oldest_epoch_start_ms: u64,
-    /// The first key of the current epoch: earlier ones are to be destroyed.
+    /// Id of the first key of the current epoch. Keys with lower ids are due to be destroyed.
     pub first_in_epoch: u32,
-    /// How many keys there are.
+    /// Number of keys in the keyring.
     pub key_count: usize,
 }
 
 impl KeyStatus {
-    /// Whether keys of earlier epochs are still to be destroyed.
+    /// Returns `true` if keys from earlier epochs have not been destroyed yet.
     pub fn is_retiring(&self) -> bool {
         self.oldest < self.first_in_epoch
     }
 }
 
-/// What one [`Keyring::retire_step`] did.
+/// Result of one call to [`Keyring::retire_step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetirementProgress {
-    /// There was nothing to do: only keys of the current epoch are left.
+    /// Retirement is complete: only keys of the current epoch remain.
     Complete,
-    /// So many bytes were sealed anew; go on.
+    /// This many bytes were re-encrypted. Call `retire_step` again to continue.
     Reencrypted(u64),
-    /// A store is at it, or a write under an old key is not finished: ask again a little later.
+    /// A store is re-encrypting in the background, or a write still uses an old key. Retry after a
+    /// short delay.
     Waiting,
-    /// So many keys were destroyed.
+    /// This many keys were destroyed.
     Destroyed(usize),
 }
 
 impl Keyring {
-    /// A ring without keys: what is written is not sealed. For tests and tools.
+    /// Creates a keyring that does not encrypt, for tests and tools.
     pub fn unencrypted() -> Keyring {
         Keyring { inner: None }
     }
 
-    /// Opens the keys in `dir`, and draws one for this life of the process. `now_ms` is the wall
-    /// clock, which begins the first key epoch.
+    /// Loads the keys in `dir` and generates a new key for this process.
+    ///
+    /// If there are no keys yet, the first key epoch starts at the wall-clock time `now_ms`. A
+    /// corrupt key file is not an error here, but data encrypted with that key is later reported as
+    /// corrupt.
     ///
     /// # Errors
-    /// [`Error::Io`] where the files cannot be read, written or locked (another process has them),
-    /// [`Error::UnsupportedVersion`] where a later build wrote one. A damaged key is none of these: what
-    /// needs it will be found damaged.
+    /// Returns [`Error::Io`] if the files cannot be read or written, or another process holds the
+    /// lock. Returns [`Error::UnsupportedVersion`] if a newer build wrote a key file.
     pub fn open(dir: &Path, entropy: KeyEntropy, now_ms: u64) -> Result<Keyring, Error> {
         Keyring::open_with_disk(Box::new(KeyDir::open(dir)?), entropy, now_ms)
     }
 
-    /// Opens the keys of a stopped node to read what they seal, and changes nothing in `dir`.
+    /// Loads a stopped node's keys for reading its data, without modifying `dir`.
     ///
     /// # Errors
-    /// As [`Keyring::open`].
+    /// Returns [`Error::Io`] if the files cannot be read, or [`Error::UnsupportedVersion`] if a
+    /// newer build wrote a key file.
     pub fn inspect(dir: &Path, entropy: KeyEntropy) -> Result<Keyring, Error> {
         Keyring::open_with_disk(Box::new(load_into_memory(dir)?), entropy, 0)
     }
 
-    /// Opens the keys on a disk in memory.
+    /// Opens a keyring on an in-memory disk.
     ///
     /// # Errors
-    /// [`Error::Closed`] where the disk takes no writes.
+    /// Returns [`Error::Closed`] if the disk is simulating a power loss.
     pub fn open_memory(
         disk: &MemoryKeyDisk,
         entropy: KeyEntropy,
@@ -164,7 +169,7 @@ impl Keyring {
                 }
                 Ok(_) | Err(KeyFileError::Invalid) => {
                     let path = disk.path(key_id);
-                    tracing::error!(path = %path.display(), "a storage key is damaged");
+                    tracing::error!(path = %path.display(), "storage key file is corrupt");
                     stale_files.insert(key_id);
                 }
             }
@@ -190,13 +195,13 @@ impl Keyring {
         Ok(Keyring { inner: Some(Arc::new(inner)) })
     }
 
-    /// How the ring stands; `None` where nothing is sealed.
+    /// Returns a summary of the keys, or `None` if encryption is disabled.
     pub fn status(&self) -> Option<KeyStatus> {
         let state = self.inner.as_ref()?.state.read();
         let current = state.current.id();
         let epoch = state.epochs[&current];
         let (oldest, oldest_epoch) =
-            state.epochs.first_key_value().expect("the current key is among them");
+            state.epochs.first_key_value().expect("the current key always has an epoch");
         let first_of_epoch =
             state.epochs.iter().find(|(_, key_epoch)| key_epoch.number == epoch.number);
         Some(KeyStatus {
@@ -209,10 +214,10 @@ impl Keyring {
         })
     }
 
-    /// Ends the key epoch: a new key seals from now on. Blocks on the disk.
+    /// Starts a new key epoch with a new key. Blocks on disk I/O.
     ///
     /// # Errors
-    /// When the key cannot be made durable: the epoch goes on.
+    /// Returns an error if the new key cannot be made durable. The current epoch then continues.
     pub fn rotate(&self, now_ms: u64) -> Result<(), Error> {
         let Some(inner) = &self.inner else { return Ok(()) };
         let _guard = inner.rotation_lock.lock();
@@ -232,12 +237,15 @@ impl Keyring {
         Ok(())
     }
 
-    /// Takes one step towards destroying the keys of earlier epochs: lets each store move forward
-    /// what lives under them, and destroys them when all stores have. Blocks on the disk, for tens
-    /// of milliseconds; ask again until it answers [`RetirementProgress::Complete`].
+    /// Performs one step of retiring the keys of earlier epochs.
+    ///
+    /// Each store re-encrypts its live data, and the old keys are destroyed once all stores have
+    /// finished. A step blocks on disk I/O for tens of milliseconds. Call this until it returns
+    /// [`RetirementProgress::Complete`].
     ///
     /// # Errors
-    /// When a store or the key directory fails: no key was destroyed that anything needs.
+    /// Returns an error if a store or the key directory fails. Keys that are still needed are never
+    /// destroyed.
     pub fn retire_step(&self) -> Result<RetirementProgress, Error> {
         let Some(inner) = &self.inner else { return Ok(RetirementProgress::Complete) };
         let _guard = inner.rotation_lock.lock();
@@ -245,14 +253,15 @@ impl Keyring {
         if !inner.has_keys_below(first_id) {
             return Ok(RetirementProgress::Complete);
         }
-        // Nobody begins to seal with an old key; once nobody does, the stores' books are complete.
+        // New writes never use an old key. Once writes in progress finish, the stores have recorded
+        // all data under old keys.
         if inner.state.read().keys.range(..first_id).any(|(_, key)| key.is_in_use()) {
             return Ok(RetirementProgress::Waiting);
         }
         let stores = inner.stores.lock().clone();
         let mut is_waiting = false;
         for store in stores {
-            // What a store that is closed needs, nobody can tell.
+            // A closed store cannot report which keys it still needs.
             let store = store.upgrade().ok_or(Error::Closed)?;
             match store.reencrypt(first_id)? {
                 ReencryptProgress::Reencrypted(bytes) => {
@@ -269,30 +278,32 @@ impl Keyring {
         inner.destroy_below(first_id).map(RetirementProgress::Destroyed)
     }
 
-    /// Shows the age of the oldest key, by the wall clock.
+    /// Updates the metric for the age of the oldest key, using the wall-clock time `now_ms`.
     pub fn record_metrics(&self, now_ms: u64) {
         if let Some(status) = self.status() {
             metrics::oldest_key_age(now_ms.saturating_sub(status.oldest_epoch_start_ms));
         }
     }
 
-    /// Whether there was no key before this process: what is sealed is not damaged then, its keys
-    /// are elsewhere.
+    /// Returns `true` if no keys existed when the keyring was opened. Existing encrypted data then
+    /// indicates missing keys, not corruption.
     pub(crate) fn is_new(&self) -> bool {
         self.inner.as_ref().is_none_or(|inner| inner.is_new)
     }
 
-    /// Makes a store known that seals with these keys.
+    /// Registers a store that must re-encrypt its data before old keys are destroyed.
     pub(crate) fn register(&self, store: Weak<dyn EncryptedStore>) {
         if let Some(inner) = &self.inner {
             inner.stores.lock().push(store);
         }
     }
 
-    /// The current key, to seal with. Taken for one write, and dropped when that is in the books.
+    /// Returns an encryptor for the current key. Use it for one write, and drop it after the store
+    /// has recorded that write as live.
     pub(crate) fn encryptor(&self) -> Encryptor {
         let key = self.inner.as_ref().map(|inner| {
-            // Under the lock: after a rotation nobody begins to seal with the key before.
+            // Acquire the key under the lock so that no write starts with the old key after a
+            // rotation.
             let state = inner.state.read();
             state.current.acquire();
             state.current.clone()
@@ -300,8 +311,8 @@ impl Keyring {
         Encryptor { key, is_paused: false }
     }
 
-    /// Lets a paused sealer seal on; `false` where its key may be destroyed by now, or is about
-    /// to be: what it has sealed is lost.
+    /// Resumes a paused encryptor. Returns `false` if its key epoch has ended, in which case the
+    /// data it encrypted must be discarded.
     pub(crate) fn resume(&self, encryptor: &mut Encryptor) -> bool {
         let (Some(inner), Some(key)) = (&self.inner, &encryptor.key) else { return true };
         let state = inner.state.read();
@@ -314,7 +325,8 @@ impl Keyring {
         is_current
     }
 
-    /// All keys as they are now, to open with: they stay at hand while the view lives.
+    /// Returns the current set of keys for decryption. The view can still use keys that are
+    /// destroyed later.
     pub(crate) fn view(&self) -> KeyView {
         let keys = self.inner.as_ref().map(|inner| inner.state.read().keys.clone());
         KeyView { keys: keys.unwrap_or_default() }
@@ -347,12 +359,12 @@ impl Inner {
             metrics::storage_keys(state.keys.len());
         }
         metrics::keys_destroyed(destroyed);
-        tracing::info!(destroyed, "storage keys of an earlier epoch are destroyed");
+        tracing::info!(destroyed, "destroyed storage keys of earlier epochs");
         Ok(destroyed)
     }
 }
 
-/// Draws a key and makes it durable.
+/// Generates a random key and writes it durably to disk.
 fn generate_key(
     disk: &dyn KeyDisk,
     entropy: &KeyEntropy,
@@ -372,24 +384,25 @@ impl std::fmt::Debug for Keyring {
     }
 }
 
-/// Seals with one key, which is not destroyed as long as this lives.
+/// Encrypts with one key, and prevents that key from being destroyed until dropped or paused.
 pub(crate) struct Encryptor {
     key: Option<Arc<StorageKey>>,
     is_paused: bool,
 }
 
 impl Encryptor {
-    /// The key's number; [`NO_KEY`] where nothing is sealed.
+    /// Returns the key's id, or [`NO_KEY`] if encryption is disabled.
     pub(crate) fn key(&self) -> u32 {
         self.key.as_ref().map_or(NO_KEY, |key| key.id())
     }
 
-    /// What sealing adds to a body.
+    /// Returns the number of bytes that encryption adds to each plaintext.
     pub(crate) fn overhead(&self) -> usize {
         if self.key.is_some() { ENCRYPTION_OVERHEAD_BYTES } else { 0 }
     }
 
-    /// Keeps no key from being destroyed until [`Keyring::resume`]: for what may never be finished.
+    /// Allows the key to be destroyed until [`Keyring::resume`] is called. Use this during work
+    /// that may never finish.
     pub(crate) fn pause(&mut self) {
         if let Some(key) = self.key.as_ref().filter(|_| !self.is_paused) {
             key.release();
@@ -397,12 +410,13 @@ impl Encryptor {
         self.is_paused = true;
     }
 
-    /// A number that no other call with this key answers.
+    /// Returns a counter value that is unique for this key.
     pub(crate) fn next_counter(&self) -> u64 {
         self.key.as_ref().map_or(0, |key| key.next_counter())
     }
 
-    /// Appends `plain` to `out`, sealed for the place that `aad` names.
+    /// Encrypts `plaintext` and appends the result to `out`. `aad` binds the data to its storage
+    /// location.
     pub(crate) fn encrypt(&self, aad: &[u8], plaintext: &[u8], out: &mut Vec<u8>) {
         match &self.key {
             Some(key) => key.encrypt(aad, plaintext, out),
@@ -417,26 +431,26 @@ impl Drop for Encryptor {
     }
 }
 
-/// Keys to open with.
+/// An immutable set of storage keys for decryption.
 #[derive(Clone, Default)]
 pub(crate) struct KeyView {
     keys: Arc<BTreeMap<u32, Arc<StorageKey>>>,
 }
 
 impl KeyView {
-    /// This key alone, so that holding it keeps no other in memory.
+    /// Returns a view with only `key`, so that holding the view does not keep other keys in memory.
     pub(crate) fn restrict_to(&self, key: u32) -> KeyView {
         let found = self.keys.get_key_value(&key);
         let keys = found.map(|(key_id, key)| (*key_id, key.clone())).into_iter().collect();
         KeyView { keys: Arc::new(keys) }
     }
 
-    /// Whether what is sealed with `key` can be opened.
+    /// Returns `true` if this view can read data stored under `key_id`.
     pub(crate) fn contains(&self, key_id: u32) -> bool {
         key_id == NO_KEY || self.keys.contains_key(&key_id)
     }
 
-    /// Opens `sealed` in place. `None` where the key is missing or it is not what was sealed.
+    /// Decrypts `encrypted` in place. Returns `None` if the key is missing or authentication fails.
     pub(crate) fn decrypt_in_place<'a>(
         &self,
         key_id: u32,
@@ -449,8 +463,8 @@ impl KeyView {
         }
     }
 
-    /// As [`KeyView::decrypt_in_place`] of what is sealed, but leaves it as it is and answers the body in memory of
-    /// its own.
+    /// Decrypts `encrypted` into a new buffer. Returns `None` if the key is missing or
+    /// authentication fails.
     pub(crate) fn decrypt(&self, key_id: u32, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
         self.keys.get(&key_id)?.decrypt(aad, encrypted)
     }

@@ -1,4 +1,4 @@
-//! The ring by itself: what survives, what is destroyed, and when not.
+//! Tests of key generation, rotation and destruction, without real stores.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::Error;
 
-/// Different bytes at each call.
+/// Returns a deterministic entropy source that produces different bytes on each call.
 fn entropy(seed: u64) -> KeyEntropy {
     let calls = AtomicU64::new(seed << 32);
     Box::new(move |bytes| {
@@ -24,7 +24,7 @@ fn entropy(seed: u64) -> KeyEntropy {
 }
 
 fn open(disk: &MemoryKeyDisk, seed: u64) -> Keyring {
-    Keyring::open_memory(disk, entropy(seed), seed).expect("it opens")
+    Keyring::open_memory(disk, entropy(seed), seed).expect("the keyring should open")
 }
 
 fn encrypt(keyring: &Keyring, body: &[u8]) -> (u32, Vec<u8>) {
@@ -38,7 +38,7 @@ fn can_decrypt(keyring: &Keyring, (key, encrypted): &(u32, Vec<u8>)) -> bool {
     keyring.view().decrypt_in_place(*key, b"here", &mut encrypted.clone()).is_some()
 }
 
-/// A store that answers what it is told to.
+/// A fake store that returns predefined re-encryption results.
 struct ScriptedStore(Mutex<Vec<Result<ReencryptProgress, Error>>>);
 
 impl EncryptedStore for ScriptedStore {
@@ -67,8 +67,8 @@ fn each_open_generates_new_key_and_retains_old_keys() {
         assert!(encrypted.iter().all(|body| can_decrypt(&keyring, body)));
         let status = keyring.status().unwrap();
         assert_eq!(status.key_count, encrypted.len());
-        assert!(!status.is_retiring(), "a start is no rotation");
-        assert_eq!(status.epoch_start_ms, 1, "nor a new epoch");
+        assert!(!status.is_retiring(), "reopening should not rotate keys");
+        assert_eq!(status.epoch_start_ms, 1, "reopening should not start a new epoch");
     }
     let key_ids: Vec<u32> = encrypted.iter().map(|(key_id, _)| *key_id).collect();
     assert!(key_ids.is_sorted_by(|previous, next| previous + 1 == *next), "{key_ids:?}");
@@ -117,17 +117,20 @@ fn key_is_retained_while_in_use_or_store_fails() {
     assert_eq!(keyring.retire_step().unwrap(), RetirementProgress::Destroyed(1));
     assert!(
         view.decrypt_in_place(body.0, b"here", &mut body.1.clone()).is_some(),
-        "a read under way ends"
+        "a read in progress should still decrypt"
     );
     assert!(!can_decrypt(&keyring, &body));
     drop(store);
     keyring.rotate(3).unwrap();
-    assert!(matches!(keyring.retire_step(), Err(Error::Closed)), "a closed store cannot be asked");
+    assert!(
+        matches!(keyring.retire_step(), Err(Error::Closed)),
+        "retirement should fail if a store is closed"
+    );
     assert_eq!(disk.files().len(), 2);
 }
 
-/// The power goes at each write of a rotation and a retirement: what is sealed stays readable until
-/// it may go, and the next start ends what was begun.
+/// Simulates a power loss at each write of a rotation and retirement. Data must stay readable until
+/// its key is destroyed, and retirement must finish after a restart.
 #[test]
 fn power_loss_during_rotation_or_retirement_loses_no_data() {
     for writes in 0..8 {
@@ -192,7 +195,7 @@ fn key_files_are_private_locked_and_deleted_on_retirement() {
     assert_eq!(keyring.retire_step().unwrap(), RetirementProgress::Destroyed(2));
     assert!(!path(body.0).exists() && !corrupt_path.exists());
     let remaining = std::fs::read_dir(&keys).unwrap().count();
-    assert_eq!(remaining, 2, "the current key and the lock");
+    assert_eq!(remaining, 2, "only the current key and the lock file should remain");
     drop(keyring);
     assert!(!can_decrypt(&Keyring::open(&keys, entropy(3), 8).unwrap(), &body));
 }

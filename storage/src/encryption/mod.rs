@@ -1,16 +1,23 @@
-//! Storage keys: what a node writes is sealed with one, and forgotten with it.
+//! Encryption at rest, with key rotation to erase deleted data.
 //!
-//! A disk cannot be told to forget: a log segment, a page of sled's, a block of an SSD outlives what
-//! was deleted in it. So bodies are written sealed (AES-256-GCM) with a key of the current *key
-//! epoch*, and are forgotten when the key is destroyed. The owner of the [`Keyring`] rotates it;
-//! what still lives under older keys is then moved forward by the stores, and the keys are destroyed.
+//! Deleted data can survive in log segments, sled pages and SSD blocks. Stored data is therefore
+//! encrypted (AES-256-GCM) with a key of the current *key epoch*, and destroying the key makes it
+//! unrecoverable. After the owner of the [`Keyring`] rotates it, the stores re-encrypt their live
+//! data and the old keys are destroyed.
 //!
-//! Promises: a key is durable before it seals anything; it is destroyed only once every store has
-//! said that nothing living needs it; no nonce is ever used twice under a key. The reasons are in
-//! `docs/adr/0003-storage-keys.md`, the bytes in `docs/reference/key-format.md`.
+//! Invariants:
 //!
-//! - `cipher`: one key, sealing and opening; `key_file`: its bytes on disk.
-//! - `key_disk`: where key files are; `ring`: all keys of a node; `user`: what a store owes the ring.
+//! - A key is durable before it encrypts anything.
+//! - A key is destroyed only after every store confirms that no live data needs it.
+//! - A nonce is never used twice with the same key.
+//!
+//! See `docs/adr/0003-storage-keys.md` for the rationale and `docs/reference/key-format.md` for the
+//! format.
+//!
+//! - `cipher`: encryption and decryption with one key.
+//! - `key_file`, `key_disk`: the format and storage of key files.
+//! - `keyring`: all keys of a node.
+//! - `reencrypt`: the trait that stores implement to support key rotation.
 
 mod cipher;
 mod key_disk;
@@ -26,5 +33,5 @@ pub(crate) use keyring::{Encryptor, KeyView};
 pub use keyring::{KeyEntropy, KeyStatus, Keyring, RetirementProgress};
 pub(crate) use reencrypt::{EncryptedStore, ReencryptProgress};
 
-/// No storage key: the body is stored as handed in.
+/// Key id that marks data as unencrypted.
 pub(crate) const NO_KEY: u32 = 0;

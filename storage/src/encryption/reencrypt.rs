@@ -1,27 +1,32 @@
-//! What a store that seals owes the ring.
+//! The interface through which the keyring makes stores re-encrypt their data.
 
 use crate::Error;
 
-/// How far a store is with moving its bodies to later keys.
+/// A store's progress in re-encrypting its data with a newer key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReencryptProgress {
-    /// It moved so many bytes; there may be more.
+    /// The store re-encrypted this many bytes. More may remain.
     Reencrypted(u64),
-    /// It moves in its own time; ask again later.
+    /// The store is re-encrypting in the background. Poll again later.
     InProgress,
-    /// Nothing that lives is sealed with an earlier key, nor unsealed.
+    /// No live data is unencrypted or encrypted with an older key.
     Done,
 }
 
-/// A store that seals what it writes.
+/// A store that encrypts its data with keys from the keyring.
 ///
-/// It takes a [`Encryptor`](super::Encryptor) for each write and drops it only when what it sealed counts
-/// as living in the store's books: the ring asks nobody while a sealer of an old key is out.
+/// The store takes an [`Encryptor`](super::Encryptor) for each write and drops it only after
+/// recording the written data as live. The keyring does not call `reencrypt` while an encryptor for
+/// an old key exists.
 pub(crate) trait EncryptedStore: Send + Sync {
-    /// Moves a bounded part of what lives under keys before `number`, or unsealed, to the current
-    /// key; durable where it answers [`ReencryptProgress::Done`]. Blocks for tens of milliseconds at most.
+    /// Re-encrypts a bounded amount of live data that is unencrypted or uses a key below
+    /// `min_key_id`.
+    ///
+    /// All re-encrypted data is durable once this returns [`ReencryptProgress::Done`]. Blocks for
+    /// at most tens of milliseconds.
     ///
     /// # Errors
-    /// When the store cannot tell, or takes no writes: no key may be destroyed then.
+    /// Returns an error if the store cannot determine which keys it needs, or rejects writes. The
+    /// caller must not destroy any key in that case.
     fn reencrypt(&self, min_key_id: u32) -> Result<ReencryptProgress, Error>;
 }

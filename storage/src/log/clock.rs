@@ -1,12 +1,15 @@
-//! The one place where the segment log looks at a clock: to space syncs and to measure them.
+//! The segment log's only clock access, used to pace and measure syncs.
 //!
-//! The writer is a thread of its own that no simulation drives (simulations run on
-//! [`MemoryLog`](crate::MemoryLog)), and nothing it promises depends on the time.
+//! Using the real clock is safe here. Simulations use [`MemoryLog`](crate::MemoryLog) instead of
+//! the writer thread, and no durability guarantee depends on time.
 
 use std::time::Instant;
 
-/// Now.
-#[expect(clippy::disallowed_methods, reason = "spacing and measuring only; see the module")]
+/// Returns the current monotonic time.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "only paces and measures syncs, and never runs in simulations"
+)]
 pub(super) fn now() -> Instant {
     Instant::now()
 }

@@ -1,6 +1,8 @@
-//! Gives space back: dead segments go, oldest first, and what still lives in a mostly dead one is
-//! written again at the end of the log. Votes and marks need no care of their own, since every
-//! segment begins with all of them.
+//! Log compaction, which reclaims disk space.
+//!
+//! Segments without live entries are deleted, oldest first. Live entries in a mostly dead segment
+//! are rewritten at the end of the log. Votes and purge positions need no copying, because every
+//! segment starts with a record of them.
 
 use std::{collections::VecDeque, io::ErrorKind, path::Path};
 
@@ -15,18 +17,18 @@ use super::{
 };
 use crate::{Error, GroupId, LogEntry, LogPosition, encryption::KeyView};
 
-/// What one step moves at most: a few milliseconds of the writer's time.
+/// Maximum bytes relocated per compaction step, which takes the writer a few milliseconds.
 const MAX_STEP_BYTES: u64 = 1 << 20;
-/// A segment is mostly dead when at most one part in so many lives.
+/// A segment is compacted when its live bytes are at most its size divided by this value.
 const LIVE_RATIO_DIVISOR: u64 = 4;
-/// Dead segments that a less dead oldest one may keep alive before it is rewritten all the same.
+/// Number of dead segments that may wait behind the oldest segment before it is compacted
+/// regardless of its live ratio.
 const MAX_PINNED_SEGMENTS: u64 = 4;
 
-const REASON_TRUNCATED: &str = "the file ends before an entry that was durable";
-const REASON_UNREADABLE: &str =
-    "an entry that was durable is unreadable, or its storage key is missing";
+const REASON_TRUNCATED: &str = "the file ends before a synced log entry";
+const REASON_UNREADABLE: &str = "a synced log entry is unreadable, or its storage key is missing";
 
-/// A segment being emptied, of all or of what old keys have sealed.
+/// Progress of relocating entries out of one segment, to free space or to retire old keys.
 #[derive(Debug)]
 pub(super) struct Compaction {
     segment: u64,
@@ -34,11 +36,11 @@ pub(super) struct Compaction {
     remaining: VecDeque<(GroupId, u64)>,
 }
 
-/// Which entries are to be moved.
+/// Selects the entries that a compaction relocates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EntryFilter {
     All,
-    /// Those that are sealed with a key before this one, or not at all.
+    /// Entries that are unencrypted or use a key with a lower id than this.
     KeyOlderThan(u32),
 }
 
@@ -51,7 +53,7 @@ impl EntryFilter {
     }
 }
 
-/// The entries of one record to be written again.
+/// Entries to rewrite as one record at the end of the log.
 #[derive(Debug)]
 pub(super) struct Relocation {
     pub(super) group: GroupId,
@@ -59,20 +61,20 @@ pub(super) struct Relocation {
 }
 
 impl Relocation {
-    /// The bytes of its record, where sealing an entry adds `overhead`.
+    /// Returns the size of the record in bytes, given the encryption `overhead` per entry.
     pub(super) fn record_bytes(&self, overhead: usize) -> usize {
         RECORD_HEADER_BYTES + align_up(body::encoded_entries_len(&self.entries, overhead))
     }
 }
 
 impl Inner {
-    /// The segments that nothing lives in and nothing older pins.
+    /// Returns the oldest consecutive segments that have no live entries and can be deleted.
     pub(super) fn dead_segments(&self, active: u64) -> Vec<u64> {
         let older = self.segments.keys().copied().take_while(|segment| *segment != active);
         older.take_while(|segment| self.usage.live_bytes_in(*segment) == 0).collect()
     }
 
-    /// The first segment with entries that are to be sealed with a later key, if any.
+    /// Returns the oldest segment with entries that need re-encryption, if any.
     pub(super) fn next_segment_to_reencrypt(&self) -> Option<u64> {
         if !self.usage.has_entries_with_older_key(self.reencrypt_below) {
             return None;
@@ -82,7 +84,7 @@ impl Inner {
         stale.map(|(_, location)| location.segment).min()
     }
 
-    /// The segment that is to be emptied now, if any.
+    /// Returns the segment that is due for compaction, if any.
     pub(super) fn next_segment_to_compact(
         &self,
         active: u64,
@@ -101,7 +103,7 @@ impl Inner {
 }
 
 impl Compaction {
-    /// Lists what lives in `segment`.
+    /// Starts a compaction by listing the live entries in `segment` that match `filter`.
     pub(super) fn new(inner: &Inner, segment: u64, filter: EntryFilter) -> Compaction {
         let is_selected =
             move |location: &EntryLocation| location.segment == segment && filter.matches(location);
@@ -112,16 +114,17 @@ impl Compaction {
         Compaction { segment, filter, remaining: groups.collect() }
     }
 
-    /// Whether all was moved.
+    /// Returns `true` if no entries remain to be relocated.
     pub(super) fn is_done(&self) -> bool {
         self.remaining.is_empty()
     }
 
-    /// Reads the next entries to move. An unreadable one costs its group.
+    /// Reads the next entries to relocate. If an entry is unreadable, its group is marked corrupt.
     pub(super) fn step(&mut self, shared: &Shared) -> Result<Vec<Relocation>, Error> {
         let (spans, keys) = {
             let inner = shared.inner.lock();
-            // Keys of what lives are there: none is destroyed before its entries have moved.
+            // The view has the keys of all live entries, because a key is destroyed only after its
+            // entries are re-encrypted.
             (self.take_spans(&inner), shared.config.keys.view())
         };
         let mut relocations: Vec<Relocation> = Vec::new();
@@ -154,7 +157,8 @@ impl Compaction {
                 spans.push((group, Vec::new()));
             }
             next = index.checked_add(1);
-            let (_, group_spans) = spans.last_mut().expect("one was just pushed where none was");
+            let (_, group_spans) =
+                spans.last_mut().expect("a span list was just pushed if there was none");
             inner.add_to_spans(group_spans, index, location);
             bytes += location.bytes();
         }
@@ -163,7 +167,8 @@ impl Compaction {
     }
 }
 
-/// Reads and opens the entries of a span; the inner error is damage.
+/// Reads and decrypts the entries of a span. The outer error is an I/O failure, and the inner error
+/// is corruption.
 pub(super) fn read_span(
     dir: &Path,
     group: GroupId,
@@ -171,7 +176,7 @@ pub(super) fn read_span(
     keys: &KeyView,
 ) -> Result<Result<Vec<LogEntry>, Corruption>, Error> {
     let path = || segment_path(dir, span.segment);
-    let size = usize::try_from(span.bytes).expect("segments are below 4 GiB");
+    let size = usize::try_from(span.bytes).expect("segments are smaller than 4 GiB");
     let mut bytes = vec![0; size];
     if let Err(source) = span.file.read_at(&mut bytes, span.start) {
         if source.kind() == ErrorKind::UnexpectedEof {
@@ -187,7 +192,7 @@ pub(super) fn read_span(
     for (index, location) in &span.entries {
         let offset = u64::from(location.offset);
         let relative_offset =
-            usize::try_from(offset - span.start).expect("an offset inside the span");
+            usize::try_from(offset - span.start).expect("the offset lies within the span");
         let position = LogPosition { term: location.term, index: *index };
         match body::decrypt_entry(&mut bytes, relative_offset, group, position, keys) {
             Some(payload) => payloads.push((position, payload)),

@@ -1,72 +1,74 @@
-//! How the segment log is set up.
+//! Configuration and size limits of the segment log.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use crate::{GroupId, Keyring};
 
-/// The default size of a segment: large enough that rolling (three syncs) is rare, small enough
-/// that space comes back soon.
+/// Default segment size. It is large enough that rolling to a new segment (three syncs) is rare,
+/// and small enough that space is reclaimed quickly.
 pub const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
-/// A segment is at least this, so that its header and state record stay a small part of it.
+/// Minimum segment size, which keeps the header and state record a small part of a segment.
 pub const MIN_SEGMENT_BYTES: u64 = 16 << 10;
-/// A segment is at most this: offsets are `u32`, and an append may go past the nominal size.
+/// Maximum segment size. Offsets are `u32`, and an append may extend past the configured size.
 pub const MAX_SEGMENT_BYTES: u64 = 1 << 30;
-/// The largest append: what one write may add to the queue's bound.
+/// Maximum size of one append. This also bounds how far one write can exceed the queue limit.
 pub const MAX_APPEND_BYTES: usize = 64 << 20;
-/// The largest vote: a vote is some tens of bytes, and each segment repeats it.
+/// Maximum size of a vote. Real votes are tens of bytes, and every segment repeats them.
 pub const MAX_VOTE_BYTES: usize = 4 << 10;
 
-/// The least share of memory for recent entries that a group has, however many there are: some
-/// hundred messages of 256 bytes, so that what is being replicated need not come from the files.
+/// Minimum entry cache size per group. It holds a few hundred 256-byte messages, so that
+/// replication does not need to read from disk.
 const MIN_GROUP_CACHE_BYTES: usize = 64 << 10;
 
 /// The settings of a [`SegmentLog`](super::SegmentLog).
 #[derive(Clone, Debug)]
 pub struct SegmentLogConfig {
-    /// The directory of the log's files; made when missing. It must hold nothing else.
+    /// Directory for the log's files, created if missing. It must not contain other files.
     pub dir: PathBuf,
-    /// The size of a segment file.
+    /// Size of each segment file, in bytes.
     pub segment_bytes: u64,
-    /// How many bytes of recent entries are kept in memory for each group, at most.
+    /// Maximum bytes of recent entries cached in memory per group.
     pub max_group_cache_bytes: usize,
-    /// How many of all groups together: each may have its share of it, though never less than
-    /// 64 KiB.
+    /// Maximum bytes of recent entries cached for all groups together. Each group gets an equal
+    /// share, but at least 64 KiB.
     pub max_total_cache_bytes: usize,
-    /// The least time from one sync to the next while many writes come in; a write that finds the
-    /// log idle never waits.
+    /// Minimum time between syncs under load. A write to an idle log never waits.
     pub min_sync_interval: Duration,
-    /// Calls that write block while this many bytes are queued.
+    /// Write calls block while this many bytes are queued.
     pub max_queue_bytes: usize,
-    /// Calls that write block while this many writes are queued.
+    /// Write calls block while this many writes are queued.
     pub max_queue_writes: usize,
-    /// About how many bytes one write and sync take at most.
+    /// Approximate maximum number of bytes written and synced in one batch.
     pub max_batch_bytes: usize,
-    /// Unpredictable bytes, drawn anew for every open: they enter the checksums, so that nobody can
-    /// craft a payload that reads as a record.
+    /// A random value, generated for every open. It seeds the checksums so that an attacker cannot
+    /// craft a payload that parses as a log record.
     pub salt: u64,
-    /// What entries are sealed with.
+    /// The keyring used to encrypt entries.
     pub keys: Keyring,
-    /// What other files of the node noted of the log.
+    /// The records that the log must contain, according to the node's other files.
     pub expectations: LogExpectations,
 }
 
 impl SegmentLogConfig {
-    /// The defaults for a log in `dir`, which seals nothing. `salt` must come from a random generator.
+    /// Returns the default configuration for an unencrypted log in `dir`. `salt` must be random.
     pub fn new(dir: impl Into<PathBuf>, salt: u64) -> Self {
         SegmentLogConfig {
             dir: dir.into(),
             segment_bytes: DEFAULT_SEGMENT_BYTES,
-            // One entry of a shard is under way at a time, and twice the largest (1 MiB) fits. A
-            // follower further behind is sent what the files hold.
+            // A shard has one entry in flight at a time, and this fits two of the largest entries
+            // (1 MiB). Followers that lag further are served from disk.
             max_group_cache_bytes: 2 << 20,
-            // With 16 shards half a MiB each: where messages are of 256 bytes, a second of 1,000.
+            // With 16 shards, each gets 512 KiB: about 1 second of 256-byte messages at 1,000 per
+            // second.
             max_total_cache_bytes: 8 << 20,
-            // A sync of a local NVMe takes some 0.1 ms: under load, ten times that makes batches.
+            // A sync on local NVMe takes about 0.1 ms. Waiting 10 times as long lets batches form
+            // under load.
             min_sync_interval: Duration::from_millis(1),
-            // About 0.1 s of a disk at 500 MB/s: more would only be latency.
+            // This is about 0.1 s of writes at 500 MB/s. A longer queue would only add latency.
             max_queue_bytes: 64 << 20,
             max_queue_writes: 64 << 10,
-            // Long enough for full bandwidth, short enough that a vote waits some 10 ms at most.
+            // This is large enough to use the disk's full bandwidth, yet delays a vote by at most
+            // about 10 ms.
             max_batch_bytes: 8 << 20,
             salt,
             keys: Keyring::unencrypted(),
@@ -74,20 +76,21 @@ impl SegmentLogConfig {
         }
     }
 
-    /// How many bytes of recent entries each of `groups` groups may keep in memory.
+    /// Returns the entry cache size per group, in bytes, when there are `groups` groups.
     pub(super) fn group_cache_bytes(&self, groups: usize) -> usize {
         let share = self.max_total_cache_bytes / groups.max(1);
         share.max(MIN_GROUP_CACHE_BYTES).min(self.max_group_cache_bytes)
     }
 }
 
-/// What the log must hold at least, by other files of the node: see
-/// [`log_expectations`](crate::log_expectations). A group with less has lost something and is
-/// reported as damaged.
+/// The minimum contents of the log, according to the node's other files.
+///
+/// A group with fewer records has lost data and is reported as corrupt. See
+/// [`log_expectations`](crate::log_expectations).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogExpectations {
-    /// The least number of records of a group. Records count, and not entries, because votes count
-    /// too and Raft may truncate entries.
+    /// Minimum number of records per group. This counts records instead of entries because votes
+    /// must not be lost either, and Raft may truncate entries.
     pub min_records: BTreeMap<GroupId, u64>,
 }
 

@@ -19,56 +19,57 @@ use crate::{
     file_lock::lock,
 };
 
-/// An open file.
+/// An open log file, real or simulated.
 pub(super) trait DiskFile: Send + Sync {
-    /// Fills `bytes` from `offset`.
+    /// Reads exactly `bytes.len()` bytes at `offset`.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Makes what was written durable.
+    /// Syncs the file's data to disk (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
-    /// Makes what was written, and the size, durable.
+    /// Syncs the file's data and metadata to disk (`fsync`).
     fn sync_all(&self) -> io::Result<()>;
-    /// Cuts or extends the file.
+    /// Truncates or extends the file to `bytes` bytes.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
-    /// Begins to bring a part into memory, where that can be had.
+    /// Hints that a byte range should be prefetched into the page cache.
     fn read_ahead(&self, offset: u64, bytes: u64) {
         let _ = (offset, bytes);
     }
-    /// Lets the next read of a part come from the disk rather than from memory, where that can be
-    /// had.
+    /// Hints that a byte range should be evicted from the page cache, so that the next read hits
+    /// the disk.
     fn drop_page_cache(&self, offset: u64, bytes: u64) {
         let _ = (offset, bytes);
     }
-    /// The file's size.
+    /// Returns the file's size in bytes.
     fn len(&self) -> io::Result<u64>;
 }
 
-/// Where the files are.
+/// The file system that stores the log, real or simulated.
 pub(super) trait Disk: Send + Sync {
-    /// Makes `dir` where it is missing, durably.
+    /// Durably creates `dir` if it does not exist.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
-    /// The names in `dir`.
+    /// Returns the file names in `dir`.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Makes an empty file with `bytes` set aside for it.
+    /// Creates a file and preallocates `bytes` bytes for it.
     fn create(&self, path: &Path, bytes: u64) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens a file to read and write. It stays readable for who holds it when its name is removed.
+    /// Opens a file for reading and writing. The handle stays readable after the file is deleted.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens a file and locks it against other processes as long as it is open.
+    /// Opens a file and locks it exclusively until the handle is dropped.
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Renames a file.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes names in `dir` durable.
+    /// Syncs `dir` so that file creations, renames and deletions are durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
-/// The file system. There may be thousands of segments: what is opened is open only now and again.
+/// The real file system. Files are opened through a bounded cache because there may be thousands of
+/// segments.
 #[derive(Debug, Default)]
 pub(super) struct RealDisk {
     open: Arc<FileCache>,
-    /// By their paths, as long as somebody holds them.
+    /// Handles that are still in use, indexed by path.
     files: Mutex<HashMap<PathBuf, Weak<LazyFile>>>,
 }
 
@@ -94,12 +95,12 @@ impl DiskFile for File {
     }
 
     fn read_ahead(&self, offset: u64, bytes: u64) {
-        // Advice: where it is not taken the read waits for the disk.
+        // This is only a hint. If it fails, the later read waits for the disk.
         let _ = fadvise(self, offset, NonZeroU64::new(bytes), Advice::WillNeed);
     }
 
     fn drop_page_cache(&self, offset: u64, bytes: u64) {
-        // Advice: where it is not taken the read comes from memory.
+        // This is only a hint. If it fails, the later read comes from the page cache.
         let _ = fadvise(self, offset, NonZeroU64::new(bytes), Advice::DontNeed);
     }
 
@@ -152,7 +153,7 @@ impl Disk for RealDisk {
             return Ok(());
         }
         fs::create_dir_all(dir)?;
-        // Every directory above may be new too; syncing one that is not costs nothing.
+        // Any parent directory may be new too, and syncing an unchanged directory is cheap.
         let ancestor = dir.ancestors().skip(1).filter(|ancestor| !ancestor.as_os_str().is_empty());
         ancestor
             .take_while(|ancestor| ancestor.is_dir())
@@ -161,7 +162,7 @@ impl Disk for RealDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let names = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.file_name()));
-        // A name that is not UTF-8 is none of ours.
+        // Skip file names that are not UTF-8, since the log never creates them.
         Ok(names
             .collect::<io::Result<Vec<_>>>()?
             .into_iter()

@@ -1,8 +1,8 @@
-//! The log in memory: the twin that simulations run on.
+//! In-memory fake of the log, for simulations.
 //!
-//! A write is visible at once, as on the real log, but is durable (and its [`WriteCallback`] runs) only when
-//! the owner says so: a simulation decides when each sync ends, and a crash drops what no sync has
-//! reached. [`MemoryLogDisk`] holds what is durable and outlives the log on it.
+//! As in the real log, a write is visible immediately. It becomes durable, and its
+//! [`WriteCallback`] runs, only when the simulation triggers a sync. A crash drops unsynced writes.
+//! [`MemoryLogDisk`] holds the durable data and outlives the log.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -20,7 +20,7 @@ use crate::{
     Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback,
 };
 
-/// What a simulated node has on disk: it survives crashes.
+/// The durable log data of a simulated node, which survives crashes.
 #[derive(Debug, Default)]
 pub struct MemoryLogDisk {
     groups: Mutex<Groups>,
@@ -31,9 +31,9 @@ type Groups = BTreeMap<GroupId, MemoryGroup>;
 /// Called whenever a write is queued, on the caller's thread and without a lock held.
 pub type WriteNotifier = Box<dyn Fn() + Send + Sync>;
 
-/// The log of a simulated node.
+/// The Raft log of a simulated node.
 ///
-/// Unlike the real log its calls never block: what is queued is bounded by what the simulation
+/// Unlike the real log, it never blocks. Its queue is bounded only by how much the simulation
 /// proposes between two syncs.
 pub struct MemoryLog {
     disk: Arc<MemoryLogDisk>,
@@ -53,7 +53,7 @@ struct MemoryGroup {
     vote: Option<Bytes>,
     purged: Option<LogPosition>,
     entries: VecDeque<LogEntry>,
-    /// Records are gone: it takes nothing until it is dropped.
+    /// Whether the group has lost records. A corrupt group rejects writes until it is dropped.
     is_corrupt: bool,
 }
 
@@ -66,7 +66,7 @@ enum WriteOp {
 }
 
 impl MemoryLogDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> Arc<MemoryLogDisk> {
         Arc::default()
     }
@@ -76,40 +76,43 @@ impl MemoryLogDisk {
         Arc::new(Self { groups: Mutex::new(self.groups.lock().clone()) })
     }
 
-    /// The end of the log is gone, and whose records were there cannot be told: every group is damaged,
-    /// as the real log finds at its next open.
+    /// Simulates losing the end of the log. All groups become corrupt, because the real log could
+    /// not determine whose records were lost.
     pub fn corrupt_tail(&self) {
         self.groups.lock().values_mut().for_each(|state| state.is_corrupt = true);
     }
 }
 
 impl MemoryLog {
-    /// Opens the log on `disk`. `wake` tells the owner that there is something to sync.
+    /// Opens the log on `disk`. `notify` is called whenever a write is waiting to be synced.
     pub fn new(disk: Arc<MemoryLogDisk>, notify: WriteNotifier) -> MemoryLog {
         let visible = disk.groups.lock().clone();
         let inner = Inner { visible, pending: VecDeque::new(), failure: None, closed: false };
         MemoryLog { disk, inner: Mutex::new(inner), notify }
     }
 
-    /// How many writes wait for a sync.
+    /// Returns the number of writes waiting for a sync.
     pub fn pending(&self) -> usize {
         self.inner.lock().pending.len()
     }
 
-    /// Makes the oldest waiting write durable and runs its callback; `false` where none waits.
+    /// Syncs the oldest pending write and runs its callback. Returns `false` if no write is
+    /// pending.
     pub fn sync_next(&self) -> bool {
         self.sync_up_to(1) == 1
     }
 
-    /// One sync: makes all that waits now durable, then runs the callbacks in order. Tells how many
-    /// there were; what the callbacks write waits for the next sync.
+    /// Syncs all pending writes, runs their callbacks in order, and returns their number. Writes
+    /// made by the callbacks wait for the next sync.
     pub fn sync(&self) -> usize {
         self.sync_up_to(usize::MAX)
     }
 
-    /// The node dies. What was not durable is lost, except for the first `kept` changes (each entry
-    /// of an append counts as one): a disk may have written them, though nobody was told. Callbacks
-    /// are dropped; later calls answer [`Error::Closed`]. The disk can be opened again.
+    /// Simulates a crash that loses all unsynced changes except the first `surviving_writes`.
+    ///
+    /// A real disk may also persist writes that were never confirmed. Each entry of an append
+    /// counts as one change. Pending callbacks are dropped, and later calls fail with
+    /// [`Error::Closed`]. The disk can be reopened.
     pub fn crash(&self, surviving_writes: usize) {
         let pending = {
             let mut inner = self.inner.lock();
@@ -134,15 +137,15 @@ impl MemoryLog {
         }
     }
 
-    /// Records of every group turn out unreadable while the log is open: they take nothing until they are
-    /// dropped, as when the real log's scrub finds damage.
+    /// Marks every group corrupt while the log is open, as if a scrub had found corruption. The
+    /// groups reject writes until they are dropped.
     pub fn inject_corruption(&self) {
         self.inner.lock().visible.values_mut().for_each(|state| state.is_corrupt = true);
         self.disk.corrupt_tail();
     }
 
-    /// The disk fails for good: what waits fails, and every later write answers
-    /// [`Error::FailSafe`]. Reads go on.
+    /// Simulates a permanent disk failure. Pending writes fail with `error`, and later writes with
+    /// [`Error::FailSafe`]. Reads still succeed.
     pub fn fail(&self, error: Error) {
         let pending = {
             let mut inner = self.inner.lock();
@@ -230,14 +233,14 @@ impl MemoryGroup {
 
 fn apply(groups: &mut Groups, op: &WriteOp) {
     match op {
-        // Nothing to write keeps its turn, and makes no group known.
+        // An empty append completes in order but does not create the group.
         WriteOp::Append(_, entries) if entries.is_empty() => (),
         WriteOp::Append(group, entries) => {
             let state = groups.entry(*group).or_default();
             for entry in entries {
                 let is_contiguous = match state.last() {
                     Some(last) => last.index + 1 == entry.position.index,
-                    // Where a group's log begins is the caller's choice.
+                    // The first entry of a group may have any index.
                     None => true,
                 };
                 assert!(
@@ -342,7 +345,7 @@ impl LogStore for MemoryLog {
     fn corruption(&self, group: GroupId) -> Option<Error> {
         let inner = self.inner.lock();
         let is_corrupt = inner.visible.get(&group).is_some_and(|state| state.is_corrupt);
-        let reason = "records behind this group's last one are unreadable";
+        let reason = "records after this group's last record are unreadable";
         is_corrupt.then(|| Error::Corruption { path: PathBuf::new(), offset: 0, reason })
     }
 
@@ -358,7 +361,7 @@ impl LogStore for MemoryLog {
 
 #[cfg(test)]
 mod tests {
-    //! What only the twin does: syncs and crashes by its owner's word.
+    //! Tests of the simulated syncs, crashes and failures of the in-memory log.
 
     use std::sync::{
         Arc,
@@ -382,7 +385,7 @@ mod tests {
     fn counting_callback(counter: &Arc<AtomicUsize>) -> crate::WriteCallback {
         let counter = counter.clone();
         Box::new(move |result| {
-            result.expect("the write is durable");
+            result.expect("the write should succeed");
             counter.fetch_add(1, Ordering::SeqCst);
         })
     }

@@ -1,15 +1,19 @@
-//! The log of all groups of a node, in segment files: the [`LogStore`] on disk.
+//! The on-disk [`LogStore`]: one log in segment files, shared by all groups of a node.
 //!
-//! A call makes its change visible at once and queues it. One thread writes what is queued with one
-//! write and one sync, and runs the callbacks. Recent entries stay in memory; older ones are read
-//! from the files by a second thread. The bytes are told in `docs/reference/log-format.md`.
+//! A write is visible immediately and is queued. The writer thread stores each batch with one write
+//! and one sync, then runs the callbacks. Recent entries are cached in memory, and a reader thread
+//! loads older entries from disk. The format is described in `docs/reference/log-format.md`.
 //!
-//! - `format`, `body`: bytes; `scan`, `replay`, `recover`, `open`: reading them back.
-//! - `note`: what tells a write that never finished from damage.
-//! - `outline`, `outliner`: what spares an open the reading of sealed segments, and who writes it.
-//! - `visible`: what callers see; `index`: what is written; `shared`: both behind the lock.
-//! - `writer`, `compact`: writing, and giving space back; `reader`: reading older entries.
-//! - `scrub`: reading all of it, slowly; `inspect`: the log of a stopped node, without a change.
+//! - `format`: encoding of segments and records.
+//! - `recovery`: opens or inspects a log by scanning and replaying its segments.
+//! - `sync_watermark`: distinguishes torn writes from corruption.
+//! - `segment_index`: index files that let startup skip reading sealed segments.
+//! - `visible_group`, `written_group`: each group's state with and without queued writes.
+//! - `shared`: the lock-protected state and the write queue.
+//! - `writer`, `reader`: the two I/O threads.
+//! - `compaction`: reclaims disk space.
+//! - `scrub`: verifies checksums in the background.
+//! - `store`, `memory`: the `LogStore` trait and its in-memory fake.
 
 mod clock;
 mod compaction;
@@ -66,7 +70,7 @@ use crate::{
     WriteCallback, encryption::EncryptedStore,
 };
 
-/// The segment log of a node. Dropping it closes it.
+/// A node's Raft log, stored in segment files. Dropping the log closes it.
 pub struct SegmentLog {
     shared: Arc<Shared>,
     threads: Mutex<Option<Threads>>,
@@ -77,25 +81,29 @@ pub struct SegmentLog {
 struct Threads {
     writer: JoinHandle<()>,
     reader: Reader,
-    /// Keeps other processes out until the log is closed, also when it is fail-safe.
+    /// Directory lock that keeps other processes out until the log is closed, even after a write
+    /// failure.
     _lock: Arc<dyn DiskFile>,
 }
 
 impl SegmentLog {
-    /// Opens the log in `config.dir`, or starts one there. Everything it then answers is durable.
+    /// Opens or creates the log in `config.dir`. All recovered data is durable when this returns.
+    ///
+    /// Corruption is not an error. It is listed in the [`RecoveryReport`].
     ///
     /// # Errors
-    /// [`Error::Io`] where the files cannot be read, written or locked (another process has them),
-    /// [`Error::UnsupportedVersion`] where another build wrote them. Damage is no error: see [`RecoveryReport`].
+    /// Returns [`Error::Io`] if the files cannot be read or written, or another process holds the
+    /// lock. Returns [`Error::UnsupportedVersion`] if this build does not support their format.
     pub fn open(config: SegmentLogConfig) -> Result<(SegmentLog, RecoveryReport), Error> {
         SegmentLog::open_with_disk(Arc::new(RealDisk::default()), config)
     }
 
-    /// Like [`SegmentLog::open`], where what other files expect of the log is known only later: it is
-    /// asked for once the log is read, so that both can be read at the same time.
+    /// Opens the log like [`SegmentLog::open`], but calls `load_expectations` only after reading
+    /// the segments. This lets the caller open the state store concurrently.
     ///
     /// # Errors
-    /// As [`SegmentLog::open`], and what `expect` answers.
+    /// Returns [`Error::Io`] if the files cannot be accessed, [`Error::UnsupportedVersion`] if
+    /// their format is not supported, or any error from `load_expectations`.
     pub fn open_with_expectations(
         config: SegmentLogConfig,
         load_expectations: impl FnOnce() -> Result<LogExpectations, Error>,
@@ -146,7 +154,7 @@ impl SegmentLog {
         let store: Weak<dyn EncryptedStore> =
             Arc::downgrade(&(shared.clone() as Arc<dyn EncryptedStore>));
         shared.config.keys.register(store);
-        let spawn_error = |source| crate::error::io_error("start a thread", &dir, source);
+        let spawn_error = |source| crate::error::io_error("spawn thread", &dir, source);
         let reader = Reader::spawn(shared.clone()).map_err(spawn_error)?;
         let index_builder = Mutex::new(IndexBuilder::new(disk.clone(), opened.indexed));
         let writer = Writer::new(shared.clone(), disk, opened.active);
@@ -296,11 +304,12 @@ impl LogStore for SegmentLog {
         }
         self.shared.work_available.notify_all();
         self.shared.queue_not_full.notify_all();
-        // Whoever takes the threads waits for them; a second close meanwhile returns at once.
+        // The first caller takes the threads and joins them. A concurrent `close` returns
+        // immediately.
         let threads = self.threads.lock().take();
         if let Some(threads) = threads {
             threads.reader.stop();
-            // A writer that panicked has turned the log fail-safe already.
+            // If the writer panicked, it has already marked the log as failed.
             let _ = threads.writer.join();
             self.shared.inner.lock().phase = Phase::Closed;
         }

@@ -1,4 +1,4 @@
-//! The thread that reads older entries from the files, so that no async thread waits for a disk.
+//! The reader thread, which loads uncached log entries so that async tasks never block on disk I/O.
 
 use std::{
     sync::{Arc, mpsc},
@@ -13,52 +13,52 @@ use super::{
 };
 use crate::{Error, GroupId, LogEntry, metrics};
 
-/// Reads that may wait: some for each group and peer. A call past it blocks.
+/// Maximum number of queued reads, enough for a few per group and peer. Further calls block.
 const MAX_QUEUED_READS: usize = 1024;
 
-/// What a read answers.
+/// Result of reading log entries.
 pub(super) type ReadResult = Result<Vec<LogEntry>, Error>;
 
-/// A read that needs the files.
+/// A request to read log entries from disk.
 pub(super) struct ReadRequest {
     group: GroupId,
     plan: ReadPlan,
     result_tx: oneshot::Sender<ReadResult>,
 }
 
-/// The way to the reader's thread.
+/// Handle to the log's reader thread.
 pub(super) struct Reader {
     requests: mpsc::SyncSender<ReadRequest>,
     thread: JoinHandle<()>,
 }
 
 impl Reader {
-    /// Starts the thread.
+    /// Spawns the reader thread.
     pub(super) fn spawn(shared: Arc<Shared>) -> std::io::Result<Reader> {
         let (requests, queue) = mpsc::sync_channel::<ReadRequest>(MAX_QUEUED_READS);
         let thread = std::thread::Builder::new().name("log-reader".into()).spawn(move || {
             for request in queue {
                 let result = execute_read(&shared, request.group, request.plan);
-                // A caller that no longer waits is no error.
+                // The caller may have stopped waiting, which is not an error.
                 let _ = request.result_tx.send(result);
             }
         })?;
         Ok(Reader { requests, thread })
     }
 
-    /// Queues a read.
+    /// Queues a read and returns a receiver for its result.
     pub(super) fn read(&self, group: GroupId, plan: ReadPlan) -> oneshot::Receiver<ReadResult> {
         let (result_tx, receiver) = oneshot::channel();
-        // Without a thread the sender is dropped, and the receiver answers that.
+        // If the thread has exited, the sender is dropped and the receiver returns an error.
         let _ = self.requests.send(ReadRequest { group, plan, result_tx });
         receiver
     }
 
-    /// Ends the thread after what is queued.
+    /// Stops the reader thread after it finishes the queued reads.
     pub(super) fn stop(self) {
         drop(self.requests);
         if self.thread.join().is_err() {
-            tracing::error!("the log's reader panicked");
+            tracing::error!("log reader thread panicked");
         }
     }
 }
@@ -76,7 +76,8 @@ fn execute_read(shared: &Shared, group: GroupId, plan: ReadPlan) -> ReadResult {
                     inner.written.get(&group).and_then(|written| written.location(*index))
                         == Some(*location)
                 });
-                // What was truncated or dropped meanwhile costs nobody anything.
+                // Corruption in entries that have since been truncated or dropped does not affect
+                // the group.
                 if is_current {
                     inner.mark_group_corrupt(group, span.segment, &corruption);
                     shared.work_available.notify_one();

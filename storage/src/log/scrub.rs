@@ -1,9 +1,9 @@
-//! Reads all segments slowly, record by record, to find damage before anybody needs the bytes.
+//! Log scrubbing: verifies all segments in the background to find corruption before the data is
+//! needed.
 //!
-//! The chain of checksums tells where bytes are not what was written; the groups' record numbers
-//! tell who lost something there: the next record of the group misses it, or the next segment's
-//! state record, or at the end of the log what the writer knows. A group that was dropped since has
-//! lost nothing.
+//! The checksum chain locates corrupt bytes, and per-group record numbers identify the groups that
+//! lost records. A gap shows in the group's next record, the next segment's state record, or the
+//! writer's state at the end of the log. Groups that were dropped afterward are not affected.
 
 use std::{collections::BTreeMap, io::ErrorKind, sync::Arc};
 
@@ -18,44 +18,45 @@ use super::{
 };
 use crate::{Error, GroupId, ScrubStep, error::io_error, metrics};
 
-const REASON_CORRUPT: &str = "bytes that were durable are unsound";
+const REASON_CORRUPT: &str = "synced log data is corrupt";
 
-/// A scrub that is under way.
+/// State of a log scrub in progress.
 #[derive(Default)]
 pub(super) struct LogScrubber {
-    /// The last segment that was read to its end.
+    /// Sequence number of the last fully scrubbed segment.
     last_completed: u64,
     current: Option<SegmentCursor>,
     groups: GroupTracker,
 }
 
-/// What the records read so far tell of the groups.
+/// Tracks each group's record numbers during a scrub to detect lost records.
 #[derive(Default)]
 struct GroupTracker {
-    /// The number of each group's last record; none where reading begins.
+    /// Number of each group's last record, or `None` until a state record has been read.
     record_numbers: Option<RecordNumbers>,
-    /// Who lost something, and in which segment.
+    /// Groups that lost records, each with the segment where the loss was detected.
     affected: BTreeMap<GroupId, u64>,
 }
 
 type RecordNumbers = BTreeMap<GroupId, u64>;
 
-/// The segment being read.
+/// The scrubber's position within one segment.
 struct SegmentCursor {
     sequence: u64,
     file: Arc<dyn DiskFile>,
-    /// How much of it was durable when reading it began.
+    /// Synced length of the segment, in bytes, when the scrubber started reading it.
     limit: u64,
     offset: u64,
     chain: Option<CrcChain>,
-    /// Where it is unsound first.
+    /// Offset of the first corrupt data found in the segment.
     first_corrupt_offset: Option<u64>,
-    /// For the segment that is written to: the numbers there must be at the limit.
+    /// Each group's expected record number at `limit`. Set only for the active segment.
     record_numbers: Option<RecordNumbers>,
 }
 
 impl LogScrubber {
-    /// Reads on, about `bytes_max` bytes. Groups that lost something take no writes from then on.
+    /// Scrubs about `max_bytes` more bytes. Groups that lost records are marked corrupt and reject
+    /// further writes.
     pub(super) fn step(&mut self, shared: &Shared, max_bytes: usize) -> Result<ScrubStep, Error> {
         let mut cursor = match self.current.take() {
             Some(cursor) => cursor,
@@ -83,13 +84,14 @@ impl LogScrubber {
         Ok(step)
     }
 
-    /// The next segment there is.
+    /// Returns a cursor for the next segment to scrub, if any.
     fn next_segment(&mut self, shared: &Shared) -> Option<SegmentCursor> {
         let inner = shared.inner.lock();
         let (sequence, segment) = inner.segments.range(self.last_completed + 1..).next()?;
         let is_active = inner.segments.last_key_value().map(|(last, _)| last) == Some(sequence);
         if *sequence != self.last_completed + 1 {
-            // Segments between went: nothing is known of the numbers.
+            // Segments were deleted since the last step, so the tracked record numbers are no
+            // longer valid.
             self.groups.record_numbers = None;
         }
         let written =
@@ -107,7 +109,7 @@ impl LogScrubber {
 }
 
 impl SegmentCursor {
-    /// Reads a part, record by record; answers how many bytes it read.
+    /// Reads and verifies the next part of the segment. Returns the number of bytes read.
     fn read(
         &mut self,
         shared: &Shared,
@@ -121,7 +123,7 @@ impl SegmentCursor {
         let record_end =
             peek_record_len(&bytes, first).map_or(0, |record_len| record_len.saturating_add(first));
         if record_end > bytes.len() && record_end <= remaining {
-            // One record that is larger than a part.
+            // The next record is larger than `max_bytes`, so read it in full.
             read_len = record_end;
             bytes = self.bytes(shared, read_len)?;
         }
@@ -138,18 +140,20 @@ impl SegmentCursor {
         }
         let end = self.offset + read_len as u64;
         let Some(chain) = self.chain else {
-            // Without a header no record can be told: whoever had records here finds out below.
+            // Records cannot be verified without the segment header. `finish` marks the groups with
+            // entries here as affected.
             self.offset = self.limit;
             return Ok(bytes.len() as u64);
         };
         let parsed = self.parse(shared, &bytes, chain, groups);
-        // What is left of a record goes with the next part, unless there is no next one.
+        // A partially read record is read again in the next step, unless the segment ends here.
         let is_end = end == self.limit || bytes.len() < read_len;
         self.offset = if is_end { self.limit } else { parsed };
         Ok(bytes.len() as u64)
     }
 
-    /// Takes the records in `bytes`, which stand at `self.at`; answers where the next part begins.
+    /// Verifies the records in `bytes`, which start at `self.offset`. Returns the offset for the
+    /// next read.
     fn parse(
         &mut self,
         shared: &Shared,
@@ -187,7 +191,8 @@ impl SegmentCursor {
                     chain.last_crc = record.previous_crc;
                     offset = found;
                 }
-                // A record that begins near the end of this part may be cut by it.
+                // A record that starts near the end of the buffer may be incomplete, so read that
+                // part again.
                 None => {
                     offset = if is_last {
                         bytes.len()
@@ -202,7 +207,7 @@ impl SegmentCursor {
         base + offset as u64
     }
 
-    /// After the last record.
+    /// Determines which groups lost records, once the whole segment has been read.
     fn finish(self, shared: &Shared, groups: &mut GroupTracker) {
         if let Some(record_numbers) = &self.record_numbers {
             groups.compare(self.sequence, record_numbers);
@@ -210,7 +215,8 @@ impl SegmentCursor {
         if self.first_corrupt_offset.is_some()
             && (self.chain.is_none() || groups.record_numbers.is_none())
         {
-            // Who had which records here cannot be told: all that live here are given up.
+            // The lost records cannot be attributed, so every group with live entries in this
+            // segment is affected.
             let inner = shared.inner.lock();
             let mut resident = inner.written.iter().filter(|(_, written)| {
                 written.locations().any(|(_, location)| location.segment == self.sequence)
@@ -225,14 +231,15 @@ impl SegmentCursor {
             return;
         }
         let path = segment_path(&shared.config.dir, self.sequence);
-        tracing::error!(path = %path.display(), offset, "the log is damaged; check this disk");
+        tracing::error!(path = %path.display(), offset, "log segment is corrupt, check the disk");
         metrics::log_corruption_found();
         shared.inner.lock().mark_segment_corrupt(self.sequence);
         shared.work_available.notify_one();
         self.first_corrupt_offset = Some(offset);
     }
 
-    /// The next bytes as they are on the disk; fewer where the file is shorter.
+    /// Reads the next `len` bytes from disk, bypassing the page cache. Returns fewer if the file is
+    /// shorter.
     fn bytes(&self, shared: &Shared, len: usize) -> Result<Vec<u8>, Error> {
         let path = || segment_path(&shared.config.dir, self.sequence);
         let mut bytes = vec![0; len];
@@ -254,7 +261,7 @@ impl SegmentCursor {
 }
 
 impl GroupTracker {
-    /// Follows the groups' numbers through a sound record.
+    /// Updates the tracked record numbers from a valid record, and notes any gap.
     fn record(&mut self, segment: u64, record: &Record<'_>) {
         let (kind, group) = (record.header.kind, record.header.group);
         if kind == RecordKind::State {
@@ -280,7 +287,7 @@ impl GroupTracker {
         }
     }
 
-    /// All groups of `told` must be there as it says.
+    /// Marks a group as affected if its tracked record number differs from `expected`.
     fn compare(&mut self, segment: u64, expected: &RecordNumbers) {
         let Some(actual) = &self.record_numbers else { return };
         for (group, number) in expected {
@@ -290,12 +297,12 @@ impl GroupTracker {
         }
     }
 
-    /// Those who lost something take no writes from now on.
+    /// Marks the groups that lost records as corrupt, so that they reject writes.
     fn mark_affected_corrupt(self, shared: &Shared) {
         let mut inner = shared.inner.lock();
         for (group, segment) in self.affected {
             let path = segment_path(&shared.config.dir, segment);
-            // A segment that is gone held nothing that counts.
+            // A segment that has since been deleted held no live data.
             let segment_exists = inner.segments.contains_key(&segment);
             if segment_exists
                 && inner.written.contains_key(&group)

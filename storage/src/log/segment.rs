@@ -1,4 +1,4 @@
-//! The files of an open log.
+//! Handles to the segment files of an open log.
 
 use std::sync::Arc;
 
@@ -7,28 +7,28 @@ use super::{disk::DiskFile, format::CrcChain, sync_watermark::SyncedOffset};
 /// A segment file.
 #[derive(Clone)]
 pub(super) struct Segment {
-    /// The file, which stays readable as long as somebody holds it.
+    /// The file handle, which stays readable even after the segment is deleted.
     pub(super) file: Arc<dyn DiskFile>,
-    /// How much of it is log.
+    /// Number of bytes in the file that hold log data.
     pub(super) bytes: u64,
 }
 
-/// The segment that is written to.
+/// The segment that new records are appended to.
 pub(super) struct ActiveSegment {
     pub(super) sequence: u64,
     pub(super) epoch: u64,
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) chain: CrcChain,
-    /// Where the next record goes.
+    /// File offset for the next record.
     pub(super) end: u64,
-    /// Up to where the file is durable.
+    /// File offset up to which the segment has been synced.
     pub(super) synced: u64,
 }
 
 impl ActiveSegment {
-    /// What is to be noted of it.
+    /// Returns the position to record in the sync watermark.
     pub(super) fn synced_offset(&self) -> SyncedOffset {
-        let bytes = u32::try_from(self.synced).expect("segments are below 4 GiB");
+        let bytes = u32::try_from(self.synced).expect("segments are smaller than 4 GiB");
         SyncedOffset { sequence: self.sequence, seed: self.chain.seed, bytes }
     }
 }

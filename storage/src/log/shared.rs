@@ -1,4 +1,5 @@
-//! What callers, writer and reader share: one lock, held for short and never across I/O.
+//! State shared by callers, the writer and the reader. Its single lock is held briefly and never
+//! during I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -29,22 +30,22 @@ use crate::{
     metrics,
 };
 
-/// What a write asks for.
+/// A write operation on a group's log.
 #[derive(Debug)]
 pub(super) enum WriteOp {
     Append(Vec<LogEntry>),
     Vote(Bytes),
-    /// To this last position.
+    /// Truncates the log so that this position is the last one.
     Truncate(Option<LogPosition>),
     Purge(LogPosition),
     Drop,
-    /// Nothing to write: its callback keeps its turn.
+    /// Writes nothing, but runs the callback in queue order.
     Noop,
     /// Writes no record, but makes an idle writer sync. See [`crate::LogStore::probe`].
     Probe,
 }
 
-/// A queued write.
+/// A write waiting in the log's queue.
 pub(super) struct QueuedWrite {
     pub(super) group: GroupId,
     pub(super) op: WriteOp,
@@ -53,33 +54,33 @@ pub(super) struct QueuedWrite {
     pub(super) done: WriteCallback,
 }
 
-/// What becomes of a write to a damaged group.
+/// Whether a write to a corrupt group is rejected or accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OnCorruption {
     Reject,
     Accept,
 }
 
-/// Whether the log takes calls.
+/// Lifecycle state of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Open,
-    /// Queued writes are being finished.
+    /// The log rejects new calls and is finishing queued writes.
     Closing,
     Closed,
 }
 
-/// What the writer is doing, so that callers wake it only where that helps.
+/// State of the writer thread, which lets callers avoid unnecessary wake-ups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriterState {
     Busy,
-    /// For any write.
+    /// The writer is waiting for any write.
     Idle,
-    /// For the next sync to be due.
+    /// The writer is waiting until the next sync is due.
     Lingering,
 }
 
-/// Everything behind the lock.
+/// The log's mutable state, protected by one lock.
 pub(super) struct Inner {
     pub(super) visible: BTreeMap<GroupId, VisibleGroup>,
     pub(super) written: BTreeMap<GroupId, WrittenGroup>,
@@ -91,29 +92,29 @@ pub(super) struct Inner {
     pub(super) phase: Phase,
     pub(super) failure: Option<Error>,
     pub(super) writer_state: WriterState,
-    /// Segments that turned out unsound and have not lost their outlines for it yet.
+    /// Corrupt segments whose index files have not been deleted yet.
     pub(super) corrupt_segments: BTreeSet<u64>,
-    /// The segment that is written to turned out unsound. The next one is to begin, which tells how many records
-    /// each group has: an open could not tell who had some behind the damage.
+    /// Whether the active segment is corrupt and a new one must be started. The new segment's state
+    /// record lets recovery determine which groups lost records.
     pub(super) needs_roll: bool,
-    /// What is sealed with an earlier key is to be moved.
+    /// Entries that use a key with a lower id than this must be re-encrypted.
     pub(super) reencrypt_below: u32,
     pub(super) writer_thread: Option<ThreadId>,
 }
 
-/// The lock and its signals.
+/// The log's shared state and its condition variables.
 pub(super) struct Shared {
     pub(super) config: SegmentLogConfig,
     pub(super) inner: Mutex<Inner>,
-    /// There is work, or the log closes.
+    /// Signaled when the writer has work or the log is closing.
     pub(super) work_available: Condvar,
-    /// There is room in the queue, or the log failed or closes.
+    /// Signaled when the queue has space, or the log has failed or is closing.
     pub(super) queue_not_full: Condvar,
-    /// How far the log is synced.
+    /// Records how far the log has been synced.
     pub(super) watermark: SyncWatermark,
 }
 
-/// A part of a file that holds entries of one read, and the entries' places in it.
+/// A byte range of a segment file to read, with the locations of the entries in it.
 pub(super) struct ReadSpan {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) segment: u64,
@@ -122,18 +123,20 @@ pub(super) struct ReadSpan {
     pub(super) entries: Vec<(u64, EntryLocation)>,
 }
 
-/// What a read takes: from files first, then from memory.
+/// The sources for one read: file ranges for older entries, followed by cached entries.
 #[derive(Default)]
 pub(super) struct ReadPlan {
     pub(super) spans: Vec<ReadSpan>,
     pub(super) cached: Vec<LogEntry>,
-    /// The keys of what the spans hold, though they be destroyed meanwhile.
+    /// Keys for decrypting the spans, which stay usable even if they are destroyed during the read.
     pub(super) keys: KeyView,
 }
 
 impl Shared {
-    /// Queues a write that `prepare` makes visible, unless the group or the log takes none.
-    /// `prepare` answers `None` where nothing needs to be written.
+    /// Queues a write, or fails `done` if the log or group rejects writes.
+    ///
+    /// `prepare` makes the change visible and returns the operation, or `WriteOp::Noop` if there is
+    /// nothing to write.
     pub(super) fn enqueue(
         &self,
         group: GroupId,
@@ -169,7 +172,8 @@ impl Shared {
         }
     }
 
-    /// Queues a probe. It does not wait for room, because a stalled disk never makes any.
+    /// Queues a disk probe. It does not wait for queue space, because a stalled disk never frees
+    /// any.
     pub(super) fn probe(&self, done: WriteCallback) {
         let mut inner = self.inner.lock();
         if let Some(error) = inner.write_error() {
@@ -182,7 +186,7 @@ impl Shared {
         self.work_available.notify_one();
     }
 
-    /// What a read of `range` takes, at most about `bytes_max` bytes.
+    /// Plans a read of the entries in `range`, limited to about `max_bytes` bytes.
     pub(super) fn plan(
         &self,
         group: GroupId,
@@ -208,7 +212,8 @@ impl Shared {
             && inner.failure.is_none()
             && (inner.queue_bytes >= self.config.max_queue_bytes
                 || inner.queue.len() >= self.config.max_queue_writes)
-            // A callback that writes runs on the writer's own thread, which must not wait for itself.
+            // Callbacks run on the writer thread, which would deadlock if it waited for queue
+            // space.
             && inner.writer_thread != Some(std::thread::current().id())
         {
             self.queue_not_full.wait(&mut inner);
@@ -218,7 +223,8 @@ impl Shared {
 }
 
 impl EncryptedStore for Shared {
-    /// The writer moves the entries; a later call finds them moved.
+    /// Signals the writer thread to re-encrypt entries in the background. A later call reports
+    /// completion.
     fn reencrypt(&self, min_key_id: u32) -> Result<ReencryptProgress, Error> {
         let mut inner = self.inner.lock();
         if let Some(error) = inner.write_error() {
@@ -235,7 +241,7 @@ impl EncryptedStore for Shared {
 }
 
 impl Inner {
-    /// Why no write is taken, if so.
+    /// Returns the error for new writes if the log is closed or has failed.
     pub(super) fn write_error(&self) -> Option<Error> {
         match (&self.failure, self.phase) {
             (_, Phase::Closing | Phase::Closed) => Some(Error::Closed),
@@ -244,18 +250,18 @@ impl Inner {
         }
     }
 
-    /// The damage of `group`, if it takes no writes.
+    /// Returns the corruption error for `group`, if the group is corrupt.
     pub(super) fn corruption(&self, group: GroupId) -> Option<Error> {
         self.visible.get(&group)?.corruption.clone().map(Error::from)
     }
 
-    /// Notes that `segment` has damage.
+    /// Marks `segment` as corrupt, and requests a new segment if it is the active one.
     pub(super) fn mark_segment_corrupt(&mut self, segment: u64) {
         self.corrupt_segments.insert(segment);
         self.needs_roll |= self.segments.last_key_value().is_some_and(|(last, _)| *last == segment);
     }
 
-    /// Gives `group` up after one of its entries, or a record, turned out unreadable in `segment`.
+    /// Marks `group` as corrupt because one of its entries or records in `segment` is unreadable.
     pub(super) fn mark_group_corrupt(
         &mut self,
         group: GroupId,
@@ -264,7 +270,7 @@ impl Inner {
     ) {
         self.mark_segment_corrupt(segment);
         tracing::error!(group = group.0, path = %corruption.path.display(), offset = corruption.offset,
-            reason = corruption.reason, "the log of a group is damaged");
+            reason = corruption.reason, "log of a Raft group is corrupt");
         if let Some(visible) = self.visible.get_mut(&group) {
             visible.corruption.get_or_insert(corruption.clone());
         }
@@ -273,12 +279,12 @@ impl Inner {
         }
     }
 
-    /// Whether writes are taken.
+    /// Returns whether the log still accepts writes.
     pub(super) fn health(&self) -> StoreHealth {
         self.failure.clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
     }
 
-    /// What a read of `range` takes, at most about `bytes_max` bytes.
+    /// Plans a read of the entries in `range`, limited to about `max_bytes` bytes.
     fn plan(&self, group: GroupId, range: Range<u64>, max_bytes: usize) -> Result<ReadPlan, Error> {
         let mut plan = ReadPlan::default();
         let Some(visible) = self.visible.get(&group) else { return Ok(plan) };
@@ -297,7 +303,7 @@ impl Inner {
         let mut index = range.start.max(first_written.unwrap_or(u64::MAX).min(first_cached));
         while index < end && index < first_cached {
             let Some(location) = written.and_then(|written| written.location(index)) else {
-                // Damage took it: what lies behind is not trusted.
+                // The entry was lost to corruption, so later entries cannot be trusted.
                 return Ok(plan);
             };
             if bytes > 0 && bytes + location.payload_len as usize > max_bytes {
@@ -317,7 +323,8 @@ impl Inner {
         Ok(plan)
     }
 
-    /// Extends the last span by an entry that follows it in its file, else starts a new one.
+    /// Adds an entry to the last span if it follows closely in the same file, and otherwise starts
+    /// a new span.
     pub(super) fn add_to_spans(
         &self,
         spans: &mut Vec<ReadSpan>,
@@ -325,7 +332,8 @@ impl Inner {
         location: EntryLocation,
     ) {
         let (start, bytes) = (u64::from(location.offset), location.bytes());
-        // Between entries of two records there are a few headers, or entries of other groups.
+        // Entries of different records are separated by headers and possibly by entries of other
+        // groups.
         let is_near = |span: &&mut ReadSpan| {
             span.segment == location.segment
                 && start >= span.start
@@ -338,7 +346,8 @@ impl Inner {
             }
             None => {
                 let segment = self.segments.get(&location.segment);
-                let file = segment.expect("a living segment is never removed").file.clone();
+                let file =
+                    segment.expect("a segment with live entries is never deleted").file.clone();
                 let entries = vec![(index, location)];
                 spans.push(ReadSpan { file, segment: location.segment, start, bytes, entries });
             }
@@ -346,10 +355,12 @@ impl Inner {
     }
 }
 
-/// Reading past this much of other groups' entries is cheaper than another read.
+/// Largest gap within one read span. Reading this many unneeded bytes is cheaper than a second
+/// read.
 const MAX_SPAN_GAP_BYTES: u64 = 16 << 10;
 
-/// The bytes a change takes in the log, at most, where sealing an entry adds `overhead`.
+/// Returns the maximum size of an operation's record in bytes, given the encryption `overhead` per
+/// entry.
 pub(super) fn record_bytes(op: &WriteOp, overhead: usize) -> usize {
     let body_len = match op {
         WriteOp::Append(entries) => body::encoded_entries_len(entries, overhead),
@@ -362,7 +373,7 @@ pub(super) fn record_bytes(op: &WriteOp, overhead: usize) -> usize {
 }
 
 impl Inner {
-    /// Enters into the books what was written at `at` of `segment`.
+    /// Updates the group's written state for a record stored at `record_offset` in `segment`.
     pub(super) fn apply(
         &mut self,
         write: &QueuedWrite,
@@ -396,7 +407,7 @@ impl Inner {
     }
 }
 
-/// Where the entries of a record at `at` lie.
+/// Returns the index and file location of each entry in the record at `record_offset`.
 pub(super) fn entry_locations(
     segment: u64,
     record_offset: u64,
@@ -410,8 +421,8 @@ pub(super) fn entry_locations(
         let location = EntryLocation {
             segment,
             term: entry.position.term,
-            offset: u32::try_from(offset).expect("segments are below 4 GiB"),
-            payload_len: u32::try_from(payload_len).expect("payloads are below 4 GiB"),
+            offset: u32::try_from(offset).expect("segments are smaller than 4 GiB"),
+            payload_len: u32::try_from(payload_len).expect("payloads are smaller than 4 GiB"),
             key_id,
         };
         offset += (ENTRY_HEADER_BYTES + payload_len) as u64;

@@ -1,4 +1,4 @@
-//! The contract of the log: what Raft needs of a disk, for all groups of a node at once.
+//! The `LogStore` trait: durable Raft log storage shared by all groups on a node.
 
 use std::{future::Future, ops::Range, pin::Pin};
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{Error, GroupId, ScrubStep};
 
-/// Where an entry stands: Raft's term and index.
+/// The Raft term and index of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogPosition {
     /// The term of the leader that proposed the entry.
@@ -15,63 +15,68 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// One entry of a group's log. `payload` is opaque here; cloning shares it.
+/// An entry in a group's Raft log. The payload is opaque to storage, and clones share it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its position.
+    /// Term and index of the entry.
     pub position: LogPosition,
-    /// Its bytes.
+    /// The entry's opaque payload.
     pub payload: Bytes,
 }
 
-/// What the log holds of a group.
+/// Summary of a group's log: its vote, purge position and last position.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupLogState {
-    /// The last saved vote, opaque.
+    /// The last saved Raft vote, as opaque bytes.
     pub vote: Option<Bytes>,
-    /// The last purged position.
+    /// Position of the last purged entry.
     pub purged: Option<LogPosition>,
-    /// The last entry, or `purged` where no entry is left.
+    /// Position of the last entry, or `purged` if no entries remain.
     pub last: Option<LogPosition>,
 }
 
-/// Runs once, on any thread, when a write is durable (`Ok`) or will never be (`Err`).
+/// Called once, on any thread, when a write becomes durable (`Ok`) or fails permanently (`Err`).
 pub type WriteCallback = Box<dyn FnOnce(Result<(), Error>) + Send>;
 
-/// Whether the store still takes writes.
+/// Whether a store still accepts writes.
 #[derive(Clone, Debug)]
 pub enum StoreHealth {
-    /// All is well.
+    /// The store accepts writes.
     Healthy,
-    /// A write or sync failed with this error; every write since answers [`Error::FailSafe`].
+    /// A write or sync failed with this error. All later writes fail with [`Error::FailSafe`].
     FailSafe(Error),
 }
 
-/// The log of all groups of a node.
+/// Raft log storage for all groups on a node.
 ///
-/// Writes of one group take effect in call order, are visible to [`LogStore::read`] and
-/// [`LogStore::group`] at once, and are durable when their [`WriteCallback`] ran. Dones of one group run in
-/// call order. Calls return at once, except that they block while the write queue is over its bound.
+/// A group's writes take effect in call order and are immediately visible to [`LogStore::read`] and
+/// [`LogStore::group`]. A write is durable once its [`WriteCallback`] receives `Ok`. A group's
+/// callbacks also run in call order. Write calls block only while the write queue is full.
 pub trait LogStore: Send + Sync + 'static {
-    /// The groups known, with what the log holds of each.
+    /// Returns the ids of all groups in the log.
     fn groups(&self) -> Vec<GroupId>;
 
-    /// What the log holds of `group`; the default for a group never written.
+    /// Returns the log state of `group`, or the default state if the group has never been written.
     fn group(&self, group: GroupId) -> GroupLogState;
 
-    /// How many records of `group` are durable, votes and marks included, since it was last dropped;
-    /// 0 where the store does not count them. What a checkpoint notes of it is what a later open can
-    /// expect of the log.
+    /// Returns the number of durable records of `group` since it was last dropped, or 0 if the
+    /// store does not count them.
+    ///
+    /// Votes, truncations and purges count too. Checkpoints save this number so that the next
+    /// startup can detect lost records.
     fn durable_record_count(&self, group: GroupId) -> u64 {
         let _ = group;
         0
     }
 
-    /// About how many bytes the group's entries after `index` take.
+    /// Returns the approximate size in bytes of the group's entries after `index`.
     fn bytes_after(&self, group: GroupId, index: u64) -> u64;
 
-    /// The index of the last entry that is not among the last `bytes` bytes of the group's log, as
-    /// [`LogStore::bytes_after`] counts them; 0 where all are. Looks at all that are.
+    /// Returns the index of the newest entry that is not within the last `bytes` bytes of the
+    /// group's log, or 0 if all entries fit.
+    ///
+    /// Sizes are counted as in [`LogStore::bytes_after`]. The cost is linear in the number of
+    /// entries that fit.
     fn index_before_tail(&self, group: GroupId, bytes: u64) -> u64;
 
     /// Appends entries that follow the group's last one without a gap.
@@ -83,15 +88,17 @@ pub trait LogStore: Send + Sync + 'static {
     /// Removes every entry after `index` (all of them for `None`).
     fn truncate_after(&self, group: GroupId, index: Option<u64>, done: WriteCallback);
 
-    /// Forgets entries up to and including `upto`, which may lie past the last entry (after a
-    /// snapshot was installed).
+    /// Purges entries up to and including `up_to`, which may be past the last entry after a
+    /// snapshot is installed.
     fn purge(&self, group: GroupId, up_to: LogPosition, done: WriteCallback);
 
-    /// Forgets the group altogether.
+    /// Deletes all of the group's entries and its vote.
     fn drop_group(&self, group: GroupId, done: WriteCallback);
 
-    /// Reads entries of `range`, in order, at most about `bytes_max` bytes but at least one entry
-    /// where there is one. Comes from memory for recent entries, else from disk off the async
+    /// Reads the entries in `range` in order, up to about `max_bytes` bytes but at least one entry
+    /// if any exists.
+    ///
+    /// Recent entries come from memory. Older entries are read from disk without blocking async
     /// threads.
     fn read(
         &self,
@@ -100,25 +107,30 @@ pub trait LogStore: Send + Sync + 'static {
         max_bytes: usize,
     ) -> Pin<Box<dyn Future<Output = Result<Vec<LogEntry>, Error>> + Send>>;
 
-    /// Why `group` takes no writes: it has lost records that were durable, and must be dropped and
-    /// seeded anew.
+    /// Returns the corruption error if `group` has lost durable records. A corrupt group rejects
+    /// writes and must be dropped and re-seeded.
     fn corruption(&self, group: GroupId) -> Option<Error> {
         let _ = group;
         None
     }
 
-    /// Reads the next part of what is on disk, about `bytes_max` bytes, against its checksums. Who
-    /// lost something is given up at the end of a pass: see [`LogStore::corruption`]. Blocks.
+    /// Verifies the checksums of the next `max_bytes` bytes or so on disk. Blocks on disk I/O.
+    ///
+    /// At the end of a pass, groups that lost records are marked corrupt (see
+    /// [`LogStore::corruption`]).
     fn scrub(&self, max_bytes: usize) -> Result<ScrubStep, Error> {
         let _ = max_bytes;
         Ok(ScrubStep { is_last: true, ..ScrubStep::default() })
     }
 
-    /// Writes down, a part at a time, what the next open would otherwise read again. Reads about
-    /// `bytes_max` bytes and answers how many; 0 where nothing is left to do now. Blocks.
+    /// Incrementally builds the segment indexes that speed up the next open. Blocks on disk I/O.
+    ///
+    /// Reads about `max_bytes` bytes and returns the number read, or 0 if there is nothing to
+    /// index.
     ///
     /// # Errors
-    /// [`Error::Io`] where the disk fails or is full. What an open finds does not depend on it.
+    /// Returns [`Error::Io`] if the disk fails or is full. No data is lost, because indexes are
+    /// optional.
     fn build_indexes(&self, max_bytes: usize) -> Result<u64, Error> {
         let _ = max_bytes;
         Ok(0)
@@ -132,9 +144,9 @@ pub trait LogStore: Send + Sync + 'static {
         self.append(GroupId(0), Vec::new(), done);
     }
 
-    /// Whether the store still takes writes.
+    /// Returns whether the store still accepts writes.
     fn health(&self) -> StoreHealth;
 
-    /// Finishes queued writes and closes the files. Later calls answer [`Error::Closed`].
+    /// Finishes queued writes and closes the files. Later calls fail with [`Error::Closed`].
     fn close(&self);
 }

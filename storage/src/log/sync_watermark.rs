@@ -1,9 +1,11 @@
-//! How far the log is synced, noted in a file beside the segments: it tells a write that never finished
-//! from damage to one that was answered. `docs/reference/log-format.md` tells the layout, and
-//! `docs/adr/0002-torn-write-or-corruption.md` why it is a file of its own.
+//! The sync watermark: a file that records how far the log has been synced.
 //!
-//! A note is written after the sync it tells of, so it may be behind what is durable and never ahead of
-//! it, whichever of its bytes a power cut leaves. Nobody who is answered waits for it.
+//! Recovery uses it to distinguish a torn write from corruption of an acknowledged write. See
+//! `docs/reference/log-format.md` for the format and `docs/adr/0002-torn-write-or-corruption.md`
+//! for why it is a separate file.
+//!
+//! The watermark is written after the sync that it describes. Even after a power loss, it may lag
+//! behind the durable data but is never ahead. Write callbacks do not wait for it.
 
 use std::{
     path::{Path, PathBuf},
@@ -23,29 +25,31 @@ use super::{
 };
 use crate::{Error, error::io_error};
 
-/// The file, in the log's directory.
+/// Name of the sync watermark file in the log directory.
 const WATERMARK_FILE: &str = "synced";
-/// The file before it is durable; an open removes it.
+/// Temporary name of the watermark file until it is durable. Opening the log deletes a leftover
+/// one.
 const TEMP_FILE: &str = "synced.new";
 const MAGIC: [u8; 8] = *b"HGSYNCED";
 const VERSION: u32 = 1;
 const SLOT_BYTES: usize = 40;
-/// Notes are written to two places in turn, each in a page of its own: one that is torn costs the last
-/// note and not the one before.
+/// The watermark alternates between two slots in separate pages, so a torn write loses only the
+/// latest value.
 const SLOT_COUNT: u64 = 2;
 const SLOT_STRIDE_BYTES: u64 = 4096;
-/// How long a note may wait for a sync of its own: after a power cut so much of the log's end may be
-/// damaged without being told from a write that never finished.
+/// Minimum time between syncs of the watermark. After a power loss, corruption in log data written
+/// during this window may be mistaken for a torn write.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Up to where a segment was durable.
+/// The offset up to which a log segment has been synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SyncedOffset {
-    /// The segment.
+    /// Sequence number of the segment.
     pub(super) sequence: u64,
-    /// What its checksums start from: a later segment may bear the number of one that was lost.
+    /// The segment's checksum seed, which distinguishes it from a lost segment with the same
+    /// sequence number.
     pub(super) seed: u32,
-    /// How many of its bytes.
+    /// Number of synced bytes in the segment.
     pub(super) bytes: u32,
 }
 
@@ -63,7 +67,7 @@ impl SyncedOffset {
         slot
     }
 
-    /// The note and its number; `None` where there is no sound one.
+    /// Decodes a slot into its generation and synced offset. Returns `None` if the slot is invalid.
     fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(u64, SyncedOffset)> {
         let is_valid = slot[..8] == MAGIC
             && u32_at(slot, 8) == VERSION
@@ -78,8 +82,8 @@ impl SyncedOffset {
         })
     }
 
-    /// What the last sound note in `dir` tells. `None` where there is none: then the log's own records
-    /// tell what they can.
+    /// Reads the latest valid watermark in `dir`. If there is none, recovery relies on the synced
+    /// offsets in the log records.
     pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Option<SyncedOffset> {
         let file = disk.open(&dir.join(WATERMARK_FILE)).ok()?;
         let slots = (0..SLOT_COUNT).filter_map(|slot| {
@@ -91,19 +95,19 @@ impl SyncedOffset {
     }
 }
 
-/// The file of an open log. One thread writes it; any may sync it.
+/// The watermark file of an open log. Only the writer thread writes it, but any thread may sync it.
 pub(super) struct SyncWatermark {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    /// That of the last note.
+    /// Generation number of the most recently written slot.
     generation: AtomicU64,
     is_synced: AtomicBool,
     synced_at: Mutex<Option<Instant>>,
 }
 
 impl SyncWatermark {
-    /// Makes the file in `dir` anew, durably, with this as its first note. It stays open: a log that cannot
-    /// open files any more goes on writing.
+    /// Durably creates the watermark file in `dir` with `synced` as its first value. The file stays
+    /// open so that writes continue if the process runs out of file descriptors.
     pub(super) fn create(
         disk: &dyn Disk,
         dir: &Path,
@@ -126,7 +130,7 @@ impl SyncWatermark {
         Ok(watermark)
     }
 
-    /// Notes what a sync that has returned made durable.
+    /// Records the offset reached by a completed log sync, without syncing the watermark file.
     pub(super) fn write(&self, synced: SyncedOffset) -> Result<(), Error> {
         let generation = self.generation.load(Ordering::Relaxed).wrapping_add(1);
         self.generation.store(generation, Ordering::Relaxed);
@@ -138,7 +142,7 @@ impl SyncWatermark {
         Ok(())
     }
 
-    /// Makes the last note durable, if it is not and the last time is long enough ago.
+    /// Syncs the watermark file if it has changed and `SYNC_INTERVAL` has passed.
     pub(super) fn sync_if_due(&self) -> Result<(), Error> {
         let mut synced_at = self.synced_at.lock();
         if synced_at.is_some_and(|last_sync| now() < last_sync + SYNC_INTERVAL) {
@@ -149,7 +153,7 @@ impl SyncWatermark {
         self.sync()
     }
 
-    /// Makes the last note durable, if it is not.
+    /// Syncs the watermark file if it has changed.
     pub(super) fn sync(&self) -> Result<(), Error> {
         if self.is_synced.swap(true, Ordering::AcqRel) {
             return Ok(());
@@ -173,23 +177,24 @@ mod tests {
         let (disk, dir) = (SimDisk::new(1), Path::new("/log"));
         assert_eq!(SyncedOffset::read(&disk, dir), None);
         for restart in 1..3 {
-            let watermark =
-                SyncWatermark::create(&disk, dir, synced(restart * 10)).expect("the disk is sound");
+            let watermark = SyncWatermark::create(&disk, dir, synced(restart * 10))
+                .expect("no disk fault is injected");
             assert_eq!(SyncedOffset::read(&disk, dir), Some(synced(restart * 10)));
             for bytes in restart * 10 + 1..restart * 10 + 4 {
-                watermark.write(synced(bytes)).expect("the disk is sound");
+                watermark.write(synced(bytes)).expect("no disk fault is injected");
                 assert_eq!(SyncedOffset::read(&disk, dir), Some(synced(bytes)));
             }
         }
-        let watermark = SyncWatermark::create(&disk, dir, synced(22)).expect("the disk is sound");
-        watermark.write(synced(23)).expect("the disk is sound");
+        let watermark =
+            SyncWatermark::create(&disk, dir, synced(22)).expect("no disk fault is injected");
+        watermark.write(synced(23)).expect("no disk fault is injected");
         let offset = watermark.generation.load(Ordering::Relaxed) % SLOT_COUNT * SLOT_STRIDE_BYTES;
-        watermark.file.write_at(&[0xff], offset + 33).expect("the disk is sound");
+        watermark.file.write_at(&[0xff], offset + 33).expect("no disk fault is injected");
         assert_eq!(SyncedOffset::read(&disk, dir), Some(synced(22)));
         watermark
             .file
             .write_at(&[0; SLOT_STRIDE_BYTES as usize * 2], 0)
-            .expect("the disk is sound");
+            .expect("no disk fault is injected");
         assert_eq!(SyncedOffset::read(&disk, dir), None);
     }
 
@@ -197,19 +202,19 @@ mod tests {
     fn watermark_sync_is_rate_limited_and_skipped_when_unchanged() {
         let disk = SimDisk::new(1);
         let first = synced(0);
-        let watermark =
-            SyncWatermark::create(&disk, Path::new("/log"), first).expect("the disk is sound");
+        let watermark = SyncWatermark::create(&disk, Path::new("/log"), first)
+            .expect("no disk fault is injected");
         let before = disk.sync_count();
-        watermark.sync().expect("the disk is sound");
-        watermark.sync_if_due().expect("the disk is sound");
-        assert_eq!(disk.sync_count(), before, "there is no news");
+        watermark.sync().expect("no disk fault is injected");
+        watermark.sync_if_due().expect("no disk fault is injected");
+        assert_eq!(disk.sync_count(), before, "an unchanged watermark should not be synced");
         *watermark.synced_at.lock() = None;
         for bytes in 1..=20 {
-            watermark.write(synced(bytes)).expect("the disk is sound");
-            watermark.sync_if_due().expect("the disk is sound");
+            watermark.write(synced(bytes)).expect("no disk fault is injected");
+            watermark.sync_if_due().expect("no disk fault is injected");
         }
-        assert!(disk.sync_count() < before + 20, "as many syncs as notes");
-        watermark.sync().expect("the disk is sound");
+        assert!(disk.sync_count() < before + 20, "watermark syncs should be rate-limited");
+        watermark.sync().expect("no disk fault is injected");
         disk.power_cut();
         assert_eq!(SyncedOffset::read(&disk, Path::new("/log")), Some(synced(20)));
     }

@@ -1,4 +1,4 @@
-//! What callers see of each group: every call so far, whether written yet or not.
+//! The state of each group as callers see it, including writes that are still queued.
 
 use std::collections::VecDeque;
 
@@ -7,18 +7,19 @@ use bytes::Bytes;
 use super::{recovery::report::Corruption, written_group::WrittenGroup};
 use crate::{GroupLogState, LogEntry, LogPosition};
 
-/// What an entry weighs in memory beside its payload.
+/// Estimated memory used by a cached entry in addition to its payload.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// A group as callers see it.
+/// A group's log state, including writes that are not yet durable.
 #[derive(Debug, Default)]
 pub(super) struct VisibleGroup {
     pub(super) vote: Option<Bytes>,
     pub(super) purged: Option<LogPosition>,
     pub(super) last: Option<LogPosition>,
-    /// Why it takes no writes and answers no reads, if so.
+    /// Set if the group is corrupt and rejects reads and writes.
     pub(super) corruption: Option<Corruption>,
-    /// The latest entries, those not yet durable among them. Older ones are in [`WrittenGroup`].
+    /// The most recent entries, including all that are not yet durable. [`WrittenGroup`] locates
+    /// older entries on disk.
     cache: VecDeque<CachedEntry>,
     cache_bytes: usize,
 }
@@ -26,12 +27,12 @@ pub(super) struct VisibleGroup {
 #[derive(Debug)]
 struct CachedEntry {
     entry: LogEntry,
-    /// The write that brought it: only durable entries leave memory.
+    /// Id of the write that added the entry. The entry is evicted only after that write is durable.
     write_id: u64,
 }
 
 impl VisibleGroup {
-    /// A group as it was found on disk.
+    /// Creates the visible state of a group that was recovered from disk.
     pub(super) fn new(written: &WrittenGroup) -> VisibleGroup {
         VisibleGroup {
             vote: written.vote.clone(),
@@ -42,33 +43,34 @@ impl VisibleGroup {
         }
     }
 
-    /// What the log holds of the group.
+    /// Returns the group's vote, purge position and last position.
     pub(super) fn log_state(&self) -> GroupLogState {
         GroupLogState { vote: self.vote.clone(), purged: self.purged, last: self.last }
     }
 
-    /// The index of the first entry in memory.
+    /// Returns the index of the first cached entry.
     pub(super) fn first_cached_index(&self) -> Option<u64> {
         self.cache.front().map(|cached| cached.entry.position.index)
     }
 
-    /// The entries in memory from `index` on.
+    /// Returns the cached entries starting at `index`.
     pub(super) fn cached_from(&self, index: u64) -> impl Iterator<Item = &LogEntry> {
         let skip = self.first_cached_index().map_or(0, |first| index.saturating_sub(first));
         let skip = usize::try_from(skip).unwrap_or(usize::MAX).min(self.cache.len());
         self.cache.range(skip..).map(|cached| &cached.entry)
     }
 
-    /// Adds entries.
+    /// Appends entries to the cache.
     ///
     /// # Panics
-    /// Panics where they do not follow the last entry: the caller's log would have a hole.
+    /// Panics if the entries do not directly follow the last entry, which would leave a gap in the
+    /// log.
     pub(super) fn append(&mut self, entries: &[LogEntry], write_id: u64) {
         let mut last = self.last;
         for entry in entries {
             let is_contiguous = match last {
                 Some(last) => last.index.checked_add(1) == Some(entry.position.index),
-                // Where a group's log begins is the caller's choice.
+                // The first entry of a group may have any index.
                 None => true,
             };
             assert!(is_contiguous, "entry {:?} does not follow {last:?}", entry.position);
@@ -81,7 +83,7 @@ impl VisibleGroup {
         }
     }
 
-    /// Removes every entry after `index`; tells the position that is the last one now.
+    /// Removes all entries after `index` and returns the new last position.
     pub(super) fn truncate(
         &mut self,
         index: Option<u64>,
@@ -102,7 +104,8 @@ impl VisibleGroup {
         last
     }
 
-    /// Removes every entry up to `upto`; `false` where it already was.
+    /// Removes all entries up to and including `up_to`. Returns `false` if they were already
+    /// purged.
     pub(super) fn purge(&mut self, up_to: LogPosition) -> bool {
         if self.purged.is_some_and(|purged| purged.index >= up_to.index) {
             return false;
@@ -115,7 +118,7 @@ impl VisibleGroup {
         true
     }
 
-    /// Lets go of the oldest entries past `bytes_max`, as far as they are durable.
+    /// Evicts the oldest durable entries until the cache fits in `max_bytes`.
     pub(super) fn evict(&mut self, max_bytes: usize, durable_write_id: u64) {
         while self.cache_bytes > max_bytes
             && self.cache.front().is_some_and(|r| r.write_id <= durable_write_id)

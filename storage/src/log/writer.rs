@@ -1,5 +1,7 @@
-//! The one thread that writes: it takes what is queued, writes it with one write and one sync, and
-//! then runs the callbacks in order.
+//! The log's writer thread, which implements group commit.
+//!
+//! It stores each batch of queued writes with one write and one sync, then runs the callbacks in
+//! order.
 
 use std::{
     collections::BTreeMap,
@@ -26,16 +28,16 @@ use crate::{
     metrics,
 };
 
-/// From this many writes in a sync on the log is under load, and the next sync is spaced: fewer
-/// than that are a few closed loops, which waiting would only slow.
+/// Batch size at which the log counts as under load and delays the next sync. Smaller batches come
+/// from a few sequential clients, which a delay would only slow down.
 const MIN_WRITES_TO_LINGER: usize = 32;
-/// A head record's body.
+/// Size of a head record's body in bytes.
 const HEAD_BODY_BYTES: usize = 8;
 /// A probe causes no sync of its own if another sync began this recently. Probes therefore cost a
 /// busy log nothing, and an idle log at most one sync per second.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The writer's own state.
+/// State owned by the log's writer thread.
 pub(super) struct Writer {
     shared: Arc<Shared>,
     disk: Arc<dyn Disk>,
@@ -44,13 +46,13 @@ pub(super) struct Writer {
     record_numbers: BTreeMap<GroupId, u64>,
     buffer: Vec<u8>,
     compaction: Option<Compaction>,
-    /// How many writes the last sync made durable, and when it began.
+    /// Number of writes in the last sync, and the time it started.
     last_sync: Option<(usize, Instant)>,
-    /// The last record is a mark.
+    /// Whether the last record in the segment is a sync mark.
     ends_with_sync_mark: bool,
-    /// What was last noted.
+    /// The value most recently written to the sync watermark.
     last_watermark: SyncedOffset,
-    /// When a probe last caused a sync.
+    /// Time of the last sync caused by a probe.
     probed_at: Option<Instant>,
 }
 
@@ -60,14 +62,14 @@ enum WriterAction {
     Close,
 }
 
-/// What goes into a batch beside the callers' writes.
+/// Compaction work that is written in the same batch as callers' writes.
 #[derive(Default)]
 struct Maintenance {
     relocations: Vec<Relocation>,
     dead_segments: Vec<u64>,
 }
 
-/// Turns the log fail-safe if the writer panics: nobody would ever run the callbacks.
+/// Marks the log as failed if the writer panics, since queued callbacks would otherwise never run.
 struct FailOnPanic(Arc<Shared>);
 
 impl Drop for FailOnPanic {
@@ -79,7 +81,7 @@ impl Drop for FailOnPanic {
 }
 
 impl Writer {
-    /// The writer of an open log.
+    /// Creates the writer for an opened log.
     pub(super) fn new(shared: Arc<Shared>, disk: Arc<dyn Disk>, active: ActiveSegment) -> Writer {
         let record_numbers =
             shared.inner.lock().written.iter().map(|(id, g)| (*id, g.record_number)).collect();
@@ -161,7 +163,7 @@ impl Writer {
         WriterAction::Writes(writes)
     }
 
-    /// When the next sync is due, if the log is under load.
+    /// Returns the earliest time for the next sync if the log is under load.
     fn due(&self) -> Option<Instant> {
         let (writes, started_at) = self.last_sync?;
         (writes >= MIN_WRITES_TO_LINGER).then(|| started_at + self.shared.config.min_sync_interval)
@@ -177,7 +179,8 @@ impl Writer {
     }
 
     fn step(&mut self, writes: Vec<QueuedWrite>) -> Result<(), (Error, Vec<QueuedWrite>)> {
-        // Held until what it has sealed is in the books.
+        // Hold the encryptor until the new entries are counted as live, so that their key is not
+        // destroyed.
         let encryptor = self.shared.config.keys.encryptor();
         let result = self.maintenance().and_then(|maintenance| {
             let offsets = self.write(&maintenance, &writes, &encryptor)?;
@@ -242,7 +245,7 @@ impl Writer {
         Ok(maintenance)
     }
 
-    /// Writes a batch and makes it durable; tells where each record starts.
+    /// Writes and syncs a batch. Returns the record offsets of the relocations and of the writes.
     fn write(
         &mut self,
         maintenance: &Maintenance,
@@ -270,7 +273,7 @@ impl Writer {
         }
         self.buffer.clear();
         self.buffer.reserve(bytes);
-        // Moves come first: they were read from the log as it is before these writes.
+        // Relocations go first because they reflect the log's state before this batch's writes.
         let relocated = maintenance
             .relocations
             .iter()
@@ -319,7 +322,8 @@ impl Writer {
                 *number
             }
         };
-        let synced_offset = u32::try_from(self.active.synced).expect("segments are below 4 GiB");
+        let synced_offset =
+            u32::try_from(self.active.synced).expect("segments are smaller than 4 GiB");
         let header = RecordHeader { kind, group, record_number, key_id, synced_offset };
         self.active.chain.append_record(&mut self.buffer, header, body);
         offset
@@ -365,7 +369,8 @@ impl Writer {
         let active = &mut self.active;
         let path = || segment_path(&self.shared.config.dir, active.sequence);
         if crate::injected_bug::InjectedBug::AckBeforeSync.is_enabled() {
-            // What is written below is synced with the next batch, after it was answered.
+            // Injected bug: sync only the previous batch, so this batch is acknowledged before it
+            // is durable.
             active.file.sync_data().map_err(|source| io_error("fdatasync", &path(), source))?;
         }
         let result = active.file.write_at(&self.buffer, active.end);
@@ -419,7 +424,7 @@ impl Writer {
         inner.queue.is_empty()
     }
 
-    /// Removes segments that the head record no longer counts.
+    /// Deletes the segment files that the head record has removed from the log.
     fn remove_segments(&mut self, dead_segments: &[u64]) -> Result<(), Error> {
         for segment in dead_segments {
             {
@@ -433,10 +438,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Notes how far the log is synced: whoever was answered has not waited for it.
+    /// Updates the sync watermark. This runs after the callbacks so that it does not delay them.
     fn update_watermark(&mut self) -> Result<(), Error> {
         if crate::injected_bug::InjectedBug::AckBeforeSync.is_enabled() {
-            // It would tell what is missing: such a fault is found by what it loses.
+            // The watermark would let recovery detect the lost writes, but this injected bug must
+            // show as data loss.
             return Ok(());
         }
         let synced = self.active.synced_offset();
@@ -446,7 +452,8 @@ impl Writer {
         self.shared.watermark.write(synced)
     }
 
-    /// Notes the same in the log itself, where it tells even without its note, once the log is idle.
+    /// Appends a sync mark when the log is idle, so that recovery can find the synced offset even
+    /// without the watermark file.
     fn write_sync_mark(&mut self) -> Result<(), Error> {
         if self.ends_with_sync_mark
             || self.active.end + RECORD_HEADER_BYTES as u64 > self.shared.config.segment_bytes
@@ -477,10 +484,11 @@ impl Writer {
             (inner.segments.keys().next().copied().unwrap_or(active.sequence), summaries)
         };
         let next = roll_segment(&*self.disk, &self.shared.config, active, first, &summaries)?;
-        // What was set aside and not used.
+        // Release the unused preallocated space.
         active.file.set_len(active.end).map_err(|source| io_error("truncate", &path, source))?;
         let segment = Segment { file: next.file.clone(), bytes: next.end };
-        // From now on it is one of many that are read now and again.
+        // Reopen the sealed segment through the file cache, so that its descriptor can be closed
+        // when idle.
         let file = self.disk.open(&path).map_err(|source| io_error("open", &path, source))?;
         let sealed = Segment { file, bytes: active.end };
         let mut inner = self.shared.inner.lock();
@@ -503,9 +511,10 @@ impl Writer {
     }
 }
 
-/// The end of all writing: what was being written fails with `error`, the rest as fail-safe.
+/// Permanently stops all writing. Writes in progress fail with `error`, and queued writes with
+/// `Error::FailSafe`.
 fn enter_fail_safe(shared: &Shared, error: &Error, writes: Vec<QueuedWrite>) {
-    tracing::error!(%error, "the log turns fail-safe: restart the node once the disk is sound");
+    tracing::error!(%error, "log write failed, rejecting all writes: fix the disk, then restart the node");
     metrics::log_fail_safe();
     let queued = {
         let mut inner = shared.inner.lock();

@@ -1,4 +1,5 @@
-//! What of each group is written: the writer's view, in the order of the queue.
+//! Tracks each group's written log state and the disk location of its entries. Updated in queue
+//! order.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,59 +11,59 @@ use super::{
 };
 use crate::{GroupId, GroupLogState, LogPosition};
 
-/// Where an entry lies on disk.
+/// Location of a log entry on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EntryLocation {
     /// The segment's sequence number.
     pub(super) segment: u64,
-    /// The term, so that positions need no read.
+    /// The entry's term, stored here so that position lookups need no disk read.
     pub(super) term: u64,
-    /// Of the entry's header in the file.
+    /// Offset of the entry's header in the segment file.
     pub(super) offset: u32,
-    /// Of the payload, as it is stored.
+    /// Length of the stored payload in bytes, including encryption overhead.
     pub(super) payload_len: u32,
-    /// The storage key it is sealed with.
+    /// Id of the storage key that encrypts the entry.
     pub(super) key_id: u32,
 }
 
 impl EntryLocation {
-    /// The bytes the entry takes in its segment.
+    /// Returns the entry's size on disk in bytes, including its header.
     pub(super) fn bytes(&self) -> u64 {
         ENTRY_HEADER_BYTES as u64 + u64::from(self.payload_len)
     }
 }
 
-/// How much of each segment lives, and of what each storage key has sealed.
+/// Counts live bytes per segment and live entries per storage key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SegmentUsage {
     live_bytes: BTreeMap<u64, u64>,
-    /// Living entries by key; none is zero.
+    /// Number of live entries per key id. Keys without entries are removed.
     entries_by_key: BTreeMap<u32, u64>,
     total_live_bytes: u64,
 }
 
 impl SegmentUsage {
-    /// The living bytes of `segment`.
+    /// Returns the bytes of live entries in `segment`.
     pub(super) fn live_bytes_in(&self, segment: u64) -> u64 {
         self.live_bytes.get(&segment).copied().unwrap_or(0)
     }
 
-    /// The living bytes of all segments.
+    /// Returns the bytes of live entries in all segments.
     pub(super) fn total_live_bytes(&self) -> u64 {
         self.total_live_bytes
     }
 
-    /// Whether something lives that is sealed with a key before `key`, or not at all.
+    /// Returns `true` if any live entry is unencrypted or uses a key older than `key_id`.
     pub(super) fn has_entries_with_older_key(&self, key_id: u32) -> bool {
         self.entries_by_key.first_key_value().is_some_and(|(oldest, _)| *oldest < key_id)
     }
 
-    /// Forgets a segment that is gone.
+    /// Stops tracking a deleted segment.
     pub(super) fn remove_segment(&mut self, segment: u64) {
         assert_eq!(
             self.live_bytes.remove(&segment).unwrap_or(0),
             0,
-            "a living segment is never removed"
+            "a segment with live entries must not be deleted"
         );
     }
 
@@ -76,13 +77,13 @@ impl SegmentUsage {
         let live_bytes = self
             .live_bytes
             .get_mut(&location.segment)
-            .expect("a slot was counted when it was added");
+            .expect("the entry was counted when it was added");
         *live_bytes -= location.bytes();
         self.total_live_bytes -= location.bytes();
         let count = self
             .entries_by_key
             .get_mut(&location.key_id)
-            .expect("a slot was counted when it was added");
+            .expect("the entry was counted when it was added");
         *count -= 1;
         if *count == 0 {
             self.entries_by_key.remove(&location.key_id);
@@ -90,56 +91,57 @@ impl SegmentUsage {
     }
 }
 
-/// What of a group is written.
+/// The part of a group's log that has been written to disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WrittenGroup {
-    /// The number of its last record.
+    /// Number of the group's last record.
     pub(super) record_number: u64,
     pub(super) vote: Option<Bytes>,
     pub(super) purged: Option<LogPosition>,
     pub(super) last: Option<LogPosition>,
-    /// Why it takes no writes, if so. A damaged group has no slots.
+    /// Set if the group is corrupt and rejects writes. A corrupt group has no entry locations.
     pub(super) corruption: Option<Corruption>,
     first_index: u64,
     locations: VecDeque<EntryLocation>,
 }
 
 impl WrittenGroup {
-    /// The index of the first entry, where there is one.
+    /// Returns the index of the first entry, if any.
     pub(super) fn first_index(&self) -> Option<u64> {
         (!self.locations.is_empty()).then_some(self.first_index)
     }
 
-    /// The index after the last entry, where there is one.
+    /// Returns the index after the last entry, or `None` if there are no entries.
     pub(super) fn end_index(&self) -> Option<u64> {
         (!self.locations.is_empty())
             .then(|| self.first_index.saturating_add(self.locations.len() as u64))
     }
 
-    /// What the log holds of the group.
+    /// Returns the group's vote, purge position and last position.
     pub(super) fn log_state(&self) -> GroupLogState {
         GroupLogState { vote: self.vote.clone(), purged: self.purged, last: self.last }
     }
 
-    /// Where the entry at `index` lies.
+    /// Returns the disk location of the entry at `index`.
     pub(super) fn location(&self, index: u64) -> Option<EntryLocation> {
         let position = usize::try_from(index.checked_sub(self.first_index)?).ok()?;
         self.locations.get(position).copied()
     }
 
-    /// All entries, in order.
+    /// Returns the index and location of every entry, in order.
     pub(super) fn locations(&self) -> impl Iterator<Item = (u64, EntryLocation)> {
         (self.first_index..).zip(self.locations.iter().copied())
     }
 
-    /// How many bytes the entries after `index` take.
+    /// Returns the total payload size of the entries after `index`.
     pub(super) fn bytes_after(&self, index: u64) -> u64 {
         let skip = index.saturating_add(1).saturating_sub(self.first_index);
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
         self.locations.iter().skip(skip).map(|location| u64::from(location.payload_len)).sum()
     }
 
-    /// The index of the last entry that is not among the last `bytes` bytes; 0 where all are.
+    /// Returns the index of the newest entry that is not within the last `bytes` bytes, or 0 if all
+    /// entries fit.
     pub(super) fn index_before_tail(&self, bytes: u64) -> u64 {
         let mut remaining = bytes;
         let exceeds_budget = |location: &EntryLocation| {
@@ -165,7 +167,7 @@ impl WrittenGroup {
         self.locations.push_back(location);
     }
 
-    /// Puts older entries, which end where the present ones begin, before them.
+    /// Prepends older entries, which must end directly before the current first entry.
     pub(super) fn prepend(
         &mut self,
         first_index: u64,
@@ -179,7 +181,7 @@ impl WrittenGroup {
         self.first_index = first_index;
     }
 
-    /// The entry at `index` lies elsewhere now.
+    /// Updates the location of the entry at `index` after compaction has moved it.
     pub(super) fn relocate(
         &mut self,
         index: u64,
@@ -201,28 +203,34 @@ impl WrittenGroup {
         let retained_count =
             usize::try_from(end.saturating_sub(self.first_index)).unwrap_or(usize::MAX);
         while self.locations.len() > retained_count {
-            usage.remove(&self.locations.pop_back().expect("it is longer than what is kept"));
+            usage
+                .remove(&self.locations.pop_back().expect("the length exceeds the retained count"));
         }
         self.last = last.or(self.purged);
     }
 
-    /// Removes every entry up to `upto`.
+    /// Removes all entries up to and including `up_to`.
     pub(super) fn purge(&mut self, up_to: LogPosition, usage: &mut SegmentUsage) {
         while !self.locations.is_empty() && self.first_index <= up_to.index {
-            usage.remove(&self.locations.pop_front().expect("it is not empty"));
+            usage.remove(
+                &self
+                    .locations
+                    .pop_front()
+                    .expect("the loop condition checked that an entry exists"),
+            );
             self.first_index += 1;
         }
         self.purged = Some(up_to);
         self.last = self.last.filter(|last| last.index > up_to.index).or(Some(up_to));
     }
 
-    /// Gives the group up: its entries are no longer looked at, and it takes no writes.
+    /// Marks the group as corrupt and discards its entry locations. The group then rejects writes.
     pub(super) fn mark_corrupt(&mut self, corruption: Corruption, usage: &mut SegmentUsage) {
         self.corruption.get_or_insert(corruption);
         self.clear(usage);
     }
 
-    /// Whether the entries are what lies between `purged` and `last`.
+    /// Returns `true` if every entry between `purged` and `last` is present.
     pub(super) fn is_complete(&self) -> bool {
         let first_unpurged = self.purged.map(|purged| purged.index.saturating_add(1));
         match self.first_index().zip(self.end_index()) {
@@ -235,14 +243,14 @@ impl WrittenGroup {
         }
     }
 
-    /// Removes every entry, and leaves the rest.
+    /// Removes all entry locations, but keeps the vote and the purged and last positions.
     pub(super) fn clear(&mut self, usage: &mut SegmentUsage) {
         for location in self.locations.drain(..) {
             usage.remove(&location);
         }
     }
 
-    /// The group as a state record tells it.
+    /// Returns the group's summary for a state record.
     pub(super) fn summary(&self, group: GroupId) -> GroupSummary {
         GroupSummary {
             group: group.0,

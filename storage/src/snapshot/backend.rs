@@ -1,37 +1,37 @@
-//! Where snapshot bytes live: real files, or memory.
+//! Traits that abstract snapshot storage over real files and memory.
 
 use std::{io, path::PathBuf, sync::Arc};
 
 use crate::Error;
 
-/// Complete bytes that can be read anywhere.
+/// Random read access to a snapshot file.
 pub(super) trait ReadAt: Send + Sync {
     fn bytes(&self) -> u64;
 
     fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Lets the next read of a part come from the disk rather than from memory, where that can be
-    /// had.
+    /// Hints that a byte range should be evicted from the page cache, so that the next read hits
+    /// the disk.
     fn evict_cache(&self, offset: u64, bytes: u64) {
         let _ = (offset, bytes);
     }
 }
 
-/// Bytes being written; dropped unpublished, they vanish.
+/// A snapshot file that is being written. It is deleted if dropped before it is published.
 pub(super) trait PendingFile: Send {
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// What was written so far, for reading.
+    /// Returns a reader for the data written so far.
     fn reader(&self) -> io::Result<Arc<dyn ReadAt>>;
 
-    /// Makes the bytes durable, under no name yet.
+    /// Syncs the file's contents without publishing it.
     fn sync(&mut self) -> Result<(), Error>;
 
-    /// Makes the synced bytes durable under `name`.
+    /// Durably renames the synced file to `name`.
     fn publish(self: Box<Self>, name: &str) -> Result<(), Error>;
 }
 
-/// A complete file.
+/// A published snapshot file and its name.
 pub(super) struct ListedFile {
     pub(super) name: String,
     pub(super) file: Arc<dyn ReadAt>,
@@ -39,18 +39,19 @@ pub(super) struct ListedFile {
 
 /// A directory of snapshots.
 pub(super) trait SnapshotBackend: Send + Sync {
-    /// The complete files.
+    /// Lists the published snapshot files.
     fn list(&self) -> Result<Vec<ListedFile>, Error>;
 
-    /// Starts a file; `number` tells parts apart that are written at the same time.
+    /// Creates a temporary file. `temp_id` distinguishes files that are written concurrently.
     fn create(&self, temp_id: u64) -> Result<Box<dyn PendingFile>, Error>;
 
-    /// Removes a complete file. A failure is logged: it is removed at the next start.
+    /// Deletes a published file. A failure is only logged, because the next startup retries the
+    /// deletion.
     fn remove(&self, name: &str);
 
-    /// Sets a damaged file aside, out of [`SnapshotBackend::list`].
+    /// Quarantines a corrupt file so that [`SnapshotBackend::list`] no longer returns it.
     fn quarantine(&self, name: &str);
 
-    /// The path of a name, for errors.
+    /// Returns the path of the file `name`, for use in error messages.
     fn path(&self, name: &str) -> PathBuf;
 }

@@ -1,7 +1,10 @@
-//! Blocks: a file is cut into blocks of 64 KiB, the last one shorter; each ends in a CRC-32C over
-//! its number in the file and its payload. So any range can be read and verified on its own, and a
-//! block in the wrong place is found. On disk each block is sealed (see `cover`); lengths and offsets
-//! here are those of the blocks as a peer receives them.
+//! Reads and writes snapshot files as checksummed blocks.
+//!
+//! Blocks are 64 KiB, except for the last. Each ends in a CRC-32C of its block index and payload.
+//! Any range can therefore be verified on its own, and misplaced blocks are detected.
+//!
+//! On disk, each block is encrypted (see the `encryption` module). Lengths and offsets refer to the
+//! unencrypted blocks that a peer receives.
 
 use std::{io::ErrorKind, path::PathBuf, sync::Arc};
 
@@ -19,9 +22,9 @@ use crate::{
     metrics,
 };
 
-const KEY_MISSING: &str = "block cannot be opened: its storage key is missing";
+const KEY_MISSING: &str = "cannot decrypt block: its storage key is missing";
 
-/// Cuts a stream of bytes into blocks.
+/// Writes a byte stream as checksummed, optionally encrypted blocks.
 pub(super) struct BlockWriter {
     file: Box<dyn PendingFile>,
     path: PathBuf,
@@ -33,12 +36,12 @@ pub(super) struct BlockWriter {
     encryption: Option<EncryptionHeader>,
 }
 
-/// A part that is written to its end.
+/// A fully written snapshot file that has not been published yet.
 pub(super) struct FinishedFile {
     pub(super) file: Box<dyn PendingFile>,
-    /// The length of its blocks.
+    /// Total size of the unencrypted blocks in bytes.
     pub(super) bytes: u64,
-    /// Held until the file is in the books.
+    /// Prevents the file's key from being destroyed until the file is registered as current.
     pub(super) encryptor: Encryptor,
 }
 
@@ -69,21 +72,28 @@ impl BlockWriter {
         Ok(())
     }
 
-    /// Until [`BlockWriter::resume`] nobody relies on what is written being finished.
+    /// Allows the file's key to be destroyed until [`BlockWriter::resume`], since the file may
+    /// never be finished.
     pub(super) fn pause(&mut self) {
         self.encryptor.pause();
     }
 
-    /// Whether what was written may be finished: its key is not on its way out.
+    /// Resumes writing. Returns `false` if the file's key is being retired, so the file must be
+    /// discarded.
     pub(super) fn resume(&mut self, keys: &Keyring) -> bool {
         keys.resume(&mut self.encryptor)
     }
 
-    /// Tells that block `number` was not what its checksum says.
+    /// Returns the error for a received block that failed its checksum, and counts it in the
+    /// metrics.
     pub(super) fn corruption_error(&self, block_index: u64) -> Error {
         metrics::state_corruption_found();
         let offset = block_index * BLOCK_BYTES as u64;
-        Error::Corruption { path: self.path.clone(), offset, reason: "received block checksum" }
+        Error::Corruption {
+            path: self.path.clone(),
+            offset,
+            reason: "checksum mismatch in received block",
+        }
     }
 
     /// Writes the last block.
@@ -119,18 +129,18 @@ impl BlockWriter {
     }
 }
 
-/// Reads blocks, each verified.
+/// Reads, verifies and decrypts the blocks of a snapshot file.
 #[derive(Clone)]
 pub(super) struct BlockReader {
     source: Arc<dyn ReadAt>,
     path: PathBuf,
     encryption: Option<EncryptionHeader>,
-    /// The one key it is sealed with.
+    /// A key view with only the key that encrypts this file.
     keys: KeyView,
 }
 
 impl BlockReader {
-    /// Reads how the file is sealed.
+    /// Opens a snapshot file and reads its encryption header, if it has one.
     pub(super) fn open(
         source: Arc<dyn ReadAt>,
         path: PathBuf,
@@ -144,7 +154,9 @@ impl BlockReader {
         }
         reader.encryption = match EncryptionHeader::decode(&header) {
             Ok(encryption) => encryption,
-            Err(HeaderError::Corrupt) => return Err(reader.corruption_error(0, "header checksum")),
+            Err(HeaderError::Corrupt) => {
+                return Err(reader.corruption_error(0, "header checksum mismatch"));
+            }
             Err(HeaderError::UnknownVersion(version)) => {
                 return Err(reader.unknown_version_error(version));
             }
@@ -160,12 +172,12 @@ impl BlockReader {
         Ok(reader)
     }
 
-    /// The storage key the file is sealed with.
+    /// Returns the id of the storage key that encrypts the file.
     pub(super) fn key_id(&self) -> u32 {
         self.encryption.map_or(NO_KEY, |encryption| encryption.key_id)
     }
 
-    /// The length of the blocks.
+    /// Returns the total size of the unencrypted blocks in bytes.
     pub(super) fn bytes(&self) -> u64 {
         match self.encryption {
             Some(_) => EncryptionHeader::content_bytes(self.source.bytes()),
@@ -173,7 +185,7 @@ impl BlockReader {
         }
     }
 
-    /// Where a block begins in the file.
+    /// Returns the offset of a block in the stored file.
     pub(super) fn block_offset(&self, block_index: u64) -> u64 {
         match self.encryption {
             Some(_) => EncryptionHeader::block_offset(block_index),
@@ -181,7 +193,7 @@ impl BlockReader {
         }
     }
 
-    /// Lets the next read come from the disk.
+    /// Evicts a byte range from the page cache, so that the next read hits the disk.
     pub(super) fn evict_cache(&self, offset: u64, bytes: u64) {
         self.source.evict_cache(offset, bytes);
     }
@@ -195,13 +207,13 @@ impl BlockReader {
         Error::UnsupportedVersion { path: self.path.clone(), version }
     }
 
-    /// The payload of a block; `None` past the last.
+    /// Returns a block's payload, or `None` if the index is past the last block.
     pub(super) fn read_payload(&self, block_index: u64) -> Result<Option<Bytes>, Error> {
         let block = self.read_block(block_index)?;
         Ok(block.map(|block| block.slice(..block.len() - CRC_BYTES)))
     }
 
-    /// Raw bytes of the file, as a peer receives them: at most `len` from `offset`.
+    /// Returns up to `len` bytes at `offset` in the unencrypted form that is sent to peers.
     pub(super) fn read_chunk(&self, offset: u64, len: usize) -> Result<Bytes, Error> {
         let end = self.bytes().min(offset.saturating_add(len as u64));
         let mut out = Vec::with_capacity(end.saturating_sub(offset) as usize);
@@ -217,7 +229,7 @@ impl BlockReader {
         Ok(Bytes::from(out))
     }
 
-    /// A whole block, verified.
+    /// Reads, verifies and decrypts a block, including its checksum.
     fn read_block(&self, block_index: u64) -> Result<Option<Bytes>, Error> {
         let start = self.block_offset(block_index);
         let overhead = self.encryption.map_or(0, |_| ENCRYPTION_OVERHEAD_BYTES);
@@ -227,13 +239,13 @@ impl BlockReader {
             return Ok(None);
         }
         if len <= CRC_BYTES + overhead {
-            return Err(self.corruption_error(start, "block without payload"));
+            return Err(self.corruption_error(start, "block has no payload"));
         }
         let mut block = vec![0; len];
         match self.source.read_exact_at(&mut block, start) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
-                return Err(self.corruption_error(start, "file cut short"));
+                return Err(self.corruption_error(start, "file is truncated"));
             }
             Err(error) => return Err(io_error("read", &self.path, error)),
         }
@@ -242,13 +254,13 @@ impl BlockReader {
             None => has_valid_crc(block_index, &block),
         };
         if !is_valid {
-            return Err(self.corruption_error(start, "block checksum"));
+            return Err(self.corruption_error(start, "block checksum mismatch"));
         }
         match &self.encryption {
             Some(encryption) => {
                 let decrypted = encryption.decrypt_block(&self.keys, block_index, block);
                 decrypted
-                    .ok_or_else(|| self.corruption_error(start, "block is not what was sealed"))
+                    .ok_or_else(|| self.corruption_error(start, "block decryption failed"))
                     .map(Some)
             }
             None => Ok(Some(Bytes::from(block))),

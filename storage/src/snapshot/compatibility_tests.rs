@@ -1,5 +1,5 @@
-//! The bytes of snapshot files that releases wrote. Those of the log and of key files are kept in
-//! `docs/reference/`, which their tests read.
+//! Checks the snapshot format against fixtures from earlier releases. The log and key file tests
+//! use the examples in `docs/reference/` instead.
 
 #[path = "../../../fixtures/compat.rs"]
 mod compat;
@@ -18,7 +18,7 @@ const GROUP: GroupId = GroupId(2);
 const FILE_NAME: &str = "2-1.snapshot";
 const ROWS: [(&[u8], &[u8]); 3] = [(b"a", b"first"), (b"b", b""), (b"c\xff", b"third")];
 
-/// The same keys each time.
+/// Returns a deterministic keyring.
 fn keys() -> Keyring {
     Keyring::open_memory(&MemoryKeyDisk::new(), Box::new(|bytes| bytes.fill(7)), 0).unwrap()
 }

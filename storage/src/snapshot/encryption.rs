@@ -1,40 +1,40 @@
-//! How the blocks of a sealed snapshot file lie on disk. A file that begins otherwise is its blocks,
-//! as they are.
+//! On-disk layout of encrypted snapshot files. A file without the encryption header consists of
+//! plain blocks.
 
 use bytes::Bytes;
 
 use super::checksum::{CRC_BYTES, PAYLOAD_BYTES, block_crc};
 use crate::encryption::{CIPHERTEXT_OFFSET, ENCRYPTION_OVERHEAD_BYTES, Encryptor, KeyView, NO_KEY};
 
-/// The header of a sealed file.
+/// Size of an encrypted snapshot's header in bytes.
 pub(super) const HEADER_BYTES: usize = 32;
-/// A whole sealed block: what is sealed, and a checksum.
+/// Size of a full encrypted block: payload, encryption overhead and checksum.
 pub(super) const ENCRYPTED_BLOCK_BYTES: usize =
     PAYLOAD_BYTES + ENCRYPTION_OVERHEAD_BYTES + CRC_BYTES;
 
 const MAGIC: [u8; 8] = *b"HELIOSEA";
 const VERSION: u32 = 1;
 
-/// What the blocks of one file are sealed with.
+/// Identifies the key and file that a snapshot's encrypted blocks belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EncryptionHeader {
     pub(super) key_id: u32,
-    /// Differs for each file of a key: a block opens in its own file alone, and passes its
-    /// checksum nowhere else.
+    /// Unique among the files that use this key, so that a block from another file fails its
+    /// checksum and decryption.
     file_id: u64,
 }
 
-/// Why a header does not count.
+/// Reason why an encryption header could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
-    /// Its checksum does not match.
+    /// The header's checksum does not match.
     Corrupt,
-    /// A sound header of another build.
+    /// The header is intact, but this build does not support its version.
     UnknownVersion(u32),
 }
 
 impl EncryptionHeader {
-    /// A cover for a new file; `None` where nothing is sealed.
+    /// Creates the header for a new file. Returns `None` if encryption is disabled.
     pub(super) fn new(encryptor: &Encryptor) -> Option<EncryptionHeader> {
         (encryptor.key() != NO_KEY).then(|| EncryptionHeader {
             key_id: encryptor.key(),
@@ -53,7 +53,7 @@ impl EncryptionHeader {
         bytes
     }
 
-    /// Reads the first bytes of a file; `None` where it is not sealed.
+    /// Decodes the first bytes of a snapshot file. Returns `None` if the file is not encrypted.
     pub(super) fn decode(
         bytes: &[u8; HEADER_BYTES],
     ) -> Result<Option<EncryptionHeader>, HeaderError> {
@@ -61,33 +61,37 @@ impl EncryptionHeader {
             return Ok(None);
         }
         let u32_at = |offset: usize| {
-            u32::from_be_bytes(bytes[offset..offset + 4].try_into().expect("4 bytes"))
+            u32::from_be_bytes(
+                bytes[offset..offset + 4].try_into().expect("the slice is 4 bytes long"),
+            )
         };
         if crc32c::crc32c(&bytes[..28]) != u32_at(28) {
             return Err(HeaderError::Corrupt);
         }
         match u32_at(8) {
             VERSION => {
-                let file_id = u64::from_be_bytes(bytes[16..24].try_into().expect("eight bytes"));
+                let file_id = u64::from_be_bytes(
+                    bytes[16..24].try_into().expect("the slice is 8 bytes long"),
+                );
                 Ok(Some(EncryptionHeader { key_id: u32_at(12), file_id }))
             }
             version => Err(HeaderError::UnknownVersion(version)),
         }
     }
 
-    /// The length of the content's blocks in a file of `file_bytes`.
+    /// Returns the unencrypted size of the blocks in an encrypted file of `file_bytes` bytes.
     pub(super) fn content_bytes(file_bytes: u64) -> u64 {
         let encrypted_bytes = file_bytes.saturating_sub(HEADER_BYTES as u64);
         let blocks = encrypted_bytes.div_ceil(ENCRYPTED_BLOCK_BYTES as u64);
         encrypted_bytes.saturating_sub(blocks * ENCRYPTION_OVERHEAD_BYTES as u64)
     }
 
-    /// Where block `number` begins in the file.
+    /// Returns the offset of a block in an encrypted file.
     pub(super) fn block_offset(block_index: u64) -> u64 {
         HEADER_BYTES as u64 + block_index * ENCRYPTED_BLOCK_BYTES as u64
     }
 
-    /// Appends block `number`, sealed, to `out`.
+    /// Encrypts a block's payload and appends it to `out` with its checksum.
     pub(super) fn encrypt_block(
         &self,
         encryptor: &Encryptor,
@@ -101,15 +105,15 @@ impl EncryptionHeader {
         out.extend_from_slice(&crc.to_be_bytes());
     }
 
-    /// Checks a block as it is stored; the payload without its checksum.
+    /// Returns `true` if an encrypted block's checksum is valid.
     pub(super) fn has_valid_crc(&self, block_index: u64, block: &[u8]) -> bool {
         let Some((encrypted, crc)) = block.split_last_chunk::<CRC_BYTES>() else { return false };
         encrypted.len() > ENCRYPTION_OVERHEAD_BYTES
             && self.crc(block_index, encrypted).to_be_bytes() == *crc
     }
 
-    /// Opens a sound block: payload and checksum as an unsealed file has them. `None` where the
-    /// key is missing, or it is not what was sealed.
+    /// Decrypts a verified block into its unencrypted form: payload and checksum. Returns `None` if
+    /// the key is missing or authentication fails.
     pub(super) fn decrypt_block(
         &self,
         keys: &KeyView,
@@ -122,7 +126,7 @@ impl EncryptionHeader {
             .len();
         let end = CIPHERTEXT_OFFSET + payload_len;
         let crc = block_crc(block_index, &block[CIPHERTEXT_OFFSET..end]);
-        // Where the tag was.
+        // Overwrite the authentication tag with the checksum.
         block[end..end + CRC_BYTES].copy_from_slice(&crc.to_be_bytes());
         Some(Bytes::from(block).slice(CIPHERTEXT_OFFSET..end + CRC_BYTES))
     }

@@ -1,4 +1,5 @@
-//! Snapshots that are sealed: nothing legible on disk, the same bytes for peers, keys that go.
+//! Tests of encrypted snapshots: no plaintext on disk, unchanged bytes for peers, and key
+//! retirement.
 
 use std::sync::Arc;
 
@@ -87,7 +88,7 @@ fn encrypted_snapshot_hides_plaintext_and_streams_decrypted_bytes() {
     assert!(!contains(&std::fs::read(dir.path().join(FILE_NAME)).unwrap(), b"secret"));
 }
 
-/// Also blocks of another snapshot of the same group, sealed with the same key.
+/// Also covers a block taken from another snapshot with the same group and key.
 #[test]
 fn corrupt_truncated_or_swapped_block_is_rejected() {
     let key_disk = MemoryKeyDisk::new();
@@ -122,7 +123,7 @@ fn corrupt_truncated_or_swapped_block_is_rejected() {
         let result = reopened.install(&state(), &found);
         assert!(matches!(result, Err(Error::Corruption { .. })), "{case}: {result:?} {info:?}");
     }
-    // The scrub finds it where it stands.
+    // The scrub reports the swapped block at its exact offset.
     disk.overwrite(FILE_NAME, swapped.into());
     let reopened = MemorySnapshots::open_encrypted(&disk, keys(&key_disk, 7)).unwrap();
     let found = reopened.current(GROUP).unwrap();
@@ -146,7 +147,11 @@ fn snapshot_stays_readable_while_reencrypted_with_new_key() {
     let key_disk = MemoryKeyDisk::new();
     let keyring = keys(&key_disk, 7);
     let snapshots = FileSnapshots::open_encrypted(dir.path(), keyring.clone()).unwrap();
-    assert_eq!(snapshots.current(GROUP), Some(info.clone()), "an unsealed file is read");
+    assert_eq!(
+        snapshots.current(GROUP),
+        Some(info.clone()),
+        "an unencrypted snapshot should be readable"
+    );
     let bytes = content(&snapshots, &info, 1 << 20);
     let head = snapshots.read_chunk(&info, 0, 70_000).unwrap();
     for epoch in 1..3 {
@@ -198,7 +203,7 @@ fn missing_key_quarantines_snapshot_and_missing_keyring_fails_open() {
     for other in [Keyring::unencrypted(), keys(&MemoryKeyDisk::new(), 9)] {
         let result = MemorySnapshots::open_encrypted(&disk, other).map(|_| ());
         assert!(matches!(result, Err(Error::KeysMissing { .. })), "{result:?}");
-        assert!(disk.files().contains_key(FILE_NAME), "nothing is given up");
+        assert!(disk.files().contains_key(FILE_NAME), "the snapshot should not be quarantined");
     }
     let key_id = key_disk.files().into_keys().next().unwrap();
     drop(keys(&key_disk, 8));
@@ -208,7 +213,7 @@ fn missing_key_quarantines_snapshot_and_missing_keyring_fails_open() {
     assert!(disk.files().contains_key("2-1.damaged"));
 }
 
-/// The bytes as docs/reference/snapshot-format.md shows them.
+/// Compares the encoding with the example in `docs/reference/snapshot-format.md`.
 #[test]
 fn encrypted_format_matches_documentation() {
     let disk = MemorySnapshotDisk::new();
@@ -222,5 +227,8 @@ fn encrypted_format_matches_documentation() {
     write(&snapshots, &source);
     let hex: String = disk.files()[FILE_NAME].iter().map(|byte| format!("{byte:02x}")).collect();
     let reference = include_str!("../../../docs/reference/snapshot-format.md");
-    assert!(reference.replace(char::is_whitespace, "").contains(&hex), "not shown: {hex}");
+    assert!(
+        reference.replace(char::is_whitespace, "").contains(&hex),
+        "snapshot-format.md should contain {hex}"
+    );
 }

@@ -1,4 +1,4 @@
-//! What all snapshot stores do alike, over a [`SnapshotBackend`].
+//! Snapshot store logic that is shared by every [`SnapshotBackend`].
 
 use std::{
     collections::BTreeMap,
@@ -26,11 +26,11 @@ use crate::{
     state::{Digest, RowSource as _},
 };
 
-/// Replacements after which nobody is taken to be in the middle of a snapshot any more: a reader that
-/// goes on at all reads a piece while one new snapshot is written.
+/// An old snapshot is closed after this many replacements without a read. An active peer reads at
+/// least one chunk in the time it takes to write a snapshot.
 const MAX_IDLE_REPLACEMENTS: u32 = 4;
 
-/// Rows fetched from the store at once while a snapshot is written: 256 of 64 KiB are 16 MiB.
+/// Rows fetched per scan while writing a snapshot. With 64 KiB values, this is at most 16 MiB.
 const SCAN_BATCH_ROWS: usize = 256;
 
 pub(super) struct SnapshotEngine {
@@ -40,19 +40,20 @@ pub(super) struct SnapshotEngine {
     next_temp_id: AtomicU64,
 }
 
-/// The files of one group.
+/// The open snapshot files of one group.
 struct GroupSnapshots {
     current: Arc<Snapshot>,
-    /// The one before, unlinked but open: somebody is in the middle of it.
+    /// A replaced snapshot that is deleted from disk but kept open because it is still being read.
     previous: Option<Arc<Snapshot>>,
 }
 
 struct Snapshot {
     info: SnapshotInfo,
     reader: BlockReader,
-    /// A peer has read a part of it, or it is received and not yet installed.
+    /// Whether a peer is partway through reading the snapshot, or it was received but not yet
+    /// installed.
     is_pinned: AtomicBool,
-    /// How often the group's snapshot was replaced since somebody last read this one.
+    /// Number of times the group's snapshot was replaced since this one was last read.
     idle_replacements: AtomicU32,
 }
 
@@ -60,13 +61,13 @@ struct Snapshot {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pinning {
     Unpinned,
-    /// It was received and is still to be installed.
+    /// The snapshot was received from a peer and must stay readable until it is installed.
     UntilInstalled,
 }
 
 impl SnapshotEngine {
-    /// Finds the newest complete snapshot of each group; older ones are removed, and one whose
-    /// header or end is damaged is set aside.
+    /// Loads each group's newest snapshot and deletes older ones. Quarantines files whose first or
+    /// last block is corrupt.
     pub(super) fn open(
         backend: Box<dyn SnapshotBackend>,
         keys: Keyring,
@@ -93,7 +94,7 @@ impl SnapshotEngine {
                     });
                 }
                 Err(error @ Error::Corruption { .. }) => {
-                    tracing::error!(%error, "snapshot is damaged: set aside");
+                    tracing::error!(%error, "snapshot is corrupt, quarantining it");
                     engine.backend.quarantine(&name);
                 }
                 Err(error) => return Err(error),
@@ -142,12 +143,13 @@ impl SnapshotEngine {
             }
             last_key = rows.into_iter().next_back().map(|(key, _)| key);
         }
-        // What the log is purged behind, and peers receive, must be the rows there should be.
+        // Verify the rows first, because the log is purged based on this snapshot and peers receive
+        // it.
         pinned.verify_digest(digest)?;
         let finished = writer.finish()?.finish()?;
         metrics::snapshot_written(finished.bytes);
-        // Published while the rows are held: a snapshot of an older position never replaces one
-        // that was installed meanwhile.
+        // Publish while the rows are still pinned, so that this snapshot cannot replace a newer one
+        // installed concurrently.
         let info = self.publish(finished, group, applied, Pinning::Unpinned)?;
         Ok(info)
     }
@@ -181,7 +183,7 @@ impl SnapshotEngine {
         open_checked(&snapshot.reader, info.group, &info.applied)?.verify()
     }
 
-    /// Verifies the blocks from `offset` on, about `len` bytes, as they are on the disk.
+    /// Verifies about `len` bytes of blocks starting at `offset`, bypassing the page cache.
     pub(super) fn scrub(
         &self,
         info: &SnapshotInfo,
@@ -195,7 +197,7 @@ impl SnapshotEngine {
         Ok(ScrubStep { bytes, is_last, ..ScrubStep::default() })
     }
 
-    /// Reads every row of a snapshot, in ascending order; all is verified on the way.
+    /// Verifies the snapshot and calls `visit` for each row in ascending key order.
     pub(super) fn for_each_row(
         &self,
         info: &SnapshotInfo,
@@ -215,14 +217,14 @@ impl SnapshotEngine {
         }
     }
 
-    /// Starts a file, sealed with the current key.
+    /// Creates a temporary snapshot file that is encrypted with the current key.
     pub(super) fn create_writer(&self) -> Result<BlockWriter, Error> {
         let temp_id = self.next_temp_id.fetch_add(1, Ordering::Relaxed);
         let path = self.backend.path("new snapshot");
         BlockWriter::new(self.backend.create(temp_id)?, path, self.keys.encryptor())
     }
 
-    /// Reads what was written and is not published yet.
+    /// Opens a reader for a finished file that has not been published yet.
     pub(super) fn open_reader(&self, finished: &FinishedFile) -> Result<BlockReader, Error> {
         let path = self.backend.path("new snapshot");
         let file = finished.file.reader().map_err(|error| io_error("open", &path, error))?;
@@ -237,7 +239,7 @@ impl SnapshotEngine {
         found.cloned().ok_or(Error::SnapshotSuperseded)
     }
 
-    /// Notes whether somebody still needs the snapshot; a retired one nobody needs is closed.
+    /// Sets whether the snapshot is still in use. Unpinning a replaced snapshot closes it.
     fn set_pinned(&self, snapshot: &Arc<Snapshot>, is_pinned: bool) {
         snapshot.is_pinned.store(is_pinned, Ordering::Release);
         if is_pinned {
@@ -248,7 +250,7 @@ impl SnapshotEngine {
         }
     }
 
-    /// Makes a complete part the group's current snapshot and removes the one before.
+    /// Makes a finished file the group's current snapshot and deletes the previous one.
     pub(super) fn publish(
         &self,
         mut finished: FinishedFile,
@@ -256,7 +258,7 @@ impl SnapshotEngine {
         applied: Bytes,
         pinning: Pinning,
     ) -> Result<SnapshotInfo, Error> {
-        // The long wait comes before the lock.
+        // Sync before taking the lock, because syncing is slow.
         finished.file.sync()?;
         let mut groups = self.groups.lock();
         let id = groups.get(&group).map_or(1, |files| files.current.info.id + 1);
@@ -276,19 +278,21 @@ impl SnapshotEngine {
                 previous.idle_replacements.fetch_add(1, Ordering::Relaxed) < MAX_IDLE_REPLACEMENTS
             });
             let is_current_pinned = old.current.is_pinned.load(Ordering::Acquire);
-            // One at a time: whoever reads the older one begins anew where both are read.
+            // Only one replaced snapshot is kept. If two are being read, the reader of the older
+            // one must restart.
             let previous = is_current_pinned.then_some(old.current).or(still_in_use);
             groups.insert(group, GroupSnapshots { current, previous });
         } else {
             groups.insert(group, GroupSnapshots { current, previous: None });
         }
-        // Now it is in the books.
+        // The snapshot is now registered, so key retirement will find it and the encryptor can be
+        // released.
         drop(finished.encryptor);
         Ok(info)
     }
 
-    /// Writes a snapshot's file anew, sealed with the current key: the same blocks under the same
-    /// name, so that whoever reads it goes on.
+    /// Rewrites a snapshot file with the current key. Its name and contents stay the same, so
+    /// transfers in progress can continue.
     fn reencrypt_file(&self, snapshot: &Arc<Snapshot>) -> Result<(), Error> {
         let mut writer = self.create_writer()?;
         let mut block_index = 0;
@@ -301,7 +305,7 @@ impl SnapshotEngine {
         let mut groups = self.groups.lock();
         let files = groups.get_mut(&snapshot.info.group);
         let Some(files) = files.filter(|files| Arc::ptr_eq(&files.current, snapshot)) else {
-            // A newer one came meanwhile.
+            // The snapshot was replaced or removed during re-encryption.
             return Ok(());
         };
         let name = file_name(&snapshot.info);
@@ -321,9 +325,9 @@ impl SnapshotEngine {
         Ok(())
     }
 
-    /// Sets a snapshot aside that turned out damaged.
+    /// Quarantines a snapshot that was found to be corrupt.
     fn quarantine(&self, snapshot: &Arc<Snapshot>, error: &Error) {
-        tracing::error!(%error, "snapshot is damaged: set aside");
+        tracing::error!(%error, "snapshot is corrupt, quarantining it");
         let mut groups = self.groups.lock();
         let group = snapshot.info.group;
         if groups.get(&group).is_some_and(|files| Arc::ptr_eq(&files.current, snapshot)) {
@@ -334,8 +338,8 @@ impl SnapshotEngine {
 }
 
 impl EncryptedStore for SnapshotEngine {
-    /// Moves one file at a time. The owner writes new snapshots of groups that changed; this is
-    /// for those that did not.
+    /// Re-encrypts one snapshot file per call. This is needed for idle groups, since groups with
+    /// changes get new snapshots anyway.
     fn reencrypt(&self, min_key_id: u32) -> Result<ReencryptProgress, Error> {
         let outdated = {
             let groups = self.groups.lock();
@@ -354,7 +358,7 @@ impl EncryptedStore for SnapshotEngine {
     }
 }
 
-/// Opens the content and checks that it is the one expected.
+/// Opens a snapshot's rows and checks that it has the expected group and applied position.
 pub(super) fn open_checked(
     reader: &BlockReader,
     group: GroupId,
@@ -362,23 +366,23 @@ pub(super) fn open_checked(
 ) -> Result<RowReader, Error> {
     let rows = RowReader::open(reader.clone())?;
     if rows.group() != group {
-        return Err(reader.corruption_error(0, "snapshot of another group"));
+        return Err(reader.corruption_error(0, "snapshot belongs to a different group"));
     }
     if rows.applied() != applied {
-        return Err(reader.corruption_error(0, "snapshot of another position"));
+        return Err(reader.corruption_error(0, "snapshot has an unexpected applied position"));
     }
     Ok(rows)
 }
 
-/// Checks the first and the last block, which finds a file cut short anywhere but on a block's
-/// edge; the whole is verified when it is read.
+/// Verifies the first and last blocks, which detects truncation except at a block boundary. Other
+/// blocks are verified when they are read.
 pub(super) fn check_first_and_last_block(
     reader: &BlockReader,
     group: GroupId,
 ) -> Result<RowReader, Error> {
     let rows = RowReader::open(reader.clone())?;
     if rows.group() != group {
-        return Err(reader.corruption_error(0, "snapshot of another group"));
+        return Err(reader.corruption_error(0, "snapshot belongs to a different group"));
     }
     let blocks = reader.bytes().div_ceil(BLOCK_BYTES as u64);
     reader.read_payload(blocks.saturating_sub(1))?;

@@ -1,4 +1,5 @@
-//! Snapshots as files in one directory: `GROUP-ID.snapshot`, and `NUMBER.part` while being written.
+//! File-based snapshot store. Each snapshot is written to `NUMBER.part`, then renamed to
+//! `GROUP-ID.snapshot`.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -25,21 +26,21 @@ use crate::{
     low_priority::run_low_priority,
 };
 
-/// Snapshot files in a directory.
+/// A snapshot store that keeps its files in one directory.
 pub struct FileSnapshots {
     engine: Arc<SnapshotEngine>,
-    /// The first write or sync that failed.
+    /// The first I/O error that occurred while writing a snapshot.
     first_error: Mutex<Option<Error>>,
 }
 
 impl FileSnapshots {
-    /// Opens a directory, creating it where there is none. What an earlier run left unfinished is
-    /// removed; what is complete is made durable before it is relied on.
+    /// Opens an unencrypted store in `dir`, creating the directory if needed. Deletes partial files
+    /// from an earlier run and syncs the complete ones.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         Self::open_encrypted(dir, Keyring::unencrypted())
     }
 
-    /// Like [`FileSnapshots::open`]; what is written is sealed with `keys`.
+    /// Opens the store like [`FileSnapshots::open`], but encrypts new snapshots with `keys`.
     pub fn open_encrypted(dir: &Path, keys: Keyring) -> Result<Self, Error> {
         fs::create_dir_all(dir).map_err(|error| io_error("create", dir, error))?;
         let backend = FileBackend { dir: dir.to_path_buf() };
@@ -47,10 +48,12 @@ impl FileSnapshots {
         Ok(Self { engine, first_error: Mutex::new(None) })
     }
 
-    /// Reads every row of a snapshot, in ascending order; all is verified on the way. Blocks.
+    /// Verifies a snapshot and calls `visit` for each row in ascending key order. Blocks on disk
+    /// I/O.
     ///
     /// # Errors
-    /// [`Error::Corruption`] where it is not what was written; rows before that were given to `take`.
+    /// Returns [`Error::Corruption`] if the file is corrupt. Rows before the corruption may already
+    /// have been visited.
     pub fn for_each_row(
         &self,
         info: &SnapshotInfo,
@@ -61,7 +64,7 @@ impl FileSnapshots {
 
     fn record_io_error(&self, error: &Error) {
         if matches!(error, Error::Io { .. }) {
-            tracing::error!(%error, "a snapshot could not be written: this disk is not trusted");
+            tracing::error!(%error, "failed to write snapshot, marking the disk as failed");
             self.first_error.lock().get_or_insert(error.clone());
         }
     }
@@ -73,7 +76,8 @@ impl SnapshotStore for FileSnapshots {
     }
 
     fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error> {
-        // It reads, opens and seals all of a group's rows: seconds of a processor that clients wait for.
+        // Run at low priority, because decrypting and re-encrypting all rows takes seconds of CPU
+        // time and would delay clients.
         let result = run_low_priority("snapshot", || self.engine.write(state, frozen));
         result.inspect_err(|error| self.record_io_error(error))
     }
@@ -151,14 +155,14 @@ impl SnapshotBackend for FileBackend {
     fn remove(&self, name: &str) {
         let path = self.dir.join(name);
         if let Err(error) = fs::remove_file(&path) {
-            tracing::warn!(%error, ?path, "old snapshot stays until the next start");
+            tracing::warn!(%error, ?path, "failed to delete old snapshot, will retry at next startup");
         }
     }
 
     fn quarantine(&self, name: &str) {
         let path = self.dir.join(name);
         if let Err(error) = fs::rename(&path, path.with_extension("damaged")) {
-            tracing::warn!(%error, ?path, "damaged snapshot stays under its name");
+            tracing::warn!(%error, ?path, "failed to quarantine corrupt snapshot");
         }
     }
 
@@ -201,12 +205,12 @@ impl Drop for TempFile {
             return;
         }
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::warn!(%error, path = ?self.path, "unfinished snapshot stays until next start");
+            tracing::warn!(%error, path = ?self.path, "failed to delete partial snapshot, will retry at next startup");
         }
     }
 }
 
-/// A file of a known length.
+/// An open snapshot file and its length.
 pub(super) struct OpenFile {
     file: File,
     bytes: u64,
@@ -228,7 +232,7 @@ impl ReadAt for OpenFile {
     }
 
     fn evict_cache(&self, offset: u64, bytes: u64) {
-        // Advice: where it is not taken the read comes from memory.
+        // This is only a hint. If it fails, the later read comes from the page cache.
         let _ = fadvise(&self.file, offset, NonZeroU64::new(bytes), Advice::DontNeed);
     }
 }

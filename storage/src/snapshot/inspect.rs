@@ -1,4 +1,4 @@
-//! Reading the snapshot files of a stopped node without changing a byte.
+//! Read-only inspection of a stopped node's snapshot files.
 
 use std::{
     fs,
@@ -16,26 +16,26 @@ use super::{
 };
 use crate::{Error, GroupId, Keyring, error::io_error};
 
-/// A snapshot file as it was found.
+/// Result of inspecting one snapshot file.
 #[derive(Debug)]
 pub struct SnapshotReport {
-    /// The file.
+    /// Path of the snapshot file.
     pub path: PathBuf,
-    /// The group its name tells.
+    /// The group id from the file name.
     pub group: GroupId,
-    /// Its number: the highest of a group counts.
+    /// The snapshot id from the file name. A group's highest id is its current snapshot.
     pub id: u64,
-    /// Its length.
+    /// Size of the file in bytes.
     pub bytes: u64,
-    /// The applied position it holds, or what is wrong with it.
+    /// The snapshot's applied position, or the error found while verifying it.
     pub result: Result<Bytes, Error>,
 }
 
-/// Reads every byte of every snapshot file in `dir`; `keys` open what is sealed:
-/// [`Keyring::inspect`]. `progress` hears of the bytes as they are read.
+/// Verifies every snapshot file in `dir`, decrypting with `keys` from [`Keyring::inspect`]. Calls
+/// `progress` with the size of each file after reading it.
 ///
 /// # Errors
-/// [`Error::Io`] where the directory cannot be read.
+/// Returns [`Error::Io`] if the directory cannot be listed or a file cannot be opened.
 pub fn inspect_snapshots(
     dir: &Path,
     keys: &Keyring,

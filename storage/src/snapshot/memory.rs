@@ -1,4 +1,4 @@
-//! Snapshots in memory, for tests and simulations: what a crash keeps lives in a
+//! In-memory snapshot store for tests and simulations. Data that survives a crash is kept in a
 //! [`MemorySnapshotDisk`].
 
 use std::{
@@ -22,54 +22,55 @@ use super::{
 };
 use crate::{Error, GroupId, GroupState, Keyring, PendingCheckpoint, ScrubStep};
 
-/// The disk of a [`MemorySnapshots`]: survives it, can be inspected, damaged and opened again.
+/// Simulated disk that outlives a [`MemorySnapshots`]. Tests can inspect, corrupt and reopen it.
 #[derive(Clone, Debug, Default)]
 pub struct MemorySnapshotDisk {
     files: Arc<Mutex<BTreeMap<String, Bytes>>>,
 }
 
 impl MemorySnapshotDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The files on it, by name.
+    /// Returns a copy of all files, indexed by name.
     pub fn files(&self) -> BTreeMap<String, Bytes> {
         self.files.lock().clone()
     }
 
-    /// Replaces the content of a file, as damage does.
+    /// Replaces a file's contents to simulate corruption.
     pub fn overwrite(&self, name: &str, content: Bytes) {
         self.files.lock().insert(name.to_owned(), content);
     }
 
-    /// Deletes all files, as a replaced disk.
+    /// Deletes all files to simulate a replaced disk.
     pub fn wipe(&self) {
         self.files.lock().clear();
     }
 }
 
-/// Snapshots in memory: the twin of `FileSnapshots`.
+/// In-memory fake of `FileSnapshots`.
 pub struct MemorySnapshots {
     engine: Arc<SnapshotEngine>,
     is_crashed: Arc<AtomicBool>,
 }
 
 impl MemorySnapshots {
-    /// The snapshots on `disk`.
+    /// Opens an unencrypted store backed by `disk`.
     pub fn open(disk: &MemorySnapshotDisk) -> Result<Self, Error> {
         Self::open_encrypted(disk, Keyring::unencrypted())
     }
 
-    /// Like [`MemorySnapshots::open`]; what is written is sealed with `keys`.
+    /// Opens the store like [`MemorySnapshots::open`], but encrypts new snapshots with `keys`.
     pub fn open_encrypted(disk: &MemorySnapshotDisk, keys: Keyring) -> Result<Self, Error> {
         let is_crashed = Arc::new(AtomicBool::new(false));
         let backend = MemoryBackend { disk: disk.clone(), is_crashed: is_crashed.clone() };
         Ok(Self { engine: SnapshotEngine::open(Box::new(backend), keys)?, is_crashed })
     }
 
-    /// Crashes: later writes answer [`Error::Closed`], the disk keeps the complete files.
+    /// Simulates a crash. Later writes fail with [`Error::Closed`], and published files remain on
+    /// the disk.
     pub fn crash(&self) {
         self.is_crashed.store(true, Ordering::SeqCst);
     }

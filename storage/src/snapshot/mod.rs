@@ -1,6 +1,7 @@
-//! Snapshot files: a group's rows as of one applied position, to purge the log behind, to rebuild
-//! the state from, and to stream to a lagging peer. The layout is in
-//! `docs/reference/snapshot-format.md`.
+//! Snapshot files, which hold a group's rows at one applied position.
+//!
+//! Snapshots allow purging the log, rebuilding the state store, and catching up a lagging peer. The
+//! format is described in `docs/reference/snapshot-format.md`.
 
 mod backend;
 mod block;

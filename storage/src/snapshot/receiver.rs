@@ -1,4 +1,4 @@
-//! A snapshot on its way in: a peer's blocks are checked as they come, and sealed anew.
+//! Receives a snapshot from a peer, verifying each block and encrypting it with the local key.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{Error, GroupId};
 
-/// What arrived of a snapshot.
+/// State of a snapshot that is being received.
 pub(super) struct BlockReceiver {
     engine: Arc<SnapshotEngine>,
     group: GroupId,
@@ -21,18 +21,19 @@ pub(super) struct BlockReceiver {
     bytes: u64,
     offset: u64,
     writer: BlockWriter,
-    /// The block that is arriving.
+    /// Buffer for the partially received block.
     block: Vec<u8>,
     block_index: u64,
-    /// A block was damaged on its way: the rest is not written.
+    /// Whether a received block failed its checksum. Later blocks are then discarded.
     is_corrupt: bool,
 }
 
 impl BlockReceiver {
-    /// Begins to receive the snapshot of `group` as of `applied`, which is `bytes` long.
+    /// Starts receiving a snapshot of `group` at position `applied` that is `bytes` bytes long.
     ///
     /// # Errors
-    /// When no file can be made for it, or `applied` is no position.
+    /// Returns [`Error::TooLarge`] if `applied` is too long, or [`Error::Io`] if the file cannot be
+    /// created.
     pub(super) fn start(
         engine: &Arc<SnapshotEngine>,
         group: GroupId,
@@ -44,7 +45,7 @@ impl BlockReceiver {
         }
         let engine = Arc::clone(engine);
         let mut writer = engine.create_writer()?;
-        // A peer may stop in the middle: that must not keep keys alive.
+        // A peer may abandon the transfer, which must not block key retirement.
         writer.pause();
         let block = Vec::with_capacity(BLOCK_BYTES);
         let (offset, block_index, is_corrupt) = (0, 0, false);

@@ -1,4 +1,5 @@
-//! The content of a snapshot: a header, the rows in ascending order, and an end that counts them.
+//! Encoding of a snapshot's contents: a header, the rows in ascending key order, and a trailer with
+//! the row count.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -11,17 +12,17 @@ use crate::{
 /// The first bytes of every snapshot.
 const MAGIC: [u8; 8] = *b"HELIOSNP";
 
-/// The version of the layout this build writes and reads.
+/// The snapshot format version that this build writes and reads.
 const VERSION: u32 = 1;
 
-/// The longest applied position: a log id and a membership with addresses; with the header it
-/// fits the first block.
+/// Maximum size of an applied position, which holds a log id and a membership with addresses. It
+/// fits in the first block along with the header.
 pub(super) const MAX_APPLIED_BYTES: usize = 32 * 1024;
 
 const TAG_ROW: u8 = 1;
 const TAG_END: u8 = 0;
 
-/// Writes a snapshot's content.
+/// Writes a snapshot's header, rows and trailer.
 pub(super) struct RowWriter {
     blocks: BlockWriter,
     row_count: u64,
@@ -63,7 +64,7 @@ impl RowWriter {
     }
 }
 
-/// Reads a snapshot's content, in order, and refuses what a writer cannot have written.
+/// Reads a snapshot's rows in order, and reports malformed contents as corruption.
 pub(super) struct RowReader {
     blocks: BlockReader,
     block: Bytes,
@@ -76,7 +77,7 @@ pub(super) struct RowReader {
 }
 
 impl RowReader {
-    /// Reads the header.
+    /// Opens the snapshot's contents and reads the header.
     pub(super) fn open(blocks: BlockReader) -> Result<Self, Error> {
         let mut reader = Self {
             blocks,
@@ -89,7 +90,7 @@ impl RowReader {
             is_finished: false,
         };
         if reader.read_bytes(MAGIC.len())? != MAGIC[..] {
-            return Err(reader.corruption_error("not a snapshot"));
+            return Err(reader.corruption_error("invalid snapshot magic bytes"));
         }
         let version = reader.read_u32()?;
         if version != VERSION {
@@ -112,7 +113,7 @@ impl RowReader {
         &self.applied
     }
 
-    /// Reads on to the end.
+    /// Reads and verifies all remaining rows and the trailer.
     pub(super) fn verify(mut self) -> Result<(), Error> {
         while self.next_row()?.is_some() {}
         Ok(())
@@ -136,10 +137,10 @@ impl RowReader {
 
     fn read_trailer(&mut self) -> Result<(), Error> {
         if u64::from_be_bytes(self.read_array()?) != self.row_count {
-            return Err(self.corruption_error("rows missing"));
+            return Err(self.corruption_error("row count does not match the trailer"));
         }
         if !self.block.is_empty() || self.blocks.read_payload(self.next_block)?.is_some() {
-            return Err(self.corruption_error("bytes after the end"));
+            return Err(self.corruption_error("unexpected data after the trailer"));
         }
         self.is_finished = true;
         Ok(())
@@ -155,13 +156,14 @@ impl RowReader {
         Ok(out)
     }
 
-    /// The next `len` bytes, copied out so that a row does not keep its block in memory.
+    /// Reads the next `len` bytes into a new buffer, so that a row does not keep its whole block in
+    /// memory.
     fn read_bytes(&mut self, len: usize) -> Result<Bytes, Error> {
         let mut out = Vec::with_capacity(len);
         while out.len() < len {
             if self.block.is_empty() {
                 let Some(block) = self.blocks.read_payload(self.next_block)? else {
-                    return Err(self.corruption_error("file ends early"));
+                    return Err(self.corruption_error("unexpected end of file"));
                 };
                 self.next_block += 1;
                 self.block = block;
@@ -186,7 +188,7 @@ impl RowSource for RowReader {
         match self.read_array::<1>()? {
             [TAG_ROW] => Ok(Some(self.read_row()?)),
             [TAG_END] => self.read_trailer().map(|()| None),
-            _ => Err(self.corruption_error("unknown tag")),
+            _ => Err(self.corruption_error("unknown row tag")),
         }
     }
 }

@@ -1,42 +1,53 @@
-//! The contract of snapshot files.
+//! The `SnapshotStore` and `SnapshotReceiver` traits.
 
 use bytes::Bytes;
 
 use crate::{Error, GroupId, GroupState, PendingCheckpoint, ScrubStep, StoreHealth};
 
-/// The most bytes one [`SnapshotStore::read_chunk`] answers: a few frames of the bulk connection.
+/// Maximum bytes returned by one [`SnapshotStore::read_chunk`] call. This is a few frames on the
+/// bulk connection between nodes.
 pub const MAX_SNAPSHOT_CHUNK_BYTES: usize = 4 * 1024 * 1024;
 
-/// One complete snapshot on this node.
+/// Metadata of a complete snapshot on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotInfo {
-    /// The group.
+    /// The Raft group that the snapshot belongs to.
     pub group: GroupId,
-    /// Its number on this node; later ones are higher. Peers number their copies themselves.
+    /// Node-local snapshot id, which increases with each snapshot. Peers assign their own ids to
+    /// their copies.
     pub id: u64,
     /// The applied position that the rows belong to.
     pub applied: Bytes,
-    /// The length of the file.
+    /// Size of the snapshot in bytes, as sent to peers.
     pub bytes: u64,
 }
 
-/// Snapshot files of a node's groups, one complete one each. All calls block.
+/// Stores the latest complete snapshot of each group on a node. All methods block.
 pub trait SnapshotStore: Send + Sync + 'static {
-    /// The group's newest complete snapshot.
+    /// Returns the group's newest complete snapshot.
     fn current(&self, group: GroupId) -> Option<SnapshotInfo>;
 
-    /// Commits `frozen`, then writes the group's rows as of exactly that position into a new file,
-    /// which becomes the current one once it is durable; the one before is removed. Meanwhile
-    /// nothing of this group can be frozen. A failure leaves the current one as it was.
+    /// Commits `frozen`, then writes a snapshot of the group's rows at exactly that position.
+    ///
+    /// Once durable, the new snapshot replaces the previous one. The group's memtable cannot be
+    /// frozen during this call. On failure, the current snapshot is unchanged.
     fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error>;
 
-    /// Reads up to `len` bytes at `offset`, at most [`MAX_SNAPSHOT_CHUNK_BYTES`]; none at the end. Blocks
-    /// are verified. A snapshot that somebody is in the middle of reading stays readable when it
-    /// is replaced, until it is read to its end, or is not read while it is replaced several times
-    /// more, or the one that replaced it is read as well; else an [`Error::SnapshotSuperseded`].
+    /// Reads and verifies up to `len` bytes at `offset`, capped at [`MAX_SNAPSHOT_CHUNK_BYTES`].
+    /// Returns an empty chunk at the end.
+    ///
+    /// A partly read snapshot stays readable after it is replaced, until one of these happens:
+    ///
+    /// - It is read to the end.
+    /// - It is not read during several more replacements.
+    /// - A newer snapshot that is also being read is replaced.
+    ///
+    /// # Errors
+    /// Returns [`Error::SnapshotSuperseded`] if the snapshot is no longer available, or
+    /// [`Error::Corruption`] if a block is corrupt.
     fn read_chunk(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<Bytes, Error>;
 
-    /// Starts to receive a peer's snapshot of `bytes` bytes.
+    /// Starts receiving a snapshot of `bytes` bytes from a peer.
     fn receive(
         &self,
         group: GroupId,
@@ -44,38 +55,42 @@ pub trait SnapshotStore: Send + Sync + 'static {
         bytes: u64,
     ) -> Result<Box<dyn SnapshotReceiver>, Error>;
 
-    /// Verifies the whole file, then replaces the group's rows by it: under a new generation, in
-    /// batches, with one row flipped at the end. A crash leaves either the old rows or the new
-    /// ones. The caller writes no rows meanwhile; the overlay is dropped.
+    /// Verifies the snapshot, then atomically replaces the group's rows with its contents.
+    ///
+    /// Rows are loaded in batches under a new generation, which one final write activates. A crash
+    /// leaves either the old or the new rows. The memtables are discarded, and the caller must not
+    /// write rows concurrently.
     fn install(&self, state: &GroupState, info: &SnapshotInfo) -> Result<(), Error>;
 
     /// Verifies every byte of a snapshot.
     fn verify(&self, info: &SnapshotInfo) -> Result<(), Error>;
 
-    /// Verifies the blocks from `offset` on, about `len` bytes and at most [`MAX_SNAPSHOT_CHUNK_BYTES`], as
-    /// they are on the disk; the next step goes on behind what it read.
+    /// Verifies about `len` bytes at `offset` from disk, capped at [`MAX_SNAPSHOT_CHUNK_BYTES`]. To
+    /// continue, advance `offset` by the returned byte count.
     fn scrub(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<ScrubStep, Error>;
 
-    /// Removes the group's snapshot, for a replica that moved away.
+    /// Deletes the group's snapshot when its replica is removed from this node.
     fn remove(&self, group: GroupId);
 
-    /// Whether the disk still takes snapshots: not after a write or sync of one failed.
+    /// Returns the store's health, which is failed after any snapshot write or sync error.
     fn health(&self) -> StoreHealth {
         StoreHealth::Healthy
     }
 }
 
-/// A snapshot that arrives in chunks. Dropped unfinished, it leaves nothing.
+/// Receives a snapshot in chunks. Dropping it before `finish` deletes the partial file.
 pub trait SnapshotReceiver: Send {
-    /// How many bytes have arrived: where the next chunk belongs.
+    /// Returns the number of bytes received, which is the offset of the next chunk.
     fn offset(&self) -> u64;
 
-    /// Takes the chunk at `offset`, which must be [`SnapshotReceiver::offset`]; an earlier one,
-    /// sent twice, is refused with [`Error::OutOfOrder`] and changes nothing.
+    /// Appends a chunk, whose `offset` must equal [`SnapshotReceiver::offset`]. Any other offset,
+    /// such as a duplicate chunk's, fails with [`Error::OutOfOrder`] and has no effect.
     fn append(&mut self, offset: u64, chunk: Bytes) -> Result<(), Error>;
 
-    /// Verifies what arrived and makes it durable and the group's current snapshot. Answers
-    /// [`Error::SnapshotSuperseded`] where the storage key it was sealed with went meanwhile: receive it
-    /// again.
+    /// Verifies and syncs the received snapshot, and makes it the group's current one.
+    ///
+    /// # Errors
+    /// Returns [`Error::SnapshotSuperseded`] if the storage key was rotated during the transfer,
+    /// which must then be repeated. Returns [`Error::Corruption`] if verification fails.
     fn finish(self: Box<Self>) -> Result<SnapshotInfo, Error>;
 }

@@ -1,4 +1,5 @@
-//! Snapshots of both media: written, streamed, installed, damaged.
+//! Tests of writing, streaming, installing and corrupting snapshots, on both the file and memory
+//! backends.
 
 use std::sync::Arc;
 
@@ -73,7 +74,7 @@ fn assert_installed_snapshot_replaces_all_rows(from: &dyn SnapshotStore, to: &dy
     assert_eq!(all_rows(&reopened), all_rows(&source));
     let frozen = reopened.write().freeze().unwrap();
     reopened.commit(frozen).unwrap();
-    assert_eq!(target_disk.rows().len(), 700 + 1, "the old generation is swept");
+    assert_eq!(target_disk.rows().len(), 700 + 1, "the old generation's rows should be deleted");
 }
 
 #[test]
@@ -89,7 +90,7 @@ fn installing_streamed_file_snapshot_replaces_all_rows() {
     assert_installed_snapshot_replaces_all_rows(&from, &to);
 }
 
-/// Both media, each behind what tests need of it.
+/// A snapshot store under test, with its temporary directory if it has one.
 struct TestBackend {
     snapshots: Box<dyn SnapshotStore>,
     _dir: Option<tempfile::TempDir>,
@@ -168,7 +169,7 @@ fn replaced_snapshot_stays_readable_until_fully_read() {
         let result = snapshots.read_chunk(&second, 0, 100);
         assert!(
             matches!(result, Err(Error::SnapshotSuperseded)),
-            "never read, not kept: {result:?}"
+            "a replaced snapshot without readers should be closed: {result:?}"
         );
     }
 }
@@ -208,8 +209,8 @@ fn memtable_frozen_before_install_is_discarded_on_commit() {
     }
 }
 
-/// A crash at each commit of an install leaves the rows before or after it, never a mixture, and
-/// the install can be repeated.
+/// A crash at any commit of an install must leave either the old or the new rows, and the install
+/// must be repeatable.
 #[test]
 fn crash_during_install_leaves_old_or_new_rows() {
     let snapshots = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
@@ -320,7 +321,7 @@ fn open_finds_latest_snapshot_and_removes_stale_files() {
     assert_eq!(all_rows(&target).len(), 60);
 }
 
-/// Whatever is done to the file, nothing of it is installed or handed to a peer as sound.
+/// A corrupt or truncated file must never be installed or accepted by a peer.
 #[test]
 fn corrupt_or_truncated_snapshot_is_rejected() {
     let disk = MemorySnapshotDisk::new();
@@ -332,7 +333,7 @@ fn corrupt_or_truncated_snapshot_is_rejected() {
     let name = "2-1.snapshot";
     let intact = disk.files()[name].to_vec();
     let len = intact.len();
-    assert!(len > 3 * 65_536, "several blocks");
+    assert!(len > 3 * 65_536, "the snapshot should span several blocks");
     let flips = (0..len).step_by(1_777).chain([0, 8, 12, 16, 65_535, 65_536, len - 1]);
     let mut cases: Vec<Vec<u8>> = flips
         .map(|offset| {
@@ -431,7 +432,7 @@ fn remove_deletes_snapshot_file() {
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
-/// The layout, byte by byte, as docs/reference/snapshot-format.md shows it.
+/// Compares the encoding with the example in `docs/reference/snapshot-format.md`.
 #[test]
 fn format_matches_documentation() {
     let disk = MemorySnapshotDisk::new();
@@ -446,22 +447,22 @@ fn format_matches_documentation() {
     let hex: String =
         disk.files()["2-1.snapshot"].iter().map(|byte| format!("{byte:02x}")).collect();
     let expected = concat!(
-        "48454c494f534e50", // HELIOSNP
-        "00000001",         // version
-        "00000002",         // group
+        "48454c494f534e50", // magic bytes `HELIOSNP`
+        "00000001",         // format version
+        "00000002",         // group id
         "00000004",         // length of the applied position
-        "61742037",         // at 7
+        "61742037",         // applied position "at 7"
         "01",
         "0001",
         "00000001",
         "61",
-        "31", // a = 1
+        "31", // row with key "a" and value "1"
         "01",
         "0002",
         "00000000",
-        "6263", // bc =
+        "6263", // row with key "bc" and an empty value
         "00",
-        "0000000000000002", // end, two rows
+        "0000000000000002", // trailer with a row count of 2
         "1959f8b6"          // CRC-32C of block 0
     );
     assert_eq!(hex, expected);

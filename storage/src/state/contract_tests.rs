@@ -1,4 +1,4 @@
-//! What every [`StateStore`] promises, run against each of them.
+//! Contract tests that run against every [`StateStore`] implementation.
 
 use std::{path::Path, sync::Arc};
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::*;
 use crate::{Error, StoreHealth};
 
-/// A store that can be closed and opened again.
+/// A test disk whose state store can be closed and reopened.
 pub(crate) trait TestDisk {
     fn open(&self) -> Arc<dyn StateStore>;
 }

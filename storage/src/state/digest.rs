@@ -1,20 +1,19 @@
-//! A digest of a set of rows that does not depend on their order: the sum of a 128-bit hash of each.
+//! An order-independent digest of a set of rows: the sum of their 128-bit hashes.
 //!
-//! A row's own checksum cannot tell that the row is an old one, or that another is missing. The
-//! digest can: each checkpoint takes the old rows out of the sum and adds the new ones, so the sum
-//! kept in the group's row is that of exactly the rows there must be. Whoever reads all rows
-//! compares.
+//! Per-row checksums cannot detect stale or missing rows, but the digest can. Each checkpoint
+//! subtracts the old rows, adds the new ones, and saves the result in the group's metadata row. Any
+//! full scan of the rows is compared with it.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
-/// What the rows' hashes are keyed with: no secret, only another function than any other use of
-/// BLAKE3.
+/// BLAKE3 key for row hashes. It is not secret and only provides domain separation.
 const HASH_KEY: &[u8; 32] = b"heliograph storage rows digest 1";
-/// A row that is hashed in one go: a hasher is two kilobytes of tables to be set up, and most rows are small.
+/// Rows up to this size are hashed in one call. Most rows are small, and an incremental hasher has
+/// 2 KiB of state to initialize.
 const MAX_ONE_SHOT_HASH_BYTES: usize = 512;
 
-/// The digest of a set of rows, and how many there are.
+/// The row count and hash sum of a set of rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Digest {
     row_count: u64,
@@ -22,22 +21,22 @@ pub(crate) struct Digest {
 }
 
 impl Digest {
-    /// The bytes of an encoded digest.
+    /// Size of an encoded digest in bytes.
     pub(crate) const BYTES: usize = 24;
 
-    /// Takes a row in.
+    /// Adds a row to the digest.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) {
         self.row_count = self.row_count.wrapping_add(1);
         self.sum = self.sum.wrapping_add(hash(key, value));
     }
 
-    /// Takes a row out that was taken in.
+    /// Removes a previously added row from the digest.
     pub(crate) fn remove(&mut self, key: &[u8], value: &[u8]) {
         self.row_count = self.row_count.wrapping_sub(1);
         self.sum = self.sum.wrapping_sub(hash(key, value));
     }
 
-    /// Replaces what stood at `key`.
+    /// Updates the digest for a change of `key` from `old` to `new`.
     pub(crate) fn update(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
         if let Some(old) = old {
             self.remove(key, old);
@@ -52,13 +51,13 @@ impl Digest {
         self.sum
     }
 
-    /// Appends the digest: the rows (u64) and the sum (u128), big-endian.
+    /// Appends the row count (`u64`) and the hash sum (`u128`), both big-endian.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         out.put_u64(self.row_count);
         out.put_u128(self.sum);
     }
 
-    /// Reads a digest.
+    /// Decodes a digest written by `encode`.
     pub(crate) fn decode(bytes: &[u8; Self::BYTES]) -> Self {
         let mut bytes = &bytes[..];
         Self { row_count: bytes.get_u64(), sum: bytes.get_u128() }
@@ -66,7 +65,7 @@ impl Digest {
 }
 
 fn hash(key: &[u8], value: &[u8]) -> u128 {
-    // The key's length comes first, so that no two rows are the same bytes.
+    // Prefix the key's length so that different rows never produce the same hash input.
     let length = (key.len() as u32).to_be_bytes();
     let mut row = SmallVec::<[u8; MAX_ONE_SHOT_HASH_BYTES]>::new();
     let hash = if length.len() + key.len() + value.len() <= MAX_ONE_SHOT_HASH_BYTES {
@@ -75,7 +74,7 @@ fn hash(key: &[u8], value: &[u8]) -> u128 {
     } else {
         blake3::Hasher::new_keyed(HASH_KEY).update(&length).update(key).update(value).finalize()
     };
-    u128::from_be_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
+    u128::from_be_bytes(*hash.as_bytes().first_chunk().expect("a BLAKE3 hash has 32 bytes"))
 }
 
 #[cfg(test)]
@@ -126,7 +125,11 @@ mod tests {
         for value in [&b"1"[..], &[7; MAX_ONE_SHOT_HASH_BYTES]] {
             let (mut hasher, mut expected) = (blake3::Hasher::new_keyed(HASH_KEY), [0; 16]);
             hasher.update(b"\0\0\0\x01a").update(value).finalize_xof().fill(&mut expected);
-            assert_eq!(hash(b"a", value).to_be_bytes(), expected, "as release 0.2.0 has it");
+            assert_eq!(
+                hash(b"a", value).to_be_bytes(),
+                expected,
+                "the hash should match release 0.2.0"
+            );
         }
         let sum = hash(b"a", b"1").wrapping_add(hash(b"b", b"2"));
         assert_eq!(out[8..], sum.to_be_bytes());

@@ -1,12 +1,13 @@
-//! The system calls that make a checkpoint durable, behind a trait so that tests can fail them.
+//! The file operations that make a checkpoint durable, behind a trait so that tests can inject
+//! failures.
 
 use std::{fs::File, io, os::unix::fs::FileExt};
 
-/// A file that is written and synced.
+/// A file that supports positional writes and syncs.
 pub(crate) trait DiskFile: Send + Sync {
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Cuts the file, or lengthens it by zeros.
+    /// Truncates the file or extends it with zeros.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
 
     /// Waits until the file's data and length are on disk.

@@ -1,8 +1,13 @@
-//! One Raft group's rows: an overlay of an active and a frozen layer over the store.
+//! The rows of one Raft group: an active and a frozen memtable in front of the state store.
 //!
-//! The group's shard actor owns the writes; its checkpointer freezes and commits. Promises: reads
-//! see every write at once; what is on disk is exactly the rows as of one applied position; a row
-//! that is put as new and deleted between two checkpoints never reaches the store.
+//! The group's shard actor writes rows, and its checkpointer freezes and commits the memtables.
+//!
+//! Invariants:
+//!
+//! - Reads see every write immediately.
+//! - The rows on disk always correspond to exactly one applied position.
+//! - A row that is inserted with `put_new` and deleted before the next checkpoint never reaches the
+//!   store.
 
 use std::sync::{
     Arc,
@@ -25,21 +30,21 @@ use super::{
 };
 use crate::{Error, GroupId, ScrubStep, metrics};
 
-/// Rows of a replaced generation that one checkpoint deletes beside its own changes: little enough
-/// not to be noticed, and a million are gone after some thousand checkpoints.
+/// Rows of replaced generations deleted per checkpoint. The cost is negligible, yet 1 million rows
+/// are gone after about 2,000 checkpoints.
 const SWEEP_BATCH_ROWS: usize = 512;
 
-/// The batch in which a snapshot's rows are loaded: large enough that a sync per batch costs
-/// little, small enough to hold in memory for every group at once.
+/// Batch size for loading a snapshot's rows. It amortizes the sync per batch, and fits in memory
+/// even if all groups install at once.
 const INSTALL_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// Rows looked up at once for the digest: 256 of 64 KiB are 16 MiB.
+/// Rows fetched at a time to update the digest. With 64 KiB values, this is at most 16 MiB.
 const DIGEST_BATCH_ROWS: usize = 256;
 
-/// Rows deleted a batch when an install clears the generation it is about to fill.
+/// Rows deleted per batch when clearing a generation, for example before a snapshot install.
 const CLEAR_BATCH_ROWS: usize = 4096;
 
-/// The rows of one Raft group. Cloning shares them.
+/// The rows of one Raft group. Clones share the same rows.
 #[derive(Clone)]
 pub struct GroupState {
     pub(super) inner: Arc<Inner>,
@@ -49,28 +54,28 @@ pub(super) struct Inner {
     pub(super) group: GroupId,
     pub(super) store: Arc<dyn StateStore>,
     pub(super) memtables: RwLock<MemtableSet>,
-    /// Held through each commit, snapshot and install, which so follow one another.
+    /// Locked for the duration of each commit, snapshot and install, which serializes them.
     pub(super) committed: Mutex<CommittedState>,
-    /// How many of the group's records the log was last said to hold durably.
+    /// The last reported number of durable log records for this group.
     log_records: AtomicU64,
 }
 
-/// What is known of the rows in the store.
+/// Metadata about the group's rows in the store.
 #[derive(Debug, Default)]
 pub(super) struct CommittedState {
-    /// The ranges of replaced generations that are still to be deleted.
+    /// Key ranges of replaced generations that have not been deleted yet.
     stale_ranges: Vec<StoreKeyRange>,
-    /// Of the rows of the generation that counts.
+    /// Digest of the current generation's rows.
     pub(super) digest: Digest,
-    /// The scrub under way.
+    /// The scrub in progress, if any.
     pub(super) scrub: Option<RowScrub>,
 }
 
 impl GroupState {
-    /// The group's rows as of its last checkpoint; none for a group never written.
+    /// Opens the group's rows as of its last checkpoint. A new group starts empty.
     ///
     /// # Panics
-    /// If the group's number does not fit 20 bits.
+    /// Panics if the group id does not fit in 20 bits.
     pub fn open(store: Arc<dyn StateStore>, group: GroupId) -> Result<Self, Error> {
         let row = match store.get(&GroupMetaRow::key(group))? {
             Some(row) => GroupMetaRow::decode(group, &row)?,
@@ -98,17 +103,18 @@ impl GroupState {
         Ok(Self { inner: Arc::new(Inner { group, store, memtables, committed, log_records }) })
     }
 
-    /// The group these rows belong to.
+    /// Returns the id of the group that owns these rows.
     pub fn group(&self) -> GroupId {
         self.inner.group
     }
 
-    /// The newest applied position, the overlay included.
+    /// Returns the latest applied position, including changes that are only in the memtables.
     pub fn applied(&self) -> Option<Bytes> {
         self.inner.memtables.read().applied.clone()
     }
 
-    /// The applied position that the last checkpoint noted: where replay starts after a crash.
+    /// Returns the applied position of the last checkpoint, from which log replay starts after a
+    /// crash.
     pub fn durable_applied(&self) -> Option<Bytes> {
         self.inner.memtables.read().durable_applied.clone()
     }
@@ -120,42 +126,42 @@ impl GroupState {
         Some((self.durable_applied()?, committed.digest.sum()))
     }
 
-    /// Reads the rows; writes and checkpoints wait while the guard lives.
+    /// Locks the rows for reading. Writes and checkpoints wait until the guard is dropped.
     pub fn read(&self) -> GroupReadGuard<'_> {
         GroupReadGuard::new(&*self.inner.store, self.inner.memtables.read())
     }
 
-    /// Writes the rows; reads wait while the guard lives.
+    /// Locks the rows for writing. Reads wait until the guard is dropped.
     pub fn write(&self) -> GroupWriteGuard<'_> {
         GroupWriteGuard::new(&*self.inner.store, self.inner.memtables.write())
     }
 
-    /// Writes the net change of a frozen layer and its applied position in one batch, then drops
-    /// the layer. Blocks on the disk. A layer that an installed snapshot has replaced meanwhile is
-    /// dropped without a write.
+    /// Writes a frozen memtable and its applied position in one batch, then drops the memtable.
+    /// Blocks on disk I/O.
     ///
-    /// After an error the store is fail-safe and the layer stays readable.
+    /// Does nothing if a snapshot install has already discarded the memtable. After an error, the
+    /// store rejects writes and the memtable stays readable.
     pub fn commit(&self, frozen: PendingCheckpoint) -> Result<(), Error> {
         let mut committed = self.inner.committed.lock();
         self.commit_locked(&frozen, &mut committed)
     }
 
-    /// Notes how many records of this group the log holds durably (`LogStore::durable_record_count`). The next
-    /// commit saves it; a log that holds less at a later start has lost something.
+    /// Sets the group's durable log record count, from `LogStore::durable_record_count`. The next
+    /// commit saves it, so that a later startup can detect lost log records.
     pub fn set_log_records(&self, records: u64) {
         self.inner.log_records.store(records, Ordering::Relaxed);
     }
 
-    /// The memory that changes not yet in the store take. The owner checkpoints when it exceeds
-    /// its bound.
+    /// Returns the approximate memory used by the memtables. The caller should checkpoint when this
+    /// exceeds its limit.
     pub fn memtable_bytes(&self) -> usize {
         let memtables = self.inner.memtables.read();
         let frozen = memtables.frozen.as_ref().map_or(0, |frozen| frozen.memtable.bytes());
         memtables.active.bytes() + frozen
     }
 
-    /// Deletes some rows of generations that a snapshot has replaced; `true` where none are left.
-    /// Checkpoints do the same by and by.
+    /// Deletes one batch of rows from replaced generations. Returns `true` if none remain.
+    /// Checkpoints also do this incrementally.
     pub fn sweep(&self) -> Result<bool, Error> {
         let mut committed = self.inner.committed.lock();
         let mut batch = Vec::new();
@@ -169,9 +175,11 @@ impl GroupState {
         Ok(committed.stale_ranges.is_empty())
     }
 
-    /// Deletes the group's rows, damaged ones too, and its applied position, for a replica that
-    /// moved away. Blocks, in bounded batches; a crash leaves all rows visible or none, and the next
-    /// open and erase go on.
+    /// Deletes the group's rows, including corrupt ones, and its applied position when its replica
+    /// is removed.
+    ///
+    /// Blocks on disk I/O and works in bounded batches. After a crash, either all rows or none are
+    /// visible, and calling `erase` again finishes the job.
     pub fn erase(&self) -> Result<(), Error> {
         let mut committed = self.inner.committed.lock();
         self.inner.memtables.write().is_pinned = true;
@@ -180,12 +188,15 @@ impl GroupState {
         result
     }
 
-    /// Reads the next `rows_max` rows that are on disk, each against its checksum, and after the
-    /// last all of them against the group's digest. Blocks; checkpoints of this group wait
-    /// meanwhile. Begins anew after its end, after an error, and where a snapshot was installed.
+    /// Verifies the checksums of the next `max_rows` stored rows. At the end of a pass, also checks
+    /// the group's digest.
+    ///
+    /// Blocks on disk I/O and delays this group's checkpoints. A new pass starts after the last
+    /// row, an error or a snapshot install.
     ///
     /// # Errors
-    /// [`Error::Corruption`] where the rows are not those of the last checkpoint: the store has given up.
+    /// Returns [`Error::Corruption`] if the rows do not match the last checkpoint. The store then
+    /// rejects writes.
     pub fn scrub(&self, max_rows: usize) -> Result<ScrubStep, Error> {
         let mut committed = self.inner.committed.lock();
         let generation = self.inner.memtables.read().generation;
@@ -254,8 +265,10 @@ impl GroupState {
         Ok(())
     }
 
-    /// The digest, and the scrub under way, as `batch` will leave them. Reads each row that it
-    /// replaces, those said to be new too: a digest must not rest on a promise.
+    /// Returns the group's digest and scrub state after applying `batch`.
+    ///
+    /// Reads the old value of every row, even those inserted with `put_new`, so that the digest
+    /// does not depend on the caller being right.
     fn compute_digests(
         &self,
         batch: &[(Bytes, Option<Bytes>)],
@@ -276,8 +289,8 @@ impl GroupState {
         Ok((digest, scrub))
     }
 
-    /// Adds the deletion of some rows of a replaced generation to `batch`; true where the last
-    /// range is empty after it.
+    /// Adds deletions of some rows from a replaced generation to `batch`. Returns `true` if that
+    /// empties the last stale range.
     fn add_sweep_deletes(
         &self,
         batch: &mut Vec<(Bytes, Option<Bytes>)>,
@@ -292,8 +305,8 @@ impl GroupState {
         Ok(is_last)
     }
 
-    /// Commits `frozen` and keeps the store's rows of this group as they are until the hold is
-    /// dropped: commits and installs wait, and nothing can be frozen.
+    /// Commits `frozen` and pins the group's stored rows. Until the result is dropped, commits and
+    /// installs wait, and memtables cannot be frozen.
     pub(crate) fn commit_and_pin(
         &self,
         frozen: PendingCheckpoint,
@@ -308,8 +321,8 @@ impl GroupState {
         Ok(PinnedRows { inner: &self.inner, generation, applied, committed })
     }
 
-    /// Replaces all rows by those of `source`, under a new generation: readers see the old rows
-    /// until one row flips. A crash before leaves the old rows, one after has the new ones.
+    /// Atomically replaces all rows with those from `source`, by loading them under a new
+    /// generation. A crash leaves either the old or the new rows.
     pub(crate) fn replace_rows(
         &self,
         source: &mut dyn RowSource,
@@ -348,7 +361,7 @@ impl GroupState {
         self.switch_generation(row, batch, committed)
     }
 
-    /// Makes the rows of another generation the group's, in one batch with the last of them.
+    /// Activates the generation in `row`, in the same commit as the final `batch` of its rows.
     fn switch_generation(
         &self,
         row: GroupMetaRow,
@@ -379,7 +392,7 @@ impl GroupState {
     }
 }
 
-/// The layer's changes as the store takes them; all keys share one allocation.
+/// Converts a memtable into a store batch. All keys share one allocation.
 fn build_batch(generation: Generation, memtable: &Memtable) -> Vec<(Bytes, Option<Bytes>)> {
     let key_bytes = memtable.changes().keys().map(|key| PREFIX_BYTES + key.len()).sum();
     let mut keys = BytesMut::with_capacity(key_bytes);
@@ -391,13 +404,13 @@ fn build_batch(generation: Generation, memtable: &Memtable) -> Vec<(Bytes, Optio
     batch
 }
 
-/// Rows in ascending order, each read once.
+/// A stream of rows in ascending key order.
 pub(crate) trait RowSource {
-    /// The next row, `None` after the last.
+    /// Returns the next row, or `None` at the end.
     fn next_row(&mut self) -> Result<Option<(Bytes, Bytes)>, Error>;
 }
 
-/// A group's rows in the store, standing still.
+/// A view of a group's stored rows, which cannot change until the view is dropped.
 pub(crate) struct PinnedRows<'a> {
     inner: &'a Inner,
     generation: Generation,
@@ -406,12 +419,12 @@ pub(crate) struct PinnedRows<'a> {
 }
 
 impl PinnedRows<'_> {
-    /// The applied position of these rows.
+    /// Returns the applied position of the pinned rows.
     pub(crate) fn applied(&self) -> Option<&Bytes> {
         self.applied.as_ref()
     }
 
-    /// Compares the digest of all rows with what it must be.
+    /// Checks `digest` against the committed digest, and marks the store as failed on a mismatch.
     pub(crate) fn verify_digest(&self, digest: Digest) -> Result<(), Error> {
         if digest == self.committed.digest {
             return Ok(());
@@ -421,7 +434,7 @@ impl PinnedRows<'_> {
         Err(error)
     }
 
-    /// At most `limit` rows that follow `after`, ascending.
+    /// Returns up to `limit` rows with keys greater than `after`, in ascending order.
     pub(crate) fn rows_after(
         &self,
         after: Option<&Bytes>,

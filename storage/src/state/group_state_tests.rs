@@ -1,4 +1,4 @@
-//! Behaviour of a group's rows over a store.
+//! Tests of `GroupState` on an in-memory store.
 
 use std::sync::Arc;
 
@@ -130,7 +130,7 @@ fn erased_group_is_empty_and_reusable() {
     state.erase().unwrap();
     assert_eq!(state.applied(), None);
     assert_eq!(state.read().scan(b"", b"z", 9).unwrap(), []);
-    assert_eq!(disk.rows().len(), 2, "those of the other group");
+    assert_eq!(disk.rows().len(), 2, "only the other group's rows should remain");
     state.write().put(&bytes("m"), bytes("v"));
     checkpoint(&state);
     let reopened = GroupState::open(store, GROUP).unwrap();
@@ -170,7 +170,8 @@ fn negative_cache_serves_misses_until_next_checkpoint() {
     checkpoint(&state);
     assert_eq!(state.read().get(b"c").unwrap(), Some(bytes("new")));
     assert_eq!(state.read().get(b"p").unwrap(), None);
-    // From here on it answers nothing.
+    // After the crash every store read fails, so successful reads must come from the negative
+    // cache.
     store.crash();
     assert_eq!(state.read().get(b"n").unwrap(), None);
     assert_eq!(state.read().scan(b"n", b"z", 9).unwrap(), []);

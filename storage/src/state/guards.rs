@@ -1,4 +1,4 @@
-//! The guards through which a group's rows are read and written.
+//! Lock guards for reading and writing a group's rows.
 
 use std::{collections::btree_map::Range, iter::Peekable};
 
@@ -15,14 +15,14 @@ use super::{
 };
 use crate::{Error, RowsRead, RowsWrite};
 
-/// The least number of rows fetched from the store at once by a scan, so that a few deletions in
-/// the overlay do not cost a second look-up.
+/// Minimum rows that a scan fetches from the store at once, so that a few memtable tombstones do
+/// not force a second fetch.
 const MIN_SCAN_BATCH_ROWS: usize = 16;
 
-/// The most rows fetched at once: 256 of 64 KiB are 16 MiB.
+/// Maximum rows that a scan fetches at once. With 64 KiB values, this is 16 MiB.
 const MAX_SCAN_BATCH_ROWS: usize = 256;
 
-/// Reads a group's rows.
+/// Lock guard that provides read access to a group's rows.
 pub struct GroupReadGuard<'a> {
     store: &'a dyn StateStore,
     memtables: RwLockReadGuard<'a, MemtableSet>,
@@ -36,7 +36,7 @@ impl<'a> GroupReadGuard<'a> {
         Self { store, memtables }
     }
 
-    /// The applied position these rows belong to.
+    /// Returns the applied position of these rows.
     pub fn applied(&self) -> Option<&Bytes> {
         self.memtables.applied.as_ref()
     }
@@ -52,7 +52,7 @@ impl RowsRead for GroupReadGuard<'_> {
     }
 }
 
-/// Reads and writes a group's rows.
+/// Lock guard that provides read and write access to a group's rows.
 pub struct GroupWriteGuard<'a> {
     store: &'a dyn StateStore,
     memtables: RwLockWriteGuard<'a, MemtableSet>,
@@ -66,18 +66,18 @@ impl<'a> GroupWriteGuard<'a> {
         Self { store, memtables }
     }
 
-    /// Notes the applied position that the rows now belong to.
+    /// Sets the applied position that the rows now correspond to.
     pub fn set_applied(&mut self, applied: Bytes) {
         self.memtables.applied = Some(applied);
     }
 
-    /// Freezes what was written since the last freeze, for one checkpoint. `None` while an earlier
-    /// layer is not yet committed, or a snapshot is written or installed.
+    /// Freezes the active memtable for a checkpoint. Returns `None` if another checkpoint is
+    /// pending, or a snapshot is being written or installed.
     pub fn freeze(&mut self) -> Option<PendingCheckpoint> {
         self.memtables.freeze()
     }
 
-    /// Writes `key` to the active layer; `write` is told what the frozen one says of the key.
+    /// Calls `write` with the active memtable and the frozen memtable's entry for `key`, if any.
     fn with_active_memtable(
         &mut self,
         key: &[u8],
@@ -101,11 +101,12 @@ impl RowsRead for GroupWriteGuard<'_> {
 
 impl RowsWrite for GroupWriteGuard<'_> {
     /// # Panics
-    /// If key or value exceed their bounds: every replica would fail to checkpoint the row.
+    /// Panics if the key or value exceeds its size limit, because no replica could checkpoint the
+    /// row.
     fn put(&mut self, key: &[u8], value: Bytes) {
         assert_size_limits(key, &value);
         let memtables = &mut *self.memtables;
-        // Only a deletion below makes a difference.
+        // The frozen memtable matters here only if it has a tombstone for the key.
         let frozen_with_deletes =
             memtables.frozen.as_ref().filter(|frozen| frozen.memtable.may_have_tombstones());
         memtables.active.put(
@@ -116,10 +117,11 @@ impl RowsWrite for GroupWriteGuard<'_> {
     }
 
     /// # Panics
-    /// If key or value exceed their bounds; in debug builds also if the row exists.
+    /// Panics if the key or value exceeds its size limit. Debug builds also panic if the row
+    /// exists.
     fn put_new(&mut self, key: &[u8], value: Bytes) {
         assert_size_limits(key, &value);
-        debug_assert!(!matches!(self.get(key), Ok(Some(_))), "put_new of a row that exists");
+        debug_assert!(!matches!(self.get(key), Ok(Some(_))), "put_new called for an existing key");
         self.with_active_memtable(key, |active, frozen_change| {
             active.put_new(key, value, frozen_change)
         });
@@ -162,7 +164,7 @@ fn get(
     get_from_frozen_or_store(store, memtables, key)
 }
 
-/// What lies below the active layer.
+/// Looks up `key` in the frozen memtable, then in the store.
 fn get_from_frozen_or_store(
     store: &dyn StateStore,
     memtables: &MemtableSet,
@@ -217,7 +219,7 @@ fn scan(
     Ok(rows)
 }
 
-/// The changes of both layers in a range, ascending, the active one over the frozen one.
+/// Merges both memtables over a key range in ascending order. The active memtable takes precedence.
 struct MemtableIter<'a> {
     active: Peekable<Range<'a, RowKey, MemtableEntry>>,
     frozen: Option<Peekable<Range<'a, RowKey, MemtableEntry>>>,
@@ -252,7 +254,7 @@ impl<'a> Iterator for MemtableIter<'a> {
     }
 }
 
-/// The store's rows in a range, fetched page by page.
+/// A cursor over the store's rows in a key range, which fetches them in batches.
 struct StoreCursor<'a> {
     store: &'a dyn StateStore,
     negative_cache: &'a NegativeCache,
@@ -284,7 +286,7 @@ impl<'a> StoreCursor<'a> {
         }
     }
 
-    /// The next row, its key without the generation.
+    /// Returns the next row without consuming it. The key has no generation prefix.
     fn peek(&mut self) -> Result<Option<&(Bytes, Bytes)>, Error> {
         if self.next.is_none() {
             if self.batch.len() == 0 && !self.is_exhausted {
@@ -296,7 +298,7 @@ impl<'a> StoreCursor<'a> {
         Ok(self.next.as_ref())
     }
 
-    /// Takes the row last peeked at.
+    /// Consumes the row returned by the last `peek`.
     fn pop(&mut self) -> Option<(Bytes, Bytes)> {
         self.next.take()
     }

@@ -1,4 +1,4 @@
-//! Reading the database of a stopped node: what is wrong with it, group by group.
+//! Verifies a stopped node's state database and reports the result per group.
 
 use std::path::Path;
 
@@ -10,32 +10,34 @@ use super::{
 };
 use crate::{Error, GroupId, Keyring, LogExpectations};
 
-/// What reading the database found.
+/// Result of inspecting a state database.
 #[derive(Debug)]
 pub struct StateInspection {
-    /// Each group.
+    /// One report per group.
     pub groups: Vec<GroupStateReport>,
-    /// What the log must hold at least.
+    /// The records that the log must contain, according to the checkpoints.
     pub expectations: LogExpectations,
 }
 
-/// The rows of a group as they were found.
+/// Result of verifying one group's rows.
 #[derive(Debug)]
 pub struct GroupStateReport {
-    /// The group.
+    /// The inspected Raft group.
     pub group: GroupId,
-    /// The applied position that its last checkpoint noted.
+    /// Applied position of the group's last checkpoint.
     pub applied: Option<Bytes>,
-    /// The bytes of its rows, or what is wrong with them.
+    /// Total size of the group's rows in bytes, or the error found while verifying them.
     pub result: Result<u64, Error>,
 }
 
-/// Reads all rows of the database in `dir`. Opening sled writes to its files, so `dir` is a copy
-/// that is thrown away. `keys` open what is
-/// sealed: [`Keyring::inspect`]. `progress` hears of the bytes of rows as they are read.
+/// Verifies all rows of the database in `dir`, decrypting with `keys` from [`Keyring::inspect`].
+///
+/// Opening sled modifies its files, so `dir` must be a disposable copy. Calls `progress` with the
+/// bytes read for each group.
 ///
 /// # Errors
-/// When the database as a whole cannot be read: the node would move it aside and rebuild it.
+/// Returns an error if the database as a whole is unreadable. A starting node would quarantine and
+/// rebuild it.
 pub fn inspect_state(
     dir: &Path,
     config: &SledConfig,

@@ -1,16 +1,19 @@
-//! The checkpoint journal: the last batch of the sled store, so that it is applied whole or not at
-//! all.
+//! The checkpoint journal, a write-ahead log that makes sled store batches atomic.
 //!
-//! A batch is written here and synced before its first row goes to sled, and is applied again
-//! when the store is opened. Only the last batch is kept: by the time the next one is written, this
-//! one is in sled and synced. sled's own batches are not used, since one holds every other access
-//! of the process off and every page it touches in memory until it is done (see the ADR).
+//! Each batch is synced here before any of it is written to sled, and is reapplied when the store
+//! opens. Only the last batch is kept, because sled is synced before the next batch starts. sled's
+//! own batches are not used: they block all other access and keep every touched page in memory.
 //!
-//! Layout, integers big-endian: magic `HELIOJNL`, version u32 = 3, sequence u64, digest of all
-//! group rows (24), rows u64, length of the rows u64, the rows, CRC-32C u32 over all before. A row:
-//! put u8 (1 or 0 = delete), key length u16, value length u32, key, value as sled is to store it:
-//! sealed and with its checksum, so that the journal needs no key. Earlier versions, which had no
-//! digest, stood beside databases that are rebuilt. What follows is left over from a longer batch.
+//! File layout, with big-endian integers:
+//!
+//! - Header: magic `HELIOJNL`, version (`u32`, 3), sequence (`u64`), digest of all group metadata
+//!   rows (24 bytes), row count (`u64`), total row length (`u64`).
+//! - Each row: operation (`u8`, 1 = put, 0 = delete), key length (`u16`), value length (`u32`),
+//!   key, value.
+//! - CRC-32C (`u32`) of all preceding bytes. Any later bytes are left over from a longer batch.
+//!
+//! Values are already encrypted and checksummed as sled stores them, so the journal needs no key.
+//! Earlier versions had no digest, and their databases are rebuilt.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -36,37 +39,38 @@ const HEADER_BYTES: usize = 8 + 4 + 8 + Digest::BYTES + 2 * 8;
 const ROW_HEADER_BYTES: usize = 1 + 2 + 4;
 const CRC_BYTES: usize = 4;
 
-/// Written at once: large enough that system calls do not count.
+/// Size of each journal write, large enough to make system call overhead negligible.
 const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 
-/// Up to this the file keeps its length when a shorter batch follows, so that a sync has no new
-/// length to write; checkpoints stay below it.
+/// The journal file is not shrunk below this size, so that syncs need not update its length. Normal
+/// checkpoints are smaller.
 const RETAINED_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// A change of one row.
+/// A key and its new value, or `None` to delete the row.
 pub(super) type Change = (Bytes, Option<Bytes>);
 
-/// The last batch that was written.
+/// The batch stored in the checkpoint journal.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct JournalEntry {
     pub(super) sequence: u64,
-    /// Of all groups' rows as the batch leaves them.
+    /// Digest of all group metadata rows after this batch.
     pub(super) groups_digest: Digest,
-    /// Their values are as sled stores them.
+    /// The batch's changes, with values encoded as sled stores them.
     pub(super) changes: Vec<Change>,
 }
 
-/// The journal's file.
+/// The open checkpoint journal file.
 pub(crate) struct Journal {
     pub(super) file: Box<dyn DiskFile>,
     path: PathBuf,
-    /// The length of the file.
+    /// Current length of the file in bytes.
     bytes: u64,
 }
 
 impl Journal {
-    /// Opens or creates the journal in `dir`, makes what is in it durable, and reads it. An entry
-    /// that is not complete was never applied, or is damaged: the caller knows which.
+    /// Opens or creates the journal in `dir`, syncs it, and returns its entry if complete.
+    ///
+    /// An incomplete entry is either a torn write or corruption, which the caller must distinguish.
     pub(super) fn open(dir: &Path) -> Result<(Self, Option<JournalEntry>), Error> {
         let path = dir.join(JOURNAL_FILE);
         let mut options = OpenOptions::new();
@@ -79,7 +83,7 @@ impl Journal {
         Ok((Self { file: Box::new(file), path, bytes }, entry))
     }
 
-    /// Writes a batch over the last one and syncs it.
+    /// Overwrites the journal with a new batch and syncs it.
     pub(super) fn write(
         &mut self,
         sequence: u64,
@@ -124,7 +128,8 @@ impl Journal {
     }
 }
 
-/// The last change of each key, by key: neighbours share a page, which is read and written once.
+/// Sorts a batch by key and keeps the last change per key, so that each page is read and written
+/// only once.
 pub(super) fn sort_and_dedup(mut batch: Vec<Change>) -> Vec<Change> {
     batch.sort_by(|(a, _), (b, _)| a.cmp(b));
     batch.reverse();
@@ -155,14 +160,14 @@ fn put_change((key, value): &Change, out: &mut BytesMut) {
 
 fn read_file(path: &Path) -> io::Result<Bytes> {
     use std::io::Read;
-    // A journal cannot be longer: what a damaged length says is not believed.
+    // No valid journal is longer than this, so do not allocate more for a corrupt file.
     let max_bytes = (2 * MAX_BATCH_BYTES) as u64;
     let mut content = Vec::with_capacity(fs::metadata(path)?.len().min(max_bytes) as usize);
     File::open(path)?.take(max_bytes).read_to_end(&mut content)?;
     Ok(Bytes::from(content))
 }
 
-/// The entry, `None` where it is not complete.
+/// Decodes the journal entry. Returns `None` if it is incomplete or fails its checksum.
 fn decode(mut content: Bytes, path: &Path) -> Result<Option<JournalEntry>, Error> {
     let Some(crc_offset) = crc_offset(&content) else {
         return Ok(None);
@@ -175,7 +180,7 @@ fn decode(mut content: Bytes, path: &Path) -> Result<Option<JournalEntry>, Error
     content.advance(MAGIC.len());
     let version = content.get_u32();
     if version < VERSION {
-        let reason = "journal of an earlier layout";
+        let reason = "the journal has an outdated format version";
         return Err(Error::Corruption { path: path.to_path_buf(), offset: 0, reason });
     }
     if version > VERSION {
@@ -190,7 +195,7 @@ fn decode(mut content: Bytes, path: &Path) -> Result<Option<JournalEntry>, Error
     let mut changes = Vec::new();
     for _ in 0..rows {
         let Some(change) = take_change(&mut content) else {
-            let reason = "journal row";
+            let reason = "malformed journal row";
             return Err(Error::Corruption { path: path.to_path_buf(), offset: 0, reason });
         };
         changes.push(change);
@@ -198,7 +203,8 @@ fn decode(mut content: Bytes, path: &Path) -> Result<Option<JournalEntry>, Error
     Ok(Some(JournalEntry { sequence, groups_digest, changes }))
 }
 
-/// Where the checksum stands, if the content can be a journal at all.
+/// Returns the offset of the journal's checksum, or `None` if the magic bytes or length are
+/// invalid.
 fn crc_offset(content: &[u8]) -> Option<usize> {
     let header = content.get(..HEADER_BYTES)?;
     if header[..MAGIC.len()] != MAGIC {
@@ -226,8 +232,8 @@ fn take_change(content: &mut Bytes) -> Option<Change> {
     Some((key, is_put.then_some(value)))
 }
 
-/// Reads `input` with its checksum mostly put right: it gives an entry that is written to the same
-/// bytes again, or none.
+/// Fuzz target: fixes the checksum of most inputs, and checks that any decoded entry survives a
+/// round trip.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(input: &[u8]) {
     let mut file = input.to_vec();
@@ -248,7 +254,7 @@ pub(crate) fn fuzz(input: &[u8]) {
     }
     let crc = crc32c::crc32c(&encoded);
     encoded.put_u32(crc);
-    let decoded = decode(encoded.freeze(), path).expect("what was read is written");
+    let decoded = decode(encoded.freeze(), path).expect("a re-encoded entry should decode");
     assert_eq!(decoded, Some(entry));
 }
 
@@ -294,7 +300,11 @@ mod tests {
             assert_eq!(decode(Bytes::copy_from_slice(&intact[..offset]), &path).unwrap(), None);
             let mut flipped = intact.clone();
             flipped[offset] ^= 0x10;
-            assert_eq!(decode(flipped.into(), &path).unwrap(), None, "byte {offset}");
+            assert_eq!(
+                decode(flipped.into(), &path).unwrap(),
+                None,
+                "a flipped bit in byte {offset} should be detected"
+            );
         }
     }
 

@@ -1,13 +1,15 @@
-//! Where a row stands in the store: 4 bytes of generation, big-endian, then the group's own key.
+//! Key layout of the state store: a 4-byte big-endian generation, followed by the group's own key.
 //!
-//! A generation is one incarnation of one group's rows. Its upper 20 bits are the group, its lower
-//! 12 count 1 to 4,095 and wrap; 0 is the system generation. So the generations of a group stand
-//! together, no two groups can pick the same one, and a snapshot is installed under the successor
-//! of the current one. System rows:
+//! A generation identifies one version of a group's full set of rows. Its upper 20 bits are the
+//! group id. Its lower 12 bits count from 1 to 4,095 and then wrap. A group's generations are
+//! therefore adjacent and never collide with another group's. A snapshot is installed under the
+//! next generation.
+//!
+//! Generation 0 holds the system rows:
 //!
 //! | key | value |
 //! |---|---|
-//! | `00000000` | the version of this layout, u32 |
+//! | `00000000` | the layout version, u32 |
 //! | `00000000` group u32 | a [`GroupMetaRow`] |
 
 use std::path::PathBuf;
@@ -17,61 +19,62 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::{digest::Digest, store::MAX_KEY_BYTES};
 use crate::{Error, GroupId};
 
-/// The lower bits of a generation: an incarnation is reused only after 4,095 installs, long after
-/// its rows are deleted (install clears the target first in any case).
+/// Number of counter bits in a generation. A generation is reused only after 4,095 snapshot
+/// installs, and each install clears its target first.
 const COUNTER_BITS: u32 = 12;
 const MAX_COUNTER: u32 = (1 << COUNTER_BITS) - 1;
 
-/// Groups a store can tell apart; 256 shards and meta use a fraction.
+/// Highest group id that fits in a generation. 256 shards and the metadata group need far fewer.
 const MAX_GROUP_ID: u32 = (1 << (32 - COUNTER_BITS)) - 1;
 
 const GROUP_ROW_VERSION: u8 = 2;
-/// What stands before the applied position.
+/// Size of a group metadata row's fixed fields, which precede the applied position.
 const GROUP_ROW_HEADER_BYTES: usize = 1 + 4 + Digest::BYTES + 8 + 1;
 
-/// The length of a generation in front of a key.
+/// Length of the generation prefix on every store key.
 pub(crate) const PREFIX_BYTES: usize = 4;
 
-/// One incarnation of one group's rows.
+/// Key prefix that identifies a group and one version of its rows. Each snapshot install starts a
+/// new generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Generation(u32);
 
 impl Generation {
-    /// The first generation of a group.
+    /// Returns the first generation of a group.
     ///
     /// # Panics
-    /// If the group's number does not fit 20 bits.
+    /// Panics if the group id does not fit in 20 bits.
     pub(crate) fn first(group: GroupId) -> Self {
         assert!(group.0 <= MAX_GROUP_ID, "group {} exceeds {MAX_GROUP_ID}", group.0);
         Self((group.0 << COUNTER_BITS) | 1)
     }
 
-    /// The generation that the next snapshot is installed under.
+    /// Returns the generation under which the next snapshot is installed.
     pub(crate) fn next(self) -> Self {
         let counter = self.0 & MAX_COUNTER;
         let next = if counter == MAX_COUNTER { 1 } else { counter + 1 };
         Self((self.0 & !MAX_COUNTER) | next)
     }
 
-    /// The key in the store of the group's `key`.
+    /// Returns the store key for `key`, which is prefixed with this generation.
     pub(crate) fn key(self, key: &[u8]) -> Bytes {
         let mut out = BytesMut::with_capacity(PREFIX_BYTES + key.len());
         self.put_key(key, &mut out);
         out.freeze()
     }
 
-    /// Appends the key in the store of the group's `key` to `out`.
+    /// Appends the generation prefix and `key` to `out`.
     pub(crate) fn put_key(self, key: &[u8], out: &mut BytesMut) {
         out.put_u32(self.0);
         out.put_slice(key);
     }
 
-    /// All rows of this generation.
+    /// Returns the key range of this generation's rows.
     pub(crate) fn range(self) -> StoreKeyRange {
         StoreKeyRange { from: prefix(self.0), to: generation_end(self.0) }
     }
 
-    /// All rows of every other generation of the same group.
+    /// Returns the key ranges of all other generations of the same group.
     pub(crate) fn other_ranges(self) -> Vec<StoreKeyRange> {
         let first = self.0 & !MAX_COUNTER;
         let before = StoreKeyRange { from: prefix(first | 1), to: prefix(self.0) };
@@ -81,16 +84,16 @@ impl Generation {
     }
 }
 
-/// Keys `from <= key < to` of the store.
+/// A half-open range of store keys: `from <= key < to`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreKeyRange {
-    /// The first key.
+    /// Inclusive lower bound.
     pub from: Bytes,
-    /// The first one behind it.
+    /// Exclusive upper bound.
     pub to: Bytes,
 }
 
-/// The smallest key after `key`.
+/// Returns the smallest key that is greater than `key`.
 pub(super) fn successor(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
@@ -98,9 +101,9 @@ pub(super) fn successor(key: &[u8]) -> Bytes {
     next.freeze()
 }
 
-/// Where the generation's rows end.
+/// Returns the exclusive upper bound of a generation's keys.
 fn generation_end(generation: u32) -> Bytes {
-    // The last generation of all has no successor: a key past every key stands in for it.
+    // The highest generation has no successor, so use the largest possible key as its bound.
     generation.checked_add(1).map_or_else(|| Bytes::from_static(&[0xff; MAX_KEY_BYTES]), prefix)
 }
 
@@ -108,20 +111,20 @@ fn prefix(generation: u32) -> Bytes {
     Bytes::copy_from_slice(&generation.to_be_bytes())
 }
 
-/// The row that says which generation of a group counts, what is in it, and up to where it is
-/// applied.
+/// A group's metadata row: its current generation, row digest and applied position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupMetaRow {
     pub(crate) generation: Generation,
-    /// Of the generation's rows, by the group's own keys.
+    /// Digest of the generation's rows, computed without the generation prefix.
     pub(crate) digest: Digest,
-    /// How many records of the group the log held durably at least: it must hold as many again.
+    /// Number of durable log records at the time of the checkpoint. The log must have at least this
+    /// many at startup.
     pub(crate) log_records: u64,
     pub(crate) applied: Option<Bytes>,
 }
 
 impl GroupMetaRow {
-    /// A group without rows.
+    /// Returns the metadata row of a group that has no rows.
     pub(crate) fn empty(generation: Generation) -> Self {
         Self { generation, digest: Digest::default(), log_records: 0, applied: None }
     }
@@ -133,13 +136,13 @@ impl GroupMetaRow {
         key.freeze()
     }
 
-    /// The group whose row stands at `key`, if it is the key of such a row.
+    /// Returns the group id if `key` is the key of a group metadata row.
     pub(crate) fn group(key: &[u8]) -> Option<GroupId> {
         let group = key.strip_prefix(&[0; PREFIX_BYTES])?;
         Some(GroupId(u32::from_be_bytes(group.try_into().ok()?)))
     }
 
-    /// Where all groups' rows stand, among other system rows.
+    /// Returns the key range of the system rows, which includes all group metadata rows.
     pub(crate) fn range() -> StoreKeyRange {
         StoreKeyRange { from: prefix(0), to: generation_end(0) }
     }
@@ -163,15 +166,17 @@ impl GroupMetaRow {
             reason,
         };
         if row.first() != Some(&GROUP_ROW_VERSION) {
-            return Err(corruption_error("group row of an unknown version"));
+            return Err(corruption_error("group metadata row has an unknown version"));
         }
         if row.len() < GROUP_ROW_HEADER_BYTES {
-            return Err(corruption_error("group row too short"));
+            return Err(corruption_error("group metadata row is too short"));
         }
         let mut rest = row.slice(1..);
         let generation = rest.get_u32();
         if generation >> COUNTER_BITS != group.0 || generation & MAX_COUNTER == 0 {
-            return Err(corruption_error("group row names another group's generation"));
+            return Err(corruption_error(
+                "group metadata row has a generation that is invalid for this group",
+            ));
         }
         let mut digest = [0; Digest::BYTES];
         rest.copy_to_slice(&mut digest);

@@ -1,4 +1,5 @@
-//! Rows in memory, for tests and simulations: what a crash keeps lives in a [`MemoryStateDisk`].
+//! In-memory state store for tests and simulations. Data that survives a crash is kept in a
+//! [`MemoryStateDisk`].
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -8,24 +9,24 @@ use parking_lot::Mutex;
 use super::store::{Lookup, StateStore, check_batch};
 use crate::{Error, StoreHealth};
 
-/// The disk of a [`MemoryStore`]: survives it, can be inspected and opened again.
+/// Simulated disk that outlives a [`MemoryStore`]. Tests can inspect and reopen it.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStateDisk {
     rows: Arc<Mutex<BTreeMap<Bytes, Bytes>>>,
 }
 
 impl MemoryStateDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// All rows on it, ascending.
+    /// Returns all rows on the disk in ascending key order.
     pub fn rows(&self) -> Vec<(Bytes, Bytes)> {
         self.rows.lock().iter().map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
-    /// Sets or deletes a row behind the store's back, as damage does.
+    /// Sets or deletes a row directly on the disk, to simulate corruption.
     pub fn overwrite(&self, key: &Bytes, value: Option<Bytes>) {
         let mut rows = self.rows.lock();
         match value {
@@ -34,22 +35,22 @@ impl MemoryStateDisk {
         };
     }
 
-    /// Deletes all rows, as a replaced disk.
+    /// Deletes all rows to simulate a replaced disk.
     pub fn wipe(&self) {
         self.rows.lock().clear();
     }
 }
 
-/// What a commit that a crash interrupts leaves on the disk.
+/// Outcome of a commit that is interrupted by a simulated crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashOutcome {
-    /// The whole batch.
+    /// The whole batch reaches the disk.
     Persisted,
-    /// Nothing of it.
+    /// None of the batch reaches the disk.
     Lost,
 }
 
-/// Rows in memory: the twin of `SledStore`.
+/// In-memory fake of `SledStore`.
 pub struct MemoryStore {
     disk: MemoryStateDisk,
     faults: Mutex<FaultState>,
@@ -59,30 +60,33 @@ pub struct MemoryStore {
 struct FaultState {
     is_crashed: bool,
     first_error: Option<Error>,
-    /// Commits until one is interrupted, and what it leaves.
+    /// Number of commits that succeed before the simulated crash, and the outcome of the
+    /// interrupted commit.
     crash_in: Option<(usize, CrashOutcome)>,
     fail_in: Option<(usize, Error)>,
 }
 
 impl MemoryStore {
-    /// The rows on `disk`.
+    /// Opens a store backed by `disk`.
     pub fn open(disk: &MemoryStateDisk) -> Self {
         let faults =
             FaultState { is_crashed: false, first_error: None, crash_in: None, fail_in: None };
         Self { disk: disk.clone(), faults: Mutex::new(faults) }
     }
 
-    /// Crashes: every later call answers [`Error::Closed`], the disk keeps what was committed.
+    /// Simulates a crash. Later calls fail with [`Error::Closed`], and committed rows remain on the
+    /// disk.
     pub fn crash(&self) {
         self.faults.lock().is_crashed = true;
     }
 
-    /// Crashes in the middle of a commit, after `commits` further ones.
+    /// Schedules a crash during a commit, after `commits` more have succeeded.
     pub fn crash_after(&self, commits: usize, outcome: CrashOutcome) {
         self.faults.lock().crash_in = Some((commits, outcome));
     }
 
-    /// Fails a commit with `error`, after `commits` further ones: the store is fail-safe then.
+    /// Makes a commit fail with `error` after `commits` more have succeeded. The store then rejects
+    /// all writes.
     pub fn fail_after(&self, commits: usize, error: Error) {
         self.faults.lock().fail_in = Some((commits, error));
     }
@@ -159,7 +163,8 @@ impl StateStore for MemoryStore {
 }
 
 impl FaultState {
-    /// Decides about one commit: refused, interrupted by a crash, or carried out.
+    /// Applies scheduled faults to a commit. Returns an error to reject it, `Some` to crash during
+    /// it, or `None` to proceed.
     fn on_commit(&mut self) -> Result<Option<CrashOutcome>, Error> {
         if self.is_crashed {
             return Err(Error::Closed);

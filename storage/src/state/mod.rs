@@ -1,17 +1,20 @@
-//! The rows of each Raft group on this node: durable ordered rows ([`StateStore`]), and the
-//! write-behind view of one group over them ([`GroupState`]).
+//! The state store, which holds the rows of each Raft group on this node.
+//!
+//! [`StateStore`] provides durable ordered rows. [`GroupState`] is one group's view of them, with
+//! write-back memtables in front.
 //!
 //! ```text
-//! reads ──> active layer ──> frozen layer ──> store (sled)
-//! writes ─> active layer      │                 ^
-//!             │ freeze()      │ commit()        │ one atomic batch: net change + applied
-//!             └──────────────>└─────────────────┘
+//! reads ──> active memtable ──> frozen memtable ──> store (sled)
+//! writes ─> active memtable      │                    ^
+//!             │ freeze()         │ commit()           │ one atomic batch: net change + applied
+//!             └─────────────────>└────────────────────┘
 //! ```
-//! In the store neighbouring rows share a page: sled knows where each page stands, and pages and large
-//! values are in files beside it.
 //!
-//! Nothing here is under an acknowledgement: what the layers hold is in the log, and the store can
-//! be rebuilt from snapshot file and log at any time.
+//! The store groups adjacent rows into pages. sled indexes the pages, while pages and large values
+//! are kept in separate value files.
+//!
+//! Acknowledged writes do not depend on the state store. Memtable contents are also in the Raft
+//! log, and the store can always be rebuilt from the snapshot and the log.
 
 mod digest;
 mod disk_file;

@@ -1,4 +1,5 @@
-//! A group's rows against a model, over random writes, checkpoints and crashes.
+//! Property tests that compare `GroupState` with a model under random writes, checkpoints and
+//! crashes.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -42,7 +43,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The rows as they must be: now, and as of each layer.
+/// The expected current, frozen and durable rows.
 #[derive(Default)]
 struct Model {
     current: RowMap,
@@ -60,7 +61,7 @@ struct Harness<'a> {
 }
 
 fn key(index: u8) -> Bytes {
-    // Of different lengths, one a prefix of another.
+    // Keys have different lengths, and some are prefixes of others.
     Bytes::from(vec![index / 3; 1 + usize::from(index % 3)])
 }
 
@@ -152,7 +153,8 @@ impl<'a> Harness<'a> {
             Step::DropFrozen => self.frozen = None,
             Step::Commit => self.commit(),
             Step::Crash => return self.crash(),
-            // However it falls between checkpoints, it finds nothing where nothing is wrong.
+            // A scrub must never report corruption in intact rows, however it interleaves with
+            // checkpoints.
             Step::Scrub(rows) => self.state.scrub(rows).map(drop).unwrap(),
             Step::Scan(from, to, limit) => self.scan(&key(from), &key(to), limit),
         }
@@ -194,8 +196,8 @@ proptest! {
         run(&tempfile::tempdir().unwrap(), steps);
     }
 
-    /// A crash in the middle of the commit leaves the rows of the checkpoint before or of this
-    /// one, and `applied` says which.
+    /// A crash during a commit must leave the rows of either the previous or the new checkpoint,
+    /// with the matching applied position.
     #[test]
     fn interrupted_commit_leaves_rows_consistent_with_applied_position(
         steps in prop::collection::vec(step(), 1..80),
@@ -208,7 +210,7 @@ proptest! {
         for step in steps.into_iter().filter(|step| !matches!(step, Step::Crash)) {
             run = run.step(step);
         }
-        // A layer that was frozen and given up comes first.
+        // First commit any memtable that an earlier step froze but did not commit.
         run.freeze();
         run.commit();
         run.write(0, Some(1), false);

@@ -1,8 +1,8 @@
-//! Reading all rows of a group slowly, while checkpoints go on, and comparing them with the digest.
+//! Incrementally verifies a group's rows against its digest while checkpoints continue.
 //!
-//! The scrub goes through the keys in order and adds up what it reads. A checkpoint that changes a
-//! row behind the scrub changes the scrub's sum by as much as the group's; one that changes a row
-//! before it is read later. So at the end the two must be the same, however long it took.
+//! The scrub hashes rows in key order. When a checkpoint changes a row that was already scanned, it
+//! updates both the scrub's digest and the group's. Other changed rows are scanned later. The two
+//! digests must therefore match at the end, however long the scrub takes.
 
 use bytes::Bytes;
 
@@ -11,27 +11,27 @@ use super::{
     keys::{PREFIX_BYTES, successor},
 };
 
-/// A scrub of a group's rows that is under way.
+/// State of a scrub in progress over one group's rows.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RowScrub {
-    /// The group's own keys below this were read.
+    /// All keys below this one have been scanned. It has no generation prefix.
     next_key: Bytes,
-    /// The digest of the rows below it as they are now.
+    /// Digest of the current values of all rows below `next_key`.
     digest: Digest,
 }
 
 impl RowScrub {
-    /// The group's own key at which reading goes on.
+    /// Returns the key at which the scan continues, without the generation prefix.
     pub(super) fn next_key(&self) -> &Bytes {
         &self.next_key
     }
 
-    /// The digest of what was read, as it is now.
+    /// Returns the digest of the rows scanned so far.
     pub(super) fn digest(&self) -> Digest {
         self.digest
     }
 
-    /// Takes in the rows of the store that follow. Answers their bytes.
+    /// Adds the next scanned rows to the digest and returns their size in bytes.
     pub(super) fn add_rows(&mut self, rows: &[(Bytes, Bytes)]) -> u64 {
         let mut bytes = 0;
         for (key, value) in rows {
@@ -44,7 +44,7 @@ impl RowScrub {
         bytes
     }
 
-    /// A checkpoint changes a row.
+    /// Updates the digest when a checkpoint changes a row that was already scanned.
     pub(super) fn on_row_changed(&mut self, key: &[u8], old: Option<&Bytes>, new: Option<&Bytes>) {
         if *key < *self.next_key {
             self.digest.update(key, old, new);

@@ -1,4 +1,4 @@
-//! Rows that are not those of the last checkpoint, though each is sound by itself.
+//! Tests that detect stale or missing rows whose individual checksums are valid.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ fn key(row: u32) -> Bytes {
     bytes(&format!("key {row:03}"))
 }
 
-/// A group with rows in the store; none is read from the overlay.
+/// Returns a group whose rows are all in the store, with empty memtables.
 fn populated_state(disk: &MemoryStateDisk) -> GroupState {
     let state = GroupState::open(Arc::new(MemoryStore::open(disk)), GROUP).unwrap();
     for value in ["old", "new"] {
@@ -41,13 +41,14 @@ fn scrub_all(state: &GroupState, rows: usize) -> Result<u64, Error> {
     }
 }
 
-/// Where the group's own `key` stands.
+/// Returns the store key for `key`, including its generation prefix.
 fn stored_key(disk: &MemoryStateDisk, key: &Bytes) -> Bytes {
     let rows = disk.rows();
     rows.iter().map(|(key, _)| key).find(|stored_key| stored_key.ends_with(key)).unwrap().clone()
 }
 
-/// What a page of an earlier time brings back, one kind each.
+/// Returns the changes that a stale page can cause: an old value, a missing row and a resurrected
+/// row.
 fn stale_writes(disk: &MemoryStateDisk) -> [(Bytes, Option<Bytes>); 3] {
     let store_key = stored_key(disk, &key(17));
     let mut deleted_key = store_key.to_vec();
@@ -80,10 +81,13 @@ fn scrub_detects_stale_row() {
         write.put(&key(1), bytes("newer"));
         let frozen = write.freeze().unwrap();
         drop(write);
-        assert!(matches!(state.commit(frozen), Err(Error::FailSafe)), "kind {kind}: on such rows");
+        assert!(
+            matches!(state.commit(frozen), Err(Error::FailSafe)),
+            "kind {kind}: commits should fail after corruption"
+        );
         assert!(
             matches!(scrub_all(&state, 100), Err(Error::Corruption { .. })),
-            "kind {kind}, again"
+            "kind {kind}: a second scrub should also fail"
         );
     }
 }
@@ -108,7 +112,7 @@ fn snapshot_write_fails_on_stale_rows() {
 fn database_with_stale_rows_is_rebuilt_on_open() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state");
-    // Each row alone is sound, and so is sled's log: only the digests know.
+    // Each row and sled's log are valid, so only the digests can detect the problem.
     let config = SledConfig { verify_rows: true, ..SledConfig::default() };
     let open = || SledStore::open(&path, config.clone()).unwrap();
     for kind in 0..5 {
@@ -130,7 +134,7 @@ fn database_with_stale_rows_is_rebuilt_on_open() {
             0 => store.overwrite(&rows[5].0, Some(b"old")),
             1 => store.overwrite(&rows[5].0, None),
             2 => store.overwrite(&[&rows[5].0[..], b"x"].concat(), Some(b"deleted since")),
-            // The group's row itself, of an earlier time or gone.
+            // Delete the group's metadata row, or replace it with a stale one.
             3 => store.overwrite(&group, None),
             _ => {
                 let row = keys::GroupMetaRow::decode(GROUP, &store.get(&group).unwrap().unwrap());
@@ -152,7 +156,8 @@ fn erase_deletes_corrupt_rows() {
     let store = Arc::new(store);
     let state = GroupState::open(store.clone(), GROUP).unwrap();
     let mut write = state.write();
-    // It stands by itself; a page that is damaged costs the whole database.
+    // Use a large value, which is stored outside its page. A corrupt page would fail the whole
+    // database.
     write.put(&bytes("a"), vec![1; 9_000].into());
     write.set_applied(bytes("at 1"));
     let frozen = write.freeze().unwrap();

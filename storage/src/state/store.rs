@@ -1,32 +1,32 @@
-//! The contract of the row store: durable ordered rows with atomic batches.
+//! The `StateStore` trait: durable ordered rows with atomic batches.
 
 use bytes::Bytes;
 
 use super::keys::{StoreKeyRange, successor};
 use crate::{Error, StoreHealth};
 
-/// The longest key, generation included. Keys are a slot, a row kind, a 16-byte hash and numbers:
-/// far below this.
+/// Maximum key length in bytes, including the generation prefix. Real keys (a slot, a row type, a
+/// 16-byte hash and numbers) are much shorter.
 pub const MAX_KEY_BYTES: usize = 1024;
 
-/// The largest value.
+/// Maximum size of a row's value in bytes.
 pub const MAX_VALUE_BYTES: usize = 64 * 1024;
 
-/// The largest batch, keys and values together. A checkpoint is one batch; overlays are bounded to
-/// tens of MiB by their owner, so that this is reached only by a broken bound.
+/// Maximum total size of the keys and values in a batch. Each checkpoint is one batch, but
+/// memtables are limited to tens of MiB, so only a bug can reach this.
 pub const MAX_BATCH_BYTES: usize = 256 * 1024 * 1024;
 
-/// What is at a key.
+/// Result of looking up a key in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
-    /// A row with this value.
+    /// The row exists and has this value.
     Found(Bytes),
-    /// No row, in all of this range around the key.
+    /// The key is absent, and so is every other key in this surrounding range.
     Gap(StoreKeyRange),
 }
 
 impl Lookup {
-    /// No row at `key`, nor between it and those of its neighbours that are known.
+    /// Returns the empty range around an absent `key`, bounded by its known neighbors.
     pub(super) fn gap_between(prev: Option<&[u8]>, key: &[u8], next: Option<&[u8]>) -> Self {
         let from = prev.map_or_else(|| Bytes::copy_from_slice(key), successor);
         let to = next.map_or_else(|| successor(key), Bytes::copy_from_slice);
@@ -34,46 +34,52 @@ impl Lookup {
     }
 }
 
-/// Durable ordered rows. All calls block; call them off the async threads where they may touch
-/// the disk.
+/// A durable, ordered key-value store. All methods block, so calls that may hit the disk must run
+/// outside async threads.
 pub trait StateStore: Send + Sync + 'static {
-    /// The value at `key`.
+    /// Returns the value stored at `key`, if any.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
-    /// The same, and where there is none, what the store has seen of the keys around it on its way.
+    /// Returns the value at `key` or, if it is absent, a surrounding key range that is known to be
+    /// empty.
     fn lookup(&self, key: &[u8]) -> Result<Lookup, Error>;
 
-    /// The values at `keys`, in their order. Neighbours are read together where they follow each other.
+    /// Returns the values at `keys` in the same order. Consecutive keys in the same page share one
+    /// read.
     fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, Error> {
         keys.iter().map(|key| self.get(key)).collect()
     }
 
-    /// At most `limit` rows with `from <= key < to`, ascending.
+    /// Returns up to `limit` rows with `from <= key < to`, in ascending key order.
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, Error>;
 
-    /// At most `limit` keys with `from <= key < to`, ascending. Their values are not looked at: so
-    /// rows can be deleted that a read would refuse as damaged.
+    /// Returns up to `limit` keys with `from <= key < to`, in ascending order. Values are not read,
+    /// so this can be used to delete corrupt rows.
     fn keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Bytes>, Error>;
 
-    /// Applies a batch of puts (`Some`) and deletes (`None`); durable when it returns `Ok`. A crash
-    /// leaves all of it or nothing; a read meanwhile may see a part (the overlay above hides
-    /// that). Of several changes of one key the last wins. After an error other than
-    /// [`Error::TooLarge`] the store is fail-safe, and whether the batch is on disk is unknown
-    /// until it is opened again.
+    /// Durably applies a batch of puts (`Some`) and deletes (`None`). The last change to each key
+    /// wins.
+    ///
+    /// The batch is atomic across crashes. Concurrent reads may see part of it, which the frozen
+    /// memtable hides from callers.
+    ///
+    /// # Errors
+    /// After any error other than [`Error::TooLarge`], the store rejects all writes. Whether the
+    /// batch was persisted is unknown until the store is reopened.
     fn commit(&self, batch: Vec<(Bytes, Option<Bytes>)>) -> Result<(), Error>;
 
-    /// Takes note that rows are not those that were committed. The store takes no commit from then on:
-    /// opening it again finds the same and rebuilds it. Reads that find such rows do this by themselves.
+    /// Marks the store as corrupt, so that it rejects all commits and is rebuilt when reopened.
+    /// Reads that detect corruption do this automatically.
     fn mark_failed(&self, error: &Error);
 
-    /// What the store takes on disk.
+    /// Returns the store's disk usage in bytes.
     fn disk_bytes(&self) -> u64;
 
-    /// Whether the store still takes commits.
+    /// Returns whether the store still accepts commits.
     fn health(&self) -> StoreHealth;
 }
 
-/// Refuses what exceeds the bounds, before anything is written.
+/// Checks a batch against the key, value and total size limits.
 pub(super) fn check_batch(batch: &[(Bytes, Option<Bytes>)]) -> Result<(), Error> {
     let mut bytes = 0;
     for (key, value) in batch {

@@ -1,38 +1,40 @@
-//! A row's value as sled stores it: sealed, with a checksum.
+//! Encryption and checksums for the values in the state store.
 //!
-//! Sealed: storage key (u32, big-endian), the sealed value, CRC-32C over `HGRW`, the row's key, and
-//! all before. Unsealed, as earlier builds wrote it: the value, CRC-32C over the row's key and the
-//! value. For the same bytes the two checksums always differ, so neither passes for the other.
+//! - Encrypted: storage key id (`u32`, big-endian), the encrypted value, and a CRC-32C of `HGRW`,
+//!   the row key and the preceding bytes.
+//! - Unencrypted, as earlier builds wrote it: the value and a CRC-32C of the row key and value.
+//!
+//! The two checksums always differ for the same bytes, so the encodings cannot be confused.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::encryption::{ENCRYPTION_OVERHEAD_BYTES, Encryptor, KeyView, NO_KEY};
 
-/// What storing adds to a value, at most.
+/// Maximum number of bytes that encoding adds to a value.
 pub(super) const MAX_ENCODING_OVERHEAD_BYTES: usize =
     KEY_ID_BYTES + ENCRYPTION_OVERHEAD_BYTES + CRC_BYTES;
 
 const CRC_BYTES: usize = 4;
 const KEY_ID_BYTES: usize = 4;
-/// Leads associated data and checksum of a sealed row.
+/// Prefix of the associated data and of the checksum input for encrypted values.
 const TAG: [u8; 4] = *b"HGRW";
 
-/// Why a value does not open.
+/// Reason why a stored value could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ValueDecodeError {
-    /// It is not what was stored.
+    /// The value failed its checksum or authentication.
     Corrupt,
-    /// The storage key is not at hand.
+    /// The storage key that encrypted the value is not available.
     KeyMissing,
 }
 
-/// The value of a row of the store's own, which is never sealed.
+/// Encodes the value of a system row, which is never encrypted.
 pub(super) fn encode_system_value(key: &[u8], value: &[u8]) -> Vec<u8> {
     [value, &plain_crc(key, value).to_be_bytes()].concat()
 }
 
-/// The value as it is stored.
+/// Encrypts and checksums a value for storage.
 pub(super) fn encode_value(key: &[u8], value: &[u8], encryptor: &Encryptor) -> Vec<u8> {
     let mut stored =
         Vec::with_capacity(KEY_ID_BYTES + value.len() + encryptor.overhead() + CRC_BYTES);
@@ -48,11 +50,11 @@ pub(super) fn encode_value(key: &[u8], value: &[u8], encryptor: &Encryptor) -> V
     stored
 }
 
-/// The storage key a sound value is sealed with.
+/// Verifies a stored value's checksum and returns the id of its storage key.
 pub(super) fn encryption_key_id(key: &[u8], stored: &[u8]) -> Result<u32, ValueDecodeError> {
     let (value, crc) = stored.split_last_chunk::<CRC_BYTES>().ok_or(ValueDecodeError::Corrupt)?;
     let crc = u32::from_be_bytes(*crc);
-    // Nearly all are sealed.
+    // Try the encrypted format first, since almost all values use it.
     match value.first_chunk::<KEY_ID_BYTES>() {
         Some(key_id) if encrypted_crc(key, value) == crc => Ok(u32::from_be_bytes(*key_id)),
         _ if plain_crc(key, value) == crc => Ok(NO_KEY),
@@ -60,7 +62,7 @@ pub(super) fn encryption_key_id(key: &[u8], stored: &[u8]) -> Result<u32, ValueD
     }
 }
 
-/// The value that was stored.
+/// Verifies and decrypts a stored value.
 pub(super) fn decode_value(
     key: &[u8],
     stored: &[u8],
@@ -78,7 +80,8 @@ pub(super) fn decode_value(
     decrypted.map(Bytes::from).ok_or(ValueDecodeError::Corrupt)
 }
 
-/// Associated data. Hardly a key is so long that it needs the heap.
+/// Builds the associated data for a row. Almost all keys are short enough to avoid a heap
+/// allocation.
 fn associated_data(key_id: u32, key: &[u8]) -> SmallVec<[u8; 64]> {
     let mut associated_data = SmallVec::with_capacity(TAG.len() + KEY_ID_BYTES + key.len());
     for part in [&TAG[..], &key_id.to_le_bytes(), key] {
@@ -137,12 +140,15 @@ mod tests {
         }
     }
 
-    /// The bytes as docs/reference/state-format.md shows them.
+    /// Compares the encoding with the example in `docs/reference/state-format.md`.
     #[test]
     fn format_matches_documentation() {
         let stored = encode_value(b"key", b"value", &test_keyring().encryptor());
         let hex: String = stored.iter().map(|byte| format!("{byte:02x}")).collect();
         let reference = include_str!("../../../docs/reference/state-format.md");
-        assert!(reference.replace(char::is_whitespace, "").contains(&hex), "not shown: {hex}");
+        assert!(
+            reference.replace(char::is_whitespace, "").contains(&hex),
+            "state-format.md should contain {hex}"
+        );
     }
 }

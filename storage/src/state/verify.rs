@@ -1,4 +1,4 @@
-//! Reads rows and compares them with the digests that the last commits left.
+//! Verifies stored rows against the digests saved by the last commits.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -11,17 +11,18 @@ use super::{
 };
 use crate::{Error, GroupId, LogExpectations};
 
-/// Rows read at once: 256 of 64 KiB are 16 MiB.
+/// Rows read per scan. With 64 KiB values, this is at most 16 MiB.
 const SCAN_BATCH_ROWS: usize = 256;
 
-/// Groups read at the same time while a store is opened: more would only compete for the disk.
+/// Maximum number of groups verified in parallel at startup. More threads would only compete for
+/// the disk.
 const MAX_THREADS: usize = 4;
 
-/// What the log must hold by what the rows' last checkpoints noted: hand it to the log's
-/// configuration.
+/// Returns the records that the log must contain, according to each group's last checkpoint. Pass
+/// the result to the log's configuration.
 ///
 /// # Errors
-/// When the store cannot be read.
+/// Returns an error if the group metadata rows are unreadable or corrupt.
 pub fn log_expectations(store: &dyn StateStore) -> Result<LogExpectations, Error> {
     let mut expectations = LogExpectations::default();
     for (key, row) in scan_group_rows(store)? {
@@ -34,7 +35,7 @@ pub fn log_expectations(store: &dyn StateStore) -> Result<LogExpectations, Error
     Ok(expectations)
 }
 
-/// Reads all rows of all groups; the first that is not what was committed is the error.
+/// Verifies the rows of all groups against their digests, and returns the first error.
 pub(super) fn check_all_groups(
     store: &dyn StateStore,
     groups_digest: &Digest,
@@ -51,7 +52,7 @@ pub(super) fn check_all_groups(
     std::thread::scope(|scope| {
         let spawn =
             |_| std::thread::Builder::new().name("state-verify".into()).spawn_scoped(scope, work);
-        // Where no thread can be had this one does all.
+        // If no worker thread can be spawned, the current thread does all the work.
         let workers: Vec<_> =
             (1..threads.min(rows.len())).map_while(|index| spawn(index).ok()).collect();
         let mut result = work();
@@ -64,7 +65,7 @@ pub(super) fn check_all_groups(
     })
 }
 
-/// The rows of all groups, which must be those of the last commit.
+/// Returns all group metadata rows after verifying them against `groups_digest`.
 pub(super) fn check_group_rows(
     store: &dyn StateStore,
     groups_digest: &Digest,
@@ -77,12 +78,15 @@ pub(super) fn check_group_rows(
         rows.push((group, GroupMetaRow::decode(group, &row)?));
     }
     if digest != *groups_digest {
-        return Err(corruption_error("state rows of the groups", "not those of the last commit"));
+        return Err(corruption_error(
+            "group metadata rows",
+            "digest does not match the last commit",
+        ));
     }
     Ok(rows)
 }
 
-/// Reads all rows of a group, which must be those of its last checkpoint. Answers their bytes.
+/// Verifies a group's rows against its checkpoint digest and returns their size in bytes.
 pub(super) fn check_rows(
     store: &dyn StateStore,
     group: GroupId,
@@ -109,12 +113,13 @@ pub(super) fn check_rows(
     }
 }
 
-/// The rows of a group are not those of its last checkpoint.
+/// Returns the error for rows that do not match their checkpoint digest, and counts it in the
+/// metrics.
 pub(crate) fn digest_mismatch_error(group: GroupId) -> Error {
     crate::metrics::state_corruption_found();
     corruption_error(
         &format!("state rows of group {}", group.0),
-        "not the rows of the last checkpoint",
+        "digest does not match the last checkpoint",
     )
 }
 

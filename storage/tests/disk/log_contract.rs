@@ -1,4 +1,4 @@
-//! The contract of `LogStore`, on the segment log and on its twin in memory.
+//! Contract tests for `LogStore`, run against the segment log and the in-memory fake.
 
 use std::sync::{Arc, Mutex, mpsc};
 
@@ -16,7 +16,7 @@ const B: GroupId = GroupId(2);
 /// An implementation under test, which can be closed and opened again.
 trait Fixture {
     fn log(&self) -> &dyn LogStore;
-    /// Lets everything queued become durable.
+    /// Syncs pending writes, for logs that do not sync on their own.
     fn flush(&self);
     fn reopen(self: Box<Self>) -> Box<dyn Fixture>;
 }
@@ -28,10 +28,10 @@ struct OnDisk {
 
 fn open(dir: &TempDir) -> SegmentLog {
     let mut config = SegmentLogConfig::new(dir.path(), 7);
-    // Small, so that a few writes roll segments and evict entries from memory.
+    // Use small limits so that a few writes roll segments and evict cached entries.
     config.segment_bytes = 16 << 10;
     config.max_group_cache_bytes = 1 << 10;
-    let (log, report) = SegmentLog::open(config).expect("the log opens");
+    let (log, report) = SegmentLog::open(config).expect("the log should open");
     assert!(report.corruptions.is_empty() && report.corrupt_groups.is_empty(), "{report:?}");
     log
 }
@@ -87,7 +87,10 @@ fn write_durably(
     let (done, result) = callback_channel();
     write(fixture.log(), done);
     fixture.flush();
-    result.recv_timeout(support::TIMEOUT).expect("an answer").expect("durable");
+    result
+        .recv_timeout(support::TIMEOUT)
+        .expect("the callback should run before the timeout")
+        .expect("the write should succeed");
 }
 
 fn append(
@@ -113,7 +116,11 @@ fn unknown_group_is_empty() {
     for_each_log(|fixture| {
         assert_eq!(fixture.log().groups(), vec![]);
         assert_eq!(fixture.log().group(A), GroupLogState::default());
-        assert_eq!(block_on(fixture.log().read(A, 0..10, 100)).expect("no entries"), vec![]);
+        assert_eq!(
+            block_on(fixture.log().read(A, 0..10, 100))
+                .expect("reading an unknown group should succeed"),
+            vec![]
+        );
         write_durably(&*fixture, |log, done| log.truncate_after(A, None, done));
         write_durably(&*fixture, |log, done| log.drop_group(A, done));
         write_durably(&*fixture, |log, done| log.append(A, vec![], done));
@@ -151,10 +158,14 @@ fn writes_are_visible_before_durable() {
         let (done, result) = callback_channel();
         fixture.log().append(A, vec![entry(A, 1, 1, 10)], done);
         assert_eq!(fixture.log().group(A).last, position(1, 1));
-        let read = block_on(fixture.log().read(A, 1..2, 100)).expect("it is in memory");
+        let read =
+            block_on(fixture.log().read(A, 1..2, 100)).expect("cached entries should be readable");
         assert_eq!(indexes(&read), vec![(1, 1)]);
         fixture.flush();
-        result.recv_timeout(support::TIMEOUT).expect("an answer").expect("durable");
+        result
+            .recv_timeout(support::TIMEOUT)
+            .expect("the callback should run before the timeout")
+            .expect("the write should succeed");
     });
 }
 
@@ -162,15 +173,20 @@ fn writes_are_visible_before_durable() {
 fn reads_are_bounded_and_make_progress() {
     for_each_log(|fixture| {
         append(&*fixture, A, 1, 1..=50);
-        let read =
-            |from, to, bytes| block_on(fixture.log().read(A, from..to, bytes)).expect("a read");
+        let read = |from, to, bytes| {
+            block_on(fixture.log().read(A, from..to, bytes)).expect("the read should succeed")
+        };
         assert_eq!(indexes(&read(7, 9, 1 << 20)), vec![(1, 7), (1, 8)]);
         assert_eq!(indexes(&read(7, 40, 0)), vec![(1, 7)]);
         assert_eq!(read(1, 51, 250).len(), 2);
         assert_eq!(read(45, 100, 1 << 20).len(), 6);
         assert_eq!(read(51, 100, 1 << 20), vec![]);
-        #[expect(clippy::reversed_empty_ranges, reason = "what a caller may ask by mistake")]
-        let reversed = block_on(fixture.log().read(A, 9..3, 100)).expect("an empty range");
+        #[expect(
+            clippy::reversed_empty_ranges,
+            reason = "tests a reversed range that a caller might pass by mistake"
+        )]
+        let reversed = block_on(fixture.log().read(A, 9..3, 100))
+            .expect("a reversed range should read as empty");
         assert_eq!(reversed, vec![]);
         assert_eq!(read_all(fixture.log(), A, 1, 51).len(), 50);
     });
@@ -269,9 +285,9 @@ fn group_callbacks_run_in_call_order() {
         for index in 1..=200 {
             let (call_order, sender) = (call_order.clone(), sender.clone());
             let done = Box::new(move |result: Result<(), Error>| {
-                result.expect("durable");
-                call_order.lock().expect("the lock").push(index);
-                sender.send(()).expect("the test waits");
+                result.expect("the write should succeed");
+                call_order.lock().expect("the lock should not be poisoned").push(index);
+                sender.send(()).expect("the receiver should still exist");
             });
             match index % 4 {
                 0 => fixture.log().save_vote(A, Bytes::from_static(b"v"), done),
@@ -281,9 +297,14 @@ fn group_callbacks_run_in_call_order() {
         }
         fixture.flush();
         for _ in 1..=200 {
-            finished.recv_timeout(support::TIMEOUT).expect("a callback");
+            finished
+                .recv_timeout(support::TIMEOUT)
+                .expect("the callback should run before the timeout");
         }
-        assert_eq!(*call_order.lock().expect("the lock"), (1..=200).collect::<Vec<_>>());
+        assert_eq!(
+            *call_order.lock().expect("the lock should not be poisoned"),
+            (1..=200).collect::<Vec<_>>()
+        );
     });
 }
 
@@ -294,7 +315,10 @@ fn closed_log_returns_closed_error() {
         fixture.log().append(A, vec![entry(A, 1, 1, 10)], first);
         fixture.log().close();
         fixture.log().close();
-        first_result.recv_timeout(support::TIMEOUT).expect("an answer").expect("finished first");
+        first_result
+            .recv_timeout(support::TIMEOUT)
+            .expect("the callback should run before the timeout")
+            .expect("a write queued before close should succeed");
         let (late, late_result) = callback_channel();
         fixture.log().append(A, vec![entry(A, 1, 2, 10)], late);
         assert!(matches!(late_result.recv_timeout(support::TIMEOUT), Ok(Err(Error::Closed))));

@@ -1,8 +1,7 @@
-//! Real processes that die: by `kill -9`, and by a power cut that leaves nothing but what was
-//! synced (see `chaos-tests/preload/powercut.c`). What they said was durable must be there.
+//! Tests that acknowledged log writes survive `kill -9` and power loss in a real process.
 //!
-//! The test starts its own binary as the process that writes; it tells of each durable write over
-//! its standard output.
+//! The test runs its own binary as a child process, which reports each durable write on standard
+//! output. `chaos-tests/preload/powercut.c` simulates a power loss that keeps only synced data.
 
 use std::{
     collections::BTreeMap,
@@ -20,46 +19,50 @@ use heliograph_storage::{
     GroupId, LogPosition, LogStore, RecoveryReport, SegmentLog, SegmentLogConfig, WriteCallback,
 };
 
-/// Tells the process that it is the one that writes, and where.
+/// Environment variable that makes the child process write to the log in the given directory.
 const DIR_ENV_VAR: &str = "HELIOGRAPH_TEST_LOG_DIR";
 const GROUPS: u32 = 4;
-/// How often a process dies on one directory.
+/// Number of crashes per test on the same log directory.
 const CRASHES: usize = 8;
-/// Enough unanswered writes that every sync has a batch, and a kill always hits one.
+/// Enough concurrent writes that every sync has a batch and every kill interrupts a write.
 const MAX_IN_FLIGHT_WRITES: u64 = 64;
 
 fn config(dir: &Path) -> SegmentLogConfig {
     let mut config = SegmentLogConfig::new(dir, 17);
-    // Small, so that the deaths also hit rolling, moving and removing.
+    // Use small segments so that crashes also hit segment rolls, compaction and deletion.
     config.segment_bytes = 64 << 10;
     config.max_group_cache_bytes = 4 << 10;
     config
 }
 
-/// Not a test of its own: the process that the tests below kill.
+/// Entry point of the child process that the crash tests kill. It does nothing when run as a normal
+/// test.
 #[test]
 fn child() {
     let Ok(dir) = std::env::var(DIR_ENV_VAR) else { return };
-    let (log, report) = SegmentLog::open(config(Path::new(&dir))).expect("it opens");
+    let (log, report) = SegmentLog::open(config(Path::new(&dir))).expect("opening should succeed");
     assert!(report.corruptions.is_empty() && report.corrupt_groups.is_empty(), "{report:?}");
     let (permit_tx, permit_rx) = mpsc::channel();
-    (0..MAX_IN_FLIGHT_WRITES).for_each(|_| permit_tx.send(()).expect("it is open"));
+    (0..MAX_IN_FLIGHT_WRITES)
+        .for_each(|_| permit_tx.send(()).expect("the receiver should still exist"));
     let report_when_durable = |line: String| -> WriteCallback {
         let permit_tx = permit_tx.clone();
         Box::new(move |result| {
-            result.expect("the disk is sound");
+            result.expect("no disk fault is injected");
             let mut out = std::io::stdout().lock();
-            writeln!(out, "{line}").and_then(|()| out.flush()).expect("somebody listens");
-            // The writing loop may have ended.
+            writeln!(out, "{line}")
+                .and_then(|()| out.flush())
+                .expect("the parent should be reading stdout");
+            // The write loop may have exited, so ignore send errors.
             let _ = permit_tx.send(());
         })
     };
     for iteration in 0u64.. {
-        permit_rx.recv_timeout(TIMEOUT).expect("writes are answered");
+        permit_rx.recv_timeout(TIMEOUT).expect("writes should complete before the timeout");
         let group = GroupId((iteration % u64::from(GROUPS)) as u32);
         let last = log.group(group).last.map_or(0, |last| last.index);
         match iteration % 37 {
-            // Marks of the process's own, so that they grow from life to life too.
+            // Use the last index as the vote, so that votes keep increasing across restarts.
             36 => {
                 let vote = Bytes::from(last.to_string());
                 log.save_vote(
@@ -86,7 +89,7 @@ fn child() {
     }
 }
 
-/// What a process said was durable.
+/// The writes that the child process reported as durable.
 #[derive(Debug, Default)]
 struct AckedWrites {
     minimum: BTreeMap<(String, u32), u64>,
@@ -96,7 +99,7 @@ struct AckedWrites {
 impl AckedWrites {
     fn record_line(&mut self, line: &str) {
         let mut words = line.trim().split(' ');
-        // The test harness writes to the same output; a line cut by the kill was never told.
+        // Ignore the test harness's own output and lines truncated by the kill.
         if words.next() != Some("told") {
             return;
         }
@@ -110,7 +113,7 @@ impl AckedWrites {
         self.lines += 1;
     }
 
-    /// What of it is missing in the log.
+    /// Returns a description of each acknowledged write that is missing from the log.
     fn missing(&self, log: &SegmentLog) -> Vec<String> {
         let mut missing = Vec::new();
         for ((kind, group), minimum) in &self.minimum {
@@ -126,11 +129,11 @@ impl AckedWrites {
             let actual = match kind.as_str() {
                 "last" => index(state.last),
                 "purge" => index(state.purged),
-                _ => vote().expect("a vote as it was written"),
+                _ => vote().expect("the vote should be a decimal number"),
             };
             if actual < *minimum {
                 missing.push(format!(
-                    "group {group}: {kind} {minimum} was durable, {actual} is there"
+                    "group {group}: {kind} {minimum} was acknowledged, but the log has {actual}"
                 ));
             }
         }
@@ -138,17 +141,18 @@ impl AckedWrites {
     }
 }
 
-/// Starts the writing process.
+/// Spawns the child process that writes to the log.
 fn spawn_child(dir: &Path, environment: &[(&str, &Path)]) -> (Child, BufReader<ChildStdout>) {
-    let mut command = Command::new(std::env::current_exe().expect("this binary"));
+    let mut command =
+        Command::new(std::env::current_exe().expect("the test binary's path should be available"));
     command.args(["--exact", "log_crash::child", "--nocapture", "--test-threads=1"]);
     command.env(DIR_ENV_VAR, dir).envs(environment.iter().copied());
-    let mut child = command.stdout(Stdio::piped()).spawn().expect("the process starts");
-    let output = BufReader::new(child.stdout.take().expect("it is piped"));
+    let mut child = command.stdout(Stdio::piped()).spawn().expect("the child process should start");
+    let output = BufReader::new(child.stdout.take().expect("stdout was configured as a pipe"));
     (child, output)
 }
 
-/// Lets the process tell of `lines` writes, kills it, and reads what it had told until then.
+/// Kills the child after it reports `lines` writes, and records everything that it reported.
 fn kill_after(
     lines: usize,
     (mut child, mut output): (Child, BufReader<ChildStdout>),
@@ -158,7 +162,7 @@ fn kill_after(
     let reader = thread::spawn(move || {
         let mut line = String::new();
         while output.read_line(&mut line).is_ok_and(|bytes| bytes > 0) {
-            // Without its end a line was cut by the kill.
+            // A line without a newline was truncated by the kill.
             if line.ends_with('\n') && sender.send(std::mem::take(&mut line)).is_err() {
                 return;
             }
@@ -166,16 +170,16 @@ fn kill_after(
     });
     let before = acked.lines;
     while acked.lines < before + lines {
-        acked.record_line(&received.recv_timeout(TIMEOUT).expect("the process writes"));
+        acked.record_line(&received.recv_timeout(TIMEOUT).expect("the child should report writes"));
     }
-    child.kill().expect("it is ours");
-    child.wait().expect("it is ours");
-    reader.join().expect("the reader ends with the process");
+    child.kill().expect("killing the child should succeed");
+    child.wait().expect("waiting for the child should succeed");
+    reader.join().expect("the reader thread should exit with the child");
     received.try_iter().for_each(|line| acked.record_line(&line));
 }
 
 fn open(dir: &Path) -> (SegmentLog, RecoveryReport) {
-    let (log, report) = SegmentLog::open(config(dir)).expect("it opens");
+    let (log, report) = SegmentLog::open(config(dir)).expect("opening should succeed");
     for group in log.groups().into_iter().filter(|group| !report.corrupt_groups.contains_key(group))
     {
         let first = log.group(group).purged.map_or(1, |purged| purged.index + 1);
@@ -194,41 +198,47 @@ fn sigkill_loses_no_acknowledged_writes() {
         kill_after(150 + 37 * crash, spawn_child(dir.path(), &[]), &mut acked);
         let (log, report) = open(dir.path());
         assert!(report.corruptions.is_empty() && report.corrupt_groups.is_empty(), "{report:?}");
-        assert_eq!(acked.missing(&log), Vec::<String>::new(), "death {crash}");
+        assert_eq!(acked.missing(&log), Vec::<String>::new(), "crash {crash}");
     }
-    assert!(acked.minimum.len() == 3 * GROUPS as usize, "each kind of write was told: {acked:?}");
+    assert!(
+        acked.minimum.len() == 3 * GROUPS as usize,
+        "every kind of write should be acknowledged: {acked:?}"
+    );
 }
 
-/// Builds the library that keeps what a power cut would leave.
+/// Compiles the preload library that simulates power loss.
 fn library(out_dir: &Path) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../chaos-tests/preload/powercut.c");
     let library = out_dir.join("powercut.so");
     let mut compiler = Command::new("cc");
     compiler.args(["-O2", "-Wall", "-shared", "-fPIC", "-o"]).arg(&library).arg(source);
-    let status = compiler.args(["-ldl", "-lpthread"]).status().expect("a C compiler");
-    assert!(status.success(), "the library does not compile");
+    let status =
+        compiler.args(["-ldl", "-lpthread"]).status().expect("a C compiler should be installed");
+    assert!(status.success(), "the preload library should compile");
     library
 }
 
-/// Puts what was durable in place of the directory.
+/// Replaces `dir` with the synced data that the preload library saved in `shadow`.
 fn cut_power(dir: &Path, shadow: &Path) {
-    fs::remove_dir_all(dir).expect("it is ours");
-    fs::create_dir(dir).expect("it is ours");
-    let names = fs::read_to_string(shadow.join("names")).expect("the library has written it");
-    // Directories begin with a `d`: this one has none that matter.
+    fs::remove_dir_all(dir).expect("the test directory should be writable");
+    fs::create_dir(dir).expect("the test directory should be writable");
+    let names = fs::read_to_string(shadow.join("names"))
+        .expect("the preload library should have written the file list");
+    // Lines that start with `d` are subdirectories, which the log does not use.
     for line in names.lines().filter(|line| !line.starts_with('d')) {
-        let (number, name) = line.split_once(' ').expect("a number and a name");
-        // A file that was never synced has its name at most.
+        let (number, name) =
+            line.split_once(' ').expect("each line should have a number and a file name");
+        // A file whose contents were never synced is restored as empty.
         let bytes = fs::read(shadow.join(number)).unwrap_or_default();
-        fs::write(dir.join(name), bytes).expect("it is ours");
+        fs::write(dir.join(name), bytes).expect("the test directory should be writable");
     }
 }
 
-/// One life under the library, and the power cut at its end.
+/// Runs the child with the preload library, kills it, and discards its unsynced data.
 fn run_until_power_cut(base: &Path, run: usize, ignored_syscall: &str, acked: &mut AckedWrites) {
     let (dir, shadow) = (base.join("log"), base.join(format!("shadow-{run}")));
-    fs::create_dir_all(&dir).expect("a directory");
-    fs::create_dir(&shadow).expect("a directory");
+    fs::create_dir_all(&dir).expect("creating a temporary directory should succeed");
+    fs::create_dir(&shadow).expect("creating a temporary directory should succeed");
     let library = library(base);
     let environment = [
         ("LD_PRELOAD", library.as_path()),
@@ -248,14 +258,18 @@ fn power_loss_loses_no_acknowledged_writes() {
         run_until_power_cut(base.path(), run, "", &mut acked);
         let (log, report) = open(&base.path().join("log"));
         assert!(report.corruptions.is_empty() && report.corrupt_groups.is_empty(), "{report:?}");
-        assert_eq!(acked.missing(&log), Vec::<String>::new(), "life {run}");
+        assert_eq!(acked.missing(&log), Vec::<String>::new(), "run {run}");
     }
-    assert!(acked.minimum.len() == 3 * GROUPS as usize, "each kind of write was told: {acked:?}");
+    assert!(
+        acked.minimum.len() == 3 * GROUPS as usize,
+        "every kind of write should be acknowledged: {acked:?}"
+    );
 }
 
 #[test]
 fn power_loss_loses_writes_when_syncs_are_skipped() {
-    /// One life may end where another sync has just written everything.
+    /// Several runs are needed, because one may end just after another sync has persisted
+    /// everything.
     const RUNS: usize = 8;
     let loses_writes = |run| {
         let base = crate::scratch::dir();
@@ -264,5 +278,8 @@ fn power_loss_loses_writes_when_syncs_are_skipped() {
         let (log, _) = open(&base.path().join("log"));
         !acked.missing(&log).is_empty()
     };
-    assert!((0..RUNS).any(loses_writes), "without syncs, all answers of {RUNS} lives held");
+    assert!(
+        (0..RUNS).any(loses_writes),
+        "skipping syncs lost no acknowledged write in {RUNS} runs"
+    );
 }

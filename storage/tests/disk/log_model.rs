@@ -1,5 +1,5 @@
-//! Random histories against a simple model, on the segment log and on its twin, with reopenings,
-//! kills and crashes in between.
+//! Property tests that compare the segment log and the in-memory fake with a model, across reopens
+//! and kills.
 
 use std::{collections::BTreeMap, fs, path::Path, sync::Arc};
 
@@ -44,9 +44,9 @@ enum Step {
         count: u64,
         max_bytes: usize,
     },
-    /// Close in order and open again.
+    /// Closes the log cleanly and reopens it.
     Reopen,
-    /// The process dies; what it wrote is there, synced or not.
+    /// Simulates a process kill. All written data survives, even if it was not synced.
     Kill,
 }
 
@@ -80,7 +80,7 @@ impl ModelGroup {
     }
 }
 
-/// An implementation that can die.
+/// A log implementation under test that can be reopened and killed.
 trait Fixture {
     fn log(&self) -> &dyn LogStore;
     fn flush(&self);
@@ -97,14 +97,14 @@ fn open(dir: &Path) -> SegmentLog {
     let mut config = SegmentLogConfig::new(dir, 11);
     config.segment_bytes = 16 << 10;
     config.max_group_cache_bytes = 2 << 10;
-    let (log, report) = SegmentLog::open(config).expect("it opens");
+    let (log, report) = SegmentLog::open(config).expect("opening should succeed");
     assert!(report.corruptions.is_empty() && report.corrupt_groups.is_empty(), "{report:?}");
     log
 }
 
 impl Fixture for OnDisk {
     fn log(&self) -> &dyn LogStore {
-        self.log.as_ref().expect("it is open")
+        self.log.as_ref().expect("the log should be open")
     }
 
     fn flush(&self) {}
@@ -115,20 +115,28 @@ impl Fixture for OnDisk {
     }
 
     fn kill(&mut self) {
-        // The files as they are while the log is open: what a killed process leaves behind. A file
-        // that goes or comes while it is copied makes the copy start over.
+        // Simulate a kill by copying the files of the open log. Retry if a file is created or
+        // deleted during the copy.
         let dir = loop {
             let copy = crate::scratch::dir();
             let list = || {
-                let names = fs::read_dir(self.dir.path()).expect("readable");
-                let mut names: Vec<_> = names.map(|name| name.expect("a name").path()).collect();
-                // What tells how far the log is synced comes first: nothing that is killed leaves it ahead.
+                let names = fs::read_dir(self.dir.path()).expect("the read should succeed");
+                let mut names: Vec<_> = names
+                    .map(|name| name.expect("the directory entry should have a name").path())
+                    .collect();
+                // Copy the sync watermark first, because after a real kill it is never ahead of the
+                // segments.
                 names.sort_by_key(|path| (path.extension().is_some(), path.clone()));
                 names
             };
             let before = list();
             let copied = before.iter().all(|path| {
-                fs::copy(path, copy.path().join(path.file_name().expect("a name"))).is_ok()
+                fs::copy(
+                    path,
+                    copy.path()
+                        .join(path.file_name().expect("the directory entry should have a name")),
+                )
+                .is_ok()
             });
             if copied && list() == before {
                 break copy;
@@ -169,7 +177,10 @@ fn write_durably(fixture: &dyn Fixture, write: impl FnOnce(&dyn LogStore, WriteC
     let (done, result) = callback_channel();
     write(fixture.log(), done);
     fixture.flush();
-    result.recv_timeout(TIMEOUT).expect("an answer").expect("durable");
+    result
+        .recv_timeout(TIMEOUT)
+        .expect("the callback should run before the timeout")
+        .expect("the write should succeed");
 }
 
 fn apply_step(fixture: &mut dyn Fixture, model: &mut BTreeMap<GroupId, ModelGroup>, step: &Step) {
@@ -256,7 +267,7 @@ fn check_read(
         );
         return;
     }
-    let actual = actual.expect("readable");
+    let actual = actual.expect("the read should succeed");
     let expected: Vec<LogEntry> =
         model_group.entries.range(range).map(|(_, entry)| entry.clone()).collect();
     assert!(expected.starts_with(&actual), "{actual:?} is not the start of {expected:?}");
@@ -265,7 +276,10 @@ fn check_read(
     assert!(bytes_after_first <= max_bytes, "{bytes_after_first} bytes after the first entry");
     if let Some(next) = expected.get(actual.len()) {
         let total_bytes: usize = actual.iter().map(|entry| entry.payload.len()).sum();
-        assert!(total_bytes + next.payload.len() > max_bytes, "it stopped before the bound");
+        assert!(
+            total_bytes + next.payload.len() > max_bytes,
+            "the read stopped before reaching max_bytes"
+        );
     }
 }
 

@@ -1,6 +1,6 @@
-//! The stores on files: contracts, models, kills, damage.
+//! Storage integration tests on real files: contracts, model checks, process kills and corruption.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod corruption;
 mod log_contract;

@@ -1,6 +1,8 @@
-//! A process that writes, checkpoints and snapshots is killed with SIGKILL again and again, also
-//! with the power cut under its database; what it reported as durable is there, and the rows are
-//! those of exactly one applied position.
+//! Tests that checkpoints and snapshots survive repeated `SIGKILL` and power loss in a real
+//! process.
+//!
+//! Everything reported as durable must be present, and the rows must match exactly one applied
+//! position.
 
 use std::{
     collections::BTreeMap,
@@ -17,11 +19,11 @@ use heliograph_storage::{
     SledConfig, SledStore, SnapshotStore, StateOpenOutcome, StateStore,
 };
 
-/// What the child reports as durable, and where it lies.
+/// Store names, used both in the child's reports and as directory names.
 const STATE: &str = "state";
 const SNAPSHOTS: &str = "snapshots";
 
-/// Tells the child where to work.
+/// Environment variable that holds the child process's data directory.
 const DIR_ENV_VAR: &str = "HELIOGRAPH_STATE_KILL_DIR";
 
 const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(2)];
@@ -30,7 +32,7 @@ const ROUNDS: u64 = 15;
 const CHECKPOINT_ENTRIES: u64 = 25;
 const SNAPSHOT_CHECKPOINTS: u64 = 7;
 
-/// What entry `number` does to the rows.
+/// Returns the row change made by log entry `number`.
 fn entry(number: u64) -> (Bytes, Option<Bytes>) {
     let key = Bytes::from(format!("key {:03}", number.wrapping_mul(7919) % 251));
     let value = vec![number as u8; (number * 131 % 6000) as usize];
@@ -67,7 +69,7 @@ fn open(dir: &Path) -> (Arc<SledStore>, FileSnapshots) {
 }
 
 #[test]
-#[ignore = "the process that the test below kills"]
+#[ignore = "runs only as the child process of the kill tests"]
 fn child() {
     let Some(dir) = env::var_os(DIR_ENV_VAR) else {
         return;
@@ -110,15 +112,15 @@ fn command(dir: &Path) -> Command {
     command
 }
 
-/// Runs the child until it has reported `reports` times that `what` is durable, kills it, and answers
-/// the last one reported of each group.
+/// Kills the child after `reports` durability reports for `store_name`. Returns each group's last
+/// reported applied position.
 fn run_and_kill(mut command: Command, store_name: &str, reports: usize) -> BTreeMap<u32, u64> {
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(|line| line.unwrap());
     let mut durable = BTreeMap::new();
     let mut report_count = 0;
     for line in lines {
-        // The test harness may have begun the line.
+        // The test harness may have printed a prefix on the same line.
         let Some((_, report)) = line.split_once(store_name) else {
             continue;
         };
@@ -130,7 +132,7 @@ fn run_and_kill(mut command: Command, store_name: &str, reports: usize) -> BTree
         }
     }
     child.wait().unwrap();
-    assert!(report_count >= reports, "the child ended by itself");
+    assert!(report_count >= reports, "the child exited before it was killed");
     durable
 }
 
@@ -145,7 +147,10 @@ fn checkpoints_and_snapshots_survive_kill() {
             let state = GroupState::open(store.clone(), group).unwrap();
             let applied = decode(state.durable_applied());
             let reported = durable.get(&group.0).copied().unwrap_or(0);
-            assert!(applied >= reported, "round {round}: {applied} of {reported}");
+            assert!(
+                applied >= reported,
+                "round {round}: recovered position {applied} is behind the reported {reported}"
+            );
             assert_eq!(applied % CHECKPOINT_ENTRIES, 0);
             assert_eq!(all_rows(&state), model(applied), "round {round}");
 
@@ -162,18 +167,18 @@ fn checkpoints_and_snapshots_survive_kill() {
     }
 }
 
-/// The library that cuts the power, built from the source that the chaos tests own.
+/// Compiles the chaos tests' preload library that simulates power loss.
 fn build_preload(dir: &Path) -> PathBuf {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/preload/powercut.c");
     let library = dir.join("powercut.so");
     let mut compiler = Command::new("cc");
     compiler.args(["-O2", "-shared", "-fPIC", "-o"]).arg(&library).arg(source).arg("-ldl");
-    assert!(compiler.status().unwrap().success(), "a C compiler builds {source}");
+    assert!(compiler.status().unwrap().success(), "compiling {source} should succeed");
     library
 }
 
-/// Runs the child over a directory of which only what was synced survives its end, and puts that in
-/// the directory's place.
+/// Runs and kills the child, then replaces the store's directory with only the data that was
+/// synced.
 fn run_until_power_cut(
     dir: &Path,
     preload: &Path,
@@ -192,10 +197,10 @@ fn run_until_power_cut(
     fs::remove_dir_all(&state).unwrap();
     fs::create_dir(&state).unwrap();
     let names = fs::read_to_string(shadow.join("names")).unwrap();
-    // Directories begin with a `d`; sled makes the one it needs.
+    // Lines that start with `d` are subdirectories, which sled recreates as needed.
     for line in names.lines().filter(|line| !line.starts_with('d')) {
         let (number, name) = line.split_once(' ').unwrap();
-        // A file whose name alone was synced is empty.
+        // A file whose contents were never synced is restored as empty.
         let content = fs::read(shadow.join(number)).unwrap_or_default();
         fs::write(state.join(name), content).unwrap();
     }
@@ -215,13 +220,16 @@ fn checkpoints_survive_power_loss() {
             let state = GroupState::open(store.clone(), group).unwrap();
             let applied = decode(state.durable_applied());
             let reported = durable.get(&group.0).copied().unwrap_or(0);
-            assert!(applied >= reported, "round {round}: {applied} of {reported}");
+            assert!(
+                applied >= reported,
+                "round {round}: recovered position {applied} is behind the reported {reported}"
+            );
             assert_eq!(all_rows(&state), model(applied), "round {round}");
         }
     }
 }
 
-/// The test above would notice a sync left out.
+/// Verifies that the power loss test would detect a missing sync.
 #[test]
 fn unsynced_checkpoints_are_lost_on_power_loss() {
     let dir = crate::scratch::dir();
@@ -232,7 +240,7 @@ fn unsynced_checkpoints_are_lost_on_power_loss() {
     assert!(decode(state.durable_applied()) < durable[&GROUPS[0].0]);
 }
 
-/// The log is purged up to a snapshot: one that was reported must be there under its name.
+/// A reported snapshot must survive a power loss, because the log is purged up to it.
 #[test]
 fn snapshots_survive_power_loss() {
     let dir = crate::scratch::dir();
@@ -241,9 +249,12 @@ fn snapshots_survive_power_loss() {
         let durable = run_until_power_cut(dir.path(), &preload, SNAPSHOTS, 2 + round, "");
         let (_, snapshots) = open(dir.path());
         for (group, reported) in durable {
-            let info = snapshots.current(GroupId(group)).expect("it was reported");
+            let info = snapshots.current(GroupId(group)).expect("a reported snapshot should exist");
             let applied = decode(Some(info.applied.clone()));
-            assert!(applied >= reported, "round {round}: {applied} of {reported}");
+            assert!(
+                applied >= reported,
+                "round {round}: recovered position {applied} is behind the reported {reported}"
+            );
             snapshots.verify(&info).unwrap();
         }
     }

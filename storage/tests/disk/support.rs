@@ -1,4 +1,4 @@
-//! What the tests of the log share.
+//! Shared helpers for the log integration tests.
 
 use std::{
     future::Future,
@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use heliograph_storage::{Error, GroupId, LogEntry, LogPosition, LogStore, WriteCallback};
 
-/// Far longer than any step takes: a test that waits so long has failed.
+/// Test timeout, far longer than any step should take.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Unpark(Thread);
@@ -35,17 +35,18 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// A callback and where its result arrives.
+/// Returns a write callback and a receiver for its result.
 pub(crate) fn callback_channel() -> (WriteCallback, mpsc::Receiver<Result<(), Error>>) {
     let (sender, receiver) = mpsc::channel();
     let done = Box::new(move |result| {
-        // A test that no longer waits is no error.
+        // The test may have stopped waiting, which is not an error.
         let _ = sender.send(result);
     });
     (done, receiver)
 }
 
-/// An entry whose payload tells group, term and index, and is `bytes` long at least.
+/// Creates an entry whose payload repeats its group, term and index until it is at least `bytes`
+/// long.
 pub(crate) fn entry(group: GroupId, term: u64, index: u64, bytes: usize) -> LogEntry {
     let mut payload = format!("{}/{term}/{index};", group.0).into_bytes();
     let fill = payload.clone();
@@ -60,7 +61,8 @@ pub(crate) fn read_all(log: &dyn LogStore, group: GroupId, from: u64, to: u64) -
     let mut entries: Vec<LogEntry> = Vec::new();
     loop {
         let next = entries.last().map_or(from, |last| last.position.index + 1);
-        let read = block_on(log.read(group, next..to, 256 << 10)).expect("the range is readable");
+        let read =
+            block_on(log.read(group, next..to, 256 << 10)).expect("the range should be readable");
         if read.is_empty() {
             return entries;
         }

@@ -1,4 +1,4 @@
-//! What is inside a record, for each kind that has a body.
+//! Encoding of the body of each log record type.
 
 use std::ops::Range;
 
@@ -10,31 +10,31 @@ use crate::{
     encryption::{CIPHERTEXT_OFFSET, Encryptor, KeyView, NO_KEY},
 };
 
-/// Before the entries of a record: the first index and how many there are.
+/// Size of the prefix of an entries record, which holds the first index and the entry count.
 pub(crate) const ENTRIES_HEADER_BYTES: usize = 16;
-/// Before an entry's payload: its term, length, storage key and checksum.
+/// Size of an entry header: term, length, storage key id and checksum.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 20;
 
 const FLAG_VOTE: u32 = 1;
 const FLAG_PURGED: u32 = 2;
 const FLAG_LAST: u32 = 4;
 const FLAG_CORRUPT: u32 = 8;
-/// The fixed part of a group in a state record.
+/// Size of the fixed-length fields of each group in a state record.
 const STATE_GROUP_BYTES: usize = 4 + 4 + 8 + 16 + 16 + 8 + 8 + 4;
 
-/// Where an entry of a record lies, relative to the record's body.
+/// Position and location of an entry within a record's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryHeader {
     pub(crate) position: LogPosition,
-    /// Of the entry's header.
+    /// Offset of the entry's header within the record body.
     pub(crate) offset: usize,
-    /// Of the payload alone, as it is stored.
+    /// Length of the stored payload in bytes, including encryption overhead.
     pub(crate) payload_len: usize,
-    /// The storage key it is sealed with.
+    /// Id of the storage key that encrypts the entry.
     pub(crate) key_id: u32,
 }
 
-/// A group as a state record tells it.
+/// Summary of a group's log, as stored in a state record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupSummary {
     pub(crate) group: u32,
@@ -43,21 +43,21 @@ pub(crate) struct GroupSummary {
     pub(crate) vote: Option<Bytes>,
     pub(crate) purged: Option<LogPosition>,
     pub(crate) last: Option<LogPosition>,
-    /// The first entry's index; 0 where there is no entry.
+    /// Index of the first entry, or 0 if there are no entries.
     pub(crate) first_index: u64,
-    /// How many entries it has.
+    /// Number of entries in the group's log.
     pub(crate) entry_count: u64,
-    /// It was found damaged and not dropped since.
+    /// Whether the group was found corrupt and has not been dropped since.
     pub(crate) is_corrupt: bool,
 }
 
-/// The bytes an entries record of these entries has in its body, where sealing adds `overhead`.
+/// Returns the body size of a record with these entries, given the encryption `overhead` per entry.
 pub(crate) fn encoded_entries_len(entries: &[LogEntry], overhead: usize) -> usize {
     let bytes = |entry: &LogEntry| ENTRY_HEADER_BYTES + overhead + entry.payload.len();
     ENTRIES_HEADER_BYTES + entries.iter().map(bytes).sum::<usize>()
 }
 
-/// Appends the body of an entries record, each entry sealed.
+/// Appends the body of an entries record, encrypting each entry separately.
 pub(crate) fn encode_entries(
     out: &mut Vec<u8>,
     group: GroupId,
@@ -65,13 +65,13 @@ pub(crate) fn encode_entries(
     encryptor: &Encryptor,
 ) {
     let first_index = entries.first().map_or(0, |entry| entry.position.index);
-    let count = u32::try_from(entries.len()).expect("an append is bounded far below 2^32 entries");
+    let count = u32::try_from(entries.len()).expect("an append has far fewer than 2^32 entries");
     out.extend_from_slice(&first_index.to_le_bytes());
     out.extend_from_slice(&count.to_le_bytes());
     out.extend_from_slice(&0u32.to_le_bytes());
     for entry in entries {
         let bytes = entry.payload.len() + encryptor.overhead();
-        let bytes = u32::try_from(bytes).expect("payloads are bounded below 4 GiB");
+        let bytes = u32::try_from(bytes).expect("payloads are smaller than 4 GiB");
         let start = out.len();
         out.extend_from_slice(&entry.position.term.to_le_bytes());
         out.extend_from_slice(&bytes.to_le_bytes());
@@ -84,7 +84,7 @@ pub(crate) fn encode_entries(
     }
 }
 
-/// Where the entries of a record's body lie; `None` where the body is not one of entries.
+/// Decodes the entry headers in a record body. Returns `None` if the body is malformed.
 pub(crate) fn decode_entry_headers(body: &[u8]) -> Option<Vec<EntryHeader>> {
     let header = body.get(..ENTRIES_HEADER_BYTES)?;
     let (first_index, count) = (u64_at(header, 0), u64::from(u32_at(header, 8)));
@@ -100,8 +100,10 @@ pub(crate) fn decode_entry_headers(body: &[u8]) -> Option<Vec<EntryHeader>> {
     (offset == body.len()).then_some(entries)
 }
 
-/// The entry whose header starts at `offset` of `bytes`, opened in place: where its payload lies.
-/// `None` where its checksum, index or term is not what was written, or its key is not there.
+/// Verifies the entry at `offset`, decrypts it in place, and returns the payload's range in
+/// `bytes`.
+///
+/// Returns `None` if the checksum, index or term does not match, or the key is missing.
 pub(crate) fn decrypt_entry(
     bytes: &mut [u8],
     offset: usize,
@@ -125,7 +127,7 @@ pub(crate) fn decrypt_entry(
     Some(start..start + payload_len)
 }
 
-/// Which entry of which group a sealed payload is: it opens as no other.
+/// Returns the associated data that binds an encrypted payload to its key, group and log position.
 fn aad(key_id: u32, group: GroupId, position: LogPosition) -> [u8; 28] {
     let mut aad = [0; 28];
     aad[..4].copy_from_slice(b"HGLE");
@@ -136,7 +138,7 @@ fn aad(key_id: u32, group: GroupId, position: LogPosition) -> [u8; 28] {
     aad
 }
 
-/// Appends the body of a truncate record: the position that is the last one from then on, if any.
+/// Appends the body of a truncate record: the new last position, if any.
 pub(crate) fn encode_truncate(out: &mut Vec<u8>, last: Option<LogPosition>) {
     if let Some(last) = last {
         encode_position(out, last);
@@ -168,7 +170,7 @@ pub(crate) fn decode_head(body: &[u8]) -> Option<u64> {
 
 /// Appends the body of a state record.
 pub(crate) fn encode_state(out: &mut Vec<u8>, first_segment: u64, groups: &[GroupSummary]) {
-    let count = u32::try_from(groups.len()).expect("groups are numbered by u32");
+    let count = u32::try_from(groups.len()).expect("group ids are u32, so the count fits");
     out.extend_from_slice(&first_segment.to_le_bytes());
     out.extend_from_slice(&count.to_le_bytes());
     for summary in groups {
@@ -186,7 +188,7 @@ pub(crate) fn encode_state(out: &mut Vec<u8>, first_segment: u64, groups: &[Grou
         encode_position(out, summary.last.unwrap_or(zero));
         out.extend_from_slice(&summary.first_index.to_le_bytes());
         out.extend_from_slice(&summary.entry_count.to_le_bytes());
-        let bytes = u32::try_from(vote.len()).expect("votes are bounded");
+        let bytes = u32::try_from(vote.len()).expect("votes are limited to MAX_VOTE_BYTES");
         out.extend_from_slice(&bytes.to_le_bytes());
         out.extend_from_slice(vote);
     }
@@ -219,7 +221,7 @@ pub(crate) fn decode_state(body: &[u8]) -> Option<(u64, Vec<GroupSummary>)> {
 }
 
 impl GroupSummary {
-    /// Whose row it is.
+    /// Returns the id of the summarized group.
     pub(crate) fn id(&self) -> GroupId {
         GroupId(self.group)
     }

@@ -1,7 +1,8 @@
-//! The bytes of a segment: its header and the frame around each record.
+//! Encoding of log segment headers and record frames.
 //!
-//! Pure functions over byte slices; `docs/reference/log-format.md` is the same in prose. A reader
-//! never trusts a length before it has checked it against the bytes at hand.
+//! These are pure functions over byte slices. The format is described in
+//! `docs/reference/log-format.md`. Decoders check every length against the available bytes before
+//! using it.
 
 pub(crate) mod body;
 
@@ -9,45 +10,47 @@ use crate::GroupId;
 
 /// The first bytes of every segment file.
 pub(super) const SEGMENT_MAGIC: [u8; 8] = *b"HGSEGLOG";
-/// The version this build writes: entries may be sealed.
+/// The format version that this build writes. It supports encrypted entries.
 pub(super) const FORMAT_VERSION: u32 = 2;
-/// The version before: nothing is sealed. Read for ever.
+/// The previous format version, without encryption. It must always remain readable.
 const FORMAT_VERSION_UNENCRYPTED: u32 = 1;
-/// A segment header: one field list, a multiple of [`RECORD_ALIGNMENT`].
+/// Size of a segment header in bytes, a multiple of [`RECORD_ALIGNMENT`].
 pub(super) const SEGMENT_HEADER_BYTES: usize = 64;
-/// With the segment's seed, the first bytes of every record: a search for records behind damage is
-/// quick, and no payload can be made to look like a place worth a checksum.
+/// Every record starts with this value XORed with the segment's seed. That makes searching past
+/// corruption fast, and prevents payloads from imitating a record start.
 pub(super) const RECORD_MAGIC: u32 = 0x3152_4748;
-/// A record's frame before its body.
+/// Size of a record header in bytes.
 pub(super) const RECORD_HEADER_BYTES: usize = 40;
-/// Records start at multiples of this, so that a search behind damage looks at few places.
+/// Records start at multiples of this many bytes, so a search past corruption checks fewer offsets.
 pub(super) const RECORD_ALIGNMENT: usize = 8;
-/// The group of records about the log itself.
+/// Reserved group id for records that describe the log itself.
 pub(super) const LOG_GROUP: GroupId = GroupId(u32::MAX);
 
-/// What a segment says of itself and of the one before it.
+/// The header of a segment file, which also links it to the previous segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
-    /// The format's version.
+    /// Format version of the segment.
     pub(super) version: u32,
-    /// How long the file was made: it stays so while it is the last one. 0 where that is unknown.
+    /// Preallocated file size, or 0 if unknown. The file keeps this size while it is the last
+    /// segment.
     pub(super) allocated_bytes: u32,
-    /// Its place in the sequence of files; also its name.
+    /// The segment's sequence number, which is also its file name.
     pub(super) sequence: u64,
-    /// Counts the opens of the log.
+    /// Number of times the log had been opened when this segment was created.
     pub(super) epoch: u64,
-    /// Unpredictable bytes that enter each record's checksum, so that no payload can pose as one.
+    /// Random value mixed into each record checksum, so that a payload cannot be mistaken for a
+    /// record.
     pub(super) salt: u64,
-    /// How many bytes of the segment before count; 0 where there is none.
+    /// Valid length of the previous segment in bytes, or 0 if there is none.
     pub(super) previous_bytes: u64,
-    /// The checksum of the last record that counts there.
+    /// Checksum of the last valid record in the previous segment.
     pub(super) previous_crc: u32,
-    /// How many bytes of this file were durable before it got its name.
+    /// Number of bytes that were synced before this file was renamed into place.
     pub(super) initial_bytes: u32,
 }
 
 impl SegmentHeader {
-    /// The header's bytes.
+    /// Encodes the header, including its checksum.
     pub(super) fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let mut bytes = [0; SEGMENT_HEADER_BYTES];
         bytes[..8].copy_from_slice(&SEGMENT_MAGIC);
@@ -64,7 +67,7 @@ impl SegmentHeader {
         bytes
     }
 
-    /// Reads a header, checksum first.
+    /// Verifies the checksum and decodes a segment header.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, HeaderError> {
         let bytes = bytes.get(..SEGMENT_HEADER_BYTES).ok_or(HeaderError::Invalid)?;
         if bytes[..8] != SEGMENT_MAGIC || crc32c::crc32c(&bytes[..60]) != u32_at(bytes, 60) {
@@ -85,51 +88,52 @@ impl SegmentHeader {
         }
     }
 
-    /// What every record checksum of this segment starts from, and the chain of its first record.
+    /// Returns the seed for this segment's record checksums, which also starts the checksum chain.
     pub(super) fn seed(&self) -> u32 {
         let bytes = self.encode();
         match self.version {
-            // A checksum over itself is the same number for all: version 1 took that.
+            // Version 1 included the header's own CRC in the seed, which gives the same value for
+            // every header.
             FORMAT_VERSION_UNENCRYPTED => crc32c::crc32c(&bytes),
             _ => u32_at(&bytes, 60),
         }
     }
 }
 
-/// Why a header does not count.
+/// Reason why a segment header could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
-    /// Not a header, or a damaged one.
+    /// The bytes are corrupt or are not a segment header.
     Invalid,
-    /// A sound header of another build.
+    /// The header is intact, but this build does not support its version.
     UnsupportedVersion(u32),
 }
 
-/// What a record is.
+/// The type of a log record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecordKind {
-    /// Entries that follow the group's last one.
+    /// New entries appended to a group's log.
     Entries,
-    /// Entries that already are in the log, moved here from a mostly dead segment.
+    /// Existing entries that compaction moved from an older segment.
     Relocated,
     /// The group's vote.
     Vote,
-    /// Every entry after an index is gone.
+    /// Removes all entries after an index.
     Truncate,
-    /// Every entry up to a position is forgotten.
+    /// Purges all entries up to a position.
     Purge,
-    /// The group is forgotten.
+    /// Deletes the group.
     Drop,
-    /// All groups as they stand at the start of a segment.
+    /// A summary of all groups, written at the start of each segment.
     State,
-    /// Segments before a sequence are no longer part of the log.
+    /// Removes all segments before a sequence number from the log.
     Head,
-    /// Nothing but its `synced` field: all before it is durable.
+    /// An empty record whose `synced_offset` shows that all earlier records are durable.
     SyncMark,
 }
 
 impl RecordKind {
-    /// As it is written.
+    /// Returns the byte that represents this record type on disk.
     pub(super) fn to_byte(self) -> u8 {
         match self {
             RecordKind::Entries => 1,
@@ -144,7 +148,7 @@ impl RecordKind {
         }
     }
 
-    /// What a byte stands for, if anything.
+    /// Parses a record type byte. Returns `None` for unknown values.
     pub(super) fn from_byte(byte: u8) -> Option<RecordKind> {
         Some(match byte {
             1 => RecordKind::Entries,
@@ -161,54 +165,54 @@ impl RecordKind {
     }
 }
 
-/// A record's frame, without what the checksums add.
+/// The fields of a record header, excluding its length and checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHeader {
-    /// What it is.
+    /// The record's type.
     pub(super) kind: RecordKind,
-    /// Whose it is; [`LOG_GROUP`] for the log's own.
+    /// The group that owns the record, or [`LOG_GROUP`] for records about the log itself.
     pub(super) group: GroupId,
-    /// Counts the group's records, so that a lost one is missed by its group and by no other.
+    /// Per-group record counter. A gap identifies exactly which group lost a record.
     pub(super) record_number: u64,
-    /// The storage key the body is sealed with, 0 for none.
+    /// Id of the storage key that encrypts the body, or 0 if unencrypted.
     pub(super) key_id: u32,
-    /// Up to where this file was durable before this record was written.
+    /// Offset up to which the segment was synced when this record was written.
     pub(super) synced_offset: u32,
 }
 
-/// A record whose checksum holds, in the bytes it was read from.
+/// A record with a valid checksum, borrowed from the read buffer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record<'a> {
-    /// Its frame.
+    /// The record's header fields.
     pub(super) header: RecordHeader,
-    /// The checksum of the record before it.
+    /// Checksum of the previous record in the segment.
     pub(super) previous_crc: u32,
-    /// Its own.
+    /// Checksum of this record.
     pub(super) crc: u32,
-    /// What it holds.
+    /// The record's body, without header or padding.
     pub(super) body: &'a [u8],
-    /// Where the next record starts.
+    /// Offset of the next record.
     pub(super) next_offset: usize,
 }
 
-/// Appends records to one segment's bytes, keeping the chain.
+/// Encodes a segment's records, chaining each checksum to the previous record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CrcChain {
-    /// What every checksum of the segment starts from.
+    /// Initial value for every record checksum in the segment.
     pub(super) seed: u32,
-    /// The checksum of the last record, or the seed.
+    /// Checksum of the last record, or the seed if there are no records yet.
     pub(super) last_crc: u32,
 }
 
 impl CrcChain {
-    /// The chain of a segment without records.
+    /// Starts the checksum chain for an empty segment.
     pub(super) fn new(header: &SegmentHeader) -> CrcChain {
         let seed = header.seed();
         CrcChain { seed, last_crc: seed }
     }
 
-    /// Appends a record whose body `write` appends. `out` must stand at a multiple of [`RECORD_ALIGNMENT`] of
-    /// the file.
+    /// Appends a record whose body is produced by `write_body`. The end of `out` must be at a file
+    /// offset that is a multiple of [`RECORD_ALIGNMENT`].
     pub(super) fn append_record(
         &mut self,
         out: &mut Vec<u8>,
@@ -219,7 +223,7 @@ impl CrcChain {
         out.extend_from_slice(&[0; RECORD_HEADER_BYTES]);
         write_body(out);
         let body_len = out.len() - start - RECORD_HEADER_BYTES;
-        let body_len = u32::try_from(body_len).expect("bodies are bounded far below 4 GiB");
+        let body_len = u32::try_from(body_len).expect("record bodies are far smaller than 4 GiB");
         let frame = &mut out[start..start + RECORD_HEADER_BYTES];
         frame[..4].copy_from_slice(&(RECORD_MAGIC ^ self.seed).to_le_bytes());
         frame[4..8].copy_from_slice(&body_len.to_le_bytes());
@@ -236,7 +240,8 @@ impl CrcChain {
     }
 }
 
-/// Reads the record at `at`, whatever its chain. `None` where no sound record starts.
+/// Decodes the record at `offset` without checking its link to the previous record. Returns `None`
+/// if no valid record starts there.
 pub(super) fn decode_record(bytes: &[u8], offset: usize, seed: u32) -> Option<Record<'_>> {
     let rest = bytes.get(offset..)?;
     if rest.len() < RECORD_HEADER_BYTES || u32_at(rest, 0) != RECORD_MAGIC ^ seed {
@@ -265,26 +270,26 @@ pub(super) fn decode_record(bytes: &[u8], offset: usize, seed: u32) -> Option<Re
     })
 }
 
-/// What the record at `at` says it takes; none where its frame is not all there.
+/// Returns the unverified length of the record at `offset`, or `None` if its header is incomplete.
 pub(super) fn peek_record_len(bytes: &[u8], offset: usize) -> Option<usize> {
     let frame = bytes.get(offset..offset.checked_add(RECORD_HEADER_BYTES)?)?;
     let body_len = usize::try_from(u32_at(frame, 4)).ok()?;
     RECORD_HEADER_BYTES.checked_add(body_len).map(align_up)
 }
 
-/// `bytes` rounded up to where a record may start.
+/// Rounds `bytes` up to the record alignment.
 pub(super) fn align_up(bytes: usize) -> usize {
     bytes.next_multiple_of(RECORD_ALIGNMENT)
 }
 
-/// The little-endian `u32` at `at`, which must lie inside.
+/// Reads a little-endian `u32` at `offset`. Panics if out of bounds.
 pub(super) fn u32_at(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("the slice is 4 bytes long"))
 }
 
-/// The little-endian `u64` at `at`, which must lie inside.
+/// Reads a little-endian `u64` at `offset`. Panics if out of bounds.
 pub(super) fn u64_at(bytes: &[u8], offset: usize) -> u64 {
-    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("the slice is 8 bytes long"))
 }
 
 fn record_crc(seed: u32, record: &[u8]) -> u32 {

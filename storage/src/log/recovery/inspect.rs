@@ -1,4 +1,4 @@
-//! Reading the log of a stopped node without changing a byte.
+//! Read-only inspection of a stopped node's log.
 
 use std::{fs::OpenOptions, io, path::Path, sync::Arc};
 
@@ -12,11 +12,12 @@ use crate::{
     },
 };
 
-/// What opening the log in `dir` would find. Nothing is written, and nothing is locked: the caller
-/// makes sure that no node runs.
+/// Returns the report that opening the log in `dir` would produce, without writing or locking
+/// anything. The caller must ensure that the node is stopped.
 ///
 /// # Errors
-/// [`Error::Io`] where the files cannot be read, [`Error::UnsupportedVersion`] where another build wrote them.
+/// Returns [`Error::Io`] if the files cannot be read, [`Error::UnsupportedVersion`] if their format
+/// is not supported, or [`Error::KeysMissing`] if the log is encrypted and there are no keys.
 pub fn inspect_log(
     dir: &Path,
     expectations: &LogExpectations,
@@ -25,7 +26,7 @@ pub fn inspect_log(
     inspect_segments(&ReadOnlyDisk::default(), dir, expectations, keys)
 }
 
-/// The file system, with every way to change it shut.
+/// A view of the file system that rejects all modifications.
 #[derive(Default)]
 struct ReadOnlyDisk(Arc<FileCache>);
 

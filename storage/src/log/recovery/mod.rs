@@ -1,5 +1,7 @@
-//! Reads back what the segments hold: those that are sealed by their outlines, where these are sound,
-//! the others and the last one byte by byte.
+//! Log recovery: reads the segments at startup.
+//!
+//! A sealed segment is loaded from its index file if that is valid. Other segments, including the
+//! last one, are read in full.
 
 pub(crate) mod inspect;
 pub(crate) mod open;
@@ -22,45 +24,48 @@ use report::TornWrite;
 use scan::{ScanItem, scan};
 
 const SEGMENT_SUFFIX: &str = ".log";
-/// What the disk is asked for at a time, and how far ahead. The rows are opened at the same time, with
-/// hundreds of small reads one after another: each waits behind what was asked for before, 4 MiB some
-/// 8 ms at 500 MB/s, a whole segment 130.
+/// Size of each read and of the read-ahead during recovery.
+///
+/// The state store opens concurrently with hundreds of small sequential reads, each queued behind
+/// ours. At 500 MB/s, 4 MiB delays each by about 8 ms, and a whole segment would by 130 ms.
 const READ_CHUNK_BYTES: usize = 4 << 20;
-/// A stray file with a larger number would leave none for the segments to come.
+/// Files with a higher sequence number are ignored, so that a stray file cannot exhaust the
+/// numbers.
 const MAX_SEQUENCE: u64 = u64::MAX >> 1;
 
-/// Why a segment that is not there is damage.
+/// Corruption reason for a missing segment file.
 pub(super) const REASON_MISSING_FILE: &str = "the file is missing";
-const REASON_BAD_HEADER: &str = "the segment's header is damaged";
-const REASON_SEQUENCE_MISMATCH: &str = "the segment bears another number than its name";
-const REASON_CORRUPT: &str = "bytes that were durable are unsound";
-const REASON_ENDS_EARLY: &str = "the segment ends before records that were durable";
-const REASON_TRUNCATED: &str = "the last segment is shorter than it was made";
-const REASON_TOO_LONG: &str = "the file is longer than a segment can be";
+const REASON_BAD_HEADER: &str = "the segment header is corrupt";
+const REASON_SEQUENCE_MISMATCH: &str = "the segment's sequence number does not match its file name";
+const REASON_CORRUPT: &str = "synced log data is corrupt";
+const REASON_ENDS_EARLY: &str = "synced records are missing from the end of the segment";
+const REASON_TRUNCATED: &str = "the last segment is shorter than its preallocated size";
+const REASON_TOO_LONG: &str = "the file exceeds the maximum segment size";
 
-/// What there is in the log's directory, by sequence.
+/// Sequence numbers of the segment and index files in the log directory.
 #[derive(Debug, Default)]
 pub(super) struct DirListing {
-    /// Ascending.
+    /// Segment sequence numbers in ascending order.
     pub(super) segments: Vec<u64>,
     pub(super) indexes: BTreeSet<u64>,
 }
 
-/// A record after the part of the last segment that is known to be durable. It is written again.
+/// A valid record past the last known synced offset. Recovery rewrites it into the new segment to
+/// make it durable.
 pub(super) struct UnconfirmedRecord {
     pub(super) header: RecordHeader,
     pub(super) body: Vec<u8>,
 }
 
-/// What was read.
+/// Result of reading the log's segments during recovery.
 #[derive(Default)]
 pub(super) struct Recovered {
-    /// The files, and how much of each counts.
+    /// The segments by sequence number, each with its valid length.
     pub(super) segments: Vec<(u64, Segment)>,
-    /// Those of them that an outline told of.
+    /// Segments that were loaded from their index files.
     pub(super) indexed: BTreeSet<u64>,
     pub(super) unconfirmed: Vec<UnconfirmedRecord>,
-    /// The last segment's durable bytes and checksum, for the next header.
+    /// Synced length and last checksum of the last segment, for the next segment's header.
     pub(super) previous: (u64, u32),
     pub(super) last_sequence: u64,
     pub(super) epoch: u64,
@@ -68,7 +73,7 @@ pub(super) struct Recovered {
     pub(super) torn_write: Option<TornWrite>,
 }
 
-/// A segment of which only the header is read.
+/// A segment file whose header has been read, but not its records.
 struct OpenedSegment {
     sequence: u64,
     segment: Segment,
@@ -76,7 +81,7 @@ struct OpenedSegment {
 }
 
 impl DirListing {
-    /// What there is in `dir`.
+    /// Lists the segment and index files in `dir`.
     pub(super) fn list(disk: &dyn Disk, dir: &Path) -> Result<DirListing, Error> {
         let mut listing = DirListing::default();
         for name in disk.list(dir).map_err(|source| io_error("list", dir, source))? {
@@ -96,8 +101,8 @@ fn sequence(name: &str, suffix: &str) -> Option<u64> {
     u64::from_str_radix(number, 16).ok().filter(|number| *number <= MAX_SEQUENCE)
 }
 
-/// Reads the segments of `names` into `replay`; sealed ones by their outlines, as far as `names` has
-/// them.
+/// Replays the segments in `listing` into `replay`, using index files for sealed segments when
+/// available.
 pub(super) fn recover(
     disk: &dyn Disk,
     dir: &Path,
@@ -109,7 +114,8 @@ pub(super) fn recover(
     let opened_segments = opened_segments.collect::<Result<Vec<_>, Error>>()?;
     let watermark = SyncedOffset::read(disk, dir);
     let mut recovered = Recovered::default();
-    // Memory is used again: fresh memory costs more than reading from the page cache.
+    // Reuse one buffer, because allocating fresh memory costs more than reading from the page
+    // cache.
     let mut bytes = Vec::new();
     for (i, opened) in opened_segments.iter().enumerate() {
         if let Ok(header) = &opened.header {
@@ -132,7 +138,7 @@ pub(super) fn recover(
                 replay_sealed(opened, &bytes, successor.as_ref(), replay);
             }
             if let Some(next) = successor {
-                // A cut of what was set aside may have been lost with the power.
+                // A power loss may have undone the truncation of the preallocated space.
                 segment.bytes = segment.bytes.min(next.previous_bytes);
             }
             if !is_consecutive {
@@ -177,8 +183,8 @@ impl OpenedSegment {
         Ok(OpenedSegment { sequence, segment, header })
     }
 
-    /// Takes what the segment's outline tells; `None`, and nothing taken, where there is none that fits what
-    /// `next`, its successor, says of it.
+    /// Replays the segment from its index file. Returns `None`, without replaying anything, if no
+    /// valid index matches the `next` segment's header.
     fn replay_from_index(
         &self,
         disk: &dyn Disk,
@@ -196,9 +202,9 @@ impl OpenedSegment {
         if self.segment.bytes < expected.bytes {
             return None;
         }
-        // The segment tells the same, whatever keeps its outline from being read.
+        // Ignore errors here, because the segment itself can be read instead.
         let file = disk.open(&index_path(dir, self.sequence)).ok()?;
-        // It leaves out more of each part than it adds.
+        // A valid index is never larger than its segment.
         let len = file.len().ok().filter(|len| *len <= expected.bytes)?;
         bytes.resize(usize::try_from(len).ok()?, 0);
         file.read_at(bytes, 0).ok()?;
@@ -210,7 +216,7 @@ impl OpenedSegment {
         Some(())
     }
 
-    /// Reads all of the segment into `bytes`; the disk goes on with `next` meanwhile.
+    /// Reads the whole segment into `bytes`, and starts read-ahead on the `next` segment.
     fn read_all(
         &self,
         dir: &Path,
@@ -219,7 +225,7 @@ impl OpenedSegment {
     ) -> Result<(), Error> {
         let error = |source| io_error("read", &segment_path(dir, self.sequence), source);
         let len = if self.header == Err(REASON_TOO_LONG) { 0 } else { self.segment.bytes };
-        bytes.resize(usize::try_from(len).expect("checked against u32"), 0);
+        bytes.resize(usize::try_from(len).expect("the length was checked to fit in u32"), 0);
         let mut at = 0;
         for chunk in bytes.chunks_mut(READ_CHUNK_BYTES) {
             let (offset, size) = (at, chunk.len() as u64);
@@ -234,7 +240,7 @@ impl OpenedSegment {
     }
 }
 
-/// A segment that has a successor: the successor says how much of it counts.
+/// Replays a sealed segment, up to the valid length recorded in the `next` segment's header.
 fn replay_sealed(
     opened: &OpenedSegment,
     bytes: &[u8],
@@ -256,8 +262,9 @@ fn replay_sealed(
     }
 }
 
-/// The last segment: what comes after its durable part may be unfinished, and is written again. Where
-/// something is missing behind it, all that is left was durable.
+/// Replays the last segment, and collects records past the synced offset for rewriting.
+///
+/// If the file is truncated or a later segment is missing, all remaining data is treated as synced.
 fn replay_last(
     dir: &Path,
     opened: &OpenedSegment,
@@ -299,7 +306,7 @@ fn replay_last(
 
 fn to_unconfirmed_record(item: &ScanItem<'_>) -> Option<UnconfirmedRecord> {
     match item {
-        // These tell of their own file; the new one has its own.
+        // Sync marks and state records describe only their own segment, so they are not copied.
         ScanItem::Record(_, record)
             if matches!(record.header.kind, RecordKind::SyncMark | RecordKind::State) =>
         {
@@ -308,7 +315,9 @@ fn to_unconfirmed_record(item: &ScanItem<'_>) -> Option<UnconfirmedRecord> {
         ScanItem::Record(_, record) => {
             Some(UnconfirmedRecord { header: record.header, body: record.body.to_vec() })
         }
-        ScanItem::Gap(_) => unreachable!("a gap above the durable part cuts the log"),
+        ScanItem::Gap(_) => {
+            unreachable!("the scan truncates the log at any gap past the synced offset")
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Opening the log: recovers what it holds, makes what is there durable, starts a new segment.
+//! Opens the log: recovers its contents, syncs them, and starts a new segment.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,28 +31,30 @@ use crate::{
     },
 };
 
-/// Held by the process that has the log open.
+/// Name of the file that is locked while a process has the log open.
 const LOCK_FILE: &str = "lock";
-/// A segment before it is durable and gets its name.
+/// Suffix of a file that has not yet been renamed into place.
 const TEMP_SUFFIX: &str = ".new";
 
-/// What the log is when it is open.
+/// The recovered state and files of a newly opened log.
 pub(crate) struct OpenedLog {
     pub(crate) groups: BTreeMap<GroupId, WrittenGroup>,
     pub(crate) usage: SegmentUsage,
     pub(crate) segments: BTreeMap<u64, Segment>,
-    /// The segments that have an outline.
+    /// Segments that have a valid index file.
     pub(crate) indexed: BTreeSet<u64>,
     pub(crate) active: ActiveSegment,
     pub(crate) watermark: SyncWatermark,
-    /// Keeps other processes out.
+    /// Exclusive lock that keeps other processes out of the log directory.
     pub(crate) lock: Arc<dyn DiskFile>,
 }
 
-/// Answers what other files of the node noted of the log.
+/// Callback that returns the records that the log must contain, according to the node's other
+/// files.
 pub(crate) type LoadExpectations<'a> = Box<dyn FnOnce() -> Result<LogExpectations, Error> + 'a>;
 
-/// Opens the log of `config.dir`. `expect` is asked once it is read, before anything is written.
+/// Opens the log in `config.dir`. Calls `load_expectations` after reading the segments and before
+/// writing new records.
 pub(crate) fn open(
     disk: &dyn Disk,
     config: &mut SegmentLogConfig,
@@ -66,7 +68,7 @@ pub(crate) fn open(
     let sequences = &listing.segments;
     let mut replay = Replay::new(dir);
     let recovered = recover(disk, dir, &listing, &mut replay)?;
-    // What a killed process left in the page cache is not durable yet.
+    // A killed process may have left unsynced data in the page cache.
     for (sequence, segment) in &recovered.segments {
         let path = segment_path(dir, *sequence);
         segment.file.sync_all().map_err(|source| io_error("fsync", &path, source))?;
@@ -74,7 +76,8 @@ pub(crate) fn open(
     disk.sync_dir(dir).map_err(|source| io_error("fsync", dir, source))?;
 
     config.expectations = load_expectations()?;
-    // Each group that may turn out damaged needs a row to say so.
+    // Every group that may be found corrupt needs a summary in the new state record to persist
+    // that.
     let expected = config.expectations.min_records.keys().copied();
     let unconfirmed = recovered.unconfirmed.iter().map(|record| record.header.group);
     expected.chain(unconfirmed).for_each(|group| replay.ensure_group(group));
@@ -101,21 +104,23 @@ pub(crate) fn open(
     if config.keys.is_new() && replayed.missing_keys > 0 {
         return Err(Error::KeysMissing { path: dir.clone() });
     }
-    // Damage found just now outlives the files it was found in.
+    // Persist the corruption flags, so that they remain after the corrupt segments are deleted.
     for summary in &mut summaries {
         summary.is_corrupt |=
             replayed.groups.get(&summary.id()).is_some_and(|group| group.corruption.is_some());
     }
     let (header, bytes, _) = plan.encode(&summaries);
     let active = create_segment(disk, config, &header, &bytes)?;
-    // One that tells of files that are gone must not come back with a power cut.
+    // Durably replace the watermark, so that a power loss cannot restore one that refers to missing
+    // segments.
     let watermark = SyncWatermark::create(disk, dir, active.synced_offset())?;
     let report = report(&replayed, &recovered, sequences.len(), active.epoch);
     let mut segments: BTreeMap<u64, Segment> = recovered.segments.into_iter().collect();
     if let Some(last) =
         segments.get_mut(&recovered.last_sequence).filter(|_| recovered.previous.0 > 0)
     {
-        // The new segment says how much of this one counts; the rest was set aside for it.
+        // The new segment records the previous segment's valid length, so the preallocated
+        // remainder can be released.
         let path = segment_path(dir, recovered.last_sequence);
         let result = last.file.set_len(recovered.previous.0);
         result.map_err(|source| io_error("truncate", &path, source))?;
@@ -127,7 +132,8 @@ pub(crate) fn open(
     Ok((OpenedLog { groups, usage, segments, indexed, active, watermark, lock }, report))
 }
 
-/// Makes a segment whose first record is `rows`, durable before it has its name.
+/// Creates the next segment with `summaries` as its state record. The file is synced before it is
+/// renamed into place.
 pub(crate) fn roll_segment(
     disk: &dyn Disk,
     config: &SegmentLogConfig,
@@ -159,7 +165,8 @@ struct NewSegment<'a> {
 }
 
 impl NewSegment<'_> {
-    /// The bytes the segment starts with, and where the unproven records lie in them.
+    /// Returns the new segment's header, its initial bytes, and the offsets of the rewritten
+    /// unconfirmed records.
     fn encode(&self, summaries: &[GroupSummary]) -> (SegmentHeader, Vec<u8>, Vec<u64>) {
         let mut header = SegmentHeader {
             version: FORMAT_VERSION,
@@ -171,11 +178,12 @@ impl NewSegment<'_> {
             previous_crc: self.previous.1,
             initial_bytes: 0,
         };
-        // The header's own checksum seeds the records', and it tells their length: measure first.
+        // Encode twice: the header stores the records' length, and its checksum seeds the record
+        // checksums.
         let (bytes, _) = self.encode_records(&header, summaries);
-        let bytes = u32::try_from(bytes.len()).expect("a state record is far below 4 GiB");
+        let bytes = u32::try_from(bytes.len()).expect("a state record is far smaller than 4 GiB");
         header.initial_bytes = bytes;
-        let nominal = u32::try_from(self.segment_bytes).expect("segments are below 4 GiB");
+        let nominal = u32::try_from(self.segment_bytes).expect("segments are smaller than 4 GiB");
         header.allocated_bytes = nominal.max(bytes);
         let (bytes, offsets) = self.encode_records(&header, summaries);
         (header, bytes, offsets)
@@ -237,14 +245,14 @@ fn create_segment(
     })
 }
 
-/// What the log of a stopped node holds; nothing is written.
+/// Reads a stopped node's log and reports its contents, without writing anything.
 pub(crate) fn inspect_segments(
     disk: &dyn Disk,
     dir: &Path,
     expectations: &LogExpectations,
     keys: &Keyring,
 ) -> Result<RecoveryReport, Error> {
-    // Who looks wants to know what is on the disk, so no outline stands for it.
+    // Ignore index files, because an inspection must verify the segments themselves.
     let listing = DirListing { indexes: BTreeSet::new(), ..DirListing::list(disk, dir)? };
     let sequences = &listing.segments;
     let mut replay = Replay::new(dir);
@@ -263,7 +271,7 @@ pub(crate) fn inspect_segments(
     Ok(report(&replayed, &recovered, sequences.len(), recovered.epoch))
 }
 
-/// Segments that the last record about it counts, and that are not there.
+/// Reports corruption if the log's recorded first segment is missing.
 fn check_missing_first_segments(sequences: &[u64], replay: &mut Replay) {
     let expected_first = replay.first_segment;
     if sequences.first().is_some_and(|first| *first > expected_first && expected_first > 0) {
@@ -293,7 +301,7 @@ fn report(
     }
 }
 
-/// What there is. Removes segments that never got their name, and outlines whose segments went.
+/// Deletes temporary files and orphaned index files, and returns the directory listing.
 fn remove_stray_files(disk: &dyn Disk, dir: &Path) -> Result<DirListing, Error> {
     let listing = disk.list(dir).map_err(|source| io_error("list", dir, source))?;
     for name in listing.iter().filter(|name| name.ends_with(TEMP_SUFFIX)) {

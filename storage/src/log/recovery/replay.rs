@@ -1,8 +1,8 @@
-//! Rebuilds what the log holds from its records, and finds out which groups lost something.
+//! Rebuilds each group's state from log records, and detects which groups lost records.
 //!
-//! Pure: bytes in, groups out. A lost record is missed by its group's numbers: by the next record of
-//! the group or by the next state record. Behind damage in the last segment a group without a later
-//! record cannot be told to be whole, so it counts as damaged too.
+//! Replay does no I/O. A lost record shows as a gap in its group's record numbers, at the group's
+//! next record or the next state record. If the last segment is corrupt, a group with no record
+//! after the corruption may have lost data, so it is marked corrupt too.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,82 +28,83 @@ use crate::{
 };
 
 const REASON_MISSING_RECORDS: &str = "records of this group are missing";
-const REASON_PREVIOUSLY_CORRUPT: &str = "found at an earlier open";
-const REASON_MISSING_ENTRIES: &str = "entries are missing";
-const REASON_BEHIND_CHECKPOINT: &str = "the log ends before what a checkpoint noted";
-const REASON_UNREADABLE_TAIL: &str = "records behind this group's last one are unreadable";
-const REASON_MISSING_KEY: &str = "the storage key of entries of this group is missing";
-const REASON_MALFORMED_BODY: &str = "a record's body is not of its kind";
+const REASON_PREVIOUSLY_CORRUPT: &str = "corruption was detected at an earlier startup";
+const REASON_MISSING_ENTRIES: &str = "log entries are missing";
+const REASON_BEHIND_CHECKPOINT: &str =
+    "the log has fewer records than the last checkpoint requires";
+const REASON_UNREADABLE_TAIL: &str = "records after this group's last record are unreadable";
+const REASON_MISSING_KEY: &str = "the storage key for this group's entries is missing";
+const REASON_MALFORMED_BODY: &str = "a record's body is invalid for its type";
 
-/// Where a record stands: segment and offset. Places are ordered as the log is.
+/// A record's segment sequence number and offset. Locations sort in log order.
 pub(crate) type RecordLocation = (u64, u64);
 
-/// What is known of a record beside its frame.
+/// A record's contents, read from either a segment or a segment index.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RecordData<'a> {
-    /// Its body.
+    /// The full record body from a segment.
     Body(&'a [u8]),
-    /// Its entries without their payloads, from an outline.
+    /// The record's data from a segment index, which omits entry payloads.
     Indexed(&'a [u8]),
 }
 
-/// The groups as the records so far leave them.
+/// State of all groups after the records replayed so far.
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     corruptions: Vec<(RecordLocation, Corruption)>,
-    /// The first segment of the log, as the last record about it says.
+    /// Sequence number of the log's first segment, from the latest head or state record.
     pub(crate) first_segment: u64,
     records: u64,
     groups: BTreeMap<GroupId, ReplayGroup>,
     usage: SegmentUsage,
     dir: PathBuf,
-    /// A state record was read: groups it does not name do not exist.
+    /// Whether a state record has been replayed. The first one defines which groups exist.
     has_state_record: bool,
 }
 
 #[derive(Debug, Default)]
 struct ReplayGroup {
     written: WrittenGroup,
-    /// Entries that a state record told of and whose segment is gone: they were moved to records
-    /// that are still to come.
+    /// Indexes of entries whose original segment was deleted. Later relocation records must supply
+    /// them.
     pending_relocations: Range<u64>,
     relocated: BTreeMap<u64, EntryLocation>,
     last_record: RecordLocation,
 }
 
-/// What the log holds.
+/// Result of replaying the whole log.
 #[derive(Debug, Default)]
 pub(crate) struct ReplayOutput {
-    /// By group.
+    /// The recovered state of each group.
     pub(crate) groups: BTreeMap<GroupId, WrittenGroup>,
-    /// What of each segment lives.
+    /// Live bytes per segment.
     pub(crate) usage: SegmentUsage,
-    /// All places of damage.
+    /// All corrupt locations found.
     pub(crate) corruptions: Vec<Corruption>,
-    /// How many groups have living entries whose storage key is missing.
+    /// Number of groups with live entries whose storage key is missing.
     pub(crate) missing_keys: usize,
-    /// How many records there were.
+    /// Number of records replayed.
     pub(crate) records: u64,
 }
 
-/// The file of a segment.
+/// Returns the path of the segment with this sequence number.
 pub(crate) fn segment_path(dir: &Path, sequence: u64) -> PathBuf {
     dir.join(format!("{sequence:016x}.log"))
 }
 
 impl Replay {
-    /// Nothing yet.
+    /// Creates an empty replay state for the log in `dir`.
     pub(crate) fn new(dir: &Path) -> Replay {
         Replay { dir: dir.to_owned(), ..Replay::default() }
     }
 
-    /// Notes damage at `place`.
+    /// Records corruption at `location`.
     pub(crate) fn report_corruption(&mut self, location: RecordLocation, reason: &'static str) {
         let corruption = self.corruption_at(location, reason);
         self.corruptions.push((location, corruption));
     }
 
-    /// Applies the record that starts at `place`.
+    /// Applies the record that starts at `location`.
     pub(crate) fn apply_record(
         &mut self,
         location: RecordLocation,
@@ -127,7 +128,7 @@ impl Replay {
         }
     }
 
-    /// All groups as they stand, as a state record tells them.
+    /// Returns the current summary of every group, for a state record.
     pub(crate) fn summaries(&self) -> Vec<GroupSummary> {
         let summaries = self.groups.iter().map(|(id, group)| {
             let summary = group.written.summary(*id);
@@ -144,7 +145,7 @@ impl Replay {
         summaries.collect()
     }
 
-    /// Ends: what is still missing is lost.
+    /// Finishes the replay, and marks groups with missing records, entries or keys as corrupt.
     pub(crate) fn finish(mut self, expectations: &LogExpectations, keys: &KeyView) -> ReplayOutput {
         let mut usage = std::mem::take(&mut self.usage);
         let (mut groups, mut missing_keys) = (BTreeMap::new(), Vec::new());
@@ -198,7 +199,7 @@ impl Replay {
         ReplayOutput { groups, usage, corruptions: corruption, missing_keys: count, records }
     }
 
-    /// Makes a group known that other files, or records still to come, tell of.
+    /// Adds an empty group if it is unknown, because other files or later records refer to it.
     pub(crate) fn ensure_group(&mut self, group: GroupId) {
         if group != LOG_GROUP {
             self.groups.entry(group).or_default();
@@ -213,7 +214,8 @@ impl Replay {
         let missing = self.corruption_at(location, REASON_MISSING_RECORDS);
         let listed: BTreeSet<GroupId> = summaries.iter().map(GroupSummary::id).collect();
         for (_, group) in self.groups.iter_mut().filter(|(id, _)| !listed.contains(id)) {
-            // Absence never deletes: its drop was not read.
+            // A group is deleted only by a drop record. If the state record omits it without one,
+            // records were lost.
             group.mark_corrupt(missing.clone(), &mut self.usage);
             group.last_record = location;
         }
@@ -272,14 +274,14 @@ impl Replay {
 }
 
 impl<'a> RecordData<'a> {
-    /// The body of a record that has no entries: outlines tell all of it.
+    /// Returns the body of a record without entries. Segment indexes store such bodies in full.
     fn body(self) -> &'a [u8] {
         match self {
             RecordData::Body(body) | RecordData::Indexed(body) => body,
         }
     }
 
-    /// Where the entries lie; `key` is their record's.
+    /// Decodes the record's entry headers. `key_id` is the key id in the record's header.
     fn entries(self, key_id: u32) -> Option<Vec<EntryHeader>> {
         match self {
             RecordData::Body(body) => body::decode_entry_headers(body),
@@ -295,7 +297,8 @@ impl ReplayGroup {
         self.pending_relocations = 0..0;
     }
 
-    /// A state record is the later word on votes and marks; entries come from their own records.
+    /// Takes the vote and positions from a state record. Entry locations come only from entry
+    /// records.
     fn apply_summary(&mut self, summary: &GroupSummary) {
         self.written.record_number = summary.record_number;
         self.written.vote = summary.vote.clone();
@@ -355,7 +358,8 @@ impl ReplayGroup {
             Some(last) => last.index.checked_add(1) == Some(index),
             None => index <= 1,
         };
-        // A state record may have told of another last one than there is.
+        // Also check the actual entries, because a state record may have set a different last
+        // position.
         let is_adjacent = self.written.end_index().is_none_or(|end| end == index);
         let is_contiguous = self.written.corruption.is_some() || (is_next && is_adjacent);
         is_contiguous.then(|| self.written.append(index, location, usage))
@@ -370,7 +374,8 @@ impl ReplayGroup {
         }
     }
 
-    /// Puts the entries that were moved before those that were not; `false` where some are missing.
+    /// Prepends the relocated entries to the group's log. Returns `false` if any entries are
+    /// missing.
     fn merge_relocated(&mut self, usage: &mut SegmentUsage) -> bool {
         if self.written.corruption.is_some() {
             return true;

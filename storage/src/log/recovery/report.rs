@@ -1,17 +1,17 @@
-//! What opening the segment log found.
+//! The report produced by log recovery.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
 use crate::{Error, GroupId, GroupLogState};
 
-/// Bytes that are not what was written, or are not there.
+/// Location and description of corrupt or missing log data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Corruption {
-    /// The file, or the directory where a file is missing.
+    /// Path of the affected file, or of the log directory.
     pub path: PathBuf,
-    /// Where in the file.
+    /// Byte offset of the corruption in the file.
     pub offset: u64,
-    /// What is wrong.
+    /// Description of the corruption.
     pub reason: &'static str,
 }
 
@@ -25,38 +25,39 @@ impl From<Corruption> for Error {
     }
 }
 
-/// A write that never finished: nothing of it was durable, and it was cut.
+/// An incomplete write at the end of the log. It was never synced, so recovery discarded it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornWrite {
-    /// The last file of the log.
+    /// Path of the log's last segment.
     pub path: PathBuf,
-    /// Where the log ends.
+    /// Byte offset at which the valid log data ends.
     pub offset: u64,
 }
 
-/// What opening the log found.
+/// Result of recovering the log at startup.
 ///
-/// A group in `damaged` has lost records that were durable. It takes no writes (each answers
-/// [`Error::Corruption`]), so it cannot vote, until [`LogStore::drop_group`](crate::LogStore::drop_group)
-/// forgets it: the replica then comes back as a learner and is re-seeded.
+/// A group in `corrupt_groups` has lost durable records. Its writes fail with
+/// [`Error::Corruption`], so it cannot vote. After
+/// [`LogStore::drop_group`](crate::LogStore::drop_group) deletes it, the replica rejoins as a
+/// learner and is re-seeded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// The groups that lost something, with where it was noticed.
+    /// Groups that lost records, each with the location where the loss was detected.
     pub corrupt_groups: BTreeMap<GroupId, Corruption>,
-    /// What the log holds of each group.
+    /// The recovered log state of each group.
     pub groups: BTreeMap<GroupId, GroupLogState>,
-    /// All places of damage, also those that cost no group anything.
+    /// All corrupt locations, including those that affect no group.
     pub corruptions: Vec<Corruption>,
     /// The unfinished write at the end, if there was one.
     pub torn_write: Option<TornWrite>,
-    /// The segment files there are.
+    /// Number of segment files.
     pub segments: usize,
-    /// Those that were not read, since their outlines tell what is in them.
+    /// Number of segments loaded from their index files instead of being read.
     pub indexed_segments: usize,
-    /// The sound records in them.
+    /// Number of valid records in all segments.
     pub records: u64,
-    /// The bytes read.
+    /// Number of bytes read during recovery.
     pub bytes_read: u64,
-    /// Which open of this log it is, from 1.
+    /// Number of times this log has been opened, including this time.
     pub epoch: u64,
 }

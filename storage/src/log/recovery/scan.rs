@@ -1,11 +1,12 @@
-//! Walks the bytes of one segment, record by record, past damage.
+//! Scans the records of one segment, skipping corrupt regions.
 //!
-//! Two rules tell an unfinished write from damage. Every record says up to where its file was
-//! durable before it was written (`synced`), and a segment says how much of it was durable before
-//! it got its name. Bytes below the largest such place were durable: if they are unsound, that is
-//! damage. Unsound bytes above it belong to the last write, which never finished: since a disk may
-//! write pages of one unsynced write in any order, sound records of that same write may stand
-//! behind them, and are cut with it.
+//! The scan distinguishes torn writes from corruption by the highest offset known to be synced.
+//! Each record stores the synced offset at the time of its write, and the segment header stores the
+//! initially synced length.
+//!
+//! - Invalid bytes below that offset are corruption.
+//! - Invalid bytes above it are a torn write. A disk may persist unsynced pages in any order, so
+//!   valid records of the same write may follow. They are discarded too.
 
 use std::ops::Range;
 
@@ -13,33 +14,34 @@ use crate::log::format::{
     CrcChain, RECORD_ALIGNMENT, Record, SEGMENT_HEADER_BYTES, SegmentHeader, decode_record,
 };
 
-/// What stands in a segment.
+/// A record or an invalid region found by a segment scan.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ScanItem<'a> {
-    /// A record and where it starts.
+    /// A valid record and its offset.
     Record(usize, Record<'a>),
-    /// Something else, from here to the next record.
+    /// Invalid bytes from this offset to the next valid record.
     Gap(usize),
 }
 
-/// A segment's records.
+/// Result of scanning one segment.
 #[derive(Debug)]
 pub(crate) struct SegmentScan<'a> {
-    /// In order.
+    /// The records and gaps in file order.
     pub(crate) items: Vec<ScanItem<'a>>,
-    /// Where the sound part ends: behind the last record that counts.
+    /// Offset of the end of the last accepted record.
     pub(crate) end: usize,
-    /// The checksum of that record.
+    /// The checksum chain after the last accepted record.
     pub(crate) chain: CrcChain,
-    /// Up to where the segment is known to have been durable.
+    /// Offset up to which the segment is known to have been synced.
     pub(crate) durable: usize,
     /// The checksum of the last record that ends at or below `durable`.
     pub(crate) durable_crc: u32,
-    /// An unfinished write was cut at `end`.
+    /// Whether a torn write was discarded at `end`.
     pub(crate) is_torn: bool,
 }
 
-/// Walks `bytes` from behind the header. At least `durable_min` bytes are known to have been durable.
+/// Scans the records after the segment header. At least `min_durable` bytes are known to have been
+/// synced.
 pub(crate) fn scan<'a>(
     bytes: &'a [u8],
     header: &SegmentHeader,
@@ -86,8 +88,8 @@ pub(crate) fn scan<'a>(
 }
 
 impl SegmentScan<'_> {
-    /// A gap in bytes that were never durable is where an unfinished write begins to fail: nothing
-    /// behind it counts.
+    /// Discards everything from the first gap past the synced offset, because such a gap is a torn
+    /// write.
     fn truncate_torn_write(&mut self) {
         let durable = self.durable;
         let first_torn = self
@@ -96,7 +98,7 @@ impl SegmentScan<'_> {
             .position(|item| matches!(item, ScanItem::Gap(offset) if *offset >= durable));
         if let Some(index) = first_torn {
             let ScanItem::Gap(offset) = self.items[index] else {
-                unreachable!("the position of a gap")
+                unreachable!("the search above matched a gap")
             };
             self.items.truncate(index);
             self.end = offset;
@@ -105,7 +107,8 @@ impl SegmentScan<'_> {
         }
     }
 
-    /// Syncs end at the end of a record; a file that says otherwise has lied about the last one.
+    /// Rounds the synced offset down to a record boundary. Real syncs always end at one, so an
+    /// offset inside a record is wrong.
     fn align_durable_to_record(&mut self) {
         let durable = self.durable;
         let straddling = self.items.iter().rev().find_map(|item| match item {
@@ -119,7 +122,7 @@ impl SegmentScan<'_> {
         self.durable = straddling.unwrap_or(durable);
     }
 
-    /// The checksum of the last record that ends at or below `limit`.
+    /// Returns the checksum of the last record that ends at or before `limit`.
     fn crc_at(&self, limit: usize) -> u32 {
         let crc = self.items.iter().rev().find_map(|item| match item {
             ScanItem::Record(_, record) if record.next_offset <= limit => Some(record.crc),
@@ -129,15 +132,15 @@ impl SegmentScan<'_> {
     }
 }
 
-/// The first sound record that starts in `places`.
+/// Returns the first valid record that starts within `offsets`.
 fn find_next_record(bytes: &[u8], offsets: Range<usize>, seed: u32) -> Option<(usize, Record<'_>)> {
     offsets
         .step_by(RECORD_ALIGNMENT)
         .find_map(|offset| decode_record(bytes, offset, seed).map(|record| (offset, record)))
 }
 
-/// Where the zeros begin that `bytes` end in: no record starts there. Most of a segment is such space, and is
-/// compared a block at a time.
+/// Returns the length of `bytes` without trailing zeros. Most of a segment may be zeros, so this
+/// compares whole blocks.
 fn used_len(bytes: &[u8]) -> usize {
     const ZEROS: [u8; 4096] = [0; 4096];
     let blocks = bytes.rchunks(ZEROS.len());

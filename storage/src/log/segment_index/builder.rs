@@ -1,5 +1,5 @@
-//! Writes the outlines of sealed segments, reading each once, a part at a time; and takes away those
-//! whose segment went or turned out unsound.
+//! Builds index files for sealed segments in small steps, and deletes the indexes of deleted or
+//! corrupt segments.
 
 use std::{
     collections::BTreeSet,
@@ -22,34 +22,35 @@ use crate::{
     },
 };
 
-/// Who has an outline, and which is being written.
+/// Tracks which segments are indexed and which index is being built.
 pub(crate) struct IndexBuilder {
     disk: Arc<dyn Disk>,
     indexed: BTreeSet<u64>,
-    /// Segments that are not outlined by this process: unsound, or the disk did not take theirs.
+    /// Segments that this process does not index, because they are corrupt or writing their index
+    /// failed.
     skipped: BTreeSet<u64>,
     current: Option<SegmentCursor>,
 }
 
-/// The segment being read.
+/// The index builder's position within one segment.
 struct SegmentCursor {
     sequence: u64,
     file: Arc<dyn DiskFile>,
-    /// How much of it counts.
+    /// Valid length of the segment in bytes.
     limit: u64,
     offset: u64,
-    /// None before its header is read.
+    /// The checksum chain and index encoder, or `None` until the segment header has been read.
     encoder: Option<(CrcChain, IndexEncoder)>,
 }
 
 impl IndexBuilder {
-    /// Nothing is being read; the segments in `outlined` have outlines.
+    /// Creates an idle builder. `indexed` lists the segments that already have an index.
     pub(crate) fn new(disk: Arc<dyn Disk>, indexed: BTreeSet<u64>) -> IndexBuilder {
         IndexBuilder { disk, indexed, skipped: BTreeSet::new(), current: None }
     }
 
-    /// Reads on, about `bytes_max` bytes; answers how many, 0 where every sealed segment has its
-    /// outline.
+    /// Indexes about `max_bytes` more bytes. Returns the number read, or 0 if no sealed segment
+    /// needs an index.
     pub(crate) fn step(&mut self, shared: &Shared, max_bytes: usize) -> Result<u64, Error> {
         let cursor = match self.current.take() {
             Some(cursor) => Some(cursor),
@@ -59,7 +60,7 @@ impl IndexBuilder {
             }
         };
         let Some(mut cursor) = cursor else { return Ok(0) };
-        // If it fails below, it is not tried again.
+        // Mark the segment as skipped first, so that it is not retried if this step fails.
         self.skipped.insert(cursor.sequence);
         let bytes_read = cursor.read(shared, max_bytes)?;
         if cursor.offset < cursor.limit {
@@ -74,7 +75,7 @@ impl IndexBuilder {
         Ok(bytes_read)
     }
 
-    /// The first sealed segment without an outline.
+    /// Returns a cursor for the oldest sealed segment that needs an index.
     fn next_segment(&self, shared: &Shared) -> Option<SegmentCursor> {
         let inner = shared.inner.lock();
         let (active, _) = inner.segments.last_key_value()?;
@@ -91,7 +92,8 @@ impl IndexBuilder {
         })
     }
 
-    /// Takes away outlines that no segment is left for, or one that is to be read whole next time.
+    /// Deletes the indexes of deleted segments, and of corrupt segments that the next open must
+    /// read in full.
     fn remove_stale_indexes(&mut self, shared: &Shared) -> Result<(), Error> {
         let stale: Vec<u64> = {
             let mut inner = shared.inner.lock();
@@ -125,7 +127,7 @@ impl IndexBuilder {
             self.disk.rename(&temp_path, &path)
         };
         write().map_err(|source| {
-            // It has no name that counts; the next open would remove it.
+            // Cleanup is best effort, because the next open also deletes temporary files.
             let _ = self.disk.remove(&temp_path);
             io_error("write", &path, source)
         })
@@ -133,8 +135,8 @@ impl IndexBuilder {
 }
 
 impl SegmentCursor {
-    /// Reads a part; answers how many bytes it read. A segment that is unsound is read no further, and
-    /// gets no outline.
+    /// Indexes the next part of the segment and returns the number of bytes read. Abandons the
+    /// index if the segment is corrupt.
     fn read(&mut self, shared: &Shared, max_bytes: usize) -> Result<u64, Error> {
         let mut read = 0;
         let mut read_len = max_bytes.max(SEGMENT_HEADER_BYTES + RECORD_HEADER_BYTES);
@@ -157,7 +159,7 @@ impl SegmentCursor {
                 return Ok(read);
             }
             match peek_record_len(&bytes, 0) {
-                // One record that is larger than a part.
+                // The next record is larger than `max_bytes`, so read it in full.
                 Some(record_len)
                     if self.encoder.is_some()
                         && (bytes.len() + 1..=remaining).contains(&record_len) =>
@@ -172,7 +174,8 @@ impl SegmentCursor {
         }
     }
 
-    /// Takes the records that are whole in `bytes`, which stand at `self.at`; answers where they end.
+    /// Indexes the complete records in `bytes`, which start at `self.offset`. Returns the number of
+    /// bytes consumed.
     fn parse(&mut self, bytes: &[u8]) -> usize {
         let mut offset = 0;
         if self.offset == 0 {
@@ -186,8 +189,8 @@ impl SegmentCursor {
         while let Some(record) = decode_record(bytes, offset, chain.seed)
             .filter(|record| record.previous_crc == chain.last_crc)
         {
-            let record_offset =
-                u32::try_from(self.offset + offset as u64).expect("segments are below 4 GiB");
+            let record_offset = u32::try_from(self.offset + offset as u64)
+                .expect("segments are smaller than 4 GiB");
             if encoder.record(record_offset, &record).is_none() {
                 self.encoder = None;
                 return 0;
@@ -198,7 +201,8 @@ impl SegmentCursor {
         offset
     }
 
-    /// The segment gets no outline: the next open reads all of it, and says what is wrong.
+    /// Abandons this segment's index. The next open reads the whole segment and reports the
+    /// corruption.
     fn abort(&mut self) {
         self.encoder = None;
         self.offset = self.limit;

@@ -1,9 +1,11 @@
-//! What the records of a sealed segment tell, without the entries' payloads: all that an open needs
-//! of it, in a small file beside it. `docs/reference/log-format.md` tells the layout.
+//! Segment indexes: small files that let startup skip reading sealed segments.
 //!
-//! An outline is taken from the segment's bytes after all of them were found sound. Nothing is in it
-//! that the segment does not hold, so it is not synced: one that is missing, damaged or of another
-//! segment costs the time to read the segment.
+//! An index holds a segment's records without the entry payloads. The format is described in
+//! `docs/reference/log-format.md`.
+//!
+//! An index is built only after the whole segment has been verified. It is redundant and therefore
+//! not synced. If it is missing, corrupt or belongs to another segment, startup reads the segment
+//! instead.
 
 pub(crate) mod builder;
 
@@ -16,42 +18,43 @@ use super::format::{
 };
 use crate::{GroupId, LogPosition};
 
-/// The first bytes of every outline.
+/// Magic bytes at the start of every segment index file.
 const MAGIC: [u8; 8] = *b"HGOUTLIN";
-/// The version this build writes. Others are passed over: the segment tells the same.
+/// The index format version. Indexes of other versions are ignored, and the segment is read
+/// instead.
 const VERSION: u32 = 1;
-/// Before the records.
+/// Size of the index file header in bytes.
 const HEADER_BYTES: usize = 40;
-/// Before what a record tells.
+/// Size of the fixed fields before each indexed record's data.
 const RECORD_PREFIX_BYTES: usize = 28;
-/// Before the entries of a record: the first index and their count.
+/// Size of the first index and entry count that precede a record's entries.
 const ENTRIES_PREFIX_BYTES: usize = 12;
-/// An entry: term and stored bytes.
+/// Size of an indexed entry: its term and stored payload length.
 const ENTRY_BYTES: usize = 12;
-/// The checksum at the end.
+/// Size of the checksum at the end of an index file.
 const CHECKSUM_BYTES: usize = 4;
 
 pub(super) const INDEX_SUFFIX: &str = ".outline";
 
-/// The file of a segment's outline.
+/// Returns the path of a segment's index file.
 pub(super) fn index_path(dir: &Path, sequence: u64) -> PathBuf {
     dir.join(format!("{sequence:016x}{INDEX_SUFFIX}"))
 }
 
-/// Which bytes an outline is of: a segment up to where it counts.
+/// Identifies the exact segment contents that an index was built from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentFingerprint {
-    /// The segment.
+    /// Sequence number of the segment.
     pub(super) sequence: u64,
-    /// What its checksums start from: it was drawn with the segment.
+    /// The segment's checksum seed, which depends on its random salt.
     pub(super) seed: u32,
-    /// How many of its bytes count.
+    /// Valid length of the segment in bytes.
     pub(super) bytes: u64,
-    /// The checksum of the last record there.
+    /// Checksum of the segment's last valid record.
     pub(super) last_crc: u32,
 }
 
-/// An outline being written.
+/// Incrementally encodes a segment index.
 pub(super) struct IndexEncoder {
     out: Vec<u8>,
     sequence: u64,
@@ -60,13 +63,13 @@ pub(super) struct IndexEncoder {
 }
 
 impl IndexEncoder {
-    /// An outline of the segment with this header, without a record yet.
+    /// Starts an empty index for the segment with this header.
     pub(super) fn new(header: &SegmentHeader) -> IndexEncoder {
         let out = vec![0; HEADER_BYTES];
         IndexEncoder { out, sequence: header.sequence, seed: header.seed(), record_count: 0 }
     }
 
-    /// Adds the record at `at` of the segment. `None` where it is one of entries and does not hold them.
+    /// Adds the record at `offset` to the index. Returns `None` if an entries record is malformed.
     pub(super) fn record(&mut self, offset: u32, record: &Record<'_>) -> Option<()> {
         let header = &record.header;
         let out = &mut self.out;
@@ -90,8 +93,8 @@ impl IndexEncoder {
         Some(())
     }
 
-    /// The outline's bytes, where the segment counts up to `bytes` and its last record has the
-    /// checksum `chain`.
+    /// Returns the encoded index for a segment of valid length `bytes` whose last record has
+    /// checksum `last_crc`.
     pub(super) fn finish(mut self, bytes: u64, last_crc: u32) -> Vec<u8> {
         let out = &mut self.out;
         out[..8].copy_from_slice(&MAGIC);
@@ -107,8 +110,8 @@ impl IndexEncoder {
     }
 }
 
-/// The entries of a record's body, without their payloads. `None` where it holds something else, or an
-/// entry that is sealed with another key than the record's.
+/// Encodes a record's entries without their payloads. Returns `None` if the body is malformed or an
+/// entry uses a key other than `key_id`.
 fn encode_entries(out: &mut Vec<u8>, record_body: &[u8], key_id: u32) -> Option<()> {
     let entries = body::decode_entry_headers(record_body)?;
     out.extend_from_slice(&record_body[..ENTRIES_PREFIX_BYTES]);
@@ -120,27 +123,27 @@ fn encode_entries(out: &mut Vec<u8>, record_body: &[u8], key_id: u32) -> Option<
     Some(())
 }
 
-/// A sound outline.
+/// A decoded and verified segment index.
 #[derive(Debug)]
 pub(super) struct SegmentIndex<'a> {
-    /// Which bytes it is of.
+    /// Identifies the segment contents that this index describes.
     pub(super) fingerprint: SegmentFingerprint,
     records: &'a [u8],
 }
 
-/// A record as an outline tells it.
+/// A log record as stored in a segment index.
 #[derive(Debug)]
 pub(super) struct IndexRecord<'a> {
-    /// Where it starts in the segment.
+    /// Offset of the record in the segment.
     pub(super) offset: u64,
-    /// Its frame, without what only its own file needs.
+    /// The record's header. `synced_offset` is not indexed and is always 0.
     pub(super) header: RecordHeader,
-    /// Its body; for entries what [`decode_entry_headers`] reads.
+    /// The record's body or, for an entries record, the input for [`decode_entry_headers`].
     pub(super) data: &'a [u8],
 }
 
 impl IndexRecord<'_> {
-    /// What the record takes in the segment; `None` where what is told is not of its kind.
+    /// Returns the record's size in the segment, or `None` if the indexed data is malformed.
     fn bytes(&self) -> Option<u64> {
         let body = match self.header.kind {
             RecordKind::Entries | RecordKind::Relocated => {
@@ -155,8 +158,8 @@ impl IndexRecord<'_> {
 }
 
 impl SegmentIndex<'_> {
-    /// Reads an outline, checksum first. `None` where it is not a whole one of this version, or tells of
-    /// more than its segment holds.
+    /// Verifies and decodes an index. Returns `None` if it is corrupt, has another version, or
+    /// describes records past the end of its segment.
     pub(super) fn decode(bytes: &[u8]) -> Option<SegmentIndex<'_>> {
         let end = bytes.len().checked_sub(CHECKSUM_BYTES).filter(|end| *end >= HEADER_BYTES)?;
         let (content, crc) = bytes.split_at(end);
@@ -183,7 +186,7 @@ impl SegmentIndex<'_> {
         (count == u32_at(content, 36)).then_some(index)
     }
 
-    /// The records, in order.
+    /// Returns the indexed records in log order.
     pub(super) fn records(&self) -> impl Iterator<Item = IndexRecord<'_>> {
         let mut rest = self.records;
         std::iter::from_fn(move || {
@@ -194,7 +197,7 @@ impl SegmentIndex<'_> {
     }
 }
 
-/// The first record of `bytes` and what is behind it.
+/// Decodes the first indexed record in `bytes` and returns it with the remaining bytes.
 fn split_record(bytes: &[u8]) -> Option<(IndexRecord<'_>, &[u8])> {
     let (prefix, rest) = bytes.split_at_checked(RECORD_PREFIX_BYTES)?;
     let data = usize::try_from(u32_at(prefix, 24)).ok()?;
@@ -209,15 +212,15 @@ fn split_record(bytes: &[u8]) -> Option<(IndexRecord<'_>, &[u8])> {
     Some((IndexRecord { offset: u64::from(u32_at(prefix, 0)), header, data }, rest))
 }
 
-/// The first index, and what is told of each entry.
+/// Splits an indexed entries record into its first log index and the per-entry data.
 fn split_entries(data: &[u8]) -> Option<(u64, &[u8])> {
     let (prefix, list) = data.split_at_checked(ENTRIES_PREFIX_BYTES)?;
     let count = usize::try_from(u32_at(prefix, 8)).ok()?;
     (list.len() == count.checked_mul(ENTRY_BYTES)?).then_some((u64_at(prefix, 0), list))
 }
 
-/// Where the entries of a record lie, by what its outline tells; `key` is the record's. `None` where that
-/// is not of entries.
+/// Decodes entry headers from an indexed record with key `key_id`. Returns `None` if the data is
+/// malformed.
 pub(super) fn decode_entry_headers(data: &[u8], key_id: u32) -> Option<Vec<EntryHeader>> {
     let (first_index, list) = split_entries(data)?;
     let mut offset = ENTRIES_HEADER_BYTES;

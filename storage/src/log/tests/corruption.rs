@@ -1,5 +1,5 @@
-//! Flipped bits, lost files and random bytes: the log opens, says which groups lost something, and
-//! never gives back what was not written.
+//! Tests with flipped bits, missing files and random bytes. The log must open, report the affected
+//! groups, and never return data that was not written.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,18 +38,20 @@ type ExpectedGroups = BTreeMap<GroupId, GroupContents>;
 
 fn append(log: &SegmentLog, group: GroupId, from: u64, to: u64, bytes: usize) {
     let entries = (from..to).map(|index| entry(group, index / 10, index, bytes)).collect();
-    write_and_wait(log, |log, done| log.append(group, entries, done)).expect("durable");
+    write_and_wait(log, |log, done| log.append(group, entries, done))
+        .expect("the write should succeed");
 }
 
 fn vote(log: &SegmentLog, group: GroupId, vote: &'static str) {
     let vote = Bytes::from_static(vote.as_bytes());
-    write_and_wait(log, |log, done| log.save_vote(group, vote, done)).expect("durable");
+    write_and_wait(log, |log, done| log.save_vote(group, vote, done))
+        .expect("the write should succeed");
 }
 
-/// Some segments with everything in them, closed in order.
+/// Returns the files and contents of a cleanly closed log with several segments and record types.
 fn sample_log() -> (Files, ExpectedGroups) {
     let disk = SimDisk::new(1);
-    let (log, _) = open(&disk).expect("it opens");
+    let (log, _) = open(&disk).expect("opening should succeed");
     vote(&log, A, "a1");
     for round in 0..8 {
         append(&log, A, 1 + round * 20, 21 + round * 20, 90);
@@ -58,11 +60,12 @@ fn sample_log() -> (Files, ExpectedGroups) {
             vote(&log, B, "b");
             append(&log, C, 0, 2, 30);
             let up_to = LogPosition { term: 1, index: 15 };
-            write_and_wait(&log, |log, done| log.purge(A, up_to, done)).expect("durable");
+            write_and_wait(&log, |log, done| log.purge(A, up_to, done))
+                .expect("the write should succeed");
         }
         if round == 5 {
             write_and_wait(&log, |log, done| log.truncate_after(B, Some(11), done))
-                .expect("durable");
+                .expect("the write should succeed");
             append(&log, B, 12, 19, 300);
         }
     }
@@ -76,17 +79,17 @@ fn open_files(files: &Files) -> Result<(SegmentLog, RecoveryReport), Error> {
     open(&SimDisk::with_files(files, 1))
 }
 
-/// The segments among the files, in order.
+/// Returns the segment files in order.
 fn segments(files: &Files) -> impl DoubleEndedIterator<Item = (&PathBuf, &Vec<u8>)> {
     files.iter().filter(|(path, _)| path.extension().is_some_and(|extension| extension == "log"))
 }
 
-/// Up to where each segment is known to have been durable.
+/// Returns the known synced length of each segment.
 fn durable_lengths(files: &Files) -> BTreeMap<PathBuf, usize> {
     let mut durable_lengths = BTreeMap::new();
     let mut previous: Option<&PathBuf> = None;
     for (path, bytes) in segments(files) {
-        let header = SegmentHeader::decode(bytes).expect("a sound header");
+        let header = SegmentHeader::decode(bytes).expect("the header should be valid");
         if let Some(previous) = previous {
             durable_lengths.insert(previous.clone(), header.previous_bytes as usize);
         }
@@ -96,7 +99,7 @@ fn durable_lengths(files: &Files) -> BTreeMap<PathBuf, usize> {
     durable_lengths
 }
 
-/// Whatever is not reported is whole.
+/// Asserts that every group is either intact or reported as corrupt.
 fn assert_intact_unless_reported(
     report: &RecoveryReport,
     log: &SegmentLog,
@@ -125,25 +128,32 @@ fn assert_intact_unless_reported(
 #[test]
 fn bit_flips_are_reported_or_harmless() {
     let (files, expected_groups) = sample_log();
-    assert!(files.len() >= 3, "the sample spans segments");
+    assert!(files.len() >= 3, "the sample log should span several segments");
     let durable_lengths = durable_lengths(&files);
     let (mut flips, mut isolated) = (0, 0);
     for (path, bytes) in &files {
-        // A stride without a common factor with the alignment visits every field.
+        // The stride is coprime with the record alignment, so every header field is hit.
         for offset in (0..bytes.len()).step_by(13) {
             let mut files = files.clone();
-            files.get_mut(path).expect("the file")[offset] ^= 1 << (offset % 8);
+            files.get_mut(path).expect("the file should exist")[offset] ^= 1 << (offset % 8);
             let context = format!("{} at {offset}", path.display());
-            let (log, report) = open_files(&files).expect("damage is no error");
+            let (log, report) =
+                open_files(&files).expect("corruption should not make the open fail");
             assert_intact_unless_reported(&report, &log, &expected_groups, &context);
             if durable_lengths.get(path).is_some_and(|durable_lengths| offset < *durable_lengths) {
-                assert!(!report.corruptions.is_empty(), "{context}: not noticed");
+                assert!(
+                    !report.corruptions.is_empty(),
+                    "{context}: the corruption should be detected"
+                );
                 flips += 1;
                 isolated += usize::from(report.corrupt_groups.len() < expected_groups.len());
             }
         }
     }
-    assert!(flips > 1000 && isolated * 2 > flips, "{isolated} of {flips} flips spared a group");
+    assert!(
+        flips > 1000 && isolated * 2 > flips,
+        "only {isolated} of {flips} bit flips left a group intact"
+    );
 }
 
 #[test]
@@ -156,16 +166,20 @@ fn corruption_is_attributed_to_group_that_lost_records() {
     append(&log, B, 2, 3, 200);
     drop(log);
     let mut files = disk.contents();
-    let bytes = files.values_mut().next().expect("a segment");
+    let bytes = files.values_mut().next().expect("a segment should exist");
     let text = b"2/0/1;2/0/1;";
-    let offset = bytes.windows(text.len()).position(|window| window == text).expect("the payload");
+    let offset = bytes
+        .windows(text.len())
+        .position(|window| window == text)
+        .expect("the payload should be in the segment");
     bytes[offset + 50] ^= 4;
-    let (log, report) = open_files(&files).expect("damage is no error");
+    let (log, report) = open_files(&files).expect("corruption should not make the open fail");
     assert_eq!(report.corrupt_groups.keys().copied().collect::<Vec<_>>(), vec![B]);
     assert_eq!(read_group(&log, A).expect("readable").entries.len(), 2);
 }
 
-/// The next open cannot tell who wrote behind damage to the last segment. A running log knows.
+/// A running log can attribute corruption in its last segment to one group, which a later open
+/// could not.
 #[test]
 fn corruption_found_by_scrub_affects_only_owning_group() {
     let disk = SimDisk::new(1);
@@ -178,11 +192,11 @@ fn corruption_found_by_scrub_affects_only_owning_group() {
             bytes[offset + 50] ^= 4;
         }
     });
-    while !log.scrub(4 << 10).expect("the disk is sound").is_last {}
+    while !log.scrub(4 << 10).expect("no disk fault is injected").is_last {}
     assert!(log.corruption(A).is_some() && log.corruption(B).is_none());
-    write_and_wait(&log, |log, done| log.drop_group(A, done)).expect("durable");
+    write_and_wait(&log, |log, done| log.drop_group(A, done)).expect("the write should succeed");
     drop(log);
-    let (log, report) = open(&disk).expect("it opens");
+    let (log, report) = open(&disk).expect("opening should succeed");
     assert!(report.corrupt_groups.is_empty(), "{report:?}");
     assert_eq!(read_group(&log, B).expect("readable").entries.len(), 1);
 }
@@ -190,10 +204,10 @@ fn corruption_found_by_scrub_affects_only_owning_group() {
 #[test]
 fn corrupt_group_rejects_writes_until_dropped() {
     let (mut files, expected_groups) = sample_log();
-    let first = files.values_mut().next().expect("a segment");
+    let first = files.values_mut().next().expect("a segment should exist");
     first[3000] ^= 1;
     let disk = SimDisk::with_files(&files, 2);
-    let (log, report) = open(&disk).expect("damage is no error");
+    let (log, report) = open(&disk).expect("corruption should not make the open fail");
     let corrupt_groups: Vec<GroupId> = report.corrupt_groups.keys().copied().collect();
     assert!(!corrupt_groups.is_empty());
     for group in &corrupt_groups {
@@ -203,18 +217,19 @@ fn corrupt_group_rejects_writes_until_dropped() {
         assert!(matches!(rejected, Err(Error::Corruption { .. })), "{rejected:?}");
     }
     drop(log);
-    let (log, report) = open(&disk).expect("damage is no error");
+    let (log, report) = open(&disk).expect("corruption should not make the open fail");
     assert_eq!(
         report.corrupt_groups.keys().copied().collect::<Vec<_>>(),
         corrupt_groups,
-        "it is remembered"
+        "corrupt groups should stay corrupt after reopening"
     );
     for group in &corrupt_groups {
-        write_and_wait(&log, |log, done| log.drop_group(*group, done)).expect("durable");
+        write_and_wait(&log, |log, done| log.drop_group(*group, done))
+            .expect("the write should succeed");
         append(&log, *group, 1, 3, 50);
     }
     drop(log);
-    let (log, report) = open(&disk).expect("it opens");
+    let (log, report) = open(&disk).expect("opening should succeed");
     assert!(report.corrupt_groups.is_empty(), "{report:?}");
     for group in expected_groups.keys() {
         let expected =
@@ -229,7 +244,7 @@ fn missing_segment_corrupts_groups_with_records_in_it() {
     for (path, _) in segments(&files) {
         let mut files = files.clone();
         files.remove(path);
-        let (log, report) = open_files(&files).expect("damage is no error");
+        let (log, report) = open_files(&files).expect("corruption should not make the open fail");
         assert!(
             report.corruptions.iter().any(|corruption| corruption.reason == "the file is missing")
         );
@@ -241,38 +256,41 @@ fn missing_segment_corrupts_groups_with_records_in_it() {
 #[test]
 fn log_shorter_than_checkpoint_is_corrupt() {
     let (files, _) = sample_log();
-    let (log, _) = open_files(&files).expect("it opens");
+    let (log, _) = open_files(&files).expect("opening should succeed");
     let records = |group| log.durable_record_count(group);
     assert!(records(A) > 0 && records(B) > 0);
     let mut log_config = config(Path::new("/log"));
     log_config.expectations.min_records =
         BTreeMap::from([(A, records(A) + 1), (B, records(B)), (C, 0), (GroupId(8), 1)]);
     let disk = SimDisk::with_files(&files, 3);
-    let (log, report) = SegmentLog::open_with_disk(Arc::new(disk), log_config).expect("it opens");
+    let (log, report) =
+        SegmentLog::open_with_disk(Arc::new(disk), log_config).expect("opening should succeed");
     assert_eq!(report.corrupt_groups.keys().copied().collect::<Vec<_>>(), vec![A, GroupId(8)]);
     let rejected = write_and_wait(&log, |log, done| log.save_vote(GroupId(8), Bytes::new(), done));
     assert!(matches!(rejected, Err(Error::Corruption { .. })), "{rejected:?}");
 }
 
-/// What a process that was killed leaves: nothing is closed, and the last write is followed by no other.
+/// Returns the files that a killed process would leave, without a clean shutdown of the log.
 fn files_after_kill(disk: &SimDisk) -> (Files, ExpectedGroups) {
-    let (log, _) = open(disk).expect("it opens");
+    let (log, _) = open(disk).expect("opening should succeed");
     for round in 0..6 {
         append(&log, A, 1 + round * 4, 5 + round * 4, 90);
         append(&log, B, 1 + round, 2 + round, 400);
     }
     let expected_groups = read_all_groups(&log);
-    // Who is answered does not wait for the note of that write; who is answered next does.
+    // Callbacks run before the watermark is updated. One more write ensures that it covers the
+    // earlier writes.
     vote(&log, C, "c");
     let files = disk.contents();
     (files, expected_groups)
 }
 
-/// Damages the last segment from `part` hundredths of what is written on.
+/// Destroys the last segment's data, starting at `percent` percent of its used length.
 fn destroy_tail(files: &mut Files, percent: usize, destroy: fn(&mut Vec<u8>, usize)) {
-    let last = segments(files).next_back().expect("a segment").0.clone();
-    let bytes = files.get_mut(&last).expect("the segment");
-    let used = bytes.iter().rposition(|byte| *byte != 0).expect("it is written to") + 1;
+    let last = segments(files).next_back().expect("a segment should exist").0.clone();
+    let bytes = files.get_mut(&last).expect("the segment should exist");
+    let used =
+        bytes.iter().rposition(|byte| *byte != 0).expect("the segment should contain data") + 1;
     destroy(bytes, used * percent / 100);
 }
 
@@ -286,7 +304,8 @@ fn lost_acknowledged_tail_is_corruption_not_torn_write() {
         for percent in (0..95).step_by(5) {
             let mut files = files.clone();
             destroy_tail(&mut files, percent, destroy);
-            let (log, report) = open_files(&files).expect("damage is no error");
+            let (log, report) =
+                open_files(&files).expect("corruption should not make the open fail");
             assert!(
                 !report.corruptions.is_empty() && report.torn_write.is_none(),
                 "{percent}: {report:?}"
@@ -308,15 +327,15 @@ fn lost_acknowledged_tail_is_corruption_not_torn_write() {
 fn synced_watermark_detects_lost_tail_after_power_loss() {
     for destroy in DESTROY_MODES {
         let disk = SimDisk::new(1);
-        let (log, _) = open(&disk).expect("it opens");
+        let (log, _) = open(&disk).expect("opening should succeed");
         (1..20).for_each(|index| append(&log, A, index, index + 1, 90));
-        log.build_indexes(0).expect("the disk is sound");
+        log.build_indexes(0).expect("no disk fault is injected");
         disk.crash_after(0);
         drop(log);
         disk.power_cut();
         let mut files = disk.contents();
         destroy_tail(&mut files, 60, destroy);
-        let (_, report) = open_files(&files).expect("damage is no error");
+        let (_, report) = open_files(&files).expect("corruption should not make the open fail");
         assert_eq!(
             report.corrupt_groups.keys().copied().collect::<Vec<_>>(),
             vec![A],
@@ -329,7 +348,7 @@ fn synced_watermark_detects_lost_tail_after_power_loss() {
 fn log_opens_without_watermark_file() {
     let (mut files, expected_groups) = sample_log();
     files.retain(|path, _| path.extension().is_some());
-    let (log, report) = open_files(&files).expect("it opens");
+    let (log, report) = open_files(&files).expect("opening should succeed");
     assert!(report.corruptions.is_empty() && report.corrupt_groups.is_empty(), "{report:?}");
     assert_eq!(read_all_groups(&log), expected_groups);
 }
@@ -341,14 +360,18 @@ fn torn_write_is_truncated_and_not_reported_as_corruption() {
     append(&log, A, 1, 4, 100);
     disk.fail_next_sync();
     let entries = (4..7).map(|index| entry(A, 0, index, 600)).collect();
-    write_and_wait(&log, |log, done| log.append(A, entries, done)).expect_err("the sync fails");
+    write_and_wait(&log, |log, done| log.append(A, entries, done))
+        .expect_err("the sync should fail");
     drop(log);
     let mut files = disk.contents();
-    let bytes = files.values_mut().next().expect("a segment");
+    let bytes = files.values_mut().next().expect("a segment should exist");
     let text = b"1/0/5;1/0/5;";
-    let offset = bytes.windows(text.len()).position(|window| window == text).expect("the payload");
+    let offset = bytes
+        .windows(text.len())
+        .position(|window| window == text)
+        .expect("the payload should be in the segment");
     bytes[offset..offset + 512].fill(0);
-    let (log, report) = open_files(&files).expect("it opens");
+    let (log, report) = open_files(&files).expect("opening should succeed");
     assert!(report.corruptions.is_empty() && report.corrupt_groups.is_empty(), "{report:?}");
     assert!(report.torn_write.is_some());
     assert_eq!(read_group(&log, A).expect("readable").entries.len(), 3);
@@ -357,7 +380,7 @@ fn torn_write_is_truncated_and_not_reported_as_corruption() {
 #[test]
 fn unknown_format_version_is_rejected() {
     let (mut files, _) = sample_log();
-    let bytes = files.values_mut().next().expect("a segment");
+    let bytes = files.values_mut().next().expect("a segment should exist");
     bytes[8] = 3;
     let crc = crc32c::crc32c(&bytes[..60]).to_le_bytes();
     bytes[60..64].copy_from_slice(&crc);
@@ -385,8 +408,8 @@ fn reading_corrupt_entry_marks_only_its_group_corrupt() {
 
 fn mutate(files: &mut Files, rng: &mut TestRng) {
     let pick = rng.below(files.len() as u64) as usize;
-    let path = files.keys().nth(pick).expect("a file").clone();
-    let bytes = files.get_mut(&path).expect("the file");
+    let path = files.keys().nth(pick).expect("a file should exist").clone();
+    let bytes = files.get_mut(&path).expect("the file should exist");
     let size = bytes.len() as u64;
     let offset = rng.below(size) as usize;
     let end = (offset + 1 + rng.below(600) as usize).min(bytes.len());
@@ -407,8 +430,8 @@ fn mutate(files: &mut Files, rng: &mut TestRng) {
     }
 }
 
-/// Random damage over several places: nothing panics and nothing is invented. The fuzz target
-/// `log_reader` does the same with inputs of its own.
+/// Random corruption in several places must not cause a panic or yield unwritten entries. The
+/// `log_reader` fuzz target checks the same with its own inputs.
 #[test]
 fn random_corruption_never_yields_unwritten_entries() {
     let (files, _) = sample_log();
@@ -421,7 +444,7 @@ fn random_corruption_never_yields_unwritten_entries() {
         }
         let disk = SimDisk::with_files(&files, seed);
         let Ok((log, report)) = open(&disk) else {
-            panic!("seed {seed}: only another version is an error");
+            panic!("seed {seed}: corruption should not make the open fail");
         };
         for group in log.groups() {
             if report.corrupt_groups.contains_key(&group) {
@@ -432,11 +455,11 @@ fn random_corruption_never_yields_unwritten_entries() {
                 assert!(actual.payload.starts_with(&original.payload), "seed {seed}: {actual:?}");
             }
         }
-        // Opened again, whatever was damaged still is, and the rest is as it was.
+        // After reopening, the same groups must be corrupt and the others unchanged.
         let states: Vec<_> =
             log.groups().into_iter().map(|group| (group, log.group(group))).collect();
         drop(log);
-        let (log, second_report) = open(&disk).expect("it opens again");
+        let (log, second_report) = open(&disk).expect("reopening should succeed");
         assert!(
             second_report.corrupt_groups.keys().eq(report.corrupt_groups.keys()),
             "seed {seed}: {report:?} {second_report:?}"
@@ -449,7 +472,7 @@ fn random_corruption_never_yields_unwritten_entries() {
     }
 }
 
-/// Files of random records whose checksums hold: what only a bug of another build could write.
+/// Returns segments of random records with valid checksums, as a buggy build might write.
 fn random_files(rng: &mut TestRng) -> Files {
     let kinds = [
         RecordKind::Entries,
@@ -546,15 +569,15 @@ fn random_records_with_valid_checksums_do_not_panic() {
     for seed in 0..4000 {
         let mut rng = TestRng::new(seed);
         let disk = SimDisk::with_files(&random_files(&mut rng), seed);
-        let (log, report) = open(&disk).expect("damage is no error");
+        let (log, report) = open(&disk).expect("corruption should not make the open fail");
         for group in log.groups() {
             if !report.corrupt_groups.contains_key(&group) {
-                read_group(&log, group).expect("what is whole is readable");
+                read_group(&log, group).expect("an intact group should be readable");
             }
         }
         drop(log);
-        // Lengths that lie may show more damage once another segment follows, but never less.
-        let (_, second_report) = open(&disk).expect("it opens again");
+        // Invalid lengths may reveal more corruption once another segment follows, but never less.
+        let (_, second_report) = open(&disk).expect("reopening should succeed");
         let still_corrupt = report
             .corrupt_groups
             .keys()
@@ -563,8 +586,8 @@ fn random_records_with_valid_checksums_do_not_panic() {
     }
 }
 
-/// A segment's bytes: a vote, and a vote of the same length in its place of another history, both
-/// followed by the same third one.
+/// Builds a segment with three votes. Varying the `second` vote gives different histories with the
+/// same layout.
 fn segment_with_votes(second: &[u8]) -> (SegmentHeader, Vec<u8>) {
     let header = SegmentHeader {
         version: FORMAT_VERSION,
@@ -599,7 +622,11 @@ fn record_from_different_history_breaks_checksum_chain() {
     let second = 64 + 48..64 + 96;
     let mut mixed = current.clone();
     mixed[second.clone()].copy_from_slice(&other[second]);
-    // Each record is sound, of its group, and has the right number.
+    // Each record on its own has a valid checksum, group and record number.
     let scanned = scan(&mixed, &header, mixed.len());
-    assert_eq!(scanned.end, 64 + 96, "the third does not follow it: {scanned:?}");
+    assert_eq!(
+        scanned.end,
+        64 + 96,
+        "the third record should break the checksum chain: {scanned:?}"
+    );
 }

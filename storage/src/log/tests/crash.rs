@@ -1,5 +1,7 @@
-//! Power cuts and disk failures at every moment, on a simulated disk: what was answered is there,
-//! what is there is an exact prefix of what was asked, and no cut is taken for damage.
+//! Tests with power loss and I/O failures at random points on a simulated disk.
+//!
+//! Acknowledged writes must survive, the recovered log must be a prefix of the submitted writes,
+//! and a power loss must never be reported as corruption.
 
 use std::{collections::BTreeMap, sync::mpsc};
 
@@ -15,7 +17,7 @@ use super::{
 };
 use crate::{Error, GroupId, LogPosition, LogStore, log::SegmentLog};
 
-/// Each seed lives through several power cuts.
+/// Number of random seeds. Each seed runs through several power losses.
 const SEEDS: u64 = 150;
 const RESTARTS: u64 = 6;
 
@@ -45,7 +47,7 @@ fn random_step(rng: &mut TestRng) -> Step {
     }
 }
 
-/// Asks the log and the model for the same.
+/// Applies the same operation to the log and the model.
 fn apply_step(
     step: &Step,
     log: &SegmentLog,
@@ -97,7 +99,8 @@ fn apply_step(
     result_rx
 }
 
-/// Lives until the disk fails or the steps are done; every state that may be found afterwards.
+/// Runs random operations until the disk fails or all are done. Returns every state that recovery
+/// may validly produce.
 fn run_workload(log: &SegmentLog, start: &Model, rng: &mut TestRng) -> Vec<Model> {
     let mut states = vec![start.clone()];
     let mut pending: PendingWrites = Vec::new();
@@ -108,7 +111,7 @@ fn run_workload(log: &SegmentLog, start: &Model, rng: &mut TestRng) -> Vec<Model
         states.push(model.clone());
         pending.push((number, result_rx));
         if rng.below(3) == 0 {
-            // It fails where the disk does; what is found afterwards must not depend on it.
+            // Index building may fail with the disk, and must not affect the recovered state.
             let _ = log.build_indexes(8 << 10);
         }
         if rng.below(4) == 0 && !await_writes(&mut pending, &mut acknowledged) {
@@ -119,13 +122,13 @@ fn run_workload(log: &SegmentLog, start: &Model, rng: &mut TestRng) -> Vec<Model
     states.split_off(acknowledged)
 }
 
-/// Waits for all answers; `false` once one was an error.
+/// Waits for all pending writes. Returns `false` if any failed.
 fn await_writes(pending: &mut PendingWrites, acknowledged: &mut usize) -> bool {
     let mut all_ok = true;
     for (number, result_rx) in pending.drain(..) {
-        match result_rx.recv_timeout(TIMEOUT).expect("an answer") {
+        match result_rx.recv_timeout(TIMEOUT).expect("the callback should run before the timeout") {
             Ok(()) => {
-                assert!(all_ok, "a write was answered after an earlier one had failed");
+                assert!(all_ok, "a write succeeded after an earlier write failed");
                 *acknowledged = number;
             }
             Err(_) => all_ok = false,
@@ -147,18 +150,18 @@ fn assert_state_is_possible(log: &SegmentLog, possible: &[Model], context: &str)
     contents
 }
 
-/// A scrub takes no cut for damage either.
+/// Asserts that a full scrub finds no corruption.
 fn assert_scrub_clean(log: &SegmentLog, context: &str) {
     loop {
-        let step = log.scrub(4 << 10).expect("the disk is sound");
-        assert_eq!(step.corruptions, 0, "{context}: the scrub found damage");
+        let step = log.scrub(4 << 10).expect("no disk fault is injected");
+        assert_eq!(step.corruptions, 0, "{context}: the scrub found corruption");
         if step.is_last {
             return;
         }
     }
 }
 
-/// A model short enough to read in a failure.
+/// Returns a short summary of the model for assertion messages.
 fn summarize(model: &Model) -> Vec<String> {
     let groups = model.iter().map(|(group, contents)| {
         let (state, entries) = (&contents.state, &contents.entries);
@@ -176,8 +179,8 @@ fn acknowledged_writes_survive_power_loss_at_any_point() {
         let (disk, mut rng) = (SimDisk::new(seed), TestRng::new(!seed));
         let mut possible = vec![Model::new()];
         for restart in 0..RESTARTS {
-            let context = format!("seed {seed}, life {restart}");
-            let (log, report) = open(&disk).expect("the disk is sound");
+            let context = format!("seed {seed}, restart {restart}");
+            let (log, report) = open(&disk).expect("no disk fault is injected");
             assert!(
                 report.corruptions.is_empty() && report.corrupt_groups.is_empty(),
                 "{context} {report:?}"
@@ -185,7 +188,7 @@ fn acknowledged_writes_survive_power_loss_at_any_point() {
             let start = assert_state_is_possible(&log, &possible, &context);
             disk.crash_after(rng.below(120));
             possible = run_workload(&log, &start, &mut rng);
-            // Half the time the log is closed, which may or may not get through.
+            // In half of the runs, attempt a clean close, which the crash may interrupt.
             if rng.below(2) == 0 {
                 log.close();
             }
@@ -202,27 +205,28 @@ fn io_failures_lose_no_acknowledged_writes() {
         let (disk, mut rng) = (SimDisk::new(seed), TestRng::new(!seed));
         let mut possible = vec![Model::new()];
         for restart in 0..RESTARTS {
-            let context = format!("seed {seed}, life {restart}");
+            let context = format!("seed {seed}, restart {restart}");
             disk.fail_after(rng.below(100));
             let opened = open(&disk);
             let Ok((log, report)) = opened else {
-                assert!(disk.clear_faults(), "{context}: open failed without a failure");
+                assert!(disk.clear_faults(), "{context}: open failed without an injected fault");
                 continue;
             };
             assert!(
                 report.corruptions.is_empty() && report.corrupt_groups.is_empty(),
                 "{context} {report:?}"
             );
-            // It may have struck already, while the log was giving space back.
+            // The fault may already have been triggered by background compaction.
             disk.clear_faults();
             let start = assert_state_is_possible(&log, &possible, &context);
             disk.fail_after(rng.below(60));
             possible = run_workload(&log, &start, &mut rng);
             drop(log);
             disk.clear_faults();
-            // The machine goes on, or loses power with what the failure has left unwritten.
+            // In half of the runs, also lose power, which drops the data that the failure left
+            // unsynced.
             if rng.below(2) == 0 {
-                let (log, _) = open(&disk).expect("the disk is sound again");
+                let (log, _) = open(&disk).expect("disk faults were cleared");
                 possible = vec![assert_state_is_possible(&log, &possible, &context)];
                 disk.crash_after(0);
                 drop(log);
@@ -236,7 +240,7 @@ fn io_failures_lose_no_acknowledged_writes() {
 fn power_loss_during_open_loses_no_data() {
     for seed in 0..SEEDS {
         let (disk, mut rng) = (SimDisk::new(seed), TestRng::new(!seed));
-        let (log, _) = open(&disk).expect("the disk is sound");
+        let (log, _) = open(&disk).expect("no disk fault is injected");
         let possible = run_workload(&log, &Model::new(), &mut rng);
         disk.crash_after(0);
         drop(log);
@@ -245,12 +249,16 @@ fn power_loss_during_open_loses_no_data() {
             disk.crash_after(crash_after);
             drop(open(&disk));
             disk.power_cut();
-            let (log, report) = open(&disk).expect("the disk is sound");
+            let (log, report) = open(&disk).expect("no disk fault is injected");
             assert!(
                 report.corruptions.is_empty() && report.corrupt_groups.is_empty(),
                 "seed {seed} {report:?}"
             );
-            assert_state_is_possible(&log, &possible, &format!("seed {seed}, cut {crash_after}"));
+            assert_state_is_possible(
+                &log,
+                &possible,
+                &format!("seed {seed}, crash after {crash_after} operations"),
+            );
             disk.crash_after(0);
             drop(log);
             disk.power_cut();
@@ -258,47 +266,49 @@ fn power_loss_during_open_loses_no_data() {
     }
 }
 
-/// Nothing that was answered goes missing unnoticed, wherever the end of the log is lost under a process
-/// that was killed.
+/// If the end of a killed process's log is lost, recovery must report every group that lost
+/// acknowledged writes.
 #[test]
 fn lost_tail_is_never_mistaken_for_torn_write() {
     let spare_group = GroupId(9);
     let mut reported = 0;
     for seed in 0..SEEDS {
         let (disk, mut rng) = (SimDisk::new(seed), TestRng::new(!seed));
-        let (log, _) = open(&disk).expect("the disk is sound");
+        let (log, _) = open(&disk).expect("no disk fault is injected");
         let states = run_workload(&log, &Model::new(), &mut rng);
-        let model = states.last().expect("where it ended");
+        let model = states.last().expect("there is at least one possible state");
         for vote in ["1", "2"] {
-            // The note of a write is there when the next one is answered.
+            // The watermark covers a write only once the next write has completed.
             let vote = Bytes::from_static(vote.as_bytes());
             write_and_wait(&log, |log, done| log.save_vote(spare_group, vote, done))
-                .expect("durable");
+                .expect("the write should succeed");
         }
         let mut files = disk.contents();
         let segments = files.iter_mut().filter(|(path, _)| path.to_string_lossy().ends_with("log"));
-        let (_, bytes) = segments.last().expect("a segment");
-        let used = bytes.iter().rposition(|byte| *byte != 0).expect("it is written to");
+        let (_, bytes) = segments.last().expect("a segment should exist");
+        let used =
+            bytes.iter().rposition(|byte| *byte != 0).expect("the segment should contain data");
         let offset = rng.below(used as u64) as usize;
         match rng.below(2) {
             0 => bytes.truncate(offset),
             _ => bytes[offset..].fill(0),
         }
-        let (log, report) = open(&SimDisk::with_files(&files, seed)).expect("damage is no error");
+        let (log, report) = open(&SimDisk::with_files(&files, seed))
+            .expect("corruption should not make the open fail");
         for (group, contents) in model.iter().filter(|(group, _)| log.groups().contains(group)) {
             if !report.corrupt_groups.contains_key(group) {
-                let actual = read_group(&log, *group).expect("a readable group");
+                let actual = read_group(&log, *group).expect("the group should be readable");
                 assert_eq!(actual, *contents, "seed {seed}: {report:?}");
             }
         }
         reported += u64::from(!report.corruptions.is_empty());
     }
-    assert!(reported > SEEDS * 8 / 10, "only {reported} of {SEEDS} losses were named");
+    assert!(reported > SEEDS * 8 / 10, "only {reported} of {SEEDS} losses were reported");
 }
 
 #[test]
 fn check_detects_disk_that_ignores_syncs() {
-    // The check itself can fail: without syncs, power cuts lose answered writes.
+    // Verify that the checks can fail: without syncs, a power loss drops acknowledged writes.
     let mut lost = 0;
     for seed in 0..20 {
         let (disk, mut rng) = (SimDisk::ignoring_syncs(seed), TestRng::new(!seed));
@@ -313,5 +323,5 @@ fn check_detects_disk_that_ignores_syncs() {
         });
         lost += u32::from(!is_intact);
     }
-    assert!(lost > 10, "only {lost} of 20 power cuts were noticed");
+    assert!(lost > 10, "only {lost} of 20 power losses were detected");
 }

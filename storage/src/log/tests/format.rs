@@ -1,6 +1,8 @@
-//! The bytes of a small log, as `docs/reference/log-format.md` tells them: first those of version 1,
-//! then those of today. A change here is a change of the format: it needs a new version, and the old
-//! bytes must still be read.
+//! Compares a small log's bytes with the version 1 and current examples in
+//! `docs/reference/log-format.md`.
+//!
+//! Changing these bytes changes the format. That requires a new version, and old versions must stay
+//! readable.
 
 use std::{path::Path, sync::Arc};
 
@@ -19,7 +21,7 @@ use crate::{
     },
 };
 
-/// The documentation that shows these bytes.
+/// The format reference, which contains hex dumps of the example log.
 const REFERENCE: &str = include_str!("../../../../docs/reference/log-format.md");
 
 fn hex(bytes: &[u8]) -> String {
@@ -33,7 +35,7 @@ fn hex(bytes: &[u8]) -> String {
 fn open(disk: &SimDisk, key_disk: &MemoryKeyDisk) -> (SegmentLog, RecoveryReport) {
     let mut config = config(Path::new("/log"));
     config.keys = keys(key_disk, 7);
-    SegmentLog::open_with_disk(Arc::new(disk.clone()), config).expect("it opens")
+    SegmentLog::open_with_disk(Arc::new(disk.clone()), config).expect("opening should succeed")
 }
 
 fn small_log(key_disk: &MemoryKeyDisk) -> SimDisk {
@@ -41,14 +43,16 @@ fn small_log(key_disk: &MemoryKeyDisk) -> SimDisk {
     let (log, _) = open(&disk, key_disk);
     let group = GroupId(5);
     let vote = Bytes::from_static(b"vote");
-    write_and_wait(&log, |log, done| log.save_vote(group, vote, done)).expect("durable");
+    write_and_wait(&log, |log, done| log.save_vote(group, vote, done))
+        .expect("the write should succeed");
     let payloads = [&b"first"[..], b"second"];
     let entries = payloads.iter().zip(1..).map(|(payload, index)| LogEntry {
         position: LogPosition { term: 3, index },
         payload: Bytes::from_static(payload),
     });
     let entries = entries.collect();
-    write_and_wait(&log, |log, done| log.append(group, entries, done)).expect("durable");
+    write_and_wait(&log, |log, done| log.append(group, entries, done))
+        .expect("the write should succeed");
     disk
 }
 
@@ -58,10 +62,11 @@ fn small_log_matches_documented_format() {
     let mut bytes = disk.contents()[&segment_path(Path::new("/log"), 1)].clone();
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last / 8 * 8 + 8);
     bytes.truncate(end);
-    let header = SegmentHeader::decode(&bytes).expect("a header");
+    let header = SegmentHeader::decode(&bytes).expect("the header should be valid");
     let mut normalized = header.encode().to_vec();
     let (mut chain, mut offset) = (CrcChain::new(&header), 64);
-    // How many marks there are is up to the threads: they are left out, the rest is chained anew.
+    // The number of sync marks depends on thread timing, so omit them and rebuild the checksum
+    // chain.
     while let Some(Record { header, body, next_offset, .. }) =
         decode_record(&bytes, offset, chain.seed)
     {
@@ -72,17 +77,19 @@ fn small_log_matches_documented_format() {
         }
     }
     let hex = hex(&normalized);
-    assert!(REFERENCE.contains(&hex), "the reference does not show these bytes:\n{hex}");
+    assert!(REFERENCE.contains(&hex), "log-format.md should contain these bytes:\n{hex}");
 }
 
 fn documented_bytes(block: usize) -> Vec<u8> {
     let block = REFERENCE.split("```hex\n").nth(block).and_then(|rest| rest.split("```").next());
-    let rows = block.expect("the reference shows a log").lines();
+    let rows = block.expect("log-format.md should contain a hex block").lines();
     let digits = rows.flat_map(|row| row.split_whitespace().skip(1));
-    digits.map(|byte| u8::from_str_radix(byte, 16).expect("a byte")).collect()
+    digits
+        .map(|byte| u8::from_str_radix(byte, 16).expect("each value should be a hex byte"))
+        .collect()
 }
 
-/// What version 1 wrote, unsealed, is read for ever, and so is version 2.
+/// Logs in version 1 (unencrypted) and version 2 must always remain readable.
 #[test]
 fn documented_versions_1_and_2_are_readable() {
     let key_disk = MemoryKeyDisk::new();
@@ -91,7 +98,7 @@ fn documented_versions_1_and_2_are_readable() {
     let expected = read_all_groups(&open(&disk, &key_disk).0);
     for block in [1, 2] {
         let path = segment_path(Path::new("/log"), 1);
-        // What was set aside and not used is not shown.
+        // The reference omits the segment's unused preallocated space.
         let mut bytes = documented_bytes(block);
         bytes.resize(16 << 10, 0);
         let disk = SimDisk::with_files(&[(path, bytes)].into(), 1);
@@ -115,17 +122,18 @@ fn payloads_are_encrypted_and_unreadable_without_key() {
     let rejected = SegmentLog::open_with_disk(Arc::new(disk.clone()), config.clone()).map(|_| ());
     assert!(
         matches!(rejected, Err(Error::KeysMissing { .. })),
-        "nothing is given up: {rejected:?}"
+        "the open should fail instead of marking groups corrupt: {rejected:?}"
     );
     config.keys = Keyring::unencrypted();
     let rejected = SegmentLog::open_with_disk(Arc::new(disk.clone()), config).map(|_| ());
     assert!(matches!(rejected, Err(Error::KeysMissing { .. })), "{rejected:?}");
-    // An open log may seal anew what it moves: a copy, so that this one stays as it is.
+    // Open a copy, because compaction could re-encrypt entries with a newer key.
     let copy = SimDisk::with_files(&disk.contents(), 1);
     assert!(open(&copy, &key_disk).1.corrupt_groups.is_empty());
 
     disk.power_cut();
-    let lost_key = key_disk.files().into_keys().next().expect("the first key sealed the log");
+    let lost_key =
+        key_disk.files().into_keys().next().expect("the key that encrypted the log should exist");
     key_disk.remove(lost_key);
     let (log, report) = open(&disk, &key_disk);
     assert_eq!(report.corrupt_groups.into_keys().collect::<Vec<_>>(), [GroupId(5)]);
@@ -146,7 +154,7 @@ fn checksum_seed_depends_on_salt_since_version_2() {
         initial_bytes: 120,
     };
     assert_ne!(header(2, 1).seed(), header(2, 2).seed());
-    assert_eq!(header(1, 1).seed(), 0x4867_4bc7, "as version 1 was written");
+    assert_eq!(header(1, 1).seed(), 0x4867_4bc7, "version 1 should use a constant seed");
     assert_eq!(header(1, 2).seed(), 0x4867_4bc7);
 }
 

@@ -1,4 +1,4 @@
-//! What a failed write or sync means: it is final, and nobody is told otherwise.
+//! Tests of log I/O failures. A failed write or sync is permanent and is never reported as success.
 
 use std::{sync::mpsc, time::Duration};
 
@@ -22,7 +22,7 @@ fn append(log: &SegmentLog, index: u64) -> Result<(), Error> {
 }
 
 fn open_intact(disk: &SimDisk) -> SegmentLog {
-    let (log, report) = open(disk).expect("the disk is sound");
+    let (log, report) = open(disk).expect("no disk fault is injected");
     assert!(report.corruptions.is_empty(), "{report:?}");
     log
 }
@@ -31,7 +31,7 @@ fn open_intact(disk: &SimDisk) -> SegmentLog {
 fn sync_failure_is_permanent_but_reads_continue() {
     let disk = SimDisk::new(1);
     let log = open_intact(&disk);
-    append(&log, 1).expect("durable");
+    append(&log, 1).expect("the write should succeed");
     assert!(matches!(log.health(), StoreHealth::Healthy));
     disk.fail_next_sync();
     let failed = append(&log, 2);
@@ -40,7 +40,7 @@ fn sync_failure_is_permanent_but_reads_continue() {
     assert!(matches!(append(&log, 3), Err(Error::FailSafe)));
     let vote = write_and_wait(&log, |log, done| log.save_vote(A, Bytes::from_static(b"v"), done));
     assert!(matches!(vote, Err(Error::FailSafe)));
-    let read = block_on(log.read(A, 1..9, 1 << 20)).expect("it is in memory");
+    let read = block_on(log.read(A, 1..9, 1 << 20)).expect("cached entries should be readable");
     assert_eq!(read, vec![entry(A, 1, 1, 100), entry(A, 1, 2, 100)]);
     log.close();
 }
@@ -54,12 +54,15 @@ fn sync_failure_fails_batch_and_queued_writes() {
     let (sender, results) = mpsc::channel();
     for index in 1..=50 {
         let sender = sender.clone();
-        let done = Box::new(move |result| sender.send((index, result)).expect("the test waits"));
+        let done = Box::new(move |result| {
+            sender.send((index, result)).expect("the receiver should still exist")
+        });
         log.append(A, vec![entry(A, 1, index, 10)], done);
     }
     disk.unblock_syncs();
     for expected in 1..=50 {
-        let (index, result) = results.recv_timeout(TIMEOUT).expect("an answer");
+        let (index, result) =
+            results.recv_timeout(TIMEOUT).expect("the callback should run before the timeout");
         assert_eq!(index, expected);
         assert!(matches!(result, Err(Error::Io { .. } | Error::FailSafe)), "{result:?}");
     }
@@ -69,13 +72,13 @@ fn sync_failure_fails_batch_and_queued_writes() {
 fn tail_left_by_failed_sync_is_rewritten_on_open() {
     let disk = SimDisk::new(3);
     let log = open_intact(&disk);
-    append(&log, 1).expect("durable");
+    append(&log, 1).expect("the write should succeed");
     disk.fail_next_sync();
-    append(&log, 2).expect_err("the sync failed");
+    append(&log, 2).expect_err("the sync should fail");
     drop(log);
-    // The page cache still gives entry 2, and no later sync of that file writes it.
+    // Entry 2 is still readable from the page cache, but no later sync of that file would write it.
     let log = open_intact(&disk);
-    let contents = read_group(&log, A).expect("readable");
+    let contents = read_group(&log, A).expect("the read should succeed");
     assert_eq!(contents.entries.len(), 2);
     disk.crash_after(0);
     drop(log);
@@ -89,7 +92,7 @@ fn blocked_caller_is_released_when_log_fails() {
     let mut log_config = config(std::path::Path::new("/log"));
     log_config.max_queue_writes = 2;
     let (log, _) = SegmentLog::open_with_disk(std::sync::Arc::new(disk.clone()), log_config)
-        .expect("it opens");
+        .expect("opening should succeed");
     disk.block_syncs();
     disk.fail_next_sync();
     let (sender, results) = mpsc::channel();
@@ -97,16 +100,22 @@ fn blocked_caller_is_released_when_log_fails() {
         scope.spawn(|| {
             for index in 1..=20 {
                 let sender = sender.clone();
-                let done = Box::new(move |result| sender.send(result).expect("the test waits"));
+                let done = Box::new(move |result| {
+                    sender.send(result).expect("the receiver should still exist")
+                });
                 log.append(A, vec![entry(A, 1, index, 10)], done);
-                assert!(log.shared.inner.lock().queue.len() <= 2, "the queue is bounded");
+                assert!(
+                    log.shared.inner.lock().queue.len() <= 2,
+                    "the queue should stay within its limit"
+                );
             }
         });
-        // One write is with the writer and two are queued: nobody is answered while a sync hangs.
+        // One write is in progress and two are queued. None may complete while the sync is stalled.
         assert!(results.recv_timeout(Duration::from_millis(1)).is_err());
         disk.unblock_syncs();
         for _ in 1..=20 {
-            let result = results.recv_timeout(TIMEOUT).expect("an answer");
+            let result =
+                results.recv_timeout(TIMEOUT).expect("the callback should run before the timeout");
             assert!(matches!(result, Err(Error::Io { .. } | Error::FailSafe)), "{result:?}");
         }
     });
@@ -122,7 +131,7 @@ fn oversized_writes_are_rejected_and_log_stays_usable() {
     let vote = Bytes::from(vec![0; crate::log::MAX_VOTE_BYTES + 1]);
     let rejected = write_and_wait(&log, |log, done| log.save_vote(A, vote, done));
     assert!(matches!(rejected, Err(Error::TooLarge { .. })), "{rejected:?}");
-    append(&log, 1).expect("durable");
+    append(&log, 1).expect("the write should succeed");
     assert_eq!(read_group(&log, A).expect("readable").entries.len(), 1);
 }
 
@@ -130,12 +139,13 @@ fn oversized_writes_are_rejected_and_log_stays_usable() {
 fn append_larger_than_segment_survives_reopen() {
     let disk = SimDisk::new(6);
     let log = open_intact(&disk);
-    append(&log, 1).expect("durable");
+    append(&log, 1).expect("the write should succeed");
     let large = entry(A, 1, 2, 100 << 10);
-    write_and_wait(&log, |log, done| log.append(A, vec![large.clone()], done)).expect("durable");
-    append(&log, 3).expect("durable");
+    write_and_wait(&log, |log, done| log.append(A, vec![large.clone()], done))
+        .expect("the write should succeed");
+    append(&log, 3).expect("the write should succeed");
     drop(log);
-    let contents = read_group(&open_intact(&disk), A).expect("readable");
+    let contents = read_group(&open_intact(&disk), A).expect("the read should succeed");
     assert_eq!(contents.entries, vec![entry(A, 1, 1, 100), large, entry(A, 1, 3, 100)]);
 }
 
@@ -147,14 +157,15 @@ fn compaction_relocates_slow_group_and_deletes_dead_segments() {
     write_and_wait(&log, |log, done| {
         log.append(slow_group, vec![entry(slow_group, 1, 1, 100)], done)
     })
-    .expect("durable");
+    .expect("the write should succeed");
     write_and_wait(&log, |log, done| log.save_vote(slow_group, Bytes::from_static(b"v"), done))
-        .expect("durable");
+        .expect("the write should succeed");
     for index in 1..=2000 {
-        append(&log, index).expect("durable");
+        append(&log, index).expect("the write should succeed");
         if index % 50 == 0 {
             let up_to = LogPosition { term: 1, index };
-            write_and_wait(&log, |log, done| log.purge(A, up_to, done)).expect("durable");
+            write_and_wait(&log, |log, done| log.purge(A, up_to, done))
+                .expect("the write should succeed");
         }
     }
     let log = {
@@ -162,7 +173,7 @@ fn compaction_relocates_slow_group_and_deletes_dead_segments() {
         open_intact(&disk)
     };
     assert!(disk.contents().len() <= 8, "{} files are left", disk.contents().len());
-    let contents = read_group(&log, slow_group).expect("readable");
+    let contents = read_group(&log, slow_group).expect("the read should succeed");
     assert_eq!(contents.entries, vec![entry(slow_group, 1, 1, 100)]);
     assert_eq!(contents.state.vote, Some(Bytes::from_static(b"v")));
     assert_eq!(log.group(A).last, Some(LogPosition { term: 1, index: 2000 }));
@@ -170,12 +181,12 @@ fn compaction_relocates_slow_group_and_deletes_dead_segments() {
 
 #[test]
 fn second_open_of_locked_directory_fails() {
-    let dir = tempfile::TempDir::new().expect("a directory");
-    let (log, _) = SegmentLog::open(config(dir.path())).expect("it opens");
+    let dir = tempfile::TempDir::new().expect("creating a temporary directory should succeed");
+    let (log, _) = SegmentLog::open(config(dir.path())).expect("opening should succeed");
     let second = SegmentLog::open(config(dir.path())).map(|_| ());
     assert!(matches!(second, Err(Error::Io { operation: "lock", .. })), "{second:?}");
     drop(log);
-    SegmentLog::open(config(dir.path())).expect("it is free again");
+    SegmentLog::open(config(dir.path())).expect("the lock should have been released");
 }
 
 #[test]
@@ -183,20 +194,27 @@ fn callback_can_write_when_queue_is_full() {
     let disk = SimDisk::new(8);
     let mut log_config = config(std::path::Path::new("/log"));
     log_config.max_queue_writes = 1;
-    let log =
-        SegmentLog::open_with_disk(std::sync::Arc::new(disk), log_config).expect("it opens").0;
+    let log = SegmentLog::open_with_disk(std::sync::Arc::new(disk), log_config)
+        .expect("opening should succeed")
+        .0;
     let log = std::sync::Arc::new(log);
     let (first_done, first_rx) = callback_channel();
     let (second_done, second_rx) = callback_channel();
     let nested_log = log.clone();
     let outer_done = Box::new(move |result: Result<(), Error>| {
-        result.expect("durable");
+        result.expect("the write should succeed");
         nested_log.save_vote(A, Bytes::from_static(b"1"), first_done);
         nested_log.save_vote(A, Bytes::from_static(b"2"), second_done);
     });
     log.save_vote(A, Bytes::from_static(b"0"), outer_done);
-    first_rx.recv_timeout(TIMEOUT).expect("an answer").expect("durable");
-    second_rx.recv_timeout(TIMEOUT).expect("an answer").expect("durable");
+    first_rx
+        .recv_timeout(TIMEOUT)
+        .expect("the callback should run before the timeout")
+        .expect("the write should succeed");
+    second_rx
+        .recv_timeout(TIMEOUT)
+        .expect("the callback should run before the timeout")
+        .expect("the write should succeed");
 }
 
 #[test]
@@ -204,15 +222,20 @@ fn open_syncs_all_files_before_returning() {
     let disk = SimDisk::new(10);
     let log = open_intact(&disk);
     for index in 1..=300 {
-        append(&log, index).expect("durable");
+        append(&log, index).expect("the write should succeed");
     }
     let file_count = disk.contents().len();
     drop(log);
     let before = disk.sync_count();
     let mut log_config = config(std::path::Path::new("/log"));
     let load_expectations = Box::new(|| Ok(crate::LogExpectations::default()));
-    open_files(&disk, &mut log_config, load_expectations).map(|_| ()).expect("it opens");
-    assert!(disk.sync_count() - before > file_count as u64, "each file and the new one are synced");
+    open_files(&disk, &mut log_config, load_expectations)
+        .map(|_| ())
+        .expect("opening should succeed");
+    assert!(
+        disk.sync_count() - before > file_count as u64,
+        "every existing file and the new segment should be synced"
+    );
 }
 
 #[test]
@@ -225,7 +248,10 @@ fn probe_of_idle_log_syncs_without_adding_record() {
     let early = result.recv_timeout(Duration::from_millis(200));
     disk.unblock_syncs();
     assert!(early.is_err(), "the probe completed although the disk was stalled");
-    result.recv_timeout(TIMEOUT).expect("the probe completes").expect("the sync succeeds");
+    result
+        .recv_timeout(TIMEOUT)
+        .expect("the probe should complete")
+        .expect("the sync should succeed");
     log.close();
     assert_eq!(open_intact(&disk).groups(), []);
 }

@@ -1,5 +1,5 @@
-//! Living entries move to the current storage key, dead ones are forgotten with theirs, and no power
-//! cut on the way loses anything.
+//! Tests of key rotation in the log. Live entries are re-encrypted, purged entries become
+//! unreadable, and a power loss during rotation loses nothing.
 
 use std::{
     path::Path,
@@ -38,24 +38,26 @@ fn open_keyring(disk: &MemoryKeyDisk) -> Keyring {
         let call = (call ^ (call >> 29)).to_le_bytes();
         bytes.iter_mut().zip(call.iter().cycle()).for_each(|(byte, value)| *byte = *value);
     };
-    Keyring::open_memory(disk, Box::new(entropy), 0).expect("it opens")
+    Keyring::open_memory(disk, Box::new(entropy), 0).expect("opening should succeed")
 }
 
 fn open(disk: &SimDisk, keys: &Keyring) -> SegmentLog {
     let mut config = config(Path::new("/log"));
     config.keys = keys.clone();
     let (log, report) =
-        SegmentLog::open_with_disk(Arc::new(disk.clone()), config).expect("it opens");
+        SegmentLog::open_with_disk(Arc::new(disk.clone()), config).expect("opening should succeed");
     assert!(report.corrupt_groups.is_empty(), "{report:?}");
     log
 }
 
 fn append(log: &SegmentLog, group: GroupId, indexes: std::ops::Range<u64>) {
     let entries = indexes.map(|index| entry(group, 1, index, 300)).collect();
-    write_and_wait(log, |log, done| log.append(group, entries, done)).expect("durable");
+    write_and_wait(log, |log, done| log.append(group, entries, done))
+        .expect("the write should succeed");
 }
 
-/// Retires all it can; each vote that is answered is one more step of the log's writer.
+/// Retires all old keys and returns how many were destroyed. Saving a vote waits for one step of
+/// the log's writer.
 fn retire_old_keys(log: &SegmentLog, keys: &Keyring) -> Result<usize, Error> {
     let mut destroyed = 0;
     loop {
@@ -70,14 +72,14 @@ fn retire_old_keys(log: &SegmentLog, keys: &Keyring) -> Result<usize, Error> {
     }
 }
 
-/// How many entries of the files, dead ones among them, `keys` can open.
+/// Counts the entries on disk, including dead ones, that `keys` can decrypt.
 fn count_decryptable(disk: &SimDisk, keys: &Keyring) -> usize {
     let mut count = 0;
     let files = disk.contents().into_iter();
     let segments =
         files.filter(|(path, _)| path.extension().is_some_and(|extension| extension == "log"));
     for (_, mut bytes) in segments {
-        let header = SegmentHeader::decode(&bytes).expect("a segment");
+        let header = SegmentHeader::decode(&bytes).expect("a segment should exist");
         let copy = bytes.clone();
         for item in scan(&copy, &header, 0).items {
             let ScanItem::Record(offset, record) = item else { continue };
@@ -103,18 +105,26 @@ fn rotation_reencrypts_live_entries_and_makes_purged_ones_unreadable() {
     append(&log, B, 1..30);
     append(&log, A, 30..60);
     let up_to = LogPosition { term: 1, index: 50 };
-    write_and_wait(&log, |log, done| log.purge(A, up_to, done)).expect("durable");
+    write_and_wait(&log, |log, done| log.purge(A, up_to, done)).expect("the write should succeed");
     let copy = disk.contents();
     assert!(count_decryptable(&disk, &keys) >= 9 + 29);
-    keys.rotate(1).expect("a key is drawn");
+    keys.rotate(1).expect("key rotation should succeed");
     assert_eq!(retire_old_keys(&log, &keys).expect("retired"), 1);
     assert_eq!(key_disk.files().len(), 1);
 
     let current = read_all_groups(&log);
     assert_eq!((current[&A].entries.len(), current[&B].entries.len()), (9, 29));
-    assert_eq!(count_decryptable(&disk, &keys), 9 + 29, "the living ones, once each");
+    assert_eq!(
+        count_decryptable(&disk, &keys),
+        9 + 29,
+        "only one copy of each live entry should decrypt"
+    );
     let stolen = SimDisk::with_files(&copy, 3);
-    assert_eq!(count_decryptable(&stolen, &keys), 0, "a copy made before is illegible now");
+    assert_eq!(
+        count_decryptable(&stolen, &keys),
+        0,
+        "a copy made before the rotation should not decrypt"
+    );
     drop(log);
     disk.power_cut();
     assert_eq!(read_all_groups(&open(&disk, &open_keyring(&key_disk))), current);
@@ -131,15 +141,15 @@ fn first_rotation_encrypts_unencrypted_log() {
     let log = open(&disk, &keys);
     assert_eq!(read_all_groups(&log), before);
     assert_eq!(count_decryptable(&disk, &keys), 0);
-    keys.rotate(1).expect("a key is drawn");
-    retire_old_keys(&log, &keys).expect("retired");
+    keys.rotate(1).expect("key rotation should succeed");
+    retire_old_keys(&log, &keys).expect("key retirement should succeed");
     assert_eq!(count_decryptable(&disk, &keys), 19);
     let mut current = read_all_groups(&log);
     current.remove(&B);
     assert_eq!(current, before);
 }
 
-/// The power of the log's disk or of the keys' disk goes at any moment of a rotation.
+/// Cuts power to the log disk or the key disk at a random point during key rotation.
 #[test]
 fn power_loss_during_key_rotation_loses_no_entries() {
     let mut interrupted = 0;
@@ -154,8 +164,9 @@ fn power_loss_during_key_rotation_loses_no_entries() {
             append(&log, A, next..next + count);
             next += count;
             let purged = LogPosition { term: 1, index: next - 1 - rng.below(count) };
-            write_and_wait(&log, |log, done| log.purge(A, purged, done)).expect("durable");
-            let expected = read_all_groups(&log).remove(&A).expect("the group");
+            write_and_wait(&log, |log, done| log.purge(A, purged, done))
+                .expect("the write should succeed");
+            let expected = read_all_groups(&log).remove(&A).expect("the group should exist");
             match rng.below(2) {
                 0 => disk.crash_after(rng.below(25)),
                 _ => key_disk.power_off_after(rng.below(5) as usize),
@@ -168,9 +179,9 @@ fn power_loss_during_key_rotation_loses_no_entries() {
             key_disk.power_on();
             keys = open_keyring(&key_disk);
             log = open(&disk, &keys);
-            let actual = read_all_groups(&log).remove(&A).expect("the group");
-            assert_eq!(actual, expected, "seed {seed}, life {restart}");
+            let actual = read_all_groups(&log).remove(&A).expect("the group should exist");
+            assert_eq!(actual, expected, "seed {seed}, restart {restart}");
         }
     }
-    assert!(interrupted > 60, "{interrupted} of 240 were cut short");
+    assert!(interrupted > 60, "only {interrupted} of 240 rotations were interrupted");
 }

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Tests of the segment log, mostly on a simulated disk that injects failures and power loss.
 
 #[cfg(test)]
 mod corruption;

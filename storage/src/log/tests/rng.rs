@@ -1,4 +1,4 @@
-//! Chance that a seed repeats.
+//! Deterministic random numbers for tests.
 
 /// A small seeded generator (splitmix64).
 pub(crate) struct TestRng(u64);

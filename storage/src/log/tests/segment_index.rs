@@ -1,5 +1,5 @@
-//! With outlines an open finds what it finds without them, and reads less; and no outline, however
-//! damaged or old, makes it find anything else.
+//! Tests of segment indexes. They must reduce reads at startup, and even a corrupt or stale index
+//! must not change the recovered state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,38 +40,43 @@ fn dir() -> &'static Path {
 
 fn append(log: &SegmentLog, group: GroupId, from: u64, to: u64, bytes: usize) {
     let entries = (from..to).map(|index| entry(group, index / 10, index, bytes)).collect();
-    write_and_wait(log, |log, done| log.append(group, entries, done)).expect("durable");
+    write_and_wait(log, |log, done| log.append(group, entries, done))
+        .expect("the write should succeed");
 }
 
-/// Segments with every kind of record, moved entries and an append larger than what a step reads
-/// among them.
+/// Fills the log with every record type, including relocated entries and an append larger than one
+/// indexing step.
 fn fill(log: &SegmentLog) {
     for round in 0..14 {
         append(log, A, 1 + round * 20, 21 + round * 20, 90);
         append(log, B, 1 + round * 3, 4 + round * 3, 400);
         if round == 3 {
             let vote = Bytes::from_static(b"b");
-            write_and_wait(log, |log, done| log.save_vote(B, vote, done)).expect("durable");
+            write_and_wait(log, |log, done| log.save_vote(B, vote, done))
+                .expect("the write should succeed");
             append(log, C, 0, 2, 30);
         }
         if round == 5 {
             write_and_wait(log, |log, done| log.truncate_after(B, Some(16), done))
-                .expect("durable");
+                .expect("the write should succeed");
             append(log, B, 17, 19, 3000);
         }
         if round == 9 {
-            // The first segment is mostly dead now: what lives in it moves.
+            // This purge leaves the first segment mostly dead, so compaction relocates its live
+            // entries.
             let up_to = LogPosition { term: 16, index: 165 };
-            write_and_wait(log, |log, done| log.purge(A, up_to, done)).expect("durable");
-            write_and_wait(log, |log, done| log.drop_group(C, done)).expect("durable");
+            write_and_wait(log, |log, done| log.purge(A, up_to, done))
+                .expect("the write should succeed");
+            write_and_wait(log, |log, done| log.drop_group(C, done))
+                .expect("the write should succeed");
         }
     }
 }
 
-/// The files of a log whose sealed segments all have outlines, and what it answers.
+/// Returns the files and expected contents of a log whose sealed segments are all indexed.
 fn indexed_log() -> (Files, BTreeMap<GroupId, GroupContents>) {
     let disk = SimDisk::new(1);
-    let (log, _) = open(&disk).expect("it opens");
+    let (log, _) = open(&disk).expect("opening should succeed");
     fill(&log);
     build_all_indexes(&log);
     let expected = read_all_groups(&log);
@@ -91,10 +96,10 @@ fn without_indexes(files: &Files) -> Files {
 }
 
 fn open_files(files: &Files) -> (SegmentLog, RecoveryReport) {
-    open(&SimDisk::with_files(files, 1)).expect("damage is no error")
+    open(&SimDisk::with_files(files, 1)).expect("corruption should not make the open fail")
 }
 
-/// All but how it was read.
+/// Returns the report without the fields that depend on whether indexes were used.
 fn comparable_report(report: &RecoveryReport) -> RecoveryReport {
     RecoveryReport { bytes_read: 0, indexed_segments: 0, ..report.clone() }
 }
@@ -106,16 +111,20 @@ fn indexed_log_recovers_same_state_with_fewer_reads() {
     drop(log);
     let (log, report) = open_files(&files);
     assert_eq!(comparable_report(&report), comparable_report(&unindexed_report));
-    assert_eq!(report.indexed_segments, report.segments - 1, "the last one is not sealed yet");
+    assert_eq!(
+        report.indexed_segments,
+        report.segments - 1,
+        "every segment except the active one should be indexed"
+    );
     assert!(report.segments > 3, "{report:?}");
     let last =
         files.keys().rfind(|path| path.extension().is_some_and(|extension| extension == "log"));
     let index_bytes: usize = index_files(&files).iter().map(|path| files[path].len()).sum();
-    let last = files[last.expect("a segment")].len();
+    let last = files[last.expect("a segment should exist")].len();
     assert_eq!(report.bytes_read, (index_bytes + last) as u64);
     assert!(
         index_bytes as u64 * 2 < unindexed_report.bytes_read - last as u64,
-        "payloads are left out"
+        "indexes should be much smaller than their segments"
     );
     assert_eq!(read_all_groups(&log), expected);
 }
@@ -124,12 +133,12 @@ fn indexed_log_recovers_same_state_with_fewer_reads() {
 fn indexed_log_accepts_further_writes() {
     let (files, _) = indexed_log();
     let disk = SimDisk::with_files(&files, 1);
-    let (log, _) = open(&disk).expect("it opens");
+    let (log, _) = open(&disk).expect("opening should succeed");
     append(&log, A, 281, 400, 90);
     build_all_indexes(&log);
     let expected = read_all_groups(&log);
     drop(log);
-    let (log, report) = open(&disk).expect("it opens");
+    let (log, report) = open(&disk).expect("opening should succeed");
     assert_eq!(report.indexed_segments, report.segments - 1);
     assert_eq!(read_all_groups(&log), expected);
 }
@@ -142,7 +151,7 @@ fn corrupt_index_is_ignored_without_data_loss() {
     for path in index_files(&files) {
         for offset in (0..files[&path].len()).step_by(53) {
             let mut files = files.clone();
-            files.get_mut(&path).expect("the file")[offset] ^= 1 << (offset % 8);
+            files.get_mut(&path).expect("the file should exist")[offset] ^= 1 << (offset % 8);
             let (log, report) = open_files(&files);
             assert_eq!(
                 report.indexed_segments,
@@ -156,7 +165,7 @@ fn corrupt_index_is_ignored_without_data_loss() {
         }
         for len in [0, 3, 39, 43, files[&path].len() - 1] {
             let mut files = files.clone();
-            files.get_mut(&path).expect("the file").truncate(len);
+            files.get_mut(&path).expect("the file should exist").truncate(len);
             let (log, report) = open_files(&files);
             assert_eq!(
                 report.indexed_segments,
@@ -177,11 +186,12 @@ fn index_of_different_segment_is_ignored() {
     let index_paths = index_files(&files);
     let mut swapped = files.clone();
     swapped.insert(index_paths[1].clone(), files[&index_paths[0]].clone());
-    // One of a log before this one, whose segments had other salts.
+    // Also use an index from another log, whose segments have a different salt.
     let earlier = SimDisk::new(2);
     let mut other = config(dir());
     other.salt ^= 1;
-    let (log, _) = SegmentLog::open_with_disk(Arc::new(earlier.clone()), other).expect("opens");
+    let (log, _) = SegmentLog::open_with_disk(Arc::new(earlier.clone()), other)
+        .expect("opening should succeed");
     fill(&log);
     build_all_indexes(&log);
     drop(log);
@@ -201,7 +211,7 @@ fn random_index_with_valid_checksum_does_not_panic() {
         let mut rng = TestRng::new(seed);
         let mut files = files.clone();
         let path = &index_paths[rng.below(index_paths.len() as u64) as usize];
-        let bytes = files.get_mut(path).expect("the file");
+        let bytes = files.get_mut(path).expect("the file should exist");
         let end = bytes.len() - 4;
         for _ in 0..=rng.below(4) {
             let offset = 36 + rng.below(end as u64 - 36) as usize;
@@ -212,25 +222,25 @@ fn random_index_with_valid_checksum_does_not_panic() {
         let disk = SimDisk::with_files(&files, seed);
         let (log, report) = match open(&disk) {
             Ok(opened) => opened,
-            // It says that entries are sealed with keys that nobody has.
+            // The mutated index refers to a key that does not exist.
             Err(Error::KeysMissing { .. }) => continue,
             Err(error) => panic!("seed {seed}: {error}"),
         };
         used += usize::from(report.indexed_segments == index_paths.len());
         for group in log.groups() {
-            // What it says lies where nothing does is found by the read.
+            // Reads detect entry locations that the mutated index got wrong.
             let read = block_on(log.read(group, 0..u64::MAX, 1 << 20));
             let is_expected =
                 matches!(read, Ok(_) | Err(Error::Corruption { .. } | Error::Purged { .. }));
             assert!(is_expected, "seed {seed}: {read:?}");
         }
-        // No byte of nonsense makes this one.
+        // The few mutated bytes cannot produce this group id.
         append(&log, GroupId(0x7777_7777), 0, 200, 90);
     }
-    assert!(used > 100, "{used} were taken");
+    assert!(used > 100, "only {used} mutated indexes were accepted");
 }
 
-/// Which segment holds the first living entry of `A`, and the files with that entry damaged.
+/// Corrupts an early live entry of group `A`. Returns its segment number and the modified files.
 fn corrupt_entry(files: &Files, expected: &BTreeMap<GroupId, GroupContents>) -> (u64, Files) {
     let mut files = files.clone();
     let payload = expected[&A].entries[3].payload.clone();
@@ -238,13 +248,18 @@ fn corrupt_entry(files: &Files, expected: &BTreeMap<GroupId, GroupContents>) -> 
     let (path, offset) = files
         .iter()
         .find_map(|(path, bytes)| Some((path.clone(), find(bytes)?)))
-        .expect("it is there");
-    files.get_mut(&path).expect("the file")[offset] ^= 1;
-    let stem = path.file_stem().expect("a name").to_string_lossy().into_owned();
-    (u64::from_str_radix(&stem, 16).expect("a sequence"), files)
+        .expect("the payload should be in a segment");
+    files.get_mut(&path).expect("the file should exist")[offset] ^= 1;
+    let stem = path
+        .file_stem()
+        .expect("the segment should have a file name")
+        .to_string_lossy()
+        .into_owned();
+    (u64::from_str_radix(&stem, 16).expect("the file name should be a sequence number"), files)
 }
 
-/// Like [`indexed_log`], in the clear, so that a payload can be found.
+/// Builds the same log as [`indexed_log`] without encryption, so that tests can search for
+/// payloads.
 fn indexed_unencrypted_log() -> (Files, BTreeMap<GroupId, GroupContents>) {
     let disk = SimDisk::new(1);
     let log = open_unencrypted(&disk);
@@ -261,10 +276,13 @@ fn indexed_segment_corruption_is_detected_on_read_and_next_open() {
     let (segment, files) = corrupt_entry(&files, &expected);
     let disk = SimDisk::with_files(&files, 1);
     let keys = config(dir()).keys;
-    let inspected =
-        inspect_segments(&disk, dir(), &LogExpectations::default(), &keys).expect("readable");
-    assert!(inspected.corrupt_groups.contains_key(&A), "who looks reads everything: {inspected:?}");
-    let (log, report) = open(&disk).expect("it opens");
+    let inspected = inspect_segments(&disk, dir(), &LogExpectations::default(), &keys)
+        .expect("the read should succeed");
+    assert!(
+        inspected.corrupt_groups.contains_key(&A),
+        "inspection should ignore indexes and find the corruption: {inspected:?}"
+    );
+    let (log, report) = open(&disk).expect("opening should succeed");
     assert!(report.corruptions.is_empty() && report.corrupt_groups.is_empty(), "{report:?}");
     let index = expected[&A].entries[3].position.index;
     let read = block_on(log.read(A, index..index + 1, 1));
@@ -276,7 +294,7 @@ fn indexed_segment_corruption_is_detected_on_read_and_next_open() {
     build_all_indexes(&log);
     assert!(!disk.contents().contains_key(&index_path(dir(), segment)));
     drop(log);
-    let (_, report) = open(&disk).expect("it opens");
+    let (_, report) = open(&disk).expect("opening should succeed");
     assert_eq!(report.corrupt_groups.keys().collect::<Vec<_>>(), [&A], "{report:?}");
     let paths: BTreeSet<_> =
         report.corruptions.iter().map(|corruption| corruption.path.clone()).collect();
@@ -288,10 +306,10 @@ fn scrub_detects_corruption_in_indexed_segment() {
     let (files, expected) = indexed_unencrypted_log();
     let (segment, files) = corrupt_entry(&files, &expected);
     let disk = SimDisk::with_files(&files, 1);
-    let (log, _) = open(&disk).expect("it opens");
+    let (log, _) = open(&disk).expect("opening should succeed");
     let mut corruptions = 0;
     loop {
-        let step = log.scrub(4 << 10).expect("the disk is sound");
+        let step = log.scrub(4 << 10).expect("no disk fault is injected");
         corruptions += step.corruptions;
         if step.is_last {
             break;
@@ -309,9 +327,9 @@ fn corrupt_segment_is_not_indexed() {
     let (log, _) = open_files(&files);
     drop(log);
     let disk = SimDisk::with_files(&without_indexes(&files), 1);
-    let (log, report) = open(&disk).expect("it opens");
+    let (log, report) = open(&disk).expect("opening should succeed");
     assert!(report.corruptions.is_empty());
-    // Behind the open log's back.
+    // Corrupt the files while the log is open.
     let payload = expected[&A].entries[3].payload.clone();
     let corrupted = std::cell::Cell::new(0);
     disk.mutate_files(|bytes| {
@@ -325,25 +343,30 @@ fn corrupt_segment_is_not_indexed() {
     build_all_indexes(&log);
     let sealed = report.segments;
     let index_count = index_files(&disk.contents()).len();
-    assert_eq!(index_count, sealed - corrupted.get(), "all but the damaged");
+    assert_eq!(
+        index_count,
+        sealed - corrupted.get(),
+        "every segment except the corrupt ones should be indexed"
+    );
 }
 
 #[test]
 fn indexes_are_deleted_with_their_segments() {
     let (files, _) = indexed_log();
     let disk = SimDisk::with_files(&files, 1);
-    let (log, _) = open(&disk).expect("it opens");
+    let (log, _) = open(&disk).expect("opening should succeed");
     let purge = |log: &SegmentLog, group, index| {
         let up_to = LogPosition { term: 40, index };
-        write_and_wait(log, |log, done| log.purge(group, up_to, done)).expect("durable");
+        write_and_wait(log, |log, done| log.purge(group, up_to, done))
+            .expect("the write should succeed");
     };
     purge(&log, A, 280);
     purge(&log, B, 42);
     append(&log, A, 281, 282, 90);
-    // The writer removes dead segments after it has answered.
+    // The writer deletes dead segments only after running the callbacks.
     let started_at = now();
     while index_files(&disk.contents()).len() == index_files(&files).len() {
-        assert!(now() < started_at + TIMEOUT, "the outlines stay");
+        assert!(now() < started_at + TIMEOUT, "the indexes of dead segments should be deleted");
         std::thread::yield_now();
         build_all_indexes(&log);
     }
@@ -353,27 +376,28 @@ fn indexes_are_deleted_with_their_segments() {
             index_files(&files).iter().map(|path| path.with_extension("log")).collect();
         segments.into_iter().filter(|path| !files.contains_key(path)).collect()
     };
-    // Or between two looks of this one.
+    // The writer may still be deleting segments, so stop it before the final check.
     log.close();
     build_all_indexes(&log);
     assert_eq!(orphaned_indexes(&disk), Vec::<PathBuf>::new());
     drop(log);
-    // One that was left by a process that died.
+    // Simulate an orphaned index left by a crashed process.
     let mut files = disk.contents();
     files.insert(index_path(dir(), 1), vec![0; 64]);
     let disk = SimDisk::with_files(&files, 1);
-    drop(open(&disk).expect("it opens"));
+    drop(open(&disk).expect("opening should succeed"));
     assert_eq!(orphaned_indexes(&disk), Vec::<PathBuf>::new());
 }
 
 #[test]
 fn index_write_failure_is_reported_and_not_retried() {
     let disk = SimDisk::new(1);
-    let (log, _) = open(&disk).expect("it opens");
+    let (log, _) = open(&disk).expect("opening should succeed");
     fill(&log);
     let mut failed = 0;
     loop {
-        // The write is behind the reads of a segment of this size.
+        // This step size reads a whole segment at once, so the injected failure hits the index
+        // write.
         let read = log.build_indexes(MIN_SEGMENT_BYTES as usize * 2);
         match read {
             Ok(0) => break,
@@ -381,7 +405,7 @@ fn index_write_failure_is_reported_and_not_retried() {
             Err(error) => {
                 assert!(matches!(error, Error::Io { .. }), "{error:?}");
                 failed += 1;
-                assert!(failed < 100, "it is not tried again");
+                assert!(failed < 100, "a failed index should not be retried");
             }
         }
     }
@@ -389,7 +413,7 @@ fn index_write_failure_is_reported_and_not_retried() {
     disk.clear_faults();
     let expected = read_all_groups(&log);
     drop(log);
-    let (log, report) = open(&disk).expect("it opens");
+    let (log, report) = open(&disk).expect("opening should succeed");
     assert!(report.corruptions.is_empty());
     assert_eq!(read_all_groups(&log), expected);
 }

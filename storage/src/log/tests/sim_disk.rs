@@ -1,9 +1,10 @@
-//! A disk in memory that fails and loses power as real ones do.
+//! An in-memory disk that simulates I/O failures and power loss.
 //!
-//! - A write reaches the page cache; only a sync makes it durable. A power cut keeps any subset of
-//!   the sectors written since, in any order, and any prefix of the name changes since.
-//! - A failed write leaves a prefix. A failed sync leaves the pages readable and clean: no later
-//!   sync writes them (as Linux does).
+//! - A write is durable only after a sync. A power loss keeps a random subset of the unsynced
+//!   sectors and a random prefix of the unsynced directory operations.
+//! - A failed write applies a prefix of its data.
+//! - A failed sync leaves pages readable but marks them clean, so no later sync writes them. Linux
+//!   behaves the same way.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,14 +18,14 @@ use crate::log::disk::{Disk, DiskFile};
 
 const SECTOR_BYTES: usize = 512;
 
-/// The disk; clones share it.
+/// A simulated disk. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct SimDisk {
     state: Arc<Mutex<State>>,
     gate: Arc<SyncGate>,
 }
 
-/// Holds syncs up.
+/// Blocks syncs to simulate a stalled disk.
 #[derive(Default)]
 struct SyncGate {
     is_blocked: Mutex<bool>,
@@ -67,7 +68,7 @@ struct SimFile {
     holds_lock: bool,
 }
 
-/// What an operation is to do.
+/// The simulated outcome of a disk operation.
 enum OpOutcome {
     Succeed,
     Fail,
@@ -75,7 +76,7 @@ enum OpOutcome {
 }
 
 impl SimDisk {
-    /// An empty disk.
+    /// Creates an empty disk whose random behavior is determined by `seed`.
     pub(crate) fn new(seed: u64) -> SimDisk {
         let state = State {
             names: BTreeMap::new(),
@@ -94,47 +95,48 @@ impl SimDisk {
         SimDisk { state: Arc::new(Mutex::new(state)), gate: Arc::default() }
     }
 
-    /// A disk that answers syncs of files without doing them.
+    /// Creates a disk that reports file syncs as successful without persisting anything.
     pub(crate) fn ignoring_syncs(seed: u64) -> SimDisk {
         let disk = SimDisk::new(seed);
         disk.lock_state().ignores_syncs = true;
         disk
     }
 
-    /// The operation so many from now fails once.
+    /// Makes a single operation fail after `operations` more have succeeded.
     pub(crate) fn fail_after(&self, operations: u64) {
         let mut state = self.lock_state();
         state.fail_at = Some(state.operations + operations);
     }
 
-    /// The next sync of a file fails.
+    /// Makes the next file sync fail.
     pub(crate) fn fail_next_sync(&self) {
         self.lock_state().fail_next_sync = true;
     }
 
-    /// How many syncs of files there were.
+    /// Returns the number of file syncs so far.
     pub(crate) fn sync_count(&self) -> u64 {
         self.lock_state().sync_count
     }
 
-    /// Syncs of files do not end until [`SimDisk::unblock_syncs`].
+    /// Blocks file syncs until [`SimDisk::unblock_syncs`] is called.
     pub(crate) fn block_syncs(&self) {
-        *self.gate.is_blocked.lock().expect("no test panics with the gate locked") = true;
+        *self.gate.is_blocked.lock().expect("the sync gate's lock should not be poisoned") = true;
     }
 
-    /// Lets syncs end.
+    /// Allows blocked syncs to complete.
     pub(crate) fn unblock_syncs(&self) {
-        *self.gate.is_blocked.lock().expect("no test panics with the gate locked") = false;
+        *self.gate.is_blocked.lock().expect("the sync gate's lock should not be poisoned") = false;
         self.gate.released.notify_all();
     }
 
-    /// From the operation so many from now on nothing succeeds: the power is about to go.
+    /// Makes all operations fail after `operations` more, to simulate the moment of a power loss.
     pub(crate) fn crash_after(&self, operations: u64) {
         let mut state = self.lock_state();
         state.crash_at = Some(state.operations + operations);
     }
 
-    /// Whether the failure asked for has happened; it will not any more.
+    /// Cancels scheduled faults. Returns `true` if the failure set by `fail_after` has already
+    /// occurred.
     pub(crate) fn clear_faults(&self) -> bool {
         let mut state = self.lock_state();
         let operations = state.operations;
@@ -142,7 +144,7 @@ impl SimDisk {
         state.fail_at.take().is_some_and(|op_index| op_index < operations)
     }
 
-    /// The power goes and comes back.
+    /// Simulates a power loss and restart, which drops a random part of the unsynced changes.
     pub(crate) fn power_cut(&self) {
         let mut guard = self.lock_state();
         let state = &mut *guard;
@@ -159,19 +161,19 @@ impl SimDisk {
         (state.fail_at, state.crash_at) = (None, None);
     }
 
-    /// The files there are, with what a read would give.
+    /// Returns the current contents of all files, including unsynced data.
     pub(crate) fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let state = self.lock_state();
         let contents = state.names.iter();
         contents.map(|(path, file)| (path.clone(), state.files[*file].current.clone())).collect()
     }
 
-    /// Changes the bytes of every file behind the log's back.
+    /// Modifies every file's contents directly, to simulate corruption.
     pub(crate) fn mutate_files(&self, mutate: impl Fn(&mut Vec<u8>)) {
         self.lock_state().files.iter_mut().for_each(|file| mutate(&mut file.current));
     }
 
-    /// A disk that holds these files, durably.
+    /// Creates a disk that durably contains these files.
     pub(crate) fn with_files(contents: &BTreeMap<PathBuf, Vec<u8>>, seed: u64) -> SimDisk {
         let disk = SimDisk::new(seed);
         {
@@ -191,7 +193,7 @@ impl SimDisk {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no test panics with the disk locked")
+        self.state.lock().expect("the disk's lock should not be poisoned")
     }
 
     fn run_op<T>(&self, run: impl FnOnce(&mut State, OpOutcome) -> io::Result<T>) -> io::Result<T> {
@@ -206,7 +208,7 @@ impl SimDisk {
         run(&mut state, outcome)
     }
 
-    /// An operation that does nothing when it fails.
+    /// Runs an operation that has no effect if it fails.
     fn run_atomic_op<T>(&self, run: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         self.run_op(|state, outcome| match outcome {
             OpOutcome::Succeed => run(state),
@@ -275,7 +277,7 @@ impl FileState {
     }
 }
 
-/// `Vec::resize` with zeros. That one writes them one by one, which an unoptimised build takes long for.
+/// Resizes `bytes` with zero fill. This is faster than `Vec::resize` in unoptimized builds.
 fn set_len(bytes: &mut Vec<u8>, len: usize) {
     bytes.truncate(len);
     bytes.extend_from_slice(&vec![0; len - bytes.len()]);
@@ -382,10 +384,14 @@ impl DiskFile for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         {
-            let is_blocked =
-                self.disk.gate.is_blocked.lock().expect("no test panics with the gate locked");
+            let is_blocked = self
+                .disk
+                .gate
+                .is_blocked
+                .lock()
+                .expect("the sync gate's lock should not be poisoned");
             let released = self.disk.gate.released.wait_while(is_blocked, |is_blocked| *is_blocked);
-            drop(released.expect("no test panics with the gate locked"));
+            drop(released.expect("the sync gate's lock should not be poisoned"));
         }
         self.disk.run_op(|state, outcome| {
             state.sync_count += 1;

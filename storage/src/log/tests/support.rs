@@ -1,4 +1,4 @@
-//! What the tests of the segment log share.
+//! Shared helpers for the segment log tests.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use crate::{
     log::{RecoveryReport, SegmentLog, SegmentLogConfig, disk::Disk},
 };
 
-/// Far longer than any step takes: a test that waits so long has failed.
+/// Test timeout, far longer than any step should take.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Unpark(Thread);
@@ -43,27 +43,28 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// A callback and where its result arrives.
+/// Returns a write callback and a receiver for its result.
 pub(crate) fn callback_channel() -> (WriteCallback, mpsc::Receiver<Result<(), Error>>) {
     let (sender, receiver) = mpsc::channel();
     let done = Box::new(move |result| {
-        // A test that no longer waits is no error.
+        // The test may have stopped waiting, which is not an error.
         let _ = sender.send(result);
     });
     (done, receiver)
 }
 
-/// Runs one write and waits for its answer.
+/// Submits one write and waits for its result.
 pub(crate) fn write_and_wait(
     log: &dyn LogStore,
     write: impl FnOnce(&dyn LogStore, WriteCallback),
 ) -> Result<(), Error> {
     let (done, result) = callback_channel();
     write(log, done);
-    result.recv_timeout(TIMEOUT).expect("an answer")
+    result.recv_timeout(TIMEOUT).expect("the callback should run before the timeout")
 }
 
-/// An entry whose payload tells group, term and index, and is `bytes` long at least.
+/// Creates an entry whose payload repeats its group, term and index until it is at least `bytes`
+/// long.
 pub(crate) fn entry(group: GroupId, term: u64, index: u64, bytes: usize) -> LogEntry {
     let mut payload = format!("{}/{term}/{index};", group.0).into_bytes();
     let fill = payload.clone();
@@ -74,17 +75,18 @@ pub(crate) fn entry(group: GroupId, term: u64, index: u64, bytes: usize) -> LogE
 }
 
 thread_local! {
-    /// The keys of all logs that a test opens, one after the other.
+    /// The keyring shared by all logs that one test opens.
     static KEYS: Keyring = keys(&MemoryKeyDisk::new(), 0x5e);
 }
 
-/// The keys on `disk`; each open draws `fill` as its key.
+/// Opens a keyring on `disk` whose new keys consist of the byte `fill`.
 pub(crate) fn keys(disk: &MemoryKeyDisk, fill: u8) -> Keyring {
     let keyring = Keyring::open_memory(disk, Box::new(move |bytes| bytes.fill(fill)), 0);
-    keyring.expect("a disk in memory takes writes")
+    keyring.expect("an in-memory disk should accept writes")
 }
 
-/// The settings tests use: sealed, and small, so that little data rolls segments and leaves memory.
+/// Returns an encrypted log configuration with small limits, so that little data causes segment
+/// rolls and cache eviction.
 pub(crate) fn config(dir: &Path) -> SegmentLogConfig {
     let mut config = SegmentLogConfig::new(dir, 0x5eed);
     config.keys = KEYS.with(Keyring::clone);
@@ -93,23 +95,23 @@ pub(crate) fn config(dir: &Path) -> SegmentLogConfig {
     config
 }
 
-/// Opens the log of `/log` on a simulated disk.
+/// Opens the log at `/log` on a simulated disk.
 pub(crate) fn open(
     disk: &(impl Disk + Clone + 'static),
 ) -> Result<(SegmentLog, RecoveryReport), Error> {
     SegmentLog::open_with_disk(Arc::new(disk.clone()), config(Path::new("/log")))
 }
 
-/// Opens the log of `/log` on a simulated disk; what it writes is legible.
+/// Opens an unencrypted log at `/log` on a simulated disk.
 pub(crate) fn open_unencrypted(disk: &SimDisk) -> SegmentLog {
     let mut config = config(Path::new("/log"));
     config.keys = Keyring::unencrypted();
-    SegmentLog::open_with_disk(Arc::new(disk.clone()), config).expect("it opens").0
+    SegmentLog::open_with_disk(Arc::new(disk.clone()), config).expect("opening should succeed").0
 }
 
-/// Lets the log write all its outlines.
+/// Builds the indexes of all sealed segments.
 pub(crate) fn build_all_indexes(log: &dyn LogStore) {
-    while log.build_indexes(4 << 10).expect("the disk is sound") > 0 {}
+    while log.build_indexes(4 << 10).expect("no disk fault is injected") > 0 {}
 }
 
 /// A group with all its entries.
@@ -119,14 +121,14 @@ pub(crate) struct GroupContents {
     pub(crate) entries: Vec<LogEntry>,
 }
 
-/// What the log answers of `group`.
+/// Reads the state and all entries of `group`.
 pub(crate) fn read_group(log: &dyn LogStore, group: GroupId) -> Result<GroupContents, Error> {
     let state = log.group(group);
     let first = state.purged.map_or(0, |purged| purged.index.saturating_add(1));
     let mut entries: Vec<LogEntry> = Vec::new();
     let mut next = first;
     if state.purged.is_none() && block_on(log.read(group, 0..1, 1))?.is_empty() {
-        // Logs that begin at index 1.
+        // There is no entry 0, so this log starts at index 1.
         next = 1;
     }
     loop {
@@ -139,8 +141,10 @@ pub(crate) fn read_group(log: &dyn LogStore, group: GroupId) -> Result<GroupCont
     }
 }
 
-/// What the log answers of all groups.
+/// Reads the state and entries of every group.
 pub(crate) fn read_all_groups(log: &dyn LogStore) -> BTreeMap<GroupId, GroupContents> {
     let groups = log.groups().into_iter();
-    groups.map(|group| (group, read_group(log, group).expect("a readable group"))).collect()
+    groups
+        .map(|group| (group, read_group(log, group).expect("the group should be readable")))
+        .collect()
 }

@@ -1,4 +1,4 @@
-//! One in-memory layer of changed rows over the store.
+//! The memtable: an in-memory buffer of row changes that have not been written to the store.
 
 pub(crate) mod frozen;
 pub(crate) mod negative_cache;
@@ -16,13 +16,14 @@ use std::{
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-/// A row's key as a layer keeps it: in the tree's own nodes, where a search finds it without following
-/// a pointer for each comparison.
+/// A memtable key, stored inline in the B-tree nodes so that comparisons do not follow pointers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RowKey {
-    /// The first eight bytes as a number, filled up with zeros: they mostly decide, also of keys that are on the heap.
+    /// The key's first 8 bytes as a zero-padded integer. This decides most comparisons, even for
+    /// heap-allocated keys.
     prefix: u64,
-    /// 40 bytes: what the longest keys of messages take, and whole words. Those of entities are mostly longer.
+    /// The full key. The 40 inline bytes are word-aligned and fit all message keys, while most
+    /// entity keys are longer.
     bytes: SmallVec<[u8; 40]>,
 }
 
@@ -37,7 +38,7 @@ impl RowKey {
     }
 }
 
-/// As bytes are ordered.
+/// Orders keys lexicographically by their bytes.
 impl Ord for RowKey {
     fn cmp(&self, other: &Self) -> Ordering {
         self.prefix.cmp(&other.prefix).then_with(|| self.bytes[..].cmp(&other.bytes))
@@ -58,23 +59,24 @@ impl Deref for RowKey {
     }
 }
 
-/// What a changed row costs beside its bytes: a `Bytes` handle with its shared counter, the inline key,
-/// and its place in a B-tree node two thirds full.
+/// Estimated memory per row beyond its data: a reference-counted `Bytes` handle, the inline key,
+/// and a slot in a B-tree node that is two-thirds full.
 const ROW_OVERHEAD_BYTES: usize = 160;
 
-/// A change of one row relative to what lies below.
+/// A change to one row, relative to the frozen memtable and the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MemtableEntry {
-    /// The row is known to be absent below: deleting it leaves nothing behind.
+    /// A row that is absent from the frozen memtable and the store, so deleting it needs no
+    /// tombstone.
     New(Bytes),
-    /// The row may exist below.
+    /// A value that may overwrite a row in the frozen memtable or the store.
     Put(Bytes),
-    /// The row may exist below and is hidden.
+    /// A tombstone that hides any row in the frozen memtable or the store.
     Delete,
 }
 
 impl MemtableEntry {
-    /// The row's value; `None` where it is deleted.
+    /// Returns the row's value, or `None` for a tombstone.
     pub(super) fn value(&self) -> Option<&Bytes> {
         match self {
             Self::New(value) | Self::Put(value) => Some(value),
@@ -90,7 +92,7 @@ impl MemtableEntry {
     }
 }
 
-/// Changed rows, and what they take.
+/// Sorted row changes and their approximate memory usage.
 #[derive(Debug, Default)]
 pub(crate) struct Memtable {
     changes: BTreeMap<RowKey, MemtableEntry>,
@@ -103,7 +105,7 @@ impl Memtable {
         &self.changes
     }
 
-    /// Memory taken, about.
+    /// Returns the approximate memory usage in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -112,17 +114,17 @@ impl Memtable {
         self.changes.get(&RowKey::new(key))
     }
 
-    /// The changes at `from <= key < to`.
+    /// Returns the changes with `from <= key < to`.
     pub(super) fn range(&self, from: &[u8], to: &[u8]) -> Range<'_, RowKey, MemtableEntry> {
         self.changes.range(RowKey::new(from)..RowKey::new(to))
     }
 
-    /// `false` where none of its changes is a [`MemtableEntry::Delete`].
+    /// Returns `false` if the memtable definitely contains no [`MemtableEntry::Delete`].
     pub(super) fn may_have_tombstones(&self) -> bool {
         self.may_have_tombstones
     }
 
-    /// Sets `key`; `below` is what the next layer down says of it.
+    /// Sets `key` to `value`. `frozen_change` is the frozen memtable's entry for the key.
     pub(super) fn put(&mut self, key: &[u8], value: Bytes, frozen_change: Option<&MemtableEntry>) {
         let key_bytes = key.len();
         let value_bytes = value.len();
@@ -137,8 +139,8 @@ impl Memtable {
                 self.bytes = self.bytes - old_bytes + value_bytes;
             }
             Entry::Vacant(row) => {
-                // A row that the layer below deletes is absent from the store once that layer is
-                // committed, and it is committed before this one.
+                // The frozen memtable is committed first, so a row that it deletes will be absent
+                // from the store.
                 let absent = matches!(frozen_change, Some(MemtableEntry::Delete));
                 row.insert(if absent {
                     MemtableEntry::New(value)
@@ -150,7 +152,7 @@ impl Memtable {
         }
     }
 
-    /// Sets `key`, which exists neither here nor below.
+    /// Inserts a key that the caller guarantees is absent from the memtables and the store.
     pub(super) fn put_new(
         &mut self,
         key: &[u8],
@@ -170,7 +172,7 @@ impl Memtable {
         }
     }
 
-    /// Removes `key`; `below` is what the next layer down says of it.
+    /// Deletes `key`. `frozen_change` is the frozen memtable's entry for the key.
     pub(super) fn delete(&mut self, key: &[u8], frozen_change: Option<&MemtableEntry>) {
         self.may_have_tombstones = true;
         match self.changes.entry(RowKey::new(key)) {
@@ -187,7 +189,8 @@ impl Memtable {
         }
     }
 
-    /// Removes `key` and answers its value; `None` where this layer says nothing of it.
+    /// Deletes `key` and returns its value. The outer `None` means that this memtable has no entry
+    /// for the key.
     pub(super) fn take(&mut self, key: &[u8]) -> Option<Option<Bytes>> {
         let Entry::Occupied(row) = self.changes.entry(RowKey::new(key)) else { return None };
         self.may_have_tombstones = true;
@@ -197,8 +200,8 @@ impl Memtable {
     }
 }
 
-/// Removes a row that the layer has; a tombstone stays unless it is known to be absent below. Answers
-/// its value, and by how much less the layer takes.
+/// Deletes a memtable row, leaving a tombstone unless the row is new. Returns the old value and the
+/// bytes freed.
 fn delete_entry(mut row: OccupiedEntry<'_, RowKey, MemtableEntry>) -> (Option<Bytes>, usize) {
     if matches!(row.get(), MemtableEntry::New(_)) {
         let (key, change) = row.remove_entry();

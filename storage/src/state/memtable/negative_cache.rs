@@ -1,7 +1,8 @@
-//! Ranges of keys in which the store has no row of a group.
+//! A cache of key ranges that are known to be empty in the store.
 //!
-//! Much that is looked for is not there: a record that is new, a timer that is due. The overlay has nothing to say of it, and
-//! the store opens a page for each answer. The same is mostly asked again soon, or something right beside it.
+//! Many lookups miss, such as checks for a new record or a due timer. The memtables cannot serve a
+//! miss, so each one would decrypt a page. The same key or a nearby one is usually looked up again
+//! soon.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -10,25 +11,29 @@ use parking_lot::Mutex;
 
 use crate::state::keys::StoreKeyRange;
 
-/// Gaps of one group: two for each of some hundred entities in demand, and about 100 KiB.
+/// Maximum cached ranges per group, using about 100 KiB. This allows two ranges each for about 200
+/// frequently used entities.
 const MAX_ENTRIES: usize = 384;
 
-/// See the module. They hold until the frozen layer is dropped: what a commit puts into them meanwhile, that layer has too.
+/// Key ranges known to be empty in the store.
+///
+/// The cache is cleared when the frozen memtable is dropped. Until then, any row committed into a
+/// cached range is also in that memtable.
 #[derive(Default)]
 pub(crate) struct NegativeCache(Mutex<BTreeMap<Bytes, Bytes>>);
 
 impl NegativeCache {
-    /// Whether the store is known to have no row at `key`.
+    /// Returns `true` if the store is known to have no row at `key`.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.matches_gap(key, |end| key < end)
     }
 
-    /// The same of all `from <= key < to`.
+    /// Returns `true` if the store is known to have no rows with `from <= key < to`.
     pub(crate) fn contains_range(&self, from: &[u8], to: &[u8]) -> bool {
         self.matches_gap(from, |end| to <= end)
     }
 
-    /// Notes what the store has said.
+    /// Caches a range that the store reported as empty. Clears the cache first if it is full.
     pub(crate) fn insert(&self, gap: StoreKeyRange) {
         let mut gaps = self.0.lock();
         if gaps.len() == MAX_ENTRIES {

@@ -1,4 +1,4 @@
-//! What lies over a group's rows in the store until a checkpoint has written it.
+//! A group's in-memory state: the changes that no checkpoint has written to the store yet.
 
 use std::sync::Arc;
 
@@ -11,28 +11,28 @@ use super::{
 };
 use crate::state::keys::Generation;
 
-/// What reads and writes see, from top to bottom.
+/// A group's memtables and negative cache, in the order that reads consult them.
 pub(crate) struct MemtableSet {
     pub(crate) active: Memtable,
     pub(crate) frozen: Option<Arc<FrozenMemtable>>,
-    /// Of the store.
+    /// Key ranges known to be empty in the store.
     pub(crate) negative_cache: NegativeCache,
     pub(crate) generation: Generation,
     pub(crate) applied: Option<Bytes>,
     /// The applied position of the rows in the store.
     pub(crate) durable_applied: Option<Bytes>,
-    /// A snapshot is being streamed or installed: nothing may be frozen.
+    /// Whether a snapshot is being written or installed, which prevents freezing.
     pub(crate) is_pinned: bool,
 }
 
 impl MemtableSet {
-    /// Lets go of the frozen layer: the store has its rows, or others in their place.
+    /// Drops the frozen memtable after a commit or snapshot install, and clears the negative cache.
     pub(crate) fn drop_frozen(&mut self) {
         (self.frozen, self.negative_cache) = (None, NegativeCache::default());
     }
 
-    /// Moves the active layer to the frozen one, or hands out a frozen layer whose commit was
-    /// given up. `None` while one is being committed, or a snapshot is under way.
+    /// Freezes the active memtable, or reclaims a frozen one whose checkpoint was abandoned.
+    /// Returns `None` while a checkpoint or snapshot is in progress.
     pub(crate) fn freeze(&mut self) -> Option<PendingCheckpoint> {
         if self.is_pinned {
             return None;

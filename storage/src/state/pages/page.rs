@@ -1,52 +1,58 @@
-//! A page: neighbouring rows that are sealed, written and read as one value.
+//! The page format. A page holds adjacent rows that are encrypted, written and read as one value.
 //!
-//! Layout before it is sealed, integers big-endian. For each row, keys ascending: how many bytes its key
-//! shares with the beginning of the one before u8, length of the rest of the key u16, length of the
-//! value u16, the rest of the key, the value. Length `ffff`: in place of a large value it is said
-//! where that stands, number of the file u32, where in it u32, its length u32.
+//! Before encryption, a page is a sequence of rows in ascending key order. Each row has these
+//! fields, with big-endian integers:
+//!
+//! - Length of the prefix shared with the previous key (`u8`).
+//! - Length of the key suffix (`u16`) and of the value (`u16`).
+//! - The key suffix and the value.
+//!
+//! A value length of `ffff` marks a large value. A pointer replaces the value: file id, offset and
+//! length (each `u32`).
 
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::state::{store::MAX_KEY_BYTES, value_log::ValuePointer};
 
-/// The largest value that stands among the rows. Messages are larger, what is kept of a mailbox, a
-/// device or a due time is smaller.
+/// Maximum size of a value stored inside a page. Messages are larger, while mailbox, device and
+/// timer rows are smaller.
 pub(crate) const MAX_INLINE_BYTES: usize = 256;
 
-/// What a page takes, about: some hundred small rows. All of it is written anew for one that changes.
+/// Target page size, which holds on the order of 100 small rows. Changing one row rewrites the
+/// whole page.
 const TARGET_PAGE_BYTES: usize = 4 * 1024;
-/// More than this is cut into several, so that none of them is cut again soon.
+/// Pages above this size are split. The margin over the target size avoids frequent splits.
 const MAX_PAGE_BYTES: usize = 6 * 1024;
 
 const ROW_HEADER_BYTES: usize = 1 + 2 + 2;
-/// In place of the length of a value that stands in a file.
+/// Value length that marks a value as stored in a value file.
 const EXTERNAL_VALUE_MARKER: u16 = u16::MAX;
 
-/// What a page has of a row's value.
+/// A row's value in a page: either inline or a pointer into a value file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PageValue<'a> {
-    /// The value.
+    /// A small value stored in the page.
     Inline(&'a [u8]),
-    /// Where the value stands, sealed by itself.
+    /// Pointer to a large value that is encrypted separately in a value file.
     External(ValuePointer),
 }
 
-/// A row as a page has it.
+/// A row's key and value within a page.
 pub(crate) type PageRow<'a> = (&'a [u8], PageValue<'a>);
 
-/// The rows of a page that was read.
+/// A decoded page of rows.
 #[derive(Debug)]
 pub(crate) struct Page {
     content: Bytes,
-    /// All keys, one behind the other.
+    /// The full keys of all rows, concatenated.
     keys: Vec<u8>,
     rows: Vec<RowSlot>,
 }
 
-/// Where a row stands in a page's buffers.
+/// Location of a row's key and value in a page's buffers.
 #[derive(Debug)]
 struct RowSlot {
-    /// Where its key ends in `keys`; it begins where the one before ends.
+    /// End offset of the row's key in `keys`. The key starts where the previous key ends.
     key_end: u32,
     value: ValueLocation,
 }
@@ -58,9 +64,9 @@ enum ValueLocation {
 }
 
 impl Page {
-    /// Reads what [`encode`] wrote; `None` where it is something else.
+    /// Decodes a page written by [`encode`]. Returns `None` if it is malformed.
     pub(crate) fn decode(content: Bytes) -> Option<Self> {
-        // As much as most pages take, so that neither grows ten times for each row that is read.
+        // Preallocate enough for most pages, to avoid repeated reallocation on every row lookup.
         let (keys, rows) =
             (Vec::with_capacity(2 * content.len()), Vec::with_capacity(content.len() / 32));
         let mut page = Self { keys, rows, content: content.clone() };
@@ -97,19 +103,20 @@ impl Page {
         Some(page)
     }
 
-    /// What the page has at `key`.
+    /// Returns the value or pointer for `key`, if the page contains it.
     pub(crate) fn find(&self, key: &[u8]) -> Option<PageValue<'_>> {
         let index = self.lower_bound(key);
         (index < self.rows.len() && self.key(index) == key).then(|| self.entry(index))
     }
 
-    /// Whether `key` is that of a row, or between two: no other page can have it.
+    /// Returns `true` if `key` is within this page's first and last keys, so no other page can
+    /// contain it.
     pub(crate) fn spans(&self, key: &[u8]) -> bool {
         let last = self.rows.len().checked_sub(1);
         last.is_some_and(|last| self.key(0) <= key && key <= self.key(last))
     }
 
-    /// The last key before `key`, and the first one from it on.
+    /// Returns the last key less than `key` and the first key greater than or equal to it.
     pub(crate) fn neighbors(&self, key: &[u8]) -> (Option<&[u8]>, Option<&[u8]>) {
         let index = self.lower_bound(key);
         (
@@ -118,12 +125,12 @@ impl Page {
         )
     }
 
-    /// The rows from `key` on.
+    /// Returns the rows with keys greater than or equal to `key`.
     pub(crate) fn rows_from(&self, key: &[u8]) -> impl Iterator<Item = PageRow<'_>> {
         (self.lower_bound(key)..self.rows.len()).map(|index| (self.key(index), self.entry(index)))
     }
 
-    /// All rows.
+    /// Returns all rows in ascending key order.
     pub(crate) fn rows(&self) -> impl Iterator<Item = PageRow<'_>> {
         self.rows_from(&[])
     }
@@ -152,7 +159,7 @@ impl Page {
     }
 }
 
-/// Cuts rows, their keys ascending, into pages of about the same size, where they are too many for one.
+/// Splits sorted rows into pages of similar size if they exceed the maximum page size.
 pub(crate) fn split<'a, 'b>(rows: &'b [PageRow<'a>]) -> Vec<&'b [PageRow<'a>]> {
     let prev_keys = std::iter::once(&[][..]).chain(rows.iter().map(|(key, _)| *key));
     let sizes: Vec<_> =
@@ -173,7 +180,7 @@ pub(crate) fn split<'a, 'b>(rows: &'b [PageRow<'a>]) -> Vec<&'b [PageRow<'a>]> {
     pages
 }
 
-/// The content of the page that has these rows, their keys ascending.
+/// Encodes rows, which must be sorted by key, as an unencrypted page.
 pub(crate) fn encode(rows: &[PageRow<'_>]) -> Vec<u8> {
     let mut content = Vec::with_capacity(TARGET_PAGE_BYTES + TARGET_PAGE_BYTES / 8);
     let mut prev_key: &[u8] = &[];
@@ -190,7 +197,11 @@ fn put_row((key, entry): &PageRow<'_>, prev_key: &[u8], content: &mut Vec<u8>) {
     content.put_u16((key.len() - shared) as u16);
     let length = match entry {
         PageValue::Inline(value) => {
-            assert!(value.len() <= MAX_INLINE_BYTES, "a value of {} bytes is large", value.len());
+            assert!(
+                value.len() <= MAX_INLINE_BYTES,
+                "a value of {} bytes is too large to store inline",
+                value.len()
+            );
             value.len() as u16
         }
         PageValue::External(_) => EXTERNAL_VALUE_MARKER,
@@ -216,7 +227,7 @@ fn common_prefix_len(key: &[u8], prev_key: &[u8]) -> usize {
     shared.min(usize::from(u8::MAX))
 }
 
-/// Reads `input` as a page: what it gives is written to a page that gives the same, or it is none.
+/// Fuzz target: checks that any page decoded from `input` survives splitting and re-encoding.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn fuzz(input: &[u8]) {
     let Some(page) = Page::decode(Bytes::copy_from_slice(input)) else { return };
@@ -225,7 +236,8 @@ pub(crate) fn fuzz(input: &[u8]) {
         PageValue::External(_) => true,
     };
     let rows: Vec<_> = page.rows().filter(is_encodable).collect();
-    let round_trip = |rows| Page::decode(encode(rows).into()).expect("what was written is read");
+    let round_trip =
+        |rows| Page::decode(encode(rows).into()).expect("an encoded page should decode");
     let pages: Vec<_> = split(&rows).into_iter().map(round_trip).collect();
     let decoded: Vec<_> = pages.iter().flat_map(Page::rows).collect();
     assert_eq!(rows, decoded);
@@ -243,7 +255,7 @@ mod tests {
         ValuePointer::from_fields(&[0, 0, 0, file as u8, 0, 0, 0, 9, 0, 0, 1, 0]).unwrap()
     }
 
-    /// Keys of all lengths that share much and little, each the beginning of another.
+    /// Returns sorted keys with varied lengths and shared prefixes.
     fn keys() -> Vec<Vec<u8>> {
         let mut keys: Vec<_> = (0..600_u32)
             .map(|number| [&[7; 300][..(number % 300) as usize], &number.to_be_bytes()].concat())
@@ -302,15 +314,19 @@ mod tests {
         ];
         let content = encode(&rows);
         for end in 0..content.len() {
-            // Cut between two rows it is a page of one; its checksum tells.
+            // Truncation between rows leaves a well-formed page, which only the checksum can
+            // detect.
             assert_eq!(decode(&content[..end]).is_some(), end == 0 || end == 13, "{end}");
         }
         let unordered = [&content[..13], &content[..13]].concat();
         assert!(decode(&unordered).is_none());
-        assert!(decode(&[1, 0, 1, 0, 0, 7]).is_none(), "it shares what is not there");
+        assert!(
+            decode(&[1, 0, 1, 0, 0, 7]).is_none(),
+            "the first row should not be able to share a key prefix"
+        );
     }
 
-    /// The bytes as docs/reference/state-format.md shows them.
+    /// Compares the encoding with the example in `docs/reference/state-format.md`.
     #[test]
     fn format_matches_documentation() {
         let rows = [
@@ -320,7 +336,10 @@ mod tests {
         let content = encode(&rows);
         let hex: String = content.iter().map(|byte| format!("{byte:02x}")).collect();
         let reference = include_str!("../../../../docs/reference/state-format.md");
-        assert!(reference.replace(char::is_whitespace, "").contains(&hex), "not shown: {hex}");
+        assert!(
+            reference.replace(char::is_whitespace, "").contains(&hex),
+            "state-format.md should contain {hex}"
+        );
     }
 
     proptest::proptest! {

@@ -1,8 +1,8 @@
-//! Reading rows of the sled store: the page that a row is in, and its value where that stands apart.
+//! Reads rows from the sled store by loading their pages and any external values.
 //!
-//! Commits go on meanwhile, and move values and pages to other files: a reader that finds a file gone
-//! looks again. A page that is cut into several keeps its rows until the new ones are there, so that a
-//! reader who goes from page to page meets each row, and some twice.
+//! Concurrent commits may move pages and values to other files, so a read retries if its file was
+//! deleted. During a split, the old page keeps its rows until the new pages exist. A scan therefore
+//! never misses a row, but must skip duplicates.
 
 use bytes::Bytes;
 
@@ -18,25 +18,25 @@ use crate::{
     },
 };
 
-/// How often a read looks again whose page or value moved between its look-ups.
+/// Maximum attempts for a read whose page or value is moved concurrently.
 const MAX_READ_ATTEMPTS: u32 = 8;
 
-pub(crate) const VALUE_MISSING: &str = "a value file is missing or cut";
+pub(crate) const VALUE_MISSING: &str = "a value file is missing or truncated";
 
-/// A page as it was found.
+/// A decoded page and its index entry.
 pub(crate) struct LoadedPage {
-    /// What sled has of it.
+    /// The page's entry in the sled index.
     pub(crate) entry: IndexEntry,
     pub(crate) page: Page,
 }
 
 impl LoadedPage {
-    /// The page's key: at or below those of its rows.
+    /// Returns the page's index key, which is less than or equal to all of its row keys.
     pub(crate) fn key(&self) -> &[u8] {
         &self.entry.0
     }
 
-    /// Where it and the large values of its rows stand.
+    /// Returns the value file pointers of the page and of its large values.
     pub(crate) fn pointers(&self) -> impl Iterator<Item = ValuePointer> {
         let external = self.page.rows().filter_map(|(_, entry)| match entry {
             PageValue::External(pointer) => Some(pointer),
@@ -45,13 +45,14 @@ impl LoadedPage {
         self.pointer().into_iter().chain(external)
     }
 
-    /// Where it stands, unless it is small.
+    /// Returns the page's value file pointer, or `None` if the page is small enough to be stored in
+    /// sled.
     pub(crate) fn pointer(&self) -> Option<ValuePointer> {
         ValuePointer::decode(&self.entry.0, &self.entry.1)
     }
 }
 
-/// Reads rows one after the other, and keeps the page of the last one.
+/// Reads rows from pages, caching the most recently used page.
 pub(crate) struct PageReader<'a> {
     store: &'a SledStore,
     keys: KeyView,
@@ -63,10 +64,11 @@ impl<'a> PageReader<'a> {
         Self { store, keys: store.keys.view(), cached: None }
     }
 
-    /// The value at `key`.
+    /// Returns the value stored at `key`, if any.
     pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         for _ in 0..MAX_READ_ATTEMPTS {
-            // sled copies a leaf for each answer, and a checkpoint asks for all of its rows.
+            // Skip the index when possible: sled copies a leaf for each lookup, and a checkpoint
+            // looks up every row it changes.
             if !self.cached.as_ref().is_some_and(|loaded| loaded.page.spans(key)) {
                 self.page_at(key)?;
             }
@@ -80,7 +82,7 @@ impl<'a> PageReader<'a> {
         Err(self.store.corruption_error(VALUE_MISSING))
     }
 
-    /// The value at `key`, or the gap between its neighbours in its page.
+    /// Returns the value at `key`, or the empty range between its neighbors in the page.
     pub(crate) fn lookup(&mut self, key: &[u8]) -> Result<Lookup, Error> {
         if let Some(value) = self.get(key)? {
             return Ok(Lookup::Found(value));
@@ -90,7 +92,7 @@ impl<'a> PageReader<'a> {
         Ok(Lookup::gap_between(prev, key, next))
     }
 
-    /// At most `limit` rows with `from <= key < to`, ascending.
+    /// Returns up to `limit` rows with `from <= key < to`, in ascending key order.
     pub(crate) fn scan(
         &mut self,
         from: &[u8],
@@ -104,7 +106,7 @@ impl<'a> PageReader<'a> {
             }
             let value = match reader.value(key, entry)? {
                 Some(value) => Some(value),
-                // It moved or went meanwhile.
+                // The value was moved or deleted concurrently, so look it up again.
                 None => Self::new(reader.store).get(key)?,
             };
             rows.extend(value.map(|value| (Bytes::copy_from_slice(key), value)));
@@ -113,7 +115,7 @@ impl<'a> PageReader<'a> {
         Ok(rows)
     }
 
-    /// At most `limit` keys with `from <= key < to`, ascending.
+    /// Returns up to `limit` keys with `from <= key < to`, in ascending order.
     pub(crate) fn keys(
         &mut self,
         from: &[u8],
@@ -130,7 +132,8 @@ impl<'a> PageReader<'a> {
         Ok(keys)
     }
 
-    /// Hears of the rows with `from <= key < to`, ascending, each once, until it answers `false`.
+    /// Calls `visit` once for each row with `from <= key < to`, in ascending order, until it
+    /// returns `false`.
     fn for_each_entry(
         &mut self,
         from: &[u8],
@@ -150,7 +153,8 @@ impl<'a> PageReader<'a> {
                 }
                 last_visited = Some(key);
             }
-            // Where the page was cut since it was read, the next one has rows of it again.
+            // If the page was split after it was read, the next page repeats some of its rows. Skip
+            // those.
             if let Some(last_visited) = last_visited {
                 from = [last_visited, &[0]].concat();
             }
@@ -159,18 +163,18 @@ impl<'a> PageReader<'a> {
         Ok(())
     }
 
-    /// The page that has the row at `key`, if any has.
+    /// Returns the page that would contain `key`, if any.
     pub(crate) fn page_at(&mut self, key: &[u8]) -> Result<Option<&LoadedPage>, Error> {
         self.load_with_retry(|store| store.with_index(|db| db.page_at(key)))
     }
 
-    /// The same, to keep.
+    /// Returns ownership of the page that would contain `key`, if any.
     pub(crate) fn take_page_at(&mut self, key: &[u8]) -> Result<Option<LoadedPage>, Error> {
         self.page_at(key)?;
         Ok(self.cached.take())
     }
 
-    /// The page after the one at `key`; the first for `None`.
+    /// Returns the page after the one at `key`, or the first page if `key` is `None`.
     pub(crate) fn page_after(&mut self, key: Option<&[u8]>) -> Result<Option<&LoadedPage>, Error> {
         self.load_with_retry(|store| store.with_index(|db| db.page_after(key)))
     }
@@ -194,16 +198,16 @@ impl<'a> PageReader<'a> {
         Err(self.store.corruption_error(VALUE_MISSING))
     }
 
-    /// Opens a page; `None` where it has moved.
+    /// Reads, decrypts and decodes a page. Returns `None` if it was moved concurrently.
     pub(crate) fn load_page(&self, entry: IndexEntry) -> Result<Option<LoadedPage>, Error> {
         let Some(stored) = self.store.read_raw_page(&entry)? else { return Ok(None) };
         let content = self.store.decode_value(&entry.0, &stored, &self.keys)?;
-        let page =
-            Page::decode(content).ok_or_else(|| self.store.corruption_error("page of rows"))?;
+        let page = Page::decode(content)
+            .ok_or_else(|| self.store.corruption_error("malformed page of rows"))?;
         Ok(Some(LoadedPage { entry, page }))
     }
 
-    /// A row's value; `None` where it has moved.
+    /// Returns a row's value, or `None` if it was moved concurrently.
     fn value(&self, key: &[u8], entry: PageValue<'_>) -> Result<Option<Bytes>, Error> {
         match entry {
             PageValue::Inline(value) => Ok(Some(Bytes::copy_from_slice(value))),
@@ -216,7 +220,7 @@ impl<'a> PageReader<'a> {
 }
 
 impl SledStore {
-    /// A page as it is stored; `None` where it has moved.
+    /// Returns a page's encrypted bytes, or `None` if it was moved concurrently.
     pub(crate) fn read_raw_page(
         &self,
         (key, stored): &IndexEntry,
@@ -227,7 +231,8 @@ impl SledStore {
         }
     }
 
-    /// What stands there; `None` where the file is gone or ends before.
+    /// Returns the encrypted bytes at `pointer`, or `None` if the value file is missing or too
+    /// short.
     pub(crate) fn read_raw_value(&self, pointer: ValuePointer) -> Result<Option<Vec<u8>>, Error> {
         self.value_log.read(pointer).map_err(|error| io_error("read", &self.dir, error))
     }

@@ -1,8 +1,8 @@
-//! How the rows of a batch become pages, and large values stand apart.
+//! Writes a batch of row changes as pages and external large values.
 //!
-//! Pages are written anew at each commit that changes one of their rows, large values live as long as
-//! their rows: each kind has files of its own, so that one that is full of dead pages is given back
-//! without moving messages.
+//! A page is rewritten whenever one of its rows changes, while a large value lives as long as its
+//! row. They use separate value files, so that reclaiming dead pages does not require moving
+//! messages.
 
 use std::sync::Arc;
 
@@ -23,15 +23,15 @@ use crate::{
     },
 };
 
-/// A change of a row, its value as a page has it.
+/// A key and its new page value, or `None` to delete the row.
 pub(crate) type RowChange<'a> = (&'a [u8], Option<PageValue<'a>>);
 
-/// What one commit at a time writes beside sled.
+/// The value file writers, which one commit uses at a time.
 pub(crate) struct ValueLogWriters {
-    /// Large values.
+    /// Writer for large values.
     pub(crate) values: ValueLogWriter,
     pub(crate) pages: ValueLogWriter,
-    /// What of each file is named; `None` where it is to be counted.
+    /// Live bytes per value file, or `None` if they have not been counted yet.
     pub(crate) usage: Option<FileUsage>,
 }
 
@@ -41,7 +41,7 @@ impl ValueLogWriters {
         Self { values: writer(), pages: writer(), usage: None }
     }
 
-    /// Whether the file may still grow.
+    /// Returns `true` if a writer is still appending to the file.
     pub(crate) fn is_active(&self, file_id: u32) -> bool {
         [&self.values, &self.pages].iter().any(|writer| writer.active() == Some(file_id))
     }
@@ -59,7 +59,8 @@ impl ValueLogWriters {
     }
 }
 
-/// Collects what changes of pages. An error leaves the files' usage wrong: the store has failed then.
+/// Collects the page changes for one commit. An error leaves the usage counts wrong, so the store
+/// must then be marked as failed.
 pub(crate) struct PageWriter<'a> {
     store: &'a SledStore,
     files: &'a mut ValueLogWriters,
@@ -67,7 +68,7 @@ pub(crate) struct PageWriter<'a> {
     changes: Vec<Change>,
 }
 
-/// What sealing a page anew read and wrote.
+/// Bytes read and rewritten while re-encrypting a page.
 pub(crate) struct ReencryptStats {
     pub(crate) read_bytes: usize,
     pub(crate) rewritten_bytes: u64,
@@ -82,14 +83,14 @@ impl<'a> PageWriter<'a> {
         Self { store, files, encryptor, changes: Vec::new() }
     }
 
-    /// What is to change of the pages that sled names; what they stand for in files is synced.
+    /// Syncs the value files and returns the changes to apply to the sled index.
     pub(crate) fn finish(self) -> Result<Vec<Change>, Error> {
         self.files.values.sync()?;
         self.files.pages.sync()?;
         Ok(self.changes)
     }
 
-    /// Takes changes of rows in, keys ascending.
+    /// Applies row changes, which must be sorted by key, to their pages.
     pub(crate) fn apply_changes(&mut self, changes: &[Change]) -> Result<(), Error> {
         let mut rows: Vec<RowChange<'_>> = Vec::with_capacity(changes.len());
         for (key, value) in changes {
@@ -111,7 +112,8 @@ impl<'a> PageWriter<'a> {
         Ok(())
     }
 
-    /// A value as its page has it.
+    /// Returns a small value inline, or appends a large value to a value file and returns its
+    /// pointer.
     pub(crate) fn store_value<'b>(
         &mut self,
         key: &[u8],
@@ -126,7 +128,7 @@ impl<'a> PageWriter<'a> {
         Ok(PageValue::External(pointer))
     }
 
-    /// Changes rows of one page, which may become several.
+    /// Applies row changes to one page, splitting it if it becomes too large.
     fn update_page(
         &mut self,
         existing: Option<&LoadedPage>,
@@ -139,14 +141,15 @@ impl<'a> PageWriter<'a> {
             return Ok(());
         }
         let pages = page::split(&rows);
-        // The last one first: until the first is there, which has the rows of all now, nothing is missing.
+        // Write the pages in reverse order. The old first page keeps all rows until it is replaced,
+        // so readers never miss one.
         for rows in pages[1..].iter().rev() {
             self.write_page(rows[0].0, rows)?;
         }
         self.write_page(key, pages[0])
     }
 
-    /// Writes a page anew if it, or any large value of its rows, stands in this file.
+    /// Moves a page and its large values out of the value file `file_id`, if they are stored there.
     pub(crate) fn relocate_from(
         &mut self,
         file_id: u32,
@@ -168,7 +171,7 @@ impl<'a> PageWriter<'a> {
         if is_page_in_file || !moved.is_empty() { self.rewrite(existing, &moved) } else { Ok(()) }
     }
 
-    /// Writes a page anew if it, or any large value of its rows, is sealed with a key before this one.
+    /// Re-encrypts a page and its large values if they use a key older than `min_key_id`.
     pub(crate) fn reencrypt(
         &mut self,
         existing: &LoadedPage,
@@ -204,7 +207,8 @@ impl<'a> PageWriter<'a> {
         Ok(stats)
     }
 
-    /// Writes a page anew as one page, whatever its size: each such change counts by itself.
+    /// Rewrites a page without splitting it, so that the update is a single, independent index
+    /// change.
     pub(crate) fn rewrite(
         &mut self,
         existing: &LoadedPage,
@@ -214,7 +218,7 @@ impl<'a> PageWriter<'a> {
         self.write_page(existing.key(), &rows)
     }
 
-    /// The rows of a page after changes; what it named before is not named any longer.
+    /// Merges changes into a page's rows, and marks the old page and replaced large values as dead.
     fn merge_rows<'b>(
         &mut self,
         existing: Option<&'b LoadedPage>,

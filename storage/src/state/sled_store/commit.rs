@@ -1,9 +1,12 @@
-//! How a batch becomes durable in the sled store, and what a start does with one that did not.
+//! The sled store's commit protocol and crash recovery.
 //!
-//! The rows become pages (`sled_pack`), which go to files with what is large, and are synced; where they
-//! stand goes to the checkpoint journal, then to sled, page by page; then come sled's `flush()`, and our
-//! own `sync_data()` of the database file: sled's flush only calls `sync_file_range`, which neither
-//! flushes the disk's cache nor writes the file's length.
+//! A commit has these steps:
+//!
+//! 1. Write the new pages and large values to value files, and sync them (see `pages::writer`).
+//! 2. Write the index changes to the checkpoint journal, and sync it.
+//! 3. Apply the index changes to sled, page by page.
+//! 4. Flush sled, then call `sync_data()` on its file. sled's flush only calls `sync_file_range`,
+//!    which persists neither the disk's write cache nor the file length.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -22,28 +25,29 @@ use crate::{
     },
 };
 
-/// The sequence of the batch whose pages are being written: what each commit begins with.
+/// System key for the sequence number of the last commit that started. Each commit writes it first.
 pub(crate) const COMMIT_STARTED_KEY: [u8; 5] = [0, 0, 0, 0, 1];
-/// What of each value file is named; not there while that changes outside a batch.
+/// System key for the live bytes of each value file. It is deleted while unjournaled changes are
+/// applied.
 const USAGE_KEY: [u8; 5] = [0, 0, 0, 0, 3];
-/// The sequence of the last batch whose pages are all there, and the digest of all groups' rows: what
-/// each commit ends with.
+/// System key for the last finished commit's sequence number and group metadata digest. Each commit
+/// writes it last.
 const COMMIT_FINISHED_KEY: [u8; 5] = [0, 0, 0, 0, 2];
 
-/// What one commit at a time uses.
+/// The sled store's write state, which one commit uses at a time.
 pub(crate) struct CommitState {
     pub(crate) journal: Journal,
-    /// The database file, for our own sync.
+    /// Handle to sled's database file, used to sync it explicitly.
     pub(crate) database: Box<dyn DiskFile>,
-    /// The sequence of the last batch that is wholly in sled and synced.
+    /// Sequence number of the last batch that is fully applied to sled and synced.
     pub(crate) sequence: u64,
-    /// Of all groups' rows, as that batch left them.
+    /// Digest of all group metadata rows as of the last commit.
     pub(crate) groups_digest: Digest,
-    /// Where sled's log ends, as the last sync left it.
+    /// End of sled's log at the last sync, as a log sequence number.
     pub(crate) log_end: u64,
-    /// Where a start would begin to read it.
+    /// Log sequence number at which sled would start replaying after a restart.
     pub(crate) replay_start: u64,
-    /// How far rows under earlier keys are moved.
+    /// Progress of re-encrypting rows that use older keys.
     pub(crate) reencryption: ReencryptPass,
     pub(crate) files: ValueLogWriters,
 }
@@ -55,7 +59,8 @@ impl SledStore {
         changes: &[Change],
     ) -> Result<(), Error> {
         let sequence = writer.sequence + 1;
-        // Held until sled has the pages, and synced.
+        // Hold the encryptor until the pages are in sled and synced, so that their key is not
+        // destroyed.
         let encryptor = self.keys.encryptor();
         let mut page_writer = PageWriter::new(self, &mut writer.files, &encryptor);
         page_writer.apply_changes(changes)?;
@@ -70,8 +75,8 @@ impl SledStore {
         self.sync_commit(writer, sequence)
     }
 
-    /// Writes pages to sled, between the two values that say how far it got. sled recovers a prefix of
-    /// what it was given.
+    /// Writes pages to sled between the commit's start and finish markers. sled recovers a prefix
+    /// of its writes, so the markers reveal a partial commit.
     fn apply_to_index(
         &self,
         writer: &CommitState,
@@ -93,8 +98,10 @@ impl SledStore {
         })
     }
 
-    /// Writes pages to sled alone, not through the journal: each has the same rows before and after.
-    /// What is named is said to be unknown meanwhile, since a crash may keep a part of them.
+    /// Writes pages to sled without the journal, which is safe if each page's rows are unchanged.
+    ///
+    /// The stored usage counts are deleted first, because a crash may persist only some of the
+    /// pages.
     pub(crate) fn put_pages_unjournaled(
         &self,
         writer: &CommitState,
@@ -105,7 +112,7 @@ impl SledStore {
         self.put_usage(writer)
     }
 
-    /// Notes what is named, where that is known.
+    /// Stores the value files' usage counts in sled, if they are known.
     fn put_usage(&self, writer: &CommitState) -> Result<(), Error> {
         match &writer.files.usage {
             Some(usage) => self.put_system(&USAGE_KEY, &usage.encode()),
@@ -113,21 +120,21 @@ impl SledStore {
         }
     }
 
-    /// What was noted; `None` where it is to be counted.
+    /// Loads the value files' usage counts. Returns `None` if they must be recomputed.
     fn load_usage(&self) -> Result<Option<FileUsage>, Error> {
         let Some(stored) = self.get_system(&USAGE_KEY)? else {
-            // Nothing was committed yet.
+            // Without any value files, the usage is known to be empty.
             return Ok(self.value_log.is_empty().then(FileUsage::default));
         };
         let usage = FileUsage::decode(&stored)
-            .ok_or_else(|| self.corruption_error("usage of value files"))?;
+            .ok_or_else(|| self.corruption_error("malformed value file usage record"))?;
         if !usage.files().all(|file_id| self.value_log.contains_file(file_id)) {
             return Err(self.corruption_error("a value file is missing"));
         }
         Ok(Some(usage))
     }
 
-    /// A value of the store's own, which is never sealed.
+    /// Returns a system value. These hold the store's own metadata and are never encrypted.
     pub(crate) fn get_system(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let Some(stored) = self.with_index(|db| db.system(key))? else { return Ok(None) };
         self.decode_value(key, &stored, &self.keys.view()).map(Some)
@@ -143,8 +150,8 @@ impl SledStore {
         Ok(())
     }
 
-    /// Finishes the batch in the journal where a crash interrupted it, and finds out whether sled
-    /// holds what was committed.
+    /// Reapplies the journaled batch if a crash interrupted it, and checks that sled has all
+    /// committed batches.
     pub(crate) fn recover(&self, entry: Option<JournalEntry>) -> Result<(), Error> {
         let started_sequence = self.started_sequence()?;
         let (finished_sequence, groups_digest) = self.finished_commit()?;
@@ -153,7 +160,7 @@ impl SledStore {
         (writer.sequence, writer.groups_digest) = (finished_sequence, groups_digest);
         match entry {
             Some(entry) if entry.sequence == finished_sequence + 1 => {
-                // A part of the batch may be there, so that what it changes of the usage is not known.
+                // The batch may be partly applied, so the stored usage counts cannot be trusted.
                 self.with_index(|db| db.set_system(&USAGE_KEY, None))?;
                 self.apply_to_index(writer, entry.sequence, &entry.groups_digest, &entry.changes)?;
                 writer.groups_digest = entry.groups_digest;
@@ -162,9 +169,8 @@ impl SledStore {
             Some(entry) if entry.sequence > finished_sequence => {
                 Err(self.corruption_error("committed rows are missing"))
             }
-            _ if started_sequence != finished_sequence => {
-                Err(self.corruption_error("half a batch without its journal"))
-            }
+            _ if started_sequence != finished_sequence => Err(self
+                .corruption_error("a commit is partly applied and its journal entry is missing")),
             _ => {
                 writer.files.usage = self.load_usage()?;
                 Ok(())
@@ -174,8 +180,9 @@ impl SledStore {
 
     fn started_sequence(&self) -> Result<u64, Error> {
         let Some(row) = self.get_system(&COMMIT_STARTED_KEY)? else { return Ok(0) };
-        let bytes =
-            row[..].try_into().map_err(|_| self.corruption_error("sequence of a wrong length"))?;
+        let bytes = row[..]
+            .try_into()
+            .map_err(|_| self.corruption_error("commit marker has an invalid length"))?;
         Ok(u64::from_be_bytes(bytes))
     }
 
@@ -184,7 +191,7 @@ impl SledStore {
             return Ok((0, Digest::default()));
         };
         if row.len() != 8 + Digest::BYTES {
-            return Err(self.corruption_error("sequence of a wrong length"));
+            return Err(self.corruption_error("commit marker has an invalid length"));
         }
         let sequence = row.get_u64();
         let mut groups_digest = [0; Digest::BYTES];

@@ -1,37 +1,42 @@
-//! How the sled store is opened, and what opening found.
+//! Configuration of the sled store, and the outcome of opening it.
 
 use std::{path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// sled's page cache. Reads of recent rows are served by the overlay, the rows of busy mailboxes are
-/// remembered by the state machine, and behind both is the system's page cache.
+/// Default size of sled's page cache. It can be small because memtables hold recent rows, the state
+/// machine caches busy mailboxes, and the OS caches the files.
 const DEFAULT_CACHE_BYTES: u64 = 8 * 1024 * 1024;
 
-/// At full load some 100 MB of log, of which most is garbage by then; an idle node notices it in no
-/// measure.
+/// Default interval for sled's cleaner. At full load, sled writes about 100 MB of log in this time,
+/// mostly garbage. The cost on an idle node is not measurable.
 const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How the sled store is opened.
+/// Configuration of the sled state store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct SledConfig {
-    /// The size of sled's page cache. With 1 GiB of rows sled keeps 60 MB beside it, and its pages
-    /// take more than it counts: it looks at what was touched only when 64 touches came to one of 256
-    /// parts of the cache, so that up to 16,384 pages more stay. With rows of 1 KiB that makes 150 MB
-    /// in all under random reads, for 8 to 24 MiB alike.
+    /// Size of sled's page cache, in bytes.
+    ///
+    /// Actual memory use is higher. With 1 GiB of rows, sled needs 60 MB outside the cache. It also
+    /// updates each of its 256 cache shards only every 64 accesses, so up to 16,384 extra pages
+    /// stay in memory. With 1 KiB rows and random reads, the total is about 150 MB for any setting
+    /// from 8 to 24 MiB.
     pub cache_bytes: u64,
-    /// The database is reopened when a start would have to read more than this of sled's log: that
-    /// writes down where each page is. Reads of rows wait meanwhile, about as long as reading that
-    /// takes. `None`: 256 MiB, or a quarter of the file where that is more.
+    /// Maximum bytes of sled's log to replay at startup. `None` means 256 MiB or 25% of the file
+    /// size, whichever is larger.
+    ///
+    /// When the limit is reached, the database is reopened to save its page table. Row reads block
+    /// for about as long as the replay takes.
     #[serde(rename = "replay-bytes-max")]
     pub max_replay_bytes: Option<u64>,
-    /// Reads all rows at open and compares them with the digests, even where nothing that was written
-    /// is missing.
+    /// Whether to verify all rows against their digests at every startup, even if sled's log is
+    /// complete.
     pub verify_rows: bool,
-    /// How often sled's background thread moves pages out of sparse segments, which gives space back.
-    /// Without it sled moves a page only when it replaces another, and the file grew to three times
-    /// as much. Each turn also syncs the file.
+    /// Interval at which sled's background thread compacts sparse segments and syncs the file.
+    ///
+    /// Without this, sled moves a page only when it replaces another, and the file grew 3 times as
+    /// large in tests.
     #[serde(rename = "clean-every")]
     pub flush_interval: Duration,
 }
@@ -47,15 +52,15 @@ impl Default for SledConfig {
     }
 }
 
-/// What opening found.
+/// Outcome of opening the state database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StateOpenOutcome {
-    /// The rows as of the last checkpoint (none in a new directory).
+    /// The database has the rows of the last checkpoint, or is newly created.
     Opened,
-    /// The database would not open: it was moved aside and an empty one opened, to be rebuilt from
-    /// snapshot files and log.
+    /// The database was unreadable and was replaced with an empty one, which must be rebuilt from
+    /// the snapshots and log.
     Rebuilt {
-        /// Where the unreadable database is now.
+        /// Path of the quarantined database.
         moved_to: PathBuf,
     },
 }

@@ -1,4 +1,5 @@
-//! Whether a start may do without reading all rows, and what it costs to keep that so.
+//! Decides whether startup can skip verifying all rows, and maintains the manifest that allows
+//! this.
 
 use std::{fs::File, path::Path};
 
@@ -11,22 +12,24 @@ use super::{
 };
 use crate::{Error, error::io_error, metrics, state::verify};
 
-/// What a start may have to read of sled's log: a fifth of a second from the page cache, half a second
-/// from a disk.
+/// Default limit on the sled log to replay at startup. Reading it takes about 0.2 s from the page
+/// cache or 0.5 s from disk.
 const DEFAULT_MAX_REPLAY_BYTES: u64 = 256 * 1024 * 1024;
-/// Of a large file it may read this part: reopening also clears the free segments, which may be as
-/// much again.
+/// For large databases, the replay limit is the file size divided by this value. Reopening also
+/// clears free segments, which may take as long again.
 const REPLAY_FILE_SIZE_DIVISOR: u64 = 4;
 
-/// What a database looks like before sled opens it, and clears what it takes for torn.
+/// The state of a database before sled opens it and discards data that it considers torn.
 pub(crate) struct PreOpenCheck {
     manifest: SegmentManifest,
     log_end: u64,
 }
 
 impl PreOpenCheck {
-    /// `None` where something may be missing of what sled will read. sled then clears what it cannot
-    /// read, and the next start would not notice: so the record goes first.
+    /// Checks sled's log, and returns `None` if part of it may be missing.
+    ///
+    /// In that case the manifest is invalidated first, because sled erases unreadable data and a
+    /// later startup would not notice the loss.
     pub(crate) fn run_or_invalidate(dir: &Path) -> Result<Option<Self>, Error> {
         let check = Self::run(dir)?;
         if check.is_none() {
@@ -51,7 +54,8 @@ impl PreOpenCheck {
         }
     }
 
-    /// Whether sled read its log to the end, and what it found is what the record was written after.
+    /// Returns `true` if sled replayed its whole log and recovered the manifest's commit or the one
+    /// after it.
     pub(crate) fn matches_opened(&self, dir: &Path, sequence: u64) -> Result<bool, Error> {
         let replayed_to = replay_start(dir).map_err(|error| io_error("read", dir, error))?;
         let next = self.manifest.sequence + 1;
@@ -60,14 +64,14 @@ impl PreOpenCheck {
 }
 
 impl SledStore {
-    /// Syncs the database and records which of its segments stands where.
+    /// Syncs the database and records its segment layout in the manifest.
     pub(crate) fn sync_database(
         &self,
         writer: &mut CommitState,
         sequence: u64,
     ) -> Result<(), Error> {
         self.with_index(|db| db.flush())?;
-        // What is recorded is durable before it is recorded.
+        // Scan before syncing, so that the manifest describes only durable data.
         let scan = self.scan_log(writer.log_end)?;
         let result = writer.database.sync_data();
         result.map_err(|error| io_error("fdatasync", &self.path, error))?;
@@ -75,12 +79,12 @@ impl SledStore {
         self.write_manifest(SegmentManifest::new(sequence, scan))
     }
 
-    /// Records how the database was opened, or closed.
+    /// Rewrites the manifest after the database was opened or closed.
     pub(crate) fn refresh_manifest(&self, sequence: u64) -> Result<(), Error> {
         self.write_manifest(SegmentManifest::new(sequence, self.scan_log(0)?))
     }
 
-    /// Of a log that ended at `known` before; 0 where that is not known.
+    /// Scans sled's log, resuming at `known_end`. Pass 0 if the previous end is unknown.
     fn scan_log(&self, known_end: u64) -> Result<LogScan, Error> {
         LogScan::scan_from(&self.file, known_end)
             .map_err(|error| io_error("read", &self.path, error))
@@ -88,19 +92,20 @@ impl SledStore {
 
     fn write_manifest(&self, manifest: SegmentManifest) -> Result<(), Error> {
         let file = self.manifest.lock();
-        // What failed has taken the record away, and what is not yet found sound has none.
+        // A failed or unverified store must not have a manifest, so that the next startup verifies
+        // all rows.
         if self.has_failed() || !self.is_serving() { Ok(()) } else { file.write(&manifest) }
     }
 
-    /// The next start reads all rows.
+    /// Invalidates the manifest so that the next startup verifies all rows.
     pub(crate) fn invalidate_manifest(&self) {
         if let Err(error) = self.manifest.lock().invalidate() {
-            tracing::error!(%error, "cannot take the record of the state database back");
+            tracing::error!(%error, "failed to invalidate state database manifest");
         }
     }
 
-    /// Reopens the database where a start would have much of its log to read: that writes down
-    /// where each page is.
+    /// Reopens sled if a restart would replay too much of its log. Reopening saves sled's page
+    /// table.
     pub(crate) fn reopen_if_replay_too_long(&self, writer: &mut CommitState) -> Result<(), Error> {
         let max_bytes = self.config.max_replay_bytes;
         let max_bytes = max_bytes.unwrap_or_else(|| {

@@ -1,10 +1,10 @@
-//! What sled holds: where each page of rows stands, and a few values of the store's own.
+//! The sled index, which maps keys to pages of rows and holds a few system values.
 //!
-//! A leaf of sled holds up to 16 entries and is written anew after ten changes of any of them, and its
-//! cleaner moves each now and then. So sled has an entry for each hundred rows or so, and what is
-//! large stands in files (the ADRs 8, 10 and 11 have the figures).
+//! A sled leaf holds up to 16 entries. It is rewritten after 10 changes and is also moved by sled's
+//! cleaner. To limit this write amplification, sled has only one entry per page of about 100 rows,
+//! and large data goes to value files. ADRs 8, 10 and 11 in `docs/adr/` have the measurements.
 //!
-//! The owner's writes come one after the other; reads may meet any state between two of them.
+//! Writes are serialized. A concurrent read may see the state between any two writes.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -14,22 +14,22 @@ use std::{
 use super::{config::SledConfig, open::catch_sled_panic};
 use crate::Error;
 
-/// sled's segment. It writes what exceeds a quarter of one to a file of its own, which it does not
-/// sync; 16 of the largest entries are far below that.
+/// Size of sled's segments. sled writes anything above 25% of this to a separate file that it does
+/// not sync, but a leaf with 16 maximum-size entries is far smaller.
 pub(crate) const SEGMENT_BYTES: usize = 8 * 1024 * 1024;
 
-/// The tree of pages. The store's own values are in sled's first.
+/// Name of the sled tree that indexes pages. System values are in sled's default tree.
 const PAGES_TREE: &[u8] = b"pages";
 
-/// How often a commit asks for freeing: the first three let what it replaced itself grow old enough,
-/// and each frees 8 bags of up to 64 things.
+/// Number of epoch flushes per commit. The first three advance the epoch past the commit's own
+/// garbage, and each frees up to 8 bags of 64 objects.
 const EPOCH_FLUSH_ROUNDS: usize = 16;
 
-/// A page's key, at or below those of its rows, and what stands there: the page as it is stored, or
-/// where it stands.
+/// A page's key and either the stored page or a pointer to it. The key is at most the page's first
+/// row key.
 pub(crate) type IndexEntry = (sled::IVec, sled::IVec);
 
-/// See the module.
+/// The sled trees that hold the page index and the store's system values.
 pub(crate) struct PageIndex {
     system: sled::Db,
     pages: sled::Tree,
@@ -53,12 +53,12 @@ impl PageIndex {
         })
     }
 
-    /// A value of the store's own.
+    /// Returns the raw system value at `key`.
     pub(crate) fn system(&self, key: &[u8]) -> sled::Result<Option<sled::IVec>> {
         self.system.get(key)
     }
 
-    /// Sets or removes a value of the store's own.
+    /// Sets or removes a raw system value.
     pub(crate) fn set_system(&self, key: &[u8], stored: Option<&[u8]>) -> sled::Result<()> {
         match stored {
             Some(stored) => self.system.insert(key, stored),
@@ -67,12 +67,12 @@ impl PageIndex {
         .map(drop)
     }
 
-    /// The page that has the row at `key`, if any has.
+    /// Returns the entry of the page that would contain `key`, if any.
     pub(crate) fn page_at(&self, key: &[u8]) -> sled::Result<Option<IndexEntry>> {
         self.pages.range(..=key).next_back().transpose()
     }
 
-    /// The page after the one at `key`; the first for `None`.
+    /// Returns the entry after the page at `key`, or the first entry if `key` is `None`.
     pub(crate) fn page_after(&self, key: Option<&[u8]>) -> sled::Result<Option<IndexEntry>> {
         match key {
             Some(key) => self.pages.get_gt(key),
@@ -89,34 +89,37 @@ impl PageIndex {
         .map(drop)
     }
 
-    /// Whether there is nothing.
+    /// Returns `true` if there are no pages and no system values.
     pub(crate) fn is_empty(&self) -> bool {
         self.system.is_empty() && self.pages.is_empty()
     }
 
-    /// Hands everything to the operating system.
+    /// Flushes sled's buffers to the operating system. This does not make them durable.
     pub(crate) fn flush(&self) -> sled::Result<()> {
         self.system.flush()?;
         reclaim_epoch_garbage();
         Ok(())
     }
 
-    /// What it takes on disk.
+    /// Returns sled's disk usage in bytes.
     pub(crate) fn disk_bytes(&self) -> sled::Result<u64> {
         self.system.size_on_disk()
     }
 }
 
-/// sled panics when its last sync fails while it is dropped; what counts is synced already.
+/// Closes sled, catching the panic that it raises if its final sync fails. All committed data is
+/// already synced.
 pub(crate) fn close_index(db: Option<PageIndex>) {
     if catch_unwind(AssertUnwindSafe(|| drop(db))).is_err() {
-        tracing::error!("state database panicked while it was closed");
+        tracing::error!("state database panicked while closing");
     }
 }
 
-/// Frees what writes have replaced. sled leaves that to `crossbeam-epoch`, which looks only now and
-/// then while somebody reads or writes: after a commit several buffers of [`SEGMENT_BYTES`] would
-/// wait for the next one. What another thread still looks at stays until then.
+/// Frees memory that sled's writes have replaced.
+///
+/// sled relies on `crossbeam-epoch`, which collects garbage only occasionally during reads and
+/// writes. Without this call, several buffers of [`SEGMENT_BYTES`] would stay allocated until the
+/// next commit. Memory that another thread has pinned is freed later.
 fn reclaim_epoch_garbage() {
     for _ in 0..EPOCH_FLUSH_ROUNDS {
         sled::pin().flush();
@@ -135,7 +138,7 @@ mod tests {
 
     use super::*;
 
-    /// Looks until what other tests' threads have pinned is old: each is done within milliseconds.
+    /// Retry limit, since other tests' threads may pin the epoch for a few milliseconds.
     const MAX_ATTEMPTS: usize = 10_000;
 
     #[test]
@@ -144,7 +147,8 @@ mod tests {
         let db = PageIndex::open(dir.path(), &SledConfig::default()).unwrap();
         let is_freed = Arc::new(AtomicBool::new(false));
         let freed = Arc::clone(&is_freed);
-        // As a buffer that was written; it stays with this thread until that has 64 of them, or asks.
+        // Simulate a replaced buffer. It stays in this thread's local bag until the bag has 64
+        // objects or is flushed.
         sled::pin().defer(move || freed.store(true, Ordering::SeqCst));
         assert!(!is_freed.load(Ordering::SeqCst));
         let attempts = (0..MAX_ATTEMPTS).take_while(|_| {
@@ -152,6 +156,6 @@ mod tests {
             thread::yield_now();
             !is_freed.load(Ordering::SeqCst)
         });
-        assert!(attempts.count() < MAX_ATTEMPTS, "it waits for more to be replaced");
+        assert!(attempts.count() < MAX_ATTEMPTS, "flush should free deferred garbage");
     }
 }

@@ -1,20 +1,22 @@
-//! sled's file seen from outside: whether a start may believe what sled will make of it.
+//! Scans sled's database file directly, to check that its log is complete before trusting it.
 //!
-//! sled 0.34 writes pages into segments of its file, and at a start reads those that were written
-//! since it last wrote down where each page is (`snap.*`). A message among them that it cannot read
-//! it passes over in silence, and goes on with what the page was before. So a start either compares all
-//! rows with their digests, or makes sure that nothing is missing: that is what this does. Pages that
-//! were written earlier are read from the place written down, where anything but the page is an error.
+//! sled 0.34 writes pages to segments of its file. At startup, it replays the segments written
+//! since it last saved its page table (`snap.*`). It silently skips unreadable messages and keeps
+//! the page's previous version. Startup must therefore either verify all rows or, as done here,
+//! prove that no message is missing. Older pages are read through the page table, where corruption
+//! causes an error.
 //!
-//! After each commit the store writes a [`SegmentManifest`] of which segment stands where. What is found at
-//! the next start must follow from it: each segment is the one that was there or a later one, and
-//! those sled will read are without a gap to where the log ended at least.
+//! After each commit, the store saves the segment layout in a [`SegmentManifest`]. At the next
+//! startup, each segment must be the recorded one or a newer one. The segments that sled replays
+//! must have no gaps and must reach the recorded end of the log.
 //!
-//! Segments (`pagecache/logger.rs` of sled), integers little-endian: CRC-32 inverted u32, log sequence
-//! number (*lsn*) of its start, and of what was stable, each i64 XOR `i64::MAX`; then messages: CRC-32
-//! inverted u32 (of the body and then of the rest of the header), kind u8, length of the body, number
-//! of the segment, page, these three as varints, body. The last is a *cap*, or less room is left than
-//! a header takes.
+//! Segment format (sled's `pagecache/logger.rs`), with little-endian integers:
+//!
+//! - Header: inverted CRC-32 (`u32`), then the log sequence number (LSN) of the segment's start and
+//!   the stable LSN, each an `i64` XORed with `i64::MAX`.
+//! - Each message: inverted CRC-32 (`u32`, of the body and then the rest of the header), kind
+//!   (`u8`), three varints (body length, segment number, page id), and the body.
+//! - A segment ends with a *cap* message, or when no message header fits.
 
 use std::{
     fs::{self, File},
@@ -28,11 +30,11 @@ use super::{index::SEGMENT_BYTES, manifest::SegmentManifest};
 
 const SEGMENT_BYTES_U64: u64 = SEGMENT_BYTES as u64;
 const SEGMENT_HEADER_BYTES: usize = 20;
-/// A message's header is at most this long; where less is left of a segment nothing follows.
+/// Maximum size of a sled message header. A segment with less space left is full.
 const MAX_MESSAGE_HEADER_BYTES: usize = 32;
 const CRC_BYTES: usize = 4;
 
-/// Kinds of messages.
+/// sled's message kinds.
 const CORRUPTED: u8 = 0;
 const CANCELED: u8 = 1;
 const CAP: u8 = 2;
@@ -42,39 +44,39 @@ const INLINE_META: u8 = 6;
 const INLINE_NODE: u8 = 8;
 const INLINE_LINK: u8 = 10;
 
-/// What is read at a time of a segment whose messages are looked at from somewhere on.
+/// Size of each read when searching a segment for the end of the log.
 const READ_CHUNK_BYTES: usize = 256 * 1024;
 
-/// Segments read at the same time: more would only compete for the disk.
+/// Maximum number of segments scanned in parallel. More threads would only compete for the disk.
 const MAX_THREADS: usize = 4;
 
-/// What stands in a segment's place.
+/// Contents of one segment-sized slot in sled's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentSlot {
-    /// Zeros: sled set it aside, or has cleared it.
+    /// The header is all zeros because sled preallocated or cleared the slot.
     Blank,
-    /// The segment whose first byte has this lsn.
+    /// A segment that starts at this log sequence number.
     Lsn(u64),
-    /// Neither.
+    /// The slot has an invalid segment header.
     Corrupt,
 }
 
-/// The file's segments, and where its log ends.
+/// The segment slots in sled's file and the end of its log.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LogScan {
     pub(crate) slots: Vec<SegmentSlot>,
-    /// The lsn after the last message.
+    /// Log sequence number just past sled's last message.
     pub(crate) end: u64,
 }
 
 impl LogScan {
-    /// Reads the segments' headers, and the last segment.
+    /// Reads all segment headers, and scans the last segment to find the end of the log.
     pub(crate) fn scan(file: &File) -> io::Result<Self> {
         Self::scan_from(file, 0)
     }
 
-    /// The same of a log that was found to end at `known` before: what lies before that is not read
-    /// again, nor much behind the end.
+    /// Scans the file like `scan`, but resumes at `known_end` and reads little past the end of the
+    /// log.
     pub(crate) fn scan_from(file: &File, known_end: u64) -> io::Result<Self> {
         let slots = slots(file)?;
         let end = match last_segment(&slots) {
@@ -84,8 +86,8 @@ impl LogScan {
         Ok(Self { slots, end })
     }
 
-    /// Whether nothing that sled will read of the file is missing: it follows from `record`, and from
-    /// `replay` on, which is where sled will begin, it has no gap.
+    /// Returns `true` if the file is consistent with `manifest` and sled's log has no gap after
+    /// `replay_start_lsn`.
     pub(crate) fn is_intact(
         &self,
         file: &File,
@@ -118,7 +120,7 @@ impl LogScan {
             let spawn = |_| {
                 std::thread::Builder::new().name("state-survey".into()).spawn_scoped(scope, work)
             };
-            // Where no thread can be had this one does all.
+            // If no worker thread can be spawned, the current thread does all the work.
             let workers: Vec<_> =
                 (1..threads.min(segments.len())).map_while(|index| spawn(index).ok()).collect();
             let mut result = work();
@@ -132,8 +134,8 @@ impl LogScan {
         Ok(is_intact.into_inner())
     }
 
-    /// Whether each segment is the one that was recorded or a later one, and of the later none is
-    /// missing: only what is older may have been freed.
+    /// Returns `true` if each slot holds the recorded segment or a newer one, and no newer segment
+    /// is missing.
     fn is_consistent_with(&self, manifest: &SegmentManifest, replay_start_lsn: u64) -> bool {
         let recorded = manifest.slots.iter().filter_map(|slot| match slot {
             SegmentSlot::Lsn(lsn) => Some(*lsn),
@@ -149,8 +151,8 @@ impl LogScan {
         });
         let newer_count = self.slots.iter().filter(|slot| is_newer(slot)).count() as u64;
         let last_lsn = last_segment(&self.slots).map_or(0, |(_, lsn)| lsn);
-        // sled cuts free segments off the file. What sled does not replay may be missing: reading a
-        // page there is an error.
+        // sled truncates free segments from the file. Segments that it does not replay may be
+        // missing, since reading a page from one fails with an error.
         let truncated = manifest.slots.get(self.slots.len()..).unwrap_or_default();
         let can_be_freed = |slot: &SegmentSlot| !matches!(slot, SegmentSlot::Lsn(lsn) if *lsn + SEGMENT_BYTES_U64 > replay_start_lsn);
         all_expected
@@ -161,12 +163,12 @@ impl LogScan {
     }
 }
 
-/// A place past the recorded end of the file may be set aside.
+/// Returns `true` for a blank slot past the manifest's recorded end of the file.
 fn is_preallocated(index: usize, slot: &SegmentSlot, manifest: &SegmentManifest) -> bool {
     index >= manifest.slots.len() && *slot == SegmentSlot::Blank
 }
 
-/// The last segment: where it stands, and its lsn.
+/// Returns the slot index and log sequence number of the newest segment.
 fn last_segment(slots: &[SegmentSlot]) -> Option<(usize, u64)> {
     let lsns = slots.iter().enumerate().filter_map(|(index, slot)| match slot {
         SegmentSlot::Lsn(lsn) => Some((index, *lsn)),
@@ -175,7 +177,8 @@ fn last_segment(slots: &[SegmentSlot]) -> Option<(usize, u64)> {
     lsns.max_by_key(|(_, lsn)| *lsn)
 }
 
-/// Where sled begins to read: what its newest page table covers. 0 without one.
+/// Returns the log sequence number covered by sled's newest saved page table, or 0 if there is
+/// none. Replay starts there.
 pub(crate) fn replay_start(dir: &Path) -> io::Result<u64> {
     let mut start = 0;
     for entry in fs::read_dir(dir)? {
@@ -210,7 +213,7 @@ fn slot(file: &File, offset: u64) -> io::Result<SegmentSlot> {
     Ok(if is_valid { SegmentSlot::Lsn(lsn) } else { SegmentSlot::Corrupt })
 }
 
-/// Where the messages of the segment of this lsn, in this place, end.
+/// Returns the offset within a segment at which its valid messages end.
 fn find_segment_end(file: &File, (index, lsn): (usize, u64), known_end: u64) -> io::Result<usize> {
     let known_end =
         known_end.checked_sub(lsn).and_then(|known_end| usize::try_from(known_end).ok());
@@ -222,23 +225,23 @@ fn find_segment_end(file: &File, (index, lsn): (usize, u64), known_end: u64) -> 
         let read_len = bytes.min(SEGMENT_BYTES - offset);
         let content = read_up_to(file, index as u64 * SEGMENT_BYTES_U64 + offset as u64, read_len)?;
         let (parsed_end, stop) = scan_messages(&content, offset, lsn);
-        // Segment or file may end here.
+        // An incomplete message is final if the segment or file ends here.
         let is_at_end = content.len() < read_len || offset + read_len == SEGMENT_BYTES;
         if stop != StopReason::Incomplete || is_at_end {
             return Ok(parsed_end);
         }
-        // A message that is larger than a piece is read in one go.
+        // If one message is larger than the read size, read the rest of the segment at once.
         bytes = if parsed_end == offset { SEGMENT_BYTES } else { READ_CHUNK_BYTES };
         offset = parsed_end;
     }
 }
 
-/// The segment in a place, as far as the file goes.
+/// Reads the segment in slot `index`, stopping at the end of the file.
 fn read_segment(file: &File, index: usize) -> io::Result<Vec<u8>> {
     read_up_to(file, index as u64 * SEGMENT_BYTES_U64, SEGMENT_BYTES)
 }
 
-/// So many bytes, as far as the file goes.
+/// Reads up to `bytes` bytes at `offset`, stopping at the end of the file.
 fn read_up_to(file: &File, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     let mut content = vec![0; bytes];
     let mut filled = 0;
@@ -254,26 +257,26 @@ fn read_up_to(file: &File, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Goes through the messages of the segment of this lsn: where they end, and whether the segment is
-/// full.
+/// Scans a segment's messages. Returns their end offset and whether the segment is full.
 fn scan_segment(content: &[u8], lsn: u64) -> (usize, bool) {
     let messages = content.get(SEGMENT_HEADER_BYTES..).unwrap_or_default();
     let (end, stop) = scan_messages(messages, SEGMENT_HEADER_BYTES.min(content.len()), lsn);
     (end, stop == StopReason::SegmentFull)
 }
 
-/// Why a walk ended.
+/// Reason why a scan of sled's messages stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopReason {
-    /// The segment holds no more.
+    /// The segment is full.
     SegmentFull,
-    /// No message begins there.
+    /// No valid message starts at the current offset.
     EndOfLog,
-    /// A message may begin there whose end is not in what was read.
+    /// The next message may extend past the bytes that were read.
     Incomplete,
 }
 
-/// Goes through `content`, which stands at `at` in the segment of this lsn.
+/// Scans the messages in `content`, which starts at `offset` in the segment. Returns where and why
+/// the scan stopped.
 fn scan_messages(content: &[u8], mut offset: usize, lsn: u64) -> (usize, StopReason) {
     let mut rest = content;
     loop {
@@ -291,7 +294,7 @@ fn scan_messages(content: &[u8], mut offset: usize, lsn: u64) -> (usize, StopRea
     }
 }
 
-/// The kind of the message that `content` begins with, and its length.
+/// Verifies the message at the start of `content` and returns its kind and total length.
 fn parse_message(content: &[u8], segment: u64) -> Result<(u8, usize), StopReason> {
     let header = content.get(..MAX_MESSAGE_HEADER_BYTES).unwrap_or(content);
     let is_incomplete = content.len() < MAX_MESSAGE_HEADER_BYTES;
@@ -309,8 +312,8 @@ fn parse_message(content: &[u8], segment: u64) -> Result<(u8, usize), StopReason
     }
 }
 
-/// Where the body of a message begins, and its length; `None` where this is no header of this
-/// segment.
+/// Returns a message's body offset and length, or `None` if the header is invalid or belongs to
+/// another segment.
 fn parse_message_header(content: &[u8], segment: u64) -> Option<(usize, usize)> {
     let (kind, fields) = content.get(CRC_BYTES..)?.split_first()?;
     let is_known =
@@ -325,7 +328,7 @@ fn parse_message_header(content: &[u8], segment: u64) -> Option<(usize, usize)> 
     (segment_number == segment).then_some((content.len() - fields.len(), body_bytes))
 }
 
-/// sled's integers of 1 to 9 bytes.
+/// Parses one of sled's variable-length integers, which take 1 to 9 bytes.
 fn parse_varint(content: &[u8]) -> Option<(u64, &[u8])> {
     let (first, rest) = content.split_first()?;
     let first = u64::from(*first);
@@ -343,11 +346,11 @@ fn parse_varint(content: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 fn le_u64(bytes: &[u8]) -> u64 {
-    u64::from_le_bytes(bytes.try_into().expect("eight bytes"))
+    u64::from_le_bytes(bytes.try_into().expect("the slice is 8 bytes long"))
 }
 
 fn le_u32(bytes: &[u8]) -> u32 {
-    u32::from_le_bytes(bytes.try_into().expect("four bytes"))
+    u32::from_le_bytes(bytes.try_into().expect("the slice is 4 bytes long"))
 }
 
 #[cfg(test)]
@@ -373,14 +376,16 @@ mod tests {
     const ROWS: u32 = 2_000;
 
     fn open(dir: &Path) -> (SledStore, StateOpenOutcome) {
-        // Files are copied while nobody writes to them.
+        // Effectively disable background flushes, so that the files do not change while the test
+        // copies them.
         let config =
             SledConfig { flush_interval: Duration::from_secs(3600), ..SledConfig::default() };
         SledStore::open(dir, config).unwrap()
     }
 
     fn commit(store: &SledStore, fill: u8) {
-        // Rows alone take hundreds of thousands to fill a segment.
+        // Add padding, because filling a segment would otherwise take hundreds of thousands of
+        // rows.
         for padding in 0..PADDINGS {
             store.put_system(&[9, padding], &[fill; PADDING_BYTES]).unwrap();
         }
@@ -400,7 +405,8 @@ mod tests {
         }
     }
 
-    /// A database as a process that is killed leaves it, with a second life's log for a start to read.
+    /// Returns a copy of a database taken during its second run, as a killed process would leave
+    /// it.
     fn killed() -> (TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let live = dir.path().join("live");
@@ -449,7 +455,10 @@ mod tests {
         drop(store);
         fs::write(&manifest, old).unwrap();
         assert!(open(&state).0.did_full_verification());
-        assert!(!open(&state).0.did_full_verification(), "that start left a record");
+        assert!(
+            !open(&state).0.did_full_verification(),
+            "the previous open should have written a manifest"
+        );
         fs::remove_file(&manifest).unwrap();
         assert!(open(&state).0.did_full_verification());
     }
@@ -470,7 +479,7 @@ mod tests {
         assert!(open(&state).0.did_full_verification());
     }
 
-    /// sled clears what it cannot read, so that a later start would find nothing amiss.
+    /// sled erases unreadable data, so a later startup could not detect the corruption on its own.
     #[test]
     fn interrupted_verification_is_repeated_on_next_open() {
         let (_dir, killed) = killed();
@@ -480,13 +489,13 @@ mod tests {
         assert!(PreOpenCheck::run_or_invalidate(&killed).unwrap().is_none());
         let config =
             SledConfig { flush_interval: Duration::from_secs(3600), ..SledConfig::default() };
-        // It ends before it has read them.
+        // Simulate a startup that stops before verifying the rows.
         drop(SledStore::open_unverified(&killed, &config, &Keyring::unencrypted()));
         let (store, _) = open(&killed);
         assert!(store.did_full_verification());
     }
 
-    /// Where the messages of the segments that a start would read stand in the file.
+    /// Returns the file offset and used length of each segment that sled would replay.
     fn replayed_segments(dir: &Path) -> Vec<(u64, usize)> {
         let file = File::open(dir.join(DATABASE_FILE)).unwrap();
         let replay = replay_start(dir).unwrap();
@@ -526,7 +535,10 @@ mod tests {
             ends.push(full_scan.end);
         }
         assert!(ends.windows(2).all(|pair| pair[0] < pair[1]), "{ends:?}");
-        assert!(ends.last().unwrap() / SEGMENT_BYTES_U64 >= 2, "several segments: {ends:?}");
+        assert!(
+            ends.last().unwrap() / SEGMENT_BYTES_U64 >= 2,
+            "the log should span several segments: {ends:?}"
+        );
     }
 
     #[test]
@@ -542,7 +554,7 @@ mod tests {
         };
         for round in 0..200 {
             let (from, bytes) = segments[next_below(segments.len())];
-            // Within the part that is log: what follows is left over.
+            // Corrupt only the used part of the segment, because the rest is leftover data.
             let at = from + next_below(bytes) as u64;
             let mut before =
                 vec![
@@ -558,7 +570,7 @@ mod tests {
             file.write_all_at(&after, at).unwrap();
             assert!(
                 before == after || !is_log_intact(&killed),
-                "trial {round}: {} bytes at {at}",
+                "round {round}: corruption of {} bytes at {at} was not detected",
                 before.len()
             );
             file.write_all_at(&before, at).unwrap();
@@ -580,7 +592,8 @@ mod tests {
         let mut differing = 0;
         for (at, (old, new)) in old.chunks(SEGMENT_BYTES).zip(new.chunks(SEGMENT_BYTES)).enumerate()
         {
-            // Nothing of it is older where the file ended in it.
+            // Skip segments whose old contents are a prefix of the new ones, since nothing in them
+            // is stale.
             if new.starts_with(old) {
                 continue;
             }

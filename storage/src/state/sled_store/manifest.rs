@@ -1,11 +1,15 @@
-//! The record of which of sled's segments stands where, as the last commit left them.
+//! The manifest, which records sled's segment layout as of the last commit.
 //!
-//! It only says whether a start may do without reading all rows: one that is missing, torn or of
-//! another time than the database costs that reading, nothing else.
+//! It only lets startup skip verifying all rows. If it is missing, torn or stale, startup is slower
+//! but no data is lost.
 //!
-//! Layout of `segments.record`, integers big-endian: magic `HELIOSEG`, version u32 = 1, sequence of
-//! the last commit u64, lsn of the log's end u64, number of places u32, for each the lsn of its
-//! segment u64 or `u64::MAX` for none, CRC-32C u32 over all before. What follows is left over.
+//! Layout of `segments.record`, with big-endian integers:
+//!
+//! - Magic `HELIOSEG` and version (`u32`, 1).
+//! - Sequence number of the last commit (`u64`) and log sequence number (LSN) of the log's end
+//!   (`u64`).
+//! - Slot count (`u32`), then each slot's segment LSN (`u64`, or `u64::MAX` if empty).
+//! - CRC-32C (`u32`) of all preceding bytes. Any later bytes are left over from a longer manifest.
 
 use std::{
     fs::{self, OpenOptions},
@@ -26,12 +30,12 @@ const HEADER_BYTES: usize = 8 + 4 + 8 + 8 + 4;
 const CRC_BYTES: usize = 4;
 const NO_SEGMENT: u64 = u64::MAX;
 
-/// What the last commit left.
+/// sled's segment layout and log end as of the last commit.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SegmentManifest {
-    /// The sequence of the last commit.
+    /// Sequence number of the last commit.
     pub(crate) sequence: u64,
-    /// The lsn after the last message.
+    /// Log sequence number just past sled's last message.
     pub(crate) log_end: u64,
     pub(crate) slots: Vec<SegmentSlot>,
 }
@@ -41,7 +45,7 @@ impl SegmentManifest {
         Self { sequence, log_end: scan.end, slots: scan.slots }
     }
 
-    /// The record in `dir`; `None` where there is none that is whole.
+    /// Reads the manifest in `dir`. Returns `None` if it is missing or invalid.
     pub(crate) fn read(dir: &Path) -> Result<Option<Self>, Error> {
         let path = dir.join(MANIFEST_FILE);
         match fs::read(&path) {
@@ -87,14 +91,15 @@ impl SegmentManifest {
     }
 }
 
-/// The record's file.
+/// The open manifest file.
 pub(crate) struct ManifestFile {
     pub(crate) file: Box<dyn DiskFile>,
     path: PathBuf,
 }
 
 impl ManifestFile {
-    /// Opens or creates the record in `dir`; the name is durable once the directory is synced.
+    /// Opens or creates the manifest in `dir`. A new file is durable only after the directory is
+    /// synced.
     pub(crate) fn open(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(MANIFEST_FILE);
         let mut options = OpenOptions::new();
@@ -103,14 +108,14 @@ impl ManifestFile {
         Ok(Self { file: Box::new(file), path })
     }
 
-    /// Writes a record over the last one and syncs it.
+    /// Overwrites the manifest and syncs it.
     pub(crate) fn write(&self, manifest: &SegmentManifest) -> Result<(), Error> {
         let result = self.file.write_all_at(&manifest.encode(), 0);
         result.map_err(|error| io_error("write", &self.path, error))?;
         self.file.sync_data().map_err(|error| io_error("fdatasync", &self.path, error))
     }
 
-    /// The next start reads all rows.
+    /// Empties the manifest so that the next startup verifies all rows.
     pub(crate) fn invalidate(&self) -> Result<(), Error> {
         let result = self.file.set_len(0).and_then(|()| self.file.sync_data());
         result.map_err(|error| io_error("truncate", &self.path, error))
@@ -142,7 +147,11 @@ mod tests {
             assert_eq!(SegmentManifest::decode(intact.slice(..offset)), None);
             let mut flipped = intact.to_vec();
             flipped[offset] ^= 0x10;
-            assert_eq!(SegmentManifest::decode(flipped.into()), None, "byte {offset}");
+            assert_eq!(
+                SegmentManifest::decode(flipped.into()),
+                None,
+                "a flipped bit in byte {offset} should be detected"
+            );
         }
         file.write(&manifest()).unwrap();
         file.invalidate().unwrap();

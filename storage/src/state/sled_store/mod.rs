@@ -1,12 +1,12 @@
-//! Rows in sled 0.34: the working set on disk.
+//! The on-disk state store, built on sled 0.34.
 //!
-//! Opening, reading and failing; a commit is told of in `sled_commit`. sled reports some failures by
-//! panicking; a panic is caught and treated as an error. Each value is sealed and ends in a CRC-32C
-//! (see `row_seal`).
+//! This module opens and reads the store and handles failures. Writes are in `commit`. sled reports
+//! some failures by panicking, so panics are caught and turned into errors. Each value is encrypted
+//! and checksummed (see `value_codec`).
 //!
-//! sled passes over a message of its log that it cannot read, and what it then holds is older than
-//! what was committed, page by page. So opening makes sure that nothing of that log is missing
-//! (`sled_log`), or else reads every row and compares with the digests that the last commits left.
+//! sled silently skips unreadable messages in its log, which reverts pages to older versions. At
+//! startup, the store therefore checks that sled's log is complete (see `log_scan`). If it may not
+//! be, all rows are verified against the digests from the last commits.
 
 pub(crate) mod commit;
 pub(crate) mod config;
@@ -58,38 +58,41 @@ use reencrypt::ReencryptPass;
 
 const KEY_MISSING: &str = "the storage key of a row is missing";
 
-/// Rows in sled.
+/// The on-disk state store, which uses sled to index pages of rows.
 pub struct SledStore {
-    /// `None` once it could not be reopened.
+    /// The sled database, or `None` after a failed reopen.
     db: RwLock<Option<PageIndex>>,
     pub(super) value_log: Arc<ValueLog>,
     pub(super) keys: Keyring,
     pub(super) dir: PathBuf,
     pub(super) path: PathBuf,
     pub(super) config: SledConfig,
-    /// The database file, to look at.
+    /// Read-only handle to sled's database file, for scanning its log.
     pub(super) file: File,
     pub(super) manifest: Mutex<ManifestFile>,
     pub(super) writer: Mutex<CommitState>,
-    /// The first failure.
+    /// The first error, after which the store rejects writes.
     first_error: Mutex<Option<Error>>,
-    /// Whether what was opened was found sound: from then on damage is a failure.
+    /// Whether startup verification has passed. Corruption found after that marks the store as
+    /// failed.
     is_serving: AtomicBool,
     did_full_verification: bool,
 }
 
 impl SledStore {
-    /// Opens the database in `dir`, creating it where there is none. If sled cannot read it, or
-    /// what it reads is not what was committed, the directory is moved aside and an empty one
-    /// opened.
+    /// Opens or creates an unencrypted database in `dir`.
     ///
-    /// Answers an error, and moves nothing, where the reason is not the database's content: it is
-    /// open in another process, permissions, a full or failing disk, or a version of a later build.
+    /// If the database is unreadable or does not match what was committed, it is quarantined and
+    /// replaced with an empty one.
+    ///
+    /// # Errors
+    /// Returns an error, without quarantining, if the database is locked by another process or was
+    /// written by a newer build. The same applies to permission errors and a full or failing disk.
     pub fn open(dir: &Path, config: SledConfig) -> Result<(Self, StateOpenOutcome), Error> {
         Self::open_with(dir, config, &Keyring::unencrypted())
     }
 
-    /// Like [`SledStore::open`]; what is written is sealed with `keys`.
+    /// Opens the database like [`SledStore::open`], but encrypts new data with `keys`.
     pub fn open_encrypted(
         dir: &Path,
         config: SledConfig,
@@ -116,7 +119,7 @@ impl SledStore {
                 metrics::state_rebuilt();
                 tracing::error!(
                     %error, ?moved_to,
-                    "state database is unreadable: rebuilding it from snapshot and log"
+                    "state database is unreadable, rebuilding it from snapshot and log"
                 );
                 Ok((Self::try_open(dir, &config, keys)?, StateOpenOutcome::Rebuilt { moved_to }))
             }
@@ -147,7 +150,7 @@ impl SledStore {
         Ok(store)
     }
 
-    /// Opens the database and finishes what a crash interrupted, but does not look at the rows.
+    /// Opens the database and completes any interrupted commit, without verifying the rows.
     pub(super) fn open_unverified(
         dir: &Path,
         config: &SledConfig,
@@ -191,18 +194,17 @@ impl SledStore {
         Ok(store)
     }
 
-    /// Whether opening read all rows: it could not tell otherwise that they are those of the last
-    /// commit.
+    /// Returns `true` if all rows were read and verified when the store was opened.
     pub fn did_full_verification(&self) -> bool {
         self.did_full_verification
     }
 
-    /// Of all groups' rows, as the last commit left them.
+    /// Returns the digest of all group metadata rows as of the last commit.
     pub(super) fn groups_digest(&self) -> Digest {
         self.writer.lock().groups_digest
     }
 
-    /// Runs a call of sled; a panic inside is an error.
+    /// Calls `f` with the sled index, and converts a panic into an error.
     pub(super) fn with_index<T>(
         &self,
         f: impl FnOnce(&PageIndex) -> sled::Result<T>,
@@ -216,8 +218,7 @@ impl SledStore {
         Error::Corruption { path: self.path.clone(), offset: 0, reason }
     }
 
-    /// The value that was stored, once its checksum is verified. `keys` are those there were
-    /// before it was read.
+    /// Verifies and decrypts a stored value. `keys` is a key view taken before the value was read.
     pub(super) fn decode_value(
         &self,
         key: &[u8],
@@ -225,21 +226,23 @@ impl SledStore {
         keys: &KeyView,
     ) -> Result<Bytes, Error> {
         let result = match decode_value(key, stored, keys) {
-            // Sealed with a key that was drawn between the two.
+            // The value may use a key that was generated after `keys` was captured.
             Err(ValueDecodeError::KeyMissing) => decode_value(key, stored, &self.keys.view()),
             result => result,
         };
         result.map_err(|error| {
             metrics::state_corruption_found();
             match error {
-                ValueDecodeError::Corrupt => self.corruption_error("row checksum"),
+                ValueDecodeError::Corrupt => {
+                    self.corruption_error("row failed its checksum or decryption")
+                }
                 ValueDecodeError::KeyMissing => self.corruption_error(KEY_MISSING),
             }
         })
     }
 
-    /// Closes and opens the database, which writes down where replay starts. `look` sees its file while
-    /// nobody writes to it.
+    /// Closes and reopens sled, which saves its page table and shortens the next log replay. Calls
+    /// `while_closed` while nothing writes to the files.
     pub(super) fn reopen(
         &self,
         while_closed: impl FnOnce() -> Result<(), Error>,
@@ -261,7 +264,7 @@ impl SledStore {
     }
 
     pub(super) fn enter_fail_safe(&self, error: &Error) {
-        tracing::error!(%error, "state database failed: fail-safe until the node restarts");
+        tracing::error!(%error, "state database failed, rejecting writes until the node restarts");
         metrics::state_failed();
         *self.first_error.lock() = Some(error.clone());
         self.invalidate_manifest();
@@ -304,7 +307,7 @@ impl StateStore for SledStore {
             }
             self.commit_batch(&mut writer, &changes)
                 .inspect_err(|error| self.enter_fail_safe(error))?;
-            // The batch is durable whatever becomes of this.
+            // The batch is already durable, so a maintenance failure does not fail this commit.
             let maintenance = self
                 .reopen_if_replay_too_long(&mut writer)
                 .and_then(|()| self.collect_garbage(&mut writer));
@@ -338,7 +341,7 @@ impl Drop for SledStore {
         if self.is_serving() && !self.has_failed() {
             let sequence = self.writer.get_mut().sequence;
             if let Err(error) = self.refresh_manifest(sequence) {
-                tracing::warn!(%error, "the next start reads all rows");
+                tracing::warn!(%error, "failed to write state manifest, next startup will verify all rows");
             }
         }
     }
@@ -349,7 +352,8 @@ use super::{journal::Change, pages::writer::PageWriter};
 
 #[cfg(test)]
 impl SledStore {
-    /// The pages that a commit of these changes would write; what is in files is there.
+    /// Writes the value files for these changes and returns the index updates, without committing
+    /// them.
     pub(super) fn build_pages(&self, changes: &[Change]) -> Vec<Change> {
         let mut writer = self.writer.lock();
         let encryptor = self.keys.encryptor();
@@ -358,7 +362,7 @@ impl SledStore {
         page_writer.finish().unwrap()
     }
 
-    /// Changes a row behind the digests' back, as a page of an earlier time does.
+    /// Changes a row without updating the digests, to simulate a stale page.
     pub(super) fn overwrite(&self, key: &[u8], value: Option<&[u8]>) {
         let value = value.map(Bytes::copy_from_slice);
         let pages = self.build_pages(&[(Bytes::copy_from_slice(key), value)]);
@@ -368,7 +372,7 @@ impl SledStore {
 
 #[cfg(test)]
 mod tests {
-    //! What the sled store does when files fail, are garbage, or a crash interrupted a commit.
+    //! Tests of the sled store with I/O failures, corrupt files and interrupted commits.
 
     use std::{
         io,
@@ -409,7 +413,7 @@ mod tests {
         store.scan(b"a", b"z", 99).unwrap()
     }
 
-    /// A file whose calls fail with an error number once it is not 0.
+    /// A file whose operations fail with the injected `errno` when that is nonzero.
     struct FaultyFile {
         inner: Box<dyn DiskFile>,
         write: Arc<AtomicI32>,
@@ -486,8 +490,8 @@ mod tests {
         }
     }
 
-    /// After `fail` the commit and every later one fails, reads go on, and the next start finds the
-    /// batch whole or not at all.
+    /// Asserts that after `fail`, all commits fail, reads still work, and the failed batch is
+    /// atomic across a restart.
     fn assert_commit_enters_fail_safe(fail: impl Fn(&Faults), expected: &str, is_persisted: bool) {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, _) = open(&dir);
@@ -526,8 +530,8 @@ mod tests {
 
     #[test]
     fn journal_sync_failure_enters_fail_safe() {
-        // The batch reached the page cache: whether it is there after a restart is the disk's choice,
-        // and here it is.
+        // The batch reached the page cache, so it may or may not survive a restart. In this test it
+        // does.
         let fail = |faults: &Faults| faults.journal_sync.store(EIO, Ordering::SeqCst);
         assert_commit_enters_fail_safe(fail, "fdatasync", true);
     }
@@ -552,7 +556,8 @@ mod tests {
         assert_commit_enters_fail_safe(fail, "fdatasync", false);
     }
 
-    /// Rows of some pages, and what a second commit changes in each of them.
+    /// Returns a batch that fills several pages, and a second batch that changes each of those
+    /// pages.
     fn two_commits() -> (Vec<Change>, Vec<Change>) {
         let value = "1".repeat(200);
         let first = (0..80).map(|row| put(&format!("k{row:02}"), &value)).collect();
@@ -564,7 +569,8 @@ mod tests {
         (first, (0..80).step_by(7).map(change).collect())
     }
 
-    /// A store whose second commit stopped after the journal and `applied` pages, and how many there were.
+    /// Interrupts a commit after its journal write and `applied` page updates. Returns the
+    /// directory and the commit's page count.
     fn interrupt_commit(applied: usize) -> (TempDir, usize) {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open(&dir);
@@ -719,7 +725,8 @@ mod tests {
 
     #[test]
     fn externally_modified_page_is_reported_as_corruption() {
-        // Of another key; no page at all; a sealed value that is no page.
+        // The cases are another key's page, garbage bytes, and a validly encoded value that is not
+        // a page.
         for case in 0..3 {
             let dir = tempfile::tempdir().unwrap();
             let (store, _) = open(&dir);
@@ -731,10 +738,10 @@ mod tests {
             let other = encode_system_value(&second.0, b"\x01");
             let stored = [&first.1[..], b"xy", &other][case];
             store.with_index(|db| db.set_page(&second.0, Some(stored))).unwrap();
-            assert!(matches!(store.get(&second.0), Err(Error::Corruption { .. })), "harm {case}");
+            assert!(matches!(store.get(&second.0), Err(Error::Corruption { .. })), "case {case}");
             assert!(matches!(store.scan(b"a", b"z", 99), Err(Error::Corruption { .. })));
             assert!(store.get(b"k00").unwrap().is_some());
-            // It takes no more, and the next open mends it.
+            // The store now rejects writes until it is reopened and rebuilt.
             assert!(matches!(store.health(), StoreHealth::FailSafe(Error::Corruption { .. })));
             assert!(matches!(store.commit(vec![put("d", "1")]), Err(Error::FailSafe)));
         }
@@ -776,7 +783,7 @@ mod tests {
         }
         assert!(
             (3..=12).contains(&starts.len()),
-            "the start of replay moves now and then: {starts:?}"
+            "the replay start should advance periodically: {starts:?}"
         );
         assert!(matches!(store.health(), StoreHealth::Healthy));
         drop(store);
@@ -796,7 +803,7 @@ mod tests {
         assert!(matches!(store.get(b"a"), Err(Error::Closed)));
     }
 
-    /// Bytes of sled's log that commits wrote.
+    /// Returns the number of bytes that `commits` appends to sled's log.
     fn log_bytes_written(store: &SledStore, commits: impl FnOnce(&SledStore)) -> u64 {
         let before = store.writer.lock().log_end;
         commits(store);
@@ -807,7 +814,7 @@ mod tests {
     fn small_writes_do_not_rewrite_adjacent_large_values() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open(&dir);
-        // As the deduplication parts of a shard follow its expiry index.
+        // This mimics a shard, whose large deduplication rows sort right after its expiry index.
         let part =
             |part: u32| (Bytes::from(format!("b {part}")), Some(Bytes::from(vec![1; 50_000])));
         store.commit((0..7).map(part).collect()).unwrap();
@@ -820,8 +827,8 @@ mod tests {
                 store.commit((0..10).map(row).collect()).unwrap();
             }
         });
-        // 400 rows of 40 bytes, 40 commits with two rows of the store's own. It was 14 MB where
-        // large ones stood among the others.
+        // The 40 commits write 400 rows of 40 bytes, plus two system rows each. This took 14 MB
+        // when large values were stored inline.
         assert!(bytes < 1_000_000, "{bytes} bytes");
     }
 }

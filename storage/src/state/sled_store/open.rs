@@ -1,4 +1,4 @@
-//! Opening a sled database that may be unreadable, and what to do with it then.
+//! Helpers for opening a sled database: error classification, lock checks, quarantine and syncing.
 
 use std::{
     fs::{self, File},
@@ -12,20 +12,21 @@ use rustix::io::Errno;
 
 use crate::{Error, error::io_error, file_lock::lock};
 
-/// The name of sled's one file of rows.
+/// Name of sled's main database file.
 pub(crate) const DATABASE_FILE: &str = "db";
 
-/// Unreadable databases kept for inspection. They are copies of what snapshot and log hold.
+/// Maximum number of unreadable databases kept for inspection. Their data is also in the snapshots
+/// and log.
 const MAX_QUARANTINED: u32 = 2;
 
-/// Runs a sled call; a panic inside becomes an error.
+/// Runs a sled call and converts a panic into an error.
 pub(crate) fn catch_sled_panic<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, Error> {
     let result = catch_unwind(AssertUnwindSafe(call));
     let panic_to_error = |_| Err(sled::Error::ReportableBug("sled panicked".to_owned()));
     result.unwrap_or_else(panic_to_error).map_err(|error| Error::State(Arc::new(error)))
 }
 
-/// Whether the database's content is at fault rather than what surrounds it.
+/// Returns `true` if the error is caused by the database's contents, not by the environment.
 pub(crate) fn is_corruption(error: &Error) -> bool {
     match error {
         Error::State(error) => match &**error {
@@ -37,7 +38,7 @@ pub(crate) fn is_corruption(error: &Error) -> bool {
     }
 }
 
-/// Errors that an intact database answers too.
+/// Returns `true` for I/O errors that can also occur with an intact database, such as a full disk.
 fn is_environment_error(error: &io::Error) -> bool {
     const ENVIRONMENT_ERRNOS: [Errno; 9] = [
         Errno::ACCESS,
@@ -53,9 +54,10 @@ fn is_environment_error(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|errno| ENVIRONMENT_ERRNOS.contains(&errno))
 }
 
-/// Refuses a database that somebody else has open: moving one aside that is merely in use would be
-/// a disaster. The lock of a process just killed, or of a store just dropped whose last write
-/// thread is about to end, is waited for.
+/// Fails if another process has the database open, so that a database in use is never quarantined.
+///
+/// Waits briefly for a lock that is held by a just-killed process or by a dropped store's last
+/// writer thread.
 pub(crate) fn ensure_not_locked(dir: &Path) -> Result<(), Error> {
     let path = dir.join(DATABASE_FILE);
     let file = match File::open(&path) {
@@ -66,8 +68,10 @@ pub(crate) fn ensure_not_locked(dir: &Path) -> Result<(), Error> {
     lock(&file).map_err(|error| io_error("lock", &path, error.into()))
 }
 
-/// Moves `dir` to a sibling with `.damaged-1` after its name, or `.damaged-2`, which is
-/// overwritten where both exist: the first is what began the trouble.
+/// Quarantines `dir` by renaming it with the suffix `.damaged-1` or `.damaged-2`, and recreates it
+/// empty.
+///
+/// If both exist, only the second is overwritten, because the first shows the original problem.
 pub(crate) fn quarantine(dir: &Path) -> Result<PathBuf, Error> {
     let quarantine_path = |number: u32| {
         let mut name = dir.file_name().unwrap_or_default().to_owned();
@@ -84,8 +88,8 @@ pub(crate) fn quarantine(dir: &Path) -> Result<PathBuf, Error> {
     Ok(target)
 }
 
-/// Makes durable what sled did not sync: the names it created or renamed, its settings file, and
-/// what a killed process left of the database in the page cache.
+/// Syncs what sled does not: its directory entries, its config file, and data that a killed process
+/// left in the page cache.
 pub(crate) fn sync_all(dir: &Path) -> Result<(), Error> {
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
     let files = [DATABASE_FILE, "conf", "blobs"].map(|name| dir.join(name));

@@ -1,4 +1,4 @@
-//! Small rows that share pages: whatever is cut, emptied or moved, they are those that were committed.
+//! Tests that small rows stay correct as their pages are split, emptied and moved.
 
 use std::{collections::BTreeMap, thread};
 
@@ -34,7 +34,7 @@ fn count_pages(store: &SledStore) -> usize {
     count
 }
 
-/// What a commit does to every so-many-th row of a range.
+/// Sets or deletes every `step`-th row in a range.
 #[derive(Clone, Debug)]
 struct RangeUpdate {
     from: u32,
@@ -115,7 +115,7 @@ fn small_rows_share_pages_and_empty_pages_are_removed() {
     }
     let count = count_pages(&store);
     assert!((20..60).contains(&count), "{count} pages");
-    // Every other row of each page goes, and then the rest.
+    // Delete every other row of each page, then the remaining rows.
     store.commit(RangeUpdate { step: 2, ..all(None) }.changes()).unwrap();
     assert_eq!(count_pages(&store), count);
     store.commit(all(None).changes()).unwrap();
@@ -131,7 +131,8 @@ fn lookup_miss_returns_gap_between_neighbors() {
     assert_eq!(store.lookup(&key(15)).unwrap(), Lookup::Gap(gap));
 }
 
-/// Commits cut the pages that they stand in, and take the ones between them away.
+/// Reads unchanged rows while concurrent commits split their pages and delete the rows between
+/// them.
 #[test]
 fn unchanged_rows_stay_visible_during_concurrent_commits() {
     let dir = tempfile::tempdir().unwrap();
@@ -145,7 +146,10 @@ fn unchanged_rows_stay_visible_during_concurrent_commits() {
             let mut reads = 0;
             while !is_done.load(Ordering::Relaxed) || reads == 0 {
                 let keys = store.keys(b"", b"z", usize::MAX).unwrap();
-                assert!(keys.windows(2).all(|pair| pair[0] < pair[1]), "each once, ascending");
+                assert!(
+                    keys.windows(2).all(|pair| pair[0] < pair[1]),
+                    "keys should be unique and ascending"
+                );
                 let seen: Vec<_> = keys.into_iter().filter(|key| expected.contains(key)).collect();
                 assert_eq!(seen, expected);
                 for number in (0..KEY_COUNT).step_by(100) {

@@ -1,5 +1,7 @@
-//! Power cuts under the sled store: of what was not synced by us, a random part of the pages
-//! reaches the disk. `sync_file_range`, which is all that sled's own flush calls, counts for nothing.
+//! Power loss tests for the sled store.
+//!
+//! A random subset of the pages that were not explicitly synced reaches the disk. sled's own flush
+//! only calls `sync_file_range`, which the simulation does not treat as durable.
 
 use std::{
     collections::BTreeMap,
@@ -16,18 +18,18 @@ use crate::state::{
     value_log::CreateFileFn,
 };
 
-/// What a commit syncs, beside the value files that it begins.
+/// Files that every commit syncs, in addition to the value files.
 const SYNCED_FILES: [&str; 3] = [DATABASE_FILE, JOURNAL_FILE, MANIFEST_FILE];
 
 const PAGE_BYTES: usize = 4096;
 const KEY_COUNT: u64 = 400;
-/// Files fill, die and are emptied within some commits.
+/// Small value files, so that they fill up and are garbage-collected within a few commits.
 const VALUE_FILE_BYTES: u64 = 200_000;
 const COMMITS: u64 = 40;
-/// At most, of one commit: each value file that it fills or that is emptied after it, and the others.
+/// Upper bound on the syncs in one commit, including value files that it fills or compacts.
 const MAX_SYNCS_PER_COMMIT: u64 = 20;
 
-/// A small generator, so that a seed decides everything.
+/// A small seeded random number generator for reproducible tests.
 #[derive(Clone)]
 struct TestRng(u64);
 
@@ -41,7 +43,7 @@ impl TestRng {
     }
 }
 
-/// How much of what was not synced a cut keeps.
+/// The amount of unsynced data that survives a simulated power loss.
 #[derive(Clone, Copy, Debug)]
 enum UnsyncedData {
     Lost,
@@ -49,12 +51,12 @@ enum UnsyncedData {
     AllPages,
 }
 
-/// What is on the disk for certain, and the disk as a power cut leaves it.
+/// Tracks the synced contents of each file, and captures the disk image at a simulated power loss.
 struct PowerLossSim {
     dir: PathBuf,
     /// The files as of their last sync.
     synced: BTreeMap<String, Vec<u8>>,
-    /// Syncs until the cut, which comes before the sync takes effect.
+    /// Number of syncs that succeed before the power loss interrupts the next one.
     syncs_left: u64,
     unsynced: UnsyncedData,
     rng: TestRng,
@@ -77,8 +79,8 @@ impl PowerLossSim {
             self.crash_image = Some(files.map(|(content, name)| (name, content)).collect());
             return;
         }
-        // The files are large: only the last syncs before the cut can matter. Value files are not
-        // written over, and what each sync adds to them counts.
+        // Copying large files is slow, so record only the last syncs before the power loss. Value
+        // files are append-only, so every sync of them matters.
         if self.syncs_left <= MAX_SYNCS_PER_COMMIT || !SYNCED_FILES.contains(&name) {
             let content = self.read(name);
             self.synced.insert(name.to_owned(), content);
@@ -86,7 +88,7 @@ impl PowerLossSim {
         self.syncs_left -= 1;
     }
 
-    /// What the cut leaves of a file; `None` where it is unlinked for good.
+    /// Returns a file's contents after the power loss, or `None` if its deletion persisted.
     fn content_after_crash(&mut self, name: &str) -> Option<Vec<u8>> {
         let mut disk = self.synced[name].clone();
         let is_unlinked = !self.dir.join(name).exists();
@@ -135,7 +137,7 @@ impl DiskFile for SimulatedFile {
     }
 }
 
-/// A file whose sync is never called on the disk.
+/// A file that ignores all writes and syncs.
 struct NullFile;
 
 impl DiskFile for NullFile {
@@ -152,7 +154,8 @@ impl DiskFile for NullFile {
     }
 }
 
-/// Value files under the same power: until its first sync nothing of one is certain but its name.
+/// Returns a factory for simulated value files. Until a new file's first sync, only its name is
+/// durable.
 fn value_file_factory(sim: Arc<StdMutex<PowerLossSim>>) -> CreateFileFn {
     Box::new(move |path| {
         let inner = Box::new(File::create_new(path)?);
@@ -189,8 +192,8 @@ fn apply(rows: &mut RowMap, batch: &[Change]) {
     }
 }
 
-/// Commits until the power is cut; answers the directory it leaves, the rows acknowledged before
-/// and those of the commit it interrupted.
+/// Commits until the simulated power loss. Returns the directory, and the expected rows without and
+/// with the interrupted commit.
 fn run_until_power_loss(
     seed: u64,
     unsynced: UnsyncedData,
@@ -199,7 +202,8 @@ fn run_until_power_loss(
     let dir = tempfile::tempdir().unwrap();
     let state = dir.path().join("state");
     let mut rng = TestRng(seed);
-    // Files are read while nobody writes to them.
+    // Effectively disable background flushes, so that the files do not change while the test copies
+    // them.
     let config = SledConfig { flush_interval: Duration::from_secs(3600), ..SledConfig::default() };
     let (mut store, _) = SledStore::open(&state, config).unwrap();
     let read = |name: &str| fs::read(state.join(name)).unwrap();
@@ -246,11 +250,11 @@ fn run_until_power_loss(
         }
         acknowledged = next;
     }
-    unreachable!("every commit syncs")
+    unreachable!("every commit syncs, so the power loss must occur")
 }
 
-/// What the start after the cut finds: `Ok` where it is what was acknowledged, or of the commit
-/// that was interrupted, or a database that knows it must be rebuilt.
+/// Simulates a power loss and reopens the store. Succeeds if it has the acknowledged rows or those
+/// of the interrupted commit, or reports that it must be rebuilt.
 fn crash_and_recover(
     seed: u64,
     unsynced: UnsyncedData,
@@ -261,7 +265,7 @@ fn crash_and_recover(
     for _ in 0..2 {
         let (store, open_outcome) = SledStore::open(&state, SledConfig::default()).unwrap();
         let Ok(rows) = store.scan(b"k", b"l", usize::MAX) else {
-            return Err("rows that cannot be read");
+            return Err("the rows are unreadable");
         };
         let rows: RowMap = rows.into_iter().collect();
         if open_outcome != StateOpenOutcome::Opened {
@@ -269,7 +273,7 @@ fn crash_and_recover(
             return Ok(open_outcome);
         }
         if !expected.contains(&rows) {
-            return Err("rows of no commit");
+            return Err("the rows match neither expected commit");
         }
     }
     Ok(StateOpenOutcome::Opened)
@@ -291,8 +295,8 @@ fn acknowledged_commits_survive_process_kill() {
     }
 }
 
-/// sled may find its file inconsistent then, and the database is rebuilt; what it must never do is
-/// to show rows of no commit.
+/// Partial writeback may leave sled inconsistent and force a rebuild, but it must never expose rows
+/// that match no commit.
 #[test]
 fn power_loss_with_partial_writeback_never_yields_wrong_rows() {
     for seed in 0..10 {
@@ -301,8 +305,8 @@ fn power_loss_with_partial_writeback_never_yields_wrong_rows() {
     }
 }
 
-/// The test above would notice: with sled's flush alone, the same power cuts lose what was
-/// acknowledged.
+/// Verifies that these tests can fail: with only sled's own flush, a power loss drops acknowledged
+/// commits.
 #[test]
 fn power_loss_without_explicit_sync_loses_rows() {
     for seed in 0..3 {

@@ -1,4 +1,4 @@
-//! Moves rows that live under earlier storage keys to the current one, a few pages at a time.
+//! Re-encrypts rows that use older storage keys, a few pages at a time.
 
 use super::{SledStore, commit::CommitState};
 use crate::{
@@ -7,29 +7,31 @@ use crate::{
     state::pages::{reader::PageReader, writer::PageWriter},
 };
 
-/// Rows looked at in one step, and bytes: some milliseconds, for which checkpoints wait.
+/// Limits on the rows and bytes examined per step. A step blocks checkpoints for a few
+/// milliseconds.
 const MAX_STEP_ROWS: usize = 512;
 const MAX_STEP_BYTES: usize = 2 * 1024 * 1024;
 
-/// One walk over all rows.
+/// Progress of one re-encryption pass over all rows.
 #[derive(Debug, Default)]
 pub(crate) struct ReencryptPass {
-    /// All rows are known to be sealed with this key or a later one.
+    /// Every row is known to use this key or a newer one.
     min_key_id: u32,
-    /// What the walk under way is for.
+    /// The current pass re-encrypts rows that use a key older than this.
     target_key_id: u32,
-    /// The key of the last page it has looked at.
+    /// Key of the last page that the pass examined.
     last_page_key: Option<Vec<u8>>,
 }
 
-/// What one step of a walk did.
+/// Result of one re-encryption step.
 struct StepOutcome {
     rewritten_bytes: u64,
     is_at_end: bool,
 }
 
 impl EncryptedStore for SledStore {
-    /// What a crash takes back is sealed with a key that is still there.
+    /// Syncs only at the end of a pass. A crash may undo earlier steps, which is safe because the
+    /// old keys still exist.
     fn reencrypt(&self, target_key_id: u32) -> Result<ReencryptProgress, Error> {
         let mut writer = self.writer.lock();
         if self.has_failed() {
@@ -81,7 +83,7 @@ impl SledStore {
         Ok(outcome)
     }
 
-    /// Packs the next pages anew that are sealed with an earlier key, or have values that are.
+    /// Rewrites the next pages that use an older key or point to values that do.
     fn reencrypt_next_pages(
         &self,
         progress: &mut ReencryptPass,
@@ -97,7 +99,7 @@ impl SledStore {
                 break;
             };
             progress.last_page_key = Some(entry.0.to_vec());
-            // What is damaged is whoever's who reads it; it is no reason to keep a key.
+            // Skip corrupt pages. Reads will report them, and they must not block key retirement.
             let Ok(Some(loaded)) = reader.load_page(entry) else { continue };
             let stats = page_writer.reencrypt(&loaded, progress.target_key_id)?;
             rows += loaded.page.rows().count();

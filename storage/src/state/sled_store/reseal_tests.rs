@@ -1,4 +1,4 @@
-//! Rows are sealed on disk, move to the current storage key, and need no journal to do so.
+//! Tests that rows are encrypted on disk and are re-encrypted after key rotation.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -67,9 +67,9 @@ fn rows_are_encrypted_and_reencrypted_after_rotation() {
     assert!(!contains_plaintext(dir.path()));
     for epoch in 1..3 {
         keys.rotate(epoch).unwrap();
-        // Written under the new key while the old rows move.
+        // Write some rows with the new key while older rows still await re-encryption.
         store.commit(rows(1_500..1_500 + epoch as u32)).unwrap();
-        assert!(retire_old_keys(&keys) >= 3, "several steps");
+        assert!(retire_old_keys(&keys) >= 3, "re-encryption should take several steps");
         assert_eq!(key_disk.files().len(), 1);
         assert_eq!(all_rows(&store), to_rows(rows(0..1_500 + epoch as u32)));
     }
@@ -81,7 +81,7 @@ fn rows_are_encrypted_and_reencrypted_after_rotation() {
     drop(store);
     key_disk.remove(first);
     let keys = open_keyring(&key_disk);
-    // Without their key the rows are lost, and are rebuilt.
+    // Without their key, the rows are unreadable and the database must be rebuilt.
     let (_, outcome) = SledStore::open_encrypted(dir.path(), SledConfig::default(), &keys).unwrap();
     assert!(matches!(outcome, StateOpenOutcome::Rebuilt { .. }), "{outcome:?}");
 }
@@ -124,7 +124,8 @@ fn failed_store_blocks_key_retirement() {
     assert_eq!(all_rows(&store), to_rows(rows(0..9)));
 }
 
-/// A crash after the journal was written and before sled has its rows: the journal needs no key.
+/// Simulates a crash after the journal write but before sled is updated. Replaying the journal
+/// needs no key.
 #[test]
 fn interrupted_encrypted_commit_is_replayed_on_open() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Large values in files: they move in and out as rows change, files go when nothing names them, and
-//! nothing is named that is not there.
+//! Tests of value files: storing large values, deleting unreferenced files, and detecting missing
+//! or corrupt ones.
 
 use std::{collections::BTreeMap, thread};
 
@@ -21,7 +21,7 @@ use crate::{
 };
 
 const LARGE_VALUE_BYTES: usize = 9_000;
-/// A file holds some ten values.
+/// A small value file size, so that each file holds only a few values.
 const FILE_BYTES: u64 = 20_000;
 
 fn open(dir: &TempDir) -> (SledStore, StateOpenOutcome) {
@@ -53,7 +53,7 @@ fn files(store: &SledStore) -> usize {
     names.filter(|name| name.to_string_lossy().starts_with("values.")).count()
 }
 
-/// Rows whose value stands apart.
+/// Counts the rows whose value is stored in a value file.
 fn count_external_values(store: &SledStore) -> usize {
     let mut reader = PageReader::new(store);
     let (mut count, mut last) = (0, None);
@@ -65,7 +65,7 @@ fn count_external_values(store: &SledStore) -> usize {
     count
 }
 
-/// What is kept of the files' usage is what pages say.
+/// Asserts that the tracked value file usage matches a recount from the pages.
 fn assert_usage_consistent(store: &SledStore) {
     let counted = store.recompute_usage().unwrap();
     assert_eq!(store.writer.lock().files.usage, Some(counted));
@@ -96,12 +96,12 @@ fn value_file_is_deleted_with_last_reference() {
     for fill in 0..6 {
         store.commit(vec![put(&format!("k{fill}"), fill, LARGE_VALUE_BYTES)]).unwrap();
     }
-    assert_eq!(files(&store), 2, "three to a file");
+    assert_eq!(files(&store), 2, "each file should hold three values");
     store.commit(vec![delete("k0"), delete("k1")]).unwrap();
     assert_eq!(files(&store), 2);
     store.commit(vec![put("k2", 9, 1)]).unwrap();
     assert_eq!(files(&store), 1);
-    // The one that may still grow stays.
+    // The active file is kept even when it has no live values.
     store.commit((3..6).map(|row| delete(&format!("k{row}"))).collect()).unwrap();
     assert_eq!((files(&store), store.disk_bytes() > 0), (1, true));
     assert_usage_consistent(&store);
@@ -111,7 +111,7 @@ fn value_file_is_deleted_with_last_reference() {
     assert_eq!(files(&store), 0);
 }
 
-/// A small generator, so that a seed decides everything.
+/// A small seeded random number generator for reproducible tests.
 struct TestRng(u64);
 
 impl TestRng {
@@ -130,8 +130,11 @@ fn rows_match_model_during_value_log_gc() {
     let (mut peak_bytes, mut removed_files) = (0, 0);
     for run in 0..6 {
         let (store, outcome) = open(&dir);
-        assert_eq!(outcome, StateOpenOutcome::Opened, "life {run}");
-        assert!(store.writer.lock().files.usage.is_some(), "known without a count");
+        assert_eq!(outcome, StateOpenOutcome::Opened, "run {run}");
+        assert!(
+            store.writer.lock().files.usage.is_some(),
+            "usage should be loaded without a recount"
+        );
         for commit in 0..60 {
             let change = |rng: &mut TestRng| {
                 let key = Bytes::from(format!("k{:03}", rng.next_below(120)));
@@ -149,7 +152,7 @@ fn rows_match_model_during_value_log_gc() {
             let before = store.value_log.file_sizes();
             store.commit(batch).unwrap();
             let expected: Vec<_> = model.clone().into_iter().collect();
-            assert_eq!(rows(&store), expected, "life {run}, commit {commit}");
+            assert_eq!(rows(&store), expected, "run {run}, commit {commit}");
             assert_usage_consistent(&store);
             let after = store.value_log.file_sizes();
             removed_files += before.keys().filter(|file_id| !after.contains_key(file_id)).count();
@@ -157,12 +160,12 @@ fn rows_match_model_during_value_log_gc() {
         }
         assert!(matches!(store.health(), StoreHealth::Healthy));
     }
-    assert!(removed_files > 100, "{removed_files} files came and went");
-    // Some 160 KB live, and as much may be dead; one more may grow.
+    assert!(removed_files > 100, "only {removed_files} files were deleted");
+    // The limit allows about 160 KB of live data, as much garbage, and the active files.
     assert!(peak_bytes < 20 * FILE_BYTES, "{peak_bytes} bytes");
 }
 
-/// Nine values, each of which shares its file with one that nearly fills it.
+/// Returns nine small values, each sharing a file with a large value that nearly fills it.
 fn scattered_rows() -> Vec<Change> {
     let row = |row| [put(&format!("a{row}"), row, 2_000), put(&format!("a{row}b"), row, 18_000)];
     (0..9).flat_map(row).collect()
@@ -190,9 +193,13 @@ fn reads_succeed_during_compaction() {
             store.commit(scattered_rows()).unwrap();
             store.commit((0..9).map(|row| delete(&format!("a{row}b"))).collect()).unwrap();
             let before = files(&store);
-            // After each commit one file is emptied.
+            // Each commit compacts one file.
             (0..9).for_each(|fill| store.commit(vec![put("b", fill, 1)]).unwrap());
-            assert!(before > files(&store) + 3, "{before}, then {}", files(&store));
+            assert!(
+                before > files(&store) + 3,
+                "compaction should delete files: {before} before, {} after",
+                files(&store)
+            );
         }
         is_done.store(true, Ordering::Relaxed);
         reader.join().unwrap();
@@ -206,13 +213,14 @@ fn small_value_files_are_merged() {
     for run in 0..30_u8 {
         let (store, _) = open(&dir);
         store.commit(vec![put(&format!("k{run:02}"), run, 300)]).unwrap();
-        assert!(files(&store) <= 12, "{} files in life {run}", files(&store));
+        assert!(files(&store) <= 12, "{} files in run {run}", files(&store));
         assert_eq!(rows(&store).len(), usize::from(run) + 1);
         assert_usage_consistent(&store);
     }
 }
 
-/// A store whose second commit stopped after the journal, before its pages.
+/// Returns a store whose second commit was interrupted after the journal write, before any page
+/// update.
 fn interrupt_commit() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(&dir);
@@ -257,7 +265,7 @@ fn orphaned_value_file_is_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(&dir);
     store.commit(vec![put("a", 1, LARGE_VALUE_BYTES)]).unwrap();
-    // A crash before the journal.
+    // Simulate a crash after writing values but before writing the journal.
     store.build_pages(&[put("b", 1, 60_000)]);
     fs::write(store.dir.join("values.000000ff"), b"torn").unwrap();
     drop(store);
@@ -267,7 +275,8 @@ fn orphaned_value_file_is_deleted() {
     assert_eq!((files(&store), rows(&store).len()), (1, 2));
 }
 
-/// A group's rows: a start that reads all compares them with the group's digest.
+/// Opens a group on the store, so that a full verification can check its rows against the group's
+/// digest.
 fn open_group(store: SledStore) -> (Arc<SledStore>, GroupState) {
     let store = Arc::new(store);
     (store.clone(), GroupState::open(store, GroupId(3)).unwrap())
@@ -297,18 +306,19 @@ fn missing_truncated_or_corrupt_value_file_triggers_rebuild() {
         drop((store, state));
         corrupt(&path);
         let (mut store, mut outcome) = open(&dir);
-        // What is noted names a file that is not there; the others are found when they are read.
+        // A missing file is detected at open from the usage counts. The other cases are detected
+        // only on read.
         if case > 0 {
             assert_eq!(outcome, StateOpenOutcome::Opened);
             let (failed, state) = open_group(store);
             assert_eq!(state.read().get(b"b").unwrap(), value(1, 1));
-            assert!(matches!(state.read().get(b"a"), Err(Error::Corruption { .. })), "harm {case}");
+            assert!(matches!(state.read().get(b"a"), Err(Error::Corruption { .. })), "case {case}");
             assert!(matches!(failed.health(), StoreHealth::FailSafe(Error::Corruption { .. })));
             assert!(matches!(failed.commit(vec![put("d", 1, 1)]), Err(Error::FailSafe)));
             drop((failed, state));
             (store, outcome) = open(&dir);
         }
-        assert!(matches!(outcome, StateOpenOutcome::Rebuilt { .. }), "harm {case}: {outcome:?}");
+        assert!(matches!(outcome, StateOpenOutcome::Rebuilt { .. }), "case {case}: {outcome:?}");
         assert!(rows(&store).is_empty() && files(&store) == 0);
     }
 }
@@ -324,7 +334,7 @@ fn value_file_with_corrupt_record_is_not_deleted() {
         content[20] ^= 1;
         fs::write(&path, content).unwrap();
     }
-    // One of them is to be emptied now.
+    // These deletions trigger compaction of one of the corrupt files.
     store.commit((0..9).map(|row| delete(&format!("a{row}b"))).collect()).unwrap();
     assert!(matches!(store.health(), StoreHealth::FailSafe(Error::Corruption { .. })));
     assert_eq!(files(&store), 10);

@@ -1,4 +1,4 @@
-//! The value files that there are, to read.
+//! Tracks and reads the value files of a database.
 
 use std::{
     collections::BTreeMap,
@@ -24,18 +24,18 @@ use crate::{
 
 const FILE_PREFIX: &str = "values.";
 
-/// The files in a database's directory. Readers and the writer share it.
+/// The set of value files in a database directory, shared by readers and writers.
 pub(crate) struct ValueLog {
     dir: PathBuf,
     files: RwLock<BTreeMap<u32, Arc<ValueFile>>>,
     open: Arc<FileCache>,
-    /// The number of the next file: none is given twice by one process.
+    /// Id of the next value file. A process never reuses an id.
     next_file_id: AtomicU32,
 }
 
 struct ValueFile {
     file: LazyFile,
-    /// What is in it.
+    /// Number of bytes written to the file.
     bytes: AtomicU64,
 }
 
@@ -47,7 +47,7 @@ impl ValueFile {
 }
 
 impl ValueLog {
-    /// Opens all that are in `dir`.
+    /// Opens all value files in `dir`.
     pub(crate) fn open(dir: &Path) -> Result<Self, Error> {
         let (mut files, open) = (BTreeMap::new(), Arc::default());
         let entries = fs::read_dir(dir).map_err(|error| io_error("list", dir, error))?;
@@ -67,7 +67,7 @@ impl ValueLog {
         Ok(files)
     }
 
-    /// The path of the file of this number.
+    /// Returns the path of the value file with this id.
     pub(super) fn path(&self, file_id: u32) -> PathBuf {
         self.dir.join(format!("{FILE_PREFIX}{file_id:08x}"))
     }
@@ -76,21 +76,21 @@ impl ValueLog {
         &self.dir
     }
 
-    /// The number for another file.
+    /// Allocates an id for a new value file.
     pub(super) fn next_file_id(&self) -> u32 {
         let next_file_id = self.next_file_id.fetch_add(1, Ordering::Relaxed);
-        assert!(next_file_id < u32::MAX, "files are few");
+        assert!(next_file_id < u32::MAX, "value file ids are exhausted");
         next_file_id
     }
 
-    /// Takes a new file in.
+    /// Registers a newly created value file.
     pub(super) fn add(&self, file_id: u32) {
         let file = ValueFile::new(&self.open, &self.path(file_id));
         let previous = self.files.write().insert(file_id, Arc::new(file));
-        assert!(previous.is_none(), "value file {file_id} is there already");
+        assert!(previous.is_none(), "value file {file_id} already exists");
     }
 
-    /// Notes how much of a file is written.
+    /// Records the number of bytes written to a file.
     pub(super) fn set_file_bytes(&self, file_id: u32, bytes: u64) {
         if let Some(file) = self.get(file_id) {
             file.bytes.store(bytes, Ordering::Relaxed);
@@ -98,7 +98,7 @@ impl ValueLog {
         self.update_metrics();
     }
 
-    /// The value there; `None` where the file is gone or ends before.
+    /// Reads the value at `pointer`. Returns `None` if the file is missing or too short.
     pub(crate) fn read(&self, pointer: ValuePointer) -> io::Result<Option<Vec<u8>>> {
         let Some(file) = self.get(pointer.file_id) else { return Ok(None) };
         let mut value = vec![0; pointer.bytes as usize];
@@ -113,13 +113,14 @@ impl ValueLog {
         self.files.read().contains_key(&file_id)
     }
 
-    /// Whether there is room for the value in the file that it is said to stand in.
+    /// Returns `true` if the pointer's file exists and is long enough to contain the value.
     pub(crate) fn is_in_bounds(&self, pointer: ValuePointer) -> bool {
         let bytes = self.get(pointer.file_id).map(|file| file.bytes.load(Ordering::Relaxed));
         bytes.is_some_and(|bytes| pointer.end() <= bytes)
     }
 
-    /// The records of a file, from the one at `at` on (0 for the first): one of them.
+    /// Reads the record at `offset` in a file, where 0 means the first record. Returns `None` if no
+    /// valid record is there.
     pub(crate) fn record(&self, file_id: u32, offset: u64) -> Result<Option<ValueRecord>, Error> {
         let Some(file) = self.get(file_id) else { return Ok(None) };
         let offset = offset.max(FILE_HEADER_BYTES as u64);
@@ -129,13 +130,13 @@ impl ValueLog {
         record.map_err(|error| io_error("read", &self.path(file_id), error))
     }
 
-    /// The bytes of each file.
+    /// Returns the size of each value file in bytes, indexed by file id.
     pub(crate) fn file_sizes(&self) -> BTreeMap<u32, u64> {
         let files = self.files.read();
         files.iter().map(|(file_id, file)| (*file_id, file.bytes.load(Ordering::Relaxed))).collect()
     }
 
-    /// What they take on disk.
+    /// Returns the total size of all value files in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.files.read().values().map(|file| file.bytes.load(Ordering::Relaxed)).sum()
     }
@@ -144,7 +145,7 @@ impl ValueLog {
         self.files.read().is_empty()
     }
 
-    /// Unlinks a file that no row names. Who reads it meanwhile reads on.
+    /// Deletes an unreferenced value file. Reads in progress can still finish.
     pub(crate) fn remove(&self, file_id: u32) -> Result<(), Error> {
         let path = self.path(file_id);
         let file = self.files.write().remove(&file_id);

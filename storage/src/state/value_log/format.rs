@@ -1,14 +1,17 @@
-//! The layout of value files, version 1.
+//! The value file format, version 1. All integers are big-endian.
 //!
-//! Integers are big-endian. A file begins with the magic `HELIOVAL`, its version u32 = 1 and its
-//! number u32. Records follow: length of the key u16, length of the value u32, CRC-32C u32 over both
-//! and the key, the key, the value as a row stores it (`row_seal`), which ends in a checksum of its
-//! own. What follows the last whole record was never named by a row.
+//! A file starts with the magic `HELIOVAL`, the version (`u32`, 1) and the file id (`u32`). Each
+//! record then has these fields:
 //!
-//! A reference, which stands in place of such a value: number of the file u32, where in it the value
-//! begins u32, its length u32. Where it stands by itself, in sled, CRC-32C u32 over `HGRF`, the key, and
-//! all before follow. For the same bytes that always differs from the checksum of an unsealed value, and
-//! no sealed one is so short.
+//! - Key length (`u16`) and value length (`u32`).
+//! - CRC-32C (`u32`) of both lengths and the key.
+//! - The key, and the value with its own checksum (see `value_codec`).
+//!
+//! Bytes after the last complete record were never referenced.
+//!
+//! A pointer consists of a file id, offset and length (each `u32`). A pointer stored directly in
+//! sled is followed by a CRC-32C of `HGRF`, the key and those fields. It cannot be mistaken for a
+//! value: an unencrypted value's checksum always differs, and encrypted values are longer.
 
 use std::{fs::File, io, os::unix::fs::FileExt};
 
@@ -19,34 +22,34 @@ use crate::state::{
     value_codec::MAX_ENCODING_OVERHEAD_BYTES,
 };
 
-/// Leads the checksum of a reference.
+/// Prefix of the checksum input for value pointers.
 const TAG: [u8; 4] = *b"HGRF";
 const MAGIC: [u8; 8] = *b"HELIOVAL";
 const VERSION: u32 = 1;
-/// The bytes before the first record.
+/// Size of a value file's header in bytes.
 pub(super) const FILE_HEADER_BYTES: usize = 8 + 4 + 4;
 const RECORD_HEADER_BYTES: usize = 2 + 4 + 4;
-/// The largest value as it is stored.
+/// Maximum size of a value after encryption and checksumming.
 const MAX_STORED_BYTES: usize = MAX_VALUE_BYTES + MAX_ENCODING_OVERHEAD_BYTES;
 
-/// Where a value stands.
+/// Location of a value in a value file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ValuePointer {
-    /// The number of the file.
+    /// Id of the value file.
     pub(super) file_id: u32,
-    /// Where in the file the value begins.
+    /// Byte offset of the value in the file.
     pub(super) offset: u32,
-    /// The length of the value.
+    /// Length of the stored value in bytes.
     pub(super) bytes: u32,
 }
 
 impl ValuePointer {
-    /// The bytes of a reference among others, under their checksum.
+    /// Size of a pointer inside a page, where the page's checksum covers it.
     pub(crate) const FIELDS_BYTES: usize = 12;
-    /// The bytes of one that stands by itself.
+    /// Size of a standalone pointer, including its checksum.
     pub(crate) const BYTES: usize = Self::FIELDS_BYTES + 4;
 
-    /// What stands among others in place of the value.
+    /// Encodes the pointer without a checksum, for storage inside a page.
     pub(crate) fn fields(&self) -> [u8; Self::FIELDS_BYTES] {
         let mut fields = [0; Self::FIELDS_BYTES];
         let mut rest = &mut fields[..];
@@ -56,7 +59,8 @@ impl ValuePointer {
         fields
     }
 
-    /// The reference of these fields; `None` where no value is so long.
+    /// Decodes a pointer without a checksum. Returns `None` if its length exceeds the maximum value
+    /// size.
     pub(crate) fn from_fields(fields: &[u8; Self::FIELDS_BYTES]) -> Option<Self> {
         let mut rest = &fields[..];
         let pointer =
@@ -64,7 +68,7 @@ impl ValuePointer {
         (pointer.bytes as usize <= MAX_STORED_BYTES).then_some(pointer)
     }
 
-    /// What stands by itself at `key`, in place of the value.
+    /// Encodes the pointer with a checksum, for storage in sled at `key`.
     pub(crate) fn encode(&self, key: &[u8]) -> [u8; Self::BYTES] {
         let mut encoded = [0; Self::BYTES];
         let (fields, crc) = encoded.split_at_mut(Self::FIELDS_BYTES);
@@ -73,7 +77,8 @@ impl ValuePointer {
         encoded
     }
 
-    /// The reference that stands at `key`; `None` where a value does.
+    /// Decodes the pointer stored at `key`. Returns `None` if `stored` is not a valid pointer, such
+    /// as an inline value.
     pub(crate) fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
         let stored = <&[u8; Self::BYTES]>::try_from(stored).ok()?;
         let (fields, crc) = stored.split_first_chunk()?;
@@ -81,33 +86,34 @@ impl ValuePointer {
         is_pointer.then(|| Self::from_fields(fields)).flatten()
     }
 
-    /// The number of the file.
+    /// Returns the id of the value file.
     pub(crate) fn file_id(&self) -> u32 {
         self.file_id
     }
 
-    /// Where the value ends.
+    /// Returns the file offset just past the value.
     pub(super) fn end(&self) -> u64 {
         u64::from(self.offset) + u64::from(self.bytes)
     }
 }
 
-/// A value as it was found in a file.
+/// A record read from a value file: its key and the location of its value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ValueRecord {
-    /// The key that it stands at: a row's, or a page's.
+    /// Key of the row or page that the value belongs to.
     pub(crate) key: Vec<u8>,
-    /// Where the value stands.
+    /// Location of a value in a value file.
     pub(crate) pointer: ValuePointer,
 }
 
 impl ValueRecord {
-    /// Where the next record begins.
+    /// Returns the file offset of the next record.
     pub(crate) fn end(&self) -> u64 {
         self.pointer.end()
     }
 
-    /// The record at `at` in a file of this number and length; `None` where no whole one is.
+    /// Reads the record at `pos` in a file of `bytes` bytes. Returns `None` if it is incomplete or
+    /// corrupt.
     pub(super) fn read(
         file: &File,
         file_id: u32,
@@ -137,14 +143,14 @@ impl ValueRecord {
     }
 }
 
-/// Begins a file.
+/// Appends a value file header to `out`.
 pub(super) fn put_file_header(file_id: u32, out: &mut Vec<u8>) {
     out.put_slice(&MAGIC);
     out.put_u32(VERSION);
     out.put_u32(file_id);
 }
 
-/// Appends a record; answers how far behind its start the value begins.
+/// Appends a record to `out` and returns the value's offset within the record.
 pub(super) fn put_record(key: &[u8], value: &[u8], out: &mut Vec<u8>) -> usize {
     let start = out.len();
     out.put_u16(key.len() as u16);
@@ -160,7 +166,7 @@ fn pointer_crc(key: &[u8], fields: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&TAG), key), fields)
 }
 
-/// Over the two lengths that `header` begins with, and the key.
+/// Computes the checksum of the two length fields in `header` and the key.
 fn record_crc(header: &[u8], key: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&header[..RECORD_HEADER_BYTES - 4]), key)
 }
@@ -179,7 +185,7 @@ mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// The bytes as docs/reference/state-format.md shows them.
+    /// Compares the encoding with the example in `docs/reference/state-format.md`.
     #[test]
     fn format_matches_documentation() {
         let mut file = Vec::new();
@@ -190,7 +196,11 @@ mod tests {
         let docs = include_str!("../../../../docs/reference/state-format.md");
         let documented = docs.replace(char::is_whitespace, "");
         for bytes in [&file[..], &pointer.encode(b"key")] {
-            assert!(documented.contains(&hex(bytes)), "not shown: {}", hex(bytes));
+            assert!(
+                documented.contains(&hex(bytes)),
+                "state-format.md should contain {}",
+                hex(bytes)
+            );
         }
         assert_eq!(ValuePointer::decode(b"key", &pointer.encode(b"key")), Some(pointer));
     }
@@ -208,7 +218,11 @@ mod tests {
         for pos in 0..encoded.len() {
             let mut flipped = encoded;
             flipped[pos] ^= 1;
-            assert_eq!(ValuePointer::decode(b"k", &flipped), None, "byte {pos}");
+            assert_eq!(
+                ValuePointer::decode(b"k", &flipped),
+                None,
+                "a flipped bit in byte {pos} should be detected"
+            );
         }
     }
 
@@ -253,7 +267,7 @@ mod tests {
         for pos in second_offset..second_offset + RECORD_HEADER_BYTES + 3 {
             let mut flipped = content.clone();
             flipped[pos] ^= 0x10;
-            assert_eq!(read(&flipped), [b"one"], "byte {pos}");
+            assert_eq!(read(&flipped), [b"one"], "a flipped bit in byte {pos} should be detected");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Gives value files back of which little or nothing is named. After each commit, by whoever commits.
+//! Garbage collection of value files, which runs on the committing thread after each commit.
 
 use super::{FileUsage, ValuePointer};
 use crate::{
@@ -10,8 +10,10 @@ use crate::{
 };
 
 impl SledStore {
-    /// Unlinks the files of which nothing is named, and empties one that is worth it. What was committed
-    /// is synced: no start falls back to what names something that goes here.
+    /// Deletes value files without live data, and compacts at most one other file.
+    ///
+    /// All commits are synced at this point, so crash recovery cannot restore a pointer into a
+    /// deleted file.
     pub(crate) fn collect_garbage(&self, writer: &mut CommitState) -> Result<(), Error> {
         if self.value_log.is_empty() {
             return Ok(());
@@ -32,7 +34,8 @@ impl SledStore {
         }
     }
 
-    /// What is named of each file, by all pages: after a crash in the midst of a change.
+    /// Recomputes each value file's live bytes by scanning all pages. This is needed after a crash
+    /// during an update.
     pub(crate) fn recompute_usage(&self) -> Result<FileUsage, Error> {
         let mut usage = FileUsage::default();
         let mut all_in_bounds = true;
@@ -42,11 +45,11 @@ impl SledStore {
         })?;
         match all_in_bounds {
             true => Ok(usage),
-            false => Err(self.corruption_error("a value file is missing or cut")),
+            false => Err(self.corruption_error("a value file is missing or truncated")),
         }
     }
 
-    /// Hears of where each page and each large value stands.
+    /// Calls `visit` with the pointer of every page and large value in the value files.
     pub(crate) fn for_each_pointer(
         &self,
         mut visit: impl FnMut(ValuePointer),
@@ -60,8 +63,8 @@ impl SledStore {
         Ok(())
     }
 
-    /// Moves what is named of a file behind the others, and unlinks it: once that is synced, since until
-    /// then a crash takes pages back.
+    /// Moves a file's live data to the active files, then deletes it. The database is synced first,
+    /// because a crash could otherwise restore the old pointers.
     fn compact_file(&self, writer: &mut CommitState, file_id: u32) -> Result<(), Error> {
         let keys = self.keys_in_file(file_id)?;
         let encryptor = self.keys.encryptor();
@@ -79,7 +82,7 @@ impl SledStore {
         self.put_pages_unjournaled(writer, &pages)?;
         let usage = writer.files.usage.as_ref();
         if usage.is_none_or(|usage| usage.live_bytes(file_id) > 0) {
-            return Err(self.corruption_error("record of a value file"));
+            return Err(self.corruption_error("a value file has an unreadable record"));
         }
         let sequence = writer.sequence;
         self.sync_database(writer, sequence)?;
@@ -87,7 +90,7 @@ impl SledStore {
         self.value_log.remove(file_id)
     }
 
-    /// The keys that the records of a file stand at, ascending.
+    /// Returns the sorted keys of all records in a value file.
     fn keys_in_file(&self, file_id: u32) -> Result<Vec<Vec<u8>>, Error> {
         let mut keys = Vec::new();
         let mut offset = 0;

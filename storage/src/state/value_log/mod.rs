@@ -1,9 +1,9 @@
-//! Large values in files of their own, beside sled ([ADR 10](../../../../docs/adr/0010-value-files.md)).
+//! The value log: append-only files that store pages and large values outside sled.
 //!
-//! A file is appended to until it is full, never changed, and unlinked once no row names a value in
-//! it. A row holds where its value stands, in place of the value. A value is synced before a row names
-//! it, so a file's end that a crash tore is named by nobody: each process begins files of its own,
-//! and what earlier ones left is only read.
+//! A row stores a pointer in place of its value. A file is appended to until it is full, and is
+//! deleted once nothing points into it. Values are synced before they are referenced, so a torn
+//! write at the end of a file is never referenced. Each process creates new files and only reads
+//! those from earlier runs. See `docs/adr/0010-value-files.md` for the rationale.
 
 mod files;
 mod format;

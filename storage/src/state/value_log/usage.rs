@@ -1,4 +1,4 @@
-//! How much of each value file rows still name, and which file is worth giving up.
+//! Tracks the live bytes in each value file and selects files for compaction.
 
 use std::collections::BTreeMap;
 
@@ -6,23 +6,23 @@ use bytes::{Buf, BufMut};
 
 use super::ValuePointer;
 
-/// While less than so many files' bytes are dead nothing is moved, however little lives: the parts of
-/// a busy shard's deduplication table go whole files at a time, and moving them before is wasted.
+/// Minimum garbage, in full files, before compaction starts. A busy shard's deduplication data
+/// expires whole files at a time, so moving it earlier is wasted work.
 const MIN_GARBAGE_FILES: u64 = 2;
 
-/// Files that are too small to count: each process leaves one that is not full.
+/// Number of partly filled files tolerated before merging them. Each restart leaves one.
 const MAX_SMALL_FILES: u64 = 8;
 
 const FILE_USAGE_BYTES: usize = 4 + 8;
 
-/// The bytes in each file that rows name.
+/// Number of live bytes in each value file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileUsage {
     live_bytes: BTreeMap<u32, u64>,
 }
 
 impl FileUsage {
-    /// The bytes of each file, as [`Self::encode`] wrote them; `None` where these are none.
+    /// Decodes the output of [`Self::encode`]. Returns `None` if the length is invalid.
     pub(crate) fn decode(mut encoded: &[u8]) -> Option<Self> {
         let mut live_bytes = BTreeMap::new();
         while encoded.len() >= FILE_USAGE_BYTES {
@@ -31,7 +31,7 @@ impl FileUsage {
         encoded.is_empty().then_some(Self { live_bytes })
     }
 
-    /// For each file that rows name, ascending: its number u32, the bytes u64, big-endian.
+    /// Encodes each file's id (`u32`) and live bytes (`u64`) in big-endian, ordered by id.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut encoded = Vec::with_capacity(FILE_USAGE_BYTES * self.live_bytes.len());
         for (file, bytes) in &self.live_bytes {
@@ -41,42 +41,45 @@ impl FileUsage {
         encoded
     }
 
-    /// The files that rows name.
+    /// Returns the ids of the files that contain live data.
     pub(crate) fn files(&self) -> impl Iterator<Item = u32> {
         self.live_bytes.keys().copied()
     }
 
-    /// A row names a value.
+    /// Counts the value at `pointer` as live.
     pub(crate) fn add(&mut self, pointer: ValuePointer) {
         *self.live_bytes.entry(pointer.file_id).or_default() += u64::from(pointer.bytes);
     }
 
-    /// A row names it no longer.
+    /// Counts the value at `pointer` as no longer live.
     pub(crate) fn free(&mut self, pointer: ValuePointer) {
         let live_bytes = self.live_bytes.get_mut(&pointer.file_id);
         let remaining = live_bytes.and_then(|live_bytes| {
             *live_bytes = live_bytes.checked_sub(u64::from(pointer.bytes))?;
             Some(*live_bytes)
         });
-        let remaining = remaining.expect("no more is freed than was named");
+        let remaining = remaining.expect("freed bytes should not exceed the file's live bytes");
         if remaining == 0 {
             self.live_bytes.remove(&pointer.file_id);
         }
     }
 
-    /// What lives in a file.
+    /// Returns the number of live bytes in a file.
     pub(crate) fn live_bytes(&self, file: u32) -> u64 {
         self.live_bytes.get(&file).copied().unwrap_or(0)
     }
 
-    /// Those of `files` (bytes by number) in which nothing lives.
+    /// Returns the ids of the files without live data. `files` maps file ids to sizes.
     pub(crate) fn dead_files(&self, files: &BTreeMap<u32, u64>) -> Vec<u32> {
         files.keys().copied().filter(|file_id| self.live_bytes(*file_id) == 0).collect()
     }
 
-    /// The one of `files` (bytes by number, `file_bytes` for a full one) whose values are to move, so
-    /// that it can go: more than half of all is dead, and it has the most of that; or there are many
-    /// more files than what lives would fill, and least is to move of it.
+    /// Selects a file to compact. `files` maps file ids to sizes, and `file_bytes` is the size of a
+    /// full file.
+    ///
+    /// If more than half of all bytes are garbage, picks the file with the most garbage. Otherwise,
+    /// if there are far more files than the live data needs, picks the one with the least live
+    /// data.
     pub(crate) fn pick_compaction_candidate(
         &self,
         files: &BTreeMap<u32, u64>,
@@ -142,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "no more is freed than was named")]
+    #[should_panic(expected = "freed bytes should not exceed the file's live bytes")]
     fn freeing_more_than_live_bytes_panics() {
         usage(&[5]).free(pointer(0, 6));
     }
@@ -157,7 +160,7 @@ mod tests {
         assert_eq!(
             usage(&[half - 1; 3]).pick_compaction_candidate(&full_files(3), FILE_BYTES),
             None,
-            "too little"
+            "garbage below the minimum should not trigger compaction"
         );
         assert_eq!(
             usage(&[half, half, 9, half, half, half])

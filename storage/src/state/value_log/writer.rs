@@ -1,4 +1,4 @@
-//! Appends values to files of their own. One commit at a time uses it.
+//! Appends values to value files. One commit uses a writer at a time.
 
 use std::{
     fs::{File, OpenOptions},
@@ -13,36 +13,37 @@ use super::{
 };
 use crate::{Error, error::io_error, state::disk_file::DiskFile};
 
-/// Moving all of a file takes a fraction of a second.
+/// Maximum size of a value file, small enough to compact in a fraction of a second.
 pub(super) const MAX_FILE_BYTES: u64 = 32 * 1024 * 1024;
 
-/// Written at once: large enough that system calls do not count.
+/// Size of each write to a value file, large enough to make system call overhead negligible.
 const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
 
-/// Creates files; another one in tests.
+/// Function that creates a value file. Tests replace it to inject failures.
 pub(crate) type CreateFileFn = Box<dyn Fn(&Path) -> io::Result<Box<dyn DiskFile>> + Send>;
 
-/// See the module. After an error its store takes no commit.
+/// Appends values to the active value file and rotates it when full. After an error, the store must
+/// reject further commits.
 pub(crate) struct ValueLogWriter {
     files: Arc<ValueLog>,
     pub(crate) create_file: CreateFileFn,
-    /// A file that has so much begins no further record.
+    /// File size at which the writer starts a new file.
     pub(crate) max_file_bytes: u64,
     active: Option<ActiveFile>,
 }
 
-/// The file that is written.
+/// The value file that is being appended to.
 struct ActiveFile {
     file_id: u32,
     file: Box<dyn DiskFile>,
-    /// What it holds, without the buffer.
+    /// Bytes written to the file, excluding the buffer.
     written: u64,
     buffer: Vec<u8>,
     is_synced: bool,
 }
 
 impl ValueLogWriter {
-    /// Writes behind `files`.
+    /// Creates a writer that adds new files to `files`.
     pub(crate) fn new(files: Arc<ValueLog>) -> Self {
         let create_file = Box::new(|path: &Path| -> io::Result<Box<dyn DiskFile>> {
             let file = OpenOptions::new().write(true).create_new(true).open(path)?;
@@ -51,20 +52,21 @@ impl ValueLogWriter {
         Self { files, create_file, max_file_bytes: MAX_FILE_BYTES, active: None }
     }
 
-    /// The number of the file that may still grow.
+    /// Returns the id of the file that is being appended to, if any.
     pub(crate) fn active(&self) -> Option<u32> {
         self.active.as_ref().map(|active| active.file_id)
     }
 
-    /// Writes a value as it is stored; what it answers may be named once [`Self::sync`] is done.
+    /// Appends an encoded value and returns its pointer. The pointer must not be committed until
+    /// [`Self::sync`] succeeds.
     pub(crate) fn append(&mut self, key: &[u8], value: &[u8]) -> Result<ValuePointer, Error> {
         if self.active.as_ref().is_none_or(|active| active.end() >= self.max_file_bytes) {
             self.rotate()?;
         }
-        let active = self.active.as_mut().expect("a file was just begun");
+        let active = self.active.as_mut().expect("an active file was created above");
         let start = active.end();
         let value_offset = start + put_record(key, value, &mut active.buffer) as u64;
-        let offset = u32::try_from(value_offset).expect("a file is bounded");
+        let offset = u32::try_from(value_offset).expect("value files are far smaller than 4 GiB");
         let pointer = ValuePointer { file_id: active.file_id, offset, bytes: value.len() as u32 };
         if active.buffer.len() >= WRITE_BUFFER_BYTES {
             active.flush_buffer(&self.files)?;
@@ -72,7 +74,7 @@ impl ValueLogWriter {
         Ok(pointer)
     }
 
-    /// Begins the next file; the one before is on disk then.
+    /// Syncs the active file and starts a new one.
     fn rotate(&mut self) -> Result<(), Error> {
         self.sync()?;
         let file_id = self.files.next_file_id();
@@ -88,7 +90,7 @@ impl ValueLogWriter {
         Ok(())
     }
 
-    /// Makes all that was appended durable.
+    /// Flushes and syncs all appended values.
     pub(crate) fn sync(&mut self) -> Result<(), Error> {
         let Some(active) = &mut self.active else { return Ok(()) };
         active.flush_buffer(&self.files)?;
@@ -97,7 +99,7 @@ impl ValueLogWriter {
             let path = || self.files.path(active.file_id);
             result.map_err(|error| io_error("fdatasync", &path(), error))?;
             active.is_synced = true;
-            // Nothing is kept between commits.
+            // Free the buffer so that no memory is held between commits.
             active.buffer = Vec::new();
         }
         Ok(())
@@ -105,7 +107,7 @@ impl ValueLogWriter {
 }
 
 impl ActiveFile {
-    /// Where the next record begins.
+    /// Returns the file offset of the next record.
     fn end(&self) -> u64 {
         self.written + self.buffer.len() as u64
     }

@@ -1,7 +1,8 @@
-//! Damage to any file of a node's data: what a start then reads is exactly right, or the groups
-//! concerned are named. Never other data, never less, no panic, no endless wait.
+//! Corrupts each kind of file in a node's data directory and checks recovery.
 //!
-//! `CORRUPTION_ROUNDS` multiplies the number of trials of each kind.
+//! Startup must either recover the exact data or report the affected groups. It must never return
+//! wrong or incomplete data, panic or hang. Set `CORRUPTION_ROUNDS` to multiply the number of
+//! iterations.
 
 mod node;
 mod sled_segments;
@@ -20,14 +21,15 @@ use self::node::{
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
-/// A node's files after its last clean stop, as they were before, and what is in them.
+/// A node's files after a clean shutdown, earlier versions of them, and their expected contents.
 struct Sample {
     current: Files,
     history: Vec<Files>,
     expected: BTreeMap<GroupId, GroupData>,
 }
 
-/// Several lives of a node, with images of its files at moments a process may be killed in.
+/// Returns the shared sample, built by running a node several times and copying its files along the
+/// way.
 fn sample() -> &'static Sample {
     static SAMPLE: OnceLock<Sample> = OnceLock::new();
     SAMPLE.get_or_init(|| {
@@ -49,7 +51,7 @@ fn sample() -> &'static Sample {
             if restart < 2 {
                 node.write_random_entries(&mut rng, 20);
             }
-            // What a node does before it ends.
+            // A real node also checkpoints before shutting down.
             node.checkpoint();
             expected = node.close();
         }
@@ -67,7 +69,8 @@ enum CorruptionKind {
 }
 
 impl Sample {
-    /// Damages `file`; `None` where this kind changes nothing there.
+    /// Returns the sample's files with `file` corrupted, or `None` if this kind of corruption
+    /// changes nothing.
     fn corrupt_file(&self, file: &Path, kind: CorruptionKind, rng: &mut TestRng) -> Option<Files> {
         let mut files = self.current.clone();
         let content = files.get_mut(file)?;
@@ -107,7 +110,8 @@ impl Sample {
         (files[file] != self.current[file]).then_some(files)
     }
 
-    /// An earlier version of `file`, or, as file names change, of the one that stood for it then.
+    /// Returns a random earlier version of `file`. For a snapshot, any earlier snapshot of the same
+    /// group qualifies.
     fn older(&self, file: &Path, rng: &mut TestRng) -> Option<&Vec<u8>> {
         let group = |path: &Path| {
             let name = path.file_name()?.to_str()?;
@@ -125,19 +129,19 @@ impl Sample {
     }
 }
 
-/// How much of a file is not the zeros that were set aside for more.
+/// Returns a file's length without its preallocated trailing zeros.
 fn used_len(content: &[u8]) -> Option<u64> {
     content.iter().rposition(|byte| *byte != 0).map(|last| last as u64 + 1)
 }
 
-/// What became of a trial.
+/// Outcome of recovering from corrupted files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
-    /// All was right in spite of it, or mended from other files.
+    /// All data was intact or was rebuilt from other files.
     Correct,
-    /// Some groups were named as damaged; the others were right.
+    /// Some groups were reported as corrupt, and the others were intact.
     Reported,
-    /// The stores did not open, and said why.
+    /// Opening the stores failed with an error.
     OpenFailed,
 }
 
@@ -165,7 +169,7 @@ fn verify_recovery(
                 let wrong_row =
                     data.rows.iter().find(|(key, value)| expected.rows.get(*key) != Some(*value));
                 let wrong_row = wrong_row.map(|(key, _)| key);
-                assert_eq!(wrong_row, None, "{context}: a row of {group:?} that was never so");
+                assert_eq!(wrong_row, None, "{context}: {group:?} has a row with the wrong value");
                 assert_eq!(
                     data.rows.len(),
                     expected.rows.len(),
@@ -188,8 +192,8 @@ fn iteration_multiplier() -> u64 {
         .unwrap_or(1)
 }
 
-/// Damages the files that `chosen` picks, `count` times in each way, and judges what a start makes
-/// of it. Answers how often each outcome was.
+/// Corrupts each `selected` file `count` times per corruption kind and verifies recovery. Returns
+/// the count of each outcome.
 fn corrupt_and_verify(selected: impl Fn(&str) -> bool, count: u64) -> BTreeMap<Outcome, u32> {
     const KINDS: [CorruptionKind; 6] = [
         CorruptionKind::BitFlip,
@@ -226,7 +230,7 @@ fn intact_files_recover_exact_data() {
     let sample = sample();
     assert_eq!(verify_recovery(&sample.current, &sample.expected, "nothing"), Outcome::Correct);
     let segments = sample.current.keys().filter(|file| file.starts_with("log")).count();
-    assert!(segments > 2, "several segments: {segments}");
+    assert!(segments > 2, "the sample should have several segments: {segments}");
 }
 
 #[test]
@@ -238,7 +242,7 @@ fn log_corruption_is_harmless_or_reported() {
 
 #[test]
 fn segment_index_corruption_is_harmless() {
-    // How many segments are sealed at the end depends on when the log moved entries on.
+    // The number of sealed segments, and therefore of index files, depends on compaction timing.
     let outcomes = corrupt_and_verify(|file| file.ends_with(".outline"), 3);
     assert_eq!(outcomes.keys().copied().collect::<Vec<_>>(), [Outcome::Correct]);
 }
@@ -253,7 +257,7 @@ fn snapshot_corruption_is_harmless_or_reported() {
 #[test]
 fn corrupt_state_database_is_rebuilt() {
     let outcomes = corrupt_and_verify(|file| file == "state/db", 6);
-    // Snapshots and log hold everything: nobody has to be asked.
+    // The snapshots and log hold all data, so the rebuild needs no other replica.
     assert_eq!(outcomes.keys().copied().collect::<Vec<_>>(), [Outcome::Correct]);
 }
 
@@ -271,7 +275,7 @@ fn key_file_corruption_is_harmless_or_reported() {
     assert_eq!(outcomes.get(&Outcome::OpenFailed), None);
 }
 
-/// A node that runs on a copy of the sample.
+/// Starts a node on a copy of the sample's files.
 fn start_node(dir: &Path) -> TestNode {
     let sample = sample();
     write_files(&sample.current, dir);
@@ -303,7 +307,7 @@ fn scrub_detects_corruption_on_running_node() {
             let dir = crate::scratch::dir();
             let mut node = start_node(dir.path());
             let mut rng = TestRng::new(100 + seed);
-            // More follows, so that what is damaged below was synced and marked.
+            // Write more entries, so that the bytes corrupted below are known to have been synced.
             node.write_random_entries(&mut rng, 3);
             let current = read_files(dir.path());
             let selected =
@@ -313,7 +317,7 @@ fn scrub_detects_corruption_on_running_node() {
             let offset = rng.below(used_len(&current[file]).unwrap().saturating_sub(100)) as usize;
             let mut corrupt = current[file].clone();
             corrupt[offset] ^= 1 << rng.below(8);
-            // In place: the node keeps its file open.
+            // Overwrite the file in place, because the node keeps it open.
             std::fs::write(dir.path().join(file), &corrupt).unwrap();
             let (corruptions, corrupt) = node.scrub();
             let is_detected = corruptions > 0 || !corrupt.is_empty();
@@ -321,6 +325,6 @@ fn scrub_detects_corruption_on_running_node() {
             reported += corrupt.len();
             node.close();
         }
-        assert!(reported > 0, "somebody lost something in a {kind}");
+        assert!(reported > 0, "corrupting a {kind} file should affect at least one group");
     }
 }

@@ -1,4 +1,4 @@
-//! A node's data as a node makes it, and reading it back as a node does at its start.
+//! A minimal node that writes and recovers its stores in the same way as a real one.
 
 use std::{
     collections::BTreeMap,
@@ -19,14 +19,15 @@ use heliograph_storage::{
 
 use crate::support::{block_on, callback_channel};
 
-/// Groups with traffic of their own; small enough that a trial takes tens of milliseconds.
+/// The groups that the test node writes to. There are few, so that an iteration takes tens of
+/// milliseconds.
 pub(crate) const GROUPS: [GroupId; 3] = [GroupId(0), GroupId(1), GroupId(5)];
-/// Small segments, so that there are many.
+/// A small segment size, so that the log has many segments.
 const SEGMENT_BYTES: u64 = 16 << 10;
 const KEYS: u64 = 300;
 const VALUE_BYTES: u64 = 3000;
 
-/// SplitMix64: one seed decides a trial.
+/// A seeded SplitMix64 generator, which makes each iteration reproducible.
 pub(crate) struct TestRng(u64);
 
 impl TestRng {
@@ -42,7 +43,7 @@ impl TestRng {
     }
 }
 
-/// What a group must be.
+/// A group's rows, last log index and vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupData {
     pub(crate) rows: BTreeMap<Bytes, Bytes>,
@@ -50,13 +51,13 @@ pub(crate) struct GroupData {
     pub(crate) vote: Option<Bytes>,
 }
 
-/// What a start makes of a group.
+/// Result of recovering one group at startup.
 pub(crate) enum RecoveredGroup {
     Intact(GroupData),
     Corrupt(Error),
 }
 
-/// A node's stores.
+/// A test node's stores and their expected contents.
 pub(crate) struct TestNode {
     log: SegmentLog,
     state: Arc<dyn StateStore>,
@@ -73,7 +74,7 @@ fn encode_random_op(rng: &mut TestRng, out: &mut BytesMut) {
     out.put_u8(rng.below(256) as u8);
 }
 
-/// Applies an entry: the rows follow from the entries alone.
+/// Decodes an entry's operations and passes each row change to `rows`.
 fn apply(mut payload: Bytes, rows: &mut dyn FnMut(Bytes, Option<Bytes>)) {
     while payload.len() >= 6 {
         let is_put = payload.get_u8() == 1;
@@ -92,7 +93,7 @@ fn corruption_error(reason: &'static str) -> Error {
     Error::Corruption { path: "group".into(), offset: 0, reason }
 }
 
-/// A node's keys; each open draws one.
+/// Opens the node's keyring, which generates a new key each time.
 fn open_keys(dir: &Path) -> Result<Keyring, Error> {
     static NEXT_SEED: AtomicU64 = AtomicU64::new(0);
     let fill = |bytes: &mut [u8]| {
@@ -106,7 +107,7 @@ fn open_log(dir: &Path, state: &dyn StateStore, keys: &Keyring) -> Result<Segmen
     let mut config = SegmentLogConfig::new(dir.join("log"), 7);
     config.keys = keys.clone();
     config.segment_bytes = SEGMENT_BYTES;
-    // Everything older is read from the files.
+    // Use a small cache so that older entries are read from disk.
     config.max_group_cache_bytes = 4 << 10;
     config.expectations = log_expectations(state)?;
     Ok(SegmentLog::open(config)?.0)
@@ -125,7 +126,7 @@ impl TestNode {
         Self { log, state, snapshots, groups, expected }
     }
 
-    /// Some entries for each group, and votes now and then.
+    /// Appends random entries to each group, and occasionally saves a vote.
     pub(crate) fn write_random_entries(&mut self, rng: &mut TestRng, rounds: u64) {
         for _ in 0..rounds {
             for group in GROUPS {
@@ -135,7 +136,7 @@ impl TestNode {
                 for _ in 0..=rng.below(4) {
                     let mut payload = BytesMut::new();
                     (0..=rng.below(3)).for_each(|_| encode_random_op(rng, &mut payload));
-                    // Filler, so that the log has a size.
+                    // Add padding, which `apply` ignores, to vary the entry sizes.
                     payload.extend_from_slice(&[9; 5][..rng.below(5) as usize]);
                     expected.last += 1;
                     let position = LogPosition { term: 1, index: expected.last };
@@ -176,11 +177,11 @@ impl TestNode {
             let frozen = state.write().freeze().unwrap();
             state.commit(frozen).unwrap();
         }
-        // Which a node does all the time.
+        // A real node builds segment indexes continuously in the background.
         while self.log.build_indexes(64 << 10).unwrap() > 0 {}
     }
 
-    /// Snapshots, and the log purged behind them but for `keep` entries.
+    /// Snapshots every group and purges its log, keeping the last `retained_entries` entries.
     pub(crate) fn snapshot(&self, retained_entries: u64) {
         for (group, state) in &self.groups {
             state.set_log_records(self.log.durable_record_count(*group));
@@ -194,8 +195,8 @@ impl TestNode {
         }
     }
 
-    /// One pass over everything; answers how many damaged places of the log it found, and what is
-    /// wrong with whom.
+    /// Scrubs all stores once. Returns the number of corrupt log locations and the error of each
+    /// corrupt group.
     pub(crate) fn scrub(&self) -> (u32, BTreeMap<GroupId, Error>) {
         let mut corruptions = 0;
         let mut corrupt_groups = BTreeMap::new();
@@ -241,8 +242,8 @@ impl TestNode {
     }
 }
 
-/// Opens what is in `dir` and reads everything, as a start of a node does, and as the next one does
-/// where the database was found damaged on the way. `Err`: it does not open.
+/// Recovers all groups in `dir` as a starting node would, and restarts once if the state database
+/// turns out corrupt. Returns an error if the stores cannot be opened.
 pub(crate) fn recover_all(dir: &Path) -> Result<BTreeMap<GroupId, RecoveredGroup>, Error> {
     let (recovered, health) = recover_once(dir)?;
     if matches!(health, StoreHealth::Healthy) {
@@ -251,7 +252,7 @@ pub(crate) fn recover_all(dir: &Path) -> Result<BTreeMap<GroupId, RecoveredGroup
     let (recovered, health) = recover_once(dir)?;
     assert!(
         matches!(health, StoreHealth::Healthy),
-        "the start after it is served by sound rows: {health:?}"
+        "the state store should be healthy after a second startup: {health:?}"
     );
     Ok(recovered)
 }
@@ -297,11 +298,13 @@ fn recover_group(
     }
     let purged = log_state.purged.map_or(0, |purged| purged.index);
     if purged > applied || purged > snapshot_index {
-        return Err(corruption_error("entries are purged that neither rows nor snapshot hold"));
+        return Err(corruption_error(
+            "the log is purged past the applied position or the snapshot",
+        ));
     }
     let last = log_state.last.map_or(0, |last| last.index);
     if last < applied {
-        return Err(corruption_error("the log ends before the rows"));
+        return Err(corruption_error("the log ends before the applied position"));
     }
     let mut next = applied + 1;
     while next <= last {
@@ -310,7 +313,7 @@ fn recover_group(
             return Err(corruption_error("entries are missing"));
         }
         for entry in entries {
-            assert_eq!(entry.position.index, next, "entries come in order");
+            assert_eq!(entry.position.index, next, "entries should be read in order");
             next += 1;
             let mut rows = state.write();
             apply(entry.payload, &mut |key, value| match value {
@@ -319,7 +322,7 @@ fn recover_group(
             });
         }
     }
-    // What peers may be sent from the log must be readable too.
+    // Already applied entries must be readable too, because lagging peers may need them.
     let mut next = purged + 1;
     while next <= last {
         let entries = block_on(log.read(group, next..last + 1, 64 << 10))?;
@@ -331,7 +334,7 @@ fn recover_group(
     Ok(GroupData { rows: rows.into_iter().collect(), last, vote: log_state.vote })
 }
 
-/// All files below `dir`, by their path in it.
+/// Reads all files under `dir`, indexed by relative path.
 pub(crate) fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut contents = BTreeMap::new();
     let mut dirs = vec![dir.to_path_buf()];
@@ -350,7 +353,7 @@ pub(crate) fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     contents
 }
 
-/// Writes files below `dir`.
+/// Writes `files` under `dir`, creating the store directories first.
 pub(crate) fn write_files(files: &BTreeMap<PathBuf, Vec<u8>>, dir: &Path) {
     for sub in ["log", "state/blobs", "snapshots", "keys"] {
         fs::create_dir_all(dir.join(sub)).unwrap();

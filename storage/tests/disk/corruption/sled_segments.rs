@@ -1,5 +1,7 @@
-//! A database of several of sled's segments, all written in one life. sled passes over a message
-//! that it cannot read in any but the last one, and goes on with what its pages were before.
+//! Corruption test for a database with several sled segments written in one run.
+//!
+//! In all but the last segment, sled silently skips unreadable messages and reverts to older page
+//! versions.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -11,10 +13,11 @@ use heliograph_storage::{
 use super::{iteration_multiplier, node::TestRng};
 
 const GROUP: GroupId = GroupId(4);
-/// Each commit writes about 1 MiB to sled, so that some 24 MiB are written: three segments and a tip.
+/// Each commit writes about 1 MiB to sled, so this fills three 8 MiB segments and starts a fourth.
 const COMMITS: u8 = 24;
 const ROWS: u32 = 4_000;
-/// sled has one key for each page, and few of these fit one.
+/// Long keys make sled grow quickly, because few rows fit in a page and sled stores one key per
+/// page.
 const KEY_BYTES: usize = 900;
 const VALUE_BYTES: usize = 20;
 
@@ -63,7 +66,7 @@ fn stale_pages_are_never_served_after_sled_corruption() {
     assert_eq!(expected.len(), ROWS as usize);
     drop(state);
     let len = fs::metadata(intact_dir.join("db")).unwrap().len();
-    assert!(len > 3 * (8 << 20), "several segments: {len}");
+    assert!(len > 3 * (8 << 20), "the database should span several segments: {len} bytes");
     let mut rebuilt = 0;
     for seed in 0..4 * iteration_multiplier() {
         let mut rng = TestRng::new(seed);
@@ -87,5 +90,5 @@ fn stale_pages_are_never_served_after_sled_corruption() {
         drop(state);
         fs::remove_dir_all(&corrupt_dir).unwrap();
     }
-    assert!(rebuilt > 0, "some byte was in use");
+    assert!(rebuilt > 0, "at least one bit flip should trigger a rebuild");
 }
