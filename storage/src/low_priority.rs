@@ -60,12 +60,12 @@ mod tests {
     #[test]
     fn worker_priority_is_lowered_and_caller_priority_is_unchanged() {
         let before = niceness();
-        let (worker_niceness, name) = run_low_priority("patient", || {
+        let (worker_niceness, name) = run_low_priority("background", || {
             (niceness(), thread::current().name().map(str::to_owned))
         });
         assert_eq!(
             (worker_niceness, name.as_deref()),
-            ((before + NICENESS_INCREMENT).min(MAX_NICENESS), Some("patient"))
+            ((before + NICENESS_INCREMENT).min(MAX_NICENESS), Some("background"))
         );
         assert_eq!(niceness(), before);
     }
@@ -73,6 +73,6 @@ mod tests {
     #[test]
     #[should_panic(expected = "original panic message")]
     fn worker_panic_propagates_to_caller() {
-        run_low_priority("patient", || panic!("original panic message"));
+        run_low_priority("background", || panic!("original panic message"));
     }
 }

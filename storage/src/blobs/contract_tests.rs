@@ -94,7 +94,7 @@ fn chunks_survive_reopen_until_removed() {
         store.drop_group(GROUP).unwrap();
         assert_eq!(chunk_ids(&*store, GROUP), []);
         assert_eq!(chunk_ids(&*store, GroupId(4)), [(blob(1), 0)]);
-        store.put(GROUP, blob(9), 0, b"anew").unwrap();
+        store.put(GROUP, blob(9), 0, b"again").unwrap();
         assert_eq!(chunk_ids(&*store, GROUP), [(blob(9), 0)]);
     });
 }

@@ -514,7 +514,10 @@ impl Writer {
 /// Permanently stops all writing. Writes in progress fail with `error`, and queued writes with
 /// `Error::FailSafe`.
 fn enter_fail_safe(shared: &Shared, error: &Error, writes: Vec<QueuedWrite>) {
-    tracing::error!(%error, "log write failed, rejecting all writes: fix the disk, then restart the node");
+    tracing::error!(
+        %error,
+        "log write failed, rejecting all writes: fix the disk, then restart the node"
+    );
     metrics::log_fail_safe();
     let queued = {
         let mut inner = shared.inner.lock();

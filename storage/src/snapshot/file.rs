@@ -155,7 +155,10 @@ impl SnapshotBackend for FileBackend {
     fn remove(&self, name: &str) {
         let path = self.dir.join(name);
         if let Err(error) = fs::remove_file(&path) {
-            tracing::warn!(%error, ?path, "failed to delete old snapshot, will retry at next startup");
+            tracing::warn!(
+                %error, ?path,
+                "failed to delete old snapshot, will retry at next startup"
+            );
         }
     }
 
@@ -205,7 +208,10 @@ impl Drop for TempFile {
             return;
         }
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::warn!(%error, path = ?self.path, "failed to delete partial snapshot, will retry at next startup");
+            tracing::warn!(
+                %error, path = ?self.path,
+                "failed to delete partial snapshot, will retry at next startup"
+            );
         }
     }
 }

@@ -68,12 +68,12 @@ fn child() {
                 log.save_vote(
                     group,
                     vote,
-                    report_when_durable(format!("told vote {} {last}", group.0)),
+                    report_when_durable(format!("acked vote {} {last}", group.0)),
                 );
             }
             35 if last > 60 => {
                 let index = last - 60;
-                let line = format!("told purge {} {index}", group.0);
+                let line = format!("acked purge {} {index}", group.0);
                 log.purge(group, LogPosition { term: 1, index }, report_when_durable(line));
             }
             _ => {
@@ -82,7 +82,7 @@ fn child() {
                 log.append(
                     group,
                     entries,
-                    report_when_durable(format!("told last {} {}", group.0, last + count)),
+                    report_when_durable(format!("acked last {} {}", group.0, last + count)),
                 );
             }
         }
@@ -100,7 +100,7 @@ impl AckedWrites {
     fn record_line(&mut self, line: &str) {
         let mut words = line.trim().split(' ');
         // Ignore the test harness's own output and lines truncated by the kill.
-        if words.next() != Some("told") {
+        if words.next() != Some("acked") {
             return;
         }
         let (Some(kind), Some(group), Some(value)) = (words.next(), words.next(), words.next())

@@ -144,7 +144,7 @@ impl SledStore {
             true => verify::check_all_groups(&store, &groups_digest)?,
             false => verify::check_group_rows(&store, &groups_digest).map(drop)?,
         }
-        tracing::info!(has_read_rows = store.did_full_verification, "state database opened");
+        tracing::info!(verified_all_rows = store.did_full_verification, "state database opened");
         store.is_serving.store(true, Ordering::Relaxed);
         store.refresh_manifest(sequence)?;
         Ok(store)
@@ -341,7 +341,10 @@ impl Drop for SledStore {
         if self.is_serving() && !self.has_failed() {
             let sequence = self.writer.get_mut().sequence;
             if let Err(error) = self.refresh_manifest(sequence) {
-                tracing::warn!(%error, "failed to write state manifest, next startup will verify all rows");
+                tracing::warn!(
+                    %error,
+                    "failed to write state manifest, next startup will verify all rows"
+                );
             }
         }
     }

@@ -8,7 +8,7 @@ use crate::{
     state::{digest::Digest, journal::Change, value_codec::encryption_key_id},
 };
 
-const SECRET: &str = "a body nobody may read";
+const SECRET: &str = "confidential message body";
 
 fn open_keyring(disk: &MemoryKeyDisk) -> Keyring {
     static CALLS: AtomicU64 = AtomicU64::new(1);
