@@ -2,12 +2,10 @@
 //! acknowledgements.
 
 mod attach;
-mod delivery;
-mod key_check;
 mod throttle;
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -17,21 +15,17 @@ use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use heliograph_cluster_api::{
     Accepted, AckItem, AckPolicy, CloseReason, DeliveryWindow, EphemeralFrame, EphemeralOutcome,
     Principal, RelayError, Session,
-    model::{DeviceId, MessageId, Priority},
+    model::{DeviceId, Message, MessageId, Priority},
 };
 use heliograph_server::{
     BandwidthBucket, MemoryBudget, MemoryReservation, Problem, metrics::GaugeGuard,
 };
 use heliograph_websocket::{
-    SendBuffer,
+    self as websocket, SendBuffer,
     codec::{CloseCode, Flow},
 };
 use tokio::time::Instant;
 
-use self::{
-    delivery::{Unacknowledged, write_message_frame},
-    key_check::KeyCheck,
-};
 use super::{
     attached::{AttachedDevices, Attachment},
     frames::{self, AuthMethod, ErrorContext},
@@ -40,12 +34,12 @@ use super::{
 };
 use crate::{
     codes,
-    metrics::CONNECTED_DEVICES,
+    metrics::{self, CONNECTED_DEVICES},
     public_urls::PublicUrls,
     socket::service::SocketService,
     wire::{
         fields::JsonObject,
-        message::{MessageRequest, parse_acknowledgement},
+        message::{MessageRequest, parse_acknowledgement, write_message},
     },
 };
 
@@ -67,6 +61,9 @@ const MAX_UNAVAILABLE_NOTICES: usize = 256;
 /// Maximum number of delivered but unacknowledged messages per connection. At the limit, delivery
 /// pauses until the client responds to a Ping.
 const MAX_UNACKNOWLEDGED: usize = 4_096;
+/// Maximum number of outstanding acknowledgement Pings. One Pong also confirms all earlier Pings.
+const MAX_PENDING_PINGS: usize = 16;
+
 /// Result of a request that the connection made to the cluster.
 enum Completion {
     /// Result of sending a message, with its id and the attached device that sent it, if any.
@@ -93,6 +90,45 @@ enum DrainPhase {
     AwaitingInFlight(Instant),
     /// The connection is closing and exchanges no more messages.
     Closed,
+}
+
+/// A WebSocket Ping whose Pong confirms the messages written before it.
+struct AckPing {
+    nonce: u64,
+    /// Number of messages that the Ping confirms, counted from the start of the connection.
+    covered_count: u64,
+}
+
+/// Messages and Pings that are waiting for a Pong.
+#[derive(Default)]
+struct Unacknowledged {
+    /// Each message's priority and sequence number, and whether a Pong acknowledges it (`true`) or
+    /// only marks it as retained.
+    items: VecDeque<(Priority, u64, bool)>,
+    /// Number of messages already confirmed and removed from `items`.
+    acked_count: u64,
+    pings: VecDeque<AckPing>,
+}
+
+/// A pending check that verifies the API key behind a resume ticket, or finds out why a key was
+/// revoked.
+struct KeyCheck {
+    future: BoxFuture<'static, Result<(), RelayError>>,
+    /// Messages from an earlier connection to acknowledge once the key is verified.
+    implicit_acks: Vec<AckItem>,
+}
+
+impl KeyCheck {
+    fn for_ticket(
+        service: &SocketService,
+        principal: &Principal,
+        implicit_acks: Vec<AckItem>,
+    ) -> Box<Self> {
+        let (relay, deadline) = (Arc::clone(&service.relay), service.timeout.deadline());
+        let principal = principal.clone();
+        let future = Box::pin(async move { relay.verify_principal(&principal, deadline).await });
+        Box::new(Self { future, implicit_acks })
+    }
 }
 
 /// State of an authenticated WebSocket connection.
@@ -525,6 +561,111 @@ impl DeviceConnection {
         self.send_ack_ping(out);
     }
 
+    fn deliver(&mut self, message: &Message, urls: &PublicUrls, out: &mut SendBuffer) {
+        write_message_frame(out, self.is_msgpack, message, &self.principal.device, urls);
+        let position = message.position();
+        self.unwritten.push(position);
+        if self.ack_mode == AckPolicy::Pong {
+            let is_final = self.is_pong_final(message);
+            self.unacknowledged.items.push_back((position.0, position.1, is_final));
+        }
+    }
+
+    /// Returns `true` if a Pong may acknowledge the message, because it was accepted after this
+    /// connection's grace period.
+    ///
+    /// The grace period uses the monotonic clock. A wrong wall clock therefore cannot affect
+    /// messages that are written during the grace period.
+    fn is_pong_final(&self, message: &Message) -> bool {
+        let grace = self.service.config.pong_grace;
+        let since_grace = self.authenticated_at.elapsed().checked_sub(grace);
+        let age = Duration::from_millis(
+            self.service.env.clock.wall_ms().saturating_sub(message.accepted_ms),
+        );
+        since_grace.is_some_and(|since_grace| age <= since_grace)
+    }
+
+    /// Adds a Ping whose Pong acknowledges all messages before it.
+    fn send_ack_ping(&mut self, out: &mut SendBuffer) {
+        let unacked = &mut self.unacknowledged;
+        let covered_count = unacked.acked_count + unacked.items.len() as u64;
+        let covered = unacked.pings.back().map_or(unacked.acked_count, |ping| ping.covered_count);
+        if covered_count == covered || unacked.pings.len() >= MAX_PENDING_PINGS {
+            return;
+        }
+        unacked.pings.push_back(AckPing { nonce: out.push_ping(), covered_count });
+    }
+
+    /// Marks all buffered messages as delivered after the send buffer has been flushed to the
+    /// socket.
+    pub(super) fn on_flushed(&mut self) {
+        if let Some(attached_devices) = &mut self.attached_devices {
+            metrics::record_delivered(attached_devices.on_flushed());
+        }
+        if self.unwritten.is_empty() {
+            return;
+        }
+        let written = std::mem::take(&mut self.unwritten);
+        metrics::record_delivered(written.len());
+        self.session.mark_delivered(&written);
+    }
+
+    /// Handles a Pong, which confirms the messages covered by its Ping and by all earlier Pings.
+    pub(super) fn on_pong(&mut self, nonce: u64) {
+        let unacked = &mut self.unacknowledged;
+        let is_confirmed = |ping: &&AckPing| nonce.wrapping_sub(ping.nonce) <= u64::MAX / 2;
+        let confirmed = unacked.pings.iter().take_while(is_confirmed).count();
+        let Some(AckPing { covered_count, .. }) = unacked.pings.drain(..confirmed).next_back()
+        else {
+            return;
+        };
+        let count = usize::try_from(covered_count - unacked.acked_count)
+            .expect("the count is at most the length of `items`");
+        let (mut acknowledged, mut retained) = (Vec::new(), Vec::new());
+        for (priority, seq, is_final) in unacked.items.drain(..count) {
+            if is_final {
+                acknowledged.push(AckItem::Seq(priority, seq));
+            } else {
+                retained.push((priority, seq));
+            }
+        }
+        unacked.acked_count = covered_count;
+        if unacked.items.is_empty() {
+            // Free the buffers to keep idle connections small.
+            unacked.items = VecDeque::new();
+            unacked.pings = VecDeque::new();
+        }
+        self.session.acknowledge(&acknowledged);
+        self.session.retain(&retained);
+    }
+
+    /// Checks whether the key was revoked because of a ban. A banned client gets a different close
+    /// code, so that it does not retry with a new key.
+    fn check_revocation_reason(&mut self) {
+        let (relay, deadline) = (Arc::clone(&self.service.relay), self.service.timeout.deadline());
+        let device = self.principal.device.clone();
+        let future = Box::pin(async move {
+            match relay.device(&device, deadline).await {
+                Ok(Some(info)) if info.is_banned => Err(RelayError::Banned),
+                _ => Err(RelayError::Unauthenticated),
+            }
+        });
+        self.key_check = Some(Box::new(KeyCheck { future, implicit_acks: Vec::new() }));
+    }
+
+    fn poll_key_check(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
+        let Some(key_check) = &mut self.key_check else { return };
+        let Poll::Ready(result) = key_check.future.as_mut().poll(cx) else { return };
+        let implicit_acks =
+            self.key_check.take().map(|key_check| key_check.implicit_acks).unwrap_or_default();
+        match result {
+            Ok(()) => drop(self.session.acknowledge(&implicit_acks)),
+            Err(RelayError::Unauthenticated) => out.close(CloseCode::KeyRevoked),
+            Err(RelayError::Banned) => out.close(CloseCode::Forbidden),
+            Err(_) => out.close(CloseCode::TryAgainLater),
+        }
+    }
+
     fn poll_in_flight(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
         while let Some(in_flight) = &mut self.in_flight {
             match in_flight.poll_next_unpin(cx) {
@@ -534,6 +675,20 @@ impl DeviceConnection {
             }
         }
     }
+}
+
+/// Serializes a message for its recipient and appends the frame to the send buffer.
+fn write_message_frame(
+    out: &mut SendBuffer,
+    is_msgpack: bool,
+    message: &Message,
+    recipient: &DeviceId,
+    urls: &PublicUrls,
+) {
+    let mut frame = websocket::take_write_buffer();
+    write_message(&mut frame, message, recipient, urls);
+    send_frame(out, is_msgpack, &frame);
+    websocket::return_write_buffer(frame);
 }
 
 fn close_code(reason: CloseReason) -> CloseCode {
