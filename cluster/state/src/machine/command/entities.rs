@@ -90,7 +90,7 @@ pub struct OutboxEpoch {
 }
 
 /// Arguments of [`EntityCommand::Change`]. The fields correspond to those of
-/// [`heliograph_cluster_api::entities::Change`].
+/// [`heliograph_cluster_api::entities::ChangeSet`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EntityChange {
     /// The entity to change.
