@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments of `heliograph-bridge`.
 
 use std::path::PathBuf;
 
@@ -6,10 +6,11 @@ use clap::{Parser, builder::BoolishValueParser};
 
 use crate::{radio::RadioPort, relay::RelayUrl};
 
-/// Carries what a Meshtastic radio says over its cable to a Heliograph relay, and back.
+/// Forward messages between a Meshtastic radio and a Heliograph relay
 ///
-/// The radio needs the settings mqtt.enabled, mqtt.proxy_to_client_enabled and mqtt.encryption_enabled, and uplink and
-/// downlink on its first channel. `heliograph mesh gateway add '!ID'` lets it in at the relay and gives its password.
+/// On the radio, turn on mqtt.enabled, mqtt.proxy_to_client_enabled and mqtt.encryption_enabled,
+/// and enable uplink and downlink on the first channel. Run `heliograph mesh gateway add '!ID'` to
+/// register the radio with the relay and get its password.
 #[derive(Debug, Parser)]
 #[command(
     version,
@@ -17,10 +18,11 @@ use crate::{radio::RadioPort, relay::RelayUrl};
     heliograph-bridge --radio /dev/ttyUSB0 --relay wss://relay.example.org --password-file password"
 )]
 pub struct Args {
-    /// Where the radio is: a serial port, or the address of one with a network, whose port is 4403
+    /// Serial port of the radio, or its network address (the TCP port defaults to 4403)
     #[arg(long, value_name = "PORT", env = "HELIOGRAPH_RADIO")]
     pub(crate) radio: RadioPort,
-    /// A node of the relay, e.g. wss://relay.example.org; several, separated by commas, are tried one after the other
+    /// URL of a relay node, such as `wss://relay.example.org`. Separate several URLs with commas to
+    /// try them in order
     #[arg(
         long,
         value_name = "URL",
@@ -29,10 +31,10 @@ pub struct Args {
         required = true
     )]
     pub(crate) relay: Vec<RelayUrl>,
-    /// A file with the password that `heliograph mesh gateway add` gave
+    /// File that contains the password printed by `heliograph mesh gateway add`
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_PASSWORD_FILE")]
     pub(crate) password_file: PathBuf,
-    /// Where to keep what the radio says while no relay can be reached
+    /// File that stores messages from the radio while no relay is reachable
     #[arg(
         long,
         value_name = "FILE",
@@ -40,7 +42,8 @@ pub struct Args {
         default_value = "heliograph-bridge.backlog"
     )]
     pub(crate) backlog: PathBuf,
-    /// How large that may become, in MiB of 2,000 envelopes; the oldest make room
+    /// Maximum size of the backlog file in MiB (about 2,000 messages per MiB). When the file is
+    /// full, the oldest messages are dropped
     #[arg(
         long,
         value_name = "MIB",
@@ -49,11 +52,11 @@ pub struct Args {
         value_parser = clap::value_parser!(u64).range(1..=64)
     )]
     pub(crate) backlog_mib: u64,
-    /// Also have the radio send texts of web users in its own name, and pass on what is written to it, for radios that
-    /// ignore what comes over MQTT. Whoever runs this bridge, or the relay, can read these texts
+    /// Also exchange texts under this radio's own identity, to reach radios that ignore MQTT
+    /// traffic. The operators of the bridge and the relay can read these texts
     #[arg(long, env = "HELIOGRAPH_IN_CLEAR", value_parser = BoolishValueParser::new())]
     pub(crate) in_clear: bool,
-    /// Trust the certificate authorities in this PEM file in place of those that browsers trust
+    /// PEM file of certificate authorities to trust instead of the public root certificates
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_CA_FILE")]
     pub(crate) ca_file: Option<PathBuf>,
 }
@@ -91,7 +94,7 @@ mod tests {
         assert!(parse_error(&["heliograph-bridge"]).contains("--radio <PORT>"));
         let mut argv = ARGV;
         argv[4] = "--relay=mqtt://a";
-        assert!(parse_error(&argv).contains("a relay is named like wss://relay.example.org"));
+        assert!(parse_error(&argv).contains("expected a URL such as wss://relay.example.org"));
         argv[4] = "--backlog-mib=0";
         assert!(parse_error(&argv).contains("1..=64"));
     }

@@ -1,4 +1,4 @@
-//! What joins the radio, the relay and what waits between them.
+//! The bridge's main loop, which moves messages between the radio, the backlog and the relay.
 
 use std::{
     convert::Infallible,
@@ -32,47 +32,53 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
-/// How long the relay may take to acknowledge the last envelopes when we go.
+/// Maximum time to wait for the relay to acknowledge in-flight envelopes before disconnecting.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two lines that say how it goes.
+/// Interval between log lines with traffic statistics.
 const STATS_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-/// Why it cannot run at all.
+/// An error that prevents the bridge from starting.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BridgeError {
-    /// The system has nothing for us.
-    #[error("cannot start: {0}")]
+    /// The async runtime or a signal handler could not be set up.
+    #[error("cannot start the bridge: {0}")]
     Runtime(#[from] io::Error),
-    /// Without a password no relay lets us in.
+    /// The password file could not be read.
     #[error(
-        "--password-file {0}: {1}; `heliograph mesh gateway add` gives the password to write there"
+        "cannot read password file {0}: {1}. Run `heliograph mesh gateway add` and save the \
+         password in this file"
     )]
     Password(PathBuf, io::Error),
-    /// Another bridge keeps its envelopes there.
-    #[error("another bridge uses {0}: end it, or name another file with --backlog")]
+    /// Another bridge process has locked the backlog file.
+    #[error(
+        "backlog file {0} is in use by another bridge. Stop that bridge, or choose a different \
+         file with --backlog"
+    )]
     BacklogLocked(PathBuf),
-    /// The file is of no use.
-    #[error("--backlog {0}: {1}")]
+    /// The backlog file could not be opened or read.
+    #[error("cannot open backlog file {0}: {1}")]
     Backlog(PathBuf, io::Error),
-    /// The authorities are not.
-    #[error("--ca-file: {0}")]
+    /// The certificate authority file could not be loaded.
+    #[error("cannot load --ca-file: {0}")]
     CaFile(#[from] CaFileError),
 }
 
-/// Carries envelopes until `end` is over.
+/// Runs the bridge until `shutdown` completes.
 ///
 /// # Errors
-/// What keeps it from beginning at all. Everything else it says in its log, and tries again.
+/// Returns a [`BridgeError`] if the CA file, password file or backlog file cannot be opened at
+/// startup. Later failures are logged and retried.
 ///
 /// # Panics
-/// Outside of a tokio runtime.
+/// Panics if called outside a Tokio runtime.
 pub async fn run(
     args: Args,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), BridgeError> {
     let tls = tls_connector(args.ca_file.as_deref())?;
-    // Read anew for each connection: it may change.
+    // Fail early if the password file is unreadable. Each connection reads the file again, because
+    // the password may change.
     if let Err(error) = read_password(args.password_file.clone()).await {
         return Err(BridgeError::Password(args.password_file, error));
     }
@@ -82,7 +88,10 @@ pub async fn run(
         _ => BridgeError::Backlog(args.backlog.clone(), error),
     })?;
     if backlog.len() > 0 {
-        tracing::info!(envelopes = backlog.len(), "the relay has not got all since the last time");
+        tracing::info!(
+            envelopes = backlog.len(),
+            "recovered unacknowledged envelopes from the backlog file"
+        );
     }
     let mut bridge = Bridge {
         failover: Failover::new(args.relay.len()),
@@ -105,13 +114,13 @@ pub async fn run(
     };
     while let Err(Interrupt::RadioChanged) = bridge.serve().await {}
     while let Ok(event) = bridge.radio.events.try_recv() {
-        // There is no more turn to take.
+        // The bridge is already shutting down, so further interrupts can be ignored.
         let _ = bridge.on_event(BridgeEvent::Radio(event)).await;
     }
     if let Err(error) = bridge.backlog.flush().await {
         tracing::error!(
             envelopes = bridge.backlog.len(),
-            "what waits for the relay is lost: {error}"
+            "failed to save the backlog, unsaved envelopes are lost: {error}"
         );
     }
     bridge.log_stats();
@@ -119,10 +128,10 @@ pub async fn run(
     Ok(())
 }
 
-/// Why a relay is of no use now.
+/// The reason why a relay connection failed or ended.
 #[derive(Debug, thiserror::Error)]
 enum RelayFailure {
-    #[error("--password-file {0}: {1}")]
+    #[error("cannot read password file {0}: {1}")]
     Password(PathBuf, io::Error),
     #[error("{0}: {1}")]
     Connect(RelayUrl, ConnectError),
@@ -130,24 +139,24 @@ enum RelayFailure {
     Session(RelayUrl, SessionError),
 }
 
-/// What ends whatever is under way.
+/// An event that cancels the bridge's current operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Interrupt {
-    /// The radio came, went, or is set in another way.
+    /// The radio connected, disconnected or changed its configuration.
     RadioChanged,
-    /// The program is to end.
+    /// Shutdown was requested.
     Shutdown,
 }
 
 enum BridgeEvent {
     Radio(RadioEvent),
-    /// Something waits for long enough to be kept.
+    /// A queued message is due to be written to the backlog file.
     FlushDue,
     StatsDue,
     Shutdown,
 }
 
-/// What went through since the last report.
+/// Message counts since statistics were last logged.
 #[derive(Default)]
 struct Stats {
     from_radio: u64,
@@ -161,17 +170,19 @@ struct Bridge {
     tls: TlsConnector,
     backlog: Backlog,
     radio: RadioHandle,
-    /// Those that the radio sends in its own name, where it does.
+    /// State for plaintext mode, or `None` if that mode is disabled.
     texts: Option<PlaintextProxy>,
-    /// Ready when the program is to end; not asked again then.
+    /// Completes when shutdown is requested. Must not be polled after it completes.
     shutdown: Pin<Box<dyn Future<Output = ()> + Send>>,
-    /// The radio, while it is there.
+    /// The connected radio, if any.
     node: Option<RadioInfo>,
-    /// Counts those to relays.
+    /// A counter that identifies the current relay connection.
     connection_id: u64,
-    /// What the radio has taken of this one, and the relay does not know yet.
+    /// MQTT packet ids that the radio has processed and that still need a PUBACK on this
+    /// connection.
     pending_acks: Vec<NonZeroU16>,
-    /// What the relay is to know before: of texts among them that the radio does not send.
+    /// Status messages for texts that the radio rejected. They are sent to the relay before the
+    /// PUBACKs.
     pending_rejections: Vec<MqttProxyMessage>,
     stats: Stats,
     next_stats_at: Instant,
@@ -181,7 +192,10 @@ struct Bridge {
 }
 
 impl Bridge {
-    /// Is there for one radio. While there is none we are not at the relay either: it would give us what nobody sends.
+    /// Keeps a relay connection open until the radio changes or shutdown is requested.
+    ///
+    /// Without a radio, the bridge stays disconnected, because it could not transmit the relay's
+    /// messages.
     async fn serve(&mut self) -> Result<Infallible, Interrupt> {
         let Some(node) = self.node.clone() else { return self.run_until(pending()).await };
         loop {
@@ -194,7 +208,7 @@ impl Bridge {
         }
     }
 
-    /// Speaks with a relay for as long as that works; answers why it does not any more.
+    /// Connects to a relay, forwards messages until the connection fails, and returns the failure.
     async fn run_connection(
         &mut self,
         relay: RelayUrl,
@@ -225,7 +239,7 @@ impl Bridge {
         result.map(|error| RelayFailure::Session(relay, error))
     }
 
-    /// Moves envelopes both ways.
+    /// Forwards envelopes in both directions until the MQTT session fails.
     async fn run_session(
         &mut self,
         socket: &mut RelaySocket,
@@ -244,11 +258,11 @@ impl Bridge {
                 if let Err(error) = self.run_until(socket.write(out)).await? {
                     return Ok(error);
                 }
-                // More may have come meanwhile.
+                // More output may have been queued during the write.
                 continue;
             }
             tokio::select! {
-                biased; // the radio has less room for what waits than the relay
+                biased; // Poll the radio first, because its buffers are smaller than the relay's.
                 event = self.next_event() => self.on_event(event).await?,
                 read = socket.read() => match read {
                     Some(bytes) => session.handle_input(&bytes),
@@ -265,7 +279,7 @@ impl Bridge {
         }
     }
 
-    /// Deals with what the relay said.
+    /// Handles all pending MQTT events from the relay.
     fn process_relay_events(&mut self, session: &mut MqttSession) -> Result<(), SessionError> {
         while let Some(event) = session.poll_event(Instant::now())? {
             match event {
@@ -280,7 +294,8 @@ impl Bridge {
         Ok(())
     }
 
-    /// Gives the radio what the relay published. What finds no room there is not acknowledged, and comes again.
+    /// Queues a message from the relay for the radio. If the queue is full, the message is not
+    /// acknowledged, so the relay redelivers it.
     fn forward_to_radio(&mut self, id: Option<NonZeroU16>, message: MqttProxyMessage) {
         let Some(RadioInfo { number, .. }) = self.node else { return };
         let payload = match &mut self.texts {
@@ -289,7 +304,7 @@ impl Bridge {
                     Ok(packet) => ToRadioPayload::Packet(packet),
                     Err(error) => {
                         self.text_log.warn(error);
-                        // Else it would come again and again.
+                        // Acknowledge the invalid text, or the relay would keep redelivering it.
                         return self.pending_acks.extend(id);
                     }
                 }
@@ -303,7 +318,7 @@ impl Bridge {
         }
     }
 
-    /// Lets the relay acknowledge what it has got, and goes.
+    /// Waits for the relay to acknowledge in-flight envelopes, then closes the connection.
     async fn disconnect(
         &mut self,
         mut socket: RelaySocket,
@@ -326,23 +341,23 @@ impl Bridge {
         Ok(())
     }
 
-    /// Waits for something, and deals with all else that happens until then.
+    /// Awaits `future` while continuing to handle radio, timer and shutdown events.
     async fn run_until<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Interrupt> {
         let mut future = pin!(future);
         loop {
             tokio::select! {
-                biased; // the radio does not wait for the relay
+                biased; // A slow relay must not delay radio events.
                 event = self.next_event() => self.on_event(event).await?,
                 output = &mut future => return Ok(output),
             }
         }
     }
 
-    /// What happens next beside the relay. Cancel-safe.
+    /// Waits for the next radio, timer or shutdown event. Cancel-safe.
     async fn next_event(&mut self) -> BridgeEvent {
         let flush_deadline = self.backlog.deadline();
         tokio::select! {
-            biased; // whoever ends us does not want to wait
+            biased; // Shutdown takes priority over other events.
             () = &mut self.shutdown => BridgeEvent::Shutdown,
             event = self.radio.events.recv() => event.map_or(BridgeEvent::Shutdown, BridgeEvent::Radio),
             () = sleep_until(flush_deadline.unwrap_or(self.next_stats_at)), if flush_deadline.is_some() => BridgeEvent::FlushDue,
@@ -396,21 +411,28 @@ impl Bridge {
         Err(Interrupt::RadioChanged)
     }
 
-    /// Brings the file up to date.
+    /// Updates the backlog file if a write is due, and logs any failure.
     async fn flush_backlog(&mut self) {
         match self.backlog.flush_if_due().await {
             Ok(()) => {}
             Err(error) => self.backlog_log.warn(format_args!(
-                "cannot keep what waits for the relay, a power cut would cost it: {error}"
+                "failed to write the backlog file, a power failure would lose queued envelopes: \
+                 {error}"
             )),
         }
     }
 
-    /// Says how it goes.
+    /// Logs and resets the traffic statistics.
     fn log_stats(&mut self) {
         let Stats { from_radio, to_radio } = std::mem::take(&mut self.stats);
         let (waiting, dropped) = (self.backlog.len(), self.backlog.take_dropped());
-        tracing::info!(from_radio, to_radio, waiting, dropped, "envelopes since the last report");
+        tracing::info!(
+            from_radio,
+            to_radio,
+            waiting,
+            dropped,
+            "envelope counts since the last report"
+        );
         self.next_stats_at = Instant::now() + STATS_INTERVAL;
     }
 }
@@ -420,15 +442,18 @@ async fn read_password(path: PathBuf) -> io::Result<Zeroizing<String>> {
     Ok(Zeroizing::new(text.trim().to_owned()))
 }
 
-#[expect(clippy::disallowed_methods, reason = "people read when a text came")]
+#[expect(clippy::disallowed_methods, reason = "the receive time of a text is shown to users")]
 fn unix_seconds() -> u32 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u32::try_from(since_epoch.as_secs()).unwrap_or(u32::MAX)
 }
 
-/// Whether the radio has no use for this. By MQTT 3.1.1 all that it publishes comes back to it; it looks only at what it
-/// wrote itself, and takes that for the word that it got there. After an outage the rest would fill its cable. A text that
-/// it sends for the relay has not got there by that, and older firmware would repeat it no more.
+/// Returns `true` if the message is an MQTT echo that should not be forwarded to the radio.
+///
+/// MQTT 3.1.1 echoes every published message back to the radio. The radio only uses echoes of
+/// packets that it originated, as implicit acknowledgments. Other echoes would saturate the serial
+/// link after an outage. Echoes of plaintext-mode texts are dropped too: they do not prove
+/// delivery, but older firmware would stop retransmitting.
 fn is_redundant_echo(
     message: &MqttProxyMessage,
     radio: NodeNum,

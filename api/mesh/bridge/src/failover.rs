@@ -1,16 +1,17 @@
-//! How long to wait before the next try, and which place is next.
+//! Round-robin endpoint selection with exponential backoff.
 
 use std::time::Duration;
 
 use crate::random_u32;
 
-/// The pause after the first round of tries; it doubles with each.
+/// Initial delay between connection attempts. The delay doubles with each further round of
+/// failures.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// What has lasted as long was good: the next failure is a first one.
+/// A connection that stays up for this long resets the backoff.
 const STABLE_THRESHOLD: Duration = Duration::from_secs(60);
 
-/// Places that are tried one after the other.
+/// Tracks the next endpoint to try and the number of consecutive failures.
 pub(crate) struct Failover {
     endpoint_count: u32,
     current: u32,
@@ -18,28 +19,33 @@ pub(crate) struct Failover {
 }
 
 impl Failover {
-    /// So many places.
+    /// Creates the failover state for `endpoint_count` endpoints.
     pub(crate) fn new(endpoint_count: usize) -> Self {
         let endpoint_count = u32::try_from(endpoint_count).unwrap_or(u32::MAX).max(1);
         Self { endpoint_count, current: 0, failures: 0 }
     }
 
-    /// Which one is to be tried.
+    /// Returns the index of the endpoint to try next.
     pub(crate) fn current_index(&self) -> usize {
         self.current as usize
     }
 
-    /// A try ended after so long; answers for how long to wait before the next.
+    /// Records that a connection failed after `uptime`, and returns the delay before the next
+    /// attempt.
+    ///
+    /// The delay is randomized to between 50% and 100% of the backoff, so that bridges do not all
+    /// reconnect at once.
     pub(crate) fn on_failure(&mut self, uptime: Duration) -> Duration {
         self.next_backoff(uptime).mul_f64(0.5 + 0.5 * f64::from(random_u32()) / f64::from(u32::MAX))
     }
 
-    /// At most that; half of it at least, so that all whose relay went do not come at once.
+    /// Advances to the next endpoint and returns the backoff without jitter.
     fn next_backoff(&mut self, uptime: Duration) -> Duration {
         self.failures =
             if uptime >= STABLE_THRESHOLD { 1 } else { self.failures.saturating_add(1) };
         self.current = (self.current + 1) % self.endpoint_count;
-        // The others may be there.
+        // Increase the backoff only after all endpoints have failed, because another one may be
+        // reachable.
         let rounds = self.failures / self.endpoint_count;
         (MIN_BACKOFF * 2_u32.saturating_pow(rounds.saturating_sub(1).min(10))).min(MAX_BACKOFF)
     }

@@ -1,13 +1,19 @@
-//! What `heliograph-bridge` does: it carries what a Meshtastic radio says over its cable to a relay, and back. It reads no
-//! message and holds no key: what goes through it are envelopes. Where it is told so, the radio also sends texts in its
-//! own name, which go through it in clear.
+//! Forwards messages between a Meshtastic radio and a Heliograph relay.
 //!
-//! - `radio`: the task at the cable. `relay`: the connection to a node of the relay.
-//! - `backlog`: what the relay has not acknowledged, also across restarts. `bridge`: what joins the three.
-//! - `texts`: those in clear.
-//! - `rounds`: when to try again. `complaint`: what goes wrong for long is not said all the time.
+//! The bridge connects to the radio over a serial port or TCP and forwards encrypted envelopes in
+//! both directions. It holds no encryption keys. In the optional plaintext mode, the radio also
+//! sends texts under its own identity, and these pass through the bridge unencrypted.
 //!
-//! Meshtastic is a registered trademark of Meshtastic LLC; this is not their software.
+//! - `args`: command-line arguments.
+//! - `bridge`: the main loop, which connects the radio, the relay and the backlog.
+//! - `radio`: the task that owns the radio connection.
+//! - `relay`: the MQTT connection to a relay node.
+//! - `backlog`: a persistent queue of messages that the relay has not acknowledged.
+//! - `plaintext`: plaintext mode.
+//! - `failover`: relay selection and reconnect backoff.
+//! - `throttled_log`: suppression of repeated warnings.
+//!
+//! Meshtastic is a registered trademark of Meshtastic LLC. This is not their software.
 
 mod args;
 mod backlog;
@@ -24,11 +30,11 @@ pub use args::Args;
 pub use bridge::{BridgeError, run};
 pub use relay::CaFileError;
 
-/// What carries bytes both ways.
+/// A bidirectional byte stream.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 fn random_u32() -> u32 {
-    getrandom::u32().expect("the operating system gives randomness")
+    getrandom::u32().expect("the OS random number generator should be available")
 }

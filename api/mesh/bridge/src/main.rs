@@ -1,4 +1,4 @@
-//! The program `heliograph-bridge`: its log, its end, and what the library does between them.
+//! Entry point of `heliograph-bridge`. Sets up logging and signal handling, then runs the bridge.
 
 use std::{
     env,
@@ -29,19 +29,19 @@ fn run_bridge(args: Args) -> Result<(), BridgeError> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let shutdown = async move {
             tokio::select! {
-                biased; // either will do
+                biased; // Both signals trigger the same shutdown.
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
             }
         };
         run(args, shutdown).await
     });
-    // Whoever still waits for the name of a relay waits for nothing.
+    // Do not wait for a blocking DNS lookup that may still be running.
     runtime.shutdown_background();
     result
 }
 
-/// Lines for people or for the journal, which has the time of each itself.
+/// Sets up logging to stderr. Omits timestamps under systemd, because the journal adds its own.
 fn init_logging() {
     let subscriber = tracing_subscriber::fmt().with_writer(io::stderr).with_target(false);
     match env::var_os("JOURNAL_STREAM") {

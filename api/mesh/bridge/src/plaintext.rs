@@ -1,6 +1,7 @@
-//! Texts in clear, which the radio sends and gets in its own name. The relay reads and writes them as JSON, the radio as
-//! packets. What waits for the relay is packets, too: those have a largest size, and JSON of the same text may be six
-//! times as long.
+//! Plaintext mode, in which the radio sends and receives texts under its own identity.
+//!
+//! The relay represents these texts as JSON, and the radio as mesh packets. The backlog stores
+//! packets, because their size is bounded and the JSON form can be 6 times as long.
 
 use std::{
     collections::VecDeque,
@@ -16,30 +17,32 @@ use prost::Message as _;
 
 use crate::backlog::MAX_DATA_BYTES;
 
-/// Texts of which the radio may still say that they did not arrive: it does so within minutes, and sends one in two
-/// seconds at most.
+/// Number of sent texts to track for delivery reports. The radio reports a failure within minutes
+/// and sends at most one text every 2 seconds.
 const MAX_TRACKED_TEXTS: usize = 128;
 
-/// What the relay published, and no radio can send.
+/// The reason why a text from the relay cannot be sent by the radio.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum OutboundError {
-    #[error("the relay gave out a text that is none, or is for nobody")]
+    #[error("dropped a text from the relay: invalid JSON or invalid recipient")]
     Malformed,
     #[error(
-        "the relay gave out a text of more than {MAX_PAYLOAD_BYTES} bytes, which no radio takes"
+        "dropped a text from the relay: it exceeds the radio's limit of {MAX_PAYLOAD_BYTES} \
+         bytes"
     )]
     TooLong,
 }
 
-/// See the module.
+/// Converts between the relay's JSON texts and mesh packets, and tracks recently sent texts.
 #[derive(Default)]
 pub(crate) struct PlaintextProxy {
-    /// Ids and targets of what the radio was given to send, the newest first.
+    /// Packet id and recipient of each recently sent text, newest first.
     sent: VecDeque<(u32, NodeNum)>,
 }
 
 impl PlaintextProxy {
-    /// The packet that the radio with this number is to send. It has the id `spare` where the relay names none.
+    /// Converts a JSON text from the relay into a packet for `radio` to send. Uses `fallback_id` if
+    /// the JSON has no packet id.
     pub(crate) fn prepare_outbound(
         &mut self,
         json: &[u8],
@@ -59,10 +62,12 @@ impl PlaintextProxy {
         self.sent.truncate(MAX_TRACKED_TEXTS - 1);
         self.sent.push_front((id, target));
         let hops = outbound.max_hops.min(MAX_HOPS);
-        // The radio's own settings say whether it may go to MQTT.
+        // Leave the bitfield unset, so that the radio's settings decide whether MQTT upload is
+        // allowed.
         let data = Data { bitfield: None, ..Data::text(&outbound.text) };
         Ok(Packet {
-            // It is the sender in any case, but some refusals go to whom this names.
+            // The radio is always the sender, but the firmware addresses some rejections to the
+            // node in `from`.
             from: radio.0,
             to: target.0,
             id,
@@ -74,12 +79,12 @@ impl PlaintextProxy {
         })
     }
 
-    /// For whom the packet with this id is, if it is one of those.
+    /// Returns the recipient of the recently sent text with this packet id, if any.
     pub(crate) fn target(&self, id: u32) -> Option<NodeNum> {
         self.sent.iter().find(|(sent_id, _)| *sent_id == id).map(|(_, target)| *target)
     }
 
-    /// What the relay is to know of the text with this id, which the radio has no room for.
+    /// Builds the status message that reports to the relay that the radio rejected text `id`.
     pub(crate) fn rejection_status(
         &self,
         id: u32,
@@ -96,22 +101,25 @@ impl PlaintextProxy {
         Some(MqttProxyMessage { topic: STATUS_TOPIC.into(), data: data.into() })
     }
 
-    /// What the relay is to know of a packet that the radio got at that time, unix seconds: a text, or what became of one.
+    /// Converts a received text or delivery report into a message for the relay. Returns `None` for
+    /// other packets. `received_at` is in Unix seconds.
     pub(crate) fn on_packet(&self, packet: &Packet, received_at: u32) -> Option<MqttProxyMessage> {
         let (data, sender) = (packet.decoded()?, packet.sender());
         let (topic, from) = match data.as_routing() {
             Some((id, error)) => {
                 let target = match self.target(id) {
-                    // That somebody sent it on, which the radio tells as its own word, is no delivery.
+                    // Only an acknowledgment from the recipient proves delivery. An implicit
+                    // acknowledgment from our own radio only means that another node rebroadcast
+                    // the packet.
                     Some(target) if error != 0 || target == sender => target,
-                    // One from before we were started.
+                    // This report is for a text that was sent before the bridge started.
                     None if sender != packet.recipient() => sender,
                     _ => return None,
                 };
                 (STATUS_TOPIC, target)
             }
             None => {
-                // What came over MQTT is from the relay.
+                // Packets that arrived over MQTT came from the relay, so do not send them back.
                 let is_for_relay = !packet.via_mqtt && sender != packet.recipient();
                 data.as_text().filter(|_| is_for_relay)?;
                 (INBOUND_TOPIC, sender)
@@ -124,7 +132,8 @@ impl PlaintextProxy {
     }
 }
 
-/// What [`PlaintextProxy::on_packet`] made, as the relay reads it. Everything else stays as it is.
+/// Converts a message from [`PlaintextProxy::on_packet`] to the JSON that the relay expects.
+/// Returns other messages unchanged.
 pub(crate) fn transcode_to_json(message: MqttProxyMessage) -> MqttProxyMessage {
     let json = match message.topic.as_str() {
         INBOUND_TOPIC => {
@@ -143,7 +152,8 @@ pub(crate) fn transcode_to_json(message: MqttProxyMessage) -> MqttProxyMessage {
 
 fn inbound_json(packet: &Packet) -> Option<Vec<u8>> {
     let received = UNIX_EPOCH + Duration::from_secs(packet.rx_time.into());
-    // No radio hears anything as loud as 0 dBm: then it did not come by radio.
+    // An RSSI of 0 dBm is unrealistically strong, so it means that the packet did not arrive over
+    // the air.
     let is_over_air = packet.rx_rssi != 0;
     let inbound = InboundText {
         message_id: format!("{:08x}{:08x}", packet.from, packet.id),
@@ -195,7 +205,7 @@ mod tests {
         Packet { from: from.0, to: RADIO.0, id: 0x1122_aa02, payload, ..Packet::default() }
     }
 
-    /// What the relay reads, and where.
+    /// Returns the topic and JSON that the relay would receive for `packet`.
     fn relay_message(texts: &PlaintextProxy, packet: &Packet) -> Option<(String, Value)> {
         let message = transcode_to_json(texts.on_packet(packet, RECEIVED_AT)?);
         Some((message.topic, serde_json::from_slice(&message.data).unwrap()))
@@ -248,9 +258,15 @@ mod tests {
         assert!(check_status(TARGET, 5, Arrived).is_some());
         assert!(check_status(TARGET, 5, RoutingError::UnknownKey).is_some());
         assert!(check_status(RADIO, 5, MaxRetransmit).is_some());
-        assert!(check_status(RADIO, 5, Arrived).is_none(), "somebody sent it on");
-        assert!(check_status(NodeNum(9), 5, Arrived).is_none(), "it was not for them");
-        // Of what it was given before we were started, its target alone can tell.
+        assert!(
+            check_status(RADIO, 5, Arrived).is_none(),
+            "a rebroadcast must not count as delivery"
+        );
+        assert!(
+            check_status(NodeNum(9), 5, Arrived).is_none(),
+            "an acknowledgment from another node must not count as delivery"
+        );
+        // For a text sent before the bridge started, only a report from the recipient is forwarded.
         assert!(check_status(TARGET, 6, Arrived).is_some());
         assert!(check_status(RADIO, 6, MaxRetransmit).is_none());
     }
@@ -289,7 +305,7 @@ mod tests {
 
     #[test]
     fn longest_text_fits_in_backlog_slot() {
-        // All that a radio can say of a packet, in as many bytes as it takes.
+        // Set every packet field that a radio can report, to get the largest encoding.
         let largest = Packet {
             channel: u32::MAX,
             rx_snr: 1.0,

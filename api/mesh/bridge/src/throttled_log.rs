@@ -1,13 +1,13 @@
-//! Something that goes wrong again and again, said once, and then once an hour.
+//! Rate limiting for repeated warnings.
 
 use std::{fmt::Display, time::Duration};
 
 use tokio::time::Instant;
 
-/// Between two lines that say the same.
+/// Minimum interval between identical log messages.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-/// See the module.
+/// A logger that emits a repeated warning at most once per hour.
 #[derive(Default)]
 pub(crate) struct ThrottledLog {
     last: Option<(String, Instant)>,
@@ -15,7 +15,7 @@ pub(crate) struct ThrottledLog {
 }
 
 impl ThrottledLog {
-    /// Logs what is wrong, unless it was the same before.
+    /// Logs a warning, unless it repeats the previous warning within `REPEAT_INTERVAL`.
     pub(crate) fn warn(&mut self, message: impl Display) {
         if let Some((message, suppressed)) = self.throttle(message.to_string(), Instant::now()) {
             match suppressed {
@@ -25,7 +25,7 @@ impl ThrottledLog {
         }
     }
 
-    /// What to log, with the number of lines that were left out since the last one.
+    /// Returns the message and the number of suppressed repeats, or `None` to suppress the message.
     fn throttle(&mut self, message: String, now: Instant) -> Option<(String, u64)> {
         if let Some((last_message, logged_at)) = &self.last
             && *last_message == message
@@ -38,7 +38,7 @@ impl ThrottledLog {
         Some((message, std::mem::take(&mut self.suppressed)))
     }
 
-    /// All is well again: the next one is news.
+    /// Clears the history after a recovery, so that the next warning is always logged.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }

@@ -1,7 +1,10 @@
-//! What the radio said and the relay has not acknowledged, in its order. It is in memory, and what waits there for more
-//! than a moment also in a file: while all goes well nothing is written, which the cards of small computers like.
+//! An ordered queue of radio messages that the relay has not acknowledged.
 //!
-//! - `queue`: what waits. `ring`: the file.
+//! Messages are held in memory, and written to a file only after they have waited for a few
+//! seconds. Normal operation therefore causes no writes, which reduces wear on SD cards.
+//!
+//! - `queue`: the in-memory queue.
+//! - `ring_file`: the on-disk ring buffer.
 
 mod queue;
 mod ring_file;
@@ -18,64 +21,67 @@ use self::{
 
 pub(crate) use ring_file::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
 
-/// See the module.
+/// A file-backed queue of messages that wait for the relay's acknowledgment.
 pub(crate) struct Backlog {
     queue: BacklogQueue,
-    /// At work elsewhere while a chore is done.
+    /// The backlog file. `None` while a blocking task is writing to it.
     ring: Option<RingFile>,
 }
 
 impl Backlog {
-    /// Opens the file, or makes one, for so many bytes.
+    /// Opens or creates a backlog file of at most `max_bytes`.
     ///
     /// # Errors
-    /// The system's; [`io::ErrorKind::WouldBlock`] where another program uses the file.
+    /// Returns [`io::ErrorKind::WouldBlock`] if another process has locked the file, or any other
+    /// I/O error from opening or reading it.
     pub(crate) async fn open(path: PathBuf, max_bytes: u64) -> io::Result<Self> {
         let result = spawn_blocking(move || RingFile::open(&path, max_bytes)).await;
-        let (ring, recovered) = result.expect("reading a file does not panic")?;
-        let capacity = usize::try_from(ring.slots()).expect("a file of some MiB has few slots");
+        let (ring, recovered) = result.expect("opening the backlog file should not panic")?;
+        let capacity = usize::try_from(ring.slots())
+            .expect("the slot count of a file of at most 64 MiB fits in usize");
         Ok(Self { queue: BacklogQueue::new(recovered, capacity, Instant::now()), ring: Some(ring) })
     }
 
-    /// How many wait.
+    /// Returns the number of unacknowledged messages.
     pub(crate) fn len(&self) -> usize {
         self.queue.len()
     }
 
-    /// How many were dropped to make room, since somebody asked.
+    /// Returns the number of messages dropped since the last call because the backlog was full.
     pub(crate) fn take_dropped(&mut self) -> u64 {
         self.queue.dropped()
     }
 
-    /// Takes what the radio said. The oldest makes room where there is none.
+    /// Appends a message from the radio. Drops the oldest message if the backlog is full.
     pub(crate) fn push(&mut self, message: MqttProxyMessage) {
         self.queue.push(message, Instant::now());
     }
 
-    /// The next one to send on this connection, with its number.
+    /// Returns the next message to send on the current connection, with its sequence number.
     pub(crate) fn next_unsent(&mut self) -> Option<(u64, MqttProxyMessage)> {
         self.queue.next_unsent()
     }
 
-    /// The connection is gone: all that waits goes out again on the next.
+    /// Marks all unacknowledged messages as unsent, so that the next connection resends them.
     pub(crate) fn rewind(&mut self) {
         self.queue.rewind();
     }
 
-    /// The relay has that one.
+    /// Records that the relay acknowledged message `seq`.
     pub(crate) fn ack(&mut self, seq: u64) {
         self.queue.ack(seq);
     }
 
-    /// When [`Backlog::flush_if_due`] has something to do, if nothing else happens.
+    /// Returns the time at which [`Backlog::flush_if_due`] next needs to write a message.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.queue.deadline()
     }
 
-    /// Brings the file up to date, if it is time for that. What it does not take stays in memory and is tried again.
+    /// Updates the backlog file if a write is due.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns an I/O error if the write fails. The messages stay in memory and the write is
+    /// retried later.
     pub(crate) async fn flush_if_due(&mut self) -> io::Result<()> {
         let now = Instant::now();
         match self.queue.due_op(now) {
@@ -84,10 +90,10 @@ impl Backlog {
         }
     }
 
-    /// Writes all that waits, before the program ends.
+    /// Writes all unacknowledged messages to the backlog file. Called at shutdown.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns an I/O error if the file cannot be written or synced.
     pub(crate) async fn flush(&mut self) -> io::Result<()> {
         self.execute(self.queue.flush_op(), Instant::now()).await
     }
@@ -102,7 +108,8 @@ impl Backlog {
             };
             (ring, result)
         };
-        let (ring, result) = spawn_blocking(job).await.expect("writing a file does not panic");
+        let (ring, result) =
+            spawn_blocking(job).await.expect("writing the backlog file should not panic");
         self.ring = Some(ring);
         match &result {
             Ok(()) if is_write => self.queue.on_written(),

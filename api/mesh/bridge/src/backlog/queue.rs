@@ -1,23 +1,25 @@
-//! What waits for the relay, and what the file has to be told of it.
+//! The in-memory backlog queue, which also decides when the backlog file must be updated.
 
 use std::{collections::VecDeque, time::Duration};
 
 use heliograph_mesh_wire::stream::MqttProxyMessage;
 use tokio::time::Instant;
 
-/// How long an envelope waits in memory alone: what a power cut may cost. A relay that is there answers within a second.
+/// Time before an unacknowledged envelope is written to disk, which bounds the loss in a power
+/// failure. A healthy relay acknowledges within 1 second.
 const FLUSH_DELAY: Duration = Duration::from_secs(5);
-/// When a file that took nothing is tried again.
+/// Delay before retrying a failed write to the backlog file.
 const RETRY_BACKOFF: Duration = Duration::from_secs(60);
-/// Acknowledgements after which the file learns of them: so many envelopes may go out twice after a power cut.
+/// Number of acknowledgments between watermark writes. Up to this many envelopes may be sent twice
+/// after a power failure.
 const ACKS_PER_WATERMARK: u64 = 64;
 
-/// What the file has to do.
+/// An operation to perform on the backlog file.
 #[derive(Debug, PartialEq)]
 pub(super) enum SpoolOp {
-    /// Take these, and forget what is older than the first that waits.
+    /// Writes these messages and advances the watermark to the oldest unacknowledged message.
     Write(Vec<(u64, MqttProxyMessage)>),
-    /// Forget everything.
+    /// Empties the backlog file.
     Clear,
 }
 
@@ -27,16 +29,16 @@ struct Entry {
     is_acked: bool,
 }
 
-/// See the module.
+/// A bounded queue of messages that tracks which ones are sent, acknowledged and on disk.
 pub(super) struct BacklogQueue {
     entries: VecDeque<Entry>,
-    /// The number of the first entry; those behind it have the next ones.
+    /// Sequence number of the first entry. Later entries are numbered consecutively.
     first_seq: u64,
-    /// How many of them were sent on this connection.
+    /// Number of leading entries that were sent on the current connection.
     sent: usize,
-    /// How many of them are in the file.
+    /// Number of leading entries that are in the backlog file.
     persisted: usize,
-    /// Which was the first when the file was told. None: it is empty.
+    /// The value of `first_seq` at the last write to the file, or `None` if the file is empty.
     watermark: Option<u64>,
     capacity: usize,
     dropped: u64,
@@ -44,7 +46,8 @@ pub(super) struct BacklogQueue {
 }
 
 impl BacklogQueue {
-    /// What was found in the file, in its order, with numbers that differ by less than `room`: how many it holds.
+    /// Creates a queue from the messages recovered from the file. Their sequence numbers must be
+    /// ascending and differ by less than `capacity`.
     pub(super) fn new(
         recovered: Vec<(u64, MqttProxyMessage)>,
         capacity: usize,
@@ -53,7 +56,8 @@ impl BacklogQueue {
         let first_seq = recovered.first().map_or(0, |(seq, _)| *seq);
         let mut entries: VecDeque<Entry> = VecDeque::new();
         for (seq, message) in recovered {
-            // What is missing between others was acknowledged before them, or is damaged.
+            // Fill gaps with placeholders. The missing messages were acknowledged out of order or
+            // are corrupt.
             while first_seq + (entries.len() as u64) < seq {
                 let message = MqttProxyMessage::default();
                 entries.push_back(Entry { message, queued_at: now, is_acked: true });
@@ -78,7 +82,8 @@ impl BacklogQueue {
         self.entries.iter().filter(|entry| !entry.is_acked).count()
     }
 
-    /// The number of the oldest one that waits, or else of the next.
+    /// Returns the sequence number of the oldest entry, or the next sequence number if the queue is
+    /// empty.
     pub(super) fn first_seq(&self) -> u64 {
         self.first_seq
     }
@@ -114,7 +119,7 @@ impl BacklogQueue {
     }
 
     pub(super) fn ack(&mut self, seq: u64) {
-        // One that is not there any more has made room for others.
+        // The entry may already have been dropped because the queue was full.
         let index = seq.checked_sub(self.first_seq).and_then(|index| usize::try_from(index).ok());
         if let Some(entry) = index.and_then(|index| self.entries.get_mut(index)) {
             entry.is_acked = true;
@@ -124,13 +129,13 @@ impl BacklogQueue {
         }
     }
 
-    /// When something has been in memory alone for too long.
+    /// Returns the time at which the oldest unsaved entry must be written to the file.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let due = self.entries.get(self.persisted)?.queued_at + FLUSH_DELAY;
         Some(self.retry_at.map_or(due, |retry_at| due.max(retry_at)))
     }
 
-    /// What it is time for.
+    /// Returns the file operation that is due at `now`, if any.
     pub(super) fn due_op(&self, now: Instant) -> Option<SpoolOp> {
         if self.retry_at.is_some_and(|retry_at| now < retry_at) {
             return None;
@@ -145,7 +150,7 @@ impl BacklogQueue {
         (self.first_seq >= watermark + ACKS_PER_WATERMARK).then(|| self.flush_op())
     }
 
-    /// What makes the file complete.
+    /// Returns the operation that brings the file up to date with the queue.
     pub(super) fn flush_op(&self) -> SpoolOp {
         if self.entries.is_empty() {
             return SpoolOp::Clear;
@@ -155,19 +160,19 @@ impl BacklogQueue {
         SpoolOp::Write(pending.map(|(seq, entry)| (seq, entry.message.clone())).collect())
     }
 
-    /// All that waits is in the file.
+    /// Records that all queued messages have been written to the file.
     pub(super) fn on_written(&mut self) {
         self.persisted = self.entries.len();
         self.watermark = Some(self.first_seq);
         self.retry_at = None;
     }
 
-    /// Nothing is in the file.
+    /// Records that the file has been emptied.
     pub(super) fn on_cleared(&mut self) {
         (self.persisted, self.watermark, self.retry_at) = (0, None, None);
     }
 
-    /// The file took nothing.
+    /// Records a failed file operation and schedules a retry.
     pub(super) fn on_failed(&mut self, now: Instant) {
         self.retry_at = Some(now + RETRY_BACKOFF);
     }
@@ -227,7 +232,7 @@ mod tests {
         assert_eq!(queue.next_unsent(), Some((0, message(0))));
         (3..5).for_each(|seq| queue.push(message(seq), now));
         assert_eq!((queue.dropped(), queue.dropped()), (2, 0));
-        // Its acknowledgement comes late, and is nobody else's.
+        // A late acknowledgment of a dropped message must not affect other messages.
         queue.ack(0);
         assert_eq!((queue.len(), drain_unsent(&mut queue)), (3, vec![2, 3, 4]));
     }
@@ -239,11 +244,14 @@ mod tests {
         queue.ack(1);
         assert_eq!((queue.due_op(now), queue.deadline()), (None, Some(now + FLUSH_DELAY)));
         let later = now + FLUSH_DELAY;
-        let Some(SpoolOp::Write(messages)) = queue.due_op(later) else { panic!("it has waited") };
+        let Some(SpoolOp::Write(messages)) = queue.due_op(later) else {
+            panic!("expected a write after the flush delay")
+        };
         assert_eq!((messages.len(), &messages[1]), (199, &(2, message(2))));
         queue.on_written();
         assert_eq!((queue.due_op(later), queue.deadline()), (None, None));
-        // It learns of acknowledgements now and then, and of the last.
+        // The file is updated every `ACKS_PER_WATERMARK` acknowledgments, and cleared after the
+        // last one.
         (0..ACKS_PER_WATERMARK - 1).for_each(|seq| queue.ack(seq));
         assert_eq!(queue.due_op(later), None);
         queue.ack(ACKS_PER_WATERMARK - 1);

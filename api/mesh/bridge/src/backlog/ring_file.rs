@@ -1,6 +1,8 @@
-//! The file of what waits: a ring of slots, in which each envelope has its place by its number. A slot is one sector, is
-//! written at once and has a checksum, so that a power cut costs no more than what was being written.
-//! Its layout is in `docs/reference/backlog-format.md`.
+//! The backlog file: a ring buffer of fixed-size slots, indexed by sequence number.
+//!
+//! Each slot is one disk sector, is written in a single call, and has a checksum. A power failure
+//! therefore loses only the slots that were being written. See `docs/reference/backlog-format.md`
+//! for the layout.
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
@@ -12,30 +14,31 @@ use std::{
 use bytes::Bytes;
 use heliograph_mesh_wire::stream::MqttProxyMessage;
 
-/// A sector of all disks and cards.
+/// Slot size, equal to the sector size that all disks and SD cards support.
 const SLOT_BYTES: usize = 512;
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 16;
 const WATERMARK_SLOTS: u64 = 2;
-/// The longest topic that radios have room for.
+/// Maximum topic length that Meshtastic radios support.
 pub(crate) const MAX_TOPIC_BYTES: usize = 60;
-/// The largest envelope that goes over their cable.
+/// Maximum size of an envelope in the radio's stream API.
 pub(crate) const MAX_DATA_BYTES: usize = 435;
 const _: () = assert!(HEADER_BYTES + MAX_TOPIC_BYTES + MAX_DATA_BYTES <= SLOT_BYTES);
 
 type Slot = [u8; SLOT_BYTES];
 
-/// See the module.
+/// An open and exclusively locked backlog file.
 pub(super) struct RingFile {
     file: File,
-    /// How many envelopes there is room for.
+    /// Capacity of the file, in envelopes.
     slots: u64,
-    /// How many marks were written.
+    /// Number of watermark writes so far. Used to alternate between the two watermark slots.
     watermarks_written: u64,
 }
 
 impl RingFile {
-    /// Opens a file, or makes one, for so many bytes, and reads what waits in it. What is damaged is left out.
+    /// Opens or creates a file of at most `max_bytes` and returns its pending messages. Skips
+    /// corrupt slots.
     pub(super) fn open(
         path: &Path,
         max_bytes: u64,
@@ -44,14 +47,15 @@ impl RingFile {
         let mut ring = Self { file: open(path)?, slots, watermarks_written: 0 };
         let (recovered, layout_matches) = ring.recover()?;
         if !layout_matches {
-            // It had another size. The new file is whole before it takes the old one's place.
+            // The configured size has changed. Write a complete new file, then atomically replace
+            // the old one.
             let tmp_path = path.with_extension("new");
             fs::remove_file(&tmp_path).or_else(ignore_not_found)?;
             ring = Self { file: open(&tmp_path)?, slots, watermarks_written: 0 };
             ring.write(&recovered, recovered.first().map_or(0, |(seq, _)| *seq))?;
             fs::rename(&tmp_path, path)?;
         } else if recovered.is_empty() {
-            // Marks of what is over would hide what gets lower numbers now.
+            // Sequence numbers restart at 0, so a stale watermark would hide new messages.
             ring.clear()?;
         }
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
@@ -59,12 +63,13 @@ impl RingFile {
         Ok((ring, recovered))
     }
 
-    /// How many envelopes there is room for.
+    /// Returns the capacity of the file, in envelopes.
     pub(super) fn slots(&self) -> u64 {
         self.slots
     }
 
-    /// What waits, in its order, and whether each has the place that it would have now.
+    /// Reads the pending messages in order. Also returns whether the file's layout matches the
+    /// current slot count.
     fn recover(&mut self) -> io::Result<(Vec<(u64, MqttProxyMessage)>, bool)> {
         let slots = self.file.metadata()?.len() / SLOT_BYTES as u64;
         let (mut first_seq, mut layout_matches) = (0, slots <= WATERMARK_SLOTS + self.slots);
@@ -82,7 +87,8 @@ impl RingFile {
             }
         }
         recovered.sort_unstable_by_key(|(seq, _)| *seq);
-        // Older ones were acknowledged before their place was needed again.
+        // Messages below the watermark were acknowledged, and only the newest `slots` messages fit
+        // in the ring.
         let last_seq = recovered.last().map_or(0, |(seq, _)| *seq);
         recovered.retain(|(seq, _)| *seq >= first_seq && last_seq - seq < self.slots);
         Ok((recovered, layout_matches))
@@ -92,7 +98,7 @@ impl RingFile {
         WATERMARK_SLOTS + seq % self.slots
     }
 
-    /// Takes envelopes, and forgets those before `first`. All of it is on disk afterwards.
+    /// Writes `messages`, sets the watermark to `first_seq`, and syncs the file.
     pub(super) fn write(
         &mut self,
         messages: &[(u64, MqttProxyMessage)],
@@ -102,21 +108,22 @@ impl RingFile {
             let slot = encode_slot(*seq, Some(message));
             self.file.write_all_at(&slot, self.slot_index(*seq) * SLOT_BYTES as u64)?;
         }
-        // Where the power fails now, the other mark is whole.
+        // Alternate between two watermark slots, so that one survives a power failure during the
+        // write.
         let offset = self.watermarks_written % WATERMARK_SLOTS * SLOT_BYTES as u64;
         self.watermarks_written += 1;
         self.file.write_all_at(&encode_slot(first_seq, None), offset)?;
         self.file.sync_data()
     }
 
-    /// Forgets everything, and gives the room back.
+    /// Truncates the file, which discards all messages and frees the disk space.
     pub(super) fn clear(&mut self) -> io::Result<()> {
         self.file.set_len(0)?;
         self.file.sync_data()
     }
 }
 
-/// Opens a file that nobody else has open.
+/// Opens or creates a file and takes an exclusive lock on it.
 fn open(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file =
@@ -132,14 +139,14 @@ fn ignore_not_found(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }
 
-/// An envelope, or without one a mark.
+/// Encodes a message slot, or a watermark slot if `message` is `None`.
 fn encode_slot(seq: u64, message: Option<&MqttProxyMessage>) -> Slot {
     let mut slot = [0; SLOT_BYTES];
     slot[4] = VERSION;
     slot[8..HEADER_BYTES].copy_from_slice(&seq.to_le_bytes());
     if let Some(MqttProxyMessage { topic, data }) = message {
-        slot[5] = u8::try_from(topic.len()).expect("only what fits is taken");
-        let length = u16::try_from(data.len()).expect("only what fits is taken");
+        slot[5] = u8::try_from(topic.len()).expect("the topic length is checked before queuing");
+        let length = u16::try_from(data.len()).expect("the data length is checked before queuing");
         slot[6..8].copy_from_slice(&length.to_le_bytes());
         let body = &mut slot[HEADER_BYTES..][..topic.len() + data.len()];
         body[..topic.len()].copy_from_slice(topic.as_bytes());
@@ -150,7 +157,7 @@ fn encode_slot(seq: u64, message: Option<&MqttProxyMessage>) -> Slot {
     slot
 }
 
-/// None: nothing was written there, or not all of it.
+/// Decodes a slot. Returns `None` if the slot is unused, partially written or corrupt.
 fn decode_slot(slot: &Slot) -> Option<(u64, Option<MqttProxyMessage>)> {
     let (checksum, rest) = slot.split_first_chunk::<4>()?;
     if u32::from_le_bytes(*checksum) != crc32fast::hash(rest) || slot[4] != VERSION {
@@ -181,7 +188,7 @@ mod tests {
         seqs.into_iter().map(message).collect()
     }
 
-    /// Ten slots.
+    /// File size for 10 message slots and 2 watermark slots.
     const FILE_BYTES: u64 = 12 * SLOT_BYTES as u64;
 
     #[test]

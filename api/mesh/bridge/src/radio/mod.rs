@@ -1,6 +1,8 @@
-//! The radio: a task that holds its cable and comes back to it when it was pulled.
+//! A task that owns the connection to the radio and reconnects after failures.
 //!
-//! - `port`: where it is. `serial`: a port as tokio reads. `conversation`: what we say to it; pure.
+//! - `port`: parses and opens the radio's serial path or TCP address.
+//! - `serial`: async serial port I/O.
+//! - `session`: the protocol state machine, without I/O.
 
 mod port;
 mod serial;
@@ -24,65 +26,66 @@ pub(crate) use self::port::RadioPort;
 use self::session::{RadioSession, RadioSessionEvent, RadioTimeout};
 use crate::{Duplex, failover::Failover, throttled_log::ThrottledLog};
 
-/// What the radio said and nobody looked at yet: a minute of a busy mesh.
+/// Capacity of the queue of radio events. Holds about 1 minute of traffic from a busy mesh.
 const EVENT_QUEUE_CAPACITY: usize = 64;
-/// What a relay published and the radio has not: the relay sends four at a time.
+/// Capacity of the queue of messages for the radio. The relay sends 4 messages at a time.
 const COMMAND_QUEUE_CAPACITY: usize = 16;
-/// What is read at once.
+/// Size of the buffer for reads from the radio.
 const READ_BUFFER_BYTES: usize = 4096;
-/// How long a radio may take nothing.
+/// Maximum time that a write to the radio may block.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A radio that publishes by us, as far as a relay has to do with it.
+/// The identity and MQTT settings of a radio that uses the bridge as its MQTT proxy.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct RadioInfo {
     pub(crate) number: NodeNum,
-    /// What stands before its topics.
+    /// Prefix of the radio's MQTT topics.
     pub(crate) root_topic: String,
     pub(crate) is_encrypted: bool,
-    /// Whether a channel sends to the relay, and whether one takes from there.
+    /// Whether any channel has MQTT uplink enabled. `has_downlink` is the equivalent for downlink.
     pub(crate) has_uplink: bool,
     pub(crate) has_downlink: bool,
 }
 
-/// Who it is reaches no log.
+/// Redacts all fields to keep the radio's identity out of logs.
 impl fmt::Debug for RadioInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Node(…)")
     }
 }
 
-/// What happened at the radio.
+/// An event reported by the radio task.
 pub(crate) enum RadioEvent {
-    /// It is there, and set as we need it.
+    /// The radio is connected and has MQTT proxy mode enabled.
     Ready(RadioInfo),
-    /// It is not there any more.
+    /// The radio disconnected or has MQTT proxy mode disabled.
     Disconnected,
-    /// This is for the relay.
+    /// The radio published an MQTT message for the relay.
     Publish(MqttProxyMessage),
-    /// It got this in clear, or has something to say of what it sent.
+    /// The radio received a decrypted packet or a delivery report.
     Received(Packet),
-    /// It has taken what has this ticket.
+    /// The radio accepted the message with this token.
     Accepted(AckToken),
-    /// It has not, a text with this id: for this reason.
+    /// The radio rejected a text. Holds the token, the packet id and the error code.
     Rejected(AckToken, u32, i32),
 }
 
-/// By which a relay knows what it published: ids begin anew with each connection.
+/// Identifies a message from the relay. Includes the connection id, because MQTT packet ids restart
+/// on each connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AckToken {
     pub(crate) connection_id: u64,
     pub(crate) id: NonZeroU16,
 }
 
-/// Something that a relay published.
+/// A message from the relay to forward to the radio.
 pub(crate) struct RadioCommand {
-    /// Where the relay wants to know that it arrived.
+    /// Token for acknowledging the message, or `None` for QoS 0.
     pub(crate) token: Option<AckToken>,
     pub(crate) payload: ToRadioPayload,
 }
 
-/// A radio, or the place where one should be.
+/// Handle to the radio task. The radio itself may be disconnected.
 pub(crate) struct RadioHandle {
     pub(crate) events: mpsc::Receiver<RadioEvent>,
     pub(crate) commands: mpsc::Sender<RadioCommand>,
@@ -90,7 +93,7 @@ pub(crate) struct RadioHandle {
 }
 
 impl RadioHandle {
-    /// Looks for a radio at a port, for as long as it takes.
+    /// Spawns a task that connects to the radio at `port` and retries indefinitely.
     pub(crate) fn spawn(port: RadioPort) -> Self {
         let (events_tx, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let (commands, commands_rx) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
@@ -104,19 +107,20 @@ impl RadioHandle {
         Self { events, commands, task }
     }
 
-    /// Says goodbye to it.
+    /// Disconnects from the radio and stops the radio task.
     pub(crate) async fn shutdown(self) {
         let Self { events, commands, task } = self;
         drop((events, commands));
-        // It ends by itself; a cable that takes nothing is no reason to wait.
+        // The task exits when its channels close. Limit the wait in case a write to the radio is
+        // blocked.
         let _ = timeout(Duration::from_secs(1), task).await;
     }
 }
 
-/// Nobody needs the radio any more.
+/// Signals that the `RadioHandle` was dropped, so the radio task must exit.
 struct HandleDropped;
 
-/// Why a conversation ended.
+/// The reason why a radio connection ended.
 enum ConnectionError {
     Io(io::Error),
     Timeout,
@@ -132,15 +136,18 @@ impl fmt::Display for ConnectionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                f.write_str("the radio is gone: unplugged, or it starts anew")
+                f.write_str("lost connection to the radio: it was unplugged or is restarting")
             }
-            Self::Io(error) => write!(f, "the radio is gone: {error}"),
-            Self::Timeout => f.write_str("the radio says nothing: is it one, and is it on?"),
+            Self::Io(error) => write!(f, "lost connection to the radio: {error}"),
+            Self::Timeout => f.write_str(
+                "the radio is not responding. Check that the device is a Meshtastic radio and \
+                 is powered on",
+            ),
         }
     }
 }
 
-/// The task's own.
+/// State owned by the radio task.
 struct RadioTask {
     port: RadioPort,
     events: mpsc::Sender<RadioEvent>,
@@ -164,16 +171,17 @@ impl RadioTask {
             let mut backoff = std::pin::pin!(sleep(failover.on_failure(started_at.elapsed())));
             loop {
                 tokio::select! {
-                    biased; // when it is time it is
+                    biased; // Reconnect as soon as the backoff ends, even if commands are queued.
                     () = &mut backoff => break,
-                    // Not taken, so the relay gives it out again. None: we go.
+                    // Drop commands without acknowledging them, so that the relay redelivers them.
+                    // A closed channel means shutdown.
                     command = self.commands.recv() => drop(command.ok_or(HandleDropped)?),
                 }
             }
         }
     }
 
-    /// Speaks with a radio until it is gone.
+    /// Exchanges messages with the radio until the connection fails.
     async fn run_session(
         &mut self,
         mut stream: Box<dyn Duplex>,
@@ -181,7 +189,7 @@ impl RadioTask {
         let mut session = RadioSession::new(Instant::now());
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         let mut accepted = None;
-        // That of a text which it may have no room for.
+        // Token of the text that is waiting for the radio's queue status.
         let mut pending_text = None;
         loop {
             let out = session.take_output();
@@ -196,7 +204,7 @@ impl RadioTask {
                 self.emit(RadioEvent::Accepted(token)).await?;
             }
             tokio::select! {
-                biased; // our end does not wait, and what people wait for on the air goes before what they said
+                biased; // Handle shutdown first, then messages for the radio, then input from the radio.
                 () = self.events.closed() => {
                     session.disconnect(Instant::now());
                     let _ = timeout(WRITE_TIMEOUT, stream.write_all(&session.take_output())).await;
@@ -206,9 +214,10 @@ impl RadioTask {
                     let is_text = matches!(events, ToRadioPayload::Packet(_));
                     let is_forwarded = session.forward(events, Instant::now());
                     if !is_forwarded {
-                        tracing::warn!("an envelope is too large for the radio");
+                        tracing::warn!("dropped an envelope that is too large for the radio");
                     }
-                    // Also then: the relay would give it out again and again.
+                    // Acknowledge oversized messages too, or the relay would keep redelivering
+                    // them.
                     *if is_text && is_forwarded { &mut pending_text } else { &mut accepted } = token;
                 }
                 read = stream.read(&mut buffer) => match read {
@@ -241,9 +250,8 @@ impl RadioTask {
             }
             RadioSessionEvent::ProxyDisabled => {
                 self.log.warn(
-                    "the radio does not publish by its cable: set mqtt.enabled and \
-                     mqtt.proxy_to_client_enabled to true (`meshtastic --set mqtt.enabled true --set \
-                     mqtt.proxy_to_client_enabled true`)",
+                    "the radio's MQTT proxy mode is disabled. Run `meshtastic --set \
+                     mqtt.enabled true --set mqtt.proxy_to_client_enabled true`",
                 );
                 self.emit(RadioEvent::Disconnected).await
             }
@@ -262,19 +270,23 @@ impl RadioTask {
     }
 }
 
-/// Says what of a radio's settings keeps messages away.
+/// Logs a warning for each radio setting that prevents message delivery.
 fn warn_about_settings(node: &RadioInfo) {
     if !node.is_encrypted {
         tracing::warn!(
-            "sealed messages do not leave the radio: set mqtt.encryption_enabled to true"
+            "the radio will not forward encrypted messages. Set mqtt.encryption_enabled to true"
         );
     }
     if !node.has_uplink {
-        tracing::warn!("nothing leaves the radio: set uplink_enabled of its first channel to true");
+        tracing::warn!(
+            "the radio will not send messages to the relay. Set uplink_enabled to true on its \
+             first channel"
+        );
     }
     if !node.has_downlink {
         tracing::warn!(
-            "the radio takes nothing: set downlink_enabled of its first channel to true"
+            "the radio will not accept messages from the relay. Set downlink_enabled to true on \
+             its first channel"
         );
     }
 }

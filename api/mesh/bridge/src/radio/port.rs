@@ -1,4 +1,4 @@
-//! Where the radio is: at a serial port, or in the local network.
+//! Parses and opens the radio's address, which is a serial port or a TCP endpoint.
 
 use std::{convert::Infallible, fmt, io, path::PathBuf, str::FromStr, time::Duration};
 
@@ -7,15 +7,15 @@ use tokio::{net::TcpStream, time::timeout};
 use super::serial;
 use crate::Duplex;
 
-/// Where radios with Wi-Fi or Ethernet listen for applications.
+/// TCP port of the client API on radios with Wi-Fi or Ethernet.
 const DEFAULT_TCP_PORT: u16 = 4403;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// The serial device path or TCP address of a radio.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RadioPort {
     Serial(PathBuf),
-    /// Host and port.
+    /// A TCP address in `host:port` form.
     Tcp(String),
 }
 
@@ -47,27 +47,34 @@ impl fmt::Display for RadioPort {
     }
 }
 
-/// Why there is no radio at a port, and what helps.
+/// An error opening the radio's port. The messages suggest a fix.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PortError {
-    #[error("there is no {0}: plug the radio in; `ls /dev/serial/by-id/` lists those that are")]
+    #[error(
+        "serial port {0} not found. Plug the radio in, or run `ls /dev/serial/by-id/` to list \
+         serial devices"
+    )]
     NotFound(RadioPort),
     #[error(
-        "{0} is not for this user: `sudo usermod -aG dialout $USER` lets them use it, after the next login"
+        "permission denied for serial port {0}. Run `sudo usermod -aG dialout $USER`, then log \
+         in again"
     )]
     PermissionDenied(RadioPort),
-    #[error("another program uses {0}: end it, only one can speak with a radio")]
+    #[error("serial port {0} is in use by another program. Stop that program first")]
     Busy(RadioPort),
-    #[error("{0} is no serial port")]
+    #[error("{0} is not a serial port")]
     NotSerialPort(RadioPort),
-    #[error("no radio answers at {0}: is it on, and is its network on in its settings?")]
+    #[error(
+        "cannot connect to the radio at {0}. Check that it is powered on and has networking \
+         enabled"
+    )]
     Unreachable(RadioPort),
-    #[error("cannot use {0}: {1}")]
+    #[error("cannot open radio port {0}: {1}")]
     Other(RadioPort, io::Error),
 }
 
 impl RadioPort {
-    /// Opens it.
+    /// Opens the serial port or TCP connection to the radio.
     pub(super) async fn open(&self) -> Result<Box<dyn Duplex>, PortError> {
         match self {
             Self::Serial(path) => match serial::open(path) {
@@ -77,7 +84,8 @@ impl RadioPort {
             Self::Tcp(address) => {
                 match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
                     Ok(Ok(socket)) => {
-                        // Else small frames wait for each other; without it they only come later.
+                        // Send small frames immediately. Failing to set the option only adds
+                        // latency.
                         let _ = socket.set_nodelay(true);
                         Ok(Box::new(socket))
                     }
@@ -127,14 +135,14 @@ mod tests {
         let open_error = async |text: &str| {
             text.parse::<RadioPort>().unwrap().open().await.err().unwrap().to_string()
         };
-        assert!(open_error("/dev/nothing").await.contains("plug the radio in"));
-        assert!(open_error("/dev/null").await.ends_with("is no serial port"));
+        assert!(open_error("/dev/nothing").await.contains("Plug the radio in"));
+        assert!(open_error("/dev/null").await.ends_with("is not a serial port"));
         let denied = io::Error::from_raw_os_error(rustix::io::Errno::ACCESS.raw_os_error());
         let port = RadioPort::Serial("/dev/ttyUSB0".into());
         assert!(port.serial_error(denied).to_string().contains("usermod -aG dialout"));
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
-        assert!(open_error(&address).await.contains("no radio answers"));
+        assert!(open_error(&address).await.contains("cannot connect to the radio"));
     }
 }

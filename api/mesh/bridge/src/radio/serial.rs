@@ -1,4 +1,4 @@
-//! A serial port, as tokio reads and writes: 115200 baud, 8 bits, no parity, one stop bit.
+//! Async serial port I/O at 115,200 baud with 8 data bits, no parity and 1 stop bit.
 
 use std::{fs::File, io, path::Path};
 
@@ -11,13 +11,13 @@ use tokio::{
     net::unix::pipe::{Receiver, Sender},
 };
 
-/// What all radios speak at.
+/// Baud rate used by all Meshtastic radios.
 const BAUD_RATE: u32 = 115_200;
 
-/// A port. What tokio has for pipes reads and writes any file that does not block.
+/// An async serial port. Built on Tokio's pipe types, which work with any non-blocking file.
 pub(crate) type SerialPort = Join<Receiver, Sender>;
 
-/// Opens a port for us alone.
+/// Opens and configures a serial port for exclusive use.
 pub(crate) fn open(path: &Path) -> io::Result<SerialPort> {
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
@@ -28,7 +28,7 @@ pub(crate) fn open(path: &Path) -> io::Result<SerialPort> {
     from_file(file)
 }
 
-/// A port that is open and does not block.
+/// Wraps an open, non-blocking file as a serial port.
 pub(crate) fn from_file(file: File) -> io::Result<SerialPort> {
     let reader = Receiver::from_file_unchecked(file.try_clone()?)?;
     Ok(join(reader, Sender::from_file_unchecked(file)?))
@@ -38,7 +38,7 @@ fn configure(termios: &mut Termios) -> io::Result<()> {
     termios.make_raw();
     termios.set_speed(BAUD_RATE)?;
     termios.control_modes |= ControlModes::CLOCAL | ControlModes::CREAD;
-    // Many boards take a line that falls when we close for their reset button.
+    // Disable `HUPCL`, because many boards reset when the modem control lines drop on close.
     termios.control_modes -= ControlModes::HUPCL | ControlModes::CRTSCTS | ControlModes::CSTOPB;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What we say to a radio and learn from it, as a function of what comes and of the time.
+//! State machine for the radio's stream API. Performs no I/O.
 
 use std::time::Duration;
 
@@ -15,44 +15,48 @@ use tokio::time::Instant;
 use super::RadioInfo;
 use crate::backlog::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
 
-/// How long a radio may take to tell its settings. It does so in a second or two, after a start in ten.
+/// Maximum time to wait for the radio's configuration. It usually takes 1 to 2 seconds, or 10
+/// seconds after a reboot.
 const CONFIG_TIMEOUT: Duration = Duration::from_secs(20);
-/// When a radio that is set otherwise is asked again.
+/// Interval between configuration requests while the radio's MQTT proxy mode is disabled.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// How often we say that we are there: a radio closes after 15 minutes, and its answer is how we know that it is there.
+/// Interval between heartbeats. The radio closes idle connections after 15 minutes, and its replies
+/// show that it is alive.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// How long it may say nothing: two heartbeats, and time for the answer.
+/// Maximum time without input from the radio. Allows for two heartbeats and a reply.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
-/// How long it may take to its first word: the settings are asked for twice.
+/// Maximum time to wait for the radio's first frame. Allows for two configuration requests.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(45);
-/// Between two texts that we have it send. It refuses one that follows within two seconds, and when that comes again it
-/// takes it for a repeat.
+/// Minimum interval between texts. The radio rejects a text sent within 2 seconds of the previous
+/// one, then drops the retry as a duplicate.
 const MIN_TEXT_INTERVAL: Duration = Duration::from_millis(2_500);
-/// How long it may take to say whether it has room for a text. It says nothing of one that it knows.
+/// Maximum time to wait for the radio to report that it queued a text. The radio sends no status
+/// for duplicates.
 const QUEUE_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Where radios publish of which nobody has set that.
+/// MQTT topic prefix that radios use when none is configured.
 const DEFAULT_ROOT_TOPIC: &str = "msh";
 
-/// What we learned.
+/// An event decoded from the radio's output.
 #[derive(Debug, PartialEq)]
 pub(super) enum RadioSessionEvent {
-    /// It is set as we need it, about.
+    /// The radio sent its configuration and has MQTT proxy mode enabled.
     Ready(RadioInfo),
-    /// It does not publish by us.
+    /// The radio has MQTT or MQTT proxy mode disabled.
     ProxyDisabled,
-    /// This is for the relay.
+    /// The radio published an MQTT message for the relay.
     Publish(MqttProxyMessage),
-    /// It got this, or has something to say of what it sent.
+    /// The radio received a packet or a delivery report addressed to it.
     Received(Packet),
-    /// It has the text with this id in its queue, or has no room for it and says why: not 0.
+    /// The result of queuing a text on the radio: the packet id and an error code, which is 0 on
+    /// success.
     Queued(u32, i32),
 }
 
-/// A radio that says nothing any more.
+/// The error returned when the radio stops responding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RadioTimeout;
 
-/// See the module.
+/// Protocol state of one connection to a radio.
 pub(super) struct RadioSession {
     decoder: FrameDecoder,
     output: Vec<u8>,
@@ -60,11 +64,11 @@ pub(super) struct RadioSession {
     mqtt: Option<MqttModuleConfig>,
     has_uplink: bool,
     has_downlink: bool,
-    /// When it is asked for its settings, once more.
+    /// Time of the next configuration request.
     request_config_at: Option<Instant>,
-    /// When it takes something again.
+    /// Earliest time at which the next message may be forwarded to the radio.
     next_send_at: Option<Instant>,
-    /// The id of the text that it has not said yet whether it has room for, and until when it may.
+    /// Packet id and deadline of the text that is waiting for a queue status.
     pending_text: Option<(u32, Instant)>,
     last_received_at: Instant,
     last_sent_at: Instant,
@@ -72,7 +76,7 @@ pub(super) struct RadioSession {
 }
 
 impl RadioSession {
-    /// Begins with a question.
+    /// Creates a session and queues the wake-up bytes and a configuration request.
     pub(super) fn new(now: Instant) -> Self {
         let (decoder, number, mqtt, has_uplink, has_downlink) = Default::default();
         let mut session = Self {
@@ -104,22 +108,23 @@ impl RadioSession {
         self.last_sent_at = now;
     }
 
-    /// Takes what came from the radio; [`RadioSession::poll_event`] says what it was.
+    /// Buffers bytes from the radio. Call [`RadioSession::poll_event`] to process them.
     pub(super) fn handle_input(&mut self, bytes: &[u8]) {
         self.decoder.feed(bytes);
     }
 
-    /// What is to be written to the radio.
+    /// Takes the bytes that must be written to the radio.
     pub(super) fn take_output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.output)
     }
 
-    /// Whether it is time for [`RadioSession::forward`].
+    /// Returns `true` if [`RadioSession::forward`] may be called now.
     pub(super) fn can_forward(&self) -> bool {
         self.next_send_at.is_none() && self.pending_text.is_none()
     }
 
-    /// Passes on what the relay published, if a radio can take that. Of a text [`RadioSessionEvent::Queued`] follows.
+    /// Queues a message for the radio. Returns `false` if it does not fit in a frame. A forwarded
+    /// text later produces [`RadioSessionEvent::Queued`].
     pub(super) fn forward(&mut self, payload: ToRadioPayload, now: Instant) -> bool {
         let text_id = match &payload {
             ToRadioPayload::Packet(packet) => Some(packet.id),
@@ -136,12 +141,12 @@ impl RadioSession {
         fits
     }
 
-    /// Says goodbye.
+    /// Queues a disconnect message for the radio.
     pub(super) fn disconnect(&mut self, now: Instant) {
         self.send(ToRadioPayload::Disconnect(true), now);
     }
 
-    /// What we learned next from what came.
+    /// Processes buffered input and returns the next event, if any.
     pub(super) fn poll_event(&mut self, now: Instant) -> Option<RadioSessionEvent> {
         while let Some(message) = self.decoder.next_message::<FromRadio>() {
             (self.last_received_at, self.idle_timeout) = (now, IDLE_TIMEOUT);
@@ -160,7 +165,7 @@ impl RadioSession {
                         return Some(event);
                     }
                 }
-                // It has forgotten us, and may be set in another way now.
+                // The reboot reset the radio's session, and its configuration may have changed.
                 Some(FromRadioPayload::Rebooted(_)) => self.request_config(now),
                 Some(FromRadioPayload::MqttProxy(message)) if is_valid_publish(&message) => {
                     return Some(RadioSessionEvent::Publish(message));
@@ -184,7 +189,8 @@ impl RadioSession {
             .map(|(id, _)| RadioSessionEvent::Queued(id, 0))
     }
 
-    /// What the settings mean. None: something of them was lost on the cable, and they are asked for again.
+    /// Evaluates the received configuration. Returns `None` if part of it was lost, in which case
+    /// it is requested again later.
     fn evaluate_config(&mut self, now: Instant) -> Option<RadioSessionEvent> {
         let number = self.number.filter(|number| number.is_unicast())?;
         let mqtt = self.mqtt.as_ref()?;
@@ -206,7 +212,7 @@ impl RadioSession {
         }))
     }
 
-    /// When [`RadioSession::tick`] has something to do.
+    /// Returns the time at which [`RadioSession::tick`] must next be called.
     pub(super) fn deadline(&self) -> Instant {
         let deadline =
             (self.last_sent_at + HEARTBEAT_INTERVAL).min(self.last_received_at + self.idle_timeout);
@@ -217,7 +223,7 @@ impl RadioSession {
             .fold(deadline, Instant::min)
     }
 
-    /// Says what it is time for.
+    /// Queues any heartbeat or configuration request that is due. Fails if the radio has timed out.
     pub(super) fn tick(&mut self, now: Instant) -> Result<(), RadioTimeout> {
         if now >= self.last_received_at + self.idle_timeout {
             return Err(RadioTimeout);
@@ -232,8 +238,8 @@ impl RadioSession {
     }
 }
 
-/// Whether it is an envelope that a relay takes. What was damaged on the cable could end our connection there, time and
-/// again.
+/// Returns `true` if the topic and envelope are valid. A message corrupted on the serial link could
+/// make the relay close the connection on every retry.
 fn is_valid_publish(message: &MqttProxyMessage) -> bool {
     let MqttProxyMessage { topic, data } = message;
     let is_valid_topic =
@@ -251,7 +257,7 @@ mod tests {
 
     use super::*;
 
-    /// What a radio tells that is set as `change` leaves it.
+    /// Returns the configuration frames of a radio, with `change` applied to its MQTT settings.
     fn config_frames(change: impl Fn(&mut MqttModuleConfig)) -> Vec<FromRadioPayload> {
         let mut mqtt = MqttModuleConfig {
             enabled: true,
@@ -316,7 +322,8 @@ mod tests {
             events,
             [RadioSessionEvent::Ready(RadioInfo { root_topic: "msh".into(), ..radio_info() })]
         );
-        // After a start it is asked again, and may be another one.
+        // After a reboot, the session requests the configuration again, because it may have
+        // changed.
         assert_eq!(receive(&mut session, vec![FromRadioPayload::Rebooted(true)], now), []);
         assert_eq!(sent_payloads(&mut session), [WANT_CONFIG, WANT_CONFIG]);
         assert_eq!(receive(&mut session, config_frames(|_| {}), now).len(), 1);
@@ -432,7 +439,7 @@ mod tests {
         assert_eq!((session.tick(now), session.can_forward()), (Ok(()), false));
         let later = session.deadline();
         assert_eq!((later, session.tick(later)), (now + MIN_TEXT_INTERVAL, Ok(())));
-        assert!(!session.can_forward(), "it has not said whether it has room");
+        assert!(!session.can_forward(), "forwarding must wait for the queue status");
         let queue_status = |packet_id, error| {
             FromRadioPayload::QueueStatus(QueueStatus {
                 packet_id,

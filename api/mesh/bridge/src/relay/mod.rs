@@ -1,6 +1,7 @@
-//! The relay: MQTT in binary messages of a WebSocket, as over TCP.
+//! The connection to a relay, which carries an MQTT byte stream in binary WebSocket messages.
 //!
-//! - `address`: where it is. `session`: what we say to it; pure.
+//! - `url`: relay URL parsing.
+//! - `session`: the MQTT state machine, without I/O.
 
 mod session;
 mod url;
@@ -30,41 +31,49 @@ pub(crate) use self::{
 
 use crate::Duplex;
 
-/// The whole way: name, TCP, TLS and WebSocket, over a slow mobile network.
+/// Total timeout for the DNS lookup and the TCP, TLS and WebSocket handshakes. Allows for slow
+/// mobile networks.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The largest message of a relay that is read: many of its packets.
+/// Maximum size of a WebSocket message from the relay. One message can hold many MQTT packets.
 const MAX_MESSAGE_BYTES: usize = 64 * 1024;
-/// How long it may take nothing of what is written to it.
+/// Maximum time that a write to the relay may block.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why there is no connection, and what helps.
+/// An error connecting to a relay. The messages suggest a fix where possible.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
-    #[error("it does not answer")]
+    #[error("timed out connecting to the relay")]
     Timeout,
-    #[error("it is at a public address: its password would go there in clear, so use wss://")]
+    #[error("refusing to send the password unencrypted to a public address. Use a wss:// URL")]
     PlaintextToPublicAddress,
-    #[error("it speaks no MQTT there: is it a Heliograph node with `mesh` in its settings? ({0})")]
+    #[error(
+        "WebSocket handshake for MQTT failed: {0}. Check that the URL points to a Heliograph \
+         node with `mesh` enabled"
+    )]
     Upgrade(WebSocketError),
-    #[error("its certificate is not good: {0} (--ca-file names an authority of your own)")]
+    #[error(
+        "cannot verify the relay's certificate: {0}. Use --ca-file to trust a private \
+         certificate authority"
+    )]
     Certificate(io::Error),
     #[error("{0}")]
     Io(#[from] io::Error),
 }
 
-/// A file that names no authorities.
+/// An error loading the certificate authority file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CaFileError {
-    /// It cannot be read.
+    /// The file could not be read.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// It can, and says nothing.
-    #[error("it holds no certificates in PEM")]
+    /// The file contains no certificates, or an invalid one.
+    #[error("expected one or more valid PEM certificates")]
     NoCertificate,
 }
 
-/// Trusts the authorities that browsers trust, or those of a file alone.
+/// Builds a TLS connector that trusts only the certificates in `ca_file`, or the public roots if no
+/// file is given.
 pub(crate) fn tls_connector(ca_file: Option<&Path>) -> Result<TlsConnector, CaFileError> {
     let mut roots = RootCertStore::empty();
     match ca_file {
@@ -82,17 +91,17 @@ pub(crate) fn tls_connector(ca_file: Option<&Path>) -> Result<TlsConnector, CaFi
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .expect("ring offers TLS 1.2 and 1.3")
+        .expect("ring supports TLS 1.2 and 1.3")
         .with_root_certificates(roots)
         .with_no_client_auth();
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// A connection to a relay.
+/// A WebSocket connection to a relay.
 pub(crate) struct RelaySocket(WebSocketStream<Box<dyn Duplex>>);
 
 impl RelaySocket {
-    /// Opens one.
+    /// Connects to a relay, with a timeout of `CONNECT_TIMEOUT`.
     pub(crate) async fn connect(
         relay: &RelayUrl,
         tls: &TlsConnector,
@@ -125,19 +134,20 @@ impl RelaySocket {
         }
     }
 
-    /// What comes next; `None` at the end. Cancel-safe.
+    /// Returns the next binary message, or `None` if the connection has ended. Cancel-safe.
     pub(crate) async fn read(&mut self) -> Option<Bytes> {
         loop {
             match self.0.next().await? {
                 Ok(Message::Binary(bytes)) => return Some(bytes),
-                // Pings are answered by the library.
+                // Tungstenite replies to pings automatically.
                 Ok(Message::Ping(_) | Message::Pong(_)) => {}
                 _ => return None,
             }
         }
     }
 
-    /// Writes all of it, or says that it did not.
+    /// Sends `bytes` as one binary message. Fails if the write times out or the connection is
+    /// closed.
     pub(crate) async fn write(&mut self, bytes: Bytes) -> Result<(), SessionError> {
         if bytes.is_empty() {
             return Ok(());
@@ -146,9 +156,9 @@ impl RelaySocket {
         result.map_err(|_| SessionError::Timeout)?.map_err(|_| SessionError::Closed)
     }
 
-    /// Says that nothing follows.
+    /// Sends a WebSocket Close frame.
     pub(crate) async fn close(mut self) {
-        // Whoever is gone takes no last words.
+        // Ignore errors, because the relay may already have closed the connection.
         let _ = self.0.close(None).await;
     }
 }

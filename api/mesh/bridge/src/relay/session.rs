@@ -1,4 +1,4 @@
-//! What we say to a relay by MQTT 3.1.1, as a function of what comes and of the time.
+//! MQTT 3.1.1 client state machine for the relay connection. Performs no I/O.
 
 use std::{collections::VecDeque, num::NonZeroU16, time::Duration};
 
@@ -12,38 +12,40 @@ use tokio::time::Instant;
 use tokio_util::codec::{Decoder as _, Encoder as _};
 use zeroize::Zeroizing;
 
-/// The largest packet that is read. Relays send radios 1,024 bytes at most.
+/// Maximum size of an incoming MQTT packet. Relays send at most 1,024 bytes per packet to radios.
 const MAX_PACKET_BYTES: u32 = 16 * 1024;
-/// Envelopes on their way: as many as a relay works off at once. So many may go out twice after a lost connection.
+/// Maximum number of unacknowledged envelopes, equal to the number that a relay processes at once.
+/// Up to this many may be sent twice after a reconnect.
 const MAX_IN_FLIGHT: usize = 16;
-/// After which silence we ask whether the relay is there. Often enough for routers, which forget whoever says nothing.
+/// Idle time before the bridge sends an MQTT ping. Short enough to keep NAT mappings alive.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// After which silence it is not.
+/// Idle time after which the relay is considered unreachable.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
-/// What the relay is told of that: it waits half as long again.
+/// MQTT keep-alive value sent in CONNECT. The relay disconnects after 1.5 times this interval.
 const KEEP_ALIVE_SECS: u16 = 60;
-/// How long the relay may take for a login, or to keep an envelope safe; beyond, another one may be better off.
+/// Maximum time to wait for a CONNACK or PUBACK before trying another relay.
 const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who signs in.
+/// MQTT login credentials of a radio.
 pub(crate) struct Credentials {
-    /// The radio's id.
+    /// The radio's node id, used as both client id and username.
     pub(crate) node_id: String,
     pub(crate) password: Zeroizing<String>,
 }
 
-/// What came of the relay's packets.
+/// An event decoded from the relay's MQTT packets.
 #[derive(Debug, PartialEq)]
 pub(crate) enum MqttEvent {
-    /// It let us in.
+    /// The relay accepted the login.
     Connected,
-    /// It has the envelope with that number.
+    /// The relay acknowledged the envelope with this sequence number.
     Acked(u64),
-    /// This is for the radio; with an id where the relay wants to know that it arrived.
+    /// The relay published a message for the radio. The packet id is present if an acknowledgment
+    /// is required.
     Received(Option<NonZeroU16>, MqttProxyMessage),
 }
 
-/// Why a connection is of no more use.
+/// The reason why an MQTT session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SessionError {
     #[error(
@@ -51,37 +53,40 @@ pub(crate) enum SessionError {
          `heliograph mesh gateway add` and save the new password in the --password-file"
     )]
     WrongPassword,
-    #[error("the relay does not let this radio in: `heliograph mesh gateway add` does that")]
+    #[error(
+        "this radio is not authorized to use the relay. Register it with `heliograph mesh \
+         gateway add`"
+    )]
     NotAuthorized,
-    #[error("the relay cannot tell now whether to let us in")]
+    #[error("the relay is temporarily unable to verify the login")]
     Unavailable,
-    #[error("the relay gives out nothing for the radio")]
+    #[error("the relay rejected the radio's MQTT subscription")]
     SubscribeRejected,
     #[error("the relay closed the connection")]
     Closed,
-    #[error("the relay says nothing any more")]
+    #[error("the relay stopped responding")]
     Timeout,
-    #[error("the relay keeps nothing safe")]
+    #[error("timed out waiting for the relay to acknowledge a message")]
     AckTimeout,
-    #[error("the relay speaks another protocol")]
+    #[error("the relay sent an invalid or unexpected MQTT packet")]
     Protocol,
 }
 
-/// An envelope that is on its way.
+/// An envelope that was sent to the relay and is not yet acknowledged.
 struct InFlight {
     id: NonZeroU16,
     seq: u64,
     sent_at: Instant,
 }
 
-/// See the module.
+/// Protocol state of one MQTT connection to a relay.
 pub(crate) struct MqttSession {
     codec: Codec,
     input: BytesMut,
     output: BytesMut,
-    /// What we want to get; asked for once we are in.
+    /// Topic filters to subscribe to after login.
     filters: Vec<String>,
-    /// Whether we are in.
+    /// Whether the relay has accepted the login.
     is_connected: bool,
     in_flight: VecDeque<InFlight>,
     last_id: u16,
@@ -91,7 +96,7 @@ pub(crate) struct MqttSession {
 }
 
 impl MqttSession {
-    /// Begins with a login.
+    /// Creates a session and queues the CONNECT packet.
     pub(crate) fn new(credentials: &Credentials, filters: Vec<String>, now: Instant) -> Self {
         let mut session = Self {
             codec: Codec::new(MAX_PACKET_BYTES),
@@ -117,7 +122,9 @@ impl MqttSession {
     }
 
     fn send(&mut self, packet: Packet) {
-        self.codec.encode(packet, &mut self.output).expect("what we say is small");
+        self.codec
+            .encode(packet, &mut self.output)
+            .expect("outgoing packets are below the MQTT size limit");
     }
 
     fn next_id(&mut self) -> NonZeroU16 {
@@ -131,34 +138,36 @@ impl MqttSession {
         }
     }
 
-    /// Takes what came from the relay; [`MqttSession::poll_event`] says what it was.
+    /// Buffers bytes from the relay. Call [`MqttSession::poll_event`] to process them.
     pub(crate) fn handle_input(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
     }
 
-    /// What is to be written to the relay.
+    /// Takes the bytes that must be written to the relay.
     pub(crate) fn take_output(&mut self) -> Bytes {
         self.output.split().freeze()
     }
 
-    /// Whether the relay takes another envelope.
+    /// Returns `true` if the session is connected and below the limit of in-flight envelopes.
     pub(crate) fn can_publish(&self) -> bool {
         self.is_connected && self.in_flight.len() < MAX_IN_FLIGHT
     }
 
-    /// Whether it has not acknowledged all that it was sent.
+    /// Returns `true` if any sent envelope is still unacknowledged.
     pub(crate) fn has_in_flight(&self) -> bool {
         !self.in_flight.is_empty()
     }
 
-    /// Sends an envelope; [`MqttEvent::Acked`] follows, with its number.
+    /// Publishes an envelope at QoS 1. The relay's acknowledgment produces [`MqttEvent::Acked`]
+    /// with `seq`.
     pub(crate) fn publish(&mut self, seq: u64, message: MqttProxyMessage, now: Instant) {
         let id = self.next_id();
         self.send_publish(Some(id), message);
         self.in_flight.push_back(InFlight { id, seq, sent_at: now });
     }
 
-    /// Tells something that the relay is to know before what follows, and that is of no use to another one.
+    /// Publishes at QoS 0. Used for status messages that must precede a PUBACK and only matter on
+    /// this connection.
     pub(crate) fn publish_qos0(&mut self, message: MqttProxyMessage) {
         self.send_publish(None, message);
     }
@@ -175,17 +184,17 @@ impl MqttSession {
         })));
     }
 
-    /// The radio has taken what came under this id.
+    /// Queues a PUBACK for a message that the radio has processed.
     pub(crate) fn ack(&mut self, packet_id: NonZeroU16) {
         self.send(Packet::PublishAck { packet_id });
     }
 
-    /// Says goodbye.
+    /// Queues a DISCONNECT packet.
     pub(crate) fn disconnect(&mut self) {
         self.send(Packet::Disconnect);
     }
 
-    /// The next of what came.
+    /// Processes buffered input and returns the next event, if any.
     pub(crate) fn poll_event(&mut self, now: Instant) -> Result<Option<MqttEvent>, SessionError> {
         while let Some((packet, _)) =
             self.codec.decode(&mut self.input).map_err(|_| SessionError::Protocol)?
@@ -242,7 +251,7 @@ impl MqttSession {
         }
     }
 
-    /// When [`MqttSession::tick`] has something to do.
+    /// Returns the time at which [`MqttSession::tick`] must next be called.
     pub(crate) fn deadline(&self) -> Instant {
         let timeout = if self.is_ping_pending { IDLE_TIMEOUT } else { PING_INTERVAL };
         let oldest = self
@@ -254,7 +263,7 @@ impl MqttSession {
         oldest.map_or(idle_deadline, |sent_at| idle_deadline.min(sent_at + ACK_TIMEOUT))
     }
 
-    /// Asks whether the relay is there, and gives up where it is not.
+    /// Queues a ping if one is due. Fails if the relay or an acknowledgment has timed out.
     pub(crate) fn tick(&mut self, now: Instant) -> Result<(), SessionError> {
         if now >= self.last_received_at + IDLE_TIMEOUT
             || !self.is_connected && now >= self.started_at + ACK_TIMEOUT

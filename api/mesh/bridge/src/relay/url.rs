@@ -1,13 +1,13 @@
-//! The address of a relay.
+//! Parsing and validation of relay URLs.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use tokio_tungstenite::tungstenite::http::Uri;
 
-/// Where nodes speak MQTT by WebSocket.
+/// Default path of a relay's MQTT-over-WebSocket endpoint.
 const DEFAULT_PATH: &str = "/mqtt";
 
-/// A URL like `wss://relay.example.org`.
+/// A relay URL, such as `wss://relay.example.org`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RelayUrl {
     pub(super) host: String,
@@ -16,10 +16,10 @@ pub(crate) struct RelayUrl {
     path: String,
 }
 
-/// What names no relay.
+/// The error returned when a string is not a valid relay URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a relay is named like wss://relay.example.org, in a private network also ws://10.0.0.2:8080"
+    "expected a URL such as wss://relay.example.org, or ws://10.0.0.2:8080 on a private network"
 )]
 pub(crate) struct InvalidRelayUrl;
 
@@ -28,7 +28,7 @@ impl FromStr for RelayUrl {
 
     fn from_str(text: &str) -> Result<Self, InvalidRelayUrl> {
         let url: Uri = text.trim().parse().map_err(|_| InvalidRelayUrl)?;
-        // People copy the address that their browser shows.
+        // Accept HTTP schemes too, because users copy the URL from their browser.
         let is_tls = match url.scheme_str() {
             Some("wss" | "https") => true,
             Some("ws" | "http") => false,
@@ -45,7 +45,7 @@ impl FromStr for RelayUrl {
 }
 
 impl RelayUrl {
-    /// The name or address alone; URLs have brackets around those of version 6.
+    /// Returns the host without the brackets that surround an IPv6 address.
     pub(super) fn bare_host(&self) -> &str {
         self.host.trim_start_matches('[').trim_end_matches(']')
     }
@@ -62,7 +62,8 @@ impl fmt::Display for RelayUrl {
     }
 }
 
-/// Whether a password may go there in clear: this machine, private networks, and those of providers and VPNs.
+/// Returns `true` if a password may be sent to `address` without TLS. This covers loopback,
+/// private, link-local and carrier-grade NAT addresses, which VPNs also use.
 pub(super) fn is_private(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(v4) => {

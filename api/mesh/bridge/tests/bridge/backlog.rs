@@ -1,4 +1,4 @@
-//! What the relay does not get at once.
+//! Tests that the backlog preserves messages across relay outages and bridge restarts.
 
 use std::{fs, time::Duration};
 
@@ -18,7 +18,7 @@ async fn backlog_is_delivered_in_order_after_relay_outage() {
         radio_conn.publish(number).await;
     }
     bridge.wait_for_log("Connection refused").await;
-    // It answers this once it has read all before it.
+    // The bridge's reply to this frame proves that it has read all earlier frames.
     radio_conn.send(FromRadioPayload::Rebooted(true)).await;
     assert!(matches!(radio_conn.recv().await, ToRadioPayload::WantConfig(_)));
     bridge.stop().await;
@@ -32,7 +32,8 @@ async fn backlog_is_delivered_in_order_after_relay_outage() {
     radio_conn.publish(40).await;
     assert_eq!(relay_conn.recv_publish().await.1, published(30));
     drop(relay_conn);
-    // What was not acknowledged comes again by the next connection, and what was so at its very end.
+    // The new connection resends unacknowledged messages, and possibly some that were acknowledged
+    // just before the disconnect.
     let mut relay_conn = relay.accept().await;
     let resent = relay_conn.recv_and_ack().await;
     let first = (30 - 16..=30).find(|number| resent == published(*number)).unwrap();
@@ -49,7 +50,11 @@ async fn backlog_is_delivered_in_order_after_relay_outage() {
     let mut radio_conn = radio.accept(true).await;
     let mut relay_conn = relay.accept().await;
     radio_conn.publish(41).await;
-    assert_eq!(relay_conn.recv_and_ack().await, published(41), "it was acknowledged before");
+    assert_eq!(
+        relay_conn.recv_and_ack().await,
+        published(41),
+        "acknowledged messages must not be resent after a restart"
+    );
     bridge.stop().await;
 }
 
@@ -60,7 +65,7 @@ async fn flushed_backlog_survives_kill() {
     let bridge = BridgeProcess::start(dir.path(), &radio.address(), &relay.url(), &[]);
     let mut radio_conn = radio.accept(true).await;
     let mut relay_conn = relay.accept().await;
-    // While the relay answers nothing is written.
+    // The bridge does not write to the backlog file while the relay acknowledges promptly.
     radio_conn.publish(0).await;
     assert_eq!(relay_conn.recv_and_ack().await, published(0));
     let backlog_size = || fs::metadata(dir.path().join("heliograph-bridge.backlog")).unwrap().len();
@@ -72,7 +77,7 @@ async fn flushed_backlog_survives_kill() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(TEST_TIMEOUT, flushed).await.expect("nothing is kept");
+    timeout(TEST_TIMEOUT, flushed).await.expect("the backlog should be written to disk");
     bridge.kill().await;
     drop((radio_conn, relay_conn));
 
@@ -85,6 +90,8 @@ async fn flushed_backlog_survives_kill() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(TEST_TIMEOUT, cleared).await.expect("what was acknowledged is kept for ever");
+    timeout(TEST_TIMEOUT, cleared)
+        .await
+        .expect("the backlog file should be cleared after the acknowledgment");
     bridge.stop().await;
 }

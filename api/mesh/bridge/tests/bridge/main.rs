@@ -1,6 +1,6 @@
-//! The program from outside: a radio on one side, a relay on the other.
+//! End-to-end tests that run the bridge binary between a fake radio and a fake relay.
 
-#![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod backlog;
 mod plaintext;

@@ -1,4 +1,4 @@
-//! Texts that the radio sends and gets in its own name, with radios around it that ignore MQTT.
+//! Tests plaintext mode with simulated radios that ignore MQTT traffic.
 
 use crate::{
     radio_transports::send_encrypted_hello,
@@ -15,26 +15,29 @@ use tokio::{
 
 const SEED: Seed = Seed { identity: [7; 32], run: [8; 32] };
 
-/// Waits for something at the radios.
+/// Waits for the first simulator event for which `find` returns `Some`.
 async fn wait_for_event<T>(
     radio: &mut RadioSimHandle,
     find: impl Fn(RadioSimEvent) -> Option<T>,
 ) -> T {
     let found = async {
         loop {
-            if let Some(found) = find(radio.next_event().await.expect("the radios are off")) {
+            if let Some(found) =
+                find(radio.next_event().await.expect("the radio simulator should be running"))
+            {
                 return found;
             }
         }
     };
-    timeout(TEST_TIMEOUT, found).await.expect("it does not happen")
+    timeout(TEST_TIMEOUT, found).await.expect("timed out waiting for a simulator event")
 }
 
-/// The next document there, and the ids of what the radio took until then. All that the bridge publishes is acknowledged.
+/// Returns the next JSON message on `topic` and the packet ids that the bridge acknowledged before
+/// it. Acknowledges every message from the bridge.
 async fn next_json(conn: &mut MqttConn<TcpStream>, topic: &str) -> (Value, Vec<u16>) {
     let mut acked = Vec::new();
     loop {
-        match conn.recv().await.expect("the bridge is gone") {
+        match conn.recv().await.expect("the bridge should stay connected") {
             Packet::PublishAck { packet_id } => acked.push(packet_id.get()),
             Packet::Publish(publish) => {
                 conn.send(Packet::PublishAck { packet_id: publish.packet_id.unwrap() }).await;
@@ -61,7 +64,7 @@ async fn node_ignoring_mqtt_is_reached_in_plaintext_mode() {
     let mut conn = relay.accept_with_filters(&gateway.to_string(), &filters).await;
 
     send_encrypted_hello(&mut conn, target, 1).await;
-    // What is no text is acknowledged, too: else it would come again.
+    // The bridge acknowledges an invalid text too, so that the relay does not redeliver it.
     let topic = format!("mesh/outbound/{target}");
     conn.publish_to(&topic, 3, "{}".into()).await;
     let text = json!({"target_node_id": target, "text": "Alice [web]: hello", "packet_id": 77,
@@ -78,7 +81,7 @@ async fn node_ignoring_mqtt_is_reached_in_plaintext_mode() {
     });
     assert_eq!(text.await, (gateway, "Alice [web]: hello".into()));
 
-    // The answer waits until a relay is there again.
+    // The reply stays in the backlog until the bridge reconnects to the relay.
     drop(conn);
     radio.send_text(1, gateway, "hello \"Alice\"").await;
     wait_for_event(&mut radio, |event| {

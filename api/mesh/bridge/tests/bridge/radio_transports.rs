@@ -1,4 +1,5 @@
-//! The simulated radio, over TCP and at a serial port that is a pseudo-terminal.
+//! Tests the bridge with the simulated radio, over TCP and over a pseudo-terminal as the serial
+//! port.
 
 use std::{fs::File, os::unix::fs::symlink, path::PathBuf};
 
@@ -18,19 +19,20 @@ use self::serial::{SerialPort, from_file};
 use crate::support::{BridgeProcess, FakeRelay, MqttConn, TEST_TIMEOUT};
 
 #[path = "../../src/radio/serial.rs"]
-#[allow(dead_code, reason = "the program opens ports by it")]
+#[allow(dead_code, reason = "the tests use only part of this module")]
 mod serial;
 
 const SEED: Seed = Seed { identity: [7; 32], run: [8; 32] };
 
-/// What an envelope says to those who know the channel.
+/// Decrypts an envelope with the default channel key.
 fn decrypt_envelope(data: &Bytes) -> Result<Data, MalformedPacket> {
     let packet = Envelope::parse(data)?.packet.unwrap();
     let channel = Channel::new("LongFast", &[1]).unwrap();
     channel.decrypt(packet.encrypted().unwrap(), packet.sender(), packet.id)
 }
 
-/// A web user waits until a radio says who it is, does so as well, and writes `hello` to it: packets `run` and the next.
+/// Acts as a web user: waits for the radio's node info, announces itself, and sends `hello`. Uses
+/// packet ids `first_id` and `first_id + 1`.
 pub(crate) async fn send_encrypted_hello(
     conn: &mut MqttConn<TcpStream>,
     number: NodeNum,
@@ -39,7 +41,7 @@ pub(crate) async fn send_encrypted_hello(
     let channel = Channel::new("LongFast", &[1]).unwrap();
     let key = SecretKey::new([1; 32]);
     let web_user = NodeNum::from_public_key(&key.public_key());
-    // What waits from before comes first.
+    // Skip older messages until the radio's node info arrives.
     let radio_user = loop {
         let user =
             decrypt_envelope(&conn.recv_and_ack().await.data).ok().and_then(|data| data.as_user());
@@ -59,7 +61,7 @@ pub(crate) async fn send_encrypted_hello(
     conn.publish(2, outgoing.pki_envelope(ciphertext.into(), web_user).to_bytes()).await;
 }
 
-/// A web user writes to the radio, who answers; all by the bridge.
+/// Asserts that a web user's text reaches the radio through the bridge and is acknowledged.
 async fn assert_round_trip(relay: &FakeRelay, radio: &mut RadioSimHandle, first_id: u32) {
     let number = radio.node_numbers()[0];
     let mut conn = relay.accept_from(&number.to_string()).await;
@@ -67,14 +69,14 @@ async fn assert_round_trip(relay: &FakeRelay, radio: &mut RadioSimHandle, first_
     let text = async {
         loop {
             if let RadioSimEvent::Text { text, .. } =
-                radio.next_event().await.expect("the radio is off")
+                radio.next_event().await.expect("the radio simulator should be running")
             {
                 return text;
             }
         }
     };
     assert_eq!(timeout(TEST_TIMEOUT, text).await.unwrap(), "hello");
-    // Between the acknowledgements of what the relay gave out comes the radio's own, which it sends over the mesh.
+    // Skip the MQTT PUBACKs and wait for the radio's mesh-level acknowledgment.
     loop {
         if let Some(Packet::Publish(publish)) = conn.recv().await
             && let Ok(data) = decrypt_envelope(&publish.payload)
@@ -97,10 +99,12 @@ async fn tcp_radio_exchanges_messages_with_web_user() {
     bridge.stop().await;
     let disconnected =
         async { while radio.next_event().await != Some(RadioSimEvent::Disconnected) {} };
-    timeout(TEST_TIMEOUT, disconnected).await.expect("it left without a word");
+    timeout(TEST_TIMEOUT, disconnected)
+        .await
+        .expect("the bridge should disconnect from the radio at shutdown");
 }
 
-/// The radio's end of a cable, and the port at ours.
+/// Opens a pseudo-terminal. Returns the radio's end and the device path for the bridge.
 fn open_pty() -> (SerialPort, PathBuf) {
     let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
     grantpt(&master).unwrap();
@@ -116,7 +120,7 @@ async fn serial_radio_reconnects_after_unplug() {
     let relay = FakeRelay::start().await;
     let port = dir.path().join("ttyUSB0");
     let mut bridge = BridgeProcess::start(dir.path(), port.to_str().unwrap(), &relay.url(), &[]);
-    bridge.wait_for_log("plug the radio in").await;
+    bridge.wait_for_log("Plug the radio in").await;
     for run in [1, 11] {
         let (master, pty_path) = open_pty();
         let mut radio =
@@ -125,7 +129,7 @@ async fn serial_radio_reconnects_after_unplug() {
         assert_round_trip(&relay, &mut radio, run.into()).await;
         std::fs::remove_file(&port).unwrap();
         drop(radio);
-        bridge.wait_for_log("the radio is gone").await;
+        bridge.wait_for_log("lost connection to the radio").await;
     }
     bridge.stop().await;
 }

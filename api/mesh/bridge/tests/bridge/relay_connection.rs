@@ -1,4 +1,4 @@
-//! Ways to a relay, and what is said where there is none.
+//! Tests relay failover, TLS verification and connection error messages.
 
 use std::{fs, process::Command, sync::Arc};
 
@@ -25,14 +25,14 @@ async fn bridge_fails_over_to_next_relay() {
         let mut relay_conn = relay.accept().await;
         radio_conn.publish(number).await;
         assert_eq!(relay_conn.recv_and_ack().await, published(number));
-        // What the relay gives out is acknowledged once the radio has it.
+        // The bridge acknowledges a message from the relay after writing it to the radio.
         relay_conn.publish(9, published(7).data).await;
         let ToRadioPayload::MqttProxy(forwarded) = radio_conn.recv().await else {
-            panic!("no envelope")
+            panic!("expected an MQTT proxy message")
         };
         assert_eq!(forwarded.data, published(7).data);
         let Some(Packet::PublishAck { packet_id }) = relay_conn.recv().await else {
-            panic!("no word")
+            panic!("expected a PUBACK")
         };
         assert_eq!(packet_id.get(), 9);
     }
@@ -52,14 +52,14 @@ async fn misconfiguration_is_logged_with_hint() {
     relay_conn.handle_connect(RADIO_ID, ConnectAckReason::BadUserNameOrPassword).await;
     let hint = bridge.wait_for_log("the relay rejected the login").await;
     assert!(hint.contains("heliograph mesh gateway add") && !hint.contains("a1b2c3d4"), "{hint}");
-    // It tries again: somebody may have changed it.
+    // The bridge retries after a rejected login, because the operator may have fixed the password.
     drop(relay_conn);
     relay.accept().await;
     let mut other = BridgeProcess::start(dir.path(), "/dev/nothing", &relay.url(), &[]);
-    other.wait_for_log("another bridge uses heliograph-bridge.backlog").await;
+    other.wait_for_log("heliograph-bridge.backlog is in use by another bridge").await;
     let mut other =
         BridgeProcess::start(dir.path(), "/dev/nothing", &relay.url(), &["--backlog", "b"]);
-    other.wait_for_log("there is no /dev/nothing: plug the radio in").await;
+    other.wait_for_log("serial port /dev/nothing not found. Plug the radio in").await;
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn missing_password_file_fails_startup() {
         .unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert!(
-        !output.status.success() && stderr.contains("gives the password to write there"),
+        !output.status.success() && stderr.contains("save the password in this file"),
         "{stderr}"
     );
 }
@@ -103,7 +103,7 @@ async fn relay_certificate_is_verified_against_ca_file() {
     let radio_conn = radio.accept(true).await;
     let (socket, _) = timeout(TEST_TIMEOUT, relay.0.accept()).await.unwrap().unwrap();
     assert!(acceptor.accept(socket).await.is_err());
-    without_ca.wait_for_log("--ca-file names an authority of your own").await;
+    without_ca.wait_for_log("--ca-file to trust a private certificate authority").await;
     without_ca.stop().await;
     drop(radio_conn);
 
@@ -113,7 +113,7 @@ async fn relay_certificate_is_verified_against_ca_file() {
     let mut relay_conn = MqttConn::new(acceptor.accept(socket).await.unwrap()).await;
     relay_conn.handle_connect(RADIO_ID, ConnectAckReason::ConnectionAccepted).await;
     let Some(Packet::Subscribe { .. }) = relay_conn.recv().await else {
-        panic!("it asks for nothing")
+        panic!("expected a SUBSCRIBE packet")
     };
     radio_conn.publish(1).await;
     assert_eq!(relay_conn.recv_and_ack().await, published(1));

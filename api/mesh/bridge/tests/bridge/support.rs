@@ -1,4 +1,4 @@
-//! A relay and a radio that do what a test says, and the program between them.
+//! Test helpers: a fake relay, a fake radio and a wrapper for the bridge process.
 
 use std::{fs, num::NonZeroU16, path::Path, process::Stdio, time::Duration};
 
@@ -34,23 +34,23 @@ use tokio_tungstenite::{
 };
 use tokio_util::codec::{Decoder as _, Encoder as _};
 
-/// How long anything may take that has to happen.
+/// Maximum time to wait for an expected event.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The radio's number, and its id.
+/// Node number of the fake radio. `RADIO_ID` is its text form.
 pub(crate) const RADIO_NUMBER: u32 = 0xa1b2_c3d4;
 pub(crate) const RADIO_ID: &str = "!a1b2c3d4";
 
-/// What each bridge asks for.
+/// Topic filter that the bridge subscribes to for envelopes.
 pub(crate) const ENVELOPE_FILTER: &str = "msh/EU_868/2/e/#";
 
-/// The program. It ends with this.
+/// A running bridge process, which is killed on drop.
 pub(crate) struct BridgeProcess {
     child: Child,
     log: Lines<BufReader<ChildStderr>>,
 }
 
 impl BridgeProcess {
-    /// Starts it in `dir`, where its password is `secret`.
+    /// Starts the bridge in `dir` with the password `secret`.
     pub(crate) fn start(dir: &Path, radio: &str, relays: &str, extra_args: &[&str]) -> Self {
         fs::write(dir.join("password"), "secret\n").unwrap();
         let mut child = Command::new(env!("CARGO_BIN_EXE_heliograph-bridge"))
@@ -66,7 +66,7 @@ impl BridgeProcess {
         Self { child, log }
     }
 
-    /// Waits for a line of its log.
+    /// Waits for a log line that contains `needle` and returns it.
     pub(crate) async fn wait_for_log(&mut self, needle: &str) -> String {
         let mut lines = Vec::new();
         let found = timeout(TEST_TIMEOUT, async {
@@ -78,10 +78,14 @@ impl BridgeProcess {
             }
             None
         });
-        found.await.ok().flatten().unwrap_or_else(|| panic!("it never said {needle:?}: {lines:#?}"))
+        found
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_else(|| panic!("expected a log line containing {needle:?}, got {lines:#?}"))
     }
 
-    /// Asks it to end, and waits until it has.
+    /// Sends SIGTERM and waits for the bridge to exit successfully.
     pub(crate) async fn stop(mut self) {
         let pid = i32::try_from(self.child.id().unwrap()).unwrap();
         kill_process(Pid::from_raw(pid).unwrap(), Signal::TERM).unwrap();
@@ -89,13 +93,13 @@ impl BridgeProcess {
         assert!(status.success(), "{status}");
     }
 
-    /// Ends it as a power cut does.
+    /// Kills the bridge with SIGKILL to simulate a power failure.
     pub(crate) async fn kill(mut self) {
         self.child.kill().await.unwrap();
     }
 }
 
-/// A node of the relay.
+/// A fake relay node controlled by the test.
 pub(crate) struct FakeRelay(pub(crate) TcpListener);
 
 impl FakeRelay {
@@ -107,28 +111,30 @@ impl FakeRelay {
         format!("ws://{}", self.0.local_addr().unwrap())
     }
 
-    /// Lets the bridge in that comes next.
+    /// Accepts the next bridge connection, which must log in as `RADIO_ID`.
     pub(crate) async fn accept(&self) -> MqttConn<TcpStream> {
         self.accept_from(RADIO_ID).await
     }
 
-    /// Lets in the one of that radio.
+    /// Accepts a bridge connection that logs in as radio `id`.
     pub(crate) async fn accept_from(&self, id: &str) -> MqttConn<TcpStream> {
         self.accept_with_filters(id, &[ENVELOPE_FILTER]).await
     }
 
-    /// Lets in the one of that radio, which asks for that.
+    /// Accepts a bridge connection that logs in as radio `id` and subscribes to `filters`.
     pub(crate) async fn accept_with_filters(
         &self,
         id: &str,
         filters: &[&str],
     ) -> MqttConn<TcpStream> {
-        let (socket, _) =
-            timeout(TEST_TIMEOUT, self.0.accept()).await.expect("nobody comes").unwrap();
+        let (socket, _) = timeout(TEST_TIMEOUT, self.0.accept())
+            .await
+            .expect("the bridge should connect")
+            .unwrap();
         let mut conn = MqttConn::new(socket).await;
         conn.handle_connect(id, ConnectAckReason::ConnectionAccepted).await;
         let Some(Packet::Subscribe { topic_filters, .. }) = conn.recv().await else {
-            panic!("it asks for nothing")
+            panic!("expected a SUBSCRIBE packet")
         };
         let subscribed: Vec<_> = topic_filters.iter().map(|(filter, _)| &**filter).collect();
         assert_eq!(subscribed, filters);
@@ -137,7 +143,7 @@ impl FakeRelay {
     }
 }
 
-/// A bridge that is connected.
+/// The relay's side of an MQTT connection from the bridge.
 pub(crate) struct MqttConn<S> {
     socket: WebSocketStream<S>,
     codec: Codec,
@@ -145,9 +151,9 @@ pub(crate) struct MqttConn<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> MqttConn<S> {
-    /// Takes the WebSocket that a bridge asks for.
+    /// Accepts the bridge's WebSocket handshake.
     pub(crate) async fn new(socket: S) -> Self {
-        #[allow(clippy::result_large_err, reason = "the library's own")]
+        #[allow(clippy::result_large_err, reason = "tungstenite defines the error type")]
         let check =
             |request: &Request, mut response: Response| -> Result<Response, ErrorResponse> {
                 assert_eq!(request.uri().path(), "/mqtt");
@@ -159,21 +165,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MqttConn<S> {
         Self { socket, codec: Codec::new(4096), input: BytesMut::new() }
     }
 
-    /// Reads the login, and answers it.
+    /// Checks the CONNECT packet and replies with `return_code`.
     pub(crate) async fn handle_connect(&mut self, id: &str, return_code: ConnectAckReason) {
-        let Some(Packet::Connect(connect)) = self.recv().await else { panic!("no login") };
+        let Some(Packet::Connect(connect)) = self.recv().await else {
+            panic!("expected a CONNECT packet")
+        };
         assert_eq!((&*connect.client_id, connect.username.as_deref()), (id, Some(id)));
         assert_eq!(connect.password.unwrap(), "secret");
         self.send(Packet::ConnectAck(ConnectAck { return_code, session_present: false })).await;
     }
 
-    /// The next packet; `None` once it is gone.
+    /// Returns the next MQTT packet, or `None` if the connection is closed.
     pub(crate) async fn recv(&mut self) -> Option<Packet> {
         loop {
             if let Some((packet, _)) = self.codec.decode(&mut self.input).unwrap() {
                 return Some(packet);
             }
-            match timeout(TEST_TIMEOUT, self.socket.next()).await.expect("it says nothing") {
+            match timeout(TEST_TIMEOUT, self.socket.next())
+                .await
+                .expect("timed out waiting for a packet from the bridge")
+            {
                 Some(Ok(Message::Binary(bytes))) => self.input.extend_from_slice(&bytes),
                 Some(Ok(Message::Close(_)) | Err(_)) | None => return None,
                 Some(Ok(other)) => panic!("{other:?}"),
@@ -181,14 +192,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MqttConn<S> {
         }
     }
 
-    /// The next envelope; acknowledged.
+    /// Receives and acknowledges the next envelope.
     pub(crate) async fn recv_and_ack(&mut self) -> MqttProxyMessage {
         let (id, message) = self.recv_publish().await;
         self.send(Packet::PublishAck { packet_id: id }).await;
         message
     }
 
-    /// The next envelope.
+    /// Receives the next envelope and its packet id without acknowledging it.
     pub(crate) async fn recv_publish(&mut self) -> (NonZeroU16, MqttProxyMessage) {
         match self.recv().await {
             Some(Packet::Publish(publish)) => {
@@ -197,7 +208,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MqttConn<S> {
                     MqttProxyMessage { topic: publish.topic.into(), data: publish.payload };
                 (publish.packet_id.unwrap(), message)
             }
-            other => panic!("no envelope: {other:?}"),
+            other => panic!("expected a PUBLISH packet, got {other:?}"),
         }
     }
 
@@ -212,7 +223,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MqttConn<S> {
         self.publish_to("msh/EU_868/2/e/PKI/!580e288e", id, envelope).await;
     }
 
-    /// Publishes something else to it.
+    /// Publishes `payload` on `topic` at QoS 1.
     pub(crate) async fn publish_to(&mut self, topic: &str, id: u16, payload: Bytes) {
         let publish = Publish {
             dup: false,
@@ -227,7 +238,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MqttConn<S> {
     }
 }
 
-/// A radio with a network, which says what a test wants.
+/// A fake TCP radio controlled by the test.
 pub(crate) struct FakeRadio(TcpListener);
 
 impl FakeRadio {
@@ -239,13 +250,15 @@ impl FakeRadio {
         self.0.local_addr().unwrap().to_string()
     }
 
-    /// Waits for the bridge, and tells it how the radio is set.
+    /// Accepts a connection from the bridge and sends the radio's configuration.
     pub(crate) async fn accept(&self, proxy_enabled: bool) -> RadioConn {
-        let (socket, _) =
-            timeout(TEST_TIMEOUT, self.0.accept()).await.expect("nobody comes").unwrap();
+        let (socket, _) = timeout(TEST_TIMEOUT, self.0.accept())
+            .await
+            .expect("the bridge should connect")
+            .unwrap();
         let mut conn = RadioConn { socket, decoder: FrameDecoder::default() };
         let ToRadioPayload::WantConfig(request) = conn.recv().await else {
-            panic!("it asks nothing")
+            panic!("expected a configuration request")
         };
         let settings = Some(ChannelSettings { uplink_enabled: true, downlink_enabled: true });
         let root_topic = "msh/EU_868".into();
@@ -263,7 +276,7 @@ impl FakeRadio {
     }
 }
 
-/// A connection to that radio.
+/// The fake radio's side of a connection from the bridge.
 pub(crate) struct RadioConn {
     socket: TcpStream,
     decoder: FrameDecoder,
@@ -277,7 +290,7 @@ impl RadioConn {
             .unwrap();
     }
 
-    /// Publishes the envelope with that number.
+    /// Publishes a test envelope with packet id `number`.
     pub(crate) async fn publish(&mut self, number: u32) {
         self.send(FromRadioPayload::MqttProxy(published(number))).await;
     }
@@ -289,13 +302,13 @@ impl RadioConn {
                 return message.payload.unwrap();
             }
             let len = timeout(TEST_TIMEOUT, self.socket.read(&mut buffer)).await.unwrap().unwrap();
-            assert!(len > 0, "the bridge is gone");
+            assert!(len > 0, "the bridge should stay connected");
             self.decoder.feed(&buffer[..len]);
         }
     }
 }
 
-/// An envelope of the radio.
+/// Builds a test envelope from the fake radio with packet id `number`.
 pub(crate) fn published(number: u32) -> MqttProxyMessage {
     let packet = Some(MeshPacket { id: number, ..MeshPacket::default() });
     let envelope = Envelope { packet, channel_id: "LongFast".into(), gateway_id: RADIO_ID.into() };
