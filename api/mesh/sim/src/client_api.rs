@@ -1,4 +1,6 @@
-//! What a radio says to an application at its cable, or at its TCP port 4403, which speaks with the MQTT server for it.
+//! The simulated radio's client API, served over a serial link or TCP port 4403.
+//!
+//! The connected application acts as the radio's MQTT proxy.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -17,38 +19,39 @@ use crate::{
     node::routing_packet,
 };
 
-/// After which it closes a connection on which nobody says anything.
+/// Time without input after which the radio closes the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// Its queue of packets to send, which looks empty to whoever asks.
+/// Status of the radio's transmit queue, which the simulator always reports as empty.
 pub(crate) const EMPTY_QUEUE_STATUS: QueueStatus =
     QueueStatus { error: 0, free: 16, capacity: 16, packet_id: 0 };
-/// Between two texts that an application has it send.
+/// Minimum interval between texts sent by an application.
 const MIN_TEXT_INTERVAL: Duration = Duration::from_secs(2);
-/// Packets of an application by whose ids it knows repeats: it drops them without a word.
+/// Number of recent packet ids kept to detect duplicates, which the radio drops silently.
 const MAX_SEEN_IDS: usize = 20;
-/// The role of its first channel.
+/// Channel role value of the primary channel.
 const ROLE_PRIMARY: i32 = 1;
-/// It prints what it does between what it says.
+/// A sample debug log line. Real radios mix such lines with frames on the serial link.
 const DEBUG_LOG_LINE: &[u8] = b"INFO  | 12:00:00 7 [SerialConsole] Client wants config\r\n";
 
-/// See the module.
+/// The radio's side of a client API connection.
 pub(crate) struct ClientApi {
     number: NodeNum,
     root_topic: String,
     decoder: FrameDecoder,
     output: Vec<u8>,
-    /// What it publishes, and what else it has to tell, as long as nobody takes it.
+    /// MQTT messages buffered until an application is ready. `pending_other` buffers all other
+    /// messages.
     pending_publishes: VecDeque<FromRadioPayload>,
     pending_other: VecDeque<FromRadioPayload>,
-    /// Whether the application knows how the radio is set: it is told nothing else before.
+    /// Whether the radio has sent its configuration. Other messages are buffered until then.
     is_configured: bool,
-    /// Since when it said nothing, where there is one.
+    /// Time of the last message from the application, or `None` if no application is connected.
     last_received_at: Option<Duration>,
     has_sent_rebooted: bool,
     last_id: u32,
-    /// Packets that applications had it send, the newest first.
+    /// Ids of recent packets from applications, newest first.
     seen: VecDeque<u32>,
-    /// When this one last did.
+    /// Time at which the connected application last sent a text.
     last_text_at: Option<Duration>,
 }
 
@@ -75,7 +78,7 @@ impl ClientApi {
         self.output.extend(encode_frame(&FromRadio { id: self.last_id, payload: Some(payload) }));
     }
 
-    /// Tells how it is set, as a radio in the mode of a proxy, and then what it heard meanwhile.
+    /// Sends the configuration of a radio in MQTT proxy mode, followed by all buffered messages.
     fn send_config(&mut self, config_id: u32) {
         self.output.extend(DEBUG_LOG_LINE);
         self.send(FromRadioPayload::MyInfo(MyNodeInfo { number: self.number.0 }));
@@ -102,8 +105,11 @@ impl ClientApi {
         publishes.into_iter().chain(other).for_each(|payload| self.send(payload));
     }
 
-    /// A packet that an application wants sent, unless it is a repeat or comes too soon. Of that it is told where the
-    /// packet says that it is from this radio: else the answer goes to nobody.
+    /// Handles an application's request to send a packet. Drops duplicates and rate-limited
+    /// packets.
+    ///
+    /// As in the firmware, the application receives the rate limit error only if the packet names
+    /// this radio as its sender.
     fn on_send_request(&mut self, packet: Packet, now: Duration) -> LinkEvent {
         if packet.id != 0 {
             if self.seen.contains(&packet.id) {

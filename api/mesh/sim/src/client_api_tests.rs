@@ -1,4 +1,4 @@
-//! Radios with an application at the cable of the first, which has it send texts in its own name.
+//! Tests in which an application sends plaintext-mode texts through the gateway radio's client API.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ struct TestApp {
 }
 
 impl TestApp {
-    /// At the first of two radios that know each other.
+    /// Creates an application connected to the first of two radios that have exchanged keys.
     fn new(ignores_mqtt: bool) -> Self {
         let config = RadioSimConfig {
             nodes: 2,
@@ -62,7 +62,8 @@ impl TestApp {
         self.send(ToRadioPayload::Packet(packet));
     }
 
-    /// Lets time go by, and tells what the radio says of packets within it.
+    /// Advances simulated time and returns the packets and queue statuses that the radio sent to
+    /// the application.
     fn advance(&mut self, duration: Duration) -> Vec<FromRadioPayload> {
         let end = self.now + duration;
         loop {
@@ -84,7 +85,8 @@ impl TestApp {
             .collect()
     }
 
-    /// What the radio answers at once: whether it took a packet, and who told what became of which.
+    /// Advances simulated time and returns each queue status or routing result as (sender, packet
+    /// id, error code).
     fn collect_results(&mut self, duration: Duration) -> Vec<(NodeNum, u32, i32)> {
         let own = self.numbers()[0];
         let results = self.advance(duration).into_iter().filter_map(|payload| match payload {
@@ -103,7 +105,9 @@ impl TestApp {
 }
 
 fn decoded(packet: &Packet) -> &Data {
-    let Some(Payload::Decoded(data)) = &packet.payload else { panic!("it is not in clear") };
+    let Some(Payload::Decoded(data)) = &packet.payload else {
+        panic!("expected a decrypted payload")
+    };
     data
 }
 
@@ -121,7 +125,7 @@ fn app_text_is_sent_as_radio_and_reply_is_delivered() {
 
     app.radio.send_text(1, own, "hello Alice", app.now).unwrap();
     let received = app.advance(10 * SECOND);
-    // The other one acknowledges the acknowledgement as well.
+    // The second packet is the other radio's acknowledgment of our acknowledgment.
     let [FromRadioPayload::Packet(packet), FromRadioPayload::Packet(_)] = &received[..] else {
         panic!("{}", received.len())
     };
@@ -147,7 +151,7 @@ fn rejected_text_reports_routing_error() {
         app.collect_results(3 * SECOND),
         [(QUEUE_STATUS, 2, too_large), (own, 2, too_large)]
     );
-    // The second comes too soon, and is a repeat from then on.
+    // The second text is rate limited, and its retry is then dropped as a duplicate.
     app.send_text(other, 3, "one");
     app.send_text(other, 4, "two");
     let results = app.collect_results(10 * SECOND);

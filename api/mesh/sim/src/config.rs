@@ -1,34 +1,35 @@
-//! What can be set of a simulated radio.
+//! Configuration of the radio simulator.
 
 use std::time::Duration;
 
 use heliograph_mesh_wire::Channel;
 
-/// The most radios in one simulated mesh.
+/// Maximum number of radios in one simulated mesh.
 const MAX_NODES: usize = 50;
-/// The longest name: radios have four bytes more for all that they tell of themselves.
+/// Maximum length of the configured radio name. The firmware's name field is 4 bytes longer.
 const MAX_NAME_BYTES: usize = 36;
 
-/// A simulated radio, and the mesh around it.
+/// Settings for a simulated gateway radio and its mesh.
 #[derive(Clone, Debug)]
 pub struct RadioSimConfig {
-    /// What it is called.
+    /// Name of the gateway radio. The other radios append a number to it.
     pub name: String,
-    /// How many radios there are; the first is the gateway.
+    /// Number of radios. The first radio is the gateway.
     pub nodes: usize,
-    /// The channel that all share. Its key opens acknowledgements and names.
+    /// The channel shared by all radios. Its key encrypts acknowledgments and node info.
     pub channel: Channel,
-    /// What stands before its topics.
+    /// Prefix of the gateway's MQTT topics.
     pub root_topic: String,
-    /// Its user name. Where there is a password alone, its id.
+    /// MQTT username. Defaults to the gateway's node id if only a password is set.
     pub username: String,
-    /// Its password; 31 bytes at most.
+    /// MQTT password, at most 31 bytes.
     pub password: String,
-    /// How long it waits after its connection is lost and nobody else takes it.
+    /// Delay before reconnecting after all servers have been tried.
     pub reconnect_delay: Duration,
-    /// Whether an application at its cable speaks with the server for it.
+    /// Whether a connected application acts as the radio's MQTT proxy.
     pub proxy_enabled: bool,
-    /// Whether they drop what came over MQTT, as new ones in Europe do until somebody changes that.
+    /// Whether the radios drop packets that arrived over MQTT. This is the default for new radios
+    /// in Europe.
     pub ignores_mqtt: bool,
 }
 
@@ -37,7 +38,8 @@ impl Default for RadioSimConfig {
         Self {
             name: "Radio".into(),
             nodes: 1,
-            channel: Channel::new("LongFast", &[1]).expect("the key is short"),
+            channel: Channel::new("LongFast", &[1])
+                .expect("a 1-byte key is within the length limit"),
             root_topic: "msh/EU_868".into(),
             username: String::new(),
             password: String::new(),
@@ -48,21 +50,21 @@ impl Default for RadioSimConfig {
     }
 }
 
-/// A setting that no radio takes.
+/// An invalid value in the simulator configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RadioSimConfigError {
-    /// The name.
-    #[error("a radio's name has 1 to {MAX_NAME_BYTES} bytes")]
+    /// The radio name is empty or too long.
+    #[error("radio name must be 1 to {MAX_NAME_BYTES} bytes long")]
     Name,
-    /// The number of radios.
-    #[error("there are 1 to {MAX_NODES} radios")]
+    /// The number of radios is out of range.
+    #[error("number of radios must be between 1 and {MAX_NODES}")]
     Nodes,
-    /// The login.
-    #[error("radios take a user name of 63 bytes and a password of 31 at most")]
+    /// The MQTT username or password is too long.
+    #[error("username must be at most 63 bytes and password at most 31 bytes")]
     Credentials,
-    /// What stands before topics.
-    #[error("a radio's root topic has 31 bytes at most")]
+    /// The MQTT root topic is too long.
+    #[error("root topic must be at most 31 bytes")]
     RootTopic,
 }
 

@@ -1,4 +1,4 @@
-//! A radio on a socket or a cable.
+//! Runs the radio simulator on a TCP socket or another byte stream.
 
 use std::{future::pending, io, time::Duration};
 
@@ -12,28 +12,28 @@ use tokio::{
 
 use crate::{RadioSim, RadioSimConfig, RadioSimConfigError, RadioSimEvent, Seed, TextFailure};
 
-/// How long a connection may take to open.
+/// Timeout for opening a connection, also used for each write.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// What is read at once.
+/// Size of the buffer for socket reads.
 const READ_BUFFER_BYTES: usize = 4096;
-/// Between two looks for somebody who connects, where the system had nothing for them.
+/// Delay before accepting connections again after an `accept` error.
 const ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
-/// Texts and events that wait for somebody.
+/// Capacity of the text and event channels between the handle and the simulator task.
 const CHANNEL_CAPACITY: usize = 256;
 
-/// An address that a simulated radio cannot use.
+/// The error returned for an MQTT URL that the simulator does not support.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0} is no address of MQTT without TLS, like mqtt://127.0.0.1:1883")]
+#[error("invalid MQTT URL {0}: expected a URL without TLS, such as mqtt://127.0.0.1:1883")]
 pub struct InvalidMqttUrl(String);
 
-/// A text to send.
+/// A request for a simulated radio to send a text.
 struct SendText {
     radio: usize,
     to: NodeNum,
     text: String,
 }
 
-/// Radios that run. They are switched off with it.
+/// Handle to a running simulator. Dropping the handle stops the simulator.
 pub struct RadioSimHandle {
     texts: mpsc::Sender<SendText>,
     events: mpsc::Receiver<RadioSimEvent>,
@@ -41,34 +41,40 @@ pub struct RadioSimHandle {
 }
 
 impl RadioSimHandle {
-    /// Who they are; the first is the gateway.
+    /// Returns the node numbers of the simulated radios. The first is the gateway.
     pub fn node_numbers(&self) -> &[NodeNum] {
         &self.node_numbers
     }
 
-    /// What happens next; `None` once they are off.
+    /// Waits for the next event. Returns `None` after the simulator has stopped.
     pub async fn next_event(&mut self) -> Option<RadioSimEvent> {
         self.events.recv().await
     }
 
-    /// One of the radios writes to somebody; [`RadioSimEvent::Delivered`] or [`RadioSimEvent::Failed`] follows.
+    /// Sends a text from the radio with index `radio`. The result arrives as
+    /// [`RadioSimEvent::Delivered`] or [`RadioSimEvent::Failed`].
     ///
     /// # Panics
-    /// When there is no such radio.
+    /// Panics if `radio` is out of range.
     pub async fn send_text(&self, radio: usize, to: NodeNum, text: &str) {
-        assert!(radio < self.node_numbers.len(), "there are {} radios", self.node_numbers.len());
-        // Where they are off the events have ended, too.
+        assert!(
+            radio < self.node_numbers.len(),
+            "radio index must be less than {}",
+            self.node_numbers.len()
+        );
+        // If the simulator has stopped, the caller finds out when the event stream ends.
         let _ = self.texts.send(SendText { radio, to, text: text.to_owned() }).await;
     }
 }
 
-/// Switches radios on that connect to one of these addresses, and to the next when that one is gone.
+/// Starts a simulator that connects to the MQTT servers in `addresses`, failing over from one to
+/// the next.
 ///
 /// # Errors
-/// A setting or an address that no radio takes.
+/// Returns an error if `config` is invalid, or if `addresses` is empty or contains an invalid URL.
 ///
 /// # Panics
-/// Outside of a tokio runtime.
+/// Panics if called outside a Tokio runtime.
 pub fn start(
     config: RadioSimConfig,
     seed: &Seed,
@@ -85,14 +91,14 @@ pub fn start(
     Ok(handle)
 }
 
-/// Switches radios on at which an application connects, which speaks with the server for them. Another one that connects
-/// takes its place.
+/// Starts a simulator that accepts an MQTT proxy application on `listener`. A new connection
+/// replaces the current one.
 ///
 /// # Errors
-/// A setting that no radio takes.
+/// Returns an error if `config` is invalid.
 ///
 /// # Panics
-/// Outside of a tokio runtime.
+/// Panics if called outside a Tokio runtime.
 pub fn listen(
     config: RadioSimConfig,
     seed: &Seed,
@@ -103,13 +109,14 @@ pub fn listen(
     Ok(handle)
 }
 
-/// Switches radios on with an application at this cable; see [`listen`]. They are off when it is pulled.
+/// Starts a simulator with an MQTT proxy application connected over `stream`. The simulator stops
+/// when the stream closes. See also [`listen`].
 ///
 /// # Errors
-/// A setting that no radio takes.
+/// Returns an error if `config` is invalid.
 ///
 /// # Panics
-/// Outside of a tokio runtime.
+/// Panics if called outside a Tokio runtime.
 pub fn attach(
     config: RadioSimConfig,
     seed: &Seed,
@@ -123,27 +130,27 @@ pub fn attach(
     Ok(handle)
 }
 
-/// What carries bytes both ways.
+/// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// Why radios do not start.
+/// An error starting the radio simulator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RadioSimStartError {
-    /// A setting.
+    /// The simulator configuration is invalid.
     #[error(transparent)]
     Config(#[from] RadioSimConfigError),
-    /// Nowhere to connect to.
-    #[error("a radio needs an address to connect to")]
+    /// The list of server addresses is empty.
+    #[error("at least one MQTT server address is required")]
     NoAddress,
-    /// An address.
+    /// A server address is not a supported MQTT URL.
     #[error(transparent)]
     Address(#[from] InvalidMqttUrl),
 }
 
-/// The host and port of an MQTT URL.
+/// Converts an `mqtt://` URL to `host:port`. The port defaults to 1883.
 fn parse_mqtt_url(url: &str) -> Result<String, InvalidMqttUrl> {
     let host = url.strip_prefix("mqtt://").filter(|host| !host.is_empty() && !host.contains('/'));
     let host = host.ok_or_else(|| InvalidMqttUrl(url.to_owned()))?;
@@ -151,7 +158,7 @@ fn parse_mqtt_url(url: &str) -> Result<String, InvalidMqttUrl> {
     Ok(if has_port { host.to_owned() } else { format!("{host}:1883") })
 }
 
-/// The task's own.
+/// State owned by the simulator task.
 struct Driver {
     radio: RadioSim,
     started_at: Instant,
@@ -159,7 +166,7 @@ struct Driver {
     events: mpsc::Sender<RadioSimEvent>,
 }
 
-/// Nobody holds the radios any more.
+/// Signals that the `RadioSimHandle` was dropped, so the simulator task must exit.
 struct HandleDropped;
 
 impl Driver {
@@ -175,7 +182,7 @@ impl Driver {
         Ok((driver, RadioSimHandle { texts: texts_tx, events, node_numbers }))
     }
 
-    /// Is there for one application after the other.
+    /// Accepts application connections and serves one at a time.
     async fn listen(mut self, listener: TcpListener) -> Result<(), HandleDropped> {
         let mut stream: Option<Box<dyn Duplex>> = None;
         let mut retry_at = None;
@@ -185,7 +192,7 @@ impl Driver {
             }
             let was_connected = stream.is_some();
             let accepted = tokio::select! {
-                biased; // who comes takes the place of who is there
+                biased; // A new connection replaces the current one.
                 accepted = listener.accept(), if retry_at.is_none() => Some(accepted),
                 result = self.drive(stream.take(), retry_at) => {
                     result?;
@@ -207,7 +214,7 @@ impl Driver {
         }
     }
 
-    /// Goes from one address to the next, and rests when none is left to try.
+    /// Tries each server in turn, and waits for `reconnect_delay` after each full round.
     async fn run(
         mut self,
         addresses: Vec<String>,
@@ -222,7 +229,8 @@ impl Driver {
                 was_connected = self.drive(Some(Box::new(socket)), None).await?;
                 self.radio.on_disconnected();
             }
-            // The others may have come back since.
+            // After a working connection ends, retry the other servers, because they may have
+            // recovered.
             untried = if was_connected { addresses.len() - 1 } else { untried - 1 };
             if untried == 0 {
                 if !was_connected {
@@ -235,7 +243,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Lets time go by until the connection ends, or until then. Answers whether the server let it in.
+    /// Runs the simulator until the connection ends or `until` is reached. Returns `true` if the
+    /// connection was accepted.
     async fn drive(
         &mut self,
         mut socket: Option<Box<dyn Duplex>>,
@@ -254,7 +263,7 @@ impl Driver {
             }
             let out = self.radio.take_output();
             if let Some(socket) = socket.as_mut().filter(|_| !out.is_empty()) {
-                // A lost connection shows when it is read.
+                // Ignore write errors. The next read detects a lost connection.
                 let _ = timeout(CONNECT_TIMEOUT, socket.write_all(&out)).await;
             }
             if is_done {
@@ -285,7 +294,8 @@ impl Driver {
         }
     }
 
-    /// What nobody looks at is forgotten: a radio does not stand still for that.
+    /// Sends an event to the handle. Drops the event if the channel is full, so that the simulation
+    /// never blocks.
     fn emit(&self, event: RadioSimEvent) -> Result<(), HandleDropped> {
         match self.events.try_send(event) {
             Err(TrySendError::Closed(_)) => Err(HandleDropped),

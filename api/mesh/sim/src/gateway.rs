@@ -1,20 +1,21 @@
-//! What a radio on the Internet takes from there and gives there, by the rules of its firmware. It drops in silence.
+//! The firmware's rules for MQTT uplink and downlink. Packets that break a rule are dropped
+//! silently.
 
 use bytes::Bytes;
 use heliograph_mesh_wire::{Channel, Envelope, MAX_HOPS, NodeNum, PKI_CHANNEL, Packet, Payload};
 
 use crate::node::SimNode;
 
-/// What a packet says of how it came: by radio.
+/// The `transport` value of a packet received over LoRa.
 const TRANSPORT_LORA: i32 = 1;
 
-/// A packet from the Internet, if the radio has anything to do with it.
+/// Returns the packet in an MQTT envelope, or `None` if the gateway would drop it.
 pub(crate) fn downlink(envelope: &Bytes, gateway: &SimNode, channel: &Channel) -> Option<Packet> {
     let envelope = Envelope::parse(envelope).ok()?;
     let packet = envelope.packet?;
     let is_pki = envelope.channel_id == PKI_CHANNEL;
     let is_known_channel = is_pki || envelope.channel_id == channel.name();
-    // Its own come back to it.
+    // The MQTT server echoes the gateway's own packets back to it.
     let is_own =
         envelope.gateway_id.parse() == Ok(gateway.number) || packet.from == gateway.number.0;
     let is_valid = packet.hop_limit <= MAX_HOPS
@@ -23,7 +24,7 @@ pub(crate) fn downlink(envelope: &Bytes, gateway: &SimNode, channel: &Channel) -
     if !is_known_channel || is_own || !is_valid {
         return None;
     }
-    // What is in clear is taken by radios alone that send in clear themselves.
+    // A radio with MQTT encryption enabled drops unencrypted packets.
     let payload = packet.encrypted()?;
     let is_accepted = match is_pki {
         true => {
@@ -35,19 +36,20 @@ pub(crate) fn downlink(envelope: &Bytes, gateway: &SimNode, channel: &Channel) -
     is_accepted.then_some(Packet { via_mqtt: true, ..packet })
 }
 
-/// A packet as it is to whoever heard it in the air.
+/// Adds the signal metadata that a radio records when it receives a packet over the air.
 pub(crate) fn with_rx_metadata(packet: Packet) -> Packet {
     let relay_node = packet.from & 0xff;
     Packet { rx_rssi: -71, rx_snr: 6.25, transport: TRANSPORT_LORA, relay_node, ..packet }
 }
 
-/// The channel and the envelope under which a radio publishes what it sent or heard.
+/// Returns the channel name and envelope to publish for a packet, or `None` if it must not be
+/// published.
 pub(crate) fn uplink(
     packet: &Packet,
     gateway: NodeNum,
     channel: &Channel,
 ) -> Option<(String, Bytes)> {
-    // What was on the Internet has no business there again.
+    // Do not publish packets that came from MQTT, to avoid loops.
     if packet.via_mqtt {
         return None;
     }
@@ -64,7 +66,7 @@ pub(crate) fn uplink(
     Some((name.to_owned(), envelope.to_bytes()))
 }
 
-/// The packet as the radio sends it on, if it goes any further.
+/// Returns the packet with its hop limit decremented, or `None` if it must not be rebroadcast.
 pub(crate) fn rebroadcast(packet: Packet) -> Option<Packet> {
     let hop_limit = packet.hop_limit.checked_sub(1)?;
     matches!(packet.payload, Some(Payload::Encrypted(_))).then_some(Packet { hop_limit, ..packet })

@@ -1,14 +1,20 @@
-//! A Meshtastic radio, simulated: for whoever has none, and for tests. It has the habits of firmware 2.7, bad ones too,
-//! as far as a gateway on the Internet notices them.
+//! A simulated Meshtastic radio for tests and for users without hardware.
 //!
-//! - `mqtt`: its client, byte for byte. `cable`: what it says to an application that does this for it. `line`: what the
-//!   two have in common.
-//! - `gateway`: what it takes from the Internet, and gives there.
-//! - `node`: what a radio does with packets. `air`: what they take until others hear them.
-//! - `radio`: all of it, as a function of what comes in and the time that goes by.
-//! - `run`: the same on a socket.
+//! The simulator reproduces the behavior of firmware 2.7 that a server can observe, including its
+//! quirks.
 //!
-//! Meshtastic is a registered trademark of Meshtastic LLC; this is not their software.
+//! - `config`: simulator settings.
+//! - `mqtt`: a byte-exact copy of the firmware's MQTT client behavior.
+//! - `client_api`: the stream API for an application that acts as the radio's MQTT proxy.
+//! - `link`: the trait that `mqtt` and `client_api` implement.
+//! - `gateway`: the rules for MQTT uplink and downlink.
+//! - `node`: packet handling in one radio.
+//! - `medium`: transmission delays between radios.
+//! - `rng`: deterministic random numbers.
+//! - `simulator`: the complete state machine, without I/O.
+//! - `driver`: runs the simulator on a socket.
+//!
+//! Meshtastic is a registered trademark of Meshtastic LLC. This is not their software.
 
 mod client_api;
 #[cfg(test)]

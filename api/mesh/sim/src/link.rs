@@ -1,4 +1,4 @@
-//! What leads from a radio to an MQTT server: a connection of its own, or an application at its cable.
+//! The gateway radio's link to an MQTT server, either direct or through a proxy application.
 
 use std::time::Duration;
 
@@ -7,46 +7,48 @@ use heliograph_mesh_wire::{Packet, stream::FromRadioPayload};
 
 use crate::ConnectRejection;
 
-/// What a radio keeps for later while nobody takes it; the oldest goes first.
+/// Number of messages that a radio buffers while disconnected. The oldest is dropped first.
 pub(crate) const MAX_BACKLOG_LEN: usize = 16;
 
-/// What came over a line.
+/// An event received on the gateway's link.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum LinkEvent {
     Connected,
     Rejected(ConnectRejection),
     Envelope(Bytes),
-    /// An application wants this sent.
+    /// The application requested that this packet be sent.
     SendRequest(Packet),
-    /// Something else, which needs nothing.
+    /// The link handled a message internally. No action is needed.
     Handled,
-    /// The other end said nothing for too long, or nonsense, or goodbye.
+    /// The peer timed out, sent invalid data or disconnected.
     Closed,
 }
 
-/// See the module.
+/// A protocol state machine that connects the gateway radio to an MQTT server or a proxy
+/// application.
 pub(crate) trait Link: Send {
-    /// Its socket is open.
+    /// Notifies the link that its socket has opened.
     fn on_connected(&mut self, now: Duration);
 
-    /// Its socket is gone.
+    /// Notifies the link that its socket has closed.
     fn on_disconnected(&mut self);
 
-    /// Takes what came from the socket.
+    /// Buffers bytes read from the socket.
     fn handle_input(&mut self, bytes: &[u8]);
 
-    /// What is to be written to the socket.
+    /// Takes the bytes that must be written to the socket.
     fn take_output(&mut self) -> Vec<u8>;
 
-    /// Publishes an envelope, or keeps it until it can.
+    /// Publishes an envelope, or buffers it until the link is connected.
     fn publish(&mut self, topic: String, envelope: Bytes, now: Duration);
 
-    /// Tells an application something, or keeps it until it can. A server is not told.
+    /// Sends a message to the application, or buffers it until the application is ready. Does
+    /// nothing on a direct MQTT link.
     fn send_to_app(&mut self, _: FromRadioPayload) {}
 
-    /// When [`Link::poll_event`] has something to do.
+    /// Returns the time at which [`Link::poll_event`] must next be called.
     fn deadline(&self) -> Option<Duration>;
 
-    /// Looks at what came next, if it is time for it.
+    /// Processes buffered input and timers, and returns the next event, if any.
     fn poll_event(&mut self, now: Duration) -> Option<LinkEvent>;
 }

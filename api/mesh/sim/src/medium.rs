@@ -1,25 +1,25 @@
-//! The air between radios: one speaks at a time, and it takes its time.
+//! The shared radio medium. Only one packet is transmitted at a time, with a realistic airtime.
 
 use std::{collections::VecDeque, time::Duration};
 
 use heliograph_mesh_wire::Packet;
 
-/// What a radio keeps until it can send it. What is above it drops, without a word.
+/// Capacity of each radio's transmit queue. Further packets are dropped silently.
 const MAX_TX_QUEUE_LEN: usize = 16;
-/// The header that every packet has in the air.
+/// Size of a packet's over-the-air header.
 const HEADER_BYTES: usize = 16;
 
-/// What waits to be sent, in the order in which it is.
+/// The packets that are waiting for transmission, in order.
 #[derive(Default)]
 pub(crate) struct Medium {
     queue: VecDeque<(usize, Packet)>,
-    /// When the first one has been heard.
+    /// Time at which the first queued packet finishes transmitting.
     next_arrival_at: Duration,
     dropped: usize,
 }
 
 impl Medium {
-    /// The radio `sender` wants to send this.
+    /// Queues a packet from radio `sender`, or drops it if that radio's queue is full.
     pub(crate) fn transmit(&mut self, sender: usize, packet: Packet, now: Duration) {
         if self.queue.iter().filter(|(other, _)| *other == sender).count() >= MAX_TX_QUEUE_LEN {
             self.dropped += 1;
@@ -31,7 +31,7 @@ impl Medium {
         self.queue.push_back((sender, packet));
     }
 
-    /// What all others hear now, and who sent it.
+    /// Returns the next packet that has finished transmitting, with the index of its sender.
     pub(crate) fn receive(&mut self, now: Duration) -> Option<(usize, Packet)> {
         if self.deadline().is_none_or(|next_arrival_at| now < next_arrival_at) {
             return None;
@@ -43,18 +43,19 @@ impl Medium {
         received
     }
 
-    /// When the next one is heard.
+    /// Returns the time at which the next packet arrives.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         (!self.queue.is_empty()).then_some(self.next_arrival_at)
     }
 
-    /// How many packets were lost since nobody could send them.
+    /// Returns the number of packets dropped because a radio's transmit queue was full.
     pub(crate) fn dropped(&self) -> usize {
         self.dropped
     }
 }
 
-/// What a packet takes on LongFast: half a second with nothing in it, two seconds with all that fits.
+/// Returns a packet's airtime with the LongFast preset: about 0.5 seconds when empty and 2 seconds
+/// when full.
 fn airtime(packet: &Packet) -> Duration {
     let bytes = HEADER_BYTES + packet.encrypted().map_or(0, |payload| payload.len());
     let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);

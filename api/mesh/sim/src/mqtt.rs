@@ -1,5 +1,7 @@
-//! The MQTT client of a radio's firmware, byte for byte. Written down once more, with nothing of what reads it on our
-//! side: the two have to agree.
+//! A byte-exact simulation of the firmware's MQTT client.
+//!
+//! This module deliberately shares no code with the relay's MQTT parser, so that tests compare two
+//! independent implementations.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -7,32 +9,32 @@ use bytes::Bytes;
 
 use crate::link::{Link, LinkEvent, MAX_BACKLOG_LEN};
 
-/// How long it may be silent, in the protocol's seconds.
+/// The firmware's MQTT keep-alive interval.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// How long it waits for the answer to its login.
+/// Maximum time to wait for a CONNACK.
 const CONNACK_TIMEOUT: Duration = Duration::from_secs(15);
-/// Between two packets that it looks at.
+/// Interval at which the firmware processes incoming packets, one at a time.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A larger packet is thrown away, without a word.
+/// Maximum size of an incoming packet. The firmware silently drops larger ones.
 const MAX_PACKET_BYTES: usize = 1024;
 
-/// Why a server does not let it in: the protocol's code.
+/// The reason for a rejected MQTT connection, from the CONNACK return code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectRejection {
-    /// 2.
-    #[error("the server does not take its id")]
+    /// The server rejected the client id (return code 2).
+    #[error("the server rejected the radio's client id")]
     IdentifierRejected,
-    /// 3.
-    #[error("the server has no time now")]
+    /// The server is unavailable (return code 3).
+    #[error("the server is temporarily unavailable")]
     Unavailable,
-    /// 4.
+    /// The username or password is wrong (return code 4).
     #[error("the user name or password is wrong")]
     BadCredentials,
-    /// 5.
-    #[error("the server does not let it in from here")]
+    /// The client is not authorized (return code 5).
+    #[error("the radio is not authorized to connect to this server")]
     NotAuthorized,
-    /// Any other.
-    #[error("the server speaks another protocol")]
+    /// The server sent any other return code.
+    #[error("the server does not support the radio's MQTT version")]
     Protocol,
 }
 
@@ -43,17 +45,17 @@ enum State {
     Connected,
 }
 
-/// The client.
+/// The simulated radio's MQTT client.
 pub(crate) struct MqttClient {
-    /// What it says first.
+    /// The encoded CONNECT packet.
     connect_packet: Vec<u8>,
-    /// For what it subscribes, each in a packet of its own.
+    /// Topic filters to subscribe to. Each is sent in a separate SUBSCRIBE packet.
     filters: Vec<String>,
     state: State,
     input: Vec<u8>,
     output: Vec<u8>,
     backlog: VecDeque<(String, Bytes)>,
-    /// When it may look at the next packet.
+    /// Earliest time at which the next incoming packet may be processed.
     next_poll_at: Duration,
     last_received_at: Duration,
     last_sent_at: Duration,
@@ -62,7 +64,7 @@ pub(crate) struct MqttClient {
 
 impl MqttClient {
     pub(crate) fn new(id: &str, username: &str, password: &str, filters: Vec<String>) -> Self {
-        // Both flags are set, also where there is nothing behind them.
+        // The firmware sets the username and password flags even when the values are empty.
         let mut body = b"\0\x04MQTT\x04\xc2\0\x0f".to_vec();
         for text in [id, username, password] {
             put_string(text, &mut body);
@@ -81,11 +83,11 @@ impl MqttClient {
         }
     }
 
-    /// Takes a whole packet whose body begins at `head`.
+    /// Handles a complete packet whose body starts at `header_len`.
     fn on_packet(&mut self, packet: &[u8], header_len: usize, now: Duration) -> LinkEvent {
         let (first_byte, body) = (packet[0], &packet[header_len..]);
         match (self.state, first_byte >> 4) {
-            // An answer of another length is none to it.
+            // The firmware accepts only a CONNACK of exactly 4 bytes.
             (State::Connecting, 2) if packet.len() == 4 => match body[1] {
                 0 => {
                     self.state = State::Connected;
@@ -221,7 +223,8 @@ impl Link for MqttClient {
     }
 }
 
-/// Where the body of the next packet begins and where it ends; `None` while it is not whole.
+/// Returns the header length and total length of the next packet, or `None` if the packet is
+/// incomplete.
 fn packet_bounds(input: &[u8]) -> Result<Option<(usize, usize)>, ()> {
     let mut length = 0;
     for (index, byte) in input.iter().skip(1).enumerate() {
@@ -243,7 +246,7 @@ fn encode_packet(first_byte: u8, body: &[u8]) -> Vec<u8> {
     let mut packet = vec![first_byte];
     let mut length = body.len();
     loop {
-        let low = u8::try_from(length % 128).expect("it is below 128");
+        let low = u8::try_from(length % 128).expect("a value below 128 fits in u8");
         length /= 128;
         packet.push(if length > 0 { low | 0x80 } else { low });
         if length == 0 {
@@ -255,7 +258,7 @@ fn encode_packet(first_byte: u8, body: &[u8]) -> Vec<u8> {
 }
 
 fn put_string(text: &str, output: &mut Vec<u8>) {
-    let length = u16::try_from(text.len()).expect("names are short");
+    let length = u16::try_from(text.len()).expect("topics and credentials are shorter than 64 KiB");
     output.extend(length.to_be_bytes());
     output.extend_from_slice(text.as_bytes());
 }

@@ -1,4 +1,4 @@
-//! What a radio does with packets: opens what is for it, answers, and repeats what got no answer.
+//! Packet handling in one simulated radio: decryption, acknowledgments and retransmissions.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -9,26 +9,27 @@ use heliograph_mesh_wire::{
 
 use crate::rng::{SeededRng, derive_secret};
 
-/// Others that a radio remembers.
+/// Maximum number of peers in a radio's node database.
 const MAX_PEERS: usize = 80;
-/// Packets by which it knows repeats.
+/// Number of recent packets remembered for duplicate detection.
 const MAX_SEEN_PACKETS: usize = 256;
-/// How often a packet goes out that gets no answer.
+/// Maximum number of transmissions of an unacknowledged packet.
 const MAX_ATTEMPTS: u8 = 3;
-/// Between two of those: what a text and its acknowledgement take, where the air is not quite free.
+/// Interval between retransmissions. Covers the round trip of a text and its acknowledgment on a
+/// moderately busy channel.
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(6);
-/// The priority of acknowledgements.
+/// Packet priority of acknowledgments.
 const PRIORITY_ACK: i32 = 120;
 
-/// A text that a radio does not send.
+/// The reason why a simulated radio cannot send a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendTextError {
-    /// It does not fit in a packet.
-    #[error("a text has at most {MAX_PKI_TEXT_BYTES} bytes")]
+    /// The text does not fit in one packet.
+    #[error("text must be at most {MAX_PKI_TEXT_BYTES} bytes")]
     TooLong,
-    /// The recipient's key is unknown: it has not said who it is.
-    #[error("this radio does not know whom it would write to")]
+    /// The radio has not received the recipient's public key.
+    #[error("the recipient's public key is unknown to this radio")]
     UnknownRecipient,
 }
 
@@ -41,36 +42,36 @@ impl From<SendTextError> for RoutingError {
     }
 }
 
-/// What happened to a radio.
+/// An event in one simulated radio.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NodeEvent {
-    /// Somebody said who they are.
+    /// A new or renamed node announced itself.
     PeerDiscovered(NodeNum),
-    /// A text for it, or for everybody.
+    /// A direct or broadcast text arrived from this node.
     Text(NodeNum, String),
-    /// A text of its own arrived.
+    /// The recipient acknowledged a text sent by this radio.
     Delivered(NodeNum),
-    /// A text of its own did not, with the error, or without any answer.
+    /// A text was not delivered. Holds the routing error, or `None` if there was no response.
     Failed(NodeNum, Option<i32>),
 }
 
-/// Somebody that it remembers.
+/// An entry in a radio's node database.
 struct Peer {
     number: NodeNum,
     name: String,
     key: Option<[u8; 32]>,
 }
 
-/// A packet of its own that got no answer yet.
+/// A sent packet that has not been acknowledged yet.
 struct Unacked {
     packet: Packet,
-    /// For an acknowledgement, what it acknowledges.
+    /// If this packet is an acknowledgment, the sender and id of the packet that it acknowledges.
     ack_for: Option<(u32, u32)>,
     attempts: u8,
     retransmit_at: Duration,
 }
 
-/// A radio.
+/// One simulated radio.
 pub(crate) struct SimNode {
     pub(crate) number: NodeNum,
     key: SecretKey,
@@ -80,20 +81,21 @@ pub(crate) struct SimNode {
     seen: VecDeque<(u32, u32)>,
     unacked: Vec<Unacked>,
     rng: SeededRng,
-    /// What happened since somebody looked.
+    /// Events that the simulator has not collected yet.
     pub(crate) events: Vec<NodeEvent>,
-    /// What an application at its cable is to be told, in clear: all that was for it or for everybody, and what became of
-    /// its own packets.
+    /// Decrypted packets and delivery reports that are waiting to be passed to a connected
+    /// application.
     pub(crate) to_app: Vec<Packet>,
 }
 
 impl SimNode {
-    /// A radio whose key comes from `seed` and its name. `run` is another one at each start: ids of packets must not
-    /// come again.
+    /// Creates a radio whose key is derived from `seed` and `name`. `run_seed` must differ on each
+    /// start, so that packet ids are not reused.
     pub(crate) fn new(seed: &[u8; 32], run_seed: [u8; 32], name: &str, channel: Channel) -> Self {
         let key = SecretKey::new(derive_secret(seed, name));
         let number = NodeNum::from_public_key(&key.public_key());
-        // Of "Meshtastic 1a2b", as new radios are called, what tells it from others.
+        // Use the last word as the short name. It is the unique part of default names such as
+        // "Meshtastic 1a2b".
         let last_word = name.split_whitespace().next_back().unwrap_or_default();
         let short_name: String =
             last_word.chars().filter(char::is_ascii_alphanumeric).take(4).collect();
@@ -104,12 +106,12 @@ impl SimNode {
         Self { number, key, user, channel, peers, seen, unacked, rng, events, to_app }
     }
 
-    /// How somebody is called.
+    /// Returns the name of a known peer.
     pub(crate) fn peer_name(&self, number: NodeNum) -> Option<&str> {
         self.peers(number).map(|peer| peer.name.as_str())
     }
 
-    /// Whether it knows somebody's key.
+    /// Returns `true` if this radio knows the public key of node `number`.
     pub(crate) fn has_key_for(&self, number: NodeNum) -> bool {
         number == self.number || self.peers(number).is_some_and(|peer| peer.key.is_some())
     }
@@ -118,13 +120,13 @@ impl SimNode {
         self.peers.iter().find(|peer| peer.number == number)
     }
 
-    /// Says who it is.
+    /// Builds a node info packet that announces this radio's name and key.
     pub(crate) fn node_info_packet(&mut self, to: NodeNum) -> Packet {
         let data = Data::user(&self.user, false);
         self.channel_packet(to, &data, false)
     }
 
-    /// Writes to somebody.
+    /// Builds an encrypted direct text and tracks it for retransmission.
     pub(crate) fn send_text(
         &mut self,
         to: NodeNum,
@@ -135,7 +137,8 @@ impl SimNode {
         self.pki_packet(PacketBuilder { want_ack: true, ..outgoing }, &Data::text(text), now)
     }
 
-    /// Writes what an application asks for, in its own name. Where it does not, the application is told as well.
+    /// Builds the packet that an application requested, with this radio as the sender. Also reports
+    /// any failure to the application.
     pub(crate) fn send_for_app(
         &mut self,
         request: &Packet,
@@ -180,7 +183,7 @@ impl SimNode {
         Ok(packet)
     }
 
-    /// Tells the application what became of the packet `id`.
+    /// Queues a routing result for packet `id` for the application.
     fn report_to_app(&mut self, id: u32, error: RoutingError) {
         let packet = routing_packet(self.number, id, error);
         self.to_app.push(Packet { id: self.rng.next_u32(), ..packet });
@@ -202,7 +205,7 @@ impl SimNode {
         });
     }
 
-    /// Hears a packet; answers what it sends for it.
+    /// Handles a received packet and returns the reply to send, if any.
     pub(crate) fn on_packet(&mut self, packet: &Packet, now: Duration) -> Option<Packet> {
         let (from, is_for_self) = (packet.sender(), packet.recipient() == self.number);
         if from == self.number || !is_for_self && packet.recipient() != NodeNum::BROADCAST {
@@ -227,7 +230,7 @@ impl SimNode {
         }
         if let Some((id, error)) = data.as_routing() {
             self.on_routing_result(id, error);
-            // The end of it: nobody acknowledges this one.
+            // This reply does not request an acknowledgment, which ends the exchange.
             return wants_ack.then(|| self.channel_packet(from, &Data::ack(packet.id), false));
         }
         if let Some(user) = data.as_user() {
@@ -240,7 +243,7 @@ impl SimNode {
         wants_ack.then(|| self.acknowledge(from, packet.id, now))
     }
 
-    /// Opens a packet, or says what to answer instead.
+    /// Decrypts a packet. On failure, returns the routing error to send back, if any.
     fn decrypt(&self, packet: &Packet, is_for_self: bool) -> Result<Data, Option<RoutingError>> {
         let payload = packet.encrypted().ok_or(None)?;
         let (from, id) = (packet.sender(), packet.id);
@@ -256,7 +259,8 @@ impl SimNode {
         shared.decrypt(payload, from, id).map_err(|_| Some(RoutingError::PkiFailed))
     }
 
-    /// The same packet for each repeat of what it acknowledges, until it is acknowledged itself.
+    /// Builds an acknowledgment for packet `id`. Duplicates get the same acknowledgment until that
+    /// is itself acknowledged.
     fn acknowledge(&mut self, to: NodeNum, id: u32, now: Duration) -> Packet {
         let ack_for = Some((to.0, id));
         if let Some(entry) = self.unacked.iter().find(|entry| entry.ack_for == ack_for) {
@@ -268,7 +272,7 @@ impl SimNode {
         packet
     }
 
-    /// An answer to one of its packets came.
+    /// Handles an acknowledgment or routing error for a packet that this radio sent.
     fn on_routing_result(&mut self, id: u32, error: i32) {
         let Some(index) = self.unacked.iter().position(|entry| entry.packet.id == id) else {
             return;
@@ -281,7 +285,8 @@ impl SimNode {
         }
     }
 
-    /// Remembers who somebody is. The first key that it learned stays: another one is somebody else's.
+    /// Stores a peer's name and key. The first key is pinned, so announcements with a different key
+    /// are ignored.
     fn on_node_info(&mut self, number: NodeNum, user: &User) {
         let key = user.public_key.as_ref().try_into().ok();
         let previous = self.peers.iter().position(|peer| peer.number == number);
@@ -303,7 +308,7 @@ impl SimNode {
         self.peers.push_front(peer);
     }
 
-    /// What it sends once more.
+    /// Returns the packets due for retransmission, and reports those that have run out of attempts.
     pub(crate) fn retransmit(&mut self, now: Duration) -> Vec<Packet> {
         let is_exhausted =
             |entry: &mut Unacked| now >= entry.retransmit_at && entry.attempts == MAX_ATTEMPTS;
@@ -322,13 +327,13 @@ impl SimNode {
         overdue.map(retry).collect()
     }
 
-    /// When [`SimNode::retransmit`] has something to do.
+    /// Returns the time at which [`SimNode::retransmit`] must next be called.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         self.unacked.iter().map(|entry| entry.retransmit_at).min()
     }
 }
 
-/// What a radio tells its application of the packet `id`, which it sent for that.
+/// Builds the packet in which a radio reports the routing result of packet `id` to its application.
 pub(crate) fn routing_packet(radio: NodeNum, id: u32, error: RoutingError) -> Packet {
     let payload = Some(Payload::Decoded(Data::routing(id, error)));
     Packet { from: radio.0, to: radio.0, payload, ..Packet::default() }

@@ -1,9 +1,9 @@
-//! Numbers that look random, from a seed: the same seed, the same run.
+//! Deterministic random numbers, so that the same seed reproduces the same run.
 
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-/// Numbers from a secret.
+/// A pseudorandom generator that hashes a secret seed and a counter with SHA-256.
 pub(crate) struct SeededRng {
     seed: Zeroizing<[u8; 32]>,
     counter: u64,
@@ -18,11 +18,13 @@ impl SeededRng {
         self.counter += 1;
         let hash =
             Sha256::new().chain_update(&self.seed[..]).chain_update(self.counter.to_le_bytes());
-        u32::from_le_bytes(hash.finalize()[..4].try_into().expect("a hash has 32 bytes"))
+        u32::from_le_bytes(
+            hash.finalize()[..4].try_into().expect("a 4-byte slice converts to a 4-byte array"),
+        )
     }
 }
 
-/// A secret of its own for whatever has that name.
+/// Derives a separate secret for `name` from `seed`.
 pub(crate) fn derive_secret(seed: &[u8; 32], name: &str) -> [u8; 32] {
     Sha256::new().chain_update(seed).chain_update(name).finalize().into()
 }

@@ -1,5 +1,7 @@
-//! The whole of it: radios, the air between them, and the client of the one that is on the Internet. What comes in, and
-//! the time since some beginning, decide what comes out.
+//! The simulator's state machine, which combines the radios, the medium and the gateway's link.
+//!
+//! It performs no I/O. Its output depends only on the seed, the input and the elapsed time that the
+//! caller passes in.
 
 use std::time::Duration;
 
@@ -18,83 +20,83 @@ use crate::{
     node::{NodeEvent, SimNode},
 };
 
-/// How often a radio says who it is.
+/// Interval between node info broadcasts.
 const NODE_INFO_INTERVAL: Duration = Duration::from_secs(3 * 60 * 60);
 
-/// Why a text did not arrive.
+/// The reason why a text was not delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextFailure {
-    /// Nobody answered, three times.
-    #[error("nobody answered")]
+    /// No acknowledgment arrived after 3 attempts.
+    #[error("no acknowledgment was received")]
     NoAck,
-    /// It never left.
+    /// The radio could not send the text.
     #[error(transparent)]
     NotSent(SendTextError),
-    /// The recipient, or a radio on the way, refused it with this code.
-    #[error("it was refused (error {0})")]
+    /// The recipient or an intermediate radio rejected the text with this routing error code.
+    #[error("the text was rejected with routing error {0}")]
     Rejected(i32),
 }
 
-/// Something that a person at the radio would see.
+/// An event that a user of the simulated radios would see.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RadioSimEvent {
-    /// The server let it in; or an application at its cable will speak with that.
+    /// The MQTT server accepted the login, or a proxy application connected.
     Connected,
-    /// The server did not.
+    /// The MQTT server rejected the login.
     Rejected(ConnectRejection),
-    /// The server is gone, or silent.
+    /// The connection closed or timed out.
     Disconnected,
-    /// No server can be reached; it goes on trying.
+    /// No server is reachable. The simulator keeps retrying.
     Unreachable,
-    /// Somebody said who they are.
+    /// A new or renamed node announced itself.
     PeerDiscovered {
-        /// Which of our radios heard it.
+        /// Index of the simulated radio that received the announcement.
         radio: usize,
-        /// Who.
+        /// Node number of the announced node.
         from: NodeNum,
-        /// Their name.
+        /// Name of the announced node.
         name: String,
     },
-    /// A text came.
+    /// A simulated radio received a text.
     Text {
-        /// Which of our radios it came to.
+        /// Index of the simulated radio that received the text.
         radio: usize,
-        /// Who wrote it.
+        /// Node number of the sender.
         from: NodeNum,
-        /// Their name, if they said it.
+        /// Name of the sender, if known.
         name: Option<String>,
-        /// What they wrote.
+        /// Content of the text message.
         text: String,
     },
-    /// A text that we sent arrived.
+    /// The recipient acknowledged a text.
     Delivered {
-        /// Which of our radios sent it.
+        /// Index of the simulated radio that sent the text.
         radio: usize,
-        /// To whom.
+        /// Node number of the recipient.
         to: NodeNum,
     },
-    /// A text that we sent did not arrive.
+    /// A text could not be delivered.
     Failed {
-        /// Which of our radios sent it.
+        /// Index of the simulated radio that sent the text.
         radio: usize,
-        /// To whom.
+        /// Node number of the recipient.
         to: NodeNum,
-        /// Why.
+        /// Cause of the delivery failure.
         reason: TextFailure,
     },
 }
 
-/// What decides who the radios are and what they draw.
+/// Seeds that determine the radios' keys and random numbers.
 #[derive(Clone)]
 pub struct Seed {
-    /// Whose keys they have: kept by whoever wants to be the same again.
+    /// Seed for the radios' keys. Reuse it to keep the same identities across runs.
     pub identity: [u8; 32],
-    /// Another one at each start.
+    /// Seed for packet ids and nonces. Must differ on each start.
     pub run: [u8; 32],
 }
 
-/// Simulated radios, the first of which is connected to the Internet.
+/// A mesh of simulated radios, in which the first radio is the MQTT gateway.
 pub struct RadioSim {
     config: RadioSimConfig,
     nodes: Vec<SimNode>,
@@ -105,10 +107,10 @@ pub struct RadioSim {
 }
 
 impl RadioSim {
-    /// Radios that were just switched on.
+    /// Creates a mesh of radios that have just been powered on.
     ///
     /// # Errors
-    /// A setting that no radio takes.
+    /// Returns an error if `config` is invalid.
     pub fn new(config: RadioSimConfig, seed: &Seed) -> Result<Self, RadioSimConfigError> {
         config.validate()?;
         let node = |index: usize| {
@@ -127,48 +129,48 @@ impl RadioSim {
         Ok(Self { config, nodes, medium, link, last_node_info_at, events })
     }
 
-    /// Who they are.
+    /// Returns the node numbers of the simulated radios. The first is the gateway.
     pub fn node_numbers(&self) -> impl Iterator<Item = NodeNum> {
         self.nodes.iter().map(|node| node.number)
     }
 
-    /// The socket is open.
+    /// Notifies the simulator that its socket has opened.
     pub fn on_connected(&mut self, now: Duration) {
         self.link.on_connected(now);
     }
 
-    /// The socket is gone.
+    /// Notifies the simulator that its socket has closed.
     pub fn on_disconnected(&mut self) {
         self.link.on_disconnected();
     }
 
-    /// Takes what came from the socket.
+    /// Buffers bytes read from the socket.
     pub fn handle_input(&mut self, bytes: &[u8]) {
         self.link.handle_input(bytes);
     }
 
-    /// What is to be written to the socket.
+    /// Takes the bytes that must be written to the socket.
     pub fn take_output(&mut self) -> Vec<u8> {
         self.link.take_output()
     }
 
-    /// What happened since somebody asked.
+    /// Takes the events that occurred since the last call.
     pub fn events(&mut self) -> Vec<RadioSimEvent> {
         std::mem::take(&mut self.events)
     }
 
-    /// How many packets the radios dropped since their queues were full.
+    /// Returns the number of packets dropped because a radio's transmit queue was full.
     pub fn dropped(&self) -> usize {
         self.medium.dropped()
     }
 
-    /// One of the radios writes to somebody.
+    /// Sends a text from the radio with index `radio`.
     ///
     /// # Errors
-    /// See [`SendTextError`].
+    /// Returns a [`SendTextError`] if the text is too long or the recipient's key is unknown.
     ///
     /// # Panics
-    /// When there is no such radio.
+    /// Panics if `radio` is out of range.
     pub fn send_text(
         &mut self,
         radio: usize,
@@ -181,7 +183,7 @@ impl RadioSim {
         Ok(())
     }
 
-    /// When [`RadioSim::tick`] has something to do, if nothing comes.
+    /// Returns the time at which [`RadioSim::tick`] must next be called if no input arrives.
     pub fn deadline(&self) -> Duration {
         let node_info_at =
             self.last_node_info_at.map_or(Duration::ZERO, |at| at + NODE_INFO_INTERVAL);
@@ -190,7 +192,7 @@ impl RadioSim {
         others.fold(node_info_at, Duration::min)
     }
 
-    /// Does all that it is time for.
+    /// Processes buffered input and all timers that are due at `now`.
     pub fn tick(&mut self, now: Duration) {
         if self.last_node_info_at.is_none_or(|at| now >= at + NODE_INFO_INTERVAL) {
             self.last_node_info_at = Some(now);
@@ -238,7 +240,8 @@ impl RadioSim {
         }
     }
 
-    /// The gateway takes a packet from the Internet: for itself, for the others, or both.
+    /// Delivers a packet from MQTT to the gateway, and rebroadcasts it if it is meant for other
+    /// radios.
     fn on_downlink(&mut self, packet: Packet, now: Duration) {
         self.deliver(0, &packet, now);
         if packet.recipient() != self.nodes[0].number
@@ -248,7 +251,7 @@ impl RadioSim {
         }
     }
 
-    /// The gateway sends a packet of an application in its own name, and says at once whether it does.
+    /// Sends an application's packet from the gateway and immediately reports the queue status.
     fn send_for_app(&mut self, request: &Packet, now: Duration) {
         let result = self.nodes[0].send_for_app(request, now);
         let error = result.as_ref().err().map_or(0, |error| (*error).into());
@@ -286,7 +289,8 @@ impl RadioSim {
         }
     }
 
-    /// Makes events of what happened to a radio, and tells the gateway's application.
+    /// Collects a radio's events. For the gateway, also forwards received packets to the
+    /// application.
     fn collect_events(&mut self, radio: usize) {
         let node = &mut self.nodes[radio];
         for packet in std::mem::take(&mut node.to_app).into_iter().filter(|_| radio == 0) {
@@ -313,12 +317,13 @@ impl RadioSim {
     }
 }
 
-/// The client by which a radio speaks with the server itself.
+/// Creates the MQTT client for a radio that connects to the server directly.
 fn mqtt_client(config: &RadioSimConfig, number: NodeNum) -> MqttClient {
     let filter = |channel: &str| format!("{}/2/e/{channel}/+", config.root_topic);
     let filters = [config.channel.name(), "PKI"].map(filter).to_vec();
     let id = number.to_string();
-    // As `heliograph mesh gateway add` tells people to enter it.
+    // Use the node id as the username, which is what `heliograph mesh gateway add` instructs users
+    // to do.
     let is_password_only = config.username.is_empty() && !config.password.is_empty();
     let username = if is_password_only { &id } else { &config.username };
     MqttClient::new(&id, username, &config.password, filters)

@@ -1,4 +1,4 @@
-//! Radios without a socket, and what the other end sees of them. The other end is a web user, made by hand.
+//! Tests of the simulator's MQTT behavior, as seen by a hand-written web user.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn channel() -> Channel {
     Channel::new("LongFast", &[1]).unwrap()
 }
 
-/// A web user, with the server between them and the radios.
+/// A test peer that plays both a web user and the MQTT server.
 struct WebUser {
     radio: RadioSim,
     key: SecretKey,
@@ -44,7 +44,7 @@ impl WebUser {
         Self { radio, key, number, now: Duration::ZERO, last_id: 0 }
     }
 
-    /// Lets time go by, and tells what the gateway publishes within it.
+    /// Advances simulated time and returns the envelopes that the gateway published.
     fn advance(&mut self, duration: Duration) -> Vec<Envelope> {
         let end = self.now + duration;
         let mut written = Vec::new();
@@ -58,7 +58,7 @@ impl WebUser {
                 continue;
             }
             let next = self.radio.deadline();
-            assert!(next > self.now, "nothing waits for what is over");
+            assert!(next > self.now, "the next deadline must be in the future");
             if next > end {
                 break;
             }
@@ -103,7 +103,7 @@ impl WebUser {
     }
 }
 
-/// What stands in the PUBLISH packets among these bytes.
+/// Extracts the envelopes from the MQTT PUBLISH packets in `bytes`.
 fn parse_publishes(mut bytes: &[u8]) -> Vec<Envelope> {
     let mut envelopes = Vec::new();
     while let [first, low, rest @ ..] = bytes {
@@ -128,7 +128,7 @@ fn decrypt_envelope(envelope: &Envelope) -> (Packet, Data) {
     (packet, data)
 }
 
-/// The radios' numbers and keys, as they tell them.
+/// Returns the node numbers and public keys announced in `envelopes`.
 fn announced_keys(envelopes: &[Envelope]) -> Vec<(NodeNum, [u8; 32])> {
     let users = envelopes.iter().filter_map(|envelope| decrypt_envelope(envelope).1.as_user());
     users
@@ -150,10 +150,10 @@ fn text_is_decrypted_and_ack_is_retransmitted_until_acked() {
     let name = Some("alice [web]".to_owned());
     let text = RadioSimEvent::Text { radio: 0, from: web.number, name, text: "hello".into() };
     assert_eq!(web.radio.events().last(), Some(&text));
-    // The same once more after six seconds, and again; then it has done what it can.
+    // The radio retransmits its acknowledgment twice, 6 seconds apart, and then gives up.
     let retransmits = web.advance(60 * SECOND);
     assert_eq!(retransmits, [received[0].clone(), received[0].clone()]);
-    // With an acknowledgement it is over at once.
+    // Acknowledging the radio's acknowledgment stops the retransmissions.
     web.send_text(radio, &key, "bye");
     let (packet, _) = decrypt_envelope(&web.advance(SECOND)[0]);
     web.ack(&packet);
@@ -208,7 +208,7 @@ fn nodes_behind_gateway_are_reached_over_the_air() {
         web.radio.node_numbers().collect::<Vec<_>>()
     );
     let (radio, key) = nodes[2];
-    // The gateway carries nothing sealed of somebody that it does not know.
+    // The gateway does not forward PKI packets from an unknown sender.
     web.send_text(radio, &key, "hello");
     assert!(web.advance(10 * SECOND).is_empty());
     web.send_node_info();
