@@ -1,5 +1,6 @@
-//! A channel: a name and a key that a group shares. Whoever has the key reads all of it, and can write in
-//! everybody's name.
+//! Channel encryption with a key shared by a group.
+//!
+//! Any holder of the key can read all traffic on the channel and impersonate any sender.
 
 use std::fmt;
 
@@ -12,30 +13,33 @@ use zeroize::Zeroizing;
 
 use crate::{Data, MalformedPacket, NodeNum};
 
-/// The key that nodes have from the factory; keys of one byte mean it, with that byte less one added to its last.
+/// The factory default channel key. A 1-byte key `n` is shorthand for this key with `n - 1` added
+/// to its last byte.
 const DEFAULT_KEY: [u8; 16] = [
     0xd4, 0xf1, 0xbb, 0x3a, 0x20, 0x29, 0x07, 0x59, 0xf0, 0xbc, 0xff, 0xab, 0xcf, 0x4e, 0x69, 0x01,
 ];
 
-/// A key that is longer than the longest, 32 bytes.
+/// The error returned when a channel key is longer than 32 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a channel's key has at most 32 bytes")]
+#[error("channel key must be at most 32 bytes")]
 pub struct KeyTooLong;
 
-/// A channel.
+/// A Meshtastic channel, consisting of a name and a shared key.
 #[derive(Clone)]
 pub struct Channel {
     name: String,
-    /// None, 16 or 32 bytes.
+    /// The AES key of 16 or 32 bytes, or empty if the channel is unencrypted.
     key: Zeroizing<Vec<u8>>,
 }
 
 impl Channel {
-    /// A channel as people enter it in their radio: `key` is what the app shows in Base64, decoded. Where the name
-    /// is empty there, it is the one of the radio's preset here, `LongFast` for most.
+    /// Creates a channel from a radio's settings. `key` is the decoded form of the Base64 key that
+    /// the Meshtastic app shows.
+    ///
+    /// If the name is empty on the radio, pass the name of its modem preset, usually `LongFast`.
     ///
     /// # Errors
-    /// A key that is too long.
+    /// Returns [`KeyTooLong`] if `key` is longer than 32 bytes.
     pub fn new(name: &str, key: &[u8]) -> Result<Self, KeyTooLong> {
         let mut expanded = Zeroizing::new(key.to_vec());
         match *key {
@@ -51,34 +55,37 @@ impl Channel {
         Ok(Self { name: name.to_owned(), key: expanded })
     }
 
-    /// Its name, as it stands in topics and envelopes.
+    /// Returns the channel name used in topics and envelopes.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// What packets show of it: a hint, since channels can share one.
+    /// Returns the 1-byte channel hash that packets carry. Different channels can have the same
+    /// hash.
     pub fn hash(&self) -> u8 {
         self.name.bytes().chain(self.key.iter().copied()).fold(0, |hash, byte| hash ^ byte)
     }
 
-    /// Encrypts what a packet with these numbers carries. No two packets of a node may have one id.
+    /// Encrypts a packet's payload. `from` and `id` form the nonce, so a node must never reuse a
+    /// packet id.
     pub fn encrypt(&self, data: &Data, from: NodeNum, id: u32) -> Vec<u8> {
         let mut bytes = data.to_bytes();
         self.apply_keystream(&mut bytes, from, id);
         bytes
     }
 
-    /// Reads what a packet with these numbers carries.
+    /// Decrypts the payload of the packet with sender `from` and packet id `id`.
     ///
     /// # Errors
-    /// What was encrypted with another key. A few of those are read as nonsense: nothing tells them apart.
+    /// Returns [`MalformedPacket`] if the result is not a valid message, usually because the key is
+    /// wrong. The cipher is unauthenticated, so a wrong key occasionally produces garbage instead.
     pub fn decrypt(&self, bytes: &[u8], from: NodeNum, id: u32) -> Result<Data, MalformedPacket> {
         let mut bytes = Zeroizing::new(bytes.to_vec());
         self.apply_keystream(&mut bytes, from, id);
         Data::parse(&bytes)
     }
 
-    /// AES in counter mode: both ways are the same.
+    /// Applies the AES-CTR keystream, which both encrypts and decrypts.
     fn apply_keystream(&self, bytes: &mut [u8], from: NodeNum, id: u32) {
         let mut iv = [0; 16];
         iv[..4].copy_from_slice(&id.to_le_bytes());
@@ -86,16 +93,16 @@ impl Channel {
         match self.key.len() {
             0 => {}
             16 => Ctr32BE::<Aes128>::new_from_slices(&self.key, &iv)
-                .expect("the lengths are right")
+                .expect("the key and IV lengths match the cipher")
                 .apply_keystream(bytes),
             _ => Ctr32BE::<Aes256>::new_from_slices(&self.key, &iv)
-                .expect("the lengths are right")
+                .expect("the key and IV lengths match the cipher")
                 .apply_keystream(bytes),
         }
     }
 }
 
-/// Its key reaches no log.
+/// Redacts the channel to keep its key out of logs.
 impl fmt::Debug for Channel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Channel(…)")

@@ -1,20 +1,22 @@
-//! How far a packet goes, changed in the bytes of its envelope: everything else stays as it came, also what this
-//! version does not know.
+//! Changes the hop limit in an encoded envelope. All other bytes are preserved, including unknown
+//! fields.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
 
 use crate::{MAX_ENVELOPE_BYTES, MAX_HOPS, MalformedPacket};
 
-/// Fields of an envelope and of a packet.
+/// Protobuf field number of the packet in an envelope. The next two constants are fields of the
+/// packet.
 const PACKET_TAG: u32 = 1;
 const HOP_LIMIT_TAG: u32 = 9;
 const HOP_START_TAG: u32 = 15;
 
-/// The same envelope, whose packet may go that far from here; [`MAX_HOPS`] at most.
+/// Returns the envelope with its hop limit and hop start set to `hops`, capped at [`MAX_HOPS`].
 ///
 /// # Errors
-/// Bytes that are no envelope, or one with several packets: nodes would not agree what it says.
+/// Returns [`MalformedPacket`] if the envelope is invalid or too large. An envelope with several
+/// packets is also rejected, because nodes could interpret it differently.
 pub fn with_hops(envelope: &[u8], hops: u32) -> Result<Bytes, MalformedPacket> {
     if envelope.len() > MAX_ENVELOPE_BYTES {
         return Err(MalformedPacket);
@@ -43,7 +45,7 @@ fn packet_with_hops(packet: &[u8], hops: u32) -> Result<Vec<u8>, MalformedPacket
     for_each_field(packet, |tag, _, field, _| {
         match tag {
             HOP_LIMIT_TAG | HOP_START_TAG => {
-                // A second one would win over the first: it is left out.
+                // Drop repeated hop fields, because in protobuf the last value would win.
                 if missing.contains(&tag) {
                     missing.retain(|other| *other != tag);
                     write_hops(tag, hops, &mut patched);
@@ -64,7 +66,7 @@ fn write_hops(tag: u32, hops: u32, out: &mut Vec<u8>) {
     encode_varint(hops.into(), out);
 }
 
-/// Calls `f` for each field: its number, its type, all of its bytes, and those of its value.
+/// Calls `f` for each protobuf field with its number, wire type, full encoding and value bytes.
 fn for_each_field(
     mut rest: &[u8],
     mut f: impl FnMut(u32, WireType, &[u8], &[u8]) -> Result<(), MalformedPacket>,
@@ -85,7 +87,7 @@ fn for_each_field(
             WireType::LengthDelimited => {
                 usize::try_from(decode_varint(&mut rest)?).map_err(|_| MalformedPacket)?
             }
-            // No message of the mesh has groups.
+            // Meshtastic messages do not use protobuf groups.
             WireType::StartGroup | WireType::EndGroup => return Err(MalformedPacket),
         };
         let value = rest.get(..length).ok_or(MalformedPacket)?;

@@ -1,14 +1,16 @@
-//! What Meshtastic nodes say, as bytes: nothing here waits, sends or keeps anything.
+//! Meshtastic wire formats and encryption. This crate performs no I/O.
 //!
-//! - `messages`: the protobuf messages, written down by field numbers as they are seen on the wire. No file of the
-//!   project Meshtastic is copied or compiled in.
-//! - `number`: who a node is. `packet`: how packets are made.
-//! - `channel`: what all who know a channel's key can read. `pki`: what two nodes alone can.
-//! - `hops`: how far a packet goes, changed without touching anything else of it.
-//! - `stream`: what a radio and an application at its cable say to each other.
-//! - `documents`: what a relay and a bridge say of texts in clear, which a radio sends and gets in its own name.
+//! - `messages`: protobuf messages, defined from the field numbers seen on the wire. No Meshtastic
+//!   source files are copied or compiled in.
+//! - `node_num`: node numbers and their text form.
+//! - `packet_builder`: construction of outgoing packets.
+//! - `channel`: encryption with a shared channel key.
+//! - `pki`: end-to-end encryption between two nodes.
+//! - `hops`: changes the hop limit of an encoded envelope.
+//! - `stream`: the serial and TCP protocol between a radio and an application.
+//! - `plaintext`: the JSON messages that a relay and a bridge exchange in plaintext mode.
 //!
-//! Meshtastic is a registered trademark of Meshtastic LLC; this is not their software.
+//! Meshtastic is a registered trademark of Meshtastic LLC. This is not their software.
 
 mod channel;
 mod hops;
@@ -30,23 +32,24 @@ pub use pki::{
     PKI_OVERHEAD_BYTES, PUBLIC_KEY_BYTES, PkiDecryptError, SecretKey, SharedKey, WeakPublicKey,
 };
 
-/// The channel id of envelopes whose packet is sealed for one node.
+/// Channel id of envelopes whose packet is encrypted for a single recipient.
 pub const PKI_CHANNEL: &str = "PKI";
-/// How far a packet can go: its count has three bits.
+/// Maximum hop limit of a packet. The field has 3 bits.
 pub const MAX_HOPS: u32 = 7;
-/// How far packets go where nobody says otherwise.
+/// Default hop limit of a packet.
 pub const DEFAULT_HOPS: u32 = 3;
-/// The most that a packet's `Data` may carry: what fits in a frame of the radio.
+/// Maximum payload size of a `Data` message, limited by the LoRa frame size.
 pub const MAX_PAYLOAD_BYTES: usize = 233;
-/// The longest text that is sealed for one node, with all that stands beside it. Whoever writes texts should
-/// stay below 200: an answer carries the id of what it answers, too.
+/// Maximum length of a PKI-encrypted text, after overhead. Senders should stay below 200 bytes,
+/// because a reply also carries the id of the original text.
 pub const MAX_PKI_TEXT_BYTES: usize = 220;
-/// The largest envelope that is read. Nodes write some 400 bytes, and take no packet of MQTT above 1,024.
+/// Maximum size of an envelope that can be parsed. Nodes send about 400 bytes and reject MQTT
+/// packets over 1,024 bytes.
 pub const MAX_ENVELOPE_BYTES: usize = 1024;
 
-/// Bytes that are no message, or a larger one than any node writes.
+/// The error returned when bytes are not a valid Meshtastic message or exceed the size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("these bytes are no message of the mesh")]
+#[error("malformed Meshtastic packet")]
 pub struct MalformedPacket;
 
 impl From<prost::DecodeError> for MalformedPacket {

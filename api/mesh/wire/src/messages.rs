@@ -1,237 +1,244 @@
-//! The protobuf messages, as they are seen on the wire. Fields that nobody here needs are not listed: reading skips
-//! them, so what is passed on is the bytes that came, never a message that was read and written again.
+//! Meshtastic protobuf messages.
+//!
+//! Only the fields that Heliograph needs are defined, and decoding discards the others. Always
+//! forward the original bytes, never a re-encoded message.
 
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
 use crate::{MAX_ENVELOPE_BYTES, MAX_PAYLOAD_BYTES, MalformedPacket, NodeNum};
 
-/// The largest `Data`: its payload, and some 100 bytes of signature and numbers beside it.
+/// Maximum encoded size of `Data`: the payload plus about 100 bytes for a signature and other
+/// fields.
 const MAX_DATA_BYTES: usize = MAX_PAYLOAD_BYTES + 128;
 
-/// What goes over MQTT: a packet, and who heard it where.
+/// An MQTT message that wraps a mesh packet with its channel and gateway.
 #[derive(Clone, PartialEq, Message)]
 pub struct Envelope {
-    /// Nodes take no envelope without one.
+    /// The mesh packet. Nodes reject envelopes without one.
     #[prost(message, optional, tag = "1")]
     pub packet: Option<Packet>,
-    /// The name of the channel, or [`PKI_CHANNEL`](crate::PKI_CHANNEL).
+    /// The channel name, or [`PKI_CHANNEL`](crate::PKI_CHANNEL).
     #[prost(string, tag = "2")]
     pub channel_id: String,
-    /// The gateway that heard the packet, or sent it to us.
+    /// Node id of the gateway that published the envelope.
     #[prost(string, tag = "3")]
     pub gateway_id: String,
 }
 
-/// What goes over the air.
+/// A mesh packet, as exchanged between radios.
 #[derive(Clone, PartialEq, Message)]
 pub struct Packet {
-    /// Who wrote it.
+    /// Node number of the sender.
     #[prost(fixed32, tag = "1")]
     pub from: u32,
-    /// For whom: a node, or [`NodeNum::BROADCAST`].
+    /// Node number of the recipient, or [`NodeNum::BROADCAST`].
     #[prost(fixed32, tag = "2")]
     pub to: u32,
-    /// The channel's hash where the payload is encrypted; 0 where it is sealed for one node.
+    /// The channel hash for a channel-encrypted payload, or 0 for a PKI-encrypted payload.
     #[prost(uint32, tag = "3")]
     pub channel: u32,
-    /// What it carries.
+    /// The packet's encrypted or decoded payload.
     #[prost(oneof = "Payload", tags = "4, 5")]
     pub payload: Option<Payload>,
-    /// Its id, given once by its writer: repeats carry the same.
+    /// Packet id assigned by the sender. Retransmissions use the same id.
     #[prost(fixed32, tag = "6")]
     pub id: u32,
-    /// When the gateway heard it, unix seconds.
+    /// Time at which the gateway received the packet, in Unix seconds.
     #[prost(fixed32, tag = "7")]
     pub rx_time: u32,
-    /// How well the gateway heard it, dB.
+    /// Signal-to-noise ratio at the gateway, in dB.
     #[prost(float, tag = "8")]
     pub rx_snr: f32,
-    /// How many hops it may still go.
+    /// Number of hops that the packet may still travel.
     #[prost(uint32, tag = "9")]
     pub hop_limit: u32,
-    /// Whether its writer waits for an acknowledgement.
+    /// Whether the sender requests an acknowledgment.
     #[prost(bool, tag = "10")]
     pub want_ack: bool,
-    /// 10 to 127, the higher the sooner; 120 are acknowledgements.
+    /// Transmit priority from 10 to 127. Higher values are sent first, and acknowledgments use 120.
     #[prost(int32, tag = "11")]
     pub priority: i32,
-    /// How loud the gateway heard it, dBm.
+    /// Received signal strength at the gateway, in dBm.
     #[prost(int32, tag = "12")]
     pub rx_rssi: i32,
-    /// Whether it was on MQTT before.
+    /// Whether the packet has passed through MQTT.
     #[prost(bool, tag = "14")]
     pub via_mqtt: bool,
-    /// How many hops it could go in the beginning.
+    /// The hop limit that the sender originally set.
     #[prost(uint32, tag = "15")]
     pub hop_start: u32,
-    /// The writer's public key, where a node tells it.
+    /// The sender's public key, if the node includes it.
     #[prost(bytes = "bytes", tag = "16")]
     pub public_key: Bytes,
-    /// Whether the payload is sealed for one node.
+    /// Whether the payload is encrypted for a single recipient.
     #[prost(bool, tag = "17")]
     pub pki_encrypted: bool,
-    /// The last byte of the number of the node that should relay it.
+    /// Last byte of the number of the node that should relay the packet.
     #[prost(uint32, tag = "18")]
     pub next_hop: u32,
-    /// The last byte of the number of the node that relayed it.
+    /// Last byte of the number of the node that relayed the packet.
     #[prost(uint32, tag = "19")]
     pub relay_node: u32,
-    /// How it came to the gateway: 1 by radio, 5 by MQTT, 6 by the local network, 7 from an app.
+    /// The transport that delivered the packet to the gateway: 1 for LoRa, 5 for MQTT, 6 for the
+    /// local network, 7 for an app.
     #[prost(int32, tag = "21")]
     pub transport: i32,
 }
 
-/// What a packet carries.
+/// The payload of a mesh packet.
 #[derive(Clone, PartialEq, Oneof)]
 pub enum Payload {
-    /// In clear.
+    /// An unencrypted payload.
     #[prost(message, tag = "4")]
     Decoded(Data),
-    /// A [`Data`] under the key of a channel or of two nodes.
+    /// A [`Data`] message encrypted with a channel key or a PKI shared key.
     #[prost(bytes = "bytes", tag = "5")]
     Encrypted(Bytes),
 }
 
-/// What a packet is about.
+/// The decrypted content of a mesh packet.
 #[derive(Clone, PartialEq, Message)]
 pub struct Data {
-    /// What the payload is: a [`PortNum`].
+    /// The payload type, as a [`PortNum`] value.
     #[prost(enumeration = "PortNum", tag = "1")]
     pub port: i32,
-    /// A text, or a message of its own.
+    /// A text or an encoded protobuf message, depending on `port`.
     #[prost(bytes = "bytes", tag = "2")]
     pub payload: Bytes,
-    /// Whether its writer asks for the same of us.
+    /// Whether the sender requests a response of the same type.
     #[prost(bool, tag = "3")]
     pub want_response: bool,
-    /// The id of the packet that this one answers.
+    /// Id of the packet that this packet responds to.
     #[prost(fixed32, tag = "6")]
     pub request_id: u32,
-    /// The id of the text that this one belongs to.
+    /// Id of the text that this text replies to.
     #[prost(fixed32, tag = "7")]
     pub reply_id: u32,
-    /// Bit 0: its writer allows MQTT. Bit 1: `want_response` once more.
+    /// Flags. Bit 0 means that the sender allows MQTT upload, and bit 1 duplicates `want_response`.
     #[prost(uint32, optional, tag = "9")]
     pub bitfield: Option<u32>,
 }
 
-/// What payloads are.
+/// The application port, which identifies the type of a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub enum PortNum {
-    /// Something that is not listed here.
+    /// A payload type that this crate does not define.
     Other = 0,
-    /// A text, UTF-8.
+    /// A UTF-8 text message.
     Text = 1,
-    /// Where a node is.
+    /// A node's geographic position.
     Position = 3,
-    /// Who a node is: [`User`].
+    /// A node's name and public key, as a [`User`] message.
     NodeInfo = 4,
-    /// Acknowledgements and errors: [`Routing`].
+    /// An acknowledgment or delivery error, as a [`Routing`] message.
     Routing = 5,
-    /// Commands to a node: never taken from or given to anybody.
+    /// An administrative command for a node. Heliograph never accepts or forwards these.
     Admin = 6,
-    /// Battery, air, weather.
+    /// Battery, air quality or weather measurements.
     Telemetry = 67,
-    /// What a node tells a map.
+    /// A node's report for a public map.
     MapReport = 73,
 }
 
-/// Who a node is.
+/// The identity that a node announces, including its names and public key.
 #[derive(Clone, PartialEq, Message)]
 pub struct User {
-    /// Its id, as [`NodeNum`] writes it.
+    /// The node id in the text format of [`NodeNum`].
     #[prost(string, tag = "1")]
     pub id: String,
-    /// Its name, UTF-8 that may be cut anywhere: see [`User::long_name`].
+    /// The node's name in UTF-8, possibly truncated mid-character. Use [`User::long_name`] to
+    /// decode it.
     #[prost(bytes = "vec", tag = "2")]
     pub long_name: Vec<u8>,
-    /// Its name in four bytes.
+    /// The node's short name, at most 4 bytes.
     #[prost(bytes = "vec", tag = "3")]
     pub short_name: Vec<u8>,
-    /// What it is built of; 255 is what nobody else has.
+    /// The hardware model. 255 means custom hardware.
     #[prost(int32, tag = "5")]
     pub hardware: i32,
-    /// Whether an amateur's licence stands behind it: then it encrypts nothing.
+    /// Whether the operator uses an amateur radio license. Licensed nodes do not encrypt.
     #[prost(bool, tag = "6")]
     pub is_licensed: bool,
-    /// What it does in the mesh; 0 is a client.
+    /// The node's role in the mesh. 0 is a regular client.
     #[prost(int32, tag = "7")]
     pub role: i32,
-    /// Its X25519 key, 32 bytes; older nodes have none.
+    /// The node's 32-byte X25519 public key. Empty for older firmware.
     #[prost(bytes = "bytes", tag = "8")]
     pub public_key: Bytes,
-    /// Whether nobody reads what is written to it.
+    /// Whether the node is unattended, so that messages to it are not read.
     #[prost(bool, optional, tag = "9")]
     pub is_unmessagable: Option<bool>,
 }
 
-/// Where a node is. It says so to those alone whom it allows to know.
+/// A node's geographic position. Nodes share it only with recipients that their owner allows.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct Position {
-    /// Degrees to the north, in ten-millionths.
+    /// Latitude in units of 1e-7 degrees north.
     #[prost(sfixed32, optional, tag = "1")]
     pub latitude: Option<i32>,
-    /// Degrees to the east, the same way.
+    /// Longitude in units of 1e-7 degrees east.
     #[prost(sfixed32, optional, tag = "2")]
     pub longitude: Option<i32>,
-    /// How many bits of both are true: the rest was left out on purpose.
+    /// Number of significant bits in each coordinate. The sender deliberately omits the lower bits.
     #[prost(uint32, tag = "23")]
     pub precision_bits: u32,
 }
 
-/// What became of a packet. Routes, which it may tell as well, are skipped.
+/// The delivery result of a packet. Route discovery fields are not decoded.
 #[derive(Clone, PartialEq, Message)]
 pub struct Routing {
-    /// A [`RoutingError`]. An acknowledgement is `None` of those, and present.
+    /// A [`RoutingError`] value. In an acknowledgment, the field is present and set to
+    /// [`RoutingError::None`].
     #[prost(enumeration = "RoutingError", optional, tag = "3")]
     pub error: Option<i32>,
 }
 
-/// Why a packet did not arrive.
+/// The reason why a packet was not delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 #[repr(i32)]
 pub enum RoutingError {
-    /// It did.
+    /// No error. The packet was delivered.
     None = 0,
-    /// No way leads there.
+    /// There is no route to the recipient.
     NoRoute = 1,
-    /// A node on the way refused it.
+    /// An intermediate node rejected the packet.
     GotNak = 2,
-    /// Nobody answered in time.
+    /// No response arrived before the timeout.
     Timeout = 3,
-    /// The node has no way to send.
+    /// The node has no interface on which to send the packet.
     NoInterface = 4,
-    /// It was repeated as often as allowed.
+    /// The packet reached the retransmission limit.
     MaxRetransmit = 5,
-    /// The channel is not known there.
+    /// The receiving node does not have the packet's channel.
     NoChannel = 6,
-    /// It does not fit in a frame.
+    /// The packet does not fit in a LoRa frame.
     TooLarge = 7,
-    /// The node has nothing that could answer.
+    /// No service on the recipient can respond to the request.
     NoResponse = 8,
-    /// The node sent as much as the law allows for now.
+    /// The node reached its legal duty cycle limit.
     DutyCycle = 9,
-    /// It makes no sense there.
+    /// The recipient considers the request invalid.
     BadRequest = 32,
-    /// Its writer may not ask that.
+    /// The sender is not authorized to make the request.
     NotAuthorized = 33,
-    /// It could not be opened or sealed.
+    /// PKI encryption or decryption failed.
     PkiFailed = 34,
-    /// The recipient does not know its writer's key.
+    /// The recipient does not know the sender's public key.
     UnknownKey = 35,
-    /// Too many in too short a time.
+    /// The sender exceeded a rate limit.
     RateLimited = 38,
-    /// The node does not know the recipient's key.
+    /// The sender does not know the recipient's public key.
     RecipientsKeyUnknown = 39,
 }
 
 impl Envelope {
-    /// Reads an envelope. Nodes take none without a packet, a channel and a gateway; neither do we.
+    /// Decodes an envelope.
     ///
     /// # Errors
-    /// [`MalformedPacket`] as well where it is larger than any node writes.
+    /// Returns [`MalformedPacket`] if the bytes are invalid or too large. Like the firmware, this
+    /// also rejects envelopes without a packet, channel id or gateway id.
     pub fn parse(bytes: &Bytes) -> Result<Self, MalformedPacket> {
         if bytes.len() > MAX_ENVELOPE_BYTES {
             return Err(MalformedPacket);
@@ -243,24 +250,24 @@ impl Envelope {
         is_complete.then_some(envelope).ok_or(MalformedPacket)
     }
 
-    /// Its bytes.
+    /// Encodes the envelope as protobuf.
     pub fn to_bytes(&self) -> Bytes {
         self.encode_to_vec().into()
     }
 }
 
 impl Packet {
-    /// Who wrote it.
+    /// Returns the sender's node number.
     pub fn sender(&self) -> NodeNum {
         NodeNum(self.from)
     }
 
-    /// For whom.
+    /// Returns the recipient's node number.
     pub fn recipient(&self) -> NodeNum {
         NodeNum(self.to)
     }
 
-    /// What it carries under a key, if it does.
+    /// Returns the ciphertext if the payload is encrypted.
     pub fn encrypted(&self) -> Option<&Bytes> {
         match &self.payload {
             Some(Payload::Encrypted(bytes)) => Some(bytes),
@@ -268,7 +275,7 @@ impl Packet {
         }
     }
 
-    /// What it carries in clear, if it does.
+    /// Returns the payload if it is not encrypted.
     pub fn decoded(&self) -> Option<&Data> {
         match &self.payload {
             Some(Payload::Decoded(data)) => Some(data),
@@ -276,17 +283,19 @@ impl Packet {
         }
     }
 
-    /// How many hops it has gone; unknown where its writer did not say how many there were.
+    /// Returns the number of hops that the packet has traveled, or `None` if `hop_start` is missing
+    /// or inconsistent.
     pub fn hops(&self) -> Option<u32> {
         (self.hop_start > 0).then(|| self.hop_start.checked_sub(self.hop_limit)).flatten()
     }
 }
 
 impl Data {
-    /// Reads a `Data`, as it is once it is decrypted.
+    /// Decodes a decrypted payload.
     ///
     /// # Errors
-    /// [`MalformedPacket`] as well for what has no port: so are most bytes that another key encrypted.
+    /// Returns [`MalformedPacket`] if the bytes are invalid, are too large or have no port. The
+    /// port check catches most payloads that were decrypted with the wrong key.
     pub fn parse(bytes: &[u8]) -> Result<Self, MalformedPacket> {
         if bytes.len() > MAX_DATA_BYTES {
             return Err(MalformedPacket);
@@ -295,35 +304,37 @@ impl Data {
         (data.port != 0).then_some(data).ok_or(MalformedPacket)
     }
 
-    /// Its bytes.
+    /// Encodes the message as protobuf.
     pub fn to_bytes(&self) -> Vec<u8> {
         self.encode_to_vec()
     }
 
-    /// A text.
+    /// Creates a text message.
     pub fn text(text: &str) -> Self {
         Self::new(PortNum::Text, text.as_bytes().to_vec())
     }
 
-    /// Who a node is; `asks` for the same of whoever reads it.
+    /// Creates a node info message. If `want_response` is set, recipients reply with their own node
+    /// info.
     pub fn user(user: &User, want_response: bool) -> Self {
         let bits = 1 | u32::from(want_response) << 1;
         let data = Self::new(PortNum::NodeInfo, user.encode_to_vec());
         Self { want_response: want_response, bitfield: Some(bits), ..data }
     }
 
-    /// What became of the packet `request_id`.
+    /// Creates a routing result for packet `request_id`.
     pub fn routing(request_id: u32, error: RoutingError) -> Self {
         let routing = Routing { error: Some(error.into()) };
         Self { request_id, ..Self::new(PortNum::Routing, routing.encode_to_vec()) }
     }
 
-    /// That the packet `request_id` arrived.
+    /// Creates an acknowledgment for packet `request_id`.
     pub fn ack(request_id: u32) -> Self {
         Self::routing(request_id, RoutingError::None)
     }
 
-    /// What became of a packet, if this tells it: its id and the error, which is 0 where it arrived.
+    /// Returns the packet id and error code if this is a routing result. Error code 0 means
+    /// delivered.
     pub fn as_routing(&self) -> Option<(u32, i32)> {
         if self.port() != PortNum::Routing || self.request_id == 0 {
             return None;
@@ -331,40 +342,43 @@ impl Data {
         Some((self.request_id, Routing::decode(&*self.payload).ok()?.error?))
     }
 
-    /// Who a node is, if this tells it. Whoever tells others looks at [`Data::allows_mqtt`].
+    /// Returns the node info, if this message contains it. Check [`Data::allows_mqtt`] before
+    /// sharing it with others.
     pub fn as_user(&self) -> Option<User> {
         (self.port() == PortNum::NodeInfo).then(|| User::decode(&*self.payload).ok()).flatten()
     }
 
-    /// Whether its writer allows gateways to pass it on to the Internet, for others than whom it was written to.
+    /// Returns `true` if the sender allows gateways to upload this message to the Internet for
+    /// third parties.
     pub fn allows_mqtt(&self) -> bool {
         self.bitfield.is_some_and(|bits| bits & 1 == 1)
     }
 
-    /// Where its writer is, if it tells this, and allows gateways to pass it on.
+    /// Returns the sender's position, if this message contains one and the sender allows MQTT
+    /// upload.
     pub fn as_position(&self) -> Option<Position> {
         let is_position = self.port() == PortNum::Position && self.allows_mqtt();
         is_position.then(|| Position::decode(&*self.payload).ok()).flatten()
     }
 
-    /// Where a node is.
+    /// Creates a position message.
     pub fn position(position: &Position) -> Self {
         Self::new(PortNum::Position, position.encode_to_vec())
     }
 
-    /// The text, if it is one.
+    /// Returns the text if this is a valid UTF-8 text message.
     pub fn as_text(&self) -> Option<&str> {
         (self.port() == PortNum::Text).then(|| str::from_utf8(&self.payload).ok()).flatten()
     }
 
     fn new(port: PortNum, payload: Vec<u8>) -> Self {
-        // MQTT is allowed: what we write comes from there.
+        // Always allow MQTT, because the messages that we create travel over MQTT.
         Self { port: port.into(), payload: payload.into(), bitfield: Some(1), ..Self::default() }
     }
 }
 
 impl User {
-    /// A node with that name and key, built of nothing that anybody knows.
+    /// Creates node info with the given names and key, and the custom hardware model.
     pub fn new(number: NodeNum, long_name: &str, short_name: &str, public_key: &[u8]) -> Self {
         Self {
             id: number.to_string(),
@@ -376,12 +390,13 @@ impl User {
         }
     }
 
-    /// Its name. Nodes cut names to bytes, so a character may be broken at the end: it is left out.
+    /// Returns the node's name. Drops a trailing partial character, because nodes truncate names by
+    /// bytes.
     pub fn long_name(&self) -> String {
         decode_name(&self.long_name)
     }
 
-    /// Its short name, read as the long one is.
+    /// Returns the node's short name, without any trailing partial character.
     pub fn short_name(&self) -> String {
         decode_name(&self.short_name)
     }

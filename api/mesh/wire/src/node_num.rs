@@ -1,28 +1,28 @@
-//! Who a node is: 32 bits, written as `!` and eight hexadecimal digits.
+//! Node numbers, which are 32-bit values written as `!` followed by 8 hexadecimal digits.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// Numbers below are of nobody.
+/// Lowest assignable node number. Smaller numbers are reserved.
 const MIN_UNICAST: u32 = 4;
 
-/// A node's number. In texts and in JSON it is `!a1b2c3d4`.
+/// A Meshtastic node number. Its text and JSON form looks like `!a1b2c3d4`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct NodeNum(pub u32);
 
 impl NodeNum {
-    /// Everybody.
+    /// The broadcast address.
     pub const BROADCAST: Self = Self(u32::MAX);
 
-    /// The number that a node with this public key has: its CRC-32 (IEEE). Nodes of the lines before 2.8 have
-    /// other ones.
+    /// Derives a node number as the CRC-32 (IEEE) of a public key. Firmware before 2.8 assigns
+    /// numbers differently.
     pub fn from_public_key(public_key: &[u8]) -> Self {
         Self(crc32fast::hash(public_key))
     }
 
-    /// Whether one node can have it: it is not everybody's, nor one of those that are kept free.
+    /// Returns `true` if the number is neither the broadcast address nor reserved.
     pub fn is_unicast(self) -> bool {
         self != Self::BROADCAST && self.0 >= MIN_UNICAST
     }
@@ -34,16 +34,16 @@ impl fmt::Display for NodeNum {
     }
 }
 
-/// Numbers are identities: they reach no log.
+/// Redacts the node number, because identities must not appear in logs.
 impl fmt::Debug for NodeNum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("NodeNumber(…)")
     }
 }
 
-/// A text that is no node's id.
+/// The error returned when a string is not a valid node id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a node's id is `!` and eight hexadecimal digits, like !a1b2c3d4")]
+#[error("node id must be `!` followed by 8 hexadecimal digits, such as !a1b2c3d4")]
 pub struct ParseNodeNumError;
 
 impl FromStr for NodeNum {

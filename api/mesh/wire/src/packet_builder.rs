@@ -1,4 +1,4 @@
-//! How packets are made that a gateway takes from MQTT and sends.
+//! Builds packets for a gateway to receive over MQTT and transmit to its mesh.
 
 use bytes::Bytes;
 
@@ -6,35 +6,38 @@ use crate::{
     Channel, DEFAULT_HOPS, Data, Envelope, MAX_HOPS, NodeNum, PKI_CHANNEL, Packet, Payload,
 };
 
-/// A packet on its way out, without what it carries.
+/// The header fields of an outgoing packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PacketBuilder {
-    /// Who writes it.
+    /// Node number of the sender.
     pub from: NodeNum,
-    /// For whom: a node or everybody.
+    /// Node number of the recipient, or [`NodeNum::BROADCAST`].
     pub to: NodeNum,
-    /// Its id, never given twice to one writer; a repeat carries the same id and the same bytes.
+    /// Packet id, which must be unique per sender. A retransmission uses the same id and the same
+    /// bytes.
     pub id: u32,
-    /// How far it may go, [`MAX_HOPS`] at most.
+    /// Hop limit, capped at [`MAX_HOPS`].
     pub hops: u32,
-    /// Whether an acknowledgement is wanted.
+    /// Whether the sender requests an acknowledgment.
     pub want_ack: bool,
 }
 
 impl PacketBuilder {
-    /// A packet that goes as far as most do, and wants no acknowledgement.
+    /// Creates a builder with the default hop limit and no acknowledgment request.
     pub fn new(from: NodeNum, to: NodeNum, id: u32) -> Self {
         Self { from, to, id, hops: DEFAULT_HOPS, want_ack: false }
     }
 
-    /// In an envelope of `gateway`, with bytes that were sealed for the recipient. A gateway drops envelopes under its
-    /// own id: the cloud has one that no gateway has, usually the writer's.
+    /// Builds an envelope for a payload that is already encrypted for the recipient.
+    ///
+    /// Gateways drop envelopes that carry their own id. `gateway` must therefore not be a real
+    /// gateway, and is usually the sender's id.
     pub fn pki_envelope(&self, payload: Bytes, gateway: NodeNum) -> Envelope {
         let packet = Packet { pki_encrypted: true, ..self.packet(payload) };
         envelope(packet, PKI_CHANNEL, gateway)
     }
 
-    /// In an envelope of `gateway`, for all who know the channel.
+    /// Encrypts `data` with the channel key and wraps it in an envelope from `gateway`.
     pub fn channel_envelope(&self, channel: &Channel, data: &Data, gateway: NodeNum) -> Envelope {
         let payload = channel.encrypt(data, self.from, self.id);
         let packet = Packet { channel: channel.hash().into(), ..self.packet(payload.into()) };
@@ -48,7 +51,8 @@ impl PacketBuilder {
             to: self.to.0,
             payload: Some(Payload::Encrypted(payload)),
             id: self.id,
-            // Both: else nobody can tell how far it went, and some nodes drop it.
+            // Set both hop fields. Without `hop_start`, receivers cannot count hops, and some nodes
+            // drop the packet.
             hop_limit: hops,
             hop_start: hops,
             want_ack: self.want_ack,

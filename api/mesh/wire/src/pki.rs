@@ -1,7 +1,7 @@
-//! What two nodes alone can read: X25519 between their long-lived keys, AES-256-CCM over the packet.
+//! End-to-end encryption between two nodes, using X25519 with long-term keys and AES-256-CCM.
 //!
-//! That only the other of the two can have written it holds as far as its key is known to be its own. Whoever gets
-//! one of the two secret keys reads all that was ever sealed between them.
+//! The sender is authenticated only if its public key is trusted. There is no forward secrecy:
+//! either secret key can decrypt all past messages between the two nodes.
 
 use std::fmt;
 
@@ -17,45 +17,45 @@ use zeroize::Zeroizing;
 
 use crate::{Data, NodeNum};
 
-/// A public key's length.
+/// Length of an X25519 public key.
 pub const PUBLIC_KEY_BYTES: usize = 32;
-/// How much longer sealed bytes are.
+/// Number of bytes that PKI encryption adds to a payload.
 pub const PKI_OVERHEAD_BYTES: usize = TAG_BYTES + EXTRA_NONCE_BYTES;
 const TAG_BYTES: usize = 8;
-/// The random part of the nonce, which goes with the packet.
+/// Length of the random part of the nonce, which is sent with the packet.
 const EXTRA_NONCE_BYTES: usize = 4;
 
 type Cipher = Ccm<Aes256, U8, U13>;
 
-/// A node's secret key.
+/// A node's X25519 secret key.
 #[derive(Clone)]
 pub struct SecretKey(StaticSecret);
 
-/// A public key with which everybody would share one and the same secret.
+/// The error returned for a low-order public key, which would produce a predictable shared secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this public key keeps no secret")]
+#[error("public key is weak and cannot be used for encryption")]
 pub struct WeakPublicKey;
 
-/// Bytes that were not sealed with this key and these numbers, or are no message.
+/// The error returned when a ciphertext fails authentication or does not contain a valid message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this cannot be opened")]
+#[error("cannot decrypt the packet")]
 pub struct PkiDecryptError;
 
 impl SecretKey {
-    /// A key of 32 random bytes.
+    /// Creates a secret key from 32 random bytes.
     pub fn new(bytes: [u8; 32]) -> Self {
         Self(StaticSecret::from(bytes))
     }
 
-    /// What others seal with.
+    /// Returns the corresponding public key.
     pub fn public_key(&self) -> [u8; PUBLIC_KEY_BYTES] {
         PublicKey::from(&self.0).to_bytes()
     }
 
-    /// The key that this one shares with another node's.
+    /// Derives the symmetric key shared with the node that has public key `peer`.
     ///
     /// # Errors
-    /// A public key that is no node's.
+    /// Returns [`WeakPublicKey`] if `peer` is a low-order point.
     pub fn shared_key(&self, peer: &[u8; PUBLIC_KEY_BYTES]) -> Result<SharedKey, WeakPublicKey> {
         let secret = self.0.diffie_hellman(&PublicKey::from(*peer));
         if !secret.was_contributory() {
@@ -65,13 +65,13 @@ impl SecretKey {
     }
 }
 
-/// What two nodes seal for each other with.
+/// The symmetric key for messages between two nodes.
 #[derive(Clone)]
 pub struct SharedKey(Zeroizing<[u8; 32]>);
 
 impl SharedKey {
-    /// Seals what a packet of `from` with that id carries. `extra` is random. No two packets of a node may have one
-    /// id.
+    /// Encrypts a packet's payload. `extra_nonce` must be random, and a node must never reuse a
+    /// packet id.
     pub fn encrypt(&self, data: &Data, from: NodeNum, id: u32, extra_nonce: u32) -> Vec<u8> {
         let mut bytes = data.to_bytes();
         let tag = self
@@ -83,10 +83,11 @@ impl SharedKey {
         bytes
     }
 
-    /// Opens what a packet of `from` with that id carries.
+    /// Decrypts the payload of the packet with sender `from` and packet id `id`.
     ///
     /// # Errors
-    /// What was sealed otherwise, or changed since.
+    /// Returns [`PkiDecryptError`] if the key, sender or id is wrong, or if the ciphertext was
+    /// modified.
     pub fn decrypt(
         &self,
         ciphertext: &[u8],

@@ -1,5 +1,6 @@
-//! Texts that a gateway's radio sends and gets in its own name: what the relay and the bridge at that radio tell each
-//! other of them over MQTT, as JSON in clear.
+//! Unencrypted JSON messages that the relay and a bridge exchange over MQTT in plaintext mode.
+//!
+//! In this mode, the gateway radio sends and receives texts under its own identity.
 
 use std::fmt;
 
@@ -7,42 +8,44 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DEFAULT_HOPS, NodeNum};
 
-/// Where the relay publishes an [`OutboundText`], with the target's id behind it.
+/// Topic prefix for [`OutboundText`] messages from the relay. The recipient's node id follows the
+/// prefix.
 pub const OUTBOUND_TOPIC_PREFIX: &str = "mesh/outbound/";
-/// Where a bridge publishes an [`InboundText`].
+/// Topic on which a bridge publishes [`InboundText`] messages.
 pub const INBOUND_TOPIC: &str = "kosmo/mesh/inbound";
-/// Where a bridge publishes a [`TextStatus`].
+/// Topic on which a bridge publishes [`TextStatus`] messages.
 pub const STATUS_TOPIC: &str = "kosmo/mesh/status";
 
-/// A text for a node.
+/// A text that the gateway radio should send to a mesh node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutboundText {
-    /// What the relay calls it.
+    /// The relay's id for the message.
     #[serde(default)]
     pub message_id: String,
-    /// Who wrote it; the text names them for its reader.
+    /// Id of the web user who wrote the text. The text itself also names the author.
     #[serde(default)]
     pub sender_user_id: String,
-    /// Who is to read it.
+    /// Node number of the recipient.
     pub target_node_id: NodeNum,
-    /// What is to be read, with all that shows where it comes from.
+    /// The text to send, including the prefix that identifies its author.
     pub text: String,
-    /// How urgent it is, `normal` for most. A radio treats all texts alike.
+    /// Message priority, usually `normal`. Radios ignore it.
     #[serde(default = "default_priority")]
     pub priority: String,
-    /// How far it may go.
+    /// Hop limit of the packet.
     #[serde(default = "default_hops")]
     pub max_hops: u32,
-    /// Whether the target is to acknowledge it.
+    /// Whether the recipient should send an acknowledgment.
     #[serde(default)]
     pub want_ack: bool,
-    /// When it was written, RFC 3339.
+    /// Creation time in RFC 3339 format.
     #[serde(default)]
     pub created_at: String,
-    /// How often it was sent before.
+    /// Number of earlier attempts to send this text.
     #[serde(default)]
     pub retry_count: u32,
-    /// The id that its packet is to have, and by which [`TextStatus`] names it. Where there is none the bridge draws one.
+    /// Id for the mesh packet, which [`TextStatus`] refers to. If absent, the bridge picks a random
+    /// id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub packet_id: Option<u32>,
 }
@@ -55,59 +58,61 @@ fn default_hops() -> u32 {
     DEFAULT_HOPS
 }
 
-/// A text that somebody wrote to the gateway's radio.
+/// A text that a mesh node sent to the gateway radio.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct InboundText {
-    /// The writer's number and the packet's id, eight hexadecimal digits each: the same whenever it is told.
+    /// The sender's node number followed by the packet id, as 8 hexadecimal digits each. Stays the
+    /// same on redelivery.
     pub message_id: String,
-    /// Who wrote it.
+    /// Node number of the sender.
     pub source_node_id: NodeNum,
-    /// The radio that it was written to.
+    /// The gateway radio that received the text.
     pub gateway_node_id: NodeNum,
-    /// What they wrote.
+    /// Content of the text message.
     pub text: String,
-    /// How many hops it went, where that is known.
+    /// Number of hops that the packet traveled, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hop_count: Option<u32>,
-    /// How loud it was, dBm.
+    /// Received signal strength, in dBm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rssi: Option<i32>,
-    /// How well it stood out, dB.
+    /// Signal-to-noise ratio, in dB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snr: Option<f32>,
-    /// When the bridge got it, RFC 3339.
+    /// Time at which the bridge received the text, in RFC 3339 format.
     #[serde(default)]
     pub received_at: String,
 }
 
-/// What became of an [`OutboundText`].
+/// The delivery result of an [`OutboundText`].
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TextStatus {
-    /// Whom it was for.
+    /// Node number of the recipient.
     pub target_node_id: NodeNum,
-    /// The radio that sent it.
+    /// The gateway radio that sent the text.
     pub gateway_node_id: NodeNum,
-    /// Its packet's id.
+    /// Id of the mesh packet that carried the text.
     pub packet_id: u32,
-    /// A [`RoutingError`](crate::RoutingError), or one that is not listed there; 0 where the target has it.
+    /// 0 if the text was delivered. Otherwise a [`RoutingError`](crate::RoutingError) value, or an
+    /// unknown error code.
     pub error: i32,
 }
 
-/// Texts and identities reach no log.
+/// Redacts all fields to keep texts and identities out of logs.
 impl fmt::Debug for OutboundText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Outbound(…)")
     }
 }
 
-/// As that of [`OutboundText`].
+/// Redacts all fields to keep texts and identities out of logs.
 impl fmt::Debug for InboundText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Inbound(…)")
     }
 }
 
-/// As that of [`OutboundText`].
+/// Shows only the error code, to keep identities out of logs.
 impl fmt::Debug for TextStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Status({})", self.error)
@@ -120,7 +125,7 @@ mod tests {
 
     use super::*;
 
-    /// A document that is written again as it was read.
+    /// Parses `document` and asserts that it serializes back to the same JSON.
     fn round_trip<T: Serialize + for<'a> Deserialize<'a>>(document: Value) -> T {
         let parsed: T = from_value(document.clone()).unwrap();
         assert_eq!(to_value(&parsed).unwrap(), document);

@@ -1,8 +1,8 @@
-//! What goes over a radio's cable, or over TCP port 4403: frames with a message each, between whatever else the radio
-//! prints there.
+//! The stream protocol between a radio and an application, used on serial links and TCP port 4403.
 //!
-//! A frame is `94 c3`, the length in two bytes, the higher one first, and the message. It has no checksum: a reader that
-//! lost its place looks for the next mark.
+//! A frame consists of the magic bytes `94 c3`, a 2-byte big-endian length and a protobuf message.
+//! The radio may print log text between frames. Frames have no checksum, so a decoder
+//! resynchronizes by searching for the next magic bytes.
 
 use std::mem::take;
 
@@ -11,199 +11,208 @@ use prost::{Message, Oneof};
 
 use crate::Packet;
 
-/// How a frame begins.
+/// Magic bytes at the start of every frame.
 const MAGIC: [u8; 2] = [0x94, 0xc3];
-/// The mark and the length.
+/// Size of the frame header, which holds the magic bytes and the length.
 const HEADER_BYTES: usize = 4;
-/// The largest message in a frame: what radios have room for.
+/// Maximum size of the message in a frame, limited by the radio's buffer.
 pub const MAX_FRAME_BYTES: usize = 512;
-/// Bytes that wake a radio which sleeps; they begin no frame.
+/// Bytes that wake a sleeping radio without starting a frame.
 pub const WAKE_UP: [u8; 32] = [0xc3; 32];
-/// By which an application asks for the settings alone, without all nodes that the radio has heard.
+/// Special request id that makes a radio send only its configuration, without its node database.
 pub const CONFIG_ONLY_ID: u32 = 69_420;
 
-/// What an application tells a radio.
+/// A message from an application to a radio.
 #[derive(Clone, PartialEq, Message)]
 pub struct ToRadio {
-    /// One of these; none is what nobody here says.
+    /// The message content, or `None` for message types that this crate does not define.
     #[prost(oneof = "ToRadioPayload", tags = "1, 3, 4, 6, 7")]
     pub payload: Option<ToRadioPayload>,
 }
 
-/// See [`ToRadio`].
+/// The content of a [`ToRadio`] message.
 #[derive(Clone, PartialEq, Oneof)]
 pub enum ToRadioPayload {
-    /// Send this, in clear here, in your own name: `from` says nothing.
+    /// An unencrypted packet for the radio to send under its own identity. The `from` field does
+    /// not change the sender.
     #[prost(message, tag = "1")]
     Packet(Packet),
-    /// Send all that there is to know, and this number after it.
+    /// Requests the radio's configuration. The radio echoes this request id when it has finished.
     #[prost(uint32, tag = "3")]
     WantConfig(u32),
-    /// The application goes.
+    /// The application is disconnecting.
     #[prost(bool, tag = "4")]
     Disconnect(bool),
-    /// This came from the MQTT server.
+    /// A message that the application received from the MQTT server.
     #[prost(message, tag = "6")]
     MqttProxy(MqttProxyMessage),
-    /// The application is still there.
+    /// A heartbeat that keeps the connection open.
     #[prost(message, tag = "7")]
     Heartbeat(()),
 }
 
-/// What a radio tells an application.
+/// A message from a radio to an application.
 #[derive(Clone, PartialEq, Message)]
 pub struct FromRadio {
-    /// Counts what it tells.
+    /// Sequence number of the message.
     #[prost(uint32, tag = "1")]
     pub id: u32,
-    /// One of these; none is what nobody here needs.
+    /// The message content, or `None` for message types that this crate does not define.
     #[prost(oneof = "FromRadioPayload", tags = "2, 3, 7, 8, 9, 10, 11, 14")]
     pub payload: Option<FromRadioPayload>,
 }
 
-/// See [`FromRadio`].
+/// The content of a [`FromRadio`] message.
 #[derive(Clone, PartialEq, Oneof)]
 pub enum FromRadioPayload {
-    /// It heard this, or has something to say of one of its own packets. In clear where it could open it.
+    /// A received packet or a delivery report, decrypted if the radio has the key.
     #[prost(message, tag = "2")]
     Packet(Packet),
-    /// Who it is.
+    /// The radio's own identity.
     #[prost(message, tag = "3")]
     MyInfo(MyNodeInfo),
-    /// That was all; the number is that of [`ToRadioPayload::WantConfig`].
+    /// Marks the end of the configuration. Holds the request id from
+    /// [`ToRadioPayload::WantConfig`].
     #[prost(uint32, tag = "7")]
     ConfigComplete(u32),
-    /// It was switched on just now, and knows nothing of who listens.
+    /// The radio has just booted and has no session with the application.
     #[prost(bool, tag = "8")]
     Rebooted(bool),
-    /// How one of its modules is set.
+    /// The configuration of one firmware module.
     #[prost(message, tag = "9")]
     ModuleConfig(ModuleConfig),
-    /// One of its eight channels.
+    /// One of the radio's 8 channel slots.
     #[prost(message, tag = "10")]
     Channel(ChannelSlot),
-    /// What room it has for packets; also its answer to a heartbeat and to each [`ToRadioPayload::Packet`].
+    /// The status of the transmit queue. Also sent in response to heartbeats and to each
+    /// [`ToRadioPayload::Packet`].
     #[prost(message, tag = "11")]
     QueueStatus(QueueStatus),
-    /// This is for the MQTT server.
+    /// A message for the application to publish to the MQTT server.
     #[prost(message, tag = "14")]
     MqttProxy(MqttProxyMessage),
 }
 
-/// Who a radio is.
+/// The radio's own identity.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct MyNodeInfo {
-    /// Its number.
+    /// The radio's node number.
     #[prost(uint32, tag = "1")]
     pub number: u32,
 }
 
-/// How a module is set. Of other modules than MQTT nothing is read.
+/// The configuration of a firmware module. Only the MQTT module is decoded.
 #[derive(Clone, PartialEq, Message)]
 pub struct ModuleConfig {
-    /// The settings of MQTT.
+    /// The MQTT module's configuration.
     #[prost(message, optional, tag = "1")]
     pub mqtt: Option<MqttModuleConfig>,
 }
 
-/// How a radio uses MQTT. Its login is not read.
+/// A radio's MQTT settings. The credentials are not decoded.
 #[derive(Clone, PartialEq, Message)]
 pub struct MqttModuleConfig {
-    /// Whether it does at all.
+    /// Whether MQTT is enabled.
     #[prost(bool, tag = "1")]
     pub enabled: bool,
-    /// Whether packets go there encrypted, as they came.
+    /// Whether packets stay encrypted when they are published to MQTT.
     #[prost(bool, tag = "5")]
     pub encryption_enabled: bool,
-    /// What stands before its topics; empty where nobody set it.
+    /// Prefix of the radio's MQTT topics, or empty if not configured.
     #[prost(string, tag = "8")]
     pub root: String,
-    /// Whether an application speaks with the server for it.
+    /// Whether a connected application acts as the radio's MQTT proxy.
     #[prost(bool, tag = "9")]
     pub proxy_enabled: bool,
 }
 
-/// One of a radio's channels. Its key is not read.
+/// One of a radio's channel slots. The channel key is not decoded.
 #[derive(Clone, PartialEq, Message)]
 pub struct ChannelSlot {
-    /// Which one.
+    /// Index of the channel slot.
     #[prost(int32, tag = "1")]
     pub index: i32,
-    /// How it is set.
+    /// The channel's MQTT settings.
     #[prost(message, optional, tag = "2")]
     pub settings: Option<ChannelSettings>,
-    /// 0 where it is off, 1 for the first, 2 for others.
+    /// The channel's role: 0 for disabled, 1 for primary, 2 for secondary.
     #[prost(int32, tag = "3")]
     pub role: i32,
 }
 
-/// See [`ChannelSlot`].
+/// The MQTT settings of a [`ChannelSlot`].
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct ChannelSettings {
-    /// Whether what is heard on it goes to the MQTT server.
+    /// Whether packets on this channel are published to the MQTT server.
     #[prost(bool, tag = "5")]
     pub uplink_enabled: bool,
-    /// Whether what comes from there is sent on it.
+    /// Whether packets from the MQTT server are transmitted on this channel.
     #[prost(bool, tag = "6")]
     pub downlink_enabled: bool,
 }
 
-/// A radio's queue of packets to send.
+/// The status of a radio's transmit queue.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct QueueStatus {
-    /// 0 where it took the packet, or a [`RoutingError`](crate::RoutingError).
+    /// 0 if the packet was queued, otherwise a [`RoutingError`](crate::RoutingError) value.
     #[prost(int32, tag = "1")]
     pub error: i32,
-    /// How many more it takes.
+    /// Number of free queue slots.
     #[prost(uint32, tag = "2")]
     pub free: u32,
-    /// How many it takes when it is empty.
+    /// Total number of queue slots.
     #[prost(uint32, tag = "3")]
     pub capacity: u32,
-    /// The id of the packet that this answers; 0 where it answers none.
+    /// Id of the packet that this status refers to, or 0 if there is none.
     #[prost(uint32, tag = "4")]
     pub packet_id: u32,
 }
 
-/// Something on its way to or from an MQTT server, of which the radio has no connection of its own.
+/// An MQTT message that an application relays between a radio and the MQTT server.
 #[derive(Clone, PartialEq, Message)]
 pub struct MqttProxyMessage {
-    /// Where it is published; below 60 bytes.
+    /// The MQTT topic, shorter than 60 bytes.
     #[prost(string, tag = "1")]
     pub topic: String,
-    /// What: an envelope, 435 bytes at most. Empty where it is a text, which nobody here needs.
+    /// An encoded envelope of at most 435 bytes. Empty for text payloads, which are not decoded.
     #[prost(bytes = "bytes", tag = "2")]
     pub data: Bytes,
 }
 
-/// The frame of a message.
+/// Encodes a message as a frame.
 ///
 /// # Panics
-/// Where the message is larger than [`MAX_FRAME_BYTES`]: whoever writes one has looked.
+/// Panics if the encoded message is larger than [`MAX_FRAME_BYTES`]. The caller must check the size
+/// first.
 pub fn encode_frame(message: &impl Message) -> Vec<u8> {
     let length = message.encoded_len();
-    assert!(length <= MAX_FRAME_BYTES, "a message of {length} bytes fits in no frame");
+    assert!(length <= MAX_FRAME_BYTES, "a message of {length} bytes exceeds the frame size limit");
     let mut frame = Vec::with_capacity(HEADER_BYTES + length);
     frame.extend(MAGIC);
-    frame.extend(u16::try_from(length).expect("it is small").to_be_bytes());
-    message.encode(&mut frame).expect("a vector has room");
+    frame.extend(
+        u16::try_from(length).expect("the length is at most MAX_FRAME_BYTES").to_be_bytes(),
+    );
+    message.encode(&mut frame).expect("a Vec grows as needed");
     frame
 }
 
-/// Finds frames in what comes from a cable.
+/// An incremental decoder that extracts frames from a byte stream.
 #[derive(Default)]
 pub struct FrameDecoder {
     input: Vec<u8>,
 }
 
 impl FrameDecoder {
-    /// Takes what came. [`FrameDecoder::next_message`] should follow until there is no more: then less than a frame stays here.
+    /// Buffers input. Call [`FrameDecoder::next_message`] until it returns `None`, so that less
+    /// than one frame stays buffered.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
     }
 
-    /// The next message; what is between messages is left out. What looks like a frame and holds none is left out up to
-    /// the next mark, which may stand within it.
+    /// Returns the next message, skipping any bytes between frames.
+    ///
+    /// After an invalid frame, decoding resumes at the next magic bytes, which may be inside that
+    /// frame.
     pub fn next_message<M: Message + Default>(&mut self) -> Option<M> {
         let mut input = take(&mut self.input);
         let mut offset = 0;
@@ -227,7 +236,8 @@ impl FrameDecoder {
     }
 }
 
-/// How many bytes stand before what may be a mark.
+/// Returns the offset of the first complete or partial occurrence of the magic bytes, or the length
+/// if there is none.
 fn skip_to_magic(bytes: &[u8]) -> usize {
     let found = bytes.windows(MAGIC.len()).position(|window| window == MAGIC);
     let partial = usize::from(bytes.last() == Some(&MAGIC[0]));
@@ -330,7 +340,8 @@ mod tests {
         corrupt.remove(20);
         let mut decoder = FrameDecoder::default();
         decoder.feed(&corrupt);
-        // It waits for the byte that is missing, takes one of the next frame for it, and sees that this is nothing.
+        // The decoder waits for the missing byte, takes it from the next frame, and then discards
+        // the corrupt frame.
         assert_eq!(decode_all(&mut decoder), []);
         decoder.feed(&encode_frame(&second));
         decoder.feed(&encode_frame(&first));

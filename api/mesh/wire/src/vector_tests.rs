@@ -1,4 +1,5 @@
-//! What a real node (firmware 2.7.26) wrote and took, byte for byte, both ways. All keys are throw-away test keys.
+//! Byte-exact test vectors exchanged with a real node running firmware 2.7.26. All keys are
+//! disposable test keys.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -130,7 +131,7 @@ fn with_hops_changes_only_hop_fields() {
     assert_eq!(hex::encode(patched), TEXT_ENVELOPE);
     let patched = with_hops(&bytes(ACK_ENVELOPE), 5).unwrap();
     assert_eq!(hex::encode(patched), ACK_ENVELOPE.replace("4803", "4805").replace("7803", "7805"));
-    // A field that nobody knows, no hops at all, and then a second limit.
+    // The first packet has an unknown field and no hop fields. The second has a repeated hop limit.
     for (packet, expected) in
         [("0d01000000f2070178", "0d01000000f207017848077807"), ("480148024803", "48077807")]
     {
