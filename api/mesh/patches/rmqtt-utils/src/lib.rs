@@ -1,5 +1,6 @@
-//! What rmqtt-codec needs of its utilities: nothing.
+//! An empty replacement for the `rmqtt-utils` crate.
 //!
-//! It depends on a crate of this name and uses none of it; that one brings regular expressions, which
-//! nothing else here builds. `Cargo.toml` of the workspace puts this one in its place
-//! (`[patch.crates-io]`). An rmqtt-codec that needs something of it does not compile.
+//! `rmqtt-codec` depends on `rmqtt-utils` but does not use it. The real crate pulls in a regular
+//! expression library that nothing else in the workspace needs. The workspace `Cargo.toml`
+//! substitutes this crate through `[patch.crates-io]`. The build fails if a later `rmqtt-codec`
+//! starts to use the dependency.
