@@ -1,5 +1,7 @@
-//! Which servers a user has, and where a server is: short texts in the DHT of BitTorrent, signed by whom they are about
-//! (BEP 44).
+//! Bootstrap entries, which list a user's servers or a server's addresses.
+//!
+//! Each entry is a short text in the BitTorrent DHT (BEP 44), signed by the user or server that it
+//! describes.
 
 use std::{collections::BTreeSet, fmt, str::FromStr};
 
@@ -11,22 +13,22 @@ use serde::{
 
 use crate::{MalformedMessage, PublicKey, SecretKey, array_at};
 
-/// The longest text.
+/// Maximum length of a bootstrap text.
 pub const MAX_BOOTSTRAP_BYTES: usize = 983;
-/// Servers that one text has room for.
+/// Maximum number of servers that fit in one bootstrap text.
 const MAX_SERVERS: usize = 16;
 
-/// What a text is about.
+/// The type of a bootstrap entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum BootstrapKind {
-    /// Which servers a user has.
+    /// Lists a user's servers.
     User,
-    /// Where a server is.
+    /// Lists a server's addresses.
     Server,
 }
 
 impl BootstrapKind {
-    /// By which the two are told apart that one key may have.
+    /// Returns the BEP 44 salt, which distinguishes the user and server entries of one key.
     pub fn salt(self) -> &'static str {
         match self {
             Self::User => "mub25",
@@ -35,38 +37,42 @@ impl BootstrapKind {
     }
 }
 
-/// A text as it stands there.
+/// A signed bootstrap entry, as stored in the DHT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bootstrap {
-    /// What it is about.
+    /// Whether the entry describes a user or a server.
     pub kind: BootstrapKind,
-    /// Whose it is.
+    /// Public key of the entry's owner.
     pub key: PublicKey,
-    /// Rises with each new text: the highest one counts.
+    /// Sequence number, which increases with each update. The highest number wins.
     pub seq: i64,
-    /// The text.
+    /// The list of servers or addresses, in text form.
     pub text: String,
-    /// By the key, in ordinary Ed25519.
+    /// A standard Ed25519 signature by `key`.
     pub signature: [u8; 64],
 }
 
 impl Bootstrap {
-    /// Signs a text.
+    /// Creates a bootstrap entry signed with `key`.
     pub fn sign(key: &SecretKey, kind: BootstrapKind, seq: i64, text: String) -> Self {
         let signature = key.0.sign(&signing_input(kind, seq, &text)).to_bytes();
         Self { kind, key: key.public_key(), seq, text, signature }
     }
 
-    /// What a user hands to a server to be told, which is the payload of a
-    /// [`Kind::BOOTSTRAP`](crate::Kind::BOOTSTRAP): number (8 bytes, the highest first), signature (64), text.
+    /// Encodes the entry as the payload of a [`Kind::BOOTSTRAP`](crate::Kind::BOOTSTRAP) record,
+    /// which asks a server to publish it.
+    ///
+    /// The layout is the sequence number (8 bytes, big-endian), the signature (64 bytes) and the
+    /// text.
     pub fn to_payload(&self) -> Vec<u8> {
         [&self.seq.to_be_bytes()[..], &self.signature, self.text.as_bytes()].concat()
     }
 
-    /// Reads what a user handed to a server.
+    /// Parses and verifies a user's bootstrap entry from a record payload.
     ///
     /// # Errors
-    /// Where the user has not signed it, or it is too long.
+    /// Returns [`MalformedMessage`] if the payload is malformed, is too long or is not signed by
+    /// `key`.
     pub fn from_payload(key: PublicKey, payload: &[u8]) -> Result<Self, MalformedMessage> {
         let text = payload.get(72..).filter(|text| text.len() <= MAX_BOOTSTRAP_BYTES);
         let text =
@@ -80,26 +86,26 @@ impl Bootstrap {
     }
 }
 
-/// What is signed (BEP 44).
+/// Builds the bytes to sign, as defined in BEP 44.
 fn signing_input(kind: BootstrapKind, seq: i64, text: &str) -> Vec<u8> {
     let salt = kind.salt();
     format!("4:salt{}:{salt}3:seqi{seq}e1:v{}:{text}", salt.len(), text.len()).into_bytes()
 }
 
-/// What a server is to its users.
+/// The role that a server has for its users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ServerRole {
-    /// It keeps what they publish.
+    /// Stores the records that its users publish.
     Outbox,
-    /// It keeps what others publish for everybody and notify them of.
+    /// Stores public records by other authors that notify its users.
     Inbox,
-    /// It keeps what others write to them, and gives it to nobody else.
+    /// Stores private records sent to its users, and serves them only to the recipients.
     Encryption,
 }
 
 impl ServerRole {
-    /// All there are, in the order of their bits in users' texts.
+    /// All roles, in the order of their bits in a user's bootstrap text.
     pub const ALL: [Self; 3] = [Self::Outbox, Self::Inbox, Self::Encryption];
 
     fn bit(self) -> u8 {
@@ -121,17 +127,18 @@ impl FromStr for ServerRole {
     }
 }
 
-/// A server that a user has.
+/// A server in a user's bootstrap entry, with its roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerUsage {
-    /// Its key.
+    /// The server's public key.
     pub server: PublicKey,
-    /// For what.
+    /// The roles for which the user has chosen this server.
     pub roles: BTreeSet<ServerRole>,
 }
 
 impl ServerUsage {
-    /// The text that names these, the preferred ones first, as far as there is room.
+    /// Formats a user's bootstrap text. List preferred servers first, because only the first 16
+    /// fit.
     pub fn format_list(servers: &[Self]) -> String {
         let lines = servers.iter().take(MAX_SERVERS);
         let lines = lines.map(|Self { server, roles }| {
@@ -141,10 +148,10 @@ impl ServerUsage {
         format!("U{}", lines.collect::<String>())
     }
 
-    /// The servers that a user's text names. Lines that nobody understands are passed over.
+    /// Parses the servers in a user's bootstrap text. Skips invalid lines.
     ///
     /// # Errors
-    /// Where it is no user's text.
+    /// Returns [`MalformedMessage`] if the first line is not `U`.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, MalformedMessage> {
         let parse_line = |line: &str| {
             let (roles, server) = line.split_once(' ')?;
@@ -156,15 +163,15 @@ impl ServerUsage {
     }
 }
 
-/// The text that says where a server is: addresses, the preferred ones first.
+/// Formats a server's bootstrap text from its URLs, in order of preference.
 pub fn format_server_urls(urls: &[String]) -> String {
     urls.iter().fold("S".to_owned(), |text, url| format!("{text}\n{url}"))
 }
 
-/// The addresses that a server's text has.
+/// Parses the URLs in a server's bootstrap text.
 ///
 /// # Errors
-/// Where it is no server's text.
+/// Returns [`MalformedMessage`] if the first line is not `S`.
 pub fn parse_server_urls(text: &str) -> Result<Vec<String>, MalformedMessage> {
     Ok(body_lines(text, "S")?.map(str::to_owned).collect())
 }

@@ -1,4 +1,4 @@
-//! By what the two ends of a connection know each other: certificates that say nothing but a key (Ed25519).
+//! Self-signed certificates that identify each end of a connection by its Ed25519 key.
 
 use rcgen::{CertificateParams, KeyPair, PKCS_ED25519};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
@@ -6,26 +6,28 @@ use x509_parser::{certificate::X509Certificate, oid_registry::OID_SIG_ED25519, p
 
 use crate::{PublicKey, SecretKey};
 
-/// The one name that certificates have.
+/// The subject name used in all Mosaic certificates.
 const SUBJECT_NAME: &str = "mosaic";
-/// An Ed25519 key in PKCS#8 is these bytes and the secret (RFC 8410).
+/// The bytes that precede the secret in a PKCS#8-encoded Ed25519 key (RFC 8410).
 const PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
-/// The certificate that a key makes for itself, and the key as TLS takes it.
+/// Returns a self-signed certificate for `key`, and the key in PKCS#8 format.
 ///
 /// # Panics
-/// When the operating system has no randomness.
+/// Panics if the OS random number generator is unavailable.
 pub fn self_signed_cert(key: &SecretKey) -> (CertificateDer<'static>, PrivatePkcs8KeyDer<'static>) {
     let secret = PrivatePkcs8KeyDer::from([&PKCS8_PREFIX[..], &*key.to_bytes()].concat());
     let pair = KeyPair::from_pkcs8_der_and_sign_algo(&secret, &PKCS_ED25519);
-    let pair = pair.expect("any 32 bytes are a key");
-    let params = CertificateParams::new([SUBJECT_NAME.to_owned()]).expect("it is a name");
-    let certificate = params.self_signed(&pair).expect("a key signs its own certificate");
+    let pair = pair.expect("any 32 bytes are a valid Ed25519 secret key");
+    let params =
+        CertificateParams::new([SUBJECT_NAME.to_owned()]).expect("`mosaic` is a valid DNS name");
+    let certificate = params.self_signed(&pair).expect("a valid key can sign its own certificate");
     (certificate.der().clone(), secret)
 }
 
-/// The key that a certificate is for; `None` where it is of another kind.
+/// Returns the certificate's public key, or `None` if the certificate is invalid or the key is not
+/// Ed25519.
 pub fn cert_public_key(certificate: &CertificateDer<'_>) -> Option<PublicKey> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let key = certificate.public_key();
@@ -42,7 +44,11 @@ mod tests {
         let key = SecretKey::new(&[7; 32]);
         assert_eq!(cert_public_key(&self_signed_cert(&key).0), Some(key.public_key()));
         let other = rcgen::generate_simple_self_signed([SUBJECT_NAME.to_owned()]).unwrap();
-        assert_eq!(cert_public_key(other.cert.der()), None, "another kind of key");
+        assert_eq!(
+            cert_public_key(other.cert.der()),
+            None,
+            "a key that is not Ed25519 must be rejected"
+        );
         assert_eq!(cert_public_key(&CertificateDer::from(vec![1, 2, 3])), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Which records somebody asks for.
+//! Filters that select records in queries and subscriptions.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -6,43 +6,44 @@ use bytes::Bytes;
 
 use crate::{Kind, MalformedMessage, PublicKey, Record, Tag, Tags, Timestamp, parse_items};
 
-/// The longest filter: its length has two bytes, and is a multiple of eight.
+/// Maximum size of a filter: the largest multiple of 8 that fits in its 2-byte length field.
 pub const MAX_FILTER_BYTES: usize = 65_528;
-/// The length, then six zeros; each element begins in the same way.
+/// Size of the filter header: a 2-byte length and 6 zero bytes. Element headers have the same size.
 const HEADER_BYTES: usize = 8;
 
-/// Conditions that all hold. Of a condition that may be there once the first counts.
+/// A set of conditions that a record must all meet. If a condition that must be unique is repeated,
+/// only the first is used.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Filter {
     bytes: Bytes,
     elements: Vec<FilterElement>,
 }
 
-/// A condition: one of these.
+/// One condition of a filter. A list of values matches if any value matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FilterElement {
-    /// Whose it is.
+    /// The record's author is one of these keys.
     Authors(Vec<PublicKey>),
-    /// Who signed it.
+    /// The record is signed by one of these keys.
     Signers(Vec<PublicKey>),
-    /// What it is.
+    /// The record has one of these kinds.
     Kinds(Vec<Kind>),
-    /// When exactly it was made.
+    /// The record has exactly one of these timestamps.
     Timestamps(Vec<Timestamp>),
-    /// It has one of these tags, as they are written. May be there several times.
+    /// The record has at least one of these encoded tags. A filter may repeat this condition.
     IncludedTags(Bytes),
-    /// It was made then or later.
+    /// The record was created at or after this time.
     Since(Timestamp),
-    /// It was made then or earlier.
+    /// The record was created at or before this time.
     Until(Timestamp),
-    /// The server got it then or later.
+    /// The server received the record at or after this time.
     ReceivedSince(Timestamp),
-    /// The server got it then or earlier.
+    /// The server received the record at or before this time.
     ReceivedUntil(Timestamp),
-    /// Its id begins with none of these.
+    /// The record's id starts with none of these prefixes.
     ExcludedIds(Vec<[u8; 32]>),
-    /// It has none of these tags. May be there several times.
+    /// The record has none of these encoded tags. A filter may repeat this condition.
     ExcludedTags(Bytes),
 }
 
@@ -115,10 +116,10 @@ impl FilterElement {
 }
 
 impl Filter {
-    /// A filter of these conditions.
+    /// Builds a filter from a list of conditions.
     ///
     /// # Errors
-    /// When one of them, or all together, are longer than can be said.
+    /// Returns [`MalformedMessage`] if an element or the whole filter is too long to encode.
     pub fn new(elements: &[FilterElement]) -> Result<Self, MalformedMessage> {
         let mut bytes = vec![0; HEADER_BYTES];
         for element in elements {
@@ -133,10 +134,10 @@ impl Filter {
         Self::parse(bytes.into())
     }
 
-    /// Reads one.
+    /// Parses an encoded filter.
     ///
     /// # Errors
-    /// Where it is none, or has a condition that nobody knows.
+    /// Returns [`MalformedMessage`] if the filter is malformed or has an unknown element type.
     pub fn parse(bytes: Bytes) -> Result<Self, MalformedMessage> {
         let length = bytes.first_chunk().map(|length| usize::from(u16::from_le_bytes(*length)));
         if length != Some(bytes.len())
@@ -166,17 +167,17 @@ impl Filter {
         Ok(Self { bytes, elements })
     }
 
-    /// As it is written.
+    /// Returns the encoded filter.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Its conditions.
+    /// Returns the filter's conditions.
     pub fn elements(&self) -> &[FilterElement] {
         &self.elements
     }
 
-    /// Returns whether the filter matches a record that the server received at that time.
+    /// Returns `true` if the filter matches a record that the server received at time `received`.
     ///
     /// Use a [`FilterMatcher`] to test more than one record.
     pub fn matches(&self, record: &Record, received: Timestamp) -> bool {
@@ -232,7 +233,7 @@ impl<'a> FilterMatcher<'a> {
         record.tags().count() + self.required
     }
 
-    /// Returns whether the filter matches a record that the server received at that time.
+    /// Returns `true` if the filter matches a record that the server received at time `received`.
     pub fn matches(&self, record: &Record, received: Timestamp) -> bool {
         self.others.iter().all(|element| element.matches(record, received))
             && !self.has_excluded_tag(record)
@@ -264,7 +265,7 @@ impl<'a> FilterMatcher<'a> {
     }
 }
 
-/// Whom somebody is interested in reaches no log.
+/// Shows only the size, to keep a client's interests out of logs.
 impl fmt::Debug for Filter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Filter({} bytes)", self.bytes.len())
@@ -354,7 +355,7 @@ mod tests {
         }
         let all: Vec<_> = cases.iter().map(|(matching, _)| matching.clone()).collect();
         assert!(matches(&all) && matches(&[]));
-        // Each of them has to have one.
+        // A record must match every `IncludedTags` element.
         assert!(!matches(&[
             FilterElement::IncludedTags(tag(&author_key)),
             FilterElement::IncludedTags(tag(&other))
@@ -372,7 +373,8 @@ mod tests {
     #[test]
     fn malformed_filter_is_rejected() {
         let valid = Filter::new(&[FilterElement::Since(Timestamp(1))]).unwrap().bytes().to_vec();
-        // Its length, an element without any, one that is too long, one that nobody knows, and half a key.
+        // The cases are: wrong total length, zero-length element, overlong element, unknown element
+        // type, and truncated key.
         for (offset, byte) in [(0, 16), (9, 0), (9, 3), (8, 7), (8, 1)] {
             let mut invalid = valid.clone();
             invalid[offset] = byte;
@@ -426,7 +428,7 @@ mod tests {
             let length = u16::try_from(noise.len()).unwrap();
             noise[..2].copy_from_slice(&length.to_le_bytes());
             if let Ok(filter) = Filter::parse(noise.into()) {
-                // What was read is written so that it is read again.
+                // A parsed filter must survive being encoded and parsed again.
                 let reparsed = Filter::new(filter.elements()).unwrap();
                 prop_assert_eq!(reparsed.elements(), filter.elements());
             }

@@ -1,5 +1,6 @@
-//! What fuzzers feed: any bytes as a client would send them. `fuzz/` runs this under libFuzzer, the test below on a kept
-//! corpus.
+//! Fuzz target for Mosaic messages.
+//!
+//! The `fuzz/` crate runs it under libFuzzer, and a unit test runs it on the saved corpus.
 
 use std::sync::LazyLock;
 
@@ -10,7 +11,7 @@ use crate::{
     ServerUsage, Tag, Timestamp, array_at, parse_server_urls, subkeys,
 };
 
-/// One that filters look at.
+/// A sample record to match fuzzed filters against.
 static RECORD: LazyLock<Record> = LazyLock::new(|| {
     let key = SecretKey::new(&[1; 32]);
     let draft = RecordDraft {
@@ -22,10 +23,11 @@ static RECORD: LazyLock<Record> = LazyLock::new(|| {
         tags: &Tag::notify(&key.public_key()),
         payload: b"hello",
     };
-    draft.sign(&key).expect("it is a record")
+    draft.sign(&key).expect("the sample record is valid")
 });
 
-/// Whatever is read is written so that it is read again, and nothing that comes does harm.
+/// Checks that arbitrary input causes no panic, and that every parsed message survives an encoding
+/// round trip.
 pub fn messages(input: &[u8]) {
     let mut rest = Bytes::copy_from_slice(input);
     while rest.len() >= HEADER_BYTES {
@@ -44,7 +46,7 @@ pub fn messages(input: &[u8]) {
 }
 
 fn exercise(message: &MosaicMessage) {
-    // Nobody gets past the signature by chance.
+    // Parse without verification, because random input never has a valid signature.
     let parse = |bytes: &Bytes| Record::parse(bytes.clone()).ok();
     if let MosaicMessage::Submission(record) = message
         && let Some(record) = parse(record)

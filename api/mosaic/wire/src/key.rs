@@ -1,4 +1,4 @@
-//! Who signs: keys of Ed25519.
+//! Ed25519 keys of users and servers.
 
 use std::{fmt, str::FromStr};
 
@@ -7,41 +7,44 @@ use zeroize::Zeroizing;
 
 use crate::{ParsePrintableError, printable};
 
-/// How public keys begin. Servers' keys have a prefix of their own in the specification, which no client reads yet.
+/// Prefix of a public key in text form. The specification defines a separate prefix for server
+/// keys, but no client supports it yet.
 const PUBLIC_PREFIX: &str = "mopub0";
 const SERVER_PREFIX: &str = "mosrv0";
 const SECRET_PREFIX: &str = "mosec0";
 
-/// The key of a user (their master key, or one that it vouches for) or of a server.
+/// The public key of a server, or a user's master key or subkey.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PublicKey(pub [u8; 32]);
 
 impl PublicKey {
-    /// The key as one that signatures are checked with. `None` where it is none, or one of the eight under which anybody
-    /// can sign, or written in another way than the one that counts (RFC 8032, 5.1.3).
+    /// Converts the key for signature verification. Returns `None` if it is not a curve point, is
+    /// one of the 8 weak keys, or is not canonically encoded (RFC 8032, section 5.1.3).
     pub(crate) fn verifying_key(&self) -> Option<VerifyingKey> {
         let key = VerifyingKey::from_bytes(&self.0).ok()?;
         (self.is_canonical() && !key.is_weak()).then_some(key)
     }
 
-    /// Whether somebody can sign with it.
+    /// Returns `true` if this is a canonically encoded Ed25519 key that is not weak.
     pub fn is_valid(&self) -> bool {
         self.verifying_key().is_some()
     }
 
-    /// Whether the number within is below 2^255 - 19.
+    /// Returns `true` if the encoded y coordinate is less than 2^255 - 19.
     fn is_canonical(&self) -> bool {
         let [low, middle @ .., high] = &self.0;
         high & 0x7f != 0x7f || middle.iter().any(|byte| *byte != 0xff) || *low < 0xed
     }
 }
 
-/// The key that a signature was last checked with: see [`Record::verify_cached`](crate::Record::verify_cached).
+/// Caches the most recently used verifying key for
+/// [`Record::verify_cached`](crate::Record::verify_cached).
 #[derive(Default)]
 pub struct VerifyingKeyCache(Option<VerifyingKey>);
 
 impl VerifyingKeyCache {
-    /// See [`PublicKey::verifying_key`].
+    /// Returns the verifying key for `key`, reusing the cached key if it matches. Returns `None` if
+    /// `key` is invalid.
     pub(crate) fn verifying_key(&mut self, key: PublicKey) -> Option<&VerifyingKey> {
         if self.0.as_ref().is_none_or(|cached| *cached.as_bytes() != key.0) {
             self.0 = key.verifying_key();
@@ -62,7 +65,7 @@ impl fmt::Display for PublicKey {
     }
 }
 
-/// Keys are identities: they reach no log.
+/// Redacts the key, because identities must not appear in logs.
 impl fmt::Debug for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("PublicKey(…)")
@@ -78,27 +81,27 @@ impl FromStr for PublicKey {
     }
 }
 
-/// A secret key. Forgotten when it is dropped.
+/// An Ed25519 secret key, zeroized on drop.
 #[derive(Clone)]
 pub struct SecretKey(pub(crate) SigningKey);
 
 impl SecretKey {
-    /// The key of these 32 bytes, which have to be random.
+    /// Creates a secret key from 32 bytes, which must be random.
     pub fn new(secret: &[u8; 32]) -> Self {
         Self(SigningKey::from_bytes(secret))
     }
 
-    /// Its bytes.
+    /// Returns the raw bytes of the secret key.
     pub fn to_bytes(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_bytes())
     }
 
-    /// What others know it by.
+    /// Returns the corresponding public key.
     pub fn public_key(&self) -> PublicKey {
         PublicKey(self.0.verifying_key().to_bytes())
     }
 
-    /// How its owner keeps it.
+    /// Returns the secret key in its `mosec0` text form.
     pub fn to_printable(&self) -> Zeroizing<String> {
         Zeroizing::new(printable::encode(SECRET_PREFIX, &*self.to_bytes()))
     }
@@ -141,10 +144,11 @@ mod tests {
         assert!(SecretKey::new(&[7; 32]).public_key().is_valid());
         let mut identity = [0; 32];
         identity[0] = 1;
-        // The same point, written with 2^255 - 19 more.
+        // A non-canonical encoding of the identity point, with 2^255 - 19 added.
         let mut unreduced = [0xff; 32];
         (unreduced[0], unreduced[31]) = (0xee, 0x7f);
-        // 3 is on the curve, so this would be a key if it were written as 3.
+        // The point with y = 3 is on the curve, so only the non-canonical encoding makes this key
+        // invalid.
         let mut three = unreduced;
         three[0] = 0xed + 3;
         for weak in [[0; 32], identity, unreduced, three, [0xff; 32]] {

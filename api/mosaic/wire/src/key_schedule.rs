@@ -1,4 +1,4 @@
-//! Key schedules: which other keys sign for a user.
+//! Key schedules, which list the subkeys that may sign for a user.
 
 use std::collections::BTreeMap;
 
@@ -6,42 +6,45 @@ use ed25519_dalek::Signature;
 
 use crate::{PublicKey, Record, Tag, Timestamp, array_at};
 
-/// Before what an entry is about: its kind (1), a zero, its length (2), a marker (2), two zeros, a time (8).
+/// Size of an entry header. The fields, with sizes in bytes, are: kind (1), zero (1), length (2),
+/// marker (2), zeros (2) and timestamp (8).
 const ENTRY_HEADER_BYTES: usize = 16;
-/// Where an attestation has the key that it is about, and how much of it has to be there.
+/// Offset of the subkey in an attestation entry.
 const KEY_OFFSET: usize = ENTRY_HEADER_BYTES + 8;
-/// The kind of an entry that is about a key that signs.
+/// Entry kind for the attestation of a signing subkey.
 const ATTESTATION: u8 = 1;
-/// How an attestation by a key of Ed25519 begins; then come that key, the master key, and a signature of all three.
+/// First bytes of an Ed25519 attestation. They are followed by the subkey, the master key, and a
+/// signature over all three.
 const ATTESTATION_PREFIX: [u8; 8] = [0x2c, 0x28, 0x98, 0xf5, 0x8b, 0, 64, 0];
-/// Markers: of a key that was revoked for all time, …
+/// Marker for a subkey whose past and future signatures are all revoked.
 const REVOKED: u8 = 0x40;
-/// … from the entry's time on, …
+/// Marker for a subkey that is revoked from the entry's timestamp onward.
 const REVOKED_SINCE: u8 = 0x41;
-/// … and of one that signs nothing more.
+/// Marker for a retired subkey, which may not sign new records.
 const OUT_OF_USE: u8 = 0x4f;
 
-/// The other keys of the author of a key schedule, and the time before which each counts: [`Timestamp::MAX`] for those
-/// that it lists and does not revoke, 0 for those that never did. None where another key than the author's own signed it,
-/// or where it cannot be read what is revoked.
+/// Returns each subkey in a key schedule, with the time until which it is valid.
+///
+/// Active subkeys map to [`Timestamp::MAX`], and fully revoked subkeys map to 0. The map is empty
+/// if the schedule is not signed by its author or its revocations cannot be parsed.
 pub fn subkeys(schedule: &Record) -> BTreeMap<PublicKey, Timestamp> {
     let is_self_signed = schedule.signer() == schedule.author() && !schedule.is_compressed();
     is_self_signed.then(|| parse_subkeys(schedule)).flatten().unwrap_or_default()
 }
 
-/// `None` where an entry cannot be read.
+/// Parses the subkeys and their expiry times. Returns `None` if any entry is malformed.
 fn parse_subkeys(schedule: &Record) -> Option<BTreeMap<PublicKey, Timestamp>> {
     let listed = schedule.tags().filter_map(Tag::as_subkey);
     let mut keys: BTreeMap<_, _> = listed.map(|key| (key, Timestamp::MAX)).collect();
     for entry in split_entries(schedule.payload())? {
-        // Nobody says which byte of the marker comes first.
+        // The specification does not define the marker's byte order, so accept both.
         let valid_until = match (entry[0], entry[4] | entry[5]) {
             (ATTESTATION, REVOKED) => Timestamp(0),
             (ATTESTATION, REVOKED_SINCE) => Timestamp(u64::from_be_bytes(array_at(entry, 8))),
             (ATTESTATION, OUT_OF_USE) => schedule.timestamp(),
             _ => continue,
         };
-        // One that is not listed signs nothing more, whatever time is named.
+        // A subkey that is not listed in the tags expires no later than the schedule's timestamp.
         let key = PublicKey(*entry.get(KEY_OFFSET..)?.first_chunk()?);
         let current = keys.entry(key).or_insert(schedule.timestamp());
         *current = valid_until.min(*current);
@@ -49,8 +52,10 @@ fn parse_subkeys(schedule: &Record) -> Option<BTreeMap<PublicKey, Timestamp>> {
     Some(keys)
 }
 
-/// Of the first so many keys that a schedule does not revoke for good, those that say themselves that they are its
-/// author's: anybody can list a key. Takes up to two signatures for each.
+/// Returns the unexpired subkeys that have signed an attestation for the schedule's author.
+///
+/// The attestation is required because any user can list any key. Checks at most `limit`
+/// attestations, each with up to 2 signature verifications.
 pub fn attested_subkeys(schedule: &Record, limit: usize) -> Vec<PublicKey> {
     let keys = subkeys(schedule);
     let entries = split_entries(schedule.payload()).unwrap_or_default().into_iter();
@@ -65,7 +70,8 @@ pub fn attested_subkeys(schedule: &Record, limit: usize) -> Vec<PublicKey> {
             rest.first_chunk()?,
         ))
     });
-    // Nobody says whether it is signed as records are, or by plain Ed25519.
+    // The specification does not define the signature scheme, so accept both Mosaic's prehashed
+    // scheme and plain Ed25519.
     let verified = attestations.take(limit).filter(|(key, statement, signature)| {
         let plain = Signature::from_bytes(signature);
         key.verify(*statement, signature)
@@ -74,13 +80,14 @@ pub fn attested_subkeys(schedule: &Record, limit: usize) -> Vec<PublicKey> {
     verified.map(|(key, ..)| key).collect()
 }
 
-/// Each with its head; `None` where one cannot be read.
+/// Splits a key schedule's payload into entries, including their headers. Returns `None` if any
+/// entry is malformed.
 fn split_entries(mut rest: &[u8]) -> Option<Vec<&[u8]>> {
     let mut entries = Vec::new();
     while !rest.is_empty() {
         let header = rest.first_chunk::<ENTRY_HEADER_BYTES>()?;
         let length = usize::from(u16::from_le_bytes([header[2], header[3]]));
-        // Else it would never come to its end.
+        // Reject entries shorter than their header. A zero length would loop forever.
         let length = Some(length).filter(|length| *length >= ENTRY_HEADER_BYTES)?;
         entries.push(rest.split_off(..length)?);
     }
@@ -114,10 +121,17 @@ mod tests {
         let listed = |signer| subkeys(&draft.sign(signer).unwrap());
         let expiries = [Timestamp(0), Timestamp::MAX, Timestamp(9)];
         assert_eq!(listed(&user), keys.into_iter().zip(expiries).collect());
-        assert!(listed(&SecretKey::new(&[2; 32])).is_empty(), "nobody vouches for themselves");
+        assert!(
+            listed(&SecretKey::new(&[2; 32])).is_empty(),
+            "a schedule signed by a subkey must be ignored"
+        );
         for invalid in [&payload[..100], &[0; 16]] {
             let malformed = RecordDraft { payload: invalid, ..draft.clone() }.sign(&user).unwrap();
-            assert_eq!(subkeys(&malformed).len(), 0, "who knows whom it revokes");
+            assert_eq!(
+                subkeys(&malformed).len(),
+                0,
+                "a malformed schedule must authorize no subkeys"
+            );
         }
     }
 }

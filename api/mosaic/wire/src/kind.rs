@@ -1,53 +1,57 @@
-//! What a record is: an application's number for it, and what servers have to do with it.
+//! Record kinds, which identify a record's type and control how servers store and serve it.
 
-/// Eight bytes, written with the highest first: the application (4), its kind (2), and flags (2).
+/// A record kind, encoded as 8 big-endian bytes: application id (4), type within the application
+/// (2) and flags (2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Kind(pub u64);
 
-/// How servers keep what comes to one address.
+/// The policy for storing records that have the same address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DuplicateHandling {
-    /// All of it: addresses should differ.
+    /// Servers store every record. Each record should have a different address.
     Unique,
-    /// Nothing: whoever listens gets it.
+    /// Servers store nothing, and deliver the record only to current subscribers.
     Ephemeral,
-    /// The latest alone.
+    /// Servers store only the latest record at each address.
     Replaceable,
-    /// All of it.
+    /// Servers store every version at each address.
     Versioned,
 }
 
-/// Whom a record may be served to.
+/// The set of clients that may read a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadAccess {
-    /// Its author.
+    /// Only the record's author may read it.
     AuthorOnly,
-    /// Those whom it notifies.
+    /// Only the users in the record's notify tags may read it.
     Notified,
-    /// Everybody.
+    /// Any client may read the record.
     Public,
 }
 
 impl Kind {
-    /// The keys that sign for a user, vouched for by the master key.
+    /// A list of a user's subkeys, signed by the master key.
     pub const KEY_SCHEDULE: Self = Self(0x0000_0000_0001_000e);
-    /// A short public text that begins a conversation.
+    /// A short public post that starts a thread.
     pub const MICROBLOG_ROOT: Self = Self(0x0000_0001_0001_001c);
-    /// An author takes back what a server has. The payload is the server's key (32 bytes) and the ids or addresses of the
-    /// records, back to back (48 each); without any it means all that was made until then. Not of the specification, which has nothing for it: Heliograph's own number.
+    /// An author's request to delete records from a server. This kind is a Heliograph extension to
+    /// the specification.
+    ///
+    /// The payload is the server's key (32 bytes), followed by record ids or addresses (48 bytes
+    /// each). An empty list withdraws all records created up to that time.
     pub const WITHDRAWAL: Self = Self(0x9d3f_27c1_0001_0001);
-    /// A user has the server tell in the DHT which servers they have: see [`Bootstrap::from_payload`](crate::Bootstrap::from_payload). Of
-    /// the same kind as the one before.
+    /// A user's request that the server publish their server list in the DHT. This kind is a
+    /// Heliograph extension. See [`Bootstrap::from_payload`](crate::Bootstrap::from_payload).
     pub const BOOTSTRAP: Self = Self(0x9d3f_27c1_0002_0001);
-    /// A public answer.
+    /// A public reply to another record.
     pub const REPLY_COMMENT: Self = Self(0x0000_0001_0002_001c);
 
-    /// Whose number it is.
+    /// Returns the id of the application that defines this kind.
     pub fn application_id(self) -> u32 {
-        u32::try_from(self.0 >> 32).expect("32 bits are left")
+        u32::try_from(self.0 >> 32).expect("the upper 32 bits fit in u32")
     }
 
-    /// How servers keep it.
+    /// Returns the storage policy for records of this kind that share an address.
     pub fn duplicate_handling(self) -> DuplicateHandling {
         match self.0 & 0b11 {
             0 => DuplicateHandling::Unique,
@@ -57,7 +61,7 @@ impl Kind {
         }
     }
 
-    /// Whom it may be served to; `None` where its flags say nothing that is in use.
+    /// Returns the read access for this kind, or `None` if the flags hold a reserved value.
     pub fn read_access(self) -> Option<ReadAccess> {
         match (self.0 >> 2) & 0b11 {
             0 => Some(ReadAccess::AuthorOnly),
@@ -67,12 +71,12 @@ impl Kind {
         }
     }
 
-    /// Whether its content is a text.
+    /// Returns `true` if the payload is printable text.
     pub fn is_printable(self) -> bool {
         self.0 & 0b1_0000 != 0
     }
 
-    /// Whether no flag is set that has no meaning.
+    /// Returns `true` if no reserved flags or flag values are used.
     pub(crate) fn has_valid_flags(self) -> bool {
         self.0 & 0xffe0 == 0 && self.read_access().is_some()
     }

@@ -1,16 +1,17 @@
-//! What Mosaic clients and servers say, as bytes: nothing here waits, sends or keeps anything.
+//! Mosaic wire formats and signatures. This crate performs no I/O.
 //!
-//! - `key`, `printable`: who signs, and how people write keys and references.
-//! - `record`: what is published. `kind`, `tag`, `reference`, `timestamp`: its parts.
-//! - `certificate`: how two ends of a connection know each other.
-//! - `signature`: how all of it is signed.
-//! - `schedule`: which other keys sign for a user.
-//! - `bootstrap`: which servers a user has, and where a server is.
-//! - `filter`: which records somebody asks for.
-//! - `message`: what goes over a stream. The one place that knows the version of the wire.
+//! - `key`, `printable`: signing keys, and the text form of keys and references.
+//! - `record`: published records. `kind`, `tag`, `reference` and `timestamp` define their fields.
+//! - `certificate`: self-signed TLS certificates that identify clients and servers.
+//! - `signature`: record hashing and signing.
+//! - `key_schedule`: subkeys that may sign for a user.
+//! - `bootstrap`: DHT entries that list a user's servers or a server's addresses.
+//! - `filter`: record filters for queries.
+//! - `message`: protocol messages. Only this module depends on the protocol version.
 //!
-//! Layouts are those of the specification 0.8.0 (github.com/mikedilger/mosaic-spec), with the header of messages that its
-//! later pages announce and all programs speak that exchange records; `docs/reference/mosaic.md` says what it leaves open.
+//! The layouts follow version 0.8.0 of the specification (`github.com/mikedilger/mosaic-spec`). The
+//! message header follows later pages of the specification, as do all implementations that exchange
+//! records. `docs/reference/mosaic.md` covers the points that the specification leaves open.
 
 mod bootstrap;
 mod certificate;
@@ -49,22 +50,22 @@ pub use reference::{RecordAddress, Reference};
 pub use tag::{Tag, Tags};
 pub use timestamp::Timestamp;
 
-/// Bytes that are not what they should be.
+/// The error returned when bytes are not a valid Mosaic message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("these bytes are no message of Mosaic")]
+#[error("malformed Mosaic message")]
 pub struct MalformedMessage;
 
-/// What follows is at a multiple of eight bytes.
+/// Rounds `len` up to a multiple of 8 bytes.
 const fn padded_len(len: usize) -> usize {
     len.next_multiple_of(8)
 }
 
-/// The bytes at `from..from + N` of something whose length was looked at.
+/// Returns the `N` bytes at `offset`. The caller must have checked the length.
 fn array_at<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
-    bytes[offset..offset + N].try_into().expect("it is as long as it says")
+    bytes[offset..offset + N].try_into().expect("the slice has exactly N bytes")
 }
 
-/// Values of `NORMAL` bytes, back to back.
+/// Parses consecutive items of `N` bytes each.
 fn parse_items<const N: usize, T>(
     bytes: &[u8],
     parse: impl Fn([u8; N]) -> T,

@@ -1,5 +1,7 @@
-//! What clients and servers say over a stream: the messages called L9 in our notes, which begin with eight bytes: the type,
-//! a detail of it, two bytes by which a client tells its queries apart, and the length of all of it, the lowest byte first.
+//! The messages that Mosaic clients and servers exchange over a stream.
+//!
+//! Each message starts with an 8-byte header: the type (1 byte), a type-specific detail (1 byte),
+//! the query id (2 bytes) and the total length (4 bytes, little-endian).
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -8,60 +10,61 @@ use crate::{
     MalformedMessage, PublicKey, Reference, array_at, parse_items,
 };
 
-/// The major version of the protocol. It will change: nothing else knows it.
+/// Major version of the protocol. It is expected to change, so only this module depends on its
+/// value.
 pub const VERSION: u8 = 0;
-/// What each message begins with.
+/// Size of the header at the start of every message.
 pub const HEADER_BYTES: usize = 8;
-/// References in one request.
+/// Maximum number of references in one `Get` request.
 pub const MAX_REFERENCES: usize = 1000;
-/// The largest blob.
+/// Maximum size of a blob.
 pub const MAX_BLOB_BYTES: usize = 16 * 1024 * 1024;
-/// Applications that a client may name.
+/// Maximum number of application ids in a `Hello` message.
 const MAX_APPLICATIONS: usize = 1000;
-/// Before a filter: how many records are wanted.
+/// Size of the result limit field that precedes a filter.
 const LIMIT_BYTES: usize = 8;
 
-/// By which a client tells its queries apart.
+/// A client-chosen id that matches responses to a query.
 pub type QueryId = [u8; 2];
 
-/// How something went.
+/// A status code in a server response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ResultCode(pub u8);
 
 impl ResultCode {
-    /// It went well.
+    /// The request succeeded.
     pub const SUCCESS: Self = Self(1);
-    /// A record is kept.
+    /// The server accepted the record.
     pub const ACCEPTED: Self = Self(2);
-    /// It was there already.
+    /// The server already has the record.
     pub const DUPLICATE: Self = Self(3);
-    /// Nobody listens for a record that is not kept.
+    /// An ephemeral record had no subscribers.
     pub const NO_CONSUMERS: Self = Self(4);
-    /// There is nothing of it.
+    /// The requested item was not found.
     pub const NOT_FOUND: Self = Self(16);
-    /// It is for somebody who has shown a key.
+    /// The client must authenticate with a key.
     pub const REQUIRES_AUTHENTICATION: Self = Self(32);
-    /// It is for others.
+    /// The client's key is not authorized for this request.
     pub const UNAUTHORIZED: Self = Self(33);
-    /// It cannot be read, or is wrong in itself.
+    /// The request is malformed or invalid.
     pub const INVALID: Self = Self(36);
-    /// It asks for too much at once.
+    /// The query is too broad.
     pub const TOO_OPEN: Self = Self(37);
-    /// It is too large.
+    /// The request or its content is too large.
     pub const TOO_LARGE: Self = Self(38);
-    /// It comes too often.
+    /// The client exceeded a rate limit.
     pub const TOO_FAST: Self = Self(39);
-    /// Nothing is taken of this key any more.
+    /// The key is banned from this server.
     pub const BANNED_KEY: Self = Self(51);
-    /// The server goes away.
+    /// The server is shutting down.
     pub const SHUTTING_DOWN: Self = Self(64);
-    /// The server cannot do it now.
+    /// The server failed temporarily. The client may retry.
     pub const TEMPORARY_ERROR: Self = Self(65);
-    /// The server does not do that.
+    /// The server cannot perform the request, and retrying will not help.
     pub const PERSISTENT_ERROR: Self = Self(66);
 }
 
-/// What a message begins with.
+/// The 8-byte header of a Mosaic message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageHeader {
     kind: u8,
@@ -71,7 +74,7 @@ pub struct MessageHeader {
 }
 
 impl MessageHeader {
-    /// Reads it.
+    /// Parses a message header.
     pub fn parse(bytes: [u8; HEADER_BYTES]) -> Self {
         let [kind, detail, query_0, query_1, ..] = bytes;
         Self {
@@ -82,10 +85,10 @@ impl MessageHeader {
         }
     }
 
-    /// How many bytes follow, of which nothing was read yet.
+    /// Returns the length of the body that follows the header.
     ///
     /// # Errors
-    /// Where no message of this type is so short or long.
+    /// Returns [`MalformedMessage`] if the length is out of range for this message type.
     pub fn body_len(&self) -> Result<usize, MalformedMessage> {
         let (min, max) = match self.kind {
             MosaicMessage::HELLO | MosaicMessage::HELLO_ACK => (0, 4 * MAX_APPLICATIONS),
@@ -103,7 +106,7 @@ impl MessageHeader {
                 (32, 32 + MAX_BLOB_BYTES)
             }
             MosaicMessage::HELLO_AUTH => (64, 64),
-            // Nobody reads what they do not know.
+            // The remaining types have no body, and the body of an unknown type is never read.
             _ => (0, 0),
         };
         let body =
@@ -111,30 +114,33 @@ impl MessageHeader {
         body.filter(|body| (min..=max).contains(body)).ok_or(MalformedMessage)
     }
 
-    /// The query that it asks for; `None` where it is about something else.
+    /// Returns the query id of a `Get`, `Query` or `Subscribe` message, or `None` for other types.
     pub fn query(&self) -> Option<QueryId> {
         let is_query = [MosaicMessage::GET, MosaicMessage::QUERY, MosaicMessage::SUBSCRIBE]
             .contains(&self.kind);
         is_query.then_some(self.query)
     }
 
-    /// What a blob's result begins with whose content of so many bytes follows, after its hash.
+    /// Returns the header of a successful `BlobResult`. The caller must follow it with the hash and
+    /// `blob_len` bytes of content.
     ///
     /// # Panics
-    /// When no blob is as large.
+    /// Panics if the total length does not fit in a `u32`.
     pub fn for_blob_result(blob_len: usize) -> [u8; HEADER_BYTES] {
         let length =
-            u32::try_from(HEADER_BYTES + 32 + blob_len).expect("blobs are bounded far below");
+            u32::try_from(HEADER_BYTES + 32 + blob_len).expect("blobs are much smaller than 4 GiB");
         let [a, b, c, d] = length.to_le_bytes();
         [MosaicMessage::BLOB_RESULT, ResultCode::SUCCESS.0, 0, 0, a, b, c, d]
     }
 
-    /// Whether it brings a blob: those are not read as a whole.
+    /// Returns `true` if this is a blob submission, whose body should be streamed instead of
+    /// buffered.
     pub fn is_blob_submission(&self) -> bool {
         self.kind == MosaicMessage::BLOB_SUBMISSION
     }
 
-    /// Whether anybody here knows such messages: else the other side is told so.
+    /// Returns `true` if the message type is supported. Unknown types get an `Unrecognized`
+    /// response.
     pub fn is_known(&self) -> bool {
         matches!(
             self.kind,
@@ -162,49 +168,53 @@ impl MessageHeader {
     }
 }
 
-/// A message. First those of clients, then those of servers.
+/// A Mosaic protocol message. Client messages are listed first, then server messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MosaicMessage {
-    /// A client introduces itself, with the highest version that it speaks and the applications that it is interested in.
+    /// The client's greeting, with its highest protocol version and the application ids that it
+    /// wants to use.
     Hello(u8, Vec<u32>),
-    /// Over WebSocket it shows by a signature of the server's nonce that it has the key that it named.
+    /// A signature of the server's nonce, with which a WebSocket client proves that it owns its
+    /// key.
     HelloAuth([u8; 64]),
-    /// It wants these records.
+    /// Requests records by id or address.
     Get(QueryId, Vec<Reference>),
-    /// It wants what is there, the newest first, at most so many; all of it for 0.
+    /// Requests stored records that match a filter, newest first, up to a limit. A limit of 0 means
+    /// unlimited.
     Query(QueryId, u16, Filter),
-    /// The same, and what comes later.
+    /// Requests stored records that match a filter, and then new matching records as they arrive.
     Subscribe(QueryId, u16, Filter),
-    /// It wants no more of that.
+    /// Cancels a subscription.
     Unsubscribe(QueryId),
-    /// It publishes a record.
+    /// Publishes a record.
     Submission(Bytes),
-    /// It publishes a blob that has this hash (BLAKE3).
+    /// Uploads a blob with its BLAKE3 hash.
     BlobSubmission([u8; 32], Bytes),
-    /// It wants the blob that has this hash.
+    /// Requests the blob with this hash.
     BlobGet([u8; 32]),
-    /// It wants to know which servers that user has, or where that server is.
+    /// Looks up a user's servers or a server's addresses in the DHT.
     DhtLookup(BootstrapKind, PublicKey),
-    /// The server speaks this version, and serves these of the applications.
+    /// The server's response to `Hello`, with its protocol version and the requested applications
+    /// that it supports.
     HelloAck(ResultCode, u8, Vec<u32>),
-    /// One of the records that were asked for.
+    /// A record that matches a query.
     Record(QueryId, Bytes),
-    /// Those that were there were sent; what follows is new.
+    /// Marks the end of the stored results. Later records in this subscription are new.
     LocallyComplete(QueryId),
-    /// Nothing more comes.
+    /// Ends a query or subscription.
     QueryClosed(QueryId, ResultCode),
-    /// What became of the record whose id begins so.
+    /// The result of a record submission, with the first 32 bytes of the record's id.
     SubmissionResult(ResultCode, [u8; 32]),
-    /// What became of the blob that has this hash.
+    /// The result of a blob upload, with the blob's hash.
     BlobSubmissionResult(ResultCode, [u8; 32]),
-    /// The blob that has this hash, or why there is none.
+    /// The response to `BlobGet`: a result code, the hash and, on success, the content.
     BlobResult(ResultCode, [u8; 32], Bytes),
-    /// What stands in the DHT, or why there is nothing.
+    /// The response to `DhtLookup`: a result code and, on success, the bootstrap text.
     DhtResponse(ResultCode, Bytes),
-    /// The connection ends, and why.
+    /// Announces that the connection is closing, with the reason.
     Closing(ResultCode),
-    /// The server does not know what the client wants.
+    /// The server does not recognize the client's message type.
     Unrecognized,
 }
 
@@ -230,10 +240,10 @@ impl MosaicMessage {
     const UNRECOGNIZED: u8 = 0xf0;
     const CLOSING: u8 = 0xfe;
 
-    /// Reads a message whose body is there.
+    /// Parses a message from its header and complete body.
     ///
     /// # Errors
-    /// Where it is none.
+    /// Returns [`MalformedMessage`] if the type is unknown or the body is invalid.
     pub fn parse(header: MessageHeader, mut body: Bytes) -> Result<Self, MalformedMessage> {
         if header.body_len()? != body.len() {
             return Err(MalformedMessage);
@@ -281,7 +291,7 @@ impl MosaicMessage {
         })
     }
 
-    /// Writes it.
+    /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         const NONE: QueryId = [0; 2];
         let encode_limit = |limit: &u16| u64::from(*limit).to_le_bytes();
@@ -291,7 +301,7 @@ impl MosaicMessage {
             let length = HEADER_BYTES + body.iter().map(|part| part.len()).sum::<usize>();
             out.reserve(length);
             out.extend_from_slice(&[kind, detail, query[0], query[1]]);
-            out.put_u32_le(u32::try_from(length).expect("messages are bounded far below"));
+            out.put_u32_le(u32::try_from(length).expect("messages are much smaller than 4 GiB"));
             body.iter().for_each(|part| out.extend_from_slice(part));
         };
         match self {

@@ -1,4 +1,4 @@
-//! How people write keys and references: a prefix that says what it is, and z-base-32 without a checksum.
+//! The text form of keys and references: a type prefix followed by z-base-32, without a checksum.
 
 use std::sync::LazyLock;
 
@@ -7,12 +7,12 @@ use data_encoding::{Encoding, Specification};
 static Z_BASE_32: LazyLock<Encoding> = LazyLock::new(|| {
     let mut specification = Specification::new();
     specification.symbols.push_str("ybndrfg8ejkmcpqxot1uwisza345h769");
-    specification.encoding().expect("these are 32 symbols")
+    specification.encoding().expect("the alphabet has 32 distinct symbols")
 });
 
-/// A text that is no key or reference.
+/// The error returned when a string is not a valid key or reference. Holds the expected prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("it must begin with `{0}` and be whole")]
+#[error("expected a complete key or reference starting with `{0}`")]
 pub struct ParsePrintableError(pub &'static str);
 
 pub(crate) fn encode(prefix: &str, bytes: &[u8]) -> String {

@@ -1,4 +1,4 @@
-//! What is published: a content with its author, its address and its tags, signed.
+//! Mosaic records, which are signed payloads with an author, an address and tags.
 
 use std::fmt;
 
@@ -10,59 +10,60 @@ use crate::{
     signature::{Prehash, SIGNATURE_BYTES},
 };
 
-/// The longest record.
+/// Maximum size of an encoded record.
 pub const MAX_RECORD_BYTES: usize = 1024 * 1024;
-/// What stands before the tags.
+/// Size of the fixed record header, which precedes the tags.
 const HEADER_BYTES: usize = 152;
-/// Bytes 48 to the end of the payload's padding are signed.
+/// Start of the signed region, which extends to the end of the payload's padding.
 const SIGNED_OFFSET: usize = 48;
-/// Flags, in the byte at 136. The payload is compressed by Zstandard.
+/// Flag in byte 136 of a record: the payload is compressed with Zstandard.
 const FLAG_COMPRESSED: u8 = 0x01;
-/// Servers take it from its author alone.
+/// Flag in byte 136 of a record: servers accept the record only from its author.
 const FLAG_FROM_AUTHOR: u8 = 0x04;
 
-/// Why something is no record.
+/// The reason why a record is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidRecord {
-    /// It is longer than a record may be.
-    #[error("a record has at most 1 MiB")]
+    /// The record exceeds the maximum size.
+    #[error("record is larger than 1 MiB")]
     TooLong,
-    /// It is not as long as its parts say.
-    #[error("the lengths within do not add up")]
+    /// The record's size does not match its length fields.
+    #[error("record size does not match its length fields")]
     Length,
-    /// Behind a part stands something else than zeros.
-    #[error("padding must be zero")]
+    /// A padding byte is not zero.
+    #[error("record padding must be zero")]
     Padding,
-    /// The tags cannot be told apart.
-    #[error("the tags cannot be read")]
+    /// The tag section cannot be parsed.
+    #[error("record tags are malformed")]
     Tags,
-    /// A flag is set that has no meaning, or a signature of another kind is announced.
-    #[error("a flag is set that has no meaning")]
+    /// A reserved flag is set, or the flags select an unsupported signature scheme.
+    #[error("record has an unsupported flag set")]
     Flags,
-    /// The id, the address or the timestamp is none, or the id says another time.
-    #[error("the id, the address or the timestamp is malformed")]
+    /// The id, address or timestamp is malformed, or the id contains a different timestamp.
+    #[error("record id, address or timestamp is malformed")]
     Identifiers,
-    /// The author or the signer has a key with which nobody, or anybody, can sign.
-    #[error("a key cannot be used")]
+    /// The author key or signing key is invalid or weak.
+    #[error("record author key or signing key is invalid")]
     Key,
-    /// The id belongs to another content.
-    #[error("the id is that of another record")]
+    /// The id does not match the hash of the record.
+    #[error("record id does not match its content")]
     Id,
-    /// The signature is not the signer's.
-    #[error("the signature is wrong")]
+    /// The signature does not verify with the signing key.
+    #[error("record signature is invalid")]
     Signature,
 }
 
-/// A record whose parts are where they should be. Cloning shares its bytes.
+/// A record with a valid structure. Clones share the underlying bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Record(Bytes);
 
 impl Record {
-    /// Reads one that was verified before: looks at nothing that takes time.
+    /// Parses a record that was verified earlier. Checks only the structure, not the hash or
+    /// signature.
     ///
     /// # Errors
-    /// Where something is out of place.
+    /// Returns [`InvalidRecord`] if the structure is invalid.
     pub fn parse(bytes: Bytes) -> Result<Self, InvalidRecord> {
         if bytes.len() > MAX_RECORD_BYTES {
             return Err(InvalidRecord::TooLong);
@@ -83,7 +84,7 @@ impl Record {
             return Err(InvalidRecord::Padding);
         }
         Tags::parse(record.tag_section()).map_err(|_| InvalidRecord::Tags)?;
-        // What the last five bytes say servers ignore.
+        // Servers ignore the last 5 flag bytes.
         let [flags, second, third] = array_at(&record.0, 136);
         if flags & !(FLAG_COMPRESSED | FLAG_FROM_AUTHOR) != 0 || second != 0 || third != 0 {
             return Err(InvalidRecord::Flags);
@@ -95,18 +96,19 @@ impl Record {
         if has_valid_identifiers { Ok(record) } else { Err(InvalidRecord::Identifiers) }
     }
 
-    /// Reads what a stranger sent. Takes as long as hashing all of it, and a signature.
+    /// Parses and verifies an untrusted record. This hashes the record and verifies one signature.
     ///
     /// # Errors
-    /// Where anything is not as the specification has it.
+    /// Returns [`InvalidRecord`] if the structure, keys, id or signature are invalid.
     pub fn verify(bytes: Bytes) -> Result<Self, InvalidRecord> {
         Self::verify_cached(bytes, &mut VerifyingKeyCache::default())
     }
 
-    /// The same, a tenth quicker where the record before it had the same signer.
+    /// Verifies a record like [`Record::verify`], but about 10% faster if the previous record had
+    /// the same signer.
     ///
     /// # Errors
-    /// See [`Record::verify`].
+    /// Returns [`InvalidRecord`] if the structure, keys, id or signature are invalid.
     pub fn verify_cached(
         bytes: Bytes,
         cache: &mut VerifyingKeyCache,
@@ -125,57 +127,59 @@ impl Record {
         if hash.verify(signer, &signature) { Ok(record) } else { Err(InvalidRecord::Signature) }
     }
 
-    /// All of it.
+    /// Returns the encoded record.
     pub fn bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// What names it and nothing else.
+    /// Returns the record's unique id.
     pub fn id(&self) -> Reference {
         Reference(array_at(&self.0, 0))
     }
 
-    /// Where its author wants it to be: others may be there, too.
+    /// Returns the record's address, which the author chooses. Several records can share an
+    /// address.
     pub fn address(&self) -> Reference {
         Reference(array_at(&self.0, 48))
     }
 
-    /// What it is.
+    /// Returns the record's kind.
     pub fn kind(&self) -> Kind {
         Kind(u64::from_be_bytes(array_at(&self.0, 56)))
     }
 
-    /// Whose it is: a master key.
+    /// Returns the author's master key.
     pub fn author(&self) -> PublicKey {
         PublicKey(array_at(&self.0, 64))
     }
 
-    /// Who signed it: the author, or a key that they vouch for.
+    /// Returns the signing key, which is the author's master key or a subkey.
     pub fn signer(&self) -> PublicKey {
         PublicKey(array_at(&self.0, 96))
     }
 
-    /// When it was made, by what its author says.
+    /// Returns the creation time claimed by the author.
     pub fn timestamp(&self) -> Timestamp {
         self.id().timestamp()
     }
 
-    /// Whether servers take it from its author alone.
+    /// Returns `true` if servers may accept this record only from its author.
     pub fn is_from_author(&self) -> bool {
         self.0[136] & FLAG_FROM_AUTHOR != 0
     }
 
-    /// Whether its payload is compressed.
+    /// Returns `true` if the payload is compressed.
     pub fn is_compressed(&self) -> bool {
         self.0[136] & FLAG_COMPRESSED != 0
     }
 
-    /// What it says of others.
+    /// Returns an iterator over the record's tags.
     pub fn tags(&self) -> Tags<'_> {
-        Tags::parse(self.tag_section()).expect("they were read when the record was")
+        Tags::parse(self.tag_section()).expect("the tags were validated when the record was parsed")
     }
 
-    /// Whether servers give it to whoever has this key. What is for those whom it notifies, not even its author gets.
+    /// Returns `true` if `reader` may read this record. With [`ReadAccess::Notified`], even the
+    /// author needs a notify tag.
     pub fn is_readable_by(&self, reader: Option<&PublicKey>) -> bool {
         match self.kind().read_access() {
             Some(ReadAccess::Public) => true,
@@ -187,7 +191,7 @@ impl Record {
         }
     }
 
-    /// Its content.
+    /// Returns the payload without padding.
     pub fn payload(&self) -> &[u8] {
         let [_, payload, _] = self.sections();
         &self.0[payload.start..payload.start + self.payload_len()]
@@ -206,11 +210,11 @@ impl Record {
     }
 
     fn payload_len(&self) -> usize {
-        // More than there is does not add up.
+        // If the length overflows `usize`, use a value that fails the size check.
         usize::try_from(u32::from_le_bytes(array_at(&self.0, 148))).unwrap_or(MAX_RECORD_BYTES)
     }
 
-    /// Where tags, payload and signature are, with their padding.
+    /// Returns the byte ranges of the tags, payload and signature, including padding.
     fn sections(&self) -> [std::ops::Range<usize>; 3] {
         let payload = HEADER_BYTES + padded_len(self.tags_len());
         let signature = payload + padded_len(self.payload_len());
@@ -219,37 +223,39 @@ impl Record {
     }
 }
 
-/// What is published reaches no log.
+/// Shows only the size, to keep record content out of logs.
 impl fmt::Debug for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Record({} bytes)", self.0.len())
     }
 }
 
-/// A record that is not signed yet.
+/// The fields of a record before signing.
 #[derive(Clone, Debug)]
 pub struct RecordDraft<'a> {
-    /// What it is.
+    /// The kind of the record.
     pub kind: Kind,
-    /// Tells its address from others of its author; the first bit does not matter.
+    /// A nonce that distinguishes this address from the author's other addresses. The first bit is
+    /// ignored.
     pub nonce: [u8; 8],
-    /// Whose it is.
+    /// The author's master key.
     pub author: PublicKey,
-    /// When it was made.
+    /// Creation time of the record.
     pub timestamp: Timestamp,
-    /// Whether servers are to take it from its author alone.
+    /// Whether servers may accept the record only from its author.
     pub is_from_author: bool,
-    /// Its tags, back to back: see [`Tag`](crate::Tag).
+    /// The concatenated encoded tags. See [`Tag`](crate::Tag).
     pub tags: &'a [u8],
-    /// Its content.
+    /// The content of the record.
     pub payload: &'a [u8],
 }
 
 impl RecordDraft<'_> {
-    /// Signs it.
+    /// Encodes the record and signs it with `signer`.
     ///
     /// # Errors
-    /// [`InvalidRecord::TooLong`], or what else is wrong with it.
+    /// Returns [`InvalidRecord::TooLong`] if the record exceeds the size limit, or another variant
+    /// if a field is invalid.
     pub fn sign(&self, signer: &SecretKey) -> Result<Record, InvalidRecord> {
         let tags_len = u16::try_from(self.tags.len()).map_err(|_| InvalidRecord::Tags)?;
         let payload_len = u32::try_from(self.payload.len()).map_err(|_| InvalidRecord::TooLong)?;
@@ -301,7 +307,7 @@ mod tests {
         }
     }
 
-    /// What a stranger who can sign anything makes of a record.
+    /// Applies `change` to a record and signs it again, as a malicious author could.
     fn forge(record: &Record, signer: &SecretKey, change: impl FnOnce(&mut [u8])) -> Bytes {
         let mut bytes = record.bytes().to_vec();
         change(&mut bytes);

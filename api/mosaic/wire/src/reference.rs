@@ -1,4 +1,4 @@
-//! What names records.
+//! References, which identify records by id or by address.
 
 use std::{fmt, str::FromStr};
 
@@ -6,24 +6,26 @@ use crate::{Kind, ParsePrintableError, PublicKey, Timestamp, array_at, printable
 
 const PREFIX: &str = "moref0";
 
-/// 48 bytes that name a record by its id (a timestamp and 40 bytes of its hash), or all that is kept at an address (8
-/// bytes of its author's choice, a kind, and the author). The first bit tells them apart.
+/// A 48-byte record id or address. The first bit distinguishes the two.
+///
+/// An id is a timestamp and 40 bytes of the record's hash. An address is an 8-byte nonce, a kind
+/// and the author's key, and refers to all records stored there.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Reference(pub [u8; 48]);
 
-/// An address, taken apart.
+/// The fields of a record address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordAddress {
-    /// What its author chose. The first bit is 1.
+    /// A nonce chosen by the author. The first bit is always 1.
     pub nonce: [u8; 8],
-    /// The kind of what is there.
+    /// The kind of the records at this address.
     pub kind: Kind,
-    /// Whose it is.
+    /// The author's master key.
     pub author: PublicKey,
 }
 
 impl Reference {
-    /// The address; `None` where it is an id.
+    /// Returns the address fields, or `None` if this reference is an id.
     pub fn as_address(&self) -> Option<RecordAddress> {
         (self.0[0] & 0x80 != 0).then(|| RecordAddress {
             nonce: array_at(&self.0, 0),
@@ -32,19 +34,20 @@ impl Reference {
         })
     }
 
-    /// What names a blob in a [`Kind::WITHDRAWAL`], and nowhere else: 16 bytes `ff`, and its hash.
+    /// Creates a blob reference from 16 `ff` bytes and the blob's hash. Valid only in a
+    /// [`Kind::WITHDRAWAL`] record.
     pub fn from_blob_hash(hash: &[u8; 32]) -> Self {
         let mut bytes = [0xff; 48];
         bytes[16..].copy_from_slice(hash);
         Self(bytes)
     }
 
-    /// The hash, where it is such a name.
+    /// Returns the blob's hash if this is a blob reference.
     pub fn as_blob_hash(&self) -> Option<[u8; 32]> {
         (self.0[..16] == [0xff; 16]).then(|| array_at(&self.0, 16))
     }
 
-    /// When the record was made that this id names.
+    /// Returns the creation time embedded in a record id.
     pub fn timestamp(&self) -> Timestamp {
         Timestamp(u64::from_be_bytes(array_at(&self.0, 0)))
     }
@@ -56,7 +59,8 @@ impl fmt::Display for Reference {
     }
 }
 
-/// Who has an id can read the record, and an address has its author's key: they reach no log.
+/// Redacts the reference, because an id lets its holder fetch the record, and an address contains
+/// the author's key.
 impl fmt::Debug for Reference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Reference(…)")

@@ -1,15 +1,15 @@
-//! How Mosaic signs: Ed25519ph (RFC 8032), with BLAKE3 where that has SHA-512.
+//! Mosaic signatures, which use Ed25519ph (RFC 8032) with BLAKE3 instead of SHA-512.
 
 use ed25519_dalek::{Signature, VerifyingKey};
 
 use crate::{PublicKey, SecretKey};
 
-/// The length of a signature.
+/// Length of an Ed25519 signature.
 pub(crate) const SIGNATURE_BYTES: usize = 64;
-/// Says of a signature what it is for.
+/// The Ed25519ph context string, used for domain separation.
 const CONTEXT: Option<&[u8]> = Some(b"Mosaic");
 
-/// 64 bytes of BLAKE3: what Mosaic signs where Ed25519ph has SHA-512.
+/// A 64-byte BLAKE3 digest that replaces the SHA-512 prehash of Ed25519ph.
 #[derive(Clone, Default)]
 pub(crate) struct Prehash(blake3::Hasher);
 
@@ -30,7 +30,7 @@ impl Prehash {
 impl Prehash {
     pub(crate) fn sign(self, signer: &SecretKey) -> [u8; SIGNATURE_BYTES] {
         let signature = signer.0.sign_prehashed(self, CONTEXT);
-        signature.expect("the context is short").to_bytes()
+        signature.expect("the context is shorter than 256 bytes").to_bytes()
     }
 
     pub(crate) fn verify(&self, signer: &VerifyingKey, signature: &[u8; SIGNATURE_BYTES]) -> bool {
@@ -40,14 +40,14 @@ impl Prehash {
 }
 
 impl SecretKey {
-    /// Signs something other than a record.
+    /// Signs an arbitrary message that is not a record.
     pub fn sign(&self, message: &[u8]) -> [u8; SIGNATURE_BYTES] {
         Prehash::new(message).sign(self)
     }
 }
 
 impl PublicKey {
-    /// Whether whoever has this key signed that.
+    /// Returns `true` if `signature` is a valid signature of `message` by this key.
     pub fn verify(&self, message: &[u8], signature: &[u8; SIGNATURE_BYTES]) -> bool {
         self.verifying_key().is_some_and(|key| Prehash::new(message).verify(&key, signature))
     }

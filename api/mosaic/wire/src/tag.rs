@@ -1,13 +1,13 @@
-//! What a record says of others: whom it notifies, what it answers.
+//! Record tags, which carry metadata such as the users to notify and the record being replied to.
 
 use std::iter::FusedIterator;
 
 use crate::{Kind, MalformedMessage, PublicKey, Reference, array_at};
 
-/// Length (2 bytes, the lowest first, these four counted) and type (2).
+/// Size of a tag header: a 2-byte little-endian length that includes the header, and a 2-byte type.
 const HEADER_BYTES: usize = 4;
 
-/// A tag, as it is written: length, type, value.
+/// An encoded tag, consisting of a length, a type and a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tag<'a>(&'a [u8]);
 
@@ -16,10 +16,10 @@ impl<'a> Tag<'a> {
     const REPLY: u16 = 0x02;
     const ROOT: u16 = 0x03;
     const SUBKEY: u16 = 0x10;
-    /// A link, a picture, a film.
+    /// Tag types for link, image and video URLs.
     const URLS: [u16; 3] = [0x24, 0x25, 0x26];
 
-    /// All of its bytes.
+    /// Returns the encoded tag, including its header.
     pub fn bytes(self) -> &'a [u8] {
         self.0
     }
@@ -28,29 +28,29 @@ impl<'a> Tag<'a> {
         u16::from_le_bytes(array_at(self.0, 2)) == kind
     }
 
-    /// Whom it has the record delivered to.
+    /// Returns the user to notify, if this is a notify tag.
     pub fn as_notify(self) -> Option<PublicKey> {
         let is_key = self.has_type(Self::NOTIFY) && self.0.len() == 40;
         is_key.then(|| PublicKey(array_at(self.0, 8)))
     }
 
-    /// The key that a key schedule lists here.
+    /// Returns the listed key, if this is a subkey tag.
     pub fn as_subkey(self) -> Option<PublicKey> {
         let is_key = self.has_type(Self::SUBKEY) && self.0.len() == 40;
         is_key.then(|| PublicKey(array_at(self.0, 8)))
     }
 
-    /// The address that it links to, as its author wrote it.
+    /// Returns the unvalidated URL, if this is a link, image or video tag.
     pub fn as_url(self) -> Option<&'a [u8]> {
         self.0.get(8..).filter(|_| Self::URLS.into_iter().any(|kind| self.has_type(kind)))
     }
 
-    /// Lists a key in a key schedule.
+    /// Encodes a tag that lists `key` in a key schedule.
     pub fn subkey(key: &PublicKey) -> Vec<u8> {
         encode_tag(Self::SUBKEY, &[&[0; 4], &key.0])
     }
 
-    /// What the conversation began with that the record is a part of.
+    /// Returns the kind and reference of the thread's first record, if this is a root tag.
     pub fn as_root(self) -> Option<(Kind, Reference)> {
         let is_reference = self.has_type(Self::ROOT) && self.0.len() == 64;
         is_reference.then(|| {
@@ -58,12 +58,12 @@ impl<'a> Tag<'a> {
         })
     }
 
-    /// Has a record delivered to this user.
+    /// Encodes a tag that requests delivery of the record to `user`.
     pub fn notify(user: &PublicKey) -> Vec<u8> {
         encode_tag(Self::NOTIFY, &[&[0; 4], &user.0])
     }
 
-    /// Says what a record answers, and what the conversation began with: both, always.
+    /// Encodes a reply tag and a root tag. A reply always needs both.
     pub fn reply(to: (Kind, &Reference), root: (Kind, &Reference)) -> Vec<u8> {
         let tags = [(Self::REPLY, to), (Self::ROOT, root)].map(|(tag, (kind, record))| {
             encode_tag(tag, &[&[0; 4], &kind.0.to_be_bytes(), &record.0])
@@ -74,19 +74,20 @@ impl<'a> Tag<'a> {
 
 fn encode_tag(kind: u16, value: &[&[u8]]) -> Vec<u8> {
     let value = value.concat();
-    let length = u16::try_from(HEADER_BYTES + value.len()).expect("tags that we write are short");
+    let length =
+        u16::try_from(HEADER_BYTES + value.len()).expect("generated tags are shorter than 64 KiB");
     [&length.to_le_bytes()[..], &kind.to_le_bytes(), &value].concat()
 }
 
-/// The tags of a record or of a filter, back to back. Zeros behind them are padding.
+/// An iterator over the concatenated tags of a record or filter. Trailing zeros are padding.
 #[derive(Clone, Debug)]
 pub struct Tags<'a>(&'a [u8]);
 
 impl<'a> Tags<'a> {
-    /// Looks whether there are tags and nothing else.
+    /// Validates a tag section and returns an iterator over it.
     ///
     /// # Errors
-    /// Where one is cut off, or something stands behind the last.
+    /// Returns [`MalformedMessage`] if a tag is truncated or nonzero bytes follow the last tag.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, MalformedMessage> {
         let mut tags = Self(bytes);
         while tags.next().is_some() {}

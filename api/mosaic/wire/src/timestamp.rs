@@ -1,31 +1,31 @@
-//! When something was: nanoseconds that really went by since 1970, leap seconds counted.
+//! Mosaic timestamps, which count nanoseconds since 1970 including leap seconds.
 
 use std::time::Duration;
 
-/// Leap seconds since 1970, as the specification counts them: 28 since 2017. What was before is off by those that came
-/// since.
+/// Leap seconds since 1970, which the specification counts as 28 since 2017. Earlier times are off
+/// by the leap seconds added after them.
 const LEAP_SECONDS: Duration = Duration::from_secs(28);
 
-/// Nanoseconds since the Unix epoch, with leap seconds. The first bit is 0.
+/// Nanoseconds since the Unix epoch, including leap seconds. The top bit is always 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// The latest that there is.
+    /// The latest representable timestamp.
     pub const MAX: Self = Self(i64::MAX as u64);
 
-    /// The moment that is so long after the Unix epoch.
+    /// Converts Unix time to a timestamp by adding leap seconds.
     pub fn from_unix(since_epoch: Duration) -> Self {
         let nanos = u64::try_from((since_epoch + LEAP_SECONDS).as_nanos()).unwrap_or(u64::MAX);
         Self(nanos.min(Self::MAX.0))
     }
 
-    /// How long after the Unix epoch that is.
+    /// Converts the timestamp to Unix time by removing leap seconds.
     pub fn to_unix(self) -> Duration {
         Duration::from_nanos(self.0).saturating_sub(LEAP_SECONDS)
     }
 
-    /// As it is written.
+    /// Returns the big-endian wire encoding.
     pub fn to_bytes(self) -> [u8; 8] {
         self.0.to_be_bytes()
     }
