@@ -1,4 +1,7 @@
-//! A client of Mosaic servers, over QUIC or TCP. It knows a server by its key alone, and is known by its own where it has one.
+//! A Mosaic client for QUIC and TCP.
+//!
+//! The client authenticates a server by its public key alone, and can optionally present its own
+//! key.
 
 mod verifier;
 
@@ -20,32 +23,33 @@ use tokio_rustls::TlsConnector;
 
 use self::verifier::PinnedKeyVerifier;
 
-/// By which the protocol is named in TLS.
+/// ALPN protocol id of Mosaic.
 const ALPN: &[u8] = b"mosaic";
-/// The name that all servers' certificates have.
+/// The server name in every Mosaic server certificate.
 const SERVER_NAME: &str = "mosaic";
-/// Whoever follows somebody hears nothing for long.
+/// Interval between QUIC keep-alives, which are needed because subscriptions can be idle for a long
+/// time.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Why a server did not answer.
+/// An error communicating with a Mosaic server.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MosaicClientError {
-    /// The server is gone, or cannot be reached, or has another key.
-    #[error("the connection to the server ended")]
+    /// An I/O error. The server disconnected, is unreachable or has an unexpected key.
+    #[error("connection to the Mosaic server failed")]
     Io(#[from] io::Error),
-    /// The address cannot be connected to.
-    #[error("cannot connect to the server")]
+    /// A QUIC connection to the address could not be started.
+    #[error("cannot connect to the Mosaic server")]
     Connect(#[from] quinn::ConnectError),
-    /// The same as `Io`, over QUIC.
-    #[error("the connection to the server ended")]
+    /// The QUIC connection failed or was closed.
+    #[error("connection to the Mosaic server failed")]
     ConnectionLost(#[from] quinn::ConnectionError),
-    /// What it said is no message.
+    /// The server sent a malformed message.
     #[error(transparent)]
     Malformed(#[from] MalformedMessage),
 }
 
-/// A connection to a server.
+/// A connection to a Mosaic server.
 pub struct MosaicConnection {
     transport: Transport,
     server_key: PublicKey,
@@ -53,26 +57,28 @@ pub struct MosaicConnection {
 
 enum Transport {
     Quic(quinn::Connection, Endpoint),
-    /// Each question has a connection of its own: on one alone answers would wait for each other.
+    /// Each request opens a separate TCP connection, to avoid head-of-line blocking.
     Tcp(SocketAddr, TlsConnector),
 }
 
 impl MosaicConnection {
-    /// Connects to the server that has this key, as somebody who has that one, or as nobody. Must be called within a tokio
-    /// runtime.
+    /// Connects over QUIC to the server with public key `server_key`. The client is anonymous
+    /// unless `client_key` is given.
+    ///
+    /// Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// Where it cannot be reached, or has another key.
+    /// Returns an error if the server is unreachable or has a different key.
     ///
     /// # Panics
-    /// Where the library of TLS does not know Ed25519.
+    /// Panics if the TLS library does not support Ed25519.
     pub async fn connect(
         address: SocketAddr,
         server_key: PublicKey,
         client_key: Option<&SecretKey>,
     ) -> Result<Self, MosaicClientError> {
         let crypto = QuicClientConfig::try_from(tls_config(server_key, client_key))
-            .expect("it speaks TLS 1.3");
+            .expect("the ring provider supports TLS 1.3");
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
         let mut transport = TransportConfig::default();
         transport
@@ -80,39 +86,40 @@ impl MosaicConnection {
             .max_concurrent_uni_streams(VarInt::from_u32(0));
         config.transport_config(Arc::new(transport));
         let bind_addr = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        let mut endpoint = Endpoint::client(bind_addr.parse().expect("it is an address"))?;
+        let mut endpoint =
+            Endpoint::client(bind_addr.parse().expect("the wildcard address is valid"))?;
         endpoint.set_default_client_config(config);
         let connection = endpoint.connect(address, SERVER_NAME)?.await?;
         Ok(Self { transport: Transport::Quic(connection, endpoint), server_key })
     }
 
-    /// The same over TCP, for networks that let no UDP through.
+    /// Connects to a server over TLS and TCP, for networks that block UDP.
     ///
     /// # Errors
-    /// See [`MosaicConnection::connect`].
+    /// Returns an error if the server is unreachable or its key is not `server_key`.
     ///
     /// # Panics
-    /// See [`MosaicConnection::connect`].
+    /// Panics if the TLS library does not support Ed25519.
     pub async fn connect_tcp(
         address: SocketAddr,
         server_key: PublicKey,
         client_key: Option<&SecretKey>,
     ) -> Result<Self, MosaicClientError> {
         let connector = TlsConnector::from(Arc::new(tls_config(server_key, client_key)));
-        // Whether it is the right one is better known before anything is said.
+        // Open a test connection to verify the server's key before the first request.
         connect_tls(address, &connector).await?.shutdown().await?;
         Ok(Self { transport: Transport::Tcp(address, connector), server_key })
     }
 
-    /// The key of the server.
+    /// Returns the server's public key.
     pub fn server_key(&self) -> PublicKey {
         self.server_key
     }
 
-    /// Says something on a stream of its own, where the answers come.
+    /// Sends a message on a new stream and returns that stream for reading the responses.
     ///
     /// # Errors
-    /// Where the connection has ended.
+    /// Returns an error if the stream cannot be opened or the connection is lost.
     pub async fn request(
         &self,
         message: &MosaicMessage,
@@ -129,7 +136,7 @@ impl MosaicConnection {
         Ok(stream)
     }
 
-    /// Says goodbye, and waits until the server has heard it.
+    /// Closes the connection and waits for the close to reach the server.
     pub async fn close(self) {
         if let Transport::Quic(connection, endpoint) = self.transport {
             connection.close(VarInt::from_u32(0), b"");
@@ -143,14 +150,14 @@ fn tls_config(server_key: PublicKey, client_key: Option<&SecretKey>) -> ClientCo
     let verifier = Arc::new(PinnedKeyVerifier::new(server_key, &provider));
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
-        .expect("it speaks TLS 1.3")
+        .expect("the ring provider supports TLS 1.3")
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     let mut config = match client_key.map(self_signed_cert) {
         None => config.with_no_client_auth(),
         Some((certificate, key)) => config
             .with_client_auth_cert(vec![certificate], key.into())
-            .expect("the certificate is made of the key"),
+            .expect("the certificate was generated from this key"),
     };
     config.alpn_protocols = vec![ALPN.to_vec()];
     config
@@ -162,7 +169,7 @@ async fn connect_tls(
 ) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
     let tcp = TcpStream::connect(address).await?;
     tcp.set_nodelay(true)?;
-    let name = ServerName::try_from(SERVER_NAME).expect("it is a name");
+    let name = ServerName::try_from(SERVER_NAME).expect("`mosaic` is a valid DNS name");
     connector.connect(name, tcp).await
 }
 
@@ -170,19 +177,19 @@ trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// A stream of messages in both directions.
+/// A bidirectional stream of Mosaic messages.
 pub struct MessageStream(Box<dyn Io>);
 
 impl MessageStream {
-    /// One that somebody else has opened and secured.
+    /// Wraps a stream that the caller has already connected and secured.
     pub fn new(io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Self {
         Self(Box::new(io))
     }
 
-    /// Says something more.
+    /// Sends a message on this stream.
     ///
     /// # Errors
-    /// Where the stream has ended.
+    /// Returns an error if the stream is closed.
     pub async fn send(&mut self, message: &MosaicMessage) -> Result<(), MosaicClientError> {
         let mut bytes = BytesMut::new();
         message.encode(&mut bytes);
@@ -190,10 +197,10 @@ impl MessageStream {
         Ok(self.0.flush().await?)
     }
 
-    /// What the server says next. Not cancel-safe: a message that was half read is lost.
+    /// Receives the next message. Not cancel-safe: a partially read message is lost.
     ///
     /// # Errors
-    /// Where the stream has ended, or what came is no message.
+    /// Returns an error if the stream is closed or the message is malformed.
     pub async fn recv(&mut self) -> Result<MosaicMessage, MosaicClientError> {
         let mut header = [0; HEADER_BYTES];
         self.0.read_exact(&mut header).await?;

@@ -1,4 +1,4 @@
-//! Whom a client takes for its server: who has the key, whatever else the certificate says.
+//! A TLS certificate verifier that checks only the server's pinned public key.
 
 use heliograph_mosaic_wire::{PublicKey, cert_public_key};
 use rustls::{
