@@ -1,12 +1,13 @@
-//! Buffers of the thread, lent to whichever connection is at work: an idle one holds none.
+//! Thread-local buffers that active connections borrow, so that idle connections hold none.
 
 use std::cell::{Cell, RefCell};
 
-/// Bytes read at once: a full frame of 80 KiB comes in two reads, many small ones in one.
+/// Size of the read buffer. An 80 KiB frame takes two reads, and many small frames fit in one.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
-/// Write buffers kept a thread: one is in use at a time, others belong to blocked connections.
+/// Maximum number of pooled write buffers per thread. Only one is in active use at a time. The
+/// others come from connections whose writes blocked.
 const MAX_POOLED_WRITE_BUFFERS: usize = 4;
-/// A write buffer that grew beyond this is not kept.
+/// Maximum capacity of a pooled write buffer. Larger buffers are freed.
 const MAX_POOLED_BUFFER_BYTES: usize = 256 * 1024;
 
 thread_local! {
@@ -14,7 +15,7 @@ thread_local! {
     static WRITE_BUFFERS: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Lends the thread's read buffer.
+/// Calls `f` with this thread's read buffer.
 pub fn with_read_buffer<R>(f: impl FnOnce(&mut [u8]) -> R) -> R {
     let mut buffer =
         READ_BUFFER.take().unwrap_or_else(|| vec![0; READ_BUFFER_BYTES].into_boxed_slice());
@@ -23,12 +24,12 @@ pub fn with_read_buffer<R>(f: impl FnOnce(&mut [u8]) -> R) -> R {
     result
 }
 
-/// An empty write buffer, with capacity where the thread has one.
+/// Takes an empty write buffer from this thread's pool, or creates a new one.
 pub fn take_write_buffer() -> Vec<u8> {
     WRITE_BUFFERS.with_borrow_mut(Vec::pop).unwrap_or_default()
 }
 
-/// Gives a write buffer back.
+/// Returns a write buffer to this thread's pool.
 pub fn return_write_buffer(mut buffer: Vec<u8>) {
     if buffer.capacity() == 0 || buffer.capacity() > MAX_POOLED_BUFFER_BYTES {
         return;

@@ -1,38 +1,40 @@
-//! What can be set of WebSocket connections.
+//! Configuration of WebSocket connections.
 
 use std::time::Duration;
 
 use crate::FastRng;
 
-/// WebSocket connections.
+/// Size limits and timeouts for WebSocket connections.
 #[derive(Debug, Clone)]
 pub struct WebSocketConfig {
-    /// Bytes of one message from a client.
+    /// Maximum size of a message from a client.
     pub max_message_bytes: usize,
-    /// How long a message may take from its first byte to its last, beside a second for each KiB that came.
+    /// Maximum time between the first and last byte of a message. Each KiB received adds 1 second.
     pub message_timeout: Duration,
-    /// The shortest pause between keep-alive Pings.
+    /// Minimum interval between keep-alive Pings.
     pub min_ping_interval: Duration,
-    /// The longest pause between keep-alive Pings.
+    /// Maximum interval between keep-alive Pings.
     pub max_ping_interval: Duration,
-    /// How long a client may read nothing of what is written to it. One that reads on is never cut,
-    /// however slowly.
+    /// Maximum time that a client may go without reading pending data. A client that keeps reading
+    /// never times out, however slow it is.
     pub write_timeout: Duration,
-    /// How long a client may take to answer our close frame.
+    /// Maximum time to wait for the client's reply to a Close frame.
     pub close_timeout: Duration,
 }
 
 impl Default for WebSocketConfig {
     fn default() -> Self {
         Self {
-            // 1 MiB of content are 1.34 MiB of Base64; some encoders write `\/` for each `/`.
+            // 1 MiB of content is 1.34 MiB in Base64, and some JSON encoders escape each `/` as
+            // `\/`.
             max_message_bytes: 1536 * 1024,
-            // A line that has to come back first; a slow one has more.
+            // This allows for a short network outage. Slow connections get extra time per KiB.
             message_timeout: Duration::from_secs(30),
-            // Below the 60 s after which proxies and NATs forget a silent connection.
+            // Ping before the 60 s idle timeout of typical proxies and NATs.
             min_ping_interval: Duration::from_secs(25),
             max_ping_interval: Duration::from_secs(45),
-            // At 12 kbit/s a client's TCP may open its window by 64 KiB at once, which takes 44 s.
+            // A client may open its TCP window in steps of 64 KiB, which take 44 s each at 12
+            // kbit/s.
             write_timeout: Duration::from_secs(90),
             close_timeout: Duration::from_secs(2),
         }
@@ -40,7 +42,8 @@ impl Default for WebSocketConfig {
 }
 
 impl WebSocketConfig {
-    /// A jittered pause between Pings, so that connections made at once do not ping at once.
+    /// Returns a random Ping interval, so that connections opened together do not ping at the same
+    /// time.
     pub(crate) fn jittered_ping_interval(&self, rng: &mut FastRng) -> Duration {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let interval_ms =

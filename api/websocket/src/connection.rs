@@ -1,7 +1,7 @@
-//! The task that owns a socket: reads, decodes, writes, keeps alive, closes.
+//! The task that owns a WebSocket and handles reads, writes, keep-alives and closing.
 //!
-//! Written as a poll function over plain state, so that an idle connection is a few hundred bytes.
-//! Everything that waits has a deadline in the one timer.
+//! The task is a hand-written future, so that an idle connection takes only a few hundred bytes.
+//! All deadlines share one timer.
 
 use std::{
     future::Future,
@@ -23,54 +23,55 @@ use crate::{
     metrics::{self, CLOSES},
 };
 
-/// Keep-alive Pings that may go unanswered.
+/// Number of unanswered keep-alive Pings after which the connection is dropped.
 const MAX_MISSED_PINGS: u8 = 2;
-/// As many where the peer has a lot to read before it comes to them. What a socket holds beside the
-/// Ping, some 64 KiB, takes 44 s at 12 kbit/s; the fourth silent pause ends after 100 s at the earliest.
+/// Limit on unanswered Pings while the peer has a backlog to read first. A 64 KiB socket buffer
+/// takes 44 s to drain at 12 kbit/s, and 4 intervals last at least 100 s.
 const MAX_MISSED_PINGS_WITH_BACKLOG: u8 = 4;
 
 enum State {
     Open(Box<dyn Protocol>),
-    /// Our close frame is on its way; ends with the peer's, its EOF, or the deadline.
+    /// A Close frame has been queued. The connection ends on the peer's Close frame, EOF or the
+    /// deadline.
     Closing {
         deadline: Instant,
         protocol_error: bool,
     },
-    /// Both close frames are written or on their way: only our side must be flushed.
+    /// The closing handshake is complete, apart from flushing our remaining output.
     Closed {
         deadline: Instant,
     },
 }
 
-/// Whether the connection has to go.
+/// Progress of draining this connection when the node shuts down.
 enum DrainState {
-    /// Not yet.
+    /// The node is not draining.
     NotDraining,
-    /// At this moment.
+    /// The connection will be drained at this time.
     Scheduled(Instant),
-    /// It was told.
+    /// The protocol has been notified of the drain.
     Notified,
 }
 
-/// One WebSocket connection, of the server's side. As a future it is its life.
+/// The server side of a WebSocket connection. This future completes when the connection ends.
 pub struct WebSocketConnection<S, H> {
     stream: S,
     config: Arc<WebSocketConfig>,
     state: State,
     decoder: Decoder,
-    /// What was read and may not be decoded yet.
+    /// Bytes that were read but not decoded yet, because decoding is paused.
     undecoded: Vec<u8>,
     out: SendBuffer,
-    /// Since when a message is on its way that is not whole.
+    /// Time at which the current incomplete message started to arrive.
     partial_message_since: Option<Instant>,
-    /// Counts what came and is not whole, and what the socket has not taken.
+    /// Accounts for the memory used by incomplete input and unsent output.
     host: H,
     rng: FastRng,
-    /// Since when the socket takes nothing and the peer reads nothing.
+    /// Time since which writes have been blocked with no sign that the peer is reading.
     stalled_since: Option<Instant>,
-    /// The peer takes nothing more. What it said before is still read.
+    /// Whether a write has failed. Data that the peer already sent is still read.
     write_failed: bool,
-    /// Until when the protocol has reads or writes wait.
+    /// Time until which the protocol is throttling reads or writes.
     throttled_until: Option<Instant>,
     next_ping_at: Instant,
     peer_active: bool,
@@ -80,7 +81,8 @@ pub struct WebSocketConnection<S, H> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S, H> {
-    /// A connection after its handshake; `read` came with it.
+    /// Creates a connection after the handshake. `initial_input` holds any bytes that were read
+    /// along with the handshake.
     pub fn new(
         stream: S,
         initial_input: &Bytes,
@@ -113,7 +115,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
     }
 
     fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        // Once a poll: asking takes two locks that all connections share, and a call meanwhile wakes this one again.
+        // Check for a drain only once per poll, because the check takes two locks shared by all
+        // connections. A drain that starts later wakes this task.
         if let DrainState::NotDraining = self.drain_state
             && let Poll::Ready(drain_at) = self.host.poll_drain(&mut self.rng, cx)
         {
@@ -129,7 +132,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             match self.poll_write(cx)? {
                 Poll::Ready(WriteOutcome::Progress) => made_progress = true,
                 Poll::Ready(WriteOutcome::Idle) if self.should_shut_down_write() => {
-                    // The peer's end comes soon after ours; whether it does, the timer watches.
+                    // The peer should close its side soon after this shutdown. The close timeout
+                    // applies if it does not.
                     let shutdown = Pin::new(&mut self.stream).poll_shutdown(cx);
                     if shutdown.is_ready() && matches!(self.state, State::Closed { .. }) {
                         return shutdown;
@@ -154,7 +158,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         }
     }
 
-    /// Counts what is held until the next event. Answers whether the connection closes for it.
+    /// Reports the buffered bytes to the host. Returns `true` if the connection is being closed for
+    /// lack of memory.
     fn update_memory_usage(&mut self) -> bool {
         let bytes = self.decoder.buffered_bytes() + self.undecoded.len() + self.out.pending().len();
         let is_rejected = !self.host.try_reserve(bytes) && matches!(self.state, State::Open(_));
@@ -179,7 +184,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         matches!(self.state, State::Closed { .. } | State::Closing { protocol_error: true, .. })
     }
 
-    /// Writes the close frame once somebody wants to close.
+    /// Queues the Close frame if a close has been requested.
     fn start_close_if_requested(&mut self) {
         let Some(code) = self.out.requested_close() else { return };
         if !matches!(self.state, State::Open(_)) {
@@ -208,7 +213,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         }
         match self.poll_flush(cx) {
             Err(_) if matches!(self.state, State::Open(_)) => {
-                // Phones acknowledge and are gone, with more on its way to them.
+                // Keep reading after a write error. Mobile clients often send acknowledgments and
+                // disconnect while more data is being sent to them.
                 self.write_failed = true;
                 self.stalled_since = Some(Instant::now());
                 Ok(Poll::Ready(WriteOutcome::Progress))
@@ -217,11 +223,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         }
     }
 
-    /// Writes all that waits.
+    /// Writes as much pending output as the socket and the throttle allow.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<WriteOutcome>> {
         loop {
             let Some(max_bytes) = self.check_throttle(|protocol| protocol.write_allowance()) else {
-                // It cannot answer the Ping that waits behind this.
+                // Treat the peer as active, because it cannot answer a Ping that is stuck behind
+                // throttled output.
                 self.peer_active = true;
                 return Ok(Poll::Pending);
             };
@@ -233,8 +240,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                     if let State::Open(protocol) = &mut self.state {
                         protocol.on_bytes_written(bytes);
                     }
-                    // A full socket takes more only as its peer reads: that is as good as a word. In front
-                    // of the next Ping there may be minutes to read.
+                    // A full socket accepts more data only when the peer reads, which proves that
+                    // the peer is alive. The next Ping may be queued behind minutes of data.
                     self.peer_active |= self.stalled_since.take().is_some();
                     if self.out.advance(bytes) {
                         break;
@@ -248,7 +255,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                 }
             }
         }
-        // TLS holds records back until flushed; whether that waits, the next write will tell.
+        // TLS buffers records until they are flushed. If the flush blocks, the next write detects
+        // it.
         if let Poll::Ready(Err(error)) = Pin::new(&mut self.stream).poll_flush(cx) {
             return Err(error);
         }
@@ -265,7 +273,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             State::Closed { .. } => false,
         };
         if !can_read {
-            // What is not taken cannot come: its time begins anew with what is read next.
+            // The peer cannot finish a message while reads are paused, so restart the message
+            // timeout on the next read.
             self.partial_message_since = None;
             return Ok(Poll::Pending);
         }
@@ -298,7 +307,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         })
     }
 
-    /// How much the protocol allows; `None` where it has to wait, for which the timer is set.
+    /// Returns the number of bytes that the protocol allows, or `None` if throttled. In that case,
+    /// schedules a wakeup.
     fn check_throttle(
         &mut self,
         allowance: impl Fn(&dyn Protocol) -> Result<usize, Instant>,
@@ -362,7 +372,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             }
             _ => Flow::Continue,
         });
-        // Of the message that is on its way now, not of one before it that came whole.
+        // The message timeout starts when the current incomplete message begins, regardless of
+        // earlier messages.
         match decoder.is_idle() {
             true => *partial_message_since = None,
             false => drop(partial_message_since.get_or_insert_with(Instant::now)),
@@ -378,7 +389,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         }
     }
 
-    /// The peer broke the protocol: say so and read on only to throw away.
+    /// Closes the connection after a protocol violation. Further input is read and discarded.
     fn on_protocol_error(&mut self, error: ProtocolError) {
         match self.state {
             State::Open(_) => self.close(error.close_code(), true),
@@ -394,21 +405,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         self.end_protocol(State::Closed { deadline: self.close_deadline() });
     }
 
-    /// The protocol hears and says no more.
+    /// Moves to `state`, and notifies and drops the protocol if the connection was open.
     fn end_protocol(&mut self, state: State) {
         if let State::Open(protocol) = std::mem::replace(&mut self.state, state) {
             protocol.on_closed();
         }
     }
 
-    /// When a message must be whole that is on its way.
+    /// Returns the time by which the current incomplete message must finish.
     fn partial_message_deadline(&self) -> Option<Instant> {
         let size_allowance =
             std::time::Duration::from_secs((self.decoder.buffered_bytes() / 1024) as u64);
         self.partial_message_since.map(|since| since + self.config.message_timeout + size_allowance)
     }
 
-    /// The earliest deadline of all.
+    /// Returns the earliest of the connection's deadlines.
     fn deadline(&self) -> Instant {
         let write_deadline = self.stalled_since.map(|since| since + self.config.write_timeout);
         match &self.state {
@@ -433,7 +444,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
 
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<TimerOutcome> {
         let deadline = self.deadline();
-        // A timer set too early is only found out when it fires: deadlines mostly move back.
+        // Reset the timer only if the deadline moved earlier. Deadlines usually move later, and an
+        // early wakeup is harmless.
         if deadline < self.timer.deadline() {
             self.timer.as_mut().reset(deadline);
         }
@@ -447,7 +459,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             return Poll::Ready(TimerOutcome::Disconnect);
         }
         let outcome = self.on_timeout(now);
-        // What expired has a new deadline now, or the connection closes.
+        // Each expired timeout has now been rescheduled or has closed the connection.
         let next = self.deadline().max(now + MIN_TIMER_DELAY);
         self.timer.as_mut().reset(next);
         Poll::Ready(outcome)
@@ -486,10 +498,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
     }
 }
 
-/// tokio's timer has a resolution of a millisecond; nothing here needs a finer one.
+/// Minimum timer delay, equal to the 1 ms resolution of Tokio's timer.
 const MIN_TIMER_DELAY: std::time::Duration = std::time::Duration::from_millis(1);
 
-/// Runs the connection to its end. Not an `async` function, whose future would hold it twice.
+/// Runs the connection until it ends. Implemented by hand, because an `async` function would store
+/// the connection twice.
 impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost + Unpin> Future
     for WebSocketConnection<S, H>
 {
@@ -497,7 +510,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost + Unpin> Future
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = self.get_mut();
-        // An error is the peer's going away without a word: there is nobody to tell.
+        // Ignore I/O errors. They mean that the peer disconnected without a Close frame.
         let _ = ready!(this.poll_connection(cx));
         if matches!(this.state, State::Open(_)) {
             counter!(CLOSES, "code" => "none").increment(1);
@@ -524,7 +537,8 @@ enum TimerOutcome {
 
 #[cfg(test)]
 mod tests {
-    //! Slow lines, in simulated time: a client that reads on is never cut, one that stops is.
+    //! Tests of slow connections in simulated time. Only clients that stop reading may be
+    //! disconnected.
 
     use std::{
         sync::atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -536,14 +550,14 @@ mod tests {
     use super::*;
     use crate::codec::{Opcode, write_masked_frame};
 
-    /// What a socket takes while its peer reads nothing, and by what a window opens at most.
+    /// Size of the simulated socket buffer, and the largest step by which the TCP window opens.
     const SOCKET_BUFFER_BYTES: usize = 64 * 1024;
-    /// The frames of a message that fits a row, and of the largest.
+    /// Frame sizes of the largest message stored inline and of the largest message overall.
     const FRAME_SIZES: [usize; 2] = [82 * 1024, 1400 * 1024];
-    /// A line of 12 kbit/s.
+    /// Throughput of a 12 kbit/s connection.
     const BYTES_PER_SECOND: usize = 1500;
 
-    /// Has so many frames to send, and of what length.
+    /// A test protocol that sends a given number of frames of a given size.
     struct BacklogSender(usize, usize);
 
     impl Protocol for BacklogSender {
@@ -559,7 +573,7 @@ mod tests {
         }
     }
 
-    /// Has one of the largest frames to send once it is told to.
+    /// A test protocol that sends one maximum-size frame when its flag is set.
     struct TriggeredSender(Arc<AtomicBool>);
 
     impl Protocol for TriggeredSender {
@@ -574,7 +588,7 @@ mod tests {
         }
     }
 
-    /// Always has something to say, and counts what it hears.
+    /// A test protocol that sends continuously and counts the messages that it receives.
     struct FloodingSender(Arc<AtomicUsize>);
 
     impl Protocol for FloodingSender {
@@ -590,7 +604,7 @@ mod tests {
         }
     }
 
-    /// Has memory for all, and stays.
+    /// A test host that has no memory limit and never drains.
     struct UnlimitedHost;
 
     impl ConnectionHost for UnlimitedHost {
@@ -621,8 +635,8 @@ mod tests {
         )
     }
 
-    /// Reads `chunk` bytes at a time at the line's pace, answers Pings, and tells how many frames came
-    /// whole before the end.
+    /// Reads `chunk_bytes` at a time at the simulated speed and answers Pings. Returns the number
+    /// of complete frames received.
     async fn read_slowly(mut client: DuplexStream, frames: usize, chunk_bytes: usize) -> usize {
         let mut decoder = Decoder::new(EndpointRole::Client, 2 << 20);
         let (mut received, mut buffer) = (0, vec![0; chunk_bytes]);
@@ -640,7 +654,7 @@ mod tests {
                     DecodeEvent::Ping(nonce) => {
                         write_masked_frame(&mut pongs, Opcode::Pong, nonce, [1, 2, 3, 4]);
                     }
-                    other => panic!("{other:?} after {received} frames"),
+                    other => panic!("unexpected {other:?} after {received} frames"),
                 }
                 Flow::Continue
             });
@@ -653,13 +667,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_reader_is_not_disconnected() {
         for (bytes, frames) in FRAME_SIZES.into_iter().zip([40, 3]) {
-            // At once as the line brings it, and as a window of TCP opens.
+            // Test both steady reads and bursts the size of a TCP window.
             for chunk_bytes in [BYTES_PER_SECOND, SOCKET_BUFFER_BYTES] {
                 let (connection, client) = connection(frames, bytes);
                 let reading = read_slowly(client, frames, chunk_bytes);
                 let received = tokio::select! {
                     received = reading => received,
-                    () = connection => panic!("the server ended it"),
+                    () = connection => panic!("the server should keep the connection open"),
                 };
                 assert_eq!(received, frames);
             }
@@ -670,7 +684,7 @@ mod tests {
     async fn stalled_reader_is_disconnected_after_write_timeout() {
         let (connection, mut client) = connection(40, FRAME_SIZES[0]);
         let start = Instant::now();
-        // It goes on to speak, and to answer Pings that it has not read.
+        // The client keeps sending messages, and Pongs for Pings that it has not read.
         let sending = async {
             for nonce in 0_u64.. {
                 let mut frames = Vec::new();
@@ -698,7 +712,7 @@ mod tests {
             write_masked_frame(&mut frames, Opcode::Text, &[b'x'; 5000], [1, 2, 3, 4]);
         }
         let (connection, mut client) = connection(0, 0);
-        // No part ends where a message does.
+        // No chunk ends on a message boundary, so the decoder is never idle.
         let sending = async {
             for chunk in frames.chunks(BYTES_PER_SECOND) {
                 client.write_all(chunk).await.unwrap();
@@ -706,12 +720,12 @@ mod tests {
             }
         };
         tokio::select! {
-            () = connection => panic!("the server ended it"),
+            () = connection => panic!("the server should keep the connection open"),
             () = sending => {}
         }
     }
 
-    /// Nothing more is read while a large frame waits for a slow line.
+    /// Reads are paused while a large frame is being written to a slow connection.
     #[tokio::test(start_paused = true)]
     async fn message_timeout_is_suspended_while_reads_are_paused() {
         let trigger = Arc::new(AtomicBool::new(false));
@@ -730,7 +744,7 @@ mod tests {
         };
         tokio::select! {
             received = client_task => assert_eq!(received, 1),
-            () = connection => panic!("the server ended it"),
+            () = connection => panic!("the server should keep the connection open"),
         }
     }
 
@@ -758,7 +772,8 @@ mod tests {
         assert!((min_elapsed..=max_elapsed).contains(&start.elapsed()), "{:?}", start.elapsed());
     }
 
-    /// Phones acknowledge and are gone, with more on its way to them.
+    /// Mobile clients often send acknowledgments and disconnect while more data is being sent to
+    /// them.
     #[tokio::test(start_paused = true)]
     async fn messages_sent_before_disconnect_are_processed() {
         const SENT_MESSAGES: usize = 500;

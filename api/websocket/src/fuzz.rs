@@ -1,5 +1,6 @@
-//! What fuzzers feed: each function takes any bytes as a client would send them, and panics where a
-//! promise is broken. `fuzz/` runs them under libFuzzer, the tests below on a kept corpus.
+//! Fuzz targets that take arbitrary client input and panic if an invariant is violated.
+//!
+//! The `fuzz/` crate runs them under libFuzzer, and a unit test runs them on the saved corpus.
 
 use crate::codec::{DecodeEvent, Decoder, EndpointRole, Flow, ProtocolError};
 
@@ -29,8 +30,8 @@ fn decode(
     (events, Ok(()))
 }
 
-/// Decodes the input as WebSocket frames: however they are cut, the same events come out, and no
-/// more than the limit is held.
+/// Decodes the input as WebSocket frames. Checks that the events do not depend on chunk boundaries
+/// and that the size limit is enforced.
 pub fn frames(input: &[u8]) {
     let Some((chunk_size, bytes)) = input.split_first() else { return };
     for role in [EndpointRole::Server, EndpointRole::Client] {

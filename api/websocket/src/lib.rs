@@ -1,8 +1,8 @@
-//! WebSocket: the RFC 6455 codec and the task that owns a socket.
+//! A WebSocket (RFC 6455) codec and server-side connection task.
 //!
-//! One connection is one lean actor: a task with a bounded mailbox, no buffers while it idles
-//! (reads go through a buffer of the thread), and timers that exist once. What frames mean is a
-//! [`Protocol`]'s business; what the node may spare for them, and when it goes away, its [`ConnectionHost`]'s.
+//! Each connection is one lightweight task with a bounded mailbox and a single timer. Idle
+//! connections hold no buffers, because reads use a thread-local buffer. A [`Protocol`] handles the
+//! messages. A [`ConnectionHost`] limits memory use and signals when the node is draining.
 
 mod buffer_pool;
 pub mod codec;
@@ -27,9 +27,9 @@ pub use rng::FastRng;
 pub use send_buffer::SendBuffer;
 pub use tunnel::{MessageLenFn, Tunnel};
 
-/// `Sec-WebSocket-Accept` for a client's key (RFC 6455 section 4.2.2).
+/// Computes `Sec-WebSocket-Accept` for a client's key (RFC 6455 section 4.2.2).
 pub fn accept_key(key: &[u8]) -> String {
-    /// RFC 6455 section 1.3.
+    /// The handshake GUID from RFC 6455 section 1.3.
     const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
     let digest = Sha1::new().chain_update(key).chain_update(GUID).finalize();
     base64::engine::general_purpose::STANDARD.encode(digest)

@@ -1,48 +1,55 @@
-//! The names of this crate's metrics, all in one place.
+//! Names and descriptions of the WebSocket metrics.
 
 use std::sync::LazyLock;
 
 use metrics::{Counter, counter};
 
-/// Messages from clients, by `kind`.
+/// Counts messages received from clients, by `kind`.
 pub const MESSAGES_RECEIVED: &str = "heliograph_websocket_messages_received_total";
-/// Connections ended, by `code` (`none`: without a close frame of ours).
+/// Counts closed connections, by `code`. The value `none` means that the server sent no Close
+/// frame.
 pub const CLOSES: &str = "heliograph_websocket_closes_total";
-/// Bytes queued to slow readers and not yet taken by their sockets.
+/// Bytes queued for slow readers and not yet written to their sockets.
 pub const QUEUED_BYTES: &str = "heliograph_websocket_queue_bytes";
 
-/// Counters and what they mean.
+/// Names and descriptions of this crate's counters.
 pub const COUNTERS: &[(&str, &str)] = &[
-    (MESSAGES_RECEIVED, "WebSocket messages from clients, by kind"),
-    (CLOSES, "WebSocket connections ended, by code (none: without a close frame of ours)"),
+    (MESSAGES_RECEIVED, "WebSocket messages received from clients, by kind"),
+    (
+        CLOSES,
+        "WebSocket connections closed, by close code (peer: closed by the client, none: no \
+         Close frame)",
+    ),
 ];
-/// Gauges and what they mean.
-pub const GAUGES: &[(&str, &str)] = &[(QUEUED_BYTES, "Bytes queued to slow WebSocket readers")];
-/// Histograms and what they mean.
+/// Names and descriptions of this crate's gauges.
+pub const GAUGES: &[(&str, &str)] =
+    &[(QUEUED_BYTES, "Bytes waiting to be written to slow WebSocket clients")];
+/// Names and descriptions of this crate's histograms.
 pub const HISTOGRAMS: &[(&str, &str)] = &[];
-/// The labels of metrics that have some, with values that are there from the start.
+/// Label values to register at startup, as (metric, label, values).
 pub const LABELS: &[(&str, &str, &[&str])] =
     &[(MESSAGES_RECEIVED, "kind", &["text", "binary"]), (CLOSES, "code", &CLOSE_CODES)];
 
-/// How connections end: our close codes, the peer's own, and none.
+/// Values of the `code` label: the server's close codes, `peer` for a close by the client, and
+/// `none` for no Close frame.
 const CLOSE_CODES: [&str; 14] = [
     "1000", "1002", "1003", "1007", "1009", "1011", "1012", "1013", "3000", "3003", "4401", "4408",
     "peer", "none",
 ];
 
-// Resolved once, at the recorder installed by then: a look-up for each message would be one of its
-// larger costs.
+// Cache the counter handles, because a lookup would be a significant cost per message. They bind to
+// the recorder that is installed at first use.
 static TEXT_MESSAGES: LazyLock<Counter> =
     LazyLock::new(|| counter!(MESSAGES_RECEIVED, "kind" => "text"));
 static BINARY_MESSAGES: LazyLock<Counter> =
     LazyLock::new(|| counter!(MESSAGES_RECEIVED, "kind" => "binary"));
 
-/// A text message came.
+/// Counts a received text message.
 pub(crate) fn record_text_received() {
     TEXT_MESSAGES.increment(1);
 }
 
-/// A binary message came.
+/// Counts a received binary message.
 pub(crate) fn record_binary_received() {
     BINARY_MESSAGES.increment(1);
 }

@@ -1,4 +1,4 @@
-//! What a connection is told by those on its two sides: what frames mean, and what it may have.
+//! Traits that connect a WebSocket to its application protocol and to the node that hosts it.
 
 use std::task::{Context, Poll};
 
@@ -9,85 +9,92 @@ use crate::{
     codec::{CloseCode, Flow},
 };
 
-/// What the frames of a connection mean.
+/// An application protocol that handles the messages of one WebSocket connection.
 pub trait Protocol: Send {
-    /// A text message came. Answering [`Flow::Pause`] holds back what follows until
-    /// [`Protocol::is_ready_for_input`].
+    /// Handles a text message. Returning [`Flow::Pause`] suspends input until
+    /// [`Protocol::is_ready_for_input`] returns `true`.
     fn on_text(&mut self, text: &str, out: &mut SendBuffer, cx: &mut Context<'_>) -> Flow {
         let _ = (text, cx);
         out.close(CloseCode::Unsupported);
         Flow::Pause
     }
 
-    /// A binary message came; otherwise as [`Protocol::on_text`].
+    /// Handles a binary message. The return value controls input as in [`Protocol::on_text`].
     fn on_binary(&mut self, bytes: &[u8], out: &mut SendBuffer, cx: &mut Context<'_>) -> Flow {
         let _ = (bytes, cx);
         out.close(CloseCode::Unsupported);
         Flow::Pause
     }
 
-    /// Whether further messages may come.
+    /// Returns `true` if the protocol can accept more messages.
     fn is_ready_for_input(&self) -> bool {
         true
     }
 
-    /// How many bytes may be read off the socket now. Frames of control are among them: less than some a second and the
-    /// connection passes for dead.
+    /// Returns the number of bytes that may be read from the socket now.
+    ///
+    /// Control frames count too. Allow at least a few bytes per second, or the connection will
+    /// appear dead.
     ///
     /// # Errors
-    /// From when on there may be some, where there may be none now.
+    /// Returns the time at which to try again if no bytes may be read now.
     fn read_allowance(&self) -> Result<usize, Instant> {
         Ok(usize::MAX)
     }
 
-    /// So many were.
+    /// Called with the number of bytes read from the socket.
     fn on_bytes_read(&mut self, _bytes: usize) {}
 
-    /// How many bytes may be written to the socket now.
+    /// Returns the number of bytes that may be written to the socket now.
     ///
     /// # Errors
-    /// As [`Protocol::read_allowance`].
+    /// Returns the time at which to try again if no bytes may be written now.
     fn write_allowance(&self) -> Result<usize, Instant> {
         Ok(usize::MAX)
     }
 
-    /// So many were.
+    /// Called with the number of bytes written to the socket.
     fn on_bytes_written(&mut self, _bytes: usize) {}
 
-    /// A Pong to the Ping with this nonce came: the peer has read all before it, also earlier Pings that it did not
-    /// answer. Nonces ascend, and wrap.
+    /// Called when the peer answers the Ping with this nonce. The peer has then read everything
+    /// before that Ping, including unanswered earlier Pings. Nonces increase and wrap around.
     fn on_pong(&mut self, _nonce: u64) {}
 
-    /// Adds frames that the protocol has of itself, and registers `cx` for more. It should add
-    /// none but urgent ones while the outbox is not empty: what waits must be flushed some time.
+    /// Queues the protocol's outgoing messages and registers `cx` to be woken for more.
+    ///
+    /// While `out` is not empty, queue only urgent messages, so that the buffer is eventually
+    /// flushed.
     fn poll(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>);
 
-    /// The socket has taken all that was in the outbox.
+    /// Called when the whole send buffer has been written to the socket.
     fn on_flushed(&mut self) {}
 
-    /// When [`Protocol::on_deadline`] wants to be called.
+    /// Returns the time at which [`Protocol::on_deadline`] should be called.
     fn deadline(&self) -> Option<Instant> {
         None
     }
 
-    /// The deadline has passed.
+    /// Called when the time returned by [`Protocol::deadline`] has passed.
     fn on_deadline(&mut self, _out: &mut SendBuffer) {}
 
-    /// The node goes away: bring to an end what is under way, and close then.
+    /// Called when the node is draining. The protocol should finish its work in progress and then
+    /// close the connection.
     fn on_drain(&mut self, out: &mut SendBuffer) {
         out.close(CloseCode::Restart);
     }
 
-    /// The peer says no more, or is not heard any more. What came before may still be brought to its end.
+    /// Called when no more messages will be received. The protocol may still finish processing
+    /// earlier messages.
     fn on_closed(self: Box<Self>) {}
 }
 
-/// What a node grants a connection.
+/// The node's interface to a connection, for memory accounting and draining.
 pub trait ConnectionHost: Send {
-    /// The connection holds so many bytes from now on. Answers whether there is memory for them; less
-    /// than before is never refused.
+    /// Sets the connection's memory reservation to `bytes`. Returns `false` if there is not enough
+    /// memory. Reducing the reservation always succeeds.
     fn try_reserve(&mut self, bytes: usize) -> bool;
 
-    /// Ready, once, when the connection has to go: with the moment of its turn.
+    /// Polls for the start of a drain. Completes once, with the time at which this connection
+    /// should close.
     fn poll_drain(&mut self, rng: &mut FastRng, cx: &mut Context<'_>) -> Poll<Instant>;
 }

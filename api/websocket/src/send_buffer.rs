@@ -1,4 +1,4 @@
-//! Frames on their way to a socket: encoded at once, written in one go.
+//! A buffer of encoded outgoing frames, which are written to the socket in batches.
 
 use metrics::gauge;
 
@@ -8,34 +8,36 @@ use crate::{
     metrics::QUEUED_BYTES,
 };
 
-/// Above this no further frames are encoded and none are read from the client: one large message
-/// (82 KiB) or hundreds of small ones make one write.
+/// Buffer size at which the connection stops encoding frames and reading from the client. One write
+/// then holds one large message (82 KiB) or hundreds of small ones.
 const HIGH_WATER_BYTES: usize = 64 * 1024;
 
-/// After so many bytes of text there is a Ping: on a slow line its Pong is the sign that the peer reads,
-/// and what its messages are acknowledged by. 16 KiB take 11 s at 12 kbit/s.
+/// Number of message bytes between Pings. On a slow connection, the Pongs show that the peer is
+/// reading and acknowledge its messages. 16 KiB takes 11 s at 12 kbit/s.
 const PING_INTERVAL_BYTES: usize = 16 * 1024;
 
-/// Encoded frames that the socket has not taken yet, and the wish to close.
+/// Encoded frames that wait to be written to the socket, and any pending close request.
 #[derive(Debug, Default)]
 pub struct SendBuffer {
-    /// Pings are numbered: a Pong to a newer one than before says that the peer has read on.
+    /// Nonce of the latest Ping. Nonces are sequential, so a Pong with a newer nonce shows that the
+    /// peer has read further.
     last_ping_nonce: u64,
     last_pong_nonce: u64,
-    /// Bytes of messages since the last Ping.
+    /// Message bytes queued since the last Ping.
     bytes_since_ping: usize,
-    /// Bytes of messages since the peer had read everything.
+    /// Message bytes queued since the peer last answered the latest Ping.
     unacked_bytes: usize,
     bytes: Vec<u8>,
-    /// How much of `bytes` the socket has taken.
+    /// Number of bytes in `bytes` that have been written to the socket.
     written: usize,
     close: Option<CloseCode>,
-    /// How much of this outbox the gauge of queued bytes counts.
+    /// This buffer's current contribution to the queued bytes gauge.
     reported_bytes: usize,
 }
 
 impl SendBuffer {
-    /// `start` is random: a peer cannot know the number of a Ping that it has not read.
+    /// Creates an empty buffer. `initial_nonce` must be random, so that a peer cannot answer a Ping
+    /// without reading it.
     pub(super) fn new(initial_nonce: u64) -> Self {
         let mut send_buffer = Self::default();
         (send_buffer.last_ping_nonce, send_buffer.last_pong_nonce) = (initial_nonce, initial_nonce);
@@ -49,12 +51,12 @@ impl SendBuffer {
         &mut self.bytes
     }
 
-    /// Adds a text frame; what it holds must be UTF-8.
+    /// Queues a text frame. `text` must be valid UTF-8.
     pub fn push_text(&mut self, text: &[u8]) {
         self.push_message(Opcode::Text, text);
     }
 
-    /// Adds a binary frame.
+    /// Queues a binary frame.
     pub fn push_binary(&mut self, bytes: &[u8]) {
         self.push_message(Opcode::Binary, bytes);
     }
@@ -68,12 +70,12 @@ impl SendBuffer {
         self.unacked_bytes += payload.len();
     }
 
-    /// Whether the next message would have a Ping before it.
+    /// Returns `true` if a Ping will be inserted before the next message.
     pub fn is_ping_due(&self) -> bool {
         self.bytes_since_ping >= PING_INTERVAL_BYTES
     }
 
-    /// Adds a Ping; answers its nonce.
+    /// Queues a Ping and returns its nonce.
     pub fn push_ping(&mut self) -> u64 {
         self.last_ping_nonce = self.last_ping_nonce.wrapping_add(1);
         self.bytes_since_ping = 0;
@@ -82,7 +84,7 @@ impl SendBuffer {
         nonce
     }
 
-    /// A Pong came. Answers whether it says that the peer has read on.
+    /// Records a Pong. Returns `true` if it shows that the peer has read further.
     pub(super) fn on_pong(&mut self, nonce: u64) -> bool {
         let distance = nonce.wrapping_sub(self.last_pong_nonce);
         let is_progress =
@@ -96,32 +98,34 @@ impl SendBuffer {
         is_progress
     }
 
-    /// Whether a slow peer may have much to read before it comes to the last Ping.
+    /// Returns `true` if a slow peer may have a lot of data to read before it reaches the latest
+    /// Ping.
     pub(super) fn has_unacked_backlog(&self) -> bool {
         self.unacked_bytes >= PING_INTERVAL_BYTES
     }
 
-    /// Adds a Pong.
+    /// Queues a Pong frame.
     pub fn push_pong(&mut self, payload: &[u8]) {
         write_frame(self.buffer(), Opcode::Pong, payload);
     }
 
-    /// Asks for the connection to be closed after what was added so far. The first wish counts.
+    /// Requests that the connection close after the frames queued so far. Only the first close code
+    /// is used.
     pub fn close(&mut self, code: CloseCode) {
         self.close.get_or_insert(code);
     }
 
-    /// The wish to close.
+    /// Returns the requested close code, if any.
     pub(super) fn requested_close(&self) -> Option<CloseCode> {
         self.close
     }
 
-    /// Whether the socket has taken everything.
+    /// Returns `true` if all queued frames have been written to the socket.
     pub fn is_empty(&self) -> bool {
         self.pending().is_empty()
     }
 
-    /// Adds the close frame itself; `None` echoes a close frame without a code.
+    /// Queues the Close frame. Pass `None` to echo a Close frame that had no code.
     pub(super) fn write_close(&mut self, close: Option<(u16, &str)>) {
         match close {
             Some((code, reason)) => write_close(self.buffer(), code, reason, None),
@@ -129,20 +133,23 @@ impl SendBuffer {
         }
     }
 
-    /// Whether more frames should be added.
+    /// Returns `true` if the buffer is below its high-water mark, so more frames may be queued.
     pub fn has_capacity(&self) -> bool {
         self.pending().len() < HIGH_WATER_BYTES
     }
 
-    /// What the socket must still take.
+    /// Returns the bytes that have not been written to the socket yet.
     pub(super) fn pending(&self) -> &[u8] {
         &self.bytes[self.written..]
     }
 
-    /// The socket took so many bytes. Answers whether that was all.
+    /// Marks `bytes` bytes as written. Returns `true` if the buffer is now empty.
     pub(super) fn advance(&mut self, bytes: usize) -> bool {
         self.written += bytes;
-        assert!(self.written <= self.bytes.len(), "a socket takes no more than it was given");
+        assert!(
+            self.written <= self.bytes.len(),
+            "the socket cannot write more bytes than were pending"
+        );
         if self.reported_bytes > 0 {
             self.report_queued_bytes(self.pending().len());
         }
@@ -154,12 +161,12 @@ impl SendBuffer {
         true
     }
 
-    /// Nobody takes what waits.
+    /// Discards all pending output.
     pub(super) fn discard(&mut self) {
         self.advance(self.pending().len());
     }
 
-    /// The socket takes no more for now: what is left counts as queued.
+    /// Reports the pending bytes to the queued bytes gauge after a write has blocked.
     pub(super) fn on_write_blocked(&mut self) {
         self.report_queued_bytes(self.pending().len());
     }

@@ -1,4 +1,6 @@
-//! A protocol of streams within binary messages of WebSocket: the connection itself is the one of TCP or QUIC, on a pipe.
+//! Tunnels a byte-stream protocol through binary WebSocket messages.
+//!
+//! The same handler that serves TCP or QUIC runs on an in-memory pipe.
 
 use std::{
     pin::Pin,
@@ -13,31 +15,31 @@ use crate::{
     codec::{CloseCode, Flow},
 };
 
-/// What the pipe holds in each direction, and what is moved at once.
+/// Capacity of the pipe in each direction, and the maximum size of one transfer.
 const PIPE_BYTES: usize = 4096;
 
-/// How many of these bytes make the protocol's next message; `None` while more of it has to come. Each is a message of
-/// WebSocket.
+/// A function that returns the length of the first message in a buffer, or `None` if that message
+/// is incomplete. Each message is sent as one WebSocket message.
 pub type MessageLenFn = fn(&[u8]) -> Option<usize>;
 
-/// See the module.
+/// A [`Protocol`] that connects binary WebSocket messages to a byte-stream handler.
 pub struct Tunnel {
-    /// The connection at the other end of the pipe; `None` once it is over.
+    /// The handler at the other end of the pipe, or `None` after it has finished.
     task: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     pipe: DuplexStream,
-    /// What came and did not fit into the pipe.
+    /// Received bytes that have not been written to the pipe yet.
     input: BytesMut,
-    /// What was said and is no whole message yet.
+    /// Handler output that does not form a complete message yet.
     output: BytesMut,
     message_len: MessageLenFn,
-    /// Has so many bytes counted; answers whether there is memory for them.
+    /// Reserves memory for the buffered bytes. Returns `false` if there is not enough.
     try_reserve: Box<dyn FnMut(usize) -> bool + Send>,
     drains_input_on_close: bool,
 }
 
 impl Tunnel {
-    /// A connection that `serve` serves, with what it holds counted by `hold`, which answers whether there is memory for
-    /// so many bytes.
+    /// Creates a tunnel that runs `serve` on the inner byte stream. `try_reserve` is called with
+    /// the number of buffered bytes and returns `false` if there is not enough memory.
     pub fn new<F>(
         serve: impl FnOnce(DuplexStream) -> F,
         message_len: MessageLenFn,
@@ -58,20 +60,21 @@ impl Tunnel {
         }
     }
 
-    /// The same for clients who say something and are gone: the connection hears it to its end.
+    /// Lets the handler process all remaining input after the WebSocket closes. Use this for
+    /// clients that send and immediately disconnect.
     #[must_use]
     pub fn drain_input_on_close(self) -> Self {
         Self { drains_input_on_close: true, ..self }
     }
 
-    /// Gives the connection what came. Answers whether it took some.
+    /// Writes buffered input to the handler. Returns `true` if any input was consumed.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> bool {
         if self.input.is_empty() {
             return false;
         }
         match Pin::new(&mut self.pipe).poll_write(cx, &self.input) {
             Poll::Ready(Ok(bytes)) => self.input.advance(bytes),
-            // It is over, and reads nothing more.
+            // The handler has finished, so discard the input.
             Poll::Ready(Err(_)) => self.input.clear(),
             Poll::Pending => return false,
         }
@@ -81,7 +84,7 @@ impl Tunnel {
         true
     }
 
-    /// Takes what the connection says. Answers whether there was some.
+    /// Reads the handler's output and queues complete messages. Returns `true` on progress.
     fn poll_output(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) -> bool {
         let mut bytes = [0; PIPE_BYTES];
         let mut read_buf = ReadBuf::new(&mut bytes);
@@ -116,7 +119,8 @@ impl Protocol for Tunnel {
         } else {
             out.close(CloseCode::TryAgainLater);
         }
-        // What came together the connection gets together, as it would over TCP.
+        // Batch messages that arrive together, so that the handler reads them at once as it would
+        // over TCP.
         if self.input.len() < PIPE_BYTES { Flow::Continue } else { Flow::Pause }
     }
 
@@ -150,7 +154,7 @@ impl Protocol for Tunnel {
                 writer.shutdown().await
             };
             let mut sink = tokio::io::sink();
-            // Whether it hears all is its business.
+            // Ignore errors, because the handler may exit without reading all input.
             let _ = tokio::join!(task, write_input, tokio::io::copy(&mut output, &mut sink));
         });
     }

@@ -1,38 +1,38 @@
-//! Close codes: those we send and those a peer may send.
+//! WebSocket close codes that the server sends or accepts.
 
-/// Why a connection ends, as the peer learns it.
+/// The reason for closing a connection, as sent to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum CloseCode {
-    /// 1000: all is said.
+    /// 1000: normal closure.
     Normal,
-    /// 1002: the peer broke RFC 6455.
+    /// 1002: the peer violated RFC 6455.
     Protocol,
-    /// 1003: binary frames where JSON is spoken.
+    /// 1003: unsupported message type, such as a binary frame on a JSON connection.
     Unsupported,
-    /// 1007: not UTF-8, or not JSON.
+    /// 1007: the payload is not valid UTF-8 or JSON.
     InvalidPayload,
-    /// 1009: a message over the limit.
+    /// 1009: a message exceeds the size limit.
     TooLarge,
-    /// 1011: a defect of ours.
+    /// 1011: internal server error.
     Internal,
-    /// 1012: the node restarts; reconnect to any other.
+    /// 1012: the node is restarting. The client should reconnect to another node.
     Restart,
-    /// 1013: the cluster cannot serve it now; reconnect after a pause.
+    /// 1013: the cluster is temporarily unavailable. The client should reconnect after a delay.
     TryAgainLater,
-    /// 3000: not authenticated; do not reconnect with the same key.
+    /// 3000: authentication failed. The client should not reconnect with the same key.
     Unauthenticated,
-    /// 3003: the operator has banned the device; do not reconnect, nor register again.
+    /// 3003: the operator has banned the device. The client should not reconnect or register again.
     Forbidden,
-    /// 4401: the API key was revoked; do not reconnect with it.
+    /// 4401: the API key was revoked. The client should not reconnect with that key.
     KeyRevoked,
-    /// 4408: the peer reads nothing, or does not end what it began to send; reconnect, what was not
-    /// acknowledged comes again.
+    /// 4408: the peer stopped reading or did not finish sending a message. The client should
+    /// reconnect, and unacknowledged messages are then redelivered.
     TooSlow,
 }
 
 impl CloseCode {
-    /// The number on the wire.
+    /// Returns the numeric close code.
     pub fn code(self) -> u16 {
         match self {
             Self::Normal => 1000,
@@ -50,7 +50,7 @@ impl CloseCode {
         }
     }
 
-    /// The number as a metric's label.
+    /// Returns the close code as a metric label value.
     pub fn label(self) -> &'static str {
         match self {
             Self::Normal => "1000",
@@ -68,7 +68,7 @@ impl CloseCode {
         }
     }
 
-    /// The reason sent with it: what the client should do.
+    /// Returns the reason text for the Close frame, which advises the client what to do.
     pub fn reason(self) -> &'static str {
         match self {
             Self::Normal => "",
@@ -77,7 +77,7 @@ impl CloseCode {
             Self::InvalidPayload => "send JSON in UTF-8",
             Self::TooLarge => "frame too large",
             Self::Internal => "internal error, reconnect",
-            Self::Restart => "node restarts, reconnect to any other; resume",
+            Self::Restart => "node is restarting, reconnect to another node and resume",
             Self::TryAgainLater => "try again later",
             Self::Unauthenticated => "not authenticated",
             Self::Forbidden => "this device is banned",
@@ -87,7 +87,7 @@ impl CloseCode {
     }
 }
 
-/// Whether a peer may send this code (RFC 6455 section 7.4, IANA registry).
+/// Returns `true` if a peer may send this close code (RFC 6455 section 7.4 and the IANA registry).
 pub fn is_valid_close_code(code: u16) -> bool {
     matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999)
 }

@@ -1,43 +1,43 @@
-//! Bytes in, messages out: an incremental, bounded decoder with no I/O.
+//! An incremental WebSocket message decoder with bounded memory use and no I/O.
 //!
-//! An idle decoder owns no heap memory. A message that lies whole in the input is handed out
-//! without a copy.
+//! An idle decoder owns no heap memory. A message that is complete within one input buffer is not
+//! copied.
 
 use super::{
     Fin, FrameHeader, MAX_CONTROL_PAYLOAD_BYTES, MAX_HEADER_BYTES, Opcode, ProtocolError,
     apply_mask, is_valid_close_code,
 };
 
-/// Which side of the connection decodes.
+/// The side of the connection that the decoder runs on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndpointRole {
-    /// Frames must be masked.
+    /// The server side, which requires incoming frames to be masked.
     Server,
-    /// Frames must not be masked.
+    /// The client side, which requires incoming frames to be unmasked.
     Client,
 }
 
-/// What the peer sent.
+/// A message or control frame received from the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecodeEvent<'a> {
-    /// A whole text message.
+    /// A complete text message.
     Text(&'a str),
-    /// A whole binary message.
+    /// A complete binary message.
     Binary(&'a [u8]),
-    /// A Ping: answer with the same payload.
+    /// A Ping frame. The receiver must reply with a Pong that has the same payload.
     Ping(&'a [u8]),
-    /// A Pong.
+    /// A Pong frame with its payload.
     Pong(&'a [u8]),
-    /// The closing handshake, with the peer's code if it gave one.
+    /// A Close frame, with the peer's close code if present.
     Close(Option<u16>),
 }
 
-/// Whether the receiver of an event takes another one now.
+/// An event handler's decision to continue or pause decoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
-    /// Go on.
+    /// Continue with the next event.
     Continue,
-    /// Stop after this event; the rest of the input is fed later.
+    /// Stop after this event. The caller feeds the remaining input later.
     Pause,
 }
 
@@ -54,17 +54,17 @@ pub struct Decoder {
     state: DecodeState,
     header: [u8; MAX_HEADER_BYTES],
     header_len: u8,
-    /// The opcode of the fragmented message under way.
+    /// Opcode of the fragmented message in progress.
     fragmented_opcode: Option<Opcode>,
     data: Vec<u8>,
-    /// How much of `data` is known to be UTF-8.
+    /// Length of the prefix of `data` that has been validated as UTF-8.
     valid_utf8_len: usize,
     control: Vec<u8>,
     max_message_bytes: usize,
 }
 
 impl Decoder {
-    /// A decoder that refuses messages over `max_message_bytes`.
+    /// Creates a decoder that rejects messages larger than `max_message_bytes`.
     pub fn new(role: EndpointRole, max_message_bytes: usize) -> Self {
         Self {
             role,
@@ -79,11 +79,14 @@ impl Decoder {
         }
     }
 
-    /// Decodes `input` (unmasking in place) and hands each event to `take`, until the input ends
-    /// or `take` pauses. The answer is how many bytes were consumed.
+    /// Decodes `input`, unmasking it in place, and passes each event to `on_event`.
+    ///
+    /// Stops when the input ends or `on_event` returns [`Flow::Pause`]. Returns the number of bytes
+    /// consumed.
     ///
     /// # Errors
-    /// When the peer breaks the protocol or a limit; the decoder must not be used afterwards.
+    /// Returns a [`ProtocolError`] if the peer violates the protocol or a size limit. The decoder
+    /// must not be used afterward.
     pub fn feed(
         &mut self,
         input: &mut [u8],
@@ -130,12 +133,12 @@ impl Decoder {
         }
     }
 
-    /// Bytes held of a message that is not complete.
+    /// Returns the number of bytes buffered for incomplete messages.
     pub fn buffered_bytes(&self) -> usize {
         self.data.len() + self.control.len()
     }
 
-    /// Whether nothing of a message or frame is held back.
+    /// Returns `true` if no partial frame or message is buffered.
     pub fn is_idle(&self) -> bool {
         matches!(self.state, DecodeState::Header)
             && self.header_len == 0
@@ -152,7 +155,7 @@ impl Decoder {
         };
         self.header_len = 0;
         self.validate_header(&header)?;
-        // A header that was incomplete before ends within this input.
+        // Count only the header bytes that came from this input, not those buffered earlier.
         Ok((length - buffered, Some(header)))
     }
 
@@ -176,7 +179,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// Whether the frame is a message by itself.
+    /// Returns `true` if the frame is a complete message on its own.
     fn is_unfragmented(&self, header: &FrameHeader) -> bool {
         header.opcode.is_control()
             || (header.fin == Fin::Final && header.opcode != Opcode::Continuation)
@@ -188,7 +191,7 @@ impl Decoder {
             self.control.extend_from_slice(chunk);
             return Ok(());
         }
-        // Grows as bytes arrive, never by what a header promises.
+        // Grow the buffer only as data arrives. Never allocate based on the length in the header.
         self.data.extend_from_slice(chunk);
         let opcode = match header.opcode {
             Opcode::Continuation => self.fragmented_opcode,
@@ -210,7 +213,9 @@ impl Decoder {
             return emit_event(header, &mut control, on_event).map(Some);
         }
         let opcode = match header.opcode {
-            Opcode::Continuation => self.fragmented_opcode.expect("checked with the header"),
+            Opcode::Continuation => self
+                .fragmented_opcode
+                .expect("validate_header rejects unexpected continuation frames"),
             opcode => opcode,
         };
         if header.fin == Fin::More {
@@ -227,7 +232,8 @@ impl Decoder {
     }
 }
 
-/// How many bytes of `bytes` are whole UTF-8 characters.
+/// Returns the length of the valid UTF-8 prefix. A truncated last character is allowed, but invalid
+/// bytes are an error.
 fn valid_utf8_prefix_len(bytes: &[u8]) -> Result<usize, ProtocolError> {
     match std::str::from_utf8(bytes) {
         Ok(text) => Ok(text.len()),
@@ -297,7 +303,7 @@ mod tests {
         }
     }
 
-    /// Feeds `bytes` in pieces of `piece`.
+    /// Decodes `bytes` in chunks of `chunk_size`.
     fn decode_in_chunks(
         role: EndpointRole,
         bytes: &[u8],
@@ -316,14 +322,14 @@ mod tests {
         Ok(events)
     }
 
-    /// Decodes as a server, whole and in pieces; the outcome must not depend on that.
+    /// Decodes as a server with several chunk sizes, and asserts that the results are identical.
     fn decode(bytes: &[u8]) -> Result<Vec<OwnedEvent>, ProtocolError> {
         let expected = decode_in_chunks(EndpointRole::Server, bytes, usize::MAX);
         for chunk_size in [1, 2, 3, 7, 64] {
             assert_eq!(
                 decode_in_chunks(EndpointRole::Server, bytes, chunk_size),
                 expected,
-                "pieces of {chunk_size}"
+                "result should be the same with chunk size {chunk_size}"
             );
         }
         expected
@@ -346,7 +352,7 @@ mod tests {
 
     #[test]
     fn rfc_examples_decode() {
-        // Section 5.7.
+        // These examples are from RFC 6455 section 5.7.
         let hello = OwnedEvent::Text("Hello".into());
         let masked = hex::decode("818537fa213d7f9f4d5158").unwrap();
         assert_eq!(decode(&masked), Ok(vec![hello.clone()]));
@@ -422,7 +428,7 @@ mod tests {
             (masked_frame(FIN | TEXT, b"\xED\xA0\x80"), E::InvalidUtf8),
             (masked_frame(FIN | TEXT, b"abc\xE2\x82"), E::InvalidUtf8),
             ([masked_frame(TEXT, b"a\xE2"), masked_frame(FIN, b"")].concat(), E::InvalidUtf8),
-            // Invalid before the message ends: refused at once.
+            // Invalid UTF-8 is rejected immediately, before the message ends.
             ([masked_frame(TEXT, b"a\xFF")].concat(), E::InvalidUtf8),
         ];
         for (bytes, error) in cases {
@@ -520,7 +526,7 @@ mod tests {
         }
     }
 
-    /// Pseudo-random bytes must never panic, loop, or hold more than the limit.
+    /// Random input must never cause a panic, an infinite loop or buffering beyond the limit.
     #[test]
     fn random_input_does_not_panic_or_exceed_limits() {
         let mut state = 0x2545_F491_4F6C_DD1D_u64;
@@ -533,7 +539,7 @@ mod tests {
         for _ in 0..20_000 {
             let length = (next() % 200) as usize;
             let mut bytes: Vec<u8> = (0..length).map(|_| next() as u8).collect();
-            // Half of them with a plausible start, to get past the header.
+            // Give half of the inputs a plausible header, so that payload decoding is tested too.
             if length > 6 && next() % 2 == 0 {
                 bytes[0] = FIN | (next() % 3) as u8;
                 bytes[1] = 0x80 | (next() % 126) as u8;
@@ -578,7 +584,7 @@ mod tests {
                     OwnedEvent::Binary(bytes) => (Opcode::Binary, bytes.as_slice()),
                     OwnedEvent::Ping(bytes) => (Opcode::Ping, bytes.as_slice()),
                     OwnedEvent::Pong(bytes) => (Opcode::Pong, bytes.as_slice()),
-                    OwnedEvent::Close(_) => unreachable!("none is made"),
+                    OwnedEvent::Close(_) => unreachable!("the strategy generates no Close events"),
                 };
                 write_masked_frame(&mut masked, opcode, payload, mask);
                 write_frame(&mut unmasked, opcode, payload);

@@ -1,26 +1,26 @@
-//! The frame header of RFC 6455 section 5.2: reading and writing it.
+//! Parsing and encoding of WebSocket frame headers (RFC 6455 section 5.2).
 
 use super::ProtocolError;
 
-/// The longest header: 2 bytes, 8 of extended length, 4 of mask.
+/// Maximum header size: 2 fixed bytes, 8 bytes of extended length and a 4-byte mask.
 pub const MAX_HEADER_BYTES: usize = 14;
-/// The longest payload of a control frame (RFC 6455 section 5.5).
+/// Maximum payload size of a control frame (RFC 6455 section 5.5).
 pub const MAX_CONTROL_PAYLOAD_BYTES: usize = 125;
 
-/// What a frame is for.
+/// The type of a WebSocket frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Opcode {
-    /// 0x0: goes on with a fragmented message.
+    /// 0x0: continues a fragmented message.
     Continuation,
-    /// 0x1: UTF-8.
+    /// 0x1: a UTF-8 text message.
     Text,
-    /// 0x2: bytes.
+    /// 0x2: a binary message.
     Binary,
-    /// 0x8: the closing handshake.
+    /// 0x8: starts or completes the closing handshake.
     Close,
-    /// 0x9: asks for a Pong.
+    /// 0x9: requests a Pong.
     Ping,
-    /// 0xA: answers a Ping.
+    /// 0xA: responds to a Ping.
     Pong,
 }
 
@@ -48,7 +48,8 @@ impl Opcode {
         }
     }
 
-    /// Whether the frame is a control frame: never fragmented, may come between fragments.
+    /// Returns `true` for control frames, which are never fragmented and may appear between
+    /// fragments.
     pub fn is_control(self) -> bool {
         matches!(self, Self::Close | Self::Ping | Self::Pong)
     }
@@ -66,23 +67,23 @@ pub enum Fin {
 /// A decoded frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// Whether the message ends here.
+    /// Whether this frame is the last one of its message.
     pub fin: Fin,
-    /// What the frame is for.
+    /// The type of the frame.
     pub opcode: Opcode,
     /// The masking key, if the frame is masked.
     pub mask: Option<[u8; 4]>,
-    /// Bytes of payload that follow.
+    /// Length of the payload that follows the header, in bytes.
     pub payload_bytes: u64,
 }
 
 impl FrameHeader {
-    /// Reads a header from the front of `bytes`: the header and its length, or `None` when more
-    /// bytes are needed.
+    /// Parses a header from the start of `bytes`. Returns the header and its length, or `None` if
+    /// more bytes are needed.
     ///
     /// # Errors
-    /// On reserved bits, unknown opcodes, lengths not in their shortest form, and control frames
-    /// that are fragmented or too long.
+    /// Returns a [`ProtocolError`] for reserved bits, unknown opcodes, non-minimal lengths, and
+    /// fragmented or oversized control frames.
     pub fn parse(bytes: &[u8]) -> Result<Option<(Self, usize)>, ProtocolError> {
         let [first, rest @ ..] = bytes else { return Ok(None) };
         if first & 0x70 != 0 {
@@ -151,7 +152,7 @@ impl FrameHeader {
     }
 }
 
-/// Masks or unmasks `payload`, which begins `offset` bytes into its frame.
+/// Masks or unmasks `payload`, which starts at `offset` within the frame's payload.
 pub fn apply_mask(payload: &mut [u8], mask: [u8; 4], offset: u64) {
     let mut key = mask;
     key.rotate_left((offset % 4) as usize);
@@ -168,15 +169,15 @@ pub fn apply_mask(payload: &mut [u8], mask: [u8; 4], offset: u64) {
     }
 }
 
-/// Appends a whole unmasked frame: what a server sends.
+/// Appends a complete unmasked frame, as sent by a server.
 pub fn write_frame(out: &mut Vec<u8>, opcode: Opcode, payload: &[u8]) {
     let payload_bytes = payload.len() as u64;
     FrameHeader { fin: Fin::Final, opcode, mask: None, payload_bytes }.write(out);
     out.extend_from_slice(payload);
 }
 
-/// Appends a whole masked frame: what a client sends. `mask` must not be foreseeable
-/// (RFC 6455 section 10.3).
+/// Appends a complete masked frame, as sent by a client. `mask` must be unpredictable (RFC 6455
+/// section 10.3).
 pub fn write_masked_frame(out: &mut Vec<u8>, opcode: Opcode, payload: &[u8], mask: [u8; 4]) {
     let payload_bytes = payload.len() as u64;
     FrameHeader { fin: Fin::Final, opcode, mask: Some(mask), payload_bytes }.write(out);

@@ -1,4 +1,5 @@
-//! RFC 6455 on bytes: headers, masking, fragmentation, control frames, close codes. No I/O.
+//! The RFC 6455 frame codec: headers, masking, fragmentation, control frames and close codes.
+//! Performs no I/O.
 
 mod close_code;
 mod decoder;
@@ -11,50 +12,50 @@ pub use frame::{
     write_masked_frame,
 };
 
-/// How a peer broke the protocol.
+/// A WebSocket protocol violation by the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProtocolError {
-    /// RSV1–3 are set and no extension was negotiated.
-    #[error("a reserved bit is set")]
+    /// One of the bits RSV1 to RSV3 is set, but no extension was negotiated.
+    #[error("frame has a reserved bit set")]
     ReservedBits,
-    /// The opcode is reserved.
-    #[error("the opcode is unknown")]
+    /// The frame uses a reserved opcode.
+    #[error("frame has an unknown opcode")]
     UnknownOpcode,
-    /// A length in a longer form than it needs, or over 2⁶³.
-    #[error("the length is not in its shortest form")]
+    /// The payload length is not minimally encoded, or is 2⁶³ or more.
+    #[error("frame length is not minimally encoded")]
     NonMinimalLength,
-    /// A control frame without FIN.
+    /// A control frame does not have the FIN bit set.
     #[error("a control frame is fragmented")]
     FragmentedControl,
-    /// A control frame over [`MAX_CONTROL_PAYLOAD_BYTES`].
+    /// A control frame's payload exceeds [`MAX_CONTROL_PAYLOAD_BYTES`].
     #[error("a control frame is too long")]
     ControlTooLong,
-    /// A client must mask.
+    /// A client sent an unmasked frame.
     #[error("a client's frame is not masked")]
     Unmasked,
-    /// A server must not mask.
+    /// A server sent a masked frame.
     #[error("a server's frame is masked")]
     Masked,
-    /// A continuation without a message.
-    #[error("there is no message to continue")]
+    /// A continuation frame arrived outside a fragmented message.
+    #[error("unexpected continuation frame")]
     UnexpectedContinuation,
-    /// A new message within a fragmented one.
-    #[error("a fragmented message was not continued")]
+    /// A new message started before a fragmented message was finished.
+    #[error("expected a continuation frame")]
     ExpectedContinuation,
-    /// A close frame with half a code, or a code that must not be sent.
+    /// A Close frame has a truncated or forbidden close code.
     #[error("the close frame is not valid")]
     InvalidCloseFrame,
-    /// Text that is not UTF-8.
-    #[error("the text is not UTF-8")]
+    /// A text message or close reason is not valid UTF-8.
+    #[error("text is not valid UTF-8")]
     InvalidUtf8,
-    /// A message over the limit.
+    /// A message exceeds the size limit.
     #[error("the message is too large")]
     MessageTooLarge,
 }
 
 impl ProtocolError {
-    /// The code to close with.
+    /// Returns the close code to send for this error.
     pub fn close_code(self) -> CloseCode {
         match self {
             Self::InvalidUtf8 => CloseCode::InvalidPayload,
@@ -64,7 +65,7 @@ impl ProtocolError {
     }
 }
 
-/// Appends a close frame. `mask` for the client's side.
+/// Appends a Close frame to `out`. Clients must pass a `mask`.
 pub fn write_close(out: &mut Vec<u8>, code: u16, reason: &str, mask: Option<[u8; 4]>) {
     let mut payload = code.to_be_bytes().to_vec();
     payload.extend_from_slice(reason.as_bytes());
