@@ -34,7 +34,7 @@ impl TestApp {
         app.radio.on_connected(Duration::ZERO);
         app.send(ToRadioPayload::WantConfig(CONFIG_ONLY_ID));
         app.advance(10 * SECOND);
-        app.radio.events();
+        app.radio.take_events();
         app
     }
 
@@ -121,7 +121,7 @@ fn app_text_is_sent_as_radio_and_reply_is_delivered() {
     assert_eq!(app.collect_results(10 * SECOND), [(QUEUE_STATUS, 77, 0), (other, 77, 0)]);
     let name = Some("Radio".to_owned());
     let text = RadioSimEvent::Text { radio: 1, from: own, name, text: "Alice [web]: hello".into() };
-    assert!(app.radio.events().contains(&text));
+    assert!(app.radio.take_events().contains(&text));
 
     app.radio.send_text(1, own, "hello Alice", app.now).unwrap();
     let received = app.advance(10 * SECOND);

@@ -255,7 +255,7 @@ impl Driver {
         loop {
             self.radio.tick(self.started_at.elapsed());
             let mut is_done = until.is_some_and(|until| Instant::now() >= until);
-            for event in self.radio.events() {
+            for event in self.radio.take_events() {
                 was_connected |= event == RadioSimEvent::Connected;
                 is_done |=
                     matches!(event, RadioSimEvent::Rejected(_) | RadioSimEvent::Disconnected);

@@ -108,15 +108,15 @@ impl SimNode {
 
     /// Returns the name of a known peer.
     pub(crate) fn peer_name(&self, number: NodeNum) -> Option<&str> {
-        self.peers(number).map(|peer| peer.name.as_str())
+        self.peer(number).map(|peer| peer.name.as_str())
     }
 
     /// Returns `true` if this radio knows the public key of node `number`.
     pub(crate) fn has_key_for(&self, number: NodeNum) -> bool {
-        number == self.number || self.peers(number).is_some_and(|peer| peer.key.is_some())
+        number == self.number || self.peer(number).is_some_and(|peer| peer.key.is_some())
     }
 
-    fn peers(&self, number: NodeNum) -> Option<&Peer> {
+    fn peer(&self, number: NodeNum) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.number == number)
     }
 
@@ -170,7 +170,7 @@ impl SimNode {
         if data.payload.len() > MAX_PKI_TEXT_BYTES {
             return Err(SendTextError::TooLong);
         }
-        let key = self.peers(outgoing.to).and_then(|peer| peer.key);
+        let key = self.peer(outgoing.to).and_then(|peer| peer.key);
         let shared = key
             .and_then(|key| self.key.shared_key(&key).ok())
             .ok_or(SendTextError::UnknownRecipient)?;
@@ -253,7 +253,7 @@ impl SimNode {
         if packet.channel != 0 || !is_for_self {
             return Err(None);
         }
-        let key = self.peers(from).and_then(|peer| peer.key);
+        let key = self.peer(from).and_then(|peer| peer.key);
         let key = key.ok_or(Some(RoutingError::UnknownKey))?;
         let shared = self.key.shared_key(&key).map_err(|_| Some(RoutingError::PkiFailed))?;
         shared.decrypt(payload, from, id).map_err(|_| Some(RoutingError::PkiFailed))

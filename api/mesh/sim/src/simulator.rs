@@ -155,7 +155,7 @@ impl RadioSim {
     }
 
     /// Takes the events that occurred since the last call.
-    pub fn events(&mut self) -> Vec<RadioSimEvent> {
+    pub fn take_events(&mut self) -> Vec<RadioSimEvent> {
         std::mem::take(&mut self.events)
     }
 

@@ -149,7 +149,7 @@ fn text_is_decrypted_and_ack_is_retransmitted_until_acked() {
     assert!(first.want_ack && received[0].channel_id == "LongFast");
     let name = Some("alice [web]".to_owned());
     let text = RadioSimEvent::Text { radio: 0, from: web.number, name, text: "hello".into() };
-    assert_eq!(web.radio.events().last(), Some(&text));
+    assert_eq!(web.radio.take_events().last(), Some(&text));
     // The radio retransmits its acknowledgment twice, 6 seconds apart, and then gives up.
     let retransmits = web.advance(60 * SECOND);
     assert_eq!(retransmits, [received[0].clone(), received[0].clone()]);
@@ -189,13 +189,13 @@ fn outgoing_text_is_retransmitted_until_acked() {
     web.ack(&packet);
     assert!(web.advance(60 * SECOND).is_empty());
     assert_eq!(
-        web.radio.events().last(),
+        web.radio.take_events().last(),
         Some(&RadioSimEvent::Delivered { radio: 0, to: web.number })
     );
     web.radio.send_text(0, web.number, "still there?", web.now).unwrap();
     assert_eq!(web.advance(60 * SECOND).len(), 3);
     let failed = RadioSimEvent::Failed { radio: 0, to: web.number, reason: TextFailure::NoAck };
-    assert_eq!(web.radio.events().last(), Some(&failed));
+    assert_eq!(web.radio.take_events().last(), Some(&failed));
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn nodes_behind_gateway_are_reached_over_the_air() {
     let (packet, data) = decrypt_envelope(&received[0]);
     assert_eq!((packet.sender(), data), (radio, Data::ack(id)));
     assert!(packet.rx_rssi < 0 && packet.hops() == Some(0));
-    let texts = web.radio.events().into_iter().filter_map(|event| match event {
+    let texts = web.radio.take_events().into_iter().filter_map(|event| match event {
         RadioSimEvent::Text { radio, text, .. } => Some((radio, text)),
         _ => None,
     });

@@ -49,7 +49,7 @@ impl Backlog {
 
     /// Returns the number of messages dropped since the last call because the backlog was full.
     pub(crate) fn take_dropped(&mut self) -> u64 {
-        self.queue.dropped()
+        self.queue.take_dropped()
     }
 
     /// Appends a message from the radio. Drops the oldest message if the backlog is full.

@@ -88,7 +88,7 @@ impl BacklogQueue {
         self.first_seq
     }
 
-    pub(super) fn dropped(&mut self) -> u64 {
+    pub(super) fn take_dropped(&mut self) -> u64 {
         std::mem::take(&mut self.dropped)
     }
 
@@ -210,7 +210,7 @@ mod tests {
             queue.ack(seq);
             assert_eq!((queue.due_op(now + FLUSH_DELAY), queue.deadline()), (None, None));
         }
-        assert_eq!((queue.len(), queue.dropped()), (0, 0));
+        assert_eq!((queue.len(), queue.take_dropped()), (0, 0));
     }
 
     #[test]
@@ -231,7 +231,7 @@ mod tests {
         (0..3).for_each(|seq| queue.push(message(seq), now));
         assert_eq!(queue.next_unsent(), Some((0, message(0))));
         (3..5).for_each(|seq| queue.push(message(seq), now));
-        assert_eq!((queue.dropped(), queue.dropped()), (2, 0));
+        assert_eq!((queue.take_dropped(), queue.take_dropped()), (2, 0));
         // A late acknowledgment of a dropped message must not affect other messages.
         queue.ack(0);
         assert_eq!((queue.len(), drain_unsent(&mut queue)), (3, vec![2, 3, 4]));
