@@ -50,7 +50,7 @@ impl Row for CertificateRow {}
 
 impl fmt::Debug for CertificateRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Issued").field("names", &self.names).finish_non_exhaustive()
+        f.debug_struct("CertificateRow").field("names", &self.names).finish_non_exhaustive()
     }
 }
 

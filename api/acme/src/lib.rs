@@ -107,7 +107,7 @@ struct Inner {
 
 impl fmt::Debug for AcmeFrontend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Acme").field("config", &self.0.config).finish_non_exhaustive()
+        f.debug_struct("AcmeFrontend").field("config", &self.0.config).finish_non_exhaustive()
     }
 }
 

@@ -29,7 +29,7 @@ impl Row for ClusterCa {}
 
 impl fmt::Debug for ClusterCa {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Authority")
+        f.write_str("ClusterCa")
     }
 }
 

@@ -54,7 +54,7 @@ impl PushSubscription {
 
 impl fmt::Debug for PushSubscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Target(…)")
+        f.write_str("PushSubscription(…)")
     }
 }
 

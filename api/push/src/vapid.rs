@@ -24,7 +24,7 @@ pub struct VapidKey(EcdsaKeyPair);
 
 impl std::fmt::Debug for VapidKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Identity(…)")
+        f.write_str("VapidKey(…)")
     }
 }
 

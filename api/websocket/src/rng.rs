@@ -14,7 +14,6 @@ impl FastRng {
     }
 
     /// Returns the next random number.
-    #[expect(clippy::should_implement_trait, reason = "the sequence is infinite")]
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;

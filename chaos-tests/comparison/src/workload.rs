@@ -263,7 +263,7 @@ impl<P: Publisher> LoadSender<P> {
         sent_at: Duration,
     ) -> Result<impl Future<Output = (Duration, Result<bool>)> + Send + use<P>> {
         let mailbox = (seq % u64::from(self.mailboxes)) as u32;
-        let header = MessageHeader { run_id: self.stats.run_id, sent_at: sent_at, seq };
+        let header = MessageHeader { run_id: self.stats.run_id, sent_at, seq };
         let response = self.publisher.send(mailbox, header.encode(&self.filler)).await?;
         Ok(async move { (sent_at, response.await) })
     }

@@ -333,7 +333,7 @@ impl MqttSession {
         let Downlink { id, payload, needs_ack, .. } = downlink;
         let requires_ack = needs_ack && options.requires_ack;
         let packet_id = requires_ack.then(|| self.next_packet_id());
-        let publish = Publish { topic, payload, packet_id: packet_id, dup: false };
+        let publish = Publish { topic, payload, packet_id, dup: false };
         if max_encoded_len(&publish) > self.max_packet_bytes {
             // Valid messages from radios and web users never reach this size.
             tracing::warn!("dropping envelope that exceeds the gateway's packet size limit");

@@ -319,7 +319,7 @@ impl Data {
     pub fn user(user: &User, want_response: bool) -> Self {
         let bits = 1 | u32::from(want_response) << 1;
         let data = Self::new(PortNum::NodeInfo, user.encode_to_vec());
-        Self { want_response: want_response, bitfield: Some(bits), ..data }
+        Self { want_response, bitfield: Some(bits), ..data }
     }
 
     /// Creates a routing result for packet `request_id`.

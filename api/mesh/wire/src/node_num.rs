@@ -37,7 +37,7 @@ impl fmt::Display for NodeNum {
 /// Redacts the node number, because identities must not appear in logs.
 impl fmt::Debug for NodeNum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NodeNumber(…)")
+        f.write_str("NodeNum(…)")
     }
 }
 

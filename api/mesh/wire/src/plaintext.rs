@@ -101,21 +101,21 @@ pub struct TextStatus {
 /// Redacts all fields to keep texts and identities out of logs.
 impl fmt::Debug for OutboundText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Outbound(…)")
+        f.write_str("OutboundText(…)")
     }
 }
 
 /// Redacts all fields to keep texts and identities out of logs.
 impl fmt::Debug for InboundText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Inbound(…)")
+        f.write_str("InboundText(…)")
     }
 }
 
 /// Shows only the error code, to keep identities out of logs.
 impl fmt::Debug for TextStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Status({})", self.error)
+        write!(f, "TextStatus({})", self.error)
     }
 }
 

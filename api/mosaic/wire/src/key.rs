@@ -55,7 +55,7 @@ impl VerifyingKeyCache {
 
 impl fmt::Debug for VerifyingKeyCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LastSigner(…)")
+        f.write_str("VerifyingKeyCache(…)")
     }
 }
 

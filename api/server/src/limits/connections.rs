@@ -81,7 +81,7 @@ impl ClientAddr {
 /// Hides the IP address, because addresses are personal data and must not be logged.
 impl fmt::Debug for ClientAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Source(…)")
+        f.write_str("ClientAddr(…)")
     }
 }
 

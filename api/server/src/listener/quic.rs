@@ -93,7 +93,7 @@ impl QuicListener {
         let protocols: Vec<&'static str> = handlers.iter().map(|(name, _)| *name).collect();
         let config = config(security, &protocols)?;
         let endpoint = Endpoint::server(config, address)
-            .map_err(|source| ServerStartError::Listen { address: address, source })?;
+            .map_err(|source| ServerStartError::Listen { address, source })?;
         let (connections, shutdown) = (TaskTracker::new(), drain.shutdown());
         let kill = CancellationToken::new();
         let shared = Shared {

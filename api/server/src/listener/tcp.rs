@@ -68,7 +68,7 @@ impl ListenerHandle {
         let protocols = handlers.alpn_names();
         let tls = tls::server_config(security, &protocols)?;
         let tls = tls.map(|tls| Arc::new(RwLock::new(TlsAcceptor::from(tls))));
-        let listen_error = |source| ServerStartError::Listen { address: address, source };
+        let listen_error = |source| ServerStartError::Listen { address, source };
         let socket = accept::bind(address).map_err(listen_error)?;
         let local_addr = socket.local_addr().map_err(listen_error)?;
         // Over the connection limit, HTTP clients get an error response. Other protocols are simply

@@ -50,7 +50,7 @@ pub(crate) struct RadioInfo {
 /// Redacts all fields to keep the radio's identity out of logs.
 impl fmt::Debug for RadioInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Node(…)")
+        f.write_str("RadioInfo(…)")
     }
 }
 
