@@ -1,10 +1,10 @@
 // The page: how the relay does, its address, and two phones that talk over two of its nodes.
 
 import { Call } from "./call.js";
-import { $, element } from "./elements.js";
+import { $, element } from "./dom.js";
 import { Phone } from "./phone.js";
-import { inWords } from "./refusals.js";
-import { say } from "./texts.js";
+import { inWords } from "./errors.js";
+import { say } from "./i18n.js";
 
 // Where this page stands; an invitation that was opened here comes behind the #, which no server sees.
 const home = new URL(".", location.href).href.replace(/\/$/, "");

@@ -1,9 +1,9 @@
 // A phone as the gateway knows one: it registers, keeps a WebSocket, seals what it writes and opens what it gets.
 
 import { fromBase64, join, toBase64 } from "./bytes.js";
-import { Refused, inWords, request } from "./refusals.js";
-import { exportKey, makeKeys, open, seal } from "./seal.js";
-import { say } from "./texts.js";
+import { Refused, inWords, request } from "./errors.js";
+import { exportKey, makeKeys, open, seal } from "./hpke.js";
+import { say } from "./i18n.js";
 
 const bytes = new TextEncoder();
 const text = new TextDecoder();

@@ -1,4 +1,4 @@
-//! Renders the web app in each language at startup. Translations are in `files/texts`.
+//! Renders the web app in each language at startup. Translations are in `files/locales`.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,11 @@ use crate::{OperatorInfo, OperatorInfoError, assets};
 
 /// Language codes (BCP 47) and their translations. The first is the default.
 const TRANSLATIONS: [(&str, &str); 5] = [
-    ("en", include_str!("../files/texts/en.json")),
-    ("de", include_str!("../files/texts/de.json")),
-    ("es", include_str!("../files/texts/es.json")),
-    ("fr", include_str!("../files/texts/fr.json")),
-    ("uk", include_str!("../files/texts/uk.json")),
+    ("en", include_str!("../files/locales/en.json")),
+    ("de", include_str!("../files/locales/de.json")),
+    ("es", include_str!("../files/locales/es.json")),
+    ("fr", include_str!("../files/locales/fr.json")),
+    ("uk", include_str!("../files/locales/uk.json")),
 ];
 /// The page title if the operator has not configured a name.
 const DEFAULT_NAME: &str = "Heliograph";

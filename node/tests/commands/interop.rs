@@ -68,7 +68,7 @@ fn web_app_encryption_interoperates_with_pyhpke() {
 #[test]
 fn web_app_encryption_interoperates_with_meshtastic() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../api/web/files");
-    let output = run_script("node", "radio.mjs", "node_modules", &[page], Path::new(""));
+    let output = run_script("node", "web_crypto.mjs", "node_modules", &[page], Path::new(""));
     assert!(output.is_none_or(|output| output == "passed"));
 }
 
@@ -119,7 +119,7 @@ fn two_browsers_exchange_messages_in_web_app() {
     let nodes = dev.wait_until_ready();
     let output = run_script(
         "node",
-        "page.js",
+        "web_home.js",
         "node_modules/playwright-core",
         &[&nodes[0].url],
         Path::new(""),
@@ -142,6 +142,6 @@ fn web_app_exchanges_messages_with_radio() {
     let _radio = TestProcess::spawn(&["radio", "--name", name, "--answer", reply], dir.path());
     let args = [&nodes[0].url, name, reply];
     let packages_dir = "node_modules/playwright-core";
-    let output = run_script("node", "messages.js", packages_dir, &args, Path::new(""));
+    let output = run_script("node", "web_messages.js", packages_dir, &args, Path::new(""));
     assert!(output.is_none_or(|output| output == "passed"));
 }

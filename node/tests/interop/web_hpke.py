@@ -11,7 +11,7 @@ import sys
 from pyhpke import AEADId, CipherSuite, KDFId, KEMId, KEMKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-page = (pathlib.Path(sys.argv[1]) / "seal.js").resolve().as_uri()
+page = (pathlib.Path(sys.argv[1]) / "hpke.js").resolve().as_uri()
 suite = CipherSuite.new(KEMId.DHKEM_X25519_HKDF_SHA256, KDFId.HKDF_SHA256, AEADId.AES256_GCM)
 private = X25519PrivateKey.generate()
 public = private.public_key().public_bytes_raw()

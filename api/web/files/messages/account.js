@@ -1,9 +1,9 @@
 // Who one is: a name that radios show, and the words by which one comes back.
 
-import { $, attempt, element, save } from "../elements.js";
-import { say } from "../texts.js";
+import { $, attempt, element, save } from "../dom.js";
+import { say } from "../i18n.js";
 import { forget } from "./store.js";
-import { loadWords, toWords } from "./words.js";
+import { loadWords, toWords } from "./recovery-phrase.js";
 
 // Whether this browser is woken when a radio has written, also while the page is closed.
 async function showWaking({ relay }) {

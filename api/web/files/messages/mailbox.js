@@ -2,10 +2,10 @@
 // opened here alone.
 
 import { fromBase64, toBase64 } from "../bytes.js";
-import { agree, decode, encode, open, seal } from "./radio.js";
-import { Relay } from "./relay.js";
+import { agree, decode, encode, open, seal } from "./radio-crypto.js";
+import { Relay } from "./relay-client.js";
 import * as store from "./store.js";
-import { makeKey } from "./words.js";
+import { makeKey } from "./recovery-phrase.js";
 
 // How long the relay waits for something new before it answers.
 const WAIT_SECONDS = 50;

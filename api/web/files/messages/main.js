@@ -1,14 +1,14 @@
 // The messaging page: an account in this browser, and texts between it and Meshtastic radios.
 
-import { $ } from "../elements.js";
-import { say } from "../texts.js";
+import { $ } from "../dom.js";
+import { say } from "../i18n.js";
 import { showAccount } from "./account.js";
 import { Mailbox } from "./mailbox.js";
 import { showMap } from "./map.js";
-import { showPeople } from "./people.js";
+import { showPeople } from "./chat-list.js";
 import { showPlan } from "./plan.js";
-import { showTalk } from "./talk.js";
-import { draw, fromWords, loadWords } from "./words.js";
+import { showTalk } from "./chat.js";
+import { draw, fromWords, loadWords } from "./recovery-phrase.js";
 
 const home = new URL(".", location.href).href.replace(/\/$/, "");
 

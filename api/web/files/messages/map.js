@@ -1,7 +1,7 @@
 // Where radios are that say so. The map's tiles come from a server that the operator names, and only once somebody opens
 // the map: that server sees who looks, and where.
 
-import { $, element } from "../elements.js";
+import { $, element } from "../dom.js";
 
 // How wide and high a tile is, in pixels.
 const TILE = 256;

@@ -1,8 +1,8 @@
 // What the account may, what is left of it, and how to get more.
 
-import { $, attempt, element, save } from "../elements.js";
-import { say } from "../texts.js";
-import { day } from "./state.js";
+import { $, attempt, element, save } from "../dom.js";
+import { say } from "../i18n.js";
+import { day } from "./format.js";
 
 // How often it asks whether somebody has paid.
 const EVERY = 5000;

@@ -234,7 +234,7 @@ impl ObjectStore {
             eprintln!("skipped: node with s3rver is not there");
             return None;
         }
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/store.js");
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/interop/s3_server.js");
         let mut process = Command::new("node");
         let process = process.arg(script).arg(dir).env("NODE_PATH", packages);
         let mut process = process.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

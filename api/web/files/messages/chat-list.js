@@ -1,8 +1,8 @@
 // Whom one may write to: those first with whom one does.
 
-import { $, element } from "../elements.js";
-import { say } from "../texts.js";
-import { describe, heard, when } from "./state.js";
+import { $, element } from "../dom.js";
+import { say } from "../i18n.js";
+import { describe, heard, when } from "./format.js";
 
 // How often it asks who is there.
 const EVERY = 60_000;

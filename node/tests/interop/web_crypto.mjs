@@ -10,8 +10,8 @@ import { pathToFileURL } from "node:url";
 
 const folder = resolve(process.argv[2], "messages");
 const load = (name) => import(pathToFileURL(resolve(folder, name)));
-const { agree, decode, encode, open, seal } = await load("radio.js");
-const { draw, fromWords, makeKey, toWords } = await load("words.js");
+const { agree, decode, encode, open, seal } = await load("radio-crypto.js");
+const { draw, fromWords, makeKey, toWords } = await load("recovery-phrase.js");
 const hex = (bytes) => Buffer.from(bytes).toString("hex");
 const unhex = (text) => new Uint8Array(Buffer.from(text, "hex"));
 

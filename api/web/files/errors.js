@@ -1,6 +1,6 @@
 // Why the relay did not do something, in the reader's language. Its own words are English, and for programmers.
 
-import { say } from "./texts.js";
+import { say } from "./i18n.js";
 
 // By the codes of docs/reference/mosa-http.md: those that a phone can meet without a mistake of its own.
 const CODES = [

@@ -1,7 +1,7 @@
 // How far a message is, and when that was, in words.
 
-import { element } from "../elements.js";
-import { say } from "../texts.js";
+import { element } from "../dom.js";
+import { say } from "../i18n.js";
 
 const language = document.documentElement.lang;
 const time = new Intl.DateTimeFormat(language, { hour: "numeric", minute: "2-digit" });

@@ -1,9 +1,9 @@
 // What was said with one radio, and what one says next.
 
-import { $, attempt, element } from "../elements.js";
-import { say } from "../texts.js";
+import { $, attempt, element } from "../dom.js";
+import { say } from "../i18n.js";
 import { WAITS } from "./mailbox.js";
-import { describe, explain, heard, stateOf, way, when } from "./state.js";
+import { describe, explain, heard, stateOf, way, when } from "./format.js";
 
 // What fits on the air with all that belongs to it.
 const TEXT_BYTES_MAX = 200;
