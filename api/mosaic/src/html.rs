@@ -235,12 +235,12 @@ fn is_plain_text(record: &Record) -> bool {
 impl PageBuilder {
     fn render_list(&mut self, records: &[RecordView]) {
         if records.is_empty() {
-            self.body += &format!("<p class=\"nothing\">{}</p>", self.labels[3]);
+            self.body += &format!("<p class=\"empty\">{}</p>", self.labels[3]);
             return;
         }
         self.body += "<ol class=\"records\">";
         for RecordView { id, author, timestamp, text, is_highlighted } in records {
-            let class = if *is_highlighted { " class=\"named\"" } else { "" };
+            let class = if *is_highlighted { " class=\"highlighted\"" } else { "" };
             let time = format_time(*timestamp);
             let byline = match self.author {
                 Some(page_author) if page_author == *author => String::new(),

@@ -1,24 +1,24 @@
 // Bytes in one piece, and as text.
 
 // Arguments that a function takes in every browser.
-const ARGUMENTS_MAX = 1 << 15;
+const MAX_CALL_ARGUMENTS = 1 << 15;
 
-export function join(...parts) {
-  const all = new Uint8Array(parts.reduce((length, part) => length + part.length, 0));
-  let at = 0;
+export function concat(...parts) {
+  const result = new Uint8Array(parts.reduce((length, part) => length + part.length, 0));
+  let offset = 0;
   for (const part of parts) {
-    all.set(part, at);
-    at += part.length;
+    result.set(part, offset);
+    offset += part.length;
   }
-  return all;
+  return result;
 }
 
 export function toBase64(data) {
-  let characters = "";
-  for (let at = 0; at < data.length; at += ARGUMENTS_MAX) {
-    characters += String.fromCharCode(...data.subarray(at, at + ARGUMENTS_MAX));
+  let binary = "";
+  for (let offset = 0; offset < data.length; offset += MAX_CALL_ARGUMENTS) {
+    binary += String.fromCharCode(...data.subarray(offset, offset + MAX_CALL_ARGUMENTS));
   }
-  return btoa(characters);
+  return btoa(binary);
 }
 
 export const fromBase64 = (data) => Uint8Array.from(atob(data), (character) => character.charCodeAt(0));

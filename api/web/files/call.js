@@ -2,36 +2,36 @@
 // the relay, in `video_signal` frames, which are never stored.
 
 export class Call extends EventTarget {
-  constructor(phone, other) {
+  constructor(phone, peer) {
     super();
     this.phone = phone;
-    this.other = other;
-    this.early = [];
-    phone.addEventListener("signal", ({ detail }) => this.heard(detail));
+    this.peer = peer;
+    this.pendingCandidates = [];
+    phone.addEventListener("signal", ({ detail }) => this.handleSignal(detail));
   }
 
-  async begin() {
-    if (await this.connect()) await this.describe();
+  async start() {
+    if (await this.connect()) await this.sendLocalDescription();
   }
 
   async answer() {
     if (!(await this.connect())) return;
-    await this.take(this.offer);
-    await this.describe();
+    await this.applyRemoteDescription(this.offer);
+    await this.sendLocalDescription();
   }
 
-  async describe() {
+  async sendLocalDescription() {
     await this.connection.setLocalDescription();
-    this.say({ description: this.connection.localDescription });
+    this.sendSignal({ description: this.connection.localDescription });
   }
 
-  async take(description) {
+  async applyRemoteDescription(description) {
     await this.connection.setRemoteDescription(description);
-    for (const candidate of this.early.splice(0)) await this.connection.addIceCandidate(candidate);
+    for (const candidate of this.pendingCandidates.splice(0)) await this.connection.addIceCandidate(candidate);
   }
 
   end() {
-    if (this.offer || this.connection) this.say({ end: true });
+    if (this.offer || this.connection) this.sendSignal({ end: true });
     this.stop();
   }
 
@@ -39,46 +39,46 @@ export class Call extends EventTarget {
   // while somebody was asked for the camera.
   async connect() {
     const attempt = (this.attempt = {});
-    const iceServers = await this.phone.callServers();
-    const own = await navigator.mediaDevices.getUserMedia({ audio: true, video: { width: 320, height: 240 } });
+    const iceServers = await this.phone.fetchIceServers();
+    const localStream = await navigator.mediaDevices.getUserMedia({ audio: true, video: { width: 320, height: 240 } });
     if (this.attempt !== attempt) {
-      for (const track of own.getTracks()) track.stop();
+      for (const track of localStream.getTracks()) track.stop();
       return false;
     }
-    this.own = own;
+    this.localStream = localStream;
     this.connection = new RTCPeerConnection({ iceServers });
-    this.connection.onicecandidate = ({ candidate }) => candidate && this.say({ candidate });
-    this.connection.ontrack = ({ streams }) => this.tell("picture", { own: this.own, other: streams[0] });
+    this.connection.onicecandidate = ({ candidate }) => candidate && this.sendSignal({ candidate });
+    this.connection.ontrack = ({ streams }) => this.emit("streams", { local: this.localStream, remote: streams[0] });
     this.connection.onconnectionstatechange = () => this.connection?.connectionState === "failed" && this.end();
-    for (const track of this.own.getTracks()) this.connection.addTrack(track, this.own);
+    for (const track of this.localStream.getTracks()) this.connection.addTrack(track, this.localStream);
     return true;
   }
 
-  async heard({ description, candidate, end }) {
+  async handleSignal({ description, candidate, end }) {
     if (end) return this.stop();
     if (description?.type === "offer") {
       this.offer = description;
-      return this.tell("ringing");
+      return this.emit("ringing");
     }
-    if (description) return this.connection && this.take(description);
+    if (description) return this.connection && this.applyRemoteDescription(description);
     if (this.connection?.remoteDescription) return this.connection.addIceCandidate(candidate);
     // Before somebody has answered.
-    this.early.push(candidate);
+    this.pendingCandidates.push(candidate);
   }
 
-  say(signal) {
-    return this.phone.signal(this.other.id, signal);
+  sendSignal(signal) {
+    return this.phone.sendSignal(this.peer.id, signal);
   }
 
   stop() {
     this.connection?.close();
-    for (const track of this.own?.getTracks() ?? []) track.stop();
-    this.connection = this.own = this.offer = this.attempt = undefined;
-    this.early = [];
-    this.tell("over");
+    for (const track of this.localStream?.getTracks() ?? []) track.stop();
+    this.connection = this.localStream = this.offer = this.attempt = undefined;
+    this.pendingCandidates = [];
+    this.emit("ended");
   }
 
-  tell(type, detail) {
+  emit(type, detail) {
     this.dispatchEvent(new CustomEvent(type, { detail }));
   }
 }

@@ -1,13 +1,13 @@
 // Sealing for one recipient, so that nobody else can read it and the recipient knows who wrote it: HPKE in Auth mode
 // (RFC 9180), and in Base mode for what the gateway seals, with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and AES-256-GCM, over WebCrypto.
 
-import { join } from "./bytes.js";
+import { concat } from "./bytes.js";
 
-const text = new TextEncoder();
-const KEM = [0x00, 0x20];
-const SUITE = [...text.encode("HPKE"), ...KEM, 0x00, 0x01, 0x00, 0x02];
-const KEM_SUITE = [...text.encode("KEM"), ...KEM];
-const [BASE, AUTH] = [0, 2];
+const encoder = new TextEncoder();
+const KEM_ID = [0x00, 0x20];
+const SUITE_ID = [...encoder.encode("HPKE"), ...KEM_ID, 0x00, 0x01, 0x00, 0x02];
+const KEM_SUITE_ID = [...encoder.encode("KEM"), ...KEM_ID];
+const [MODE_BASE, MODE_AUTH] = [0, 2];
 const KEY_BYTES = 32;
 
 async function hmac(key, data) {
@@ -18,57 +18,64 @@ async function hmac(key, data) {
 
 // LabeledExtract and LabeledExpand of section 4. An empty salt is one of zeros (RFC 5869); nothing here is longer than
 // one block of the hash.
-const extract = (suite, salt, label, material) =>
-  hmac(salt.length ? salt : new Uint8Array(32), join(text.encode("HPKE-v1"), suite, text.encode(label), material));
+const labeledExtract = (suite, salt, label, ikm) =>
+  hmac(salt.length ? salt : new Uint8Array(32), concat(encoder.encode("HPKE-v1"), suite, encoder.encode(label), ikm));
 
-async function expand(suite, secret, label, info, bytes) {
-  const labeled = join([0, bytes], text.encode("HPKE-v1"), suite, text.encode(label), info, [1]);
-  return (await hmac(secret, labeled)).slice(0, bytes);
+async function labeledExpand(suite, secret, label, info, length) {
+  const labeled = concat([0, length], encoder.encode("HPKE-v1"), suite, encoder.encode(label), info, [1]);
+  return (await hmac(secret, labeled)).slice(0, length);
 }
 
-export const makeKeys = () => crypto.subtle.generateKey({ name: "X25519" }, false, ["deriveBits"]);
+export const generateKeyPair = () => crypto.subtle.generateKey({ name: "X25519" }, false, ["deriveBits"]);
 
 export const exportKey = async (key) => new Uint8Array(await crypto.subtle.exportKey("raw", key));
 
 const importKey = (bytes) => crypto.subtle.importKey("raw", bytes, { name: "X25519" }, true, []);
 
-async function agree(mine, theirs) {
-  return new Uint8Array(await crypto.subtle.deriveBits({ name: "X25519", public: theirs }, mine, 256));
+async function diffieHellman(privateKey, publicKey) {
+  return new Uint8Array(await crypto.subtle.deriveBits({ name: "X25519", public: publicKey }, privateKey, 256));
 }
 
 // The key schedule of section 5.1, to the cipher of the first message.
-async function cipher(mode, exchanged, context, info) {
-  const prk = await extract(KEM_SUITE, [], "eae_prk", exchanged);
-  const shared = await expand(KEM_SUITE, prk, "shared_secret", context, 32);
-  const nothing = await extract(SUITE, [], "psk_id_hash", []);
-  const schedule = join([mode], nothing, await extract(SUITE, [], "info_hash", info));
-  const secret = await extract(SUITE, shared, "secret", []);
-  const key = await expand(SUITE, secret, "key", schedule, 32);
-  const iv = await expand(SUITE, secret, "base_nonce", schedule, 12);
+async function keySchedule(mode, dh, kemContext, info) {
+  const prk = await labeledExtract(KEM_SUITE_ID, [], "eae_prk", dh);
+  const sharedSecret = await labeledExpand(KEM_SUITE_ID, prk, "shared_secret", kemContext, 32);
+  const pskIdHash = await labeledExtract(SUITE_ID, [], "psk_id_hash", []);
+  const scheduleContext = concat([mode], pskIdHash, await labeledExtract(SUITE_ID, [], "info_hash", info));
+  const secret = await labeledExtract(SUITE_ID, sharedSecret, "secret", []);
+  const key = await labeledExpand(SUITE_ID, secret, "key", scheduleContext, 32);
+  const iv = await labeledExpand(SUITE_ID, secret, "base_nonce", scheduleContext, 12);
   return { key: await crypto.subtle.importKey("raw", key, "AES-GCM", false, ["encrypt", "decrypt"]), iv };
 }
 
 // Seals bytes by `keys` for `recipient` (a public key, 32 bytes): the ephemeral key, then the ciphertext.
-export async function seal(keys, recipient, info, additionalData, plain) {
-  const ephemeral = await makeKeys();
-  const theirs = await importKey(recipient);
-  const exchanged = join(await agree(ephemeral.privateKey, theirs), await agree(keys.privateKey, theirs));
+export async function seal(keys, recipient, info, additionalData, plaintext) {
+  const ephemeral = await generateKeyPair();
+  const recipientKey = await importKey(recipient);
+  const dh = concat(
+    await diffieHellman(ephemeral.privateKey, recipientKey),
+    await diffieHellman(keys.privateKey, recipientKey),
+  );
   const encapsulated = await exportKey(ephemeral.publicKey);
-  const context = join(encapsulated, recipient, await exportKey(keys.publicKey));
-  const { key, iv } = await cipher(AUTH, exchanged, context, info);
-  const sealed = await crypto.subtle.encrypt({ name: "AES-GCM", iv, additionalData }, key, plain);
-  return join(encapsulated, new Uint8Array(sealed));
+  const kemContext = concat(encapsulated, recipient, await exportKey(keys.publicKey));
+  const { key, iv } = await keySchedule(MODE_AUTH, dh, kemContext, info);
+  const ciphertext = await crypto.subtle.encrypt({ name: "AES-GCM", iv, additionalData }, key, plaintext);
+  return concat(encapsulated, new Uint8Array(ciphertext));
 }
 
 // Opens what `sender` sealed, or anybody where there is none; throws where it was somebody else, or anything was changed.
-export async function open(keys, sender, info, additionalData, sealed) {
-  const encapsulated = sealed.slice(0, KEY_BYTES);
-  const exchanged = join(
-    await agree(keys.privateKey, await importKey(encapsulated)),
-    sender ? await agree(keys.privateKey, await importKey(sender)) : [],
+export async function open(keys, sender, info, additionalData, ciphertext) {
+  const encapsulated = ciphertext.slice(0, KEY_BYTES);
+  const dh = concat(
+    await diffieHellman(keys.privateKey, await importKey(encapsulated)),
+    sender ? await diffieHellman(keys.privateKey, await importKey(sender)) : [],
   );
-  const context = join(encapsulated, await exportKey(keys.publicKey), sender ?? []);
-  const { key, iv } = await cipher(sender ? AUTH : BASE, exchanged, context, info);
-  const plain = await crypto.subtle.decrypt({ name: "AES-GCM", iv, additionalData }, key, sealed.slice(KEY_BYTES));
-  return new Uint8Array(plain);
+  const kemContext = concat(encapsulated, await exportKey(keys.publicKey), sender ?? []);
+  const { key, iv } = await keySchedule(sender ? MODE_AUTH : MODE_BASE, dh, kemContext, info);
+  const plaintext = await crypto.subtle.decrypt(
+    { name: "AES-GCM", iv, additionalData },
+    key,
+    ciphertext.slice(KEY_BYTES),
+  );
+  return new Uint8Array(plaintext);
 }

@@ -1,219 +1,226 @@
 // The page: how the relay does, its address, and two phones that talk over two of its nodes.
 
 import { Call } from "./call.js";
-import { $, element } from "./dom.js";
+import { $, createElement } from "./dom.js";
 import { Phone } from "./phone.js";
-import { inWords } from "./errors.js";
-import { say } from "./i18n.js";
+import { errorMessage } from "./errors.js";
+import { translate } from "./i18n.js";
 
 // Where this page stands; an invitation that was opened here comes behind the #, which no server sees.
-const home = new URL(".", location.href).href.replace(/\/$/, "");
-const invited = new URLSearchParams(location.hash.slice(1)).get("invited");
-const gateway = invited ? `${home}/invited/${encodeURIComponent(invited)}` : home;
+const baseUrl = new URL(".", location.href).href.replace(/\/$/, "");
+const inviteToken = new URLSearchParams(location.hash.slice(1)).get("invited");
+const gatewayUrl = inviteToken ? `${baseUrl}/invited/${encodeURIComponent(inviteToken)}` : baseUrl;
 // How often it asks how the relay does, and how long that may take.
-const EVERY = 5000;
+const POLL_INTERVAL_MS = 5000;
 
-const HEALTH = {
-  online: say("health_online"),
-  degraded: say("health_degraded"),
-  draining: say("health_draining"),
+const HEALTH_LABELS = {
+  online: translate("health_online"),
+  degraded: translate("health_degraded"),
+  draining: translate("health_draining"),
 };
-const WHO = {
-  open: say("registration_open"),
-  signed: say("registration_signed"),
-  invite: say("registration_invite"),
-  closed: say("registration_closed"),
+const REGISTRATION_LABELS = {
+  open: translate("registration_open"),
+  signed: translate("registration_signed"),
+  invite: translate("registration_invite"),
+  closed: translate("registration_closed"),
 };
 
-async function watch() {
+async function refreshHealth() {
   const health = $("#health");
   try {
-    const answer = await fetch(`${home}/api/v1/gateway/status`, { signal: AbortSignal.timeout(EVERY) });
-    if (!answer.ok) throw new Error(answer.statusText);
-    const status = await answer.json();
-    health.textContent = HEALTH[status.status];
-    health.dataset.is = status.status;
+    const response = await fetch(`${baseUrl}/api/v1/gateway/status`, { signal: AbortSignal.timeout(POLL_INTERVAL_MS) });
+    if (!response.ok) throw new Error(response.statusText);
+    const status = await response.json();
+    health.textContent = HEALTH_LABELS[status.status];
+    health.dataset.status = status.status;
     return status.capabilities;
   } catch {
-    health.textContent = say("health_silent");
-    health.dataset.is = "silent";
+    health.textContent = translate("health_unreachable");
+    health.dataset.status = "unreachable";
   }
 }
 
 function showAddress() {
-  $("#address").textContent = gateway;
+  $("#address").textContent = gatewayUrl;
   $("#copy").onclick = async ({ target }) => {
-    await navigator.clipboard.writeText(gateway);
-    target.textContent = say("copied");
-    setTimeout(() => (target.textContent = say("copy")), 2000);
+    await navigator.clipboard.writeText(gatewayUrl);
+    target.textContent = translate("copied");
+    setTimeout(() => (target.textContent = translate("copy")), 2000);
   };
 }
 
 function showRegistration({ registration }) {
-  $("#code").src = `${home}/page/code.svg?text=${encodeURIComponent(gateway)}`;
+  $("#qr-code").src = `${baseUrl}/page/code.svg?text=${encodeURIComponent(gatewayUrl)}`;
   const isLocal = ["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);
-  const who = invited ? say("invited") : WHO[registration];
-  $("#registration").textContent = isLocal ? `${who} ${say("local_only")}` : who;
+  const policy = inviteToken ? translate("invited") : REGISTRATION_LABELS[registration];
+  $("#registration").textContent = isLocal ? `${policy} ${translate("local_only")}` : policy;
 }
 
 // A picture, or a link by which the file is kept.
-function show(file, talk) {
+function renderFile(file, list) {
   const url = URL.createObjectURL(file);
   if (!file.type.startsWith("image/")) {
-    const link = element("a", file.name);
+    const link = createElement("a", file.name);
     Object.assign(link, { href: url, download: file.name });
     return link;
   }
-  const picture = element("img");
-  Object.assign(picture, { src: url, alt: file.name, onload: () => (talk.scrollTop = talk.scrollHeight) });
-  return picture;
+  const image = createElement("img");
+  Object.assign(image, { src: url, alt: file.name, onload: () => (list.scrollTop = list.scrollHeight) });
+  return image;
 }
 
 // The part of a phone that calls. Without sound: both phones are in one room, and it would howl.
-function drawCall(view, phone, other) {
-  const call = new Call(phone, other);
-  const names = { own: phone.name, other: other.name };
-  const [panel, begin, answer] = [$(".call", view), $(".begin", view), $(".answer", view)];
-  const [theirs, own, state] = [$(".other", panel), $(".own", panel), $("p", panel)];
-  begin.ariaLabel = say("call_from", names);
-  answer.ariaLabel = say("answer_as", names);
-  const show = (text, isRinging) => {
-    [panel.hidden, answer.hidden, state.textContent] = [false, !isRinging, text];
+function initCallControls(view, phone, peer) {
+  const call = new Call(phone, peer);
+  const names = { self: phone.name, peer: peer.name };
+  const [panel, callButton, answerButton] = [$(".call", view), $(".start-call", view), $(".answer-call", view)];
+  const [remoteVideo, localVideo, status] = [$(".remote", panel), $(".local", panel), $("p", panel)];
+  callButton.ariaLabel = translate("call_from", names);
+  answerButton.ariaLabel = translate("answer_as", names);
+  const showStatus = (text, isRinging) => {
+    [panel.hidden, answerButton.hidden, status.textContent] = [false, !isRinging, text];
   };
-  const attempt = async (step) => {
+  const runCallStep = async (step) => {
     try {
       await step();
     } catch (error) {
       call.end();
-      const ofCamera = { NotFoundError: say("no_camera"), NotAllowedError: say("camera_not_allowed") };
-      show(ofCamera[error.name] ?? inWords(error));
+      const cameraErrors = { NotFoundError: translate("no_camera"), NotAllowedError: translate("camera_not_allowed") };
+      showStatus(cameraErrors[error.name] ?? errorMessage(error));
     }
   };
-  begin.onclick = () => {
-    show(say("calling", names));
-    attempt(() => call.begin());
+  callButton.onclick = () => {
+    showStatus(translate("calling", names));
+    runCallStep(() => call.start());
   };
-  answer.onclick = () => {
-    show(say("call_connecting"));
-    attempt(() => call.answer());
+  answerButton.onclick = () => {
+    showStatus(translate("call_connecting"));
+    runCallStep(() => call.answer());
   };
-  $(".end", panel).onclick = () => {
+  $(".end-call", panel).onclick = () => {
     call.end();
     panel.hidden = true;
   };
-  call.addEventListener("ringing", () => show(say("calls", names), true));
-  call.addEventListener("picture", ({ detail }) => {
-    [theirs.srcObject, own.srcObject] = [detail.other, detail.own];
-    theirs.hidden = own.hidden = false;
+  call.addEventListener("ringing", () => showStatus(translate("incoming_call", names), true));
+  call.addEventListener("streams", ({ detail }) => {
+    [remoteVideo.srcObject, localVideo.srcObject] = [detail.remote, detail.local];
+    remoteVideo.hidden = localVideo.hidden = false;
     // By themselves they begin only where they are seen.
-    for (const video of [theirs, own]) video.play().catch(() => {});
-    show(say("call_connected", names));
+    for (const video of [remoteVideo, localVideo]) video.play().catch(() => {});
+    showStatus(translate("call_connected", names));
   });
-  call.addEventListener("over", () => {
-    theirs.srcObject = own.srcObject = null;
-    panel.hidden = theirs.hidden = own.hidden = true;
+  call.addEventListener("ended", () => {
+    remoteVideo.srcObject = localVideo.srcObject = null;
+    panel.hidden = remoteVideo.hidden = localVideo.hidden = true;
   });
-  return begin;
+  return callButton;
 }
 
-function draw(phone, other, offered) {
+function renderPhone(phone, peer, features) {
   const view = $("#phone").content.cloneNode(true).firstElementChild;
-  const [talk, form, where] = [$(".talk", view), $("form", view), $(".where", view)];
+  const [list, form, connectionStatus] = [$(".message-list", view), $("form", view), $(".connection-status", view)];
   const { host } = new URL(phone.node);
-  const names = { own: phone.name, other: other.name };
-  const sent = new Map();
-  $("h3", view).textContent = talk.ariaLabel = phone.name;
-  $("label", view).textContent = say("write_from", names);
-  $(".file span", view).textContent = say("send_file", names);
+  const names = { self: phone.name, peer: peer.name };
+  const statusByMessageId = new Map();
+  $("h3", view).textContent = list.ariaLabel = phone.name;
+  $("label", view).textContent = translate("compose_from_to", names);
+  $(".file span", view).textContent = translate("send_file", names);
   // What the operator has switched off is not shown.
-  $(".file", view).hidden = !offered.files;
+  $(".file", view).hidden = !features.files;
   form.text.id = `text-${phone.name}`;
   $("label", view).htmlFor = form.text.id;
-  form.text.placeholder = say("write", names);
+  form.text.placeholder = translate("compose_to", names);
 
-  const add = (shown, content, note, isOwn) => {
-    const [item, details, state] = [element("li", "", isOwn ? "own" : ""), element("details"), element("small", note)];
-    const summary = element("summary");
-    summary.append(shown);
-    details.append(summary, element("p", say("relay_sees", { content })));
-    item.append(details, state);
-    talk.append(item);
-    talk.scrollTop = talk.scrollHeight;
-    return state;
+  const addMessage = (body, content, note, isOutgoing) => {
+    const [item, details, status] = [
+      createElement("li", "", isOutgoing ? "outgoing" : ""),
+      createElement("details"),
+      createElement("small", note),
+    ];
+    const summary = createElement("summary");
+    summary.append(body);
+    details.append(summary, createElement("p", translate("relay_sees", { content })));
+    item.append(details, status);
+    list.append(item);
+    list.scrollTop = list.scrollHeight;
+    return status;
   };
-  const addFile = (file, note, isOwn) => add(show(file, talk), say("sealed_bytes", { count: file.size }), note, isOwn);
-  const begin = drawCall(view, phone, other);
-  begin.hidden = !offered.calls;
-  const enable = (isOnline) => {
-    where.textContent = isOnline ? say("connected", { host }) : say("connecting", { host });
-    for (const control of [...form.elements, begin]) control.disabled = !isOnline;
+  const addFile = (file, note, isOutgoing) =>
+    addMessage(renderFile(file, list), translate("encrypted_bytes", { count: file.size }), note, isOutgoing);
+  const callButton = initCallControls(view, phone, peer);
+  callButton.hidden = !features.calls;
+  const setOnline = (isOnline) => {
+    connectionStatus.textContent = isOnline ? translate("connected", { host }) : translate("connecting", { host });
+    for (const control of [...form.elements, callButton]) control.disabled = !isOnline;
   };
-  enable(false);
-  phone.addEventListener("online", () => enable(true));
-  phone.addEventListener("offline", () => enable(false));
-  phone.addEventListener("message", ({ detail }) => add(detail.text, detail.content, say("from", names), false));
-  phone.addEventListener("file", ({ detail }) => addFile(detail.file, say("from", names), false));
+  setOnline(false);
+  phone.addEventListener("online", () => setOnline(true));
+  phone.addEventListener("offline", () => setOnline(false));
+  phone.addEventListener("message", ({ detail }) =>
+    addMessage(detail.text, detail.content, translate("from", names), false),
+  );
+  phone.addEventListener("file", ({ detail }) => addFile(detail.file, translate("from", names), false));
   phone.addEventListener("accepted", ({ detail }) => {
-    const state = sent.get(detail.message_id);
-    if (state) state.textContent = say("accepted");
+    const status = statusByMessageId.get(detail.message_id);
+    if (status) status.textContent = translate("sent");
   });
   phone.addEventListener("error", ({ detail }) => {
-    const state = sent.get(detail.message_id);
-    if (state) state.textContent = inWords(detail);
+    const status = statusByMessageId.get(detail.message_id);
+    if (status) status.textContent = errorMessage(detail);
   });
   form.onsubmit = async (event) => {
     event.preventDefault();
     const text = form.text.value.trim();
     if (!text) return;
     form.text.value = "";
-    const frame = await phone.send(other.id, text);
-    sent.set(frame.message_id, add(text, frame.content, say("on_its_way"), true));
+    const frame = await phone.send(peer.id, text);
+    statusByMessageId.set(frame.message_id, addMessage(text, frame.content, translate("sending"), true));
   };
   $("input[type=file]", view).onchange = async ({ target }) => {
     const [file] = target.files;
     target.value = "";
     if (!file) return;
-    const state = addFile(file, say("on_its_way"), true);
+    const status = addFile(file, translate("sending"), true);
     try {
-      await phone.sendFile(other.id, file, (part) => (state.textContent = `${Math.floor(100 * part)} %`));
-      state.textContent = say("accepted");
+      await phone.sendFile(peer.id, file, (progress) => (status.textContent = `${Math.floor(100 * progress)} %`));
+      status.textContent = translate("sent");
     } catch (error) {
-      state.textContent = inWords(error);
+      status.textContent = errorMessage(error);
     }
   };
   return view;
 }
 
 async function startPhones(capabilities) {
-  const explain = (text) => ($("#try-text").textContent = text);
+  const showNotice = (text) => ($("#demo-description").textContent = text);
   // They prove nothing, and an invitation that is opened here is for somebody's own phone.
   if (capabilities.registration !== "open") {
-    return explain(say("try_not_open"));
+    return showNotice(translate("demo_registration_restricted"));
   }
   if (!window.isSecureContext) {
-    return explain(say("try_not_secure"));
+    return showNotice(translate("demo_requires_https"));
   }
   const nodes = (capabilities.nodes ?? []).map((url) => url.replace(/^ws/, "http").replace(/\/ws$/, ""));
-  const place = (address) => new URL(address).host.replace("localhost", "127.0.0.1");
-  const elsewhere = nodes.find((node) => place(node) !== place(home)) ?? home;
-  const [alice, bob] = [new Phone("Alice", gateway), new Phone("Bob", gateway.replace(home, elsewhere))];
+  const normalizedHost = (address) => new URL(address).host.replace("localhost", "127.0.0.1");
+  const otherNode = nodes.find((node) => normalizedHost(node) !== normalizedHost(baseUrl)) ?? baseUrl;
+  const [alice, bob] = [new Phone("Alice", gatewayUrl), new Phone("Bob", gatewayUrl.replace(baseUrl, otherNode))];
   const { files_enabled: files = true, live_frames_enabled: calls = true } = capabilities;
-  $("#phones").append(draw(alice, bob, { files, calls }), draw(bob, alice, { files, calls }));
+  $("#phones").append(renderPhone(alice, bob, { files, calls }), renderPhone(bob, alice, { files, calls }));
   try {
     await Promise.all([alice.start(), bob.start()]);
   } catch (error) {
-    return explain(say("try_failed", { reason: inWords(error) }));
+    return showNotice(translate("demo_failed", { reason: errorMessage(error) }));
   }
-  alice.know(bob);
-  bob.know(alice);
+  alice.addContact(bob);
+  bob.addContact(alice);
 }
 
 showAddress();
 // Who reads on in another language stays invited.
 for (const link of document.querySelectorAll("nav a")) link.hash = location.hash;
 let capabilities;
-while (!(capabilities = await watch())) await new Promise((resolve) => setTimeout(resolve, EVERY));
-setInterval(watch, EVERY);
+while (!(capabilities = await refreshHealth())) await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
+setInterval(refreshHealth, POLL_INTERVAL_MS);
 showRegistration(capabilities);
 await startPhones(capabilities);
 // Some browsers allow none in private windows; then the page needs the network.

@@ -54,16 +54,16 @@ impl LocalizedPage {
         let texts = parse_translations(file);
         let name = operator.name.as_deref().unwrap_or(DEFAULT_NAME);
         let variables = BTreeMap::from([
-            ("code", language.to_owned()),
+            ("language_code", language.to_owned()),
             ("name", escape_html(name)),
-            ("links", language_links(language)),
+            ("language_links", language_links(language)),
             // Escape `<` so that a translation cannot close the `<script>` element.
-            ("texts", file.replace('<', "\\u003c")),
+            ("translations", file.replace('<', "\\u003c")),
             ("operator", operator.render_html(&texts["contact"], &texts["terms"])?),
-            ("tiles", data_attribute("tiles", operator.map_tiles.as_deref())),
-            ("credit", escape_html(operator.map_credit.as_deref().unwrap_or_default())),
+            ("map_tiles", data_attribute("tiles", operator.map_tiles.as_deref())),
+            ("map_credit", escape_html(operator.map_credit.as_deref().unwrap_or_default())),
             (
-                "radios",
+                "messaging_section",
                 if mesh_enabled { messaging_section(language, &texts) } else { String::new() },
             ),
         ]);
@@ -87,7 +87,7 @@ impl LocalizedPage {
         let pages = ["./", "messages"].into_iter().take(1 + usize::from(mesh_enabled));
         let files = assets(mesh_enabled).map(|(file, ..)| format!("page/{file}"));
         let files: Vec<String> = pages.map(String::from).chain(files).collect();
-        let page = json!({ "name": name, "waiting": texts["waiting"], "files": files });
+        let page = json!({ "name": name, "notification": texts["notification"], "files": files });
         Ok(Self {
             language,
             index: render_template(INDEX_TEMPLATE, value).into(),
@@ -109,7 +109,8 @@ fn data_attribute(name: &str, value: Option<&str>) -> String {
 
 /// Renders the home page section that links to the messaging page.
 fn messaging_section(language: &str, texts: &BTreeMap<String, String>) -> String {
-    let [title, text] = ["messages", "messages_text"].map(|key| escape_html(&texts[key]));
+    let [title, text] =
+        ["messages_title", "messages_description"].map(|key| escape_html(&texts[key]));
     let link = format!("<a href=\"messages?language={language}\">{title}</a>");
     format!("<section><h2>{link}</h2><p>{text}</p></section>")
 }
@@ -158,12 +159,21 @@ mod tests {
 
     #[test]
     fn every_language_has_exactly_used_keys_and_placeholders() {
-        let variables = ["code", "name", "links", "texts", "operator", "tiles", "credit", "radios"];
-        let rust_keys = ["language", "contact", "terms", "waiting"];
+        let variables = [
+            "language_code",
+            "name",
+            "language_links",
+            "translations",
+            "operator",
+            "map_tiles",
+            "map_credit",
+            "messaging_section",
+        ];
+        let rust_keys = ["language", "contact", "terms", "notification"];
         let scripts = assets(true).filter(|(name, ..)| name.ends_with(".js"));
         let scripts: Vec<_> =
             scripts.map(|(.., file)| std::str::from_utf8(file).unwrap()).collect();
-        let script_keys = scripts.iter().flat_map(|script| between(script, "say(\"", '"'));
+        let script_keys = scripts.iter().flat_map(|script| between(script, "translate(\"", '"'));
         let template_keys = [INDEX_TEMPLATE, MESSAGES_TEMPLATE]
             .into_iter()
             .flat_map(|page| between(page, "{{", '}'));

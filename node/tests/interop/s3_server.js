@@ -1,8 +1,12 @@
 // An object store that speaks S3, in the directory that is named; says where it is.
-const S3rver = require('s3rver');
+const S3rver = require("s3rver");
 
 const options = {
-  address: '127.0.0.1', port: 0, silent: true, directory: process.argv[2], configureBuckets: [{ name: 'backups' }],
+  address: "127.0.0.1",
+  port: 0,
+  silent: true,
+  directory: process.argv[2],
+  configureBuckets: [{ name: "backups" }],
 };
 new S3rver(options).run().then(({ port }) => console.log(`http://127.0.0.1:${port}`));
-process.stdin.resume().on('end', () => process.exit(0));
+process.stdin.resume().on("end", () => process.exit(0));

@@ -22,9 +22,9 @@ key = KEMKey.from_pyca_cryptography_key(private)
 browser = subprocess.Popen(
     ["node", "--input-type=module", "-e", f"""
 import {{ createInterface }} from "node:readline/promises";
-import {{ exportKey, makeKeys, open, seal }} from "{page}";
+import {{ exportKey, generateKeyPair, open, seal }} from "{page}";
 const hex = (bytes) => Buffer.from(bytes).toString("hex"), unhex = (text) => new Uint8Array(Buffer.from(text, "hex"));
-const [info, data, keys] = [new TextEncoder().encode("info"), new TextEncoder().encode("data"), await makeKeys()];
+const [info, data, keys] = [new TextEncoder().encode("info"), new TextEncoder().encode("data"), await generateKeyPair()];
 const peer_key = unhex("{public.hex()}");
 const sealed = await seal(keys, peer_key, info, data, new TextEncoder().encode("from the page"));
 console.log(JSON.stringify({{ sealed: hex(sealed), key: hex(await exportKey(keys.publicKey)) }}));

@@ -1,85 +1,90 @@
 // Who one is: a name that radios show, and the words by which one comes back.
 
-import { $, attempt, element, save } from "../dom.js";
-import { say } from "../i18n.js";
-import { forget } from "./store.js";
-import { loadWords, toWords } from "./recovery-phrase.js";
+import { $, runAction, createElement, downloadText } from "../dom.js";
+import { translate } from "../i18n.js";
+import { deleteDatabase } from "./store.js";
+import { loadWordList, entropyToPhrase } from "./recovery-phrase.js";
 
 // Whether this browser is woken when a radio has written, also while the page is closed.
-async function showWaking({ relay }) {
-  const wake = $("#wake");
-  const worker = window.PushManager && (await navigator.serviceWorker?.getRegistration());
-  wake.hidden = !worker;
-  if (!worker) return;
-  let subscription = await worker.pushManager.getSubscription();
-  const show = () => (wake.ariaPressed = String(Boolean(subscription)));
-  const change = async () => {
+async function initNotifications({ relay }) {
+  const button = $("#toggle-notifications");
+  const registration = window.PushManager && (await navigator.serviceWorker?.getRegistration());
+  button.hidden = !registration;
+  if (!registration) return;
+  let subscription = await registration.pushManager.getSubscription();
+  const render = () => (button.ariaPressed = String(Boolean(subscription)));
+  const toggleSubscription = async () => {
     if (subscription) {
-      await relay.ask("DELETE", "push");
+      await relay.request("DELETE", "push");
       await subscription.unsubscribe();
       subscription = undefined;
     } else {
-      const { push_key } = await relay.ask("GET", "push");
-      subscription = await worker.pushManager.subscribe({ userVisibleOnly: true, applicationServerKey: push_key });
-      await relay.ask("PUT", "push", subscription.toJSON());
+      const { push_key } = await relay.request("GET", "push");
+      subscription = await registration.pushManager.subscribe({
+        userVisibleOnly: true,
+        applicationServerKey: push_key,
+      });
+      await relay.request("PUT", "push", subscription.toJSON());
     }
   };
-  wake.onclick = async () => {
-    await attempt(wake, change, ({ message }) => alert(say("not_begun", { reason: message })));
-    show();
+  button.onclick = async () => {
+    await runAction(button, toggleSubscription, ({ message }) =>
+      alert(translate("error_generic", { reason: message })),
+    );
+    render();
   };
-  show();
+  render();
 }
 
-export function showAccount(mailbox) {
+export function initAccountDialog(mailbox) {
   const { account } = mailbox;
-  const [dialog, keep, name] = [$("#account"), $("#keep"), $("#new-name")];
-  const show = () => {
-    $("#me").textContent = name.value = account.name;
-    $("#number").textContent = say("number", { id: account.nodeId });
-    $("#remind").hidden = keep.hidden = !account.entropy;
+  const [dialog, recoverySection, nameInput] = [$("#account"), $("#recovery-phrase"), $("#new-name")];
+  const render = () => {
+    $("#open-account").textContent = nameInput.value = account.name;
+    $("#node-id").textContent = translate("node_id", { id: account.nodeId });
+    $("#recovery-reminder").hidden = recoverySection.hidden = !account.entropy;
   };
-  const open = () => dialog.showModal();
-  $("#me").onclick = open;
-  $("#remind").onclick = () => {
-    keep.open = true;
-    open();
+  const openDialog = () => dialog.showModal();
+  $("#open-account").onclick = openDialog;
+  $("#recovery-reminder").onclick = () => {
+    recoverySection.open = true;
+    openDialog();
   };
-  $("#close").onclick = () => dialog.close();
+  $("#close-account").onclick = () => dialog.close();
   $("#rename").onsubmit = async (event) => {
     event.preventDefault();
-    name.setCustomValidity("");
+    nameInput.setCustomValidity("");
     try {
-      await mailbox.rename(name.value.trim());
-      show();
+      await mailbox.rename(nameInput.value.trim());
+      render();
     } catch (error) {
-      name.setCustomValidity(error.message);
-      name.reportValidity();
+      nameInput.setCustomValidity(error.message);
+      nameInput.reportValidity();
     }
   };
-  name.oninput = () => name.setCustomValidity("");
-  keep.ontoggle = async () => {
-    const words = keep.open ? await toWords(account.entropy, await loadWords()) : [];
-    $("ol", keep).replaceChildren(...words.map((word) => element("li", word)));
+  nameInput.oninput = () => nameInput.setCustomValidity("");
+  recoverySection.ontoggle = async () => {
+    const words = recoverySection.open ? await entropyToPhrase(account.entropy, await loadWordList()) : [];
+    $("ol", recoverySection).replaceChildren(...words.map((word) => createElement("li", word)));
   };
-  $("#kept").onclick = async () => {
-    await mailbox.keep({ entropy: undefined });
-    keep.open = false;
-    show();
+  $("#confirm-phrase").onclick = async () => {
+    await mailbox.updateAccount({ entropy: undefined });
+    recoverySection.open = false;
+    render();
   };
-  $("#export").onclick = () => save("messages.json", mailbox.export());
-  $("#delete").onclick = async () => {
-    if (!confirm(say("delete_sure"))) return;
+  $("#export").onclick = () => downloadText("messages.json", mailbox.export());
+  $("#delete-account").onclick = async () => {
+    if (!confirm(translate("delete_account_confirm"))) return;
     try {
-      await mailbox.leave();
+      await mailbox.deleteAccount();
     } catch (error) {
       alert(error.message);
     }
   };
-  showWaking(mailbox);
-  $("#leave").onclick = () => {
-    if (confirm(account.entropy ? say("sign_out_lost") : say("sign_out_sure"))) forget();
+  initNotifications(mailbox);
+  $("#sign-out").onclick = () => {
+    if (confirm(account.entropy ? translate("sign_out_no_backup") : translate("sign_out_confirm"))) deleteDatabase();
   };
-  mailbox.addEventListener("link", () => dialog.open || show());
-  show();
+  mailbox.addEventListener("connection", () => dialog.open || render());
+  render();
 }

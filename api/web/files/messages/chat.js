@@ -1,156 +1,179 @@
 // What was said with one radio, and what one says next.
 
-import { $, attempt, element } from "../dom.js";
-import { say } from "../i18n.js";
-import { WAITS } from "./mailbox.js";
-import { describe, explain, heard, stateOf, way, when } from "./format.js";
+import { $, runAction, createElement } from "../dom.js";
+import { translate } from "../i18n.js";
+import { PENDING_STATES } from "./mailbox.js";
+import {
+  renderStatus,
+  reasonMessage,
+  formatLastHeard,
+  statusLabel,
+  formatDistanceAndBearing,
+  formatTime,
+} from "./format.js";
 
 // What fits on the air with all that belongs to it.
-const TEXT_BYTES_MAX = 200;
+const MAX_TEXT_BYTES = 200;
 // Older ones stay where they are, out of sight.
-const SHOWN_MAX = 200;
+const MAX_VISIBLE_MESSAGES = 200;
 // Why a radio is better written to in clear: it may take nothing that came over the Internet.
-const UNANSWERED = "no_acknowledgement";
+const NO_ACKNOWLEDGEMENT = "no_acknowledgement";
 // How near its end a talk still counts as read to the end, in pixels.
-const END = 80;
+const SCROLL_THRESHOLD_PX = 80;
 
-function drawMessage(mailbox, message) {
+function renderMessage(mailbox, message) {
   const { direction, state, states, text, at, hops, rssi, is_late } = message;
   const reason = message.isOfNewKey ? "new_key" : message.reason;
-  const isOwn = direction === "out";
-  const item = element("li", "", isOwn ? "own" : "");
-  const [details, note, history] = [element("details"), element("small"), element("p")];
-  details.append(element("summary", text ?? say("unreadable")), history);
-  const steps = states.map((step) => `${when(step.at)} ${stateOf(step.state)}`);
-  if (hops > 0) steps.push(say("hops", { count: hops }));
+  const isOutgoing = direction === "out";
+  const item = createElement("li", "", isOutgoing ? "outgoing" : "");
+  const [details, note, history] = [createElement("details"), createElement("small"), createElement("p")];
+  details.append(createElement("summary", text ?? translate("unreadable")), history);
+  const steps = states.map((step) => `${formatTime(step.at)} ${statusLabel(step.state)}`);
+  if (hops > 0) steps.push(translate("hops", { count: hops }));
   if (rssi) steps.push(`${rssi} dBm`);
   history.textContent = steps.join("\n");
-  if (!WAITS.includes(state)) {
-    const remove = element("button", say("delete_message"), "quiet");
-    remove.onclick = () => attempt(remove, () => mailbox.delete(message), ({ message }) => alert(message));
-    history.append(remove);
+  if (!PENDING_STATES.includes(state)) {
+    const deleteButton = createElement("button", translate("delete_message"), "secondary");
+    deleteButton.onclick = () =>
+      runAction(
+        deleteButton,
+        () => mailbox.delete(message),
+        ({ message }) => alert(message),
+      );
+    history.append(deleteButton);
   }
-  note.append(when(at), " ");
-  if (isOwn) note.append(describe(message));
-  if (message.isClear) note.append(" · ", say("clear"));
+  note.append(formatTime(at), " ");
+  if (isOutgoing) note.append(renderStatus(message));
+  if (message.isClear) note.append(" · ", translate("unencrypted"));
   item.append(details, note);
-  if (reason) item.append(element("small", explain(reason), "wrong"));
-  else if (is_late) item.append(element("small", say("late")));
+  if (reason) item.append(createElement("small", reasonMessage(reason), "error"));
+  else if (is_late) item.append(createElement("small", translate("delivery_delayed")));
   if (state === "FAILED" && text) {
-    const again = element("button", say("again"), "quiet");
-    again.onclick = () => mailbox.again(message);
-    item.append(again);
+    const resendButton = createElement("button", translate("resend"), "secondary");
+    resendButton.onclick = () => mailbox.resend(message);
+    item.append(resendButton);
     const radio = mailbox.nodes.find(({ node_id }) => node_id === message.node_id);
-    if (reason === UNANSWERED && !message.isClear && radio?.takes_texts) {
-      const clear = element("button", say("clear_again"), "quiet");
-      clear.onclick = () => confirm(say("clear_who")) && mailbox.again({ ...message, isClear: true });
-      item.append(clear);
+    if (reason === NO_ACKNOWLEDGEMENT && !message.isClear && radio?.takes_texts) {
+      const plaintextButton = createElement("button", translate("unencrypted_resend"), "secondary");
+      plaintextButton.onclick = () =>
+        confirm(translate("unencrypted_warning")) && mailbox.resend({ ...message, isClear: true });
+      item.append(plaintextButton);
     }
   }
   return item;
 }
 
 // What was written stays as it is, so that screen readers say only what is new of it.
-function renew(old, item) {
+function updateMessageItem(existing, item) {
   const [details, ...notes] = item.children;
-  $("p", old).replaceWith($("p", details));
-  while (old.children.length > 1) old.lastChild.remove();
-  old.append(...notes);
+  $("p", existing).replaceWith($("p", details));
+  while (existing.children.length > 1) existing.lastChild.remove();
+  existing.append(...notes);
 }
 
-export function showTalk(mailbox) {
-  const [view, list, form, input] = [$("#talk"), $("#talk .talk"), $("#write"), $("#text")];
-  const [block, name, far, clear] = [$("#block"), $("#name-it"), $("#far"), $("#clear")];
-  let own;
+export function initChat(mailbox) {
+  const [view, list, form, input] = [$("#chat"), $("#chat .message-list"), $("#compose"), $("#message-input")];
+  const [blockButton, addToPlanButton, distanceButton, plaintextButton] = [
+    $("#block"),
+    $("#add-to-plan"),
+    $("#distance"),
+    $("#toggle-plaintext"),
+  ];
+  let userPosition;
   const drafts = new Map();
   const items = new Map();
   let nodeId;
-  let isAtEnd = true;
-  let isClear = false;
+  let isAtBottom = true;
+  let isPlaintext = false;
 
-  const toEnd = () => (list.scrollTop = list.scrollHeight);
-  list.onscroll = () => (isAtEnd = list.scrollHeight - list.scrollTop - list.clientHeight < END);
+  const scrollToBottom = () => (list.scrollTop = list.scrollHeight);
+  list.onscroll = () => (isAtBottom = list.scrollHeight - list.scrollTop - list.clientHeight < SCROLL_THRESHOLD_PX);
   // A phone's keyboard takes its half.
-  new ResizeObserver(() => isAtEnd && toEnd()).observe(list);
+  new ResizeObserver(() => isAtBottom && scrollToBottom()).observe(list);
 
-  const measure = () => {
-    const bytes = (text) => new TextEncoder().encode(text).length;
-    const length = bytes(input.value.trim());
+  const updateByteCounter = () => {
+    const byteLength = (text) => new TextEncoder().encode(text).length;
+    const length = byteLength(input.value.trim());
     // In clear it says who wrote it, as the relay puts it.
-    const room = TEXT_BYTES_MAX - (isClear ? bytes(`${mailbox.account.name} [web]: `) : 0);
-    $("output", form).textContent = length ? `${length} / ${room}` : "";
-    input.ariaInvalid = String(length > room);
-    $("button", form).disabled = !length || length > room;
+    const limit = MAX_TEXT_BYTES - (isPlaintext ? byteLength(`${mailbox.account.name} [web]: `) : 0);
+    $("output", form).textContent = length ? `${length} / ${limit}` : "";
+    input.ariaInvalid = String(length > limit);
+    $("button", form).disabled = !length || length > limit;
   };
-  const showRadio = () => {
+  const renderRadio = () => {
     const radio = mailbox.nodes.find(({ node_id }) => node_id === nodeId) ?? { long_name: nodeId };
-    const about = [heard(radio), radio.hops > 0 && say("hops", { count: radio.hops })];
-    $("#radio").textContent = radio.long_name;
-    $("#heard").textContent = about.filter(Boolean).join(" · ");
-    input.ariaLabel = say("write", { other: radio.long_name });
+    const details = [formatLastHeard(radio), radio.hops > 0 && translate("hops", { count: radio.hops })];
+    $("#radio-name").textContent = radio.long_name;
+    $("#last-heard").textContent = details.filter(Boolean).join(" · ");
+    input.ariaLabel = translate("compose_to", { peer: radio.long_name });
     const isBlocked = mailbox.blocked.has(nodeId);
-    isClear = mailbox.isClear(radio);
-    const hasWay = Boolean(radio.public_key || isClear);
-    form.hidden = !hasWay || isBlocked;
-    $("#keyless").hidden = hasWay || isBlocked;
-    $("#readable").hidden = !isClear || form.hidden;
-    clear.hidden = !(radio.takes_texts && radio.public_key);
-    clear.ariaPressed = String(isClear);
-    measure();
-    $("#apart").hidden = !isBlocked;
-    block.textContent = isBlocked ? say("unblock") : say("block");
+    isPlaintext = mailbox.usesPlaintext(radio);
+    const canSend = Boolean(radio.public_key || isPlaintext);
+    form.hidden = !canSend || isBlocked;
+    $("#no-key-notice").hidden = canSend || isBlocked;
+    $("#plaintext-notice").hidden = !isPlaintext || form.hidden;
+    plaintextButton.hidden = !(radio.takes_texts && radio.public_key);
+    plaintextButton.ariaPressed = String(isPlaintext);
+    updateByteCounter();
+    $("#blocked-notice").hidden = !isBlocked;
+    blockButton.textContent = isBlocked ? translate("unblock") : translate("block");
     const { plan, nodes = [] } = mailbox.plan ?? {};
-    name.hidden = !plan?.nodes || nodes.includes(nodeId);
-    far.hidden = !radio.position;
-    far.textContent = own && radio.position ? way(own, radio.position) : say("far");
+    addToPlanButton.hidden = !plan?.nodes || nodes.includes(nodeId);
+    distanceButton.hidden = !radio.position;
+    distanceButton.textContent =
+      userPosition && radio.position
+        ? formatDistanceAndBearing(userPosition, radio.position)
+        : translate("show_distance");
   };
   // In the talk's own menu: what went wrong is said there.
-  const bind = (button, work) => {
+  const bindMenuAction = (button, action) => {
     button.onclick = async () => {
-      await attempt(button, work, ({ message }) => alert(message));
-      showRadio();
+      await runAction(button, action, ({ message }) => alert(message));
+      renderRadio();
     };
   };
-  bind(block, () => mailbox.block(nodeId, !mailbox.blocked.has(nodeId)));
-  bind(clear, () => mailbox.setClear(nodeId, !isClear));
-  bind(name, () => mailbox.name(nodeId, true));
-  bind($("#empty"), async () => {
-    if (!confirm(say("delete_talk_sure"))) return;
-    await mailbox.deleteTalk(nodeId);
-    $("#more").open = false;
+  bindMenuAction(blockButton, () => mailbox.setBlocked(nodeId, !mailbox.blocked.has(nodeId)));
+  bindMenuAction(plaintextButton, () => mailbox.setPlaintext(nodeId, !isPlaintext));
+  bindMenuAction(addToPlanButton, () => mailbox.setInPlan(nodeId, true));
+  bindMenuAction($("#delete-chat"), async () => {
+    if (!confirm(translate("delete_chat_confirm"))) return;
+    await mailbox.deleteChat(nodeId);
+    $("#chat-menu").open = false;
   });
-  bind(far, async () => {
-    const { coords } = await new Promise((found, failed) => navigator.geolocation.getCurrentPosition(found, failed));
-    own = [coords.latitude, coords.longitude];
+  bindMenuAction(distanceButton, async () => {
+    const { coords } = await new Promise((resolve, reject) =>
+      navigator.geolocation.getCurrentPosition(resolve, reject),
+    );
+    userPosition = [coords.latitude, coords.longitude];
   });
-  const add = (messages) => {
+  const showMessages = (messages) => {
     for (const message of messages) {
-      const item = drawMessage(mailbox, message);
-      const old = items.get(message.message_id);
-      if (old) renew(old, item);
+      const item = renderMessage(mailbox, message);
+      const existing = items.get(message.message_id);
+      if (existing) updateMessageItem(existing, item);
       else {
         list.append(item);
         items.set(message.message_id, item);
       }
     }
-    if (isAtEnd) toEnd();
-    if (!document.hidden) mailbox.see(nodeId);
+    if (isAtBottom) scrollToBottom();
+    if (!document.hidden) mailbox.markRead(nodeId);
   };
-  const open = () => {
+  const openChat = () => {
     drafts.set(nodeId, input.value);
     [nodeId = ""] = location.hash.match(/![0-9a-f]{8}$/) ?? [];
-    $("#mailbox").dataset.at = nodeId ? "talk" : "people";
+    $("#mailbox").dataset.view = nodeId ? "chat" : "list";
     view.hidden = !nodeId;
     if (!nodeId) return;
     items.clear();
     list.replaceChildren();
     input.value = drafts.get(nodeId) ?? "";
-    showRadio();
-    add(mailbox.talk(nodeId).slice(-SHOWN_MAX));
-    toEnd();
+    renderRadio();
+    showMessages(mailbox.chatMessages(nodeId).slice(-MAX_VISIBLE_MESSAGES));
+    scrollToBottom();
   };
 
-  input.oninput = measure;
+  input.oninput = updateByteCounter;
   input.onkeydown = (event) => {
     if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
     event.preventDefault();
@@ -159,25 +182,27 @@ export function showTalk(mailbox) {
   form.onsubmit = (event) => {
     event.preventDefault();
     if ($("button", form).disabled) return;
-    mailbox.write(nodeId, input.value.trim(), isClear);
+    mailbox.enqueue(nodeId, input.value.trim(), isPlaintext);
     input.value = "";
-    measure();
+    updateByteCounter();
     input.focus();
   };
-  mailbox.addEventListener("nodes", () => nodeId && showRadio());
-  mailbox.addEventListener("dropped", ({ detail }) => {
+  mailbox.addEventListener("nodes", () => nodeId && renderRadio());
+  mailbox.addEventListener("deleted", ({ detail }) => {
     for (const id of detail) {
       items.get(id)?.remove();
       items.delete(id);
     }
   });
-  mailbox.addEventListener("messages", ({ detail }) => add(detail.filter(({ node_id }) => node_id === nodeId)));
-  document.addEventListener("visibilitychange", () => nodeId && !document.hidden && mailbox.see(nodeId));
+  mailbox.addEventListener("messages", ({ detail }) =>
+    showMessages(detail.filter(({ node_id }) => node_id === nodeId)),
+  );
+  document.addEventListener("visibilitychange", () => nodeId && !document.hidden && mailbox.markRead(nodeId));
   addEventListener("hashchange", () => {
-    open();
+    openChat();
     // On a phone its keyboard would hide what was said.
     const hasKeyboard = matchMedia("(pointer: fine)").matches;
     if (nodeId) (hasKeyboard && !form.hidden ? input : list).focus();
   });
-  open();
+  openChat();
 }

@@ -1,93 +1,111 @@
 // How far a message is, and when that was, in words.
 
-import { element } from "../dom.js";
-import { say } from "../i18n.js";
+import { createElement } from "../dom.js";
+import { translate } from "../i18n.js";
 
 const language = document.documentElement.lang;
-const time = new Intl.DateTimeFormat(language, { hour: "numeric", minute: "2-digit" });
-const shortDay = new Intl.DateTimeFormat(language, { day: "numeric", month: "short" });
-const date = new Intl.DateTimeFormat(language, { dateStyle: "medium" });
-const passed = new Intl.RelativeTimeFormat(language, { numeric: "auto" });
-const length = new Intl.NumberFormat(language, { style: "unit", unit: "kilometer", maximumSignificantDigits: 2 });
+const timeFormat = new Intl.DateTimeFormat(language, { hour: "numeric", minute: "2-digit" });
+const shortDateFormat = new Intl.DateTimeFormat(language, { day: "numeric", month: "short" });
+const dateFormat = new Intl.DateTimeFormat(language, { dateStyle: "medium" });
+const relativeTimeFormat = new Intl.RelativeTimeFormat(language, { numeric: "auto" });
+const distanceFormat = new Intl.NumberFormat(language, {
+  style: "unit",
+  unit: "kilometer",
+  maximumSignificantDigits: 2,
+});
 const [MINUTE, HOUR, DAY] = [60, 3600, 86_400];
 
 // Ticks and words by what the relay calls it.
-const STATES = {
-  WRITTEN: ["…", say("state_written")],
-  PENDING: ["…", say("state_written")],
-  QUEUED: ["✓", say("state_queued")],
-  TRANSMITTED: ["✓✓", say("state_transmitted")],
-  DELIVERED: ["✓✓", say("state_delivered")],
-  FAILED: ["✗", say("state_failed")],
-  RECEIVED: ["", say("state_received")],
+const STATUSES = {
+  WRITTEN: ["…", translate("status_sending")],
+  PENDING: ["…", translate("status_sending")],
+  QUEUED: ["✓", translate("status_queued")],
+  TRANSMITTED: ["✓✓", translate("status_transmitted")],
+  DELIVERED: ["✓✓", translate("status_delivered")],
+  FAILED: ["✗", translate("status_failed")],
+  RECEIVED: ["", translate("status_received")],
 };
 
 // Why something is not there, and what to do about it.
-const REASONS = {
-  no_acknowledgement: say("reason_no_answer"),
-  no_gateway: say("reason_no_gateway"),
-  key_unknown: say("reason_stranger"),
-  not_readable: say("reason_not_readable"),
-  packet_id_in_use: say("reason_once"),
-  blocked: say("reason_blocked"),
-  unknown_node: say("reason_unknown"),
-  node_unknown: say("reason_unknown"),
-  node_rate_limited: say("reason_busy"),
-  node_queue_full: say("reason_busy"),
-  rate_limited: say("reason_too_fast"),
-  plan_required: say("reason_plan"),
-  quota_exceeded: say("reason_quota"),
-  node_not_allowed: say("reason_not_named"),
-  new_key: say("reason_new_key"),
-  text_blocked: say("reason_refused_word"),
+const REASON_MESSAGES = {
+  no_acknowledgement: translate("reason_no_response"),
+  no_gateway: translate("reason_no_gateway"),
+  key_unknown: translate("reason_key_unknown"),
+  not_readable: translate("reason_decryption_failed"),
+  packet_id_in_use: translate("reason_packet_id_in_use"),
+  blocked: translate("reason_blocked"),
+  unknown_node: translate("reason_unknown_radio"),
+  node_unknown: translate("reason_unknown_radio"),
+  node_rate_limited: translate("reason_radio_busy"),
+  node_queue_full: translate("reason_radio_busy"),
+  rate_limited: translate("reason_rate_limited"),
+  plan_required: translate("reason_plan_required"),
+  quota_exceeded: translate("reason_quota_exceeded"),
+  node_not_allowed: translate("reason_not_in_plan"),
+  new_key: translate("reason_key_changed"),
+  text_blocked: translate("reason_text_blocked"),
+  // x
+  packet_used: translate("reason_packet_id_in_use"),
+  node_busy: translate("reason_radio_busy"),
+  node_full: translate("reason_radio_busy"),
+  plan_needed: translate("reason_plan_required"),
+  quota_spent: translate("reason_quota_exceeded"),
+  node_not_named: translate("reason_not_in_plan"),
+  text_refused: translate("reason_text_blocked"),
 };
 
 // Of milliseconds since 1970: today by the clock, else with its day.
-export function when(at) {
-  const isToday = new Date(at).toDateString() === new Date().toDateString();
-  return isToday ? time.format(at) : `${shortDay.format(at)}, ${time.format(at)}`;
+export function formatTime(timestamp) {
+  const isToday = new Date(timestamp).toDateString() === new Date().toDateString();
+  return isToday
+    ? timeFormat.format(timestamp)
+    : `${shortDateFormat.format(timestamp)}, ${timeFormat.format(timestamp)}`;
 }
 
 // The day, of milliseconds since 1970.
-export const day = (at) => date.format(at);
+export const formatDate = (timestamp) => dateFormat.format(timestamp);
 
 // How long ago, of seconds since 1970.
-function ago(seconds) {
-  const since = Math.max(0, Date.now() / 1000 - seconds);
-  const [unit, size] = since < HOUR ? ["minute", MINUTE] : since < DAY ? ["hour", HOUR] : ["day", DAY];
-  return passed.format(-Math.floor(since / size), unit);
+function formatTimeAgo(seconds) {
+  const elapsed = Math.max(0, Date.now() / 1000 - seconds);
+  const [unit, size] = elapsed < HOUR ? ["minute", MINUTE] : elapsed < DAY ? ["hour", HOUR] : ["day", DAY];
+  return relativeTimeFormat.format(-Math.floor(elapsed / size), unit);
 }
 
 const ARROWS = ["↑", "↗", "→", "↘", "↓", "↙", "←", "↖"];
-const EARTH_KM = 6371;
+const EARTH_RADIUS_KM = 6371;
 
 // How far it is from one place to another, and where one looks for it with north ahead. Places are degrees to the north
 // and to the east.
-export function way(from, to) {
-  const [[north, east], [otherNorth, otherEast]] = [from, to].map((place) => place.map((angle) => (angle * Math.PI) / 180));
-  const [{ sin, cos }, turn] = [Math, otherEast - east];
-  const straight = sin((otherNorth - north) / 2) ** 2 + cos(north) * cos(otherNorth) * sin(turn / 2) ** 2;
-  const ahead = cos(north) * sin(otherNorth) - sin(north) * cos(otherNorth) * cos(turn);
-  const bearing = (Math.atan2(sin(turn) * cos(otherNorth), ahead) * 180) / Math.PI;
+export function formatDistanceAndBearing(from, to) {
+  const [[fromLatitude, fromLongitude], [toLatitude, toLongitude]] = [from, to].map((position) =>
+    position.map((angle) => (angle * Math.PI) / 180),
+  );
+  const [{ sin, cos }, deltaLongitude] = [Math, toLongitude - fromLongitude];
+  const haversine =
+    sin((toLatitude - fromLatitude) / 2) ** 2 + cos(fromLatitude) * cos(toLatitude) * sin(deltaLongitude / 2) ** 2;
+  const northward = cos(fromLatitude) * sin(toLatitude) - sin(fromLatitude) * cos(toLatitude) * cos(deltaLongitude);
+  const bearing = (Math.atan2(sin(deltaLongitude) * cos(toLatitude), northward) * 180) / Math.PI;
   const degrees = Math.round(bearing + 360) % 360;
-  return `${length.format(2 * EARTH_KM * Math.asin(Math.sqrt(straight)))} ${ARROWS[Math.round(degrees / 45) % 8]} ${degrees}°`;
+  return `${distanceFormat.format(2 * EARTH_RADIUS_KM * Math.asin(Math.sqrt(haversine)))} ${ARROWS[Math.round(degrees / 45) % 8]} ${degrees}°`;
 }
 
-export const heard = ({ last_heard }) => (last_heard ? say("heard", { ago: ago(last_heard) }) : "");
+export const formatLastHeard = ({ last_heard }) =>
+  last_heard ? translate("last_seen", { ago: formatTimeAgo(last_heard) }) : "";
 
 // Releases to come may have others.
-const look = (state) => STATES[state] ?? ["…", state];
+const lookUpStatus = (state) => STATUSES[state] ?? ["…", state];
 
-export const stateOf = (state) => look(state)[1];
+export const statusLabel = (state) => lookUpStatus(state)[1];
 
-export const explain = (reason) => REASONS[reason] ?? say("reason_other", { reason });
+export const reasonMessage = (reason) => REASON_MESSAGES[reason] ?? translate("reason_other", { reason });
 
-export function describe({ state }) {
-  const [ticks, words] = look(state);
-  const shown = element("span", "", "state");
-  shown.dataset.is = state;
-  const drawn = element("span", ticks, "ticks");
-  drawn.ariaHidden = "true";
-  shown.append(drawn, " ", element("span", words, "words"));
-  return shown;
+export function renderStatus({ state }) {
+  const [ticks, label] = lookUpStatus(state);
+  const status = createElement("span", "", "message-status");
+  status.dataset.status = state;
+  const icon = createElement("span", ticks, "status-icon");
+  icon.ariaHidden = "true";
+  status.append(icon, " ", createElement("span", label, "status-label"));
+  return status;
 }

@@ -1,45 +1,47 @@
 // The messaging page: an account in this browser, and texts between it and Meshtastic radios.
 
 import { $ } from "../dom.js";
-import { say } from "../i18n.js";
-import { showAccount } from "./account.js";
+import { translate } from "../i18n.js";
+import { initAccountDialog } from "./account.js";
 import { Mailbox } from "./mailbox.js";
-import { showMap } from "./map.js";
-import { showPeople } from "./chat-list.js";
-import { showPlan } from "./plan.js";
-import { showTalk } from "./chat.js";
-import { draw, fromWords, loadWords } from "./recovery-phrase.js";
+import { initMap } from "./map.js";
+import { initChatList } from "./chat-list.js";
+import { initPlanDialog } from "./plan.js";
+import { initChat } from "./chat.js";
+import { generateEntropy, phraseToEntropy, loadWordList } from "./recovery-phrase.js";
 
-const home = new URL(".", location.href).href.replace(/\/$/, "");
+const baseUrl = new URL(".", location.href).href.replace(/\/$/, "");
 
 // Asks who somebody is; answers their mailbox once there is one.
-function welcome() {
-  const trouble = $("#trouble");
+function showWelcome() {
+  const errorText = $("#welcome-error");
   // One account, however often somebody tries.
-  const entropy = draw();
+  const entropy = generateEntropy();
   $("#welcome").hidden = false;
   return new Promise((resolve) => {
-    const submit = (form, begin) => {
+    const handleSubmit = (form, openMailbox) => {
       form.onsubmit = async (event) => {
         event.preventDefault();
         const button = $("button", form);
         button.disabled = true;
-        trouble.textContent = "";
+        errorText.textContent = "";
         try {
-          const mailbox = await begin();
+          const mailbox = await openMailbox();
           if (mailbox) return resolve(mailbox);
-          trouble.textContent = say("words_unknown");
+          errorText.textContent = translate("phrase_not_found");
         } catch (error) {
-          const isOld = error.name === "NotSupportedError";
-          trouble.textContent = isOld ? say("old_browser") : say("not_begun", { reason: error.message });
+          const isUnsupported = error.name === "NotSupportedError";
+          errorText.textContent = isUnsupported
+            ? translate("browser_unsupported")
+            : translate("error_generic", { reason: error.message });
         }
         button.disabled = false;
       };
     };
-    submit($("#begin"), () => Mailbox.begin(home, entropy, $("#name").value.trim()));
-    submit($("#return"), async () => {
-      const known = await fromWords($("#words").value, await loadWords());
-      return known && Mailbox.begin(home, known);
+    handleSubmit($("#sign-up"), () => Mailbox.createOrRestore(baseUrl, entropy, $("#name").value.trim()));
+    handleSubmit($("#sign-in"), async () => {
+      const restoredEntropy = await phraseToEntropy($("#phrase-input").value, await loadWordList());
+      return restoredEntropy && Mailbox.createOrRestore(baseUrl, restoredEntropy);
     });
   });
 }
@@ -47,20 +49,20 @@ function welcome() {
 async function start() {
   if (!window.isSecureContext) {
     $("#welcome").hidden = false;
-    $("#begin").hidden = $("#welcome details").hidden = true;
-    $("#trouble").textContent = say("not_secure");
+    $("#sign-up").hidden = $("#welcome details").hidden = true;
+    $("#welcome-error").textContent = translate("messaging_requires_https");
     return;
   }
-  const mailbox = (await Mailbox.load(home)) ?? (await welcome());
+  const mailbox = (await Mailbox.load(baseUrl)) ?? (await showWelcome());
   $("#welcome").hidden = true;
   $("#mailbox").hidden = false;
   // Else a browser that runs out of room forgets the keys.
   navigator.storage.persist();
-  showAccount(mailbox);
-  showPeople(mailbox);
-  showMap(mailbox);
-  showPlan(mailbox);
-  showTalk(mailbox);
+  initAccountDialog(mailbox);
+  initChatList(mailbox);
+  initMap(mailbox);
+  initPlanDialog(mailbox);
+  initChat(mailbox);
   mailbox.run();
 }
 

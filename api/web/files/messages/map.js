@@ -1,159 +1,168 @@
 // Where radios are that say so. The map's tiles come from a server that the operator names, and only once somebody opens
 // the map: that server sees who looks, and where.
 
-import { $, element } from "../dom.js";
+import { $, createElement } from "../dom.js";
 
 // How wide and high a tile is, in pixels.
-const TILE = 256;
-const [FARTHEST, CLOSEST] = [1, 18];
+const TILE_PX = 256;
+const [MIN_ZOOM, MAX_ZOOM] = [1, 18];
 // Nobody begins closer.
-const CLOSE = 14;
+const MAX_INITIAL_ZOOM = 14;
 // What a key moves the map by, how far a finger goes before it does, and a wheel before the map comes closer: in pixels.
-const [STEP, SLIP, NOTCH] = [80, 6, 100];
-const KEYS = { ArrowLeft: [-STEP, 0], ArrowRight: [STEP, 0], ArrowUp: [0, -STEP], ArrowDown: [0, STEP] };
+const [PAN_STEP_PX, DRAG_THRESHOLD_PX, WHEEL_STEP_PX] = [80, 6, 100];
+const PAN_BY_KEY = {
+  ArrowLeft: [-PAN_STEP_PX, 0],
+  ArrowRight: [PAN_STEP_PX, 0],
+  ArrowUp: [0, -PAN_STEP_PX],
+  ArrowDown: [0, PAN_STEP_PX],
+};
 
-const within = (low, value, high) => Math.min(high, Math.max(low, value));
+const clamp = (low, value, high) => Math.min(high, Math.max(low, value));
 
 // How far to the north and to the south the map goes, in degrees.
-const END = 85;
+const MAX_LATITUDE = 85;
 
 // Degrees to the north and to the east in parts of the map, from its left and from its top (Web Mercator).
-const project = ([north, east]) => [
-  east / 360 + 0.5,
-  0.5 - Math.asinh(Math.tan((within(-END, north, END) * Math.PI) / 180)) / (2 * Math.PI),
+const project = ([latitude, longitude]) => [
+  longitude / 360 + 0.5,
+  0.5 - Math.asinh(Math.tan((clamp(-MAX_LATITUDE, latitude, MAX_LATITUDE) * Math.PI) / 180)) / (2 * Math.PI),
 ];
 
-export function showMap(mailbox) {
-  const [dialog, open] = [$("#map"), $("#open-map")];
+export function initMap(mailbox) {
+  const [dialog, openButton] = [$("#map"), $("#open-map")];
   const { tiles } = dialog.dataset;
-  const [view, closer, farther] = [$("div", dialog), $("#closer"), $("#farther")];
-  let [zoom, middle, turned] = [FARTHEST, [0.5, 0.5], 0];
+  const [view, zoomInButton, zoomOutButton] = [$("div", dialog), $("#zoom-in"), $("#zoom-out")];
+  let [zoom, center, wheelDelta] = [MIN_ZOOM, [0.5, 0.5], 0];
   // Where a finger was last, and whether it has moved the map.
-  let [last, isMoved] = [undefined, false];
-  let signs = [];
+  let [lastPointer, wasDragged] = [undefined, false];
+  let markers = [];
   const images = new Map();
 
   const radios = () => mailbox.nodes.filter(({ position }) => position);
-  const width = () => TILE * 2 ** zoom;
+  const worldSize = () => TILE_PX * 2 ** zoom;
 
-  const drawTile = (column, row) => {
-    const image = element("img");
+  const createTile = (column, row) => {
+    const image = createElement("img");
     const count = 2 ** zoom;
-    const around = ((column % count) + count) % count;
+    const wrappedColumn = ((column % count) + count) % count;
     image.alt = "";
     // Tile servers want to know which page it is for; no more than its address.
     image.referrerPolicy = "origin";
-    image.src = tiles.replace("{z}", zoom).replace("{x}", around).replace("{y}", row);
+    image.src = tiles.replace("{z}", zoom).replace("{x}", wrappedColumn).replace("{y}", row);
     view.prepend(image);
     return image;
   };
-  const draw = () => {
+  const render = () => {
     const size = [view.clientWidth, view.clientHeight];
-    const corner = middle.map((part, axis) => part * width() - size[axis] / 2);
-    const put = ({ style }, place) => {
-      [style.left, style.top] = place.map((part, axis) => `${Math.round(part - corner[axis])}px`);
+    const topLeft = center.map((coordinate, axis) => coordinate * worldSize() - size[axis] / 2);
+    const positionElement = ({ style }, point) => {
+      [style.left, style.top] = point.map((coordinate, axis) => `${Math.round(coordinate - topLeft[axis])}px`);
     };
-    const [[left, right], [top, bottom]] = corner.map((begin, axis) => [
-      Math.floor(begin / TILE),
-      Math.floor((begin + size[axis]) / TILE),
+    const [[left, right], [top, bottom]] = topLeft.map((start, axis) => [
+      Math.floor(start / TILE_PX),
+      Math.floor((start + size[axis]) / TILE_PX),
     ]);
-    const old = new Set(images.keys());
+    const staleTiles = new Set(images.keys());
     for (let row = Math.max(0, top); row <= Math.min(bottom, 2 ** zoom - 1); row++) {
       for (let column = left; column <= right; column++) {
-        const name = `${zoom}/${column}/${row}`;
-        if (!old.delete(name)) images.set(name, drawTile(column, row));
-        put(images.get(name), [column * TILE, row * TILE]);
+        const tileKey = `${zoom}/${column}/${row}`;
+        if (!staleTiles.delete(tileKey)) images.set(tileKey, createTile(column, row));
+        positionElement(images.get(tileKey), [column * TILE_PX, row * TILE_PX]);
       }
     }
-    for (const name of old) {
-      images.get(name).remove();
-      images.delete(name);
+    for (const tileKey of staleTiles) {
+      images.get(tileKey).remove();
+      images.delete(tileKey);
     }
-    for (const [sign, place] of signs) put(sign, place.map((part) => part * width()));
-    [closer.disabled, farther.disabled] = [zoom === CLOSEST, zoom === FARTHEST];
+    for (const [marker, point] of markers)
+      positionElement(
+        marker,
+        point.map((coordinate) => coordinate * worldSize()),
+      );
+    [zoomInButton.disabled, zoomOutButton.disabled] = [zoom === MAX_ZOOM, zoom === MIN_ZOOM];
   };
-  const move = (by) => {
-    const [x, y] = middle.map((part, axis) => part + by[axis] / width());
-    middle = [x, within(0, y, 1)];
-    draw();
+  const pan = (delta) => {
+    const [x, y] = center.map((coordinate, axis) => coordinate + delta[axis] / worldSize());
+    center = [x, clamp(0, y, 1)];
+    render();
   };
-  const change = (by) => {
-    zoom = within(FARTHEST, zoom + by, CLOSEST);
-    draw();
+  const zoomBy = (delta) => {
+    zoom = clamp(MIN_ZOOM, zoom + delta, MAX_ZOOM);
+    render();
   };
   // All of them, as close as they fit.
-  const show = () => {
-    const shown = radios();
-    const [start] = project(shown[0].position);
-    signs = shown.map((radio) => {
-      const sign = element("a", radio.short_name, "sign");
-      [sign.href, sign.title, sign.ariaLabel] = [`#${radio.node_id}`, radio.long_name, radio.long_name];
+  const fitToRadios = () => {
+    const visibleRadios = radios();
+    const [start] = project(visibleRadios[0].position);
+    markers = visibleRadios.map((radio) => {
+      const marker = createElement("a", radio.short_name, "avatar");
+      [marker.href, marker.title, marker.ariaLabel] = [`#${radio.node_id}`, radio.long_name, radio.long_name];
       const [x, y] = project(radio.position);
       // On the same side of the date line as the first.
-      return [sign, [x - Math.round(x - start), y]];
+      return [marker, [x - Math.round(x - start), y]];
     });
     images.clear();
-    view.replaceChildren(...signs.map(([sign]) => sign));
-    const ends = [0, 1].map((axis) => {
-      const parts = signs.map(([, place]) => place[axis]);
-      return [Math.min(...parts), Math.max(...parts)];
+    view.replaceChildren(...markers.map(([marker]) => marker));
+    const bounds = [0, 1].map((axis) => {
+      const coordinates = markers.map(([, point]) => point[axis]);
+      return [Math.min(...coordinates), Math.max(...coordinates)];
     });
-    middle = ends.map(([low, high]) => (low + high) / 2);
-    const room = [view.clientWidth, view.clientHeight].map((size) => size - 2 * STEP);
-    const fits = () => ends.every(([low, high], axis) => (high - low) * width() <= room[axis]);
-    for (zoom = CLOSE; zoom > FARTHEST && !fits(); ) zoom--;
-    draw();
+    center = bounds.map(([low, high]) => (low + high) / 2);
+    const available = [view.clientWidth, view.clientHeight].map((size) => size - 2 * PAN_STEP_PX);
+    const fits = () => bounds.every(([low, high], axis) => (high - low) * worldSize() <= available[axis]);
+    for (zoom = MAX_INITIAL_ZOOM; zoom > MIN_ZOOM && !fits();) zoom--;
+    render();
   };
 
-  const offer = () => (open.hidden = !tiles || !radios().length);
-  mailbox.addEventListener("nodes", offer);
-  offer();
-  open.onclick = () => {
+  const updateOpenButton = () => (openButton.hidden = !tiles || !radios().length);
+  mailbox.addEventListener("nodes", updateOpenButton);
+  updateOpenButton();
+  openButton.onclick = () => {
     dialog.showModal();
-    show();
+    fitToRadios();
   };
   $(".close", dialog).onclick = () => dialog.close();
-  closer.onclick = () => change(1);
-  farther.onclick = () => change(-1);
-  addEventListener("resize", () => dialog.open && draw());
+  zoomInButton.onclick = () => zoomBy(1);
+  zoomOutButton.onclick = () => zoomBy(-1);
+  addEventListener("resize", () => dialog.open && render());
   view.onclick = (event) => {
     // The end of a movement points at nobody. By keyboard there is none.
-    if (isMoved && event.detail) event.preventDefault();
+    if (wasDragged && event.detail) event.preventDefault();
     else if (event.target.closest("a")) dialog.close();
   };
   view.onkeydown = (event) => {
-    if (!KEYS[event.key]) return;
+    if (!PAN_BY_KEY[event.key]) return;
     event.preventDefault();
-    move(KEYS[event.key]);
+    pan(PAN_BY_KEY[event.key]);
   };
   // Whom the keyboard comes to is shown.
   view.addEventListener("focusin", ({ target }) => {
-    const [, place] = signs.find(([sign]) => sign === target && sign.matches(":focus-visible")) ?? [];
-    if (!place) return;
-    middle = place;
-    draw();
+    const [, point] = markers.find(([marker]) => marker === target && marker.matches(":focus-visible")) ?? [];
+    if (!point) return;
+    center = point;
+    render();
   });
   view.onwheel = (event) => {
     event.preventDefault();
-    turned += event.deltaY;
-    if (Math.abs(turned) < NOTCH) return;
-    change(-Math.sign(turned));
-    turned = 0;
+    wheelDelta += event.deltaY;
+    if (Math.abs(wheelDelta) < WHEEL_STEP_PX) return;
+    zoomBy(-Math.sign(wheelDelta));
+    wheelDelta = 0;
   };
   view.ondragstart = () => false;
   view.onpointerdown = ({ isPrimary, clientX, clientY }) => {
-    if (isPrimary) [last, isMoved] = [[clientX, clientY], false];
+    if (isPrimary) [lastPointer, wasDragged] = [[clientX, clientY], false];
   };
   view.onpointerup = view.onpointercancel = ({ isPrimary }) => {
-    if (isPrimary) last = undefined;
+    if (isPrimary) lastPointer = undefined;
   };
   view.onpointermove = ({ isPrimary, pointerId, clientX, clientY }) => {
-    if (!last || !isPrimary) return;
-    const by = [last[0] - clientX, last[1] - clientY];
+    if (!lastPointer || !isPrimary) return;
+    const delta = [lastPointer[0] - clientX, lastPointer[1] - clientY];
     // A finger that only points at a radio slips a little.
-    if (!view.hasPointerCapture(pointerId) && Math.hypot(...by) < SLIP) return;
+    if (!view.hasPointerCapture(pointerId) && Math.hypot(...delta) < DRAG_THRESHOLD_PX) return;
     view.setPointerCapture(pointerId);
-    [last, isMoved] = [[clientX, clientY], true];
-    move(by);
+    [lastPointer, wasDragged] = [[clientX, clientY], true];
+    pan(delta);
   };
 }

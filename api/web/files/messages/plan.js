@@ -1,111 +1,136 @@
 // What the account may, what is left of it, and how to get more.
 
-import { $, attempt, element, save } from "../dom.js";
-import { say } from "../i18n.js";
-import { day } from "./format.js";
+import { $, runAction, createElement, downloadText } from "../dom.js";
+import { translate } from "../i18n.js";
+import { formatDate } from "./format.js";
 
 // How often it asks whether somebody has paid.
-const EVERY = 5000;
-const DAY = 86_400;
+const POLL_INTERVAL_MS = 5000;
+const DAY_SECONDS = 86_400;
 // How long before its end a plan is worth a word, in seconds.
-const SOON = 7 * DAY;
+const EXPIRY_WARNING_SECONDS = 7 * DAY_SECONDS;
 
-const price = ({ amount, price, currency }) => `${amount ?? price} ${currency}`;
-const isOver = (state) => state !== "open";
+const formatPrice = ({ amount, price, currency }) => `${amount ?? price} ${currency}`;
+const isClosed = (state) => state !== "open";
 
-function receipt(order) {
+function formatReceipt(order) {
   const { plan, months, at, order_id } = order;
-  const lines = [document.title, say("receipt"), day(at), `${plan}, ${say("months", { count: months })}`, price(order)];
+  const lines = [
+    document.title,
+    translate("receipt"),
+    formatDate(at),
+    `${plan}, ${translate("months", { count: months })}`,
+    formatPrice(order),
+  ];
   return [...lines, order_id, ""].join("\n");
 }
 
-export function showPlan(mailbox) {
-  const [dialog, link, pay, buy] = [$("#plans"), $("#plan"), $("#pay"), $("#buy")];
+export function initPlanDialog(mailbox) {
+  const [dialog, openButton, paymentSection, offersSection] = [
+    $("#plan-dialog"),
+    $("#open-plan"),
+    $("#payment"),
+    $("#offers"),
+  ];
   let timer;
 
-  const showOwn = () => {
-    const { plan, until, messages_left, answers_left, nodes, resting, webhooks_off } = mailbox.plan ?? {};
-    link.hidden = !plan;
+  const renderCurrentPlan = () => {
+    const { plan, until, messages_left, answers_left, nodes, resting: pausedPlans, webhooks_off } = mailbox.plan ?? {};
+    openButton.hidden = !plan;
     if (!plan) return;
-    const isEnding = until && until - Date.now() / 1000 < SOON;
-    const left = messages_left === null ? "" : say("left", { count: messages_left });
-    link.textContent = isEnding ? say("plan_ends", { day: day(1000 * until) }) : left || plan.name;
-    const lasts = (name, until) => say("plan_until", { name, day: day(1000 * until) });
-    const about = [until ? lasts(plan.name, until) : plan.name];
+    const expiresSoon = until && until - Date.now() / 1000 < EXPIRY_WARNING_SECONDS;
+    const remaining = messages_left === null ? "" : translate("messages_left", { count: messages_left });
+    openButton.textContent = expiresSoon
+      ? translate("plan_expires", { date: formatDate(1000 * until) })
+      : remaining || plan.name;
+    const formatValidity = (name, until) => translate("plan_until", { name, date: formatDate(1000 * until) });
+    const description = [until ? formatValidity(plan.name, until) : plan.name];
     let end = until;
-    for (const { plan, seconds } of resting) about.push(lasts(plan, (end += seconds)));
-    about.push(left);
-    if (answers_left !== null) about.push(say("answers_left", { count: answers_left }));
-    if (plan.nodes) about.push(say("plan_nodes", { count: plan.nodes }));
-    if (webhooks_off) about.push((link.textContent = say("webhooks_off")));
-    $("#own-plan").textContent = about.filter(Boolean).join("\n");
-    $("#named").replaceChildren(...nodes.map(drawNamed));
+    for (const { plan, seconds } of pausedPlans) description.push(formatValidity(plan, (end += seconds)));
+    description.push(remaining);
+    if (answers_left !== null) description.push(translate("replies_left", { count: answers_left }));
+    if (plan.nodes) description.push(translate("plan_radios", { count: plan.nodes }));
+    if (webhooks_off) description.push((openButton.textContent = translate("webhook_disabled")));
+    $("#current-plan").textContent = description.filter(Boolean).join("\n");
+    $("#plan-radios").replaceChildren(...nodes.map(renderPlanRadio));
   };
-  const drawNamed = (nodeId) => {
+  const renderPlanRadio = (nodeId) => {
     const radio = mailbox.nodes.find(({ node_id }) => node_id === nodeId);
-    const [row, remove] = [element("li", radio?.long_name ?? nodeId), element("button", say("remove"), "quiet")];
-    remove.onclick = () => change(remove, () => mailbox.name(nodeId, false));
-    row.append(remove);
+    const [row, removeButton] = [
+      createElement("li", radio?.long_name ?? nodeId),
+      createElement("button", translate("remove"), "secondary"),
+    ];
+    removeButton.onclick = () => runPlanAction(removeButton, () => mailbox.setInPlan(nodeId, false));
+    row.append(removeButton);
     return row;
   };
   // Says what went wrong beside what was wanted.
-  const tell = ({ message }) => ($("#plan-trouble").textContent = message);
-  const change = (button, work) => {
-    tell({ message: "" });
-    attempt(button, work, tell);
+  const showError = ({ message }) => ($("#plan-error").textContent = message);
+  const runPlanAction = (button, action) => {
+    showError({ message: "" });
+    runAction(button, action, showError);
   };
   // What becomes of the plan that somebody has paid for already.
-  const follows = ({ name }) => {
+  const describePurchase = ({ name }) => {
     const { plan, until } = mailbox.plan ?? {};
     if (!until) return "";
-    return name === plan.name ? say("buy_again") : say("buy_other", { name: plan.name });
+    return name === plan.name ? translate("buy_same_plan") : translate("buy_other_plan", { name: plan.name });
   };
-  const drawOffer = (offer) => {
-    const [row, take] = [element("li"), element("button", say("buy"))];
-    const messages = offer.messages === null ? say("unlimited") : say("a_month", { count: offer.messages });
-    const nodes = offer.nodes && say("plan_nodes", { count: offer.nodes });
-    const about = element("span", [messages, nodes, follows(offer)].filter(Boolean).join("\n"));
-    about.prepend(element("b", `${offer.name} · ${price(offer)}`));
-    take.onclick = () => change(take, () => mailbox.order(offer.name, Number($("#months").value)).then(showOrders));
-    row.append(about, take);
+  const renderOffer = (offer) => {
+    const [row, buyButton] = [createElement("li"), createElement("button", translate("buy"))];
+    const messages =
+      offer.messages === null ? translate("unlimited") : translate("messages_per_month", { count: offer.messages });
+    const nodes = offer.nodes && translate("plan_radios", { count: offer.nodes });
+    const description = createElement("span", [messages, nodes, describePurchase(offer)].filter(Boolean).join("\n"));
+    description.prepend(createElement("b", `${offer.name} · ${formatPrice(offer)}`));
+    buyButton.onclick = () =>
+      runPlanAction(buyButton, () => mailbox.createOrder(offer.name, Number($("#months").value)).then(renderOrders));
+    row.append(description, buyButton);
     return row;
   };
-  const showOrders = () => {
+  const renderOrders = () => {
     const { orders } = mailbox;
-    const open = orders.find(({ state }) => !isOver(state));
-    pay.hidden = !open;
-    if (open) {
-      $("img", pay).src = `page/code.svg?text=${encodeURIComponent(open.checkout)}`;
-      $("a", pay).href = open.checkout;
-      $("#price").textContent = price(open);
+    const openOrder = orders.find(({ state }) => !isClosed(state));
+    paymentSection.hidden = !openOrder;
+    if (openOrder) {
+      $("img", paymentSection).src = `page/code.svg?text=${encodeURIComponent(openOrder.checkout)}`;
+      $("a", paymentSection).href = openOrder.checkout;
+      $("#price").textContent = formatPrice(openOrder);
     }
-    $("#receipts").replaceChildren(...orders.filter(({ state }) => isOver(state)).map(drawReceipt));
+    $("#receipts").replaceChildren(...orders.filter(({ state }) => isClosed(state)).map(renderReceipt));
   };
-  const drawReceipt = (order) => {
-    const row = element("li", `${day(order.at)} · ${order.plan} · ${price(order)}`);
+  const renderReceipt = (order) => {
+    const row = createElement("li", `${formatDate(order.at)} · ${order.plan} · ${formatPrice(order)}`);
     if (order.state === "paid") {
-      const keep = element("button", say("receipt"), "quiet");
-      keep.onclick = () => save(`${order.order_id}.txt`, receipt(order));
-      row.append(keep);
-    } else row.append(element("small", order.state === "odd" ? say("paid_odd") : say("paid_late"), "wrong"));
+      const receiptButton = createElement("button", translate("receipt"), "secondary");
+      receiptButton.onclick = () => downloadText(`${order.order_id}.txt`, formatReceipt(order));
+      row.append(receiptButton);
+    } else
+      row.append(
+        createElement(
+          "small",
+          order.state === "odd" ? translate("payment_mismatch") : translate("payment_expired"),
+          "error",
+        ),
+      );
     return row;
   };
-  const showOffers = async () => {
-    const { plans, currency } = await mailbox.relay.call("GET", "mesh/plans");
+  const loadOffers = async () => {
+    const { plans, currency } = await mailbox.relay.fetchJson("GET", "mesh/plans");
     const offers = currency ? plans.filter((plan) => plan.price) : [];
-    buy.hidden = !offers.length;
-    $("ul", buy).replaceChildren(...offers.map((plan) => drawOffer({ ...plan, currency })));
+    offersSection.hidden = !offers.length;
+    $("ul", offersSection).replaceChildren(...offers.map((plan) => renderOffer({ ...plan, currency })));
   };
 
-  link.onclick = () => {
+  openButton.onclick = () => {
     dialog.showModal();
-    showOrders();
-    showOffers().catch(tell);
-    timer = setInterval(() => mailbox.settleOrders().then(showOrders, () => {}), EVERY);
+    renderOrders();
+    loadOffers().catch(showError);
+    timer = setInterval(() => mailbox.refreshOrders().then(renderOrders, () => {}), POLL_INTERVAL_MS);
   };
   dialog.onclose = () => clearInterval(timer);
   $(".close", dialog).onclick = () => dialog.close();
-  for (const type of ["plan", "nodes"]) mailbox.addEventListener(type, showOwn);
+  for (const type of ["plan", "nodes"]) mailbox.addEventListener(type, renderCurrentPlan);
   // Somebody comes back from the billing server's page.
-  mailbox.settleOrders().catch(() => {});
+  mailbox.refreshOrders().catch(() => {});
 }

@@ -1,9 +1,9 @@
 // What this browser keeps: the account with its keys, which scripts can use and not read, and what was written.
 
-const NAME = "messages";
+const DATABASE_NAME = "messages";
 
-const opened = new Promise((resolve, reject) => {
-  const request = indexedDB.open(NAME, 1);
+const database = new Promise((resolve, reject) => {
+  const request = indexedDB.open(DATABASE_NAME, 1);
   request.onupgradeneeded = () => {
     request.result.createObjectStore("state");
     request.result.createObjectStore("messages", { keyPath: "message_id" });
@@ -20,27 +20,27 @@ const opened = new Promise((resolve, reject) => {
 });
 
 // Runs `work` with both tables in one transaction; answers what its request found, once all is on disk.
-async function within(mode, work) {
-  const transaction = (await opened).transaction(["state", "messages"], mode);
+async function withTransaction(mode, action) {
+  const transaction = (await database).transaction(["state", "messages"], mode);
   return new Promise((resolve, reject) => {
-    const request = work(transaction.objectStore("state"), transaction.objectStore("messages"));
+    const request = action(transaction.objectStore("state"), transaction.objectStore("messages"));
     transaction.oncomplete = () => resolve(request?.result);
     transaction.onabort = () => reject(transaction.error);
   });
 }
 
-export const get = (key) => within("readonly", (state) => state.get(key));
+export const get = (key) => withTransaction("readonly", (state) => state.get(key));
 
-export const getMessages = () => within("readonly", (_, messages) => messages.getAll());
+export const getMessages = () => withTransaction("readonly", (_, messages) => messages.getAll());
 
-export const getMessage = (id) => within("readonly", (_, messages) => messages.get(id));
+export const getMessage = (id) => withTransaction("readonly", (_, messages) => messages.get(id));
 
 // Keeps values by their keys, and messages, and deletes messages by their ids, all or none.
-export const put = (values, written = [], deleted = []) =>
-  within("readwrite", (state, messages) => {
+export const put = (values, updatedMessages = [], deletedIds = []) =>
+  withTransaction("readwrite", (state, messages) => {
     for (const [key, value] of Object.entries(values)) state.put(value, key);
-    for (const message of written) messages.put(message);
-    for (const id of deleted) messages.delete(id);
+    for (const message of updatedMessages) messages.put(message);
+    for (const id of deletedIds) messages.delete(id);
   });
 
-export const forget = () => indexedDB.deleteDatabase(NAME);
+export const deleteDatabase = () => indexedDB.deleteDatabase(DATABASE_NAME);
