@@ -1,6 +1,6 @@
-// Bytes in one piece, and as text.
+// Helpers for byte arrays and Base64.
 
-// Arguments that a function takes in every browser.
+// Browsers limit the number of arguments in a function call. All of them support this many.
 const MAX_CALL_ARGUMENTS = 1 << 15;
 
 export function concat(...parts) {

@@ -1,5 +1,5 @@
-// A call between two phones: sound and picture go from one browser to the other. What sets that up goes sealed through
-// the relay, in `video_signal` frames, which are never stored.
+// A WebRTC video call between two demo phones. Media flows directly between the peers. Signaling is
+// encrypted and goes through the relay in `video_signal` frames, which are never stored.
 
 export class Call extends EventTarget {
   constructor(phone, peer) {
@@ -35,8 +35,8 @@ export class Call extends EventTarget {
     this.stop();
   }
 
-  // Own camera and microphone, and a connection that carries them. Answers whether the call goes on: it may have ended
-  // while somebody was asked for the camera.
+  // Opens the camera and microphone and creates the peer connection. Returns false if the call
+  // ended while the browser was asking for permission.
   async connect() {
     const attempt = (this.attempt = {});
     const iceServers = await this.phone.fetchIceServers();
@@ -62,7 +62,7 @@ export class Call extends EventTarget {
     }
     if (description) return this.connection && this.applyRemoteDescription(description);
     if (this.connection?.remoteDescription) return this.connection.addIceCandidate(candidate);
-    // Before somebody has answered.
+    // Queue ICE candidates that arrive before the call is answered.
     this.pendingCandidates.push(candidate);
   }
 

@@ -1,8 +1,8 @@
-// What the page is made of.
+// DOM helpers.
 
 export const $ = (selector, root = document) => root.querySelector(selector);
 
-// Has the browser keep a text as a file.
+// Downloads `text` as a file.
 export function downloadText(fileName, text) {
   const link = createElement("a");
   link.href = URL.createObjectURL(new Blob([text], { type: "text/plain" }));
@@ -18,7 +18,8 @@ export function createElement(tagName, text, className) {
   return element;
 }
 
-// Does what a button is for, once at a time, and tells what went wrong.
+// Runs a button's action and passes any error to `onError`. The button is disabled while the action
+// runs.
 export async function runAction(button, action, onError) {
   button.disabled = true;
   try {

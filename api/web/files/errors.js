@@ -1,8 +1,9 @@
-// Why the relay did not do something, in the reader's language. Its own words are English, and for programmers.
+// Maps the relay's error codes to translated messages. The relay's own error text is in English and
+// is written for developers.
 
 import { translate } from "./i18n.js";
 
-// By the codes of docs/reference/mosa-http.md: those that a phone can meet without a mistake of its own.
+// The error codes from docs/reference/mosa-http.md that a correct client can receive.
 const MESSAGES_BY_CODE = [
   [
     translate("error_unavailable"),
@@ -16,13 +17,15 @@ const MESSAGES_BY_CODE = [
   [translate("error_content_lost"), ["file_lost"]],
 ];
 
-// `problem` is the relay's answer, its frame, or an error; what has no words here keeps its own.
+// Returns the message to show for an error response, an error frame or an exception. Falls back to
+// the error's own text if its code has no translation.
 export function errorMessage(problem) {
   const [message] = MESSAGES_BY_CODE.find(([, codes]) => codes.includes(problem.code)) ?? [];
   return message ?? problem.detail ?? problem.message;
 }
 
-// `code` is the relay's, or `silent` where nothing or only a proxy answers.
+// A failed request. `code` is the relay's error code, or `unreachable` if there was no response or
+// the response came from a proxy.
 export class RequestError extends Error {
   constructor(message, code) {
     super(message);
@@ -30,12 +33,13 @@ export class RequestError extends Error {
   }
 }
 
-// The body of what is fetched, as `read` takes it; fails as `Refused` unless all of it came.
+// Fetches `url` and returns the body as parsed by `readBody`. Throws a `RequestError` if the
+// request fails or the body is incomplete.
 export async function request(url, options, readBody = (response) => response.json()) {
   const rejectUnreachable = (error) => Promise.reject(new RequestError(error.message, "unreachable"));
   const response = await fetch(url, options).catch(rejectUnreachable);
   if (response.ok) return readBody(response).catch(rejectUnreachable);
-  // A proxy has a limit of its own.
+  // A reverse proxy may enforce its own size limit and respond without an error code.
   const fallbackCode = response.status === 413 ? "body_too_large" : "unreachable";
   const { detail = response.statusText, code = fallbackCode } = await response.json().catch(() => ({}));
   throw new RequestError(detail, code);

@@ -1,5 +1,6 @@
-// Sealing for one recipient, so that nobody else can read it and the recipient knows who wrote it: HPKE in Auth mode
-// (RFC 9180), and in Base mode for what the gateway seals, with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and AES-256-GCM, over WebCrypto.
+// HPKE (RFC 9180) on WebCrypto, with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and AES-256-GCM.
+// Messages use Auth mode, which also authenticates the sender. The gateway's challenges use Base
+// mode.
 
 import { concat } from "./bytes.js";
 
@@ -16,8 +17,8 @@ async function hmac(key, data) {
   return new Uint8Array(await crypto.subtle.sign("HMAC", hmacKey, data));
 }
 
-// LabeledExtract and LabeledExpand of section 4. An empty salt is one of zeros (RFC 5869); nothing here is longer than
-// one block of the hash.
+// LabeledExtract and LabeledExpand from section 4. An empty salt is replaced by zeros (RFC 5869).
+// No output is longer than one SHA-256 digest, so expansion needs only one round.
 const labeledExtract = (suite, salt, label, ikm) =>
   hmac(salt.length ? salt : new Uint8Array(32), concat(encoder.encode("HPKE-v1"), suite, encoder.encode(label), ikm));
 
@@ -36,7 +37,7 @@ async function diffieHellman(privateKey, publicKey) {
   return new Uint8Array(await crypto.subtle.deriveBits({ name: "X25519", public: publicKey }, privateKey, 256));
 }
 
-// The key schedule of section 5.1, to the cipher of the first message.
+// Runs the key schedule from section 5.1. Returns the AES key and the nonce for the first message.
 async function keySchedule(mode, dh, kemContext, info) {
   const prk = await labeledExtract(KEM_SUITE_ID, [], "eae_prk", dh);
   const sharedSecret = await labeledExpand(KEM_SUITE_ID, prk, "shared_secret", kemContext, 32);
@@ -48,7 +49,8 @@ async function keySchedule(mode, dh, kemContext, info) {
   return { key: await crypto.subtle.importKey("raw", key, "AES-GCM", false, ["encrypt", "decrypt"]), iv };
 }
 
-// Seals bytes by `keys` for `recipient` (a public key, 32 bytes): the ephemeral key, then the ciphertext.
+// Encrypts `plaintext` from the owner of `keys` to `recipient`, a 32-byte public key. Returns the
+// ephemeral public key followed by the ciphertext.
 export async function seal(keys, recipient, info, additionalData, plaintext) {
   const ephemeral = await generateKeyPair();
   const recipientKey = await importKey(recipient);
@@ -63,7 +65,8 @@ export async function seal(keys, recipient, info, additionalData, plaintext) {
   return concat(encapsulated, new Uint8Array(ciphertext));
 }
 
-// Opens what `sender` sealed, or anybody where there is none; throws where it was somebody else, or anything was changed.
+// Decrypts a message from `sender`, or a Base mode message if `sender` is null. Throws if the
+// message is from another sender or was modified.
 export async function open(keys, sender, info, additionalData, ciphertext) {
   const encapsulated = ciphertext.slice(0, KEY_BYTES);
   const dh = concat(

@@ -1,6 +1,6 @@
-// What people read, in their language. The page brings it along; api/web/files/texts has a file for each language.
+// Translations. The server embeds the user's language in the page, from api/web/files/locales.
 
 const translations = JSON.parse(document.querySelector("#translations").textContent);
 
-// `values` stand in the text as `{name}`.
+// Returns the text for `key`, with each `{name}` placeholder replaced by `values[name]`.
 export const translate = (key, values) => translations[key].replace(/{(\w+)}/g, (_, name) => values[name]);

@@ -1,4 +1,5 @@
-// The page: how the relay does, its address, and two phones that talk over two of its nodes.
+// The home page. Shows the relay's health and address, and runs two demo phones that are connected
+// to different nodes.
 
 import { Call } from "./call.js";
 import { $, createElement } from "./dom.js";
@@ -6,11 +7,12 @@ import { Phone } from "./phone.js";
 import { errorMessage } from "./errors.js";
 import { translate } from "./i18n.js";
 
-// Where this page stands; an invitation that was opened here comes behind the #, which no server sees.
+// The URL of this page. An invitation token arrives in the URL fragment, which is never sent to a
+// server.
 const baseUrl = new URL(".", location.href).href.replace(/\/$/, "");
 const inviteToken = new URLSearchParams(location.hash.slice(1)).get("invited");
 const gatewayUrl = inviteToken ? `${baseUrl}/invited/${encodeURIComponent(inviteToken)}` : baseUrl;
-// How often it asks how the relay does, and how long that may take.
+// Interval between health checks, and the timeout of each check.
 const POLL_INTERVAL_MS = 5000;
 
 const HEALTH_LABELS = {
@@ -56,7 +58,7 @@ function showRegistration({ registration }) {
   $("#registration").textContent = isLocal ? `${policy} ${translate("local_only")}` : policy;
 }
 
-// A picture, or a link by which the file is kept.
+// Returns an image element for an image file, or a download link for any other file.
 function renderFile(file, list) {
   const url = URL.createObjectURL(file);
   if (!file.type.startsWith("image/")) {
@@ -69,7 +71,8 @@ function renderFile(file, list) {
   return image;
 }
 
-// The part of a phone that calls. Without sound: both phones are in one room, and it would howl.
+// Sets up a phone's call controls and returns its call button. The videos are muted, because two
+// phones on one device would cause audio feedback.
 function initCallControls(view, phone, peer) {
   const call = new Call(phone, peer);
   const names = { self: phone.name, peer: peer.name };
@@ -105,7 +108,7 @@ function initCallControls(view, phone, peer) {
   call.addEventListener("streams", ({ detail }) => {
     [remoteVideo.srcObject, localVideo.srcObject] = [detail.remote, detail.local];
     remoteVideo.hidden = localVideo.hidden = false;
-    // By themselves they begin only where they are seen.
+    // Autoplay starts only for videos that are in the viewport.
     for (const video of [remoteVideo, localVideo]) video.play().catch(() => {});
     showStatus(translate("call_connected", names));
   });
@@ -125,7 +128,7 @@ function renderPhone(phone, peer, features) {
   $("h3", view).textContent = list.ariaLabel = phone.name;
   $("label", view).textContent = translate("compose_from_to", names);
   $(".file span", view).textContent = translate("send_file", names);
-  // What the operator has switched off is not shown.
+  // Hide features that the operator has disabled.
   $(".file", view).hidden = !features.files;
   form.text.id = `text-${phone.name}`;
   $("label", view).htmlFor = form.text.id;
@@ -193,7 +196,8 @@ function renderPhone(phone, peer, features) {
 
 async function startPhones(capabilities) {
   const showNotice = (text) => ($("#demo-description").textContent = text);
-  // They prove nothing, and an invitation that is opened here is for somebody's own phone.
+  // The demo phones need open registration. They do not sign their registration, and an invitation
+  // is meant for the visitor's real phone.
   if (capabilities.registration !== "open") {
     return showNotice(translate("demo_registration_restricted"));
   }
@@ -216,12 +220,12 @@ async function startPhones(capabilities) {
 }
 
 showAddress();
-// Who reads on in another language stays invited.
+// Keep the invitation token when the visitor switches the language.
 for (const link of document.querySelectorAll("nav a")) link.hash = location.hash;
 let capabilities;
 while (!(capabilities = await refreshHealth())) await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
 setInterval(refreshHealth, POLL_INTERVAL_MS);
 showRegistration(capabilities);
 await startPhones(capabilities);
-// Some browsers allow none in private windows; then the page needs the network.
+// Some browsers block service workers in private windows. The page then works only online.
 navigator.serviceWorker?.register(`worker.js?language=${document.documentElement.lang}`).catch(() => {});

@@ -1,4 +1,5 @@
-// A phone as the gateway knows one: it registers, keeps a WebSocket, seals what it writes and opens what it gets.
+// A MOSA client for the demo. It registers a device, holds a WebSocket connection, and encrypts and
+// decrypts messages.
 
 import { fromBase64, concat, toBase64 } from "./bytes.js";
 import { RequestError, errorMessage, request } from "./errors.js";
@@ -9,23 +10,24 @@ const encoder = new TextEncoder();
 const decoder = new TextDecoder();
 const MESSAGE_INFO = encoder.encode("heliograph 1");
 const CHALLENGE_INFO = encoder.encode("heliograph challenge 1");
-// What everything sealed begins with.
+// Prefix of every encrypted payload.
 const MAGIC = encoder.encode("HGS1");
 const MAX_BACKOFF_MS = 10_000;
 const CHUNK_BYTES = 1 << 20;
 
-// What a message is bound to: the relay can neither swap nor repeat it under another name.
+// Binds a ciphertext to its sender, recipient and id, so that the relay cannot redirect it or
+// replay it under another id.
 const associatedData = (from, to, id) => encoder.encode([from, to, id].join("\n"));
 
 export class Phone extends EventTarget {
-  // `node` is the HTTP address of the node that it speaks to.
+  // `node` is the HTTP URL of the node to connect to.
   constructor(name, node) {
     super();
     this.name = name;
     this.node = node;
     this.id = `page-${name.toLowerCase()}-${crypto.randomUUID()}`;
     this.contacts = new Map();
-    // Signals keep their order, though sealing and opening take their time.
+    // Encryption and decryption are asynchronous. These promise chains keep call signals in order.
     this.outgoingSignals = this.incomingSignals = Promise.resolve();
   }
 
@@ -33,7 +35,8 @@ export class Phone extends EventTarget {
     this.keys = await generateKeyPair();
     this.publicKey = await exportKey(this.keys.publicKey);
     const body = { device_id: this.id, public_key: toBase64(this.publicKey) };
-    // The key proves itself by opening what the gateway seals for it. This page is the gateway's own: it asks no other.
+    // Prove ownership of the key by decrypting the gateway's challenge. The challenge needs no
+    // further check, because the same gateway served this page.
     const { sealed: ciphertext } = await this.request(`/api/v1/auth/challenge?${new URLSearchParams(body)}`);
     body.opened = decoder.decode(await open(this.keys, null, CHALLENGE_INFO, new Uint8Array(), fromBase64(ciphertext)));
     const { api_key } = await this.post("/api/v1/auth/register", body);
@@ -75,7 +78,7 @@ export class Phone extends EventTarget {
     try {
       if (frame.content_lost) return this.emit("message", { ...frame, text: translate("error_content_lost") });
       if (frame.type === "message") {
-        // Where another sender had used its id, the mailbox calls the message something else.
+        // The relay assigns a new message id if another sender has already used the original id.
         const id = frame.sender_message_id ?? frame.message_id;
         const plaintext = await this.decrypt(frame.sender_id, id, fromBase64(frame.content));
         this.emit("message", { ...frame, text: decoder.decode(plaintext) });
@@ -88,7 +91,7 @@ export class Phone extends EventTarget {
       }
       if (frame.type === "file") this.emit("file", { ...frame, file: await this.downloadFile(frame) });
     } catch (error) {
-      // A file that could not be fetched is no forgery.
+      // Report a failed download as a network error, not as a forged message.
       this.emit("message", {
         ...frame,
         text: error instanceof RequestError ? errorMessage(error) : translate("sender_unverified"),
@@ -114,7 +117,7 @@ export class Phone extends EventTarget {
     );
   }
 
-  // Answers what goes to the relay.
+  // Encrypts and sends a text message. Returns the frame that was sent.
   async send(to, text) {
     const id = crypto.randomUUID();
     const ciphertext = await this.encrypt(to, id, encoder.encode(text));
@@ -123,7 +126,7 @@ export class Phone extends EventTarget {
     return frame;
   }
 
-  // Says something to whoever is there now, for a call.
+  // Sends a call signal. It is delivered only if the recipient is online.
   sendSignal(to, data) {
     const id = crypto.randomUUID();
     const ciphertext = this.encrypt(to, id, encoder.encode(JSON.stringify(data)));
@@ -134,13 +137,14 @@ export class Phone extends EventTarget {
     });
   }
 
-  // By which calls get through home routers.
+  // Returns the STUN and TURN servers that calls use for NAT traversal.
   async fetchIceServers() {
     const { capabilities } = await this.request("/api/v1/gateway/status");
     return capabilities.ice_servers ?? [];
   }
 
-  // Sends a file in chunks; its name and type are sealed with it. `told` hears how much of it is there.
+  // Encrypts a file together with its name and type, and uploads it in chunks. `onProgress`
+  // receives the uploaded fraction, from 0 to 1.
   async sendFile(to, file, onProgress) {
     const id = crypto.randomUUID();
     const metadata = encoder.encode(JSON.stringify({ name: file.name, type: file.type }));

@@ -1,17 +1,19 @@
-// Beside the page, also while it is closed: keeps its files, so that it opens where the network is bad, and says that
-// a message waits when the relay wakes a phone. The node begins this script with `page`: its name, files and texts.
+// The service worker. It caches the app's files for offline use and shows push notifications, even
+// while the app is closed. The server prepends a `page` constant with the app's name, file list and
+// notification text.
 
 const CACHE_NAME = "page";
-// How long the network may take for what is here already.
+// Time to wait for the network before using a cached file.
 const TIMEOUT_MS = 3000;
-// The page alone: nothing that phones ask or answer.
+// Only the app's own files are cached, never API requests.
 const cachedPaths = new Set(page.files.map((file) => new URL(file, location).pathname));
-// Files come from where their page came from, so that they fit each other.
+// After one file is served from the cache, the rest of that page load is too, so that the versions
+// match.
 let isOffline = false;
 
 async function fetchWithCacheFallback({ url, mode }) {
   const cache = await caches.open(CACHE_NAME);
-  // Without its language: the last one is kept.
+  // The cache key omits the `language` parameter, so the most recently used language is cached.
   const { pathname } = new URL(url);
   const cached = await cache.match(pathname);
   if (mode === "navigate") isOffline = false;
@@ -31,7 +33,7 @@ async function fetchWithCacheFallback({ url, mode }) {
 async function focusOrOpenWindow() {
   const [client] = await clients.matchAll({ type: "window", includeUncontrolled: true });
   if (client) return client.focus();
-  // Who has an account there is called for that.
+  // Open the messaging page if this browser has its database.
   const databases = (await indexedDB.databases?.()) ?? [];
   return clients.openWindow(databases.some(({ name }) => name === "messages") ? "messages" : "./");
 }
@@ -43,7 +45,7 @@ addEventListener("install", (event) => {
 addEventListener("fetch", (event) => {
   if (cachedPaths.has(new URL(event.request.url).pathname)) event.respondWith(fetchWithCacheFallback(event.request));
 });
-// What the relay pushes says nothing but that there is something.
+// A push message has no content. It only signals that a message is waiting.
 addEventListener("push", (event) => {
   const options = { body: page.notification, icon: "page/icon-192.png", tag: "waiting" };
   event.waitUntil(registration.showNotification(page.name, options));

@@ -1,4 +1,6 @@
-// An object store that speaks S3, in the directory that is named; says where it is.
+// Runs an S3-compatible server for backup tests and prints its URL. Exits when stdin closes.
+//
+// Usage: node s3_server.js DATA_DIR
 const S3rver = require("s3rver");
 
 const options = {

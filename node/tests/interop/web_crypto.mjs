@@ -1,7 +1,7 @@
-// What the messaging page seals is what a Meshtastic radio took: the vectors were accepted by firmware 2.7.26. And its
-// twelve words are those of BIP 39.
+// Tests the messaging page's cryptography. Meshtastic firmware 2.7.26 accepted the encryption test
+// vector. The recovery phrase vectors are from BIP 39.
 //
-// node radio.mjs PAGE: the folder of the page's scripts. Prints "passed".
+// Usage: node web_crypto.mjs SCRIPT_FOLDER. Prints "passed".
 
 import assert from "node:assert";
 import { readFileSync } from "node:fs";
@@ -45,14 +45,15 @@ for (const index of packet.keys()) {
 await assert.rejects(decrypt(radioKey, PACKET_ID + 1, web.node, packet));
 await assert.rejects(decrypt(radioKey, PACKET_ID, web.node + 1, packet));
 
-// Every length that goes on the air, around the blocks of the cipher and where the length takes two bytes.
+// Lengths around the AES block boundaries, around the switch to a 2-byte varint, and at the
+// maximum.
 for (const length of [0, 1, 10, 11, 12, 26, 27, 28, 127, 128, 200]) {
   const text = "x".repeat(length);
   const packet = await encrypt(key, length, web.node, encodeText(text));
   assert.equal(packet.length, encodeText(text).length + 12);
   assert.equal(decodeText(await decrypt(radioKey, length, web.node, packet)), text);
 }
-// A position is no text; fields that nobody knows are passed over.
+// A position is not text. Unknown fields are skipped.
 assert.equal(decodeText(unhex("08031200")), undefined);
 assert.equal(decodeText(unhex("0801120161350a0000003801f206021234")), "a");
 
@@ -75,7 +76,7 @@ for (const invalid of ["", "abandon", "abandon ".repeat(12), `${"abandon ".repea
   assert.equal(await phraseToEntropy(invalid, wordList), undefined, invalid);
 }
 
-// Whoever wrote words down a year ago gets the same keys.
+// Key derivation must never change, or existing recovery phrases would stop working.
 const entropy = unhex("9e885d952ad362caeb4efe34a8e91bd2");
 const account = await deriveKeyPair("Ed25519", ["sign"], entropy, "account");
 assert.equal(account.publicKey, "I48nlUrTy6s217GbnEEUVCAeUycd1RH9cV9uwcd7o04=");

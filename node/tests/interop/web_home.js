@@ -1,7 +1,8 @@
-// The page at a node's address in a real browser: two phones talk over two nodes; it fits a phone's width, works by
-// keyboard, and reports no errors. It speaks the reader's language, and opens without a network.
+// Tests the home page in Chromium. Two demo phones exchange messages, calls and files through two
+// nodes. The page must fit a phone screen, work by keyboard, log no errors, use the browser's
+// language and load offline.
 //
-// node page.js ADDRESS. Prints "passed".
+// Usage: node web_home.js NODE_URL. Prints "passed".
 
 const assert = require("node:assert");
 const { execFileSync } = require("node:child_process");
@@ -9,15 +10,16 @@ const { chromium } = require("playwright-core");
 
 const [, , address] = process.argv;
 
-// A name of the node that the browser does not take for this machine.
+// A host name for the node that the browser does not treat as localhost.
 const HOST = "relay.test";
 const SVG_IMAGE = Buffer.from(
   '<svg xmlns="http://www.w3.org/2000/svg" width="64" height="64"><circle cx="32" cy="32" r="30"/></svg>',
 );
-// Three chunks.
+// Large enough for three chunks.
 const LARGE_FILE = Buffer.alloc(2_500_000, 7);
 
-// Who reads German installs the page, is woken, loses the network, and reads on in French.
+// With a German locale: checks that the app is installable, shows a push notification and loads
+// offline. Then switches to French.
 async function testInstallPushAndOffline(browser) {
   const context = await browser.newContext({ locale: "de-DE", permissions: ["notifications"] });
   const page = await context.newPage();
@@ -30,11 +32,11 @@ async function testInstallPushAndOffline(browser) {
   });
   await devtools.send("ServiceWorker.enable");
   await page.goto(address);
-  await page.getByText("Alles in Ordnung").waitFor();
+  await page.getByText("Alle Systeme betriebsbereit").waitFor();
   await page.evaluate(() => navigator.serviceWorker.ready.then(() => {}));
 
   const { installabilityErrors } = await devtools.send("Page.getInstallabilityErrors");
-  // Which every page of a test is.
+  // Playwright contexts are always incognito, so ignore that error.
   assert.deepEqual(
     installabilityErrors.filter(({ errorId }) => errorId !== "in-incognito"),
     [],
@@ -50,20 +52,20 @@ async function testInstallPushAndOffline(browser) {
     const registration = await navigator.serviceWorker.ready;
     return (await registration.getNotifications())[0]?.body;
   });
-  assert.equal(await notification.jsonValue(), "Eine Nachricht wartet auf dich.");
+  assert.equal(await notification.jsonValue(), "Du hast eine neue Nachricht.");
 
   await context.setOffline(true);
   await page.reload();
-  await page.getByText("Es antwortet nicht").waitFor();
+  await page.getByText("Relay nicht erreichbar").waitFor();
   assert.equal(await page.locator("#address").textContent(), address.replace(/\/$/, ""));
   await context.setOffline(false);
   await page.getByRole("link", { name: "Français" }).click();
-  await page.getByText("Tout va bien").waitFor();
+  await page.getByText("Tous les systèmes sont opérationnels").waitFor();
   assert.equal(await page.locator("html").getAttribute("lang"), "fr");
   await context.close();
 }
 
-// Who reads German is told in German why something did not go: by the relay's code, and where nothing answers.
+// Checks that relay errors and network failures are shown in the user's language.
 async function testTranslatedErrors(browser) {
   const context = await browser.newContext({ locale: "de-DE", serviceWorkers: "block" });
   const page = await context.newPage();
@@ -71,33 +73,34 @@ async function testTranslatedErrors(browser) {
   const alice = page.getByRole("article").first();
   await page.locator("article:nth-of-type(2) input[name=text]:enabled").waitFor();
   const text = alice.locator("input[name=text]");
-  // More than anybody can type there.
+  // Set the value directly to bypass the input's `maxlength`.
   await text.evaluate((input) => (input.value = "x".repeat(800 * 1024)));
   await text.press("Enter");
-  await alice.getByText("Es ist zu groß für dieses Relais.").waitFor();
+  await alice.getByText("Diese Nachricht oder Datei ist zu groß.").waitFor();
   await page.route("**/files/chunk", (route) => route.abort());
   await alice
     .locator("input[type=file]")
     .setInputFiles({ name: "sun.svg", mimeType: "image/svg+xml", buffer: SVG_IMAGE });
-  await alice.getByText("Das Relais kann es gerade nicht.").waitFor();
+  await alice.getByText("Das Relay ist vorübergehend nicht verfügbar.").waitFor();
   await page.unroute("**/files/chunk");
   await page.route("**/files/*", (route) => (route.request().method() === "GET" ? route.abort() : route.continue()));
   await alice
     .locator("input[type=file]")
     .setInputFiles({ name: "sun.svg", mimeType: "image/svg+xml", buffer: SVG_IMAGE });
-  await page.getByRole("article").nth(1).getByText("Das Relais kann es gerade nicht.").waitFor();
+  await page.getByRole("article").nth(1).getByText("Das Relay ist vorübergehend nicht verfügbar.").waitFor();
   await context.close();
 }
 
-// Who comes by plain HTTP from another machine gets the address, and is told why there are no phones; by day and night.
+// Over plain HTTP from another host, the page shows the address and explains why the demo is
+// unavailable. Also checks the light and dark color schemes.
 async function testInsecureOrigin(browser) {
   const page = await browser.newPage();
   const insecureUrl = `http://${HOST}:${new URL(address).port}`;
   await page.goto(insecureUrl);
-  await page.getByText("Browsers encrypt only on pages that came by HTTPS").waitFor();
+  await page.getByText("The demo needs a secure connection").waitFor();
   assert.equal(await page.getByRole("article").count(), 0);
   const qrCodeUrl = await page
-    .getByAltText("The address as a QR code")
+    .getByAltText("QR code of the gateway address")
     .evaluate((image) => image.decode().then(() => image.src));
   assert.equal(new URL(qrCodeUrl).searchParams.get("text"), insecureUrl);
   for (const colorScheme of ["light", "dark"]) {
@@ -113,7 +116,7 @@ async function testInsecureOrigin(browser) {
 
 async function main() {
   const executablePath = execFileSync("which", ["chromium"], { encoding: "utf8" }).trim();
-  // A camera that shows a test picture, which nobody has to allow.
+  // Use a fake camera and skip the permission prompt.
   const args = ["--use-fake-device-for-media-stream", "--use-fake-ui-for-media-stream"];
   args.push(`--host-resolver-rules=MAP ${HOST} ${new URL(address).hostname}`, "--no-proxy-server");
   const browser = await chromium.launch({ executablePath, args });
@@ -123,11 +126,11 @@ async function main() {
     page.on("pageerror", (error) => errors.push(error.message));
     page.on("console", (message) => message.type() === "error" && errors.push(message.text()));
     await page.goto(address);
-    await page.getByText("All is well").waitFor();
+    await page.getByText("All systems operational").waitFor();
     assert.equal(await page.getByRole("heading", { level: 1 }).textContent(), "Sun & Sons");
     const [alice, bob] = [page.getByRole("article").nth(0), page.getByRole("article").nth(1)];
-    const nodes = await Promise.all([alice, bob].map((phone) => phone.getByText("connected to").textContent()));
-    assert.notEqual(nodes[0], nodes[1], "two nodes");
+    const nodes = await Promise.all([alice, bob].map((phone) => phone.getByText("Connected to").textContent()));
+    assert.notEqual(nodes[0], nodes[1], "the phones use different nodes");
     const send = async (label, text) => {
       const input = page.getByLabel(label);
       await input.fill(text);
@@ -137,8 +140,8 @@ async function main() {
     await bob.getByText("hello bob").waitFor();
     await send("Message from Bob to Alice", "hello alice");
     await alice.getByText("hello alice").waitFor();
-    await alice.getByText("on disk on a majority").waitFor();
-    await page.getByLabel("Call Bob from Alice").click();
+    await alice.getByText("✓ Sent").waitFor();
+    await page.getByLabel("Call Bob as Alice").click();
     await page.getByLabel("Answer as Bob").click();
     for (const phone of [alice, bob]) {
       const picture = phone.locator("video.remote");
@@ -147,15 +150,15 @@ async function main() {
         await picture.elementHandle(),
       );
     }
-    await bob.getByRole("button", { name: "End", exact: true }).click();
+    await bob.getByRole("button", { name: "End call", exact: true }).click();
     await alice.locator("video.remote").waitFor({ state: "hidden" });
     await page
-      .getByLabel("Send Bob a picture")
+      .getByLabel("Send Bob a photo")
       .setInputFiles({ name: "sun.svg", mimeType: "image/svg+xml", buffer: SVG_IMAGE });
     const picture = bob.getByAltText("sun.svg");
     await picture.waitFor();
     assert.equal(await picture.evaluate((image) => image.decode().then(() => image.naturalWidth)), 64);
-    await page.getByLabel("Send Alice a picture").setInputFiles({ name: "a.bin", mimeType: "", buffer: LARGE_FILE });
+    await page.getByLabel("Send Alice a photo").setInputFiles({ name: "a.bin", mimeType: "", buffer: LARGE_FILE });
     await alice.getByRole("link", { name: "a.bin" }).waitFor();
     assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `fits ${width}`);
     assert.deepEqual(errors, []);

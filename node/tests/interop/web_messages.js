@@ -1,9 +1,10 @@
-// The messaging page in a real browser: somebody who has never been there writes to a radio, sees the ticks move, and
-// reads the answer; comes back by twelve words on another device; blocks the radio, pays for a plan, keeps a copy; and
-// leaves nothing behind. It fits a phone's width, works by keyboard, and reports no errors.
+// Tests the messaging page in Chromium. A new user sends a message to a radio, sees its status
+// change and reads the reply. The user then signs in on a second device with the recovery phrase,
+// blocks the radio, buys a plan, exports the messages and deletes the account. The page must fit a
+// phone screen, work by keyboard and log no errors.
 //
-// node messages.js ADDRESS RADIO ANSWER: the radio's name, and what it answers. Prints "passed".
-// Where SCREENSHOTS names a folder, each view is kept there: narrow and wide, light and dark.
+// Usage: node web_messages.js NODE_URL RADIO_NAME RADIO_REPLY. Prints "passed". Set SCREENSHOTS to
+// a directory to save each view in narrow, wide, light and dark variants.
 
 const assert = require("node:assert");
 const { execFileSync } = require("node:child_process");
@@ -41,7 +42,7 @@ async function takeScreenshots(page, view) {
   await page.setViewportSize(before);
 }
 
-// Answers what the message went through, as it was seen.
+// Sends a message and returns the statuses that the page showed for it.
 async function sendMessage(page, text) {
   await page.evaluate(() => {
     window.seen = [];
@@ -55,14 +56,14 @@ async function sendMessage(page, text) {
       subtree: true,
     });
   });
-  const input = page.getByRole("textbox", { name: `Write to ${radio}` });
+  const input = page.getByRole("textbox", { name: `Message ${radio}` });
   await input.fill(text);
   await input.press("Enter");
-  await page.locator(".message-list").getByText("the radio has it", { exact: true }).waitFor();
+  await page.locator(".message-list").getByText("Delivered", { exact: true }).waitFor();
   return page.evaluate(() => window.seen);
 }
 
-// Pays for a plan at a billing server that is not there: what the page needs of it is answered here.
+// Buys a plan, with mocked billing responses.
 async function testPayment(page) {
   const plan = { name: "wanderer", messages: 50, answers: null, nodes: null, members: null, api: false, price: "4.99" };
   const checkout = "https://pay.example.org/i/1";
@@ -82,9 +83,9 @@ async function testPayment(page) {
   for (const [path, json] of Object.entries(responses))
     await page.route(`**/api/v1/${path}`, (route) => route.fulfill({ json }));
   await page.reload();
-  await page.getByRole("button", { name: "0 messages left" }).click();
+  await page.getByRole("button", { name: "Messages left this month: 0" }).click();
   await page.getByRole("button", { name: "Buy" }).click();
-  const qrCode = page.getByRole("img", { name: "Where it is paid" });
+  const qrCode = page.getByRole("img", { name: "QR code for payment" });
   await qrCode.waitFor();
   assert(await qrCode.evaluate((image) => image.decode().then(() => image.src.endsWith(encodeURIComponent("/i/1")))));
   assert.equal(await page.getByRole("link", { name: "Pay", exact: true }).getAttribute("href"), checkout);
@@ -97,14 +98,15 @@ async function testPayment(page) {
   await page.getByRole("button", { name: "Receipt" }).waitFor();
   assert(await qrCode.isHidden());
   await page.getByRole("button", { name: "Close" }).click();
-  // In its last week the plan says so, unasked.
+  // The page warns about expiry during the plan's last week.
   subscription.until = inDays(6);
   await page.reload();
   const day = new Date(1000 * subscription.until).getDate();
-  await page.getByRole("button", { name: new RegExp(`^Your plan ends on .*\\b${day}\\b`) }).waitFor();
+  await page.getByRole("button", { name: new RegExp(`^Your plan expires on .*\\b${day}\\b`) }).waitFor();
 }
 
-// Finds the radio on a map whose tiles are answered here, as is where the radio is, and that it takes texts in clear.
+// Finds the radio on the map. The tiles, the radio's position and its `takes_texts` flag are
+// mocked.
 async function testMap(page) {
   const tiles = new Set();
   const pixel = Buffer.from("R0lGODlhAQABAAAAACwAAAAAAQABAAA=", "base64");
@@ -118,16 +120,16 @@ async function testMap(page) {
     return route.fulfill({ json });
   });
   await page.reload();
-  await page.getByRole("button", { name: "Map of the radios" }).click();
+  await page.getByRole("button", { name: "Radio map" }).click();
   const map = page.getByRole("dialog");
-  await map.getByRole("button", { name: "Closer" }).click();
+  await map.getByRole("button", { name: "Zoom in" }).click();
   await page.waitForFunction(() => [...document.querySelectorAll("#map img")].every(({ complete }) => complete));
-  // Vaduz, as every tile server has it.
+  // The standard tile coordinates of Vaduz.
   assert(tiles.has("/15/17250/11506.png"), [...tiles].join());
   await map.getByRole("link", { name: radio }).click();
   await map.waitFor({ state: "hidden" });
-  // By keyboard too, also after the map was moved by hand.
-  await page.getByRole("button", { name: "Map of the radios" }).click();
+  // Markers must also work by keyboard after the map was dragged.
+  await page.getByRole("button", { name: "Radio map" }).click();
   const { x, y } = await map.getByRole("application").boundingBox();
   await page.mouse.move(x + 90, y + 90);
   await page.mouse.down();
@@ -137,20 +139,20 @@ async function testMap(page) {
   await map.waitFor({ state: "hidden" });
 }
 
-// Of that radio: how far it is from Zurich, and who can read what is written to it in clear.
+// Checks the radio's distance from Zurich and the warning about unencrypted messages.
 async function testDistanceAndPlaintext(page) {
   await page.context().grantPermissions(["geolocation"]);
   await page.context().setGeolocation({ latitude: 47.37, longitude: 8.54 });
-  const menu = page.getByLabel("More about this radio");
+  const menu = page.getByLabel("Chat options");
   await menu.click();
-  await page.getByRole("button", { name: "How far is it?" }).click();
+  await page.getByRole("button", { name: "Show distance" }).click();
   await page.getByRole("button", { name: /^78(\.\d)?\skm → 109°$/ }).waitFor();
-  const warning = page.getByText("Whoever runs that gateway can read it, and so can this relay.");
-  const plaintextButton = page.getByRole("button", { name: "Write in clear" });
+  const warning = page.getByText("The gateway’s owner and this relay can read them.");
+  const plaintextButton = page.getByRole("button", { name: "Send without encryption" });
   assert(await warning.isHidden());
   await plaintextButton.click();
   await warning.waitFor();
-  await page.getByRole("button", { name: "✓ Write in clear" }).waitFor();
+  await page.getByRole("button", { name: "✓ Send without encryption" }).waitFor();
   await takeScreenshots(page, "unencrypted");
   await plaintextButton.click();
   await warning.waitFor({ state: "hidden" });
@@ -161,11 +163,11 @@ async function main() {
   const executablePath = execFileSync("which", ["chromium"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({ executablePath });
   const phone = await openMessagingPage(browser, 360);
-  await phone.getByRole("button", { name: "Begin" }).waitFor();
+  await phone.getByRole("button", { name: "Create account" }).waitFor();
   await takeScreenshots(phone, "welcome");
   await phone.getByLabel("Your name").first().fill("Ann");
   await phone.keyboard.press("Enter");
-  // Names are there once the radio has said who it is.
+  // The name appears after the radio has broadcast its node info.
   await phone.getByRole("link", { name: radio }).click({ timeout: 90_000 });
   const states = await sendMessage(phone, "Grüße an die Hütte");
   const expected = ["QUEUED ✓", "TRANSMITTED ✓✓", "DELIVERED ✓✓"];
@@ -174,45 +176,45 @@ async function main() {
     expected,
   );
   await phone.locator(".message-list li:not(.outgoing)").getByText(reply).waitFor();
-  const input = phone.getByRole("textbox", { name: `Write to ${radio}` });
+  const input = phone.getByRole("textbox", { name: `Message ${radio}` });
   await input.fill("ü".repeat(101));
   await phone.getByText("202 / 200").waitFor();
   assert(await phone.getByRole("button", { name: "Send", exact: true }).isDisabled());
   assert(await fitsViewport(phone));
   await takeScreenshots(phone, "chat");
 
-  await phone.getByRole("link", { name: "All radios" }).click();
+  await phone.getByRole("link", { name: "Back to all radios" }).click();
   await takeScreenshots(phone, "radios");
-  await phone.getByRole("button", { name: "Write down your twelve words" }).click();
+  await phone.getByRole("button", { name: "Back up your recovery phrase" }).click();
   const wordItems = phone.locator("#recovery-phrase li");
   await wordItems.last().waitFor();
   const words = await wordItems.allTextContents();
-  await phone.getByRole("button", { name: "I have written them down" }).click();
+  await phone.getByRole("button", { name: "I’ve written it down" }).click();
 
-  // Else what the worker asks for is not answered here: see `pay`.
+  // Block service workers, because their requests would bypass the mocks in `testPayment`.
   const desktop = await openMessagingPage(browser, 1200, "block");
-  await desktop.getByText("I have twelve words").click();
-  await desktop.getByLabel("Your twelve words").fill(words.join(" "));
+  await desktop.getByText("I already have an account").click();
+  await desktop.getByLabel("Enter your 12-word recovery phrase").fill(words.join(" "));
   await desktop.getByRole("button", { name: "Sign in" }).click();
   await desktop.getByRole("link", { name: radio }).click();
   const chat = desktop.locator(".message-list");
   for (const text of ["Grüße an die Hütte", reply]) await chat.getByText(text, { exact: true }).waitFor();
 
   await phone.getByRole("button", { name: "Sign out" }).click();
-  await phone.getByRole("button", { name: "Begin" }).waitFor();
+  await phone.getByRole("button", { name: "Create account" }).waitFor();
 
-  const menu = desktop.getByLabel("More about this radio");
+  const menu = desktop.getByLabel("Chat options");
   await menu.click();
   await desktop.getByRole("button", { name: "Block", exact: true }).click();
-  await desktop.getByText("You and this radio do not write").waitFor();
+  await desktop.getByText("one of you has blocked the other").waitFor();
   await desktop.getByRole("button", { name: "Unblock" }).click();
-  await desktop.getByRole("textbox", { name: `Write to ${radio}` }).waitFor();
+  await desktop.getByRole("textbox", { name: `Message ${radio}` }).waitFor();
   await testPayment(desktop);
   await testMap(desktop);
   await testDistanceAndPlaintext(desktop);
   await desktop.getByRole("button", { name: "Ann" }).click();
   const download = desktop.waitForEvent("download");
-  await desktop.getByRole("button", { name: "Save all messages" }).click();
+  await desktop.getByRole("button", { name: "Export messages" }).click();
   const { messages } = JSON.parse(readFileSync(await (await download).path(), "utf8"));
   assert.deepEqual(
     messages.map(({ text }) => text),
@@ -223,11 +225,11 @@ async function main() {
   await chat.getByRole("button", { name: "Delete" }).click();
   await chat.getByText(reply, { exact: true }).waitFor({ state: "detached" });
   await menu.click();
-  await desktop.getByRole("button", { name: "Delete these messages" }).click();
+  await desktop.getByRole("button", { name: "Delete chat" }).click();
   await chat.locator("li").waitFor({ state: "detached" });
   await desktop.getByRole("button", { name: "Ann" }).click();
-  await desktop.getByRole("button", { name: "Delete this account" }).click();
-  await desktop.getByRole("button", { name: "Begin" }).waitFor();
+  await desktop.getByRole("button", { name: "Delete account" }).click();
+  await desktop.getByRole("button", { name: "Create account" }).waitFor();
   assert.deepEqual(errors, []);
   await browser.close();
   console.log("passed");

@@ -1,11 +1,11 @@
-// Who one is: a name that radios show, and the words by which one comes back.
+// The account dialog: display name, recovery phrase, notifications, export, sign-out and deletion.
 
 import { $, runAction, createElement, downloadText } from "../dom.js";
 import { translate } from "../i18n.js";
 import { deleteDatabase } from "./store.js";
 import { loadWordList, entropyToPhrase } from "./recovery-phrase.js";
 
-// Whether this browser is woken when a radio has written, also while the page is closed.
+// Sets up the toggle for push notifications, which also arrive while the page is closed.
 async function initNotifications({ relay }) {
   const button = $("#toggle-notifications");
   const registration = window.PushManager && (await navigator.serviceWorker?.getRegistration());

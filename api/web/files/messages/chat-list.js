@@ -1,14 +1,14 @@
-// Whom one may write to: those first with whom one does.
+// The list of radios, with the most recent chats first.
 
 import { $, createElement } from "../dom.js";
 import { translate } from "../i18n.js";
 import { renderStatus, formatLastHeard, formatTime } from "./format.js";
 
-// How often it asks who is there.
+// Interval between reloads of the list.
 const POLL_INTERVAL_MS = 60_000;
-// From how many on there is something to find.
+// The search field is hidden for shorter lists.
 const MIN_RADIOS_FOR_SEARCH = 8;
-// Where there are more, one finds them.
+// Radios beyond this limit can be found by searching.
 const MAX_VISIBLE_RADIOS = 100;
 
 function renderRow(radio, lastMessage, isUnread) {
@@ -43,7 +43,7 @@ export function initChatList(mailbox) {
     const [lastMessages, unread] = [new Map(), new Set()];
     for (const message of mailbox.messages.values()) {
       const { node_id, at } = message;
-      // Radios may go, what was said with them stays.
+      // Keep a chat in the list even if the relay no longer lists its radio.
       if (!radios.has(node_id)) radios.set(node_id, { node_id, long_name: node_id, short_name: node_id.slice(-4) });
       if (!(lastMessages.get(node_id)?.at > at)) lastMessages.set(node_id, message);
       if (mailbox.isUnread(message)) unread.add(node_id);

@@ -1,4 +1,4 @@
-// What was said with one radio, and what one says next.
+// The chat view: the messages exchanged with one radio, and the compose form.
 
 import { $, runAction, createElement } from "../dom.js";
 import { translate } from "../i18n.js";
@@ -12,13 +12,14 @@ import {
   formatTime,
 } from "./format.js";
 
-// What fits on the air with all that belongs to it.
+// Maximum text length that fits in one radio packet, with headers and encryption overhead.
 const MAX_TEXT_BYTES = 200;
-// Older ones stay where they are, out of sight.
+// Older messages remain stored but are not shown.
 const MAX_VISIBLE_MESSAGES = 200;
-// Why a radio is better written to in clear: it may take nothing that came over the Internet.
+// After this failure, offer to send unencrypted. The radio may ignore packets that came over the
+// internet.
 const NO_ACKNOWLEDGEMENT = "no_acknowledgement";
-// How near its end a talk still counts as read to the end, in pixels.
+// Within this distance of the bottom, the list keeps scrolling to new messages.
 const SCROLL_THRESHOLD_PX = 80;
 
 function renderMessage(mailbox, message) {
@@ -63,7 +64,8 @@ function renderMessage(mailbox, message) {
   return item;
 }
 
-// What was written stays as it is, so that screen readers say only what is new of it.
+// Updates a message's status without replacing its text, so that screen readers announce only the
+// change.
 function updateMessageItem(existing, item) {
   const [details, ...notes] = item.children;
   $("p", existing).replaceWith($("p", details));
@@ -88,13 +90,14 @@ export function initChat(mailbox) {
 
   const scrollToBottom = () => (list.scrollTop = list.scrollHeight);
   list.onscroll = () => (isAtBottom = list.scrollHeight - list.scrollTop - list.clientHeight < SCROLL_THRESHOLD_PX);
-  // A phone's keyboard takes its half.
+  // Stay at the bottom when the on-screen keyboard shrinks the list.
   new ResizeObserver(() => isAtBottom && scrollToBottom()).observe(list);
 
   const updateByteCounter = () => {
     const byteLength = (text) => new TextEncoder().encode(text).length;
     const length = byteLength(input.value.trim());
-    // In clear it says who wrote it, as the relay puts it.
+    // The relay prefixes an unencrypted message with the sender's name, which counts toward the
+    // limit.
     const limit = MAX_TEXT_BYTES - (isPlaintext ? byteLength(`${mailbox.account.name} [web]: `) : 0);
     $("output", form).textContent = length ? `${length} / ${limit}` : "";
     input.ariaInvalid = String(length > limit);
@@ -125,7 +128,7 @@ export function initChat(mailbox) {
         ? formatDistanceAndBearing(userPosition, radio.position)
         : translate("show_distance");
   };
-  // In the talk's own menu: what went wrong is said there.
+  // Binds an action to a button in the chat menu. Errors appear in an alert.
   const bindMenuAction = (button, action) => {
     button.onclick = async () => {
       await runAction(button, action, ({ message }) => alert(message));
@@ -200,7 +203,8 @@ export function initChat(mailbox) {
   document.addEventListener("visibilitychange", () => nodeId && !document.hidden && mailbox.markRead(nodeId));
   addEventListener("hashchange", () => {
     openChat();
-    // On a phone its keyboard would hide what was said.
+    // Do not focus the input on touch devices, where the on-screen keyboard would cover the
+    // messages.
     const hasKeyboard = matchMedia("(pointer: fine)").matches;
     if (nodeId) (hasKeyboard && !form.hidden ? input : list).focus();
   });

@@ -1,4 +1,4 @@
-// How far a message is, and when that was, in words.
+// Formats message statuses, failure reasons, times and distances for display.
 
 import { createElement } from "../dom.js";
 import { translate } from "../i18n.js";
@@ -15,7 +15,7 @@ const distanceFormat = new Intl.NumberFormat(language, {
 });
 const [MINUTE, HOUR, DAY] = [60, 3600, 86_400];
 
-// Ticks and words by what the relay calls it.
+// The icon and label for each message state.
 const STATUSES = {
   WRITTEN: ["…", translate("status_sending")],
   PENDING: ["…", translate("status_sending")],
@@ -26,7 +26,7 @@ const STATUSES = {
   RECEIVED: ["", translate("status_received")],
 };
 
-// Why something is not there, and what to do about it.
+// Explanations for a failed or delayed message, by error code or failure reason.
 const REASON_MESSAGES = {
   no_acknowledgement: translate("reason_no_response"),
   no_gateway: translate("reason_no_gateway"),
@@ -44,7 +44,7 @@ const REASON_MESSAGES = {
   node_not_allowed: translate("reason_not_in_plan"),
   new_key: translate("reason_key_changed"),
   text_blocked: translate("reason_text_blocked"),
-  // x
+  // Error codes of release 0.2. Messages stored in the browser may still contain them.
   packet_used: translate("reason_packet_id_in_use"),
   node_busy: translate("reason_radio_busy"),
   node_full: translate("reason_radio_busy"),
@@ -54,7 +54,7 @@ const REASON_MESSAGES = {
   text_refused: translate("reason_text_blocked"),
 };
 
-// Of milliseconds since 1970: today by the clock, else with its day.
+// Formats a Unix time in milliseconds. Includes the date unless it is today.
 export function formatTime(timestamp) {
   const isToday = new Date(timestamp).toDateString() === new Date().toDateString();
   return isToday
@@ -62,10 +62,10 @@ export function formatTime(timestamp) {
     : `${shortDateFormat.format(timestamp)}, ${timeFormat.format(timestamp)}`;
 }
 
-// The day, of milliseconds since 1970.
+// Formats the date of a Unix time in milliseconds.
 export const formatDate = (timestamp) => dateFormat.format(timestamp);
 
-// How long ago, of seconds since 1970.
+// Formats a Unix time in seconds as a relative time, such as "5 minutes ago".
 function formatTimeAgo(seconds) {
   const elapsed = Math.max(0, Date.now() / 1000 - seconds);
   const [unit, size] = elapsed < HOUR ? ["minute", MINUTE] : elapsed < DAY ? ["hour", HOUR] : ["day", DAY];
@@ -75,8 +75,8 @@ function formatTimeAgo(seconds) {
 const ARROWS = ["↑", "↗", "→", "↘", "↓", "↙", "←", "↖"];
 const EARTH_RADIUS_KM = 6371;
 
-// How far it is from one place to another, and where one looks for it with north ahead. Places are degrees to the north
-// and to the east.
+// Formats the great-circle distance and compass bearing between two positions. A position is
+// `[latitude, longitude]` in degrees.
 export function formatDistanceAndBearing(from, to) {
   const [[fromLatitude, fromLongitude], [toLatitude, toLongitude]] = [from, to].map((position) =>
     position.map((angle) => (angle * Math.PI) / 180),
@@ -93,7 +93,7 @@ export function formatDistanceAndBearing(from, to) {
 export const formatLastHeard = ({ last_heard }) =>
   last_heard ? translate("last_seen", { ago: formatTimeAgo(last_heard) }) : "";
 
-// Releases to come may have others.
+// A later release may add states. Show an unknown state by its name.
 const lookUpStatus = (state) => STATUSES[state] ?? ["…", state];
 
 export const statusLabel = (state) => lookUpStatus(state)[1];

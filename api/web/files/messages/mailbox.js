@@ -1,5 +1,6 @@
-// An account's messages. What it writes is kept, sealed and sent as soon as there is a network; what radios answer is
-// opened here alone.
+// An account's messages. Outgoing messages are stored locally, then encrypted and sent when the
+// network is available. Incoming messages are decrypted only in the browser. The field names of
+// accounts, messages and orders are stored in IndexedDB and must not change.
 
 import { fromBase64, toBase64 } from "../bytes.js";
 import { deriveSharedKey, decodeText, encodeText, decrypt, encrypt } from "./radio-crypto.js";
@@ -7,27 +8,28 @@ import { RelayClient } from "./relay-client.js";
 import * as store from "./store.js";
 import { deriveKeyPair } from "./recovery-phrase.js";
 
-// How long the relay waits for something new before it answers.
+// Maximum time that the relay holds a long poll open.
 const LONG_POLL_SECONDS = 50;
 const [MIN_BACKOFF_MS, MAX_BACKOFF_MS] = [1000, 60_000];
-// One to send, and others for when the radio asks for it anew: each goes on the air under an id of its own.
+// One packet for the first transmission and two for retries. Each transmission needs its own packet
+// id.
 const PACKETS_PER_MESSAGE = 3;
-// Node numbers are short, so a key's may be taken.
+// Node numbers are only 32 bits long, so the number derived from a key may already be taken.
 const MAX_KEY_ATTEMPTS = 100;
 
-// What radios have room for.
+// Maximum length of a name on a radio.
 const MAX_NAME_BYTES = 32;
-// How long the relay looks after an order: somebody may pay late.
+// How long the relay tracks an order, to allow for late payments.
 const ORDER_TRACKING_MS = 3 * 86_400_000;
 
-// The state of what the relay does not have yet.
+// The state of a message that the relay has not accepted yet.
 export const UNSENT = "WRITTEN";
-// What may still be given back to its month.
+// States in which a message may still be refunded to the monthly quota.
 export const PENDING_STATES = [UNSENT, "PENDING", "QUEUED"];
-// Why something was not sent to a radio that was reset, or that somebody pretends to be.
+// Failure reason when a radio's key has changed, because it was reset or is being impersonated.
 const NEW_KEY = "new_key";
 
-// As much of a name as fits, in whole letters.
+// Truncates a name to the maximum length without splitting a character.
 function truncateName(name) {
   const characters = [...name];
   while (new TextEncoder().encode(characters.join("")).length > MAX_NAME_BYTES) characters.pop();
@@ -36,7 +38,7 @@ function truncateName(name) {
 
 const nodeNumber = (nodeId) => parseInt(nodeId.slice(1), 16);
 
-// Until then, or until the network is back.
+// Waits for 75% to 100% of `ms`, or until the browser comes back online.
 const sleepWithJitter = (ms) =>
   new Promise((resolve) => {
     const timer = setTimeout(wake, ms * (0.75 + Math.random() / 4));
@@ -51,6 +53,13 @@ const sleepWithJitter = (ms) =>
 export class Mailbox extends EventTarget {
   constructor(baseUrl, account, messages, stored) {
     super();
+    // The stored state:
+    // - `after`: cursor into the relay's change feed
+    // - `clear`: whether the user chose unencrypted messages, by node id
+    // - `nodes`, `orders`: the known radios and the plan orders
+    // - `relay`: URLs of the relay's nodes
+    // - `seen`: time of the last read message, by node id
+    // - `trusted`: pinned public key, by node id
     const { after = 0, clear = {}, nodes = [], orders = [], relay = [], seen = {}, trusted = {} } = stored;
     this.relay = new RelayClient([baseUrl, ...relay], account.key);
     this.account = account;
@@ -59,7 +68,7 @@ export class Mailbox extends EventTarget {
     this.blocked = new Set();
   }
 
-  // The account of this browser, if there is one.
+  // Loads the account stored in this browser. Returns undefined if there is none.
   static async load(baseUrl) {
     const account = await store.get("account");
     if (!account) return undefined;
@@ -68,7 +77,8 @@ export class Mailbox extends EventTarget {
     return new Mailbox(baseUrl, account, await store.getMessages(), Object.fromEntries(stored));
   }
 
-  // A new account, or without a `name` the one that was made of this entropy; nothing where there is none.
+  // Creates an account from `entropy`. Without a `name`, restores the existing account instead, and
+  // returns undefined if there is none.
   static async createOrRestore(baseUrl, entropy, name) {
     const key = await deriveKeyPair("Ed25519", ["sign"], entropy, "account");
     const remote = await new RelayClient([baseUrl], key).request("GET", "account");
@@ -76,7 +86,8 @@ export class Mailbox extends EventTarget {
     for (let attempt = 0; attempt < MAX_KEY_ATTEMPTS; attempt++) {
       const node = await deriveKeyPair("X25519", ["deriveBits"], entropy, `node ${attempt}`);
       if (remote.public_key && remote.public_key !== node.publicKey) continue;
-      // Whoever types the words has them written down.
+      // The entropy is stored only to show the recovery phrase. A user who restores an account
+      // already has the phrase.
       const account = { key, node, name: name ?? remote.name, entropy: name && entropy, since: Date.now() };
       const mailbox = new Mailbox(baseUrl, account, [], {});
       try {
@@ -89,7 +100,7 @@ export class Mailbox extends EventTarget {
     throw new Error("all node numbers derived from this recovery phrase are taken");
   }
 
-  // Makes sure that the relay knows this account's node.
+  // Registers this account's mesh node with the relay, unless it is already registered.
   async ensureRegistered() {
     const { account, relay } = this;
     const remote = await relay.request("GET", "account");
@@ -114,7 +125,7 @@ export class Mailbox extends EventTarget {
     await store.put({ account: this.account });
   }
 
-  // Never ends: sends what waits, and takes what is new.
+  // Sends unsent messages, then polls for changes forever.
   async run() {
     const unsent = [...this.messages.values()].filter(({ state }) => state === UNSENT);
     for (const message of unsent.sort((a, b) => a.at - b.at)) this.send(message);
@@ -142,7 +153,7 @@ export class Mailbox extends EventTarget {
       await this.refresh();
       this.isReady = true;
     }
-    // After trouble an answer comes at once, and says that it is over.
+    // After an error, poll without waiting so that the offline notice clears immediately.
     const wait = this.lastError ? 0 : LONG_POLL_SECONDS;
     const path = `messages/changes?after=${this.after}&wait=${wait}`;
     const { messages, after } = await this.relay.request("GET", path, undefined, 1000 * wait);
@@ -151,7 +162,7 @@ export class Mailbox extends EventTarget {
     this.after = after;
   }
 
-  // Whom one may write to, how often, and whom one wants nothing of.
+  // Reloads the list of radios, the plan and the block list.
   async refresh() {
     const get = (path) => this.relay.request("GET", path);
     const [{ nodes }, plan, blocks] = await Promise.all(["nodes", "billing/subscription", "blocks"].map(get));
@@ -163,7 +174,7 @@ export class Mailbox extends EventTarget {
     this.emit("plan");
   }
 
-  // Wants nothing more of a radio, or does again.
+  // Blocks or unblocks a radio.
   async setBlocked(nodeId, isBlocked) {
     await (isBlocked
       ? this.relay.request("POST", "blocks", { node_id: nodeId })
@@ -171,7 +182,7 @@ export class Mailbox extends EventTarget {
     await this.refresh();
   }
 
-  // Names a radio that the plan is for, or takes it back.
+  // Adds a radio to the plan or removes it.
   async setInPlan(nodeId, isIncluded) {
     const path = "account/nodes";
     await (isIncluded
@@ -180,13 +191,13 @@ export class Mailbox extends EventTarget {
     await this.refresh();
   }
 
-  // Orders a plan, to be paid elsewhere.
+  // Orders a plan. The user pays on the billing server's checkout page.
   async createOrder(plan, months) {
     const order = await this.relay.request("POST", "billing/invoices", { plan, months });
     await this.saveOrders([{ ...order, plan, months, state: "open", at: Date.now() }, ...this.orders]);
   }
 
-  // Asks whether what was ordered is paid.
+  // Updates the payment state of recent unpaid orders.
   async refreshOrders() {
     const refreshOrder = async (order) => {
       if (order.state === "paid" || Date.now() - order.at > ORDER_TRACKING_MS) return order;
@@ -204,7 +215,7 @@ export class Mailbox extends EventTarget {
     await store.put({ orders });
   }
 
-  // All that was said, for whoever wants to keep it.
+  // Returns the account's messages, plan and orders as JSON.
   export() {
     const { name, nodeId } = this.account;
     const toRecord = ({ node_id, direction, state, text, at }) => ({
@@ -218,7 +229,7 @@ export class Mailbox extends EventTarget {
     return JSON.stringify({ name, node_id: nodeId, plan: this.plan, orders: this.orders, messages }, null, 2);
   }
 
-  // The relay forgets the account, and so does this browser.
+  // Deletes the account on the relay and in this browser.
   async deleteAccount() {
     // Deletion revokes the token. A poll that failed for that reason would sign in again, so
     // polling stops first, and resumes only if the deletion fails.
@@ -234,7 +245,8 @@ export class Mailbox extends EventTarget {
     store.deleteDatabase();
   }
 
-  // Deletes what was said with a radio, here and at the relay. What waits for a gateway stays: it may be given back.
+  // Deletes a chat in this browser and on the relay. Pending messages remain, because they may
+  // still be refunded.
   async deleteChat(nodeId) {
     await this.relay.request("DELETE", `messages/conversations/${nodeId}`);
     await this.removeLocally(this.chatMessages(nodeId).filter(({ state }) => !PENDING_STATES.includes(state)));
@@ -244,7 +256,7 @@ export class Mailbox extends EventTarget {
     try {
       await this.relay.request("DELETE", `messages/${encodeURIComponent(message.message_id)}`);
     } catch (error) {
-      // Time has deleted it there, or it never arrived.
+      // The message has expired on the relay or never reached it.
       if (error.status !== 404) throw error;
     }
     await this.removeLocally([message]);
@@ -263,12 +275,14 @@ export class Mailbox extends EventTarget {
     if (messages.length) this.emit("messages", messages);
   }
 
-  // Whether a radio's key is the one that it had.
+  // Returns whether a radio's key matches the pinned key. The first key seen is pinned (trust on
+  // first use).
   checkKey(nodeId, publicKey) {
     return (this.trusted[nodeId] ??= publicKey) === publicKey;
   }
 
-  // Whether texts to a radio go out in clear: where somebody wants that, or there is no other way.
+  // Returns whether messages to a radio are sent unencrypted, because the user chose that or the
+  // radio's key is unknown.
   usesPlaintext({ node_id, public_key, takes_texts }) {
     return Boolean(takes_texts && (this.clear[node_id] || !public_key));
   }
@@ -278,12 +292,14 @@ export class Mailbox extends EventTarget {
     await store.put({ clear: this.clear });
   }
 
-  // With its text, if it is one and was sealed by who is said to have written it.
+  // Returns the message with its decrypted text. The text is missing if the payload is not text or
+  // fails authentication. `isClear` marks an unencrypted message, and `isOfNewKey` marks a message
+  // whose key differs from the pinned key.
   async decryptMessage(message) {
     if (!message.sealed) return { ...message, isClear: true };
     const cached = this.messages.get(message.message_id);
     if (cached?.text !== undefined) return { ...message, text: cached.text, isOfNewKey: cached.isOfNewKey };
-    // What goes to a radio that nobody has found yet has none.
+    // A message to a radio that has not been discovered yet has no public key.
     if (!message.public_key) return message;
     const hasNewKey = !this.checkKey(message.node_id, message.public_key);
     try {
@@ -304,13 +320,14 @@ export class Mailbox extends EventTarget {
     this.send(message);
   }
 
-  // Writes what was not delivered anew. Who does so although the key is new trusts that one.
+  // Sends a failed message again. Resending after a key change accepts the radio's new key.
   resend({ node_id, text, reason, isClear: isPlaintext }) {
     if (reason === NEW_KEY) delete this.trusted[node_id];
     return this.enqueue(node_id, text, isPlaintext);
   }
 
-  // Texts reach a radio in the order in which they were written, whichever window they were written in.
+  // Sends a stored message, retrying temporary failures. A lock per radio keeps messages in order
+  // across browser tabs.
   send({ message_id, node_id }) {
     return navigator.locks.request(`to ${node_id}`, async () => {
       for (let backoffMs = MIN_BACKOFF_MS; ; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
@@ -326,7 +343,7 @@ export class Mailbox extends EventTarget {
           return await this.updateUnsynced(message, { state });
         } catch (error) {
           if (error.isFinal) return await this.updateUnsynced(message, { state: "FAILED", reason: error.code });
-          // Said only where it is the relay that has it wait.
+          // Show a reason only if the relay asked for the delay.
           if (error.waitMs) await this.updateUnsynced(message, { reason: error.code });
           await sleepWithJitter(Math.max(backoffMs, error.waitMs ?? 0));
         }
@@ -334,14 +351,15 @@ export class Mailbox extends EventTarget {
     });
   }
 
-  // What the relay has told since is newer.
+  // Updates a message unless the relay has already reported its state, which is more recent.
   async updateUnsynced({ message_id }, changes) {
     const message = this.messages.get(message_id);
-    // Somebody may have deleted it meanwhile.
+    // The user may have deleted the message in the meantime.
     if (message && !message.seq) await this.saveMessages([{ ...message, reason: undefined, ...changes }]);
   }
 
-  // Kept before it is sent, so that it is sent once, however often. Nothing where the radio has a new key.
+  // Encrypts a message, or returns undefined if the radio's key has changed. The packets are stored
+  // before they are sent, so that retries are idempotent.
   async encryptMessage(message) {
     if (message.packets) return { sealed: message.packets };
     const radio = await this.relay.request("GET", `nodes/${message.node_id}`);
@@ -360,7 +378,7 @@ export class Mailbox extends EventTarget {
     return { sealed };
   }
 
-  // What was said with a radio, the first of it first.
+  // Returns the messages exchanged with a radio, oldest first.
   chatMessages(nodeId) {
     const messages = [...this.messages.values()].filter(({ node_id }) => node_id === nodeId);
     return messages.sort((a, b) => a.at - b.at);
@@ -370,7 +388,7 @@ export class Mailbox extends EventTarget {
     return direction === "in" && at > (this.seen[node_id] ?? this.account.since);
   }
 
-  // Somebody has read what this radio wrote.
+  // Marks all messages from a radio as read.
   async markRead(nodeId) {
     const last = this.chatMessages(nodeId).findLast((message) => this.isUnread(message));
     if (!last) return;

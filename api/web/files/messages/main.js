@@ -1,4 +1,4 @@
-// The messaging page: an account in this browser, and texts between it and Meshtastic radios.
+// Entry point of the messaging page, which exchanges text messages with Meshtastic radios.
 
 import { $ } from "../dom.js";
 import { translate } from "../i18n.js";
@@ -12,10 +12,10 @@ import { generateEntropy, phraseToEntropy, loadWordList } from "./recovery-phras
 
 const baseUrl = new URL(".", location.href).href.replace(/\/$/, "");
 
-// Asks who somebody is; answers their mailbox once there is one.
+// Shows the sign-up and sign-in forms. Resolves to the user's mailbox.
 function showWelcome() {
   const errorText = $("#welcome-error");
-  // One account, however often somebody tries.
+  // Generate the entropy once, so that retries do not create more than one account.
   const entropy = generateEntropy();
   $("#welcome").hidden = false;
   return new Promise((resolve) => {
@@ -56,7 +56,7 @@ async function start() {
   const mailbox = (await Mailbox.load(baseUrl)) ?? (await showWelcome());
   $("#welcome").hidden = true;
   $("#mailbox").hidden = false;
-  // Else a browser that runs out of room forgets the keys.
+  // Without persistent storage, the browser may evict the keys when disk space is low.
   navigator.storage.persist();
   initAccountDialog(mailbox);
   initChatList(mailbox);
@@ -67,5 +67,5 @@ async function start() {
 }
 
 await start();
-// Some browsers allow none in private windows; then the page needs the network.
+// Some browsers block service workers in private windows. The page then works only online.
 navigator.serviceWorker?.register(`worker.js?language=${document.documentElement.lang}`).catch(() => {});

@@ -1,14 +1,16 @@
-// Where radios are that say so. The map's tiles come from a server that the operator names, and only once somebody opens
-// the map: that server sees who looks, and where.
+// A map of the radios that report their position. Tiles come from a server that the operator
+// configures. That server sees the user's address and the area viewed, so tiles load only after the
+// user opens the map.
 
 import { $, createElement } from "../dom.js";
 
-// How wide and high a tile is, in pixels.
+// Width and height of a tile.
 const TILE_PX = 256;
 const [MIN_ZOOM, MAX_ZOOM] = [1, 18];
-// Nobody begins closer.
+// The map never opens at a higher zoom level than this.
 const MAX_INITIAL_ZOOM = 14;
-// What a key moves the map by, how far a finger goes before it does, and a wheel before the map comes closer: in pixels.
+// Pan distance per arrow key, pointer movement that starts a drag, and scroll distance per zoom
+// level.
 const [PAN_STEP_PX, DRAG_THRESHOLD_PX, WHEEL_STEP_PX] = [80, 6, 100];
 const PAN_BY_KEY = {
   ArrowLeft: [-PAN_STEP_PX, 0],
@@ -19,10 +21,11 @@ const PAN_BY_KEY = {
 
 const clamp = (low, value, high) => Math.min(high, Math.max(low, value));
 
-// How far to the north and to the south the map goes, in degrees.
+// Web Mercator ends at about this latitude, north and south.
 const MAX_LATITUDE = 85;
 
-// Degrees to the north and to the east in parts of the map, from its left and from its top (Web Mercator).
+// Converts latitude and longitude to Web Mercator coordinates from 0 to 1, measured from the top
+// left corner.
 const project = ([latitude, longitude]) => [
   longitude / 360 + 0.5,
   0.5 - Math.asinh(Math.tan((clamp(-MAX_LATITUDE, latitude, MAX_LATITUDE) * Math.PI) / 180)) / (2 * Math.PI),
@@ -33,7 +36,7 @@ export function initMap(mailbox) {
   const { tiles } = dialog.dataset;
   const [view, zoomInButton, zoomOutButton] = [$("div", dialog), $("#zoom-in"), $("#zoom-out")];
   let [zoom, center, wheelDelta] = [MIN_ZOOM, [0.5, 0.5], 0];
-  // Where a finger was last, and whether it has moved the map.
+  // The previous pointer position, and whether the pointer has dragged the map.
   let [lastPointer, wasDragged] = [undefined, false];
   let markers = [];
   const images = new Map();
@@ -46,7 +49,7 @@ export function initMap(mailbox) {
     const count = 2 ** zoom;
     const wrappedColumn = ((column % count) + count) % count;
     image.alt = "";
-    // Tile servers want to know which page it is for; no more than its address.
+    // Tile servers require a referrer. Send only the origin.
     image.referrerPolicy = "origin";
     image.src = tiles.replace("{z}", zoom).replace("{x}", wrappedColumn).replace("{y}", row);
     view.prepend(image);
@@ -90,7 +93,7 @@ export function initMap(mailbox) {
     zoom = clamp(MIN_ZOOM, zoom + delta, MAX_ZOOM);
     render();
   };
-  // All of them, as close as they fit.
+  // Shows all radios at the highest zoom level at which they fit.
   const fitToRadios = () => {
     const visibleRadios = radios();
     const [start] = project(visibleRadios[0].position);
@@ -98,7 +101,7 @@ export function initMap(mailbox) {
       const marker = createElement("a", radio.short_name, "avatar");
       [marker.href, marker.title, marker.ariaLabel] = [`#${radio.node_id}`, radio.long_name, radio.long_name];
       const [x, y] = project(radio.position);
-      // On the same side of the date line as the first.
+      // Keep all markers on the same side of the antimeridian as the first radio.
       return [marker, [x - Math.round(x - start), y]];
     });
     images.clear();
@@ -126,7 +129,7 @@ export function initMap(mailbox) {
   zoomOutButton.onclick = () => zoomBy(-1);
   addEventListener("resize", () => dialog.open && render());
   view.onclick = (event) => {
-    // The end of a movement points at nobody. By keyboard there is none.
+    // Ignore the click that ends a drag. Keyboard clicks have a `detail` of 0 and always count.
     if (wasDragged && event.detail) event.preventDefault();
     else if (event.target.closest("a")) dialog.close();
   };
@@ -135,7 +138,7 @@ export function initMap(mailbox) {
     event.preventDefault();
     pan(PAN_BY_KEY[event.key]);
   };
-  // Whom the keyboard comes to is shown.
+  // Center the map on a marker when it receives keyboard focus.
   view.addEventListener("focusin", ({ target }) => {
     const [, point] = markers.find(([marker]) => marker === target && marker.matches(":focus-visible")) ?? [];
     if (!point) return;
@@ -159,7 +162,7 @@ export function initMap(mailbox) {
   view.onpointermove = ({ isPrimary, pointerId, clientX, clientY }) => {
     if (!lastPointer || !isPrimary) return;
     const delta = [lastPointer[0] - clientX, lastPointer[1] - clientY];
-    // A finger that only points at a radio slips a little.
+    // A tap moves the pointer slightly. Do not treat that as a drag.
     if (!view.hasPointerCapture(pointerId) && Math.hypot(...delta) < DRAG_THRESHOLD_PX) return;
     view.setPointerCapture(pointerId);
     [lastPointer, wasDragged] = [[clientX, clientY], true];

@@ -1,13 +1,13 @@
-// What the account may, what is left of it, and how to get more.
+// The plan dialog: the current plan, remaining quota, purchases and receipts.
 
 import { $, runAction, createElement, downloadText } from "../dom.js";
 import { translate } from "../i18n.js";
 import { formatDate } from "./format.js";
 
-// How often it asks whether somebody has paid.
+// Interval between payment checks while the dialog is open.
 const POLL_INTERVAL_MS = 5000;
 const DAY_SECONDS = 86_400;
-// How long before its end a plan is worth a word, in seconds.
+// Warn the user this long before the plan expires.
 const EXPIRY_WARNING_SECONDS = 7 * DAY_SECONDS;
 
 const formatPrice = ({ amount, price, currency }) => `${amount ?? price} ${currency}`;
@@ -64,13 +64,13 @@ export function initPlanDialog(mailbox) {
     row.append(removeButton);
     return row;
   };
-  // Says what went wrong beside what was wanted.
+  // Shows an error inside the dialog.
   const showError = ({ message }) => ($("#plan-error").textContent = message);
   const runPlanAction = (button, action) => {
     showError({ message: "" });
     runAction(button, action, showError);
   };
-  // What becomes of the plan that somebody has paid for already.
+  // Explains how buying an offer affects the current paid plan.
   const describePurchase = ({ name }) => {
     const { plan, until } = mailbox.plan ?? {};
     if (!until) return "";
@@ -131,6 +131,6 @@ export function initPlanDialog(mailbox) {
   dialog.onclose = () => clearInterval(timer);
   $(".close", dialog).onclick = () => dialog.close();
   for (const type of ["plan", "nodes"]) mailbox.addEventListener(type, renderCurrentPlan);
-  // Somebody comes back from the billing server's page.
+  // The user may be returning from the checkout page.
   mailbox.refreshOrders().catch(() => {});
 }

@@ -1,18 +1,19 @@
-// Texts as Meshtastic radios seal them for one another: X25519 and SHA-256 make the key, AES-256-CCM with a tag of 8
-// bytes seals. WebCrypto has no CCM, but the two it is made of: a counter (CTR) and a chain (CBC).
+// Meshtastic's public-key encryption for direct messages. The key is the SHA-256 hash of an X25519
+// shared secret, and the cipher is AES-256-CCM with an 8-byte tag. WebCrypto has no CCM, so this
+// module builds it from AES-CTR and AES-CBC.
 
 import { concat } from "../bytes.js";
 
 const BLOCK_BYTES = 16;
 const TAG_BYTES = 8;
 const EXTRA_NONCE_BYTES = 4;
-// What begins a block of the chain, and one of the counter (RFC 3610 with a nonce of 13 bytes).
+// Flag bytes of the first CBC-MAC block and of the counter blocks (RFC 3610, 13-byte nonce).
 const CBC_MAC_FLAGS = 0x19;
 const CTR_FLAGS = 0x01;
-// Of the protobuf message `Data`: the fields, and a text's port.
+// Field numbers of the protobuf message `Data`, and the port number for text messages.
 const [PORTNUM_FIELD, PAYLOAD_FIELD, BITFIELD_FIELD, TEXT_MESSAGE_PORT] = [1, 2, 9, 1];
 
-// What a private key and a radio's public key (32 bytes) make, for both directions.
+// Derives the key for both directions from a private key and a radio's 32-byte public key.
 export async function deriveSharedKey(privateKey, radioPublicKey) {
   const publicKey = await crypto.subtle.importKey("raw", radioPublicKey, { name: "X25519" }, false, []);
   const secret = await crypto.subtle.deriveBits({ name: "X25519", public: publicKey }, privateKey, 256);
@@ -23,7 +24,8 @@ export async function deriveSharedKey(privateKey, radioPublicKey) {
   return { ctr: await ctr, cbc: await cbc };
 }
 
-// `from` is the writer's node number. The relay gives each packet id once, so no nonce comes twice.
+// `from` is the sender's node number. The relay issues each packet id only once, so a nonce is
+// never reused.
 function buildNonce(packetId, extraNonce, from) {
   const bytes = new Uint8Array(13);
   const view = new DataView(bytes.buffer);
@@ -39,11 +41,11 @@ async function computeTag(key, nonce, plaintext) {
   blocks.set(plaintext, BLOCK_BYTES);
   const algorithm = { name: "AES-CBC", iv: new Uint8Array(BLOCK_BYTES) };
   const encrypted = new Uint8Array(await crypto.subtle.encrypt(algorithm, key.cbc, blocks));
-  // WebCrypto adds a block of its own.
+  // Skip the padding block that WebCrypto appends.
   return encrypted.slice(blocks.length - BLOCK_BYTES, blocks.length - BLOCK_BYTES + TAG_BYTES);
 }
 
-// Masks, or unmasks: the counter's first block is the tag's.
+// Encrypts or decrypts with AES-CTR. The first keystream block is used for the tag.
 async function applyKeystream(key, nonce, tag, data) {
   const algorithm = { name: "AES-CTR", counter: concat([CTR_FLAGS], nonce, [0, 0]), length: 16 };
   const input = concat(tag, new Uint8Array(BLOCK_BYTES - TAG_BYTES), data);
@@ -51,7 +53,7 @@ async function applyKeystream(key, nonce, tag, data) {
   return [output.slice(0, TAG_BYTES), output.slice(BLOCK_BYTES)];
 }
 
-// Answers ciphertext, tag and `extra` (4 random bytes), as they go on the air.
+// Returns the packet payload: the ciphertext, the tag and 4 random nonce bytes.
 export async function encrypt(
   key,
   packetId,
@@ -69,7 +71,7 @@ export async function encrypt(
   return concat(ciphertext, encryptedTag, extraNonce);
 }
 
-// Throws where authentication tag mismatch, or anything was changed.
+// Decrypts a packet payload. Throws if it is from another sender or was modified.
 export async function decrypt(key, packetId, from, packet) {
   const end = packet.length - EXTRA_NONCE_BYTES;
   const nonce = buildNonce(packetId, packet.slice(end), from);
@@ -86,14 +88,14 @@ export async function decrypt(key, packetId, from, packet) {
 
 const encodeVarint = (number) => (number < 128 ? [number] : [(number & 127) | 128, ...encodeVarint(number >> 7)]);
 
-// A text as a `Data` message, which says that gateways may pass it on.
+// Encodes text as a `Data` message with the "OK to MQTT" bit set, so that gateways may forward it.
 export function encodeText(text) {
   const payload = new TextEncoder().encode(text);
   const header = [PORTNUM_FIELD << 3, TEXT_MESSAGE_PORT, (PAYLOAD_FIELD << 3) | 2, ...encodeVarint(payload.length)];
   return concat(header, payload, [BITFIELD_FIELD << 3, 1]);
 }
 
-// The text of a `Data` message; nothing where it is something else, such as a position.
+// Returns the text of a `Data` message, or undefined for other content such as a position.
 export function decodeText(data) {
   const fields = {};
   let offset = 0;
@@ -108,7 +110,7 @@ export function decodeText(data) {
   const readBytes = (length) => data.slice(offset, (offset += length));
   while (offset < data.length) {
     const key = readVarint();
-    // By the field's type.
+    // Select the reader by protobuf wire type.
     const read = { 0: readVarint, 1: () => readBytes(8), 2: () => readBytes(readVarint()), 5: () => readBytes(4) }[
       key & 7
     ];

@@ -1,19 +1,20 @@
-// An account in twelve words. They are 128 random bits as BIP 39 writes them, from which all its keys come: whoever has
-// the words has the account, on any device.
+// The recovery phrase: 128 random bits encoded as 12 BIP 39 words. All of an account's keys are
+// derived from these bits, so the phrase gives full access to the account on any device.
 
 import { concat } from "../bytes.js";
 
 const ENTROPY_BYTES = 16;
 const WORD_COUNT = 12;
 const BITS_PER_WORD = 11n;
-// What tells a word from all others.
+// The first 4 letters identify a BIP 39 word.
 const UNIQUE_PREFIX_LENGTH = 4;
-// A private key in PKCS #8 (RFC 8410), up to the number of its algorithm, and from there to its 32 bytes.
+// The PKCS #8 encoding of a private key (RFC 8410) is the prefix, the last byte of the algorithm's
+// OID, the key header, and the 32 key bytes.
 const PKCS8_PREFIX = [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65];
 const PKCS8_KEY_HEADER = [0x04, 0x22, 0x04, 0x20];
 const OID_SUFFIXES = { X25519: 0x6e, Ed25519: 0x70 };
 
-// The 2048 words of the scheme.
+// Loads the 2,048 words of the BIP 39 list.
 export async function loadWordList() {
   const response = await fetch(new URL("words.txt", import.meta.url));
   return (await response.text()).trim().split("\n");
@@ -21,7 +22,7 @@ export async function loadWordList() {
 
 export const generateEntropy = () => crypto.getRandomValues(new Uint8Array(ENTROPY_BYTES));
 
-// The entropy, and behind it four bits that show a wrong word.
+// Returns the entropy followed by its 4-bit checksum, as a BigInt.
 async function withChecksum(entropy) {
   const [checksum] = new Uint8Array(await crypto.subtle.digest("SHA-256", entropy));
   return concat(entropy, [checksum]).reduce((number, byte) => (number << 8n) | BigInt(byte), 0n) >> 4n;
@@ -33,7 +34,8 @@ export async function entropyToPhrase(entropy, wordList) {
   return Array.from({ length: WORD_COUNT }, wordIndexAt).map((wordIndex) => wordList[wordIndex]);
 }
 
-// Of what somebody typed; nothing where those are not the words of an account. Four letters of each do.
+// Parses a recovery phrase. Returns undefined if it is invalid. Each word may be shortened to 4
+// letters.
 export async function phraseToEntropy(text, wordList) {
   const prefix = (word) => word.slice(0, UNIQUE_PREFIX_LENGTH);
   const wordIndexes = text
@@ -47,8 +49,8 @@ export async function phraseToEntropy(text, wordList) {
   return (await withChecksum(entropy)) === number ? entropy : undefined;
 }
 
-// One of the account's keys, by the algorithm and what it is for. The private one never leaves the browser; the public
-// one is in Base64.
+// Derives the account's key pair for an algorithm and a purpose. The private key is
+// non-extractable, and the public key is in Base64.
 export async function deriveKeyPair(name, usages, entropy, purpose) {
   const material = await crypto.subtle.importKey("raw", entropy, "HKDF", false, ["deriveBits"]);
   const info = new TextEncoder().encode(`heliograph messages 1 ${purpose}`);

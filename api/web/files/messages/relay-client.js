@@ -1,35 +1,36 @@
-// Asks the relay in an account's name: any node of it, and the next one where that one is silent.
+// An authenticated client for the relay's mesh API. It fails over to the next node if a node does
+// not respond.
 
 import { toBase64 } from "../bytes.js";
 
-// How long a bad network may take.
+// Request timeout, long enough for a slow network.
 const TIMEOUT_MS = 20_000;
-// What a node answers that another one may answer better.
+// HTTP statuses after which another node may succeed.
 const FAILOVER_STATUSES = [502, 503, 504];
 
 const RATE_LIMITED = "rate_limited";
 
-// Ends what was asked before the network came back: on the old connection nothing would come.
+// Aborts requests in flight when the browser comes back online, because their connections are dead.
 let reconnectController = new AbortController();
 addEventListener("online", () => {
   reconnectController.abort();
   reconnectController = new AbortController();
 });
 
-// The relay has understood, and does not do it. `code` is stable, the message says what to do.
+// An error response from the relay. `code` is stable, and the message says what to do.
 export class ApiError extends Error {
   constructor(problem, response) {
     super(problem.detail ?? response.statusText);
     this.code = problem.code;
     this.status = response.status;
     this.waitMs = 1000 * Number(response.headers.get("Retry-After"));
-    // The same would be refused again; not so where somebody was only too fast.
+    // Retrying a client error gives the same result, unless the error is a rate limit.
     this.isFinal = response.status < 500 && problem.code !== RATE_LIMITED;
   }
 }
 
 export class RelayClient {
-  // `nodes` are addresses of nodes, `key` is the account's own.
+  // `nodes` are the base URLs of the nodes. `key` is the account's signing key pair.
   constructor(nodes, key) {
     this.nodes = [...new Set(nodes)];
     this.key = key;
@@ -42,7 +43,7 @@ export class RelayClient {
     this.polls = new AbortController();
   }
 
-  // Answers the addresses of all nodes that browsers reach.
+  // Adds the nodes that the relay advertises to the failover list, and returns their URLs.
   async discoverNodes() {
     const { capabilities } = await this.fetchJson("GET", "gateway/status");
     const others = (capabilities.nodes ?? []).map((url) => url.replace(/^ws/, "http").replace(/\/ws$/, ""));
@@ -50,17 +51,18 @@ export class RelayClient {
     return others;
   }
 
-  // Answers JSON; `waitMs` is how long the relay was asked to wait with it.
+  // Sends an authenticated request and returns the JSON response. `waitMs` extends the timeout for
+  // a long poll.
   async request(method, path, body, waitMs = 0, isRetry = false) {
     const token = (this.token ??= this.signIn());
-    // Another node knows what the one before has done.
+    // The idempotency key makes it safe to retry the request on another node.
     const idempotencyHeader = method === "POST" && { "Idempotency-Key": crypto.randomUUID() };
     try {
       const headers = { Authorization: `Bearer ${await token}`, ...idempotencyHeader };
       return await this.fetchJson(method, `mesh/${path}`, body, waitMs, headers);
     } catch (error) {
       if (error.status !== 401 || isRetry) throw error;
-      // It has run out.
+      // The token has expired. Sign in again and retry once.
       if (this.token === token) this.token = undefined;
       return this.request(method, path, body, waitMs, true);
     }
@@ -103,7 +105,8 @@ export class RelayClient {
         if (error === lastError) throw error;
         lastError = error;
       }
-      // Whoever asks next begins with another one.
+      // Move the failed node to the end of the list, so that the next request starts with another
+      // node.
       if (this.nodes[0] === node) this.nodes.push(this.nodes.shift());
     }
     throw lastError;

@@ -1,4 +1,5 @@
-// What this browser keeps: the account with its keys, which scripts can use and not read, and what was written.
+// IndexedDB storage for the account and its messages. The private keys are stored as
+// non-extractable `CryptoKey` objects.
 
 const DATABASE_NAME = "messages";
 
@@ -9,7 +10,7 @@ const database = new Promise((resolve, reject) => {
     request.result.createObjectStore("messages", { keyPath: "message_id" });
   };
   request.onsuccess = () => {
-    // Somebody has signed out, maybe in another window.
+    // The database is being deleted because the user signed out, possibly in another tab.
     request.result.onversionchange = () => {
       request.result.close();
       location.replace(location.pathname + location.search);
@@ -19,7 +20,8 @@ const database = new Promise((resolve, reject) => {
   request.onerror = () => reject(request.error);
 });
 
-// Runs `work` with both tables in one transaction; answers what its request found, once all is on disk.
+// Runs `action` on both object stores in one transaction. Resolves to the result of its request
+// after the transaction commits.
 async function withTransaction(mode, action) {
   const transaction = (await database).transaction(["state", "messages"], mode);
   return new Promise((resolve, reject) => {
@@ -35,7 +37,7 @@ export const getMessages = () => withTransaction("readonly", (_, messages) => me
 
 export const getMessage = (id) => withTransaction("readonly", (_, messages) => messages.get(id));
 
-// Keeps values by their keys, and messages, and deletes messages by their ids, all or none.
+// Stores state values, stores messages and deletes messages in one atomic transaction.
 export const put = (values, updatedMessages = [], deletedIds = []) =>
   withTransaction("readwrite", (state, messages) => {
     for (const [key, value] of Object.entries(values)) state.put(value, key);
