@@ -7,7 +7,7 @@ use bytes::Bytes;
 use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
 use http::{HeaderValue, Method, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::json;
 
 use crate::{Client, ClientError, rest::parse};
@@ -35,19 +35,6 @@ pub struct UploadStatus {
     pub file_id: String,
     /// Whether all chunks are stored and the recipient has been notified.
     pub complete: bool,
-}
-
-/// The body of a message that announces a file to its recipient.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct FileNotification {
-    /// The id used to download the file.
-    pub file_id: String,
-    /// The file size in bytes.
-    pub size: u64,
-    /// The file name chosen by the sender.
-    #[serde(default)]
-    pub file_name: String,
 }
 
 /// Returns the time needed to transfer `bytes` at 1 KiB/s.

@@ -58,13 +58,13 @@ pub use crypto::{
 pub use device_link::{LinkCode, ParseLinkCodeError};
 pub use endpoint::{Endpoint, EndpointError};
 pub use error::{ApiError, ClientError};
-pub use files::{FileNotification, FileUpload, UploadStatus};
+pub use files::{FileUpload, UploadStatus};
 pub use mesh_user::{MeshUser, RadioMessage};
 pub use rest::{Client, ClientConfig};
 pub use retry::{retry_with_failover, send_until_accepted};
 pub use types::{
-    AckMode, Capabilities, DeliveryReport, GatewayStatus, OutgoingMessage, ReceiveOptions,
-    ReceivedMessage, SendReceipt,
+    AckMode, Capabilities, DeliveryReport, FileNotification, GatewayStatus, OutgoingMessage,
+    ReceiveOptions, ReceivedMessage, SendReceipt,
 };
 pub use websocket::{
     EphemeralKind, EventStream, MessageSender,

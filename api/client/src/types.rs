@@ -11,8 +11,6 @@ use heliograph_cluster_api::{
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 use serde_json::{Value, json};
 
-use crate::FileNotification;
-
 /// The way a WebSocket client confirms that it received a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckMode {
@@ -251,4 +249,17 @@ pub(crate) fn ack_frame(items: &[AckItem]) -> Value {
     let mut frame = ack_fields(items);
     frame["type"] = Value::from("ack");
     frame
+}
+
+/// The body of a message that announces a file to its recipient.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FileNotification {
+    /// The id used to download the file.
+    pub file_id: String,
+    /// The file size in bytes.
+    pub size: u64,
+    /// The file name chosen by the sender.
+    #[serde(default)]
+    pub file_name: String,
 }

@@ -4,15 +4,14 @@ use std::{future::Future, net::SocketAddr, sync::Arc};
 
 use crate::{
     ConnectionContext, CpuBudget, MetricSet, Security, Subnet,
+    connection::stream::{Io, StreamHandler},
     http::{
         openapi::{OpenApiSpec, RenderedSpec},
         router::Router,
         routes::{DuplicateRegistration, Routes},
     },
-    listener::{
-        quic::{QuicConnection, QuicHandler},
-        stream::{Io, StreamHandler},
-    },
+    listener::quic::{QuicConnection, QuicHandler},
+    listener::tls::ALPN_HTTP1,
 };
 
 /// One of a node's HTTP ports.
@@ -212,9 +211,6 @@ impl ServerBuilder<'_> {
         self.registrations.conflict.get_or_insert(DuplicateRegistration { resource, frontend });
     }
 }
-
-/// The ALPN protocol name of HTTP/1.1.
-pub(crate) const ALPN_HTTP1: &str = "http/1.1";
 
 fn box_quic_handler<F: Future<Output = ()> + Send + 'static>(
     cpu: &CpuBudget,

@@ -7,7 +7,7 @@ use heliograph_cluster_api::{
     entities::{EntityHandler, EntityId},
 };
 
-use crate::{ServerBuilder, listener::drain::DrainController};
+use crate::{ServerBuilder, connection::drain::DrainController};
 
 /// Delay before retrying an entity watch while the cluster is not yet available.
 const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use crate::{
     Frontend, FrontendContext, HttpResponse, Port, Problem, RequestContext, ResponseBody,
     ServerBuilder, Subnet, codes,
-    listener::{drain::DrainController, readiness_probers::ProberId},
+    connection::{drain::DrainController, readiness_probers::ProberId},
 };
 
 /// The frontend that serves `/livez`, `/readyz` and `/metrics`.

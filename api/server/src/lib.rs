@@ -8,36 +8,37 @@
 mod builder;
 pub mod codes;
 mod config;
+mod connection;
 mod frontend;
 mod health;
 mod http;
 mod limits;
 mod listener;
 pub mod metrics;
+pub(crate) mod problem_code;
+mod response;
 mod server;
 
 pub use builder::{Port, ServerBuilder};
 pub use config::{
     ListenerConfig, ListenerLimits, MIN_MEMORY_BYTES, PemSource, Security, ServerConfig, TlsConfig,
 };
+pub use connection::{
+    drain::{ConnectionContext, DrainController, LongPoll},
+    forwarded::Origin,
+    scheme::Scheme,
+    stream::Io,
+};
 pub use frontend::{Frontend, FrontendContext};
 pub use health::HealthFrontend;
 pub use heliograph_cluster_api::{ParseSubnetError, Subnet};
-#[doc(hidden)]
-pub use http::problem_code::ProblemCodeInfo;
 pub use http::{
     bearer::bearer_token,
-    forwarded::Origin,
-    handler::{HttpResponse, bytes_response, json_response, sse_response},
     html::{escape_html, page_response},
     json_numbers::exact_integer,
-    problem::{FieldError, Problem},
-    problem_code::ProblemCode,
     request_context::RequestContext,
-    response_body::{BodyError, ResponseBody},
     router::AuditEvent,
     routes::{DuplicateRegistration, RouteHandler, Routes},
-    scheme::Scheme,
     upgrade::UpgradeRequest,
 };
 pub use limits::{
@@ -48,13 +49,20 @@ pub use limits::{
     rate::{LimitPolicy, Rate, RateLimitStatus, RateLimiter},
 };
 pub use listener::{
-    drain::{ConnectionContext, DrainController, LongPoll},
+    error::ServerStartError,
     quic::QuicConnection,
-    stream::Io,
     tls::{ALPN_ACME_TLS, TlsError},
 };
 pub use metrics::MetricSet;
-pub use server::{Server, ServerStartError};
+pub use problem_code::ProblemCode;
+#[doc(hidden)]
+pub use problem_code::ProblemCodeInfo;
+pub use response::build::{HttpResponse, bytes_response, json_response, sse_response};
+pub use response::{
+    body::{BodyError, ResponseBody},
+    problem::{FieldError, Problem},
+};
+pub use server::Server;
 
 /// Returns the number of file descriptors needed in addition to client connections. This covers
 /// listening sockets, connections being rejected, and admin and health connections.

@@ -7,17 +7,16 @@ use heliograph_cluster_api::Cluster;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    DuplicateRegistration, Frontend, FrontendContext, ListenerConfig, Port, Security, ServerConfig,
+    Frontend, FrontendContext, ListenerConfig, Port, Security, ServerConfig, ServerStartError,
     TlsError,
     builder::Registrations,
+    connection::{drain::DrainController, state::ListenerState},
     http::{
         handler::HttpHandler,
         router::{Dispatcher, Router},
     },
     listener::{
-        drain::DrainController,
         quic::QuicListener,
-        state::ListenerState,
         tcp::{ListenerHandle, ListenerProtocols},
     },
 };
@@ -25,35 +24,6 @@ use crate::{
 /// Time allowed for the last drained WebSocket to send its final frames and complete the closing
 /// handshake.
 const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(5);
-
-/// An error that prevents the server from starting.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ServerStartError {
-    /// Binding a listen address failed.
-    #[error("cannot listen on {address}")]
-    Listen {
-        /// The address that could not be bound.
-        address: SocketAddr,
-        /// The underlying I/O error.
-        source: std::io::Error,
-    },
-    /// The TLS certificate or key cannot be loaded.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// A QUIC protocol is enabled, but the client port has no TLS.
-    #[error(
-        "the protocol `{0}` runs only over QUIC, which requires a TLS certificate on the client \
-         port"
-    )]
-    QuicWithoutTls(&'static str),
-    /// The admin port is enabled without authentication.
-    #[error("the admin port has no authentication guard; a frontend must register one")]
-    MissingAdminGuard,
-    /// Two frontends registered the same route, protocol or listener.
-    #[error(transparent)]
-    DuplicateRegistration(#[from] DuplicateRegistration),
-}
 
 /// The running listeners of a node. They stop when the shutdown token is canceled.
 pub struct Server {

@@ -35,6 +35,6 @@ pub use config::{RadioSimConfig, RadioSimConfigError};
 pub use driver::{
     Duplex, InvalidMqttUrl, RadioSimHandle, RadioSimStartError, attach, listen, start,
 };
-pub use mqtt::ConnectRejection;
+pub use link::ConnectRejection;
 pub use node::SendTextError;
 pub use simulator::{RadioSim, RadioSimEvent, Seed, TextFailure};

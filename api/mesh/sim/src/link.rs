@@ -5,8 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use heliograph_mesh_wire::{Packet, stream::FromRadioPayload};
 
-use crate::ConnectRejection;
-
 /// Number of messages that a radio buffers while disconnected. The oldest is dropped first.
 pub(crate) const MAX_BACKLOG_LEN: usize = 16;
 
@@ -51,4 +49,24 @@ pub(crate) trait Link: Send {
 
     /// Processes buffered input and timers, and returns the next event, if any.
     fn poll_event(&mut self, now: Duration) -> Option<LinkEvent>;
+}
+
+/// The reason for a rejected MQTT connection, from the CONNACK return code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConnectRejection {
+    /// The server rejected the client id (return code 2).
+    #[error("the server rejected the radio's client id")]
+    IdentifierRejected,
+    /// The server is unavailable (return code 3).
+    #[error("the server is temporarily unavailable")]
+    Unavailable,
+    /// The username or password is wrong (return code 4).
+    #[error("the user name or password is wrong")]
+    BadCredentials,
+    /// The client is not authorized (return code 5).
+    #[error("the radio is not authorized to connect to this server")]
+    NotAuthorized,
+    /// The server sent any other return code.
+    #[error("the server does not support the radio's MQTT version")]
+    Protocol,
 }

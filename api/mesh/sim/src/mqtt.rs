@@ -7,7 +7,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 
-use crate::link::{Link, LinkEvent, MAX_BACKLOG_LEN};
+use crate::link::{ConnectRejection, Link, LinkEvent, MAX_BACKLOG_LEN};
 
 /// The firmware's MQTT keep-alive interval.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
@@ -17,26 +17,6 @@ const CONNACK_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum size of an incoming packet. The firmware silently drops larger ones.
 const MAX_PACKET_BYTES: usize = 1024;
-
-/// The reason for a rejected MQTT connection, from the CONNACK return code.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConnectRejection {
-    /// The server rejected the client id (return code 2).
-    #[error("the server rejected the radio's client id")]
-    IdentifierRejected,
-    /// The server is unavailable (return code 3).
-    #[error("the server is temporarily unavailable")]
-    Unavailable,
-    /// The username or password is wrong (return code 4).
-    #[error("the user name or password is wrong")]
-    BadCredentials,
-    /// The client is not authorized (return code 5).
-    #[error("the radio is not authorized to connect to this server")]
-    NotAuthorized,
-    /// The server sent any other return code.
-    #[error("the server does not support the radio's MQTT version")]
-    Protocol,
-}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {

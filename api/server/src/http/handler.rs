@@ -1,17 +1,13 @@
-//! The interface between a listener and its HTTP handler, and helpers that build responses.
+//! The interface between a listener and its HTTP handler.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::Request;
 use hyper::body::Incoming;
-use serde::Serialize;
 
-use crate::{BodyError, ConnectionContext, Problem, ResponseBody, listener::stream::Stream};
-
-/// An HTTP response with a [`ResponseBody`].
-pub type HttpResponse = Response<ResponseBody>;
+use crate::{ConnectionContext, HttpResponse, Problem, connection::stream::Stream};
 
 /// Callback that takes over a connection after an upgrade. It receives the stream and any bytes
 /// read past the request.
@@ -42,39 +38,4 @@ pub(crate) trait HttpHandler: Send + Sync + 'static {
     fn is_probe(&self, _path: &str) -> bool {
         false
     }
-}
-
-/// Builds a JSON response.
-pub fn json_response(status: StatusCode, value: &impl Serialize) -> HttpResponse {
-    bytes_response(
-        status,
-        "application/json",
-        serde_json::to_vec(value).expect("response types serialize to JSON"),
-    )
-}
-
-/// Builds a Server-Sent Events response (WHATWG HTML, section 9.2). The caller must account for the
-/// memory of the events.
-pub fn sse_response(
-    events: impl futures_util::Stream<Item = Result<Bytes, BodyError>> + Send + 'static,
-) -> HttpResponse {
-    let mut response = bytes_response(StatusCode::OK, "text/event-stream", Bytes::new());
-    *response.body_mut() = ResponseBody::from_stream(events);
-    // Without this header, nginx buffers several kilobytes before forwarding events.
-    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
-    response
-}
-
-/// Builds a response with the given content type and `Cache-Control: no-store`.
-pub fn bytes_response(
-    status: StatusCode,
-    content_type: &'static str,
-    body: impl Into<Bytes>,
-) -> HttpResponse {
-    let mut response = Response::new(ResponseBody::from(body.into()));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    response
 }

@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::{
-    Problem, Throttle, TrafficDirection, codes, listener::write_timeout::is_memory_exhausted,
+    Problem, Throttle, TrafficDirection, codes, connection::write_timeout::is_memory_exhausted,
 };
 
 /// Minimum upload rate. The body timeout grows by 1 second each time this many bytes arrive. A 9.6

@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use crate::{
     ClientAddr, FieldError, MemoryBudget, MemoryReservation, Origin, Problem, Subnet, Throttle,
     codes,
-    http::{bearer, forwarded, json_numbers::normalize_integers, request_body},
-    listener::{readiness_probers::ProberId, state::ListenerState},
+    connection::{forwarded, readiness_probers::ProberId, state::ListenerState},
+    http::{bearer, json_numbers::normalize_integers, request_body},
 };
 
 /// Name of the idempotency key header (draft-ietf-httpapi-idempotency-key-header).

@@ -14,14 +14,13 @@ use tokio::time::Instant;
 
 use crate::{
     ConnectionContext, HttpResponse, Origin, Problem, RequestContext, Scheme, codes,
+    connection::{forwarded, state::ListenerState},
     http::{
-        forwarded,
         handler::{HttpHandler, Reply},
         request_context::{PathParams, PeerInfo},
         upgrade::{self, SubProtocol, UpgradeRequest},
     },
     limits::connections::ConnectionPermit,
-    listener::state::ListenerState,
     metrics::{self as names, REQUESTS},
 };
 

@@ -19,7 +19,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::{
     ClientAddr, ConnectionContext, CpuBudget, HttpResponse, MemoryBudget, MemoryReservation,
-    Origin, Problem, codes, limits::connections::ConnectionPermit, listener::drain::DrainRound,
+    Origin, Problem, codes, connection::drain::DrainRound, limits::connections::ConnectionPermit,
 };
 
 /// A request to upgrade an HTTP connection to WebSocket.

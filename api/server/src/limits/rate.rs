@@ -9,11 +9,8 @@ use std::{
 
 use heliograph_cluster_api::ClientPolicy;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use metrics::counter;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::{Problem, codes, metrics::RATE_LIMITED};
 
 /// Number of lock stripes. Locks are held for well under 1 µs, so 16 stripes keep contention low.
 const STRIPES: usize = 16;
@@ -44,23 +41,11 @@ pub struct RateLimitStatus {
     /// Time until the full burst allowance is restored.
     reset_after: Duration,
     /// Time until the request would be allowed, or zero if it was allowed.
-    retry_after: Duration,
+    pub(crate) retry_after: Duration,
     rate: Rate,
 }
 
 impl RateLimitStatus {
-    /// Checks whether the request was within the rate limit.
-    ///
-    /// # Errors
-    /// Returns a 429 problem with `Retry-After` if the limit was exceeded.
-    pub fn check(&self) -> Result<(), Problem> {
-        if self.retry_after.is_zero() {
-            return Ok(());
-        }
-        counter!(RATE_LIMITED).increment(1);
-        Err(Problem::from(codes::RATE_LIMITED).retry_after(ceil_seconds(self.retry_after)))
-    }
-
     /// Adds the `RateLimit` and `RateLimit-Policy` headers.
     pub fn write_headers(&self, headers: &mut HeaderMap) {
         let Rate { per_second, burst } = self.rate;
@@ -103,7 +88,7 @@ impl LimitPolicy {
     }
 }
 
-fn ceil_seconds(duration: Duration) -> u32 {
+pub(crate) fn ceil_seconds(duration: Duration) -> u32 {
     let seconds = duration.as_secs() + u64::from(duration.subsec_nanos() > 0);
     u32::try_from(seconds).unwrap_or(u32::MAX)
 }
@@ -199,7 +184,7 @@ mod tests {
         assert_eq!(remaining, [2, 1, 0]);
         let rejected = limiter.acquire(&device, RATE, now);
         assert_eq!(rejected.retry_after, Duration::from_millis(100));
-        assert_eq!(rejected.check().unwrap_err().code(), codes::RATE_LIMITED);
+        assert_eq!(rejected.check().unwrap_err().code(), crate::codes::RATE_LIMITED);
         let later = now + Duration::from_millis(100);
         assert!(limiter.acquire(&device, RATE, later).check().is_ok());
         assert!(limiter.acquire(&device, RATE, later).check().is_err());

@@ -24,15 +24,14 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     HttpResponse, Problem, Subnet, codes,
+    connection::{state::AdmissionPermit, stream::Stream},
     http::{
         handler::{HttpHandler, Reply},
         request_context::PeerInfo,
     },
     listener::{
-        connection::{Shared, serve},
+        serve::{Shared, serve},
         stage::Stage,
-        state::AdmissionPermit,
-        stream::Stream,
         tls::ALPN_ACME_TLS,
     },
     metrics::{ACCEPT_ERRORS, CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS, TLS_FAILURES},

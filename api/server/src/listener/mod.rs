@@ -1,14 +1,10 @@
-//! TCP and QUIC listeners: connection admission, TLS and graceful draining.
+//! TCP and QUIC listeners: accept loops, TLS and the task that serves each connection.
 
 pub(crate) mod accept;
 mod client_cert;
-mod connection;
-pub(crate) mod drain;
+pub(crate) mod error;
 pub(crate) mod quic;
-pub(crate) mod readiness_probers;
+mod serve;
 mod stage;
-pub(crate) mod state;
-pub(crate) mod stream;
 pub(crate) mod tcp;
 pub(crate) mod tls;
-pub(crate) mod write_timeout;

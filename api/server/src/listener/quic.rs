@@ -16,12 +16,11 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     ConnectionContext, Io, MemoryReservation, Security, ServerStartError, TlsError,
-    listener::{
+    connection::{
         drain::DrainController,
         state::{AdmissionPermit, ListenerState},
-        tcp::wait_for_connections,
-        tls,
     },
+    listener::{tcp::wait_for_connections, tls},
     metrics::{CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS},
 };
 

@@ -12,14 +12,11 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     Security, ServerStartError, Subnet, TlsError,
-    builder::ALPN_HTTP1,
+    connection::{drain::DrainController, state::ListenerState, stream::StreamHandler},
     http::handler::HttpHandler,
     listener::{
         accept::{self, AcceptLoop, OverflowHandler},
-        connection::Shared,
-        drain::DrainController,
-        state::ListenerState,
-        stream::StreamHandler,
+        serve::Shared,
         tls,
     },
 };
@@ -37,7 +34,7 @@ pub(crate) struct ListenerProtocols {
 
 impl ListenerProtocols {
     fn alpn_names(&self) -> Vec<&'static str> {
-        let http = self.http.as_ref().map(|_| ALPN_HTTP1);
+        let http = self.http.as_ref().map(|_| tls::ALPN_HTTP1);
         http.into_iter().chain(self.stream_handlers.iter().map(|(name, _)| *name)).collect()
     }
 }

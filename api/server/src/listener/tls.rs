@@ -18,6 +18,9 @@ use crate::{
 /// handshake.
 pub const ALPN_ACME_TLS: &[u8] = b"acme-tls/1";
 
+/// The ALPN protocol name of HTTP/1.1.
+pub(crate) const ALPN_HTTP1: &str = "http/1.1";
+
 /// An error while loading a listener's TLS certificate or key.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

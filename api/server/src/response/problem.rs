@@ -11,7 +11,10 @@ use http::{HeaderName, HeaderValue, StatusCode, header};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use crate::{HttpResponse, LimitPolicy, ProblemCode, bytes_response, codes};
+use crate::{
+    HttpResponse, LimitPolicy, ProblemCode, RateLimitStatus, bytes_response, codes,
+    limits::rate::ceil_seconds, metrics::RATE_LIMITED,
+};
 
 /// `Retry-After` for 503 responses, in seconds. A leader election takes 2 to 4 seconds.
 const RETRY_AFTER_SECONDS: u32 = 2;
@@ -244,5 +247,19 @@ impl Problem {
             headers.insert(name, value);
         }
         response
+    }
+}
+
+impl RateLimitStatus {
+    /// Checks whether the request was within the rate limit.
+    ///
+    /// # Errors
+    /// Returns a 429 problem with `Retry-After` if the limit was exceeded.
+    pub fn check(&self) -> Result<(), Problem> {
+        if self.retry_after.is_zero() {
+            return Ok(());
+        }
+        metrics::counter!(RATE_LIMITED).increment(1);
+        Err(Problem::from(codes::RATE_LIMITED).retry_after(ceil_seconds(self.retry_after)))
     }
 }

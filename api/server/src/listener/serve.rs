@@ -33,17 +33,17 @@ use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 use crate::{
     ConnectionContext, HttpResponse, ListenerLimits, MemoryBudget, MemoryReservation, Problem,
     codes,
-    http::{
-        handler::{HttpHandler, OnUpgrade, Reply},
-        request_context::PeerInfo,
-    },
-    listener::{
+    connection::{
         drain::DrainController,
-        stage::Stage,
         state::ListenerState,
         stream::{Stream, StreamHandler},
         write_timeout::{WriteTimeoutStream, is_memory_exhausted},
     },
+    http::{
+        handler::{HttpHandler, OnUpgrade, Reply},
+        request_context::PeerInfo,
+    },
+    listener::stage::Stage,
     metrics::PANICS,
 };
 

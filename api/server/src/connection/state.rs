@@ -12,7 +12,7 @@ use tokio::{
 
 use crate::{
     LimitPolicy, ListenerConfig, ListenerLimits, MemoryBudget, Problem, Scheme, Subnet, codes,
-    http::forwarded,
+    connection::forwarded,
     limits::{
         connections::{
             ClientAddr, ConnectionLimiter, ConnectionPermit, is_nearly_full, per_client_limit,

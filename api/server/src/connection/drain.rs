@@ -14,7 +14,7 @@ use tokio_util::{
     task::{TaskTracker, task_tracker::TaskTrackerToken},
 };
 
-use crate::{ClientAddr, MemoryBudget, listener::readiness_probers::ReadinessProbers};
+use crate::{ClientAddr, MemoryBudget, connection::readiness_probers::ReadinessProbers};
 
 /// Maximum interval between closing two WebSockets. Other nodes easily absorb 100 reconnects per
 /// second, and a small drain still finishes quickly.
