@@ -189,7 +189,7 @@ pub const GAUGES: &[(&str, &str)] = &[
     (FAIL_SAFE, "1 if this node's disk has failed and its replicas have stopped"),
     (
         DISK_FREE_BYTES,
-        "Free bytes for the data directory. Reported only if storage.disk-free-min is set",
+        "Free bytes for the data directory. Reported only if storage.min-free-disk is set",
     ),
     (MEMTABLE_BYTES, "Bytes of changes that await a checkpoint, summed over all groups"),
     (SCRUB_PASS_AGE_SECONDS, "Seconds since the last scrub pass finished, or since startup"),

@@ -41,7 +41,7 @@ pub(crate) fn build(
     acme: Option<AcmeFrontend>,
     security: impl Fn() -> Security,
 ) -> Result<Vec<Box<dyn Frontend>>, ExitError> {
-    let health = HealthFrontend::new(recorder, config.health.watchers.clone());
+    let health = HealthFrontend::new(recorder, config.metrics.allowed_cidrs.clone());
     let mut frontends: Vec<Box<dyn Frontend>> =
         vec![Box::new(health), Box::new(build_mosa(config)?), Box::new(build_web_app(config)?)];
     if let Some(token) = load_admin_token(config)? {
@@ -55,7 +55,7 @@ pub(crate) fn build(
         frontends.push(Box::new(build_mesh(mesh)?));
     }
     if let Some(listen) = config.mosaic.listen {
-        let MosaicSection { roles, users, inbox, urls, dht: dht_bootstrap_nodes, .. } =
+        let MosaicSection { roles, users, inbox, urls, dht_bootstrap_nodes, .. } =
             config.mosaic.clone();
         let storage = config.mosaic.storage_limits();
         let config = mosaic::MosaicConfig {
@@ -143,7 +143,7 @@ fn build_mosa(config: &Config) -> Result<MosaFrontend, ExitError> {
     };
     mosa_config.turn_secret = load_turn_secret(config)?;
     let push = &config.push;
-    mosa_config.push.networks.clone_from(&push.networks);
+    mosa_config.push.networks.clone_from(&push.allowed_private_networks);
     mosa_config.push.contact = push_contact(config);
     MosaFrontend::new(mosa_config).context("`client`").or_exit(ExitReason::Configuration)
 }
@@ -159,9 +159,9 @@ fn mesh_config(config: &Config) -> Result<Option<mesh::MeshConfig>, ExitError> {
         mesh.channel_key = read_config_file("mesh.channel-key-file", path)?;
     }
     mesh.trusted_networks.clone_from(&section.trusted_networks);
-    mesh.networks.clone_from(&section.networks);
-    mesh.max_hops = section.hops_max;
-    mesh.blocked_words.clone_from(&section.refused_words);
+    mesh.networks.clone_from(&section.allowed_private_networks);
+    mesh.max_hops = section.max_hops;
+    mesh.blocked_words.clone_from(&section.blocked_words);
     mesh.plans.clone_from(&section.plans);
     mesh.issuers = section.issuers.iter().map(load_issuer).collect::<Result<_, _>>()?;
     mesh.contact = push_contact(config);
@@ -179,14 +179,14 @@ fn push_contact(config: &Config) -> Option<String> {
 
 /// Loads the settings of an external token issuer that authenticates web users.
 fn load_issuer(section: &IssuerSection) -> Result<ExternalIssuer, ExitError> {
-    let keys = match (&section.keys_url, &section.secret_file) {
+    let keys = match (&section.jwks_url, &section.secret_file) {
         (Some(url), None) => IssuerKeys::Url(url.clone()),
         (None, Some(path)) => {
             let secret = read_config_file("mesh.issuers.secret-file", path)?;
             IssuerKeys::Secret(secret.trim().to_owned().into())
         }
         _ => {
-            let message = "each entry of `mesh.issuers` must set exactly one of `keys-url` and \
+            let message = "each entry of `mesh.issuers` must set exactly one of `jwks-url` and \
                  `secret-file`";
             return Err(anyhow::anyhow!(message)).or_exit(ExitReason::Configuration);
         }

@@ -3,8 +3,21 @@
 import { $, element, show } from "./elements.js";
 import { format, formatDuration, size } from "./format.js";
 
+// Settings that the status JSON lists under their names from release 0.2.
+const RENAMED = {
+  "connections-by-address": "connections-per-address",
+  "device-rate": "device-bandwidth",
+  "link-rate": "connection-bandwidth",
+  "live-frames": "ephemeral-frames",
+  "newcomers-room": "new-device-disk-share",
+  "newcomers-share": "new-device-share",
+  "ttl-default-ms": "default-ttl",
+  "ttl-max-ms": "max-ttl",
+};
+
 // The status names the unit at the end, the command does not.
 const nameOf = (key) =>
+  RENAMED[key] ??
   key
     .replace(/-ms$/, "")
     .replace("file-bytes", "files-size")

@@ -57,9 +57,9 @@ impl Default for StorageLimits {
 pub enum UserPolicy {
     /// The server accepts data from any user.
     #[default]
-    Everybody,
+    Everyone,
     /// The server serves only users that an operator has added.
-    Added,
+    Allowlist,
 }
 
 /// The read policy for public records that are stored only because they notify a user of this
@@ -81,7 +81,7 @@ pub enum InboxPolicy {
 impl MosaicConfig {
     /// Creates a configuration that listens on `listen` and offers all roles to all users.
     pub fn new(listen: SocketAddr) -> Self {
-        let (roles, users) = (ServerRole::ALL.into(), UserPolicy::Everybody);
+        let (roles, users) = (ServerRole::ALL.into(), UserPolicy::Everyone);
         let (urls, dht_bootstrap_nodes, cluster_timeout) =
             (Vec::new(), Vec::new(), Duration::from_secs(10));
         let storage = StorageLimits::default();

@@ -31,7 +31,7 @@
 //! use heliograph_server::Frontend;
 //!
 //! let mut config = MosaicConfig::new("127.0.0.1:8081".parse()?);
-//! config.users = UserPolicy::Added;
+//! config.users = UserPolicy::Allowlist;
 //! let frontend = MosaicFrontend(config);
 //! let handlers = HandlerRegistry::new(frontend.entity_handlers())?;
 //! assert_eq!(frontend.name(), "mosaic");

@@ -115,7 +115,7 @@ impl UserService {
 
     /// Returns `true` if this server serves at least one of `users`.
     pub(crate) async fn serves_any(&self, users: &[PublicKey]) -> Result<bool, MosaicError> {
-        if self.user_policy == UserPolicy::Everybody || users.is_empty() {
+        if self.user_policy == UserPolicy::Everyone || users.is_empty() {
             return Ok(!users.is_empty());
         }
         self.is_any_added(users).await
@@ -151,7 +151,12 @@ impl UserService {
             json!({ "key": key(row_key), "since": membership.since_ms / 1000, "until": until })
         };
         let users: Vec<_> = page.iter().map(to_json).collect();
-        let response = json!({ "serves": self.user_policy, "users": users, "next": next });
+        // The admin API keeps the policy names of release 0.2.
+        let serves = match self.user_policy {
+            UserPolicy::Everyone => "everybody",
+            UserPolicy::Allowlist => "added",
+        };
+        let response = json!({ "serves": serves, "users": users, "next": next });
         Ok(json_response(StatusCode::OK, &response))
     }
 

@@ -14,7 +14,7 @@ crate::codes! {
     /// The API key is unknown or has been revoked.
     TOKEN_INVALID = 401 "token_invalid", "The API key is not valid", "Register the device again to get a new API key.";
     /// Metrics were requested from outside the allowed monitoring networks.
-    FOR_WATCHERS = 403 "address_not_allowed", "Metrics are restricted to monitoring networks", "Use the health port, or connect from a network listed in `health.watchers`.";
+    ADDRESS_NOT_ALLOWED = 403 "address_not_allowed", "Metrics are restricted to monitoring networks", "Use the health port, or connect from a network listed in `metrics.allowed-cidrs`.";
     /// An operator has banned the device.
     DEVICE_BANNED = 403 "device_banned", "The device is banned", "Contact the operator of this relay.";
     /// An operator has banned the client's IP address.

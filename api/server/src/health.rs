@@ -108,7 +108,7 @@ impl HealthState {
     async fn restricted_metrics(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
         match ctx.is_from(&self.monitoring_networks) {
             true => self.metrics(ctx).await,
-            false => Err(codes::FOR_WATCHERS.into()),
+            false => Err(codes::ADDRESS_NOT_ALLOWED.into()),
         }
     }
 }

@@ -61,7 +61,7 @@ impl LocalizedPage {
             ("translations", file.replace('<', "\\u003c")),
             ("operator", operator.render_html(&texts["contact"], &texts["terms"])?),
             ("map_tiles", data_attribute("tiles", operator.map_tiles.as_deref())),
-            ("map_credit", escape_html(operator.map_credit.as_deref().unwrap_or_default())),
+            ("map_credit", escape_html(operator.map_attribution.as_deref().unwrap_or_default())),
             (
                 "messaging_section",
                 if mesh_enabled { messaging_section(language, &texts) } else { String::new() },

@@ -18,7 +18,7 @@ pub struct OperatorInfo {
     /// disabled if this is not set.
     pub map_tiles: Option<String>,
     /// Attribution shown next to the map, as required by the tile server's terms.
-    pub map_credit: Option<String>,
+    pub map_attribution: Option<String>,
 }
 
 /// An invalid value in [`OperatorInfo`].

@@ -29,6 +29,9 @@ pub(super) const PORT_COUNT: u16 = 4;
 const ADMIN_TOKEN: &str = "chaos-chaos-chaos-chaos-chaos-chaos";
 const ADMIN_TOKEN_FILE: &str = "admin-token";
 /// Of `limits`, as TOML: all clients are new, and come from one address.
+///
+/// The generated configuration uses the key names of release 0.2. Upgrade scenarios give the same
+/// file to a 0.2 binary, which rejects newer names.
 pub(crate) const LIMIT_OVERRIDES: [(&str, &str); 5] = [
     ("sender-messages", "0"),
     ("sender-size", "\"0B\""),

@@ -36,7 +36,7 @@ const NODES: [u16; 3] = [1, 2, 3];
 const MIB: u64 = 1 << 20;
 /// A node's file system, at first and in the end.
 const DISK_SIZES_MIB: [u64; 2] = [192, 640];
-/// `storage.disk-free-min`. Free space is looked at every two seconds: at what an unoptimised
+/// `storage.min-free-disk`. Free space is looked at every two seconds: at what an unoptimised
 /// cluster takes in, far less than this comes in between.
 const MIN_FREE_MIB: u64 = 80;
 /// Of a message: base64 of three quarters of it.
@@ -45,7 +45,7 @@ const CONTENT_BYTES: usize = 64 << 10;
 const MAILBOXES: usize = 48;
 
 const SETTINGS: [(&str, &str); 5] = [
-    ("HELIOGRAPH_STORAGE__DISK_FREE_MIN", "80MiB"),
+    ("HELIOGRAPH_STORAGE__MIN_FREE_DISK", "80MiB"),
     ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
     ("HELIOGRAPH_STORAGE__CHECKPOINT_AGE", "1s"),
     ("HELIOGRAPH_STORAGE__SNAPSHOT_AGE", "5s"),

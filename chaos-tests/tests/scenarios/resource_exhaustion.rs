@@ -229,7 +229,7 @@ async fn send_partial_frame(node: SocketAddr, key: &str) -> Result<TcpStream> {
 #[tokio::test(flavor = "multi_thread")]
 async fn greedy_clients_cannot_exceed_client_memory_limit() -> Result<()> {
     let mut options = ClusterOptions { nodes: 1, ..ClusterOptions::three_nodes("little-memory") };
-    options.settings = vec![("HELIOGRAPH_CLIENT__MEMORY_MAX".into(), CLIENT_MEMORY_LIMIT.into())];
+    options.settings = vec![("HELIOGRAPH_CLIENT__MAX_MEMORY".into(), CLIENT_MEMORY_LIMIT.into())];
     let cluster = LocalCluster::start(options).await?;
     let node = cluster.client_addresses()[0];
     let device = register(&mut RestClient::new(node, None), "early", TIMEOUT).await?;

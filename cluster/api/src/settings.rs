@@ -44,13 +44,17 @@ pub struct SettingError {
 /// Defines [`Setting`] from a list of variants, each with its name and the module that parses and
 /// formats its value.
 macro_rules! settings {
-    ($($(#[doc = $about:literal])+ $variant:ident($value:ty) = $name:literal in $unit:ident;)+) => {
-        /// A setting and its value. JSON and the metadata group store the variant name and the raw
-        /// value.
+    ($(
+        $(#[doc = $about:literal])+
+        $(#[serde(rename = $stored:literal)])?
+        $variant:ident($value:ty) = $name:literal in $unit:ident;
+    )+) => {
+        /// A setting and its value. JSON and the metadata group store the raw value under the
+        /// variant's serialized name, which must never change.
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         pub enum Setting {
-            $($(#[doc = $about])+ $variant($value),)+
+            $($(#[doc = $about])+ $(#[serde(rename = $stored)])? $variant($value),)+
         }
 
         impl Setting {
@@ -64,11 +68,13 @@ macro_rules! settings {
 
             /// Parses a value for the setting `name`. Returns `None` if the name is unknown.
             ///
+            /// Also accepts the deprecated names in [`Setting::RENAMED`].
+            ///
             /// # Errors
             /// Returns [`SettingError`] if the text is malformed. The cluster checks the value's
             /// range later.
             pub fn parse(name: &str, text: &str) -> Option<Result<Self, SettingError>> {
-                Some(match name {
+                Some(match Self::replacement_for(name).unwrap_or(name) {
                     $($name => $unit::read(text)
                         .map(Self::$variant)
                         .ok_or(SettingError { setting: $name, bounds: $unit::EXPECTED }),)+
@@ -88,9 +94,11 @@ settings! {
     /// Maximum size of a message's content
     MessageBytes(u64) = "message-size" in size;
     /// Time to live of a message whose sender does not specify one
-    TtlDefaultMs(u64) = "ttl-default" in time;
+    #[serde(rename = "ttl-default-ms")]
+    DefaultTtlMs(u64) = "default-ttl" in time;
     /// Maximum time to live that a sender may request
-    TtlMaxMs(u64) = "ttl-max" in time;
+    #[serde(rename = "ttl-max-ms")]
+    MaxTtlMs(u64) = "max-ttl" in time;
     /// Sustained rate limit for requests and frames, per device and node
     RequestsPerSecond(u32) = "requests-per-second" in number;
     /// Burst size of the request rate limit
@@ -100,19 +108,23 @@ settings! {
     /// Allow file uploads
     Files(bool) = "files" in switch;
     /// Forward audio and video call frames, which are never stored
-    LiveFrames(bool) = "live-frames" in switch;
+    #[serde(rename = "live-frames")]
+    EphemeralFrames(bool) = "ephemeral-frames" in switch;
     /// Send push notifications to offline devices
     Push(bool) = "push" in switch;
     /// Bandwidth limit per device, node and direction, in bytes per second
-    DeviceRate(u64) = "device-rate" in size_or_none;
+    #[serde(rename = "device-rate")]
+    DeviceBandwidth(u64) = "device-bandwidth" in size_or_none;
     /// Bandwidth limit per connection and direction, in bytes per second
-    LinkRate(u64) = "link-rate" in size_or_none;
+    #[serde(rename = "link-rate")]
+    ConnectionBandwidth(u64) = "connection-bandwidth" in size_or_none;
     /// Sustained rate limit for new devices per IP address, per hour
     RegistrationsPerHour(u32) = "registrations-per-hour" in number_or_none;
     /// Burst size of the registration rate limit
     RegistrationsBurst(u32) = "registrations-burst" in number;
     /// Maximum connections and unfinished requests per IP address and node
-    ConnectionsByAddress(u32) = "connections-by-address" in number_or_none;
+    #[serde(rename = "connections-by-address")]
+    ConnectionsPerAddress(u32) = "connections-per-address" in number_or_none;
     /// Maximum number of messages in a mailbox
     MailboxMessages(u32) = "mailbox-messages" in number;
     /// Maximum total size of the messages in a mailbox
@@ -120,7 +132,8 @@ settings! {
     /// Percentage of a mailbox that one sender may fill
     SenderShare(u8) = "sender-share" in number;
     /// Percentage of a mailbox that all devices under a day old may fill together
-    NewcomersShare(u8) = "newcomers-share" in number;
+    #[serde(rename = "newcomers-share")]
+    NewDeviceShare(u8) = "new-device-share" in number;
     /// Maximum number of pending messages for an unregistered device id
     UnregisteredMessages(u32) = "unregistered-messages" in number;
     /// Maximum total size of the pending messages for an unregistered device id
@@ -132,7 +145,8 @@ settings! {
     /// Maximum total size of one sender's files
     SenderFileBytes(u64) = "sender-files-size" in size_or_none;
     /// Percentage of disk space that all devices under a day old may fill together
-    NewcomersRoom(u8) = "newcomers-room" in number;
+    #[serde(rename = "newcomers-room")]
+    NewDeviceDiskShare(u8) = "new-device-disk-share" in number;
     /// Networks whose IP addresses have many users and get 100 times the usual limits
     SharedNetworks(Vec<Subnet>) = "shared-networks" in networks;
     /// Networks from which clients cannot register or connect
@@ -147,6 +161,25 @@ settings! {
     TurnUrls(Vec<String>) = "turn-urls" in urls;
     /// Time for which REST still returns a message that only an early WebSocket Pong confirmed
     PongRetentionMs(u64) = "pong-retention" in time;
+}
+
+impl Setting {
+    /// Settings that were renamed after release 0.2, as `(deprecated, current)`.
+    pub const RENAMED: &[(&str, &str)] = &[
+        ("connections-by-address", "connections-per-address"),
+        ("device-rate", "device-bandwidth"),
+        ("link-rate", "connection-bandwidth"),
+        ("live-frames", "ephemeral-frames"),
+        ("newcomers-room", "new-device-disk-share"),
+        ("newcomers-share", "new-device-share"),
+        ("ttl-default", "default-ttl"),
+        ("ttl-max", "max-ttl"),
+    ];
+
+    /// Returns the current name of a setting if `name` is deprecated.
+    pub fn replacement_for(name: &str) -> Option<&'static str> {
+        Self::RENAMED.iter().find(|(old, _)| *old == name).map(|(_, new)| *new)
+    }
 }
 
 mod size {
@@ -320,6 +353,10 @@ mod admission {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use serde::de::IgnoredAny;
+
     use super::*;
 
     #[test]
@@ -327,12 +364,12 @@ mod tests {
         let network = |text: &str| text.parse::<Subnet>().unwrap();
         let cases = [
             ("message-size", "32KiB", Setting::MessageBytes(32 << 10)),
-            ("ttl-default", "1day12h", Setting::TtlDefaultMs(36 * 3_600_000)),
+            ("default-ttl", "1day12h", Setting::DefaultTtlMs(36 * 3_600_000)),
             ("files", "off", Setting::Files(false)),
             ("registration", "invite", Setting::Registration(RegistrationPolicy::Invite)),
-            ("device-rate", "none", Setting::DeviceRate(0)),
-            ("link-rate", "64KiB", Setting::LinkRate(64 << 10)),
-            ("connections-by-address", "none", Setting::ConnectionsByAddress(0)),
+            ("device-bandwidth", "none", Setting::DeviceBandwidth(0)),
+            ("connection-bandwidth", "64KiB", Setting::ConnectionBandwidth(64 << 10)),
+            ("connections-per-address", "none", Setting::ConnectionsPerAddress(0)),
             ("sender-share", "25", Setting::SenderShare(25)),
             ("shared-networks", "none", Setting::SharedNetworks(Vec::new())),
             (
@@ -346,6 +383,23 @@ mod tests {
             assert_eq!(Setting::parse(name, text), Some(Ok(setting)));
         }
         assert_eq!(Setting::parse("colour", "red"), None);
+    }
+
+    #[test]
+    fn renamed_settings_keep_deprecated_and_serialized_names() {
+        for (old, new) in Setting::RENAMED {
+            let mut parsed = ["7", "7KiB", "7s", "on"].into_iter().filter_map(|text| {
+                let setting = Setting::parse(old, text).unwrap();
+                assert_eq!(Some(&setting), Setting::parse(new, text).as_ref());
+                setting.ok()
+            });
+            let setting = parsed.next().unwrap();
+            assert_eq!(setting.name(), *new);
+            let bytes = rmp_serde::to_vec(&setting).unwrap();
+            let map: BTreeMap<String, IgnoredAny> = rmp_serde::from_slice(&bytes).unwrap();
+            let serialized_name = map.keys().next().unwrap();
+            assert_eq!(serialized_name.trim_end_matches("-ms"), *old);
+        }
     }
 
     #[test]

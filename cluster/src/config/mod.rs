@@ -128,12 +128,12 @@ impl Default for RaftConfig {
 }
 
 /// Default storage key rotation interval. Each rotation re-encrypts all pending messages.
-const DEFAULT_KEY_EPOCH: Duration = Duration::from_secs(24 * 60 * 60);
+const DEFAULT_KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Default time before a clock jump is confirmed. One day lets the operator see the alarm and
 /// correct a wrong clock.
 const CLOCK_JUMP_CONFIRM_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Minimum storage key rotation interval. Below it, a node would re-encrypt data continuously.
-const MIN_KEY_EPOCH: Duration = Duration::from_secs(1);
+const MIN_KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Startup configuration of a node.
 #[derive(Clone, Debug)]
@@ -166,7 +166,7 @@ pub struct Config {
     pub min_free_disk_bytes: u64,
     /// Storage key rotation interval. Acknowledged messages become unreadable on this node's disk
     /// after this interval plus the time needed to re-encrypt live data.
-    pub key_epoch: Duration,
+    pub key_rotation_interval: Duration,
     /// The time for which a forward jump of the wall clock must last to be confirmed automatically.
     /// Only simulations change this value.
     pub clock_jump_confirm_delay: Duration,
@@ -200,7 +200,7 @@ impl Config {
             checkpoint: CheckpointConfig::default(),
             scrub: ScrubConfig::default(),
             min_free_disk_bytes: 0,
-            key_epoch: DEFAULT_KEY_EPOCH,
+            key_rotation_interval: DEFAULT_KEY_ROTATION_INTERVAL,
             clock_jump_confirm_delay: CLOCK_JUMP_CONFIRM_DELAY,
             host: Arc::new(NullHost),
             entity_handlers: HandlerRegistry::default(),
@@ -259,7 +259,7 @@ impl Config {
         if self.replace_after < MIN_REPLACE_AFTER {
             return Err(ConfigError::ReplaceAfterTooShort);
         }
-        if self.key_epoch < MIN_KEY_EPOCH {
+        if self.key_rotation_interval < MIN_KEY_ROTATION_INTERVAL {
             return Err(ConfigError::KeyEpochTooShort);
         }
         let raft = &self.raft;

@@ -123,7 +123,7 @@ impl KeyRotationState {
 
     /// Rotates the keys if due and runs one retirement step. Returns the delay until the next tick.
     async fn tick(&mut self) -> Duration {
-        let epoch_length = self.process.config.key_epoch;
+        let epoch_length = self.process.config.key_rotation_interval;
         let delay = (epoch_length / TICKS_PER_EPOCH).clamp(MIN_TICK_INTERVAL, MAX_TICK_INTERVAL);
         let now_ms = self.process.env.clock.wall_ms();
         self.keys.record_metrics(now_ms);

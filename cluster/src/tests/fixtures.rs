@@ -164,7 +164,7 @@ fn metadata_commands() -> Vec<MetadataCommand> {
         C::Set { setting: Setting::RequestsBurst(7) },
         C::Set { setting: Setting::Registration(RegistrationPolicy::Invite) },
         C::Set { setting: Setting::Files(false) },
-        C::Set { setting: Setting::LinkRate(65_536) },
+        C::Set { setting: Setting::ConnectionBandwidth(65_536) },
         C::SetQuota {
             mailbox: MailboxKey([0xab; 16]),
             quota: Quota { rate: Some(1024), ..Quota::default() },

@@ -279,7 +279,7 @@ impl World {
         config.checkpoint.max_age = Duration::from_secs(2);
         config.checkpoint.max_snapshot_age = Duration::from_secs(7);
         // A short interval makes storage keys rotate while faults are active.
-        config.key_epoch = Duration::from_secs(6);
+        config.key_rotation_interval = Duration::from_secs(6);
         config.clock_jump_confirm_delay = crate::clocks::JUMP_HOLD;
         config
     }

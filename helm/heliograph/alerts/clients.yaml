@@ -26,7 +26,7 @@ groups:
           summary: A node rejects connections because its total or per-address limit is reached
           runbook: docs/runbooks.md#heliographconnectionsrejected
           action: >-
-            Compare the node's connection count with `client.connections-max`. If the count is far
+            Compare the node's connection count with `client.max-connections`. If the count is far
             lower, look for a proxy that does not forward client addresses.
       - alert: HeliographClientMemoryFull
         expr: rate(heliograph_server_client_memory_rejections_total[5m]) > 1

@@ -31,7 +31,7 @@ groups:
           summary: A node is low on disk space, so it rejects new messages and leads no shards
           runbook: docs/runbooks.md#heliographdiskspacelow
           action: Enlarge the volume or free some space. The node recovers automatically.
-      # Below 1.5 GiB (3 times `storage.disk-free-min`), a node rejects large messages. The 1-day
+      # Below 1.5 GiB (3 times `storage.min-free-disk`), a node rejects large messages. The 1-day
       # window averages out the daily cycle, and the 1-hour window detects a disk that is filling
       # quickly.
       - alert: HeliographDiskFillingUp
@@ -117,7 +117,7 @@ groups:
           action: >-
             Copy the files back from a backup, or run
             `heliograph cluster accept-blob-loss --yes-lose-data`.
-      # The threshold is twice the `storage.key-epoch` that each node reports.
+      # The threshold is twice the `storage.key-rotation-interval` that each node reports.
       - alert: HeliographKeyRotationOverdue
         expr: heliograph_storage_oldest_key_age_seconds > 2 * heliograph_node_key_rotation_interval_seconds
         for: 1h

@@ -46,14 +46,16 @@ pub(crate) const BOOTSTRAP_KEYS: &[&str] = &[
     "client.registration",
     "client.timestamp-skew",
     "limits.banned-networks",
-    "limits.connections-by-address",
+    "limits.connections-per-address",
+    "limits.default-ttl",
+    "limits.ephemeral-frames",
     "limits.files",
-    "limits.live-frames",
     "limits.mailbox-messages",
     "limits.mailbox-size",
+    "limits.max-ttl",
     "limits.message-size",
-    "limits.newcomers-room",
-    "limits.newcomers-share",
+    "limits.new-device-disk-share",
+    "limits.new-device-share",
     "limits.registrations-burst",
     "limits.registrations-per-hour",
     "limits.requests-burst",
@@ -63,8 +65,6 @@ pub(crate) const BOOTSTRAP_KEYS: &[&str] = &[
     "limits.sender-share",
     "limits.sender-size",
     "limits.shared-networks",
-    "limits.ttl-default",
-    "limits.ttl-max",
     "limits.unregistered-messages",
     "limits.unregistered-size",
 ];
@@ -117,7 +117,15 @@ impl EffectiveConfig {
 
     /// Reads the values that the node last saved. Returns `None` if there are none.
     pub(crate) fn load(data_dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(data_dir.join(EFFECTIVE_CONFIG_FILE)).ok()?).ok()
+        let json = fs::read(data_dir.join(EFFECTIVE_CONFIG_FILE)).ok()?;
+        let mut saved: Self = serde_json::from_slice(&json).ok()?;
+        // An older release may have saved a setting under its deprecated name.
+        for (old, new) in Setting::RENAMED {
+            if let Some(value) = saved.settings.remove(*old) {
+                saved.settings.insert((*new).to_owned(), value);
+            }
+        }
+        Some(saved)
     }
 
     /// Saves the values in the data directory. Blocks until they are on disk.
@@ -319,7 +327,7 @@ mod tests {
         let names: BTreeSet<_> = BOOTSTRAP_KEYS.iter().map(|key| setting_name(key)).collect();
         let settings = Setting::ALL.iter().map(|(name, _)| *name);
         let without_key: Vec<_> = settings.filter(|name| !names.contains(name)).collect();
-        assert_eq!(without_key, ["device-rate", "link-rate", "pong-retention"]);
+        assert_eq!(without_key, ["device-bandwidth", "connection-bandwidth", "pong-retention"]);
         for name in toml::Table::try_from(LimitsSection::default()).unwrap().keys() {
             assert!(BOOTSTRAP_KEYS.contains(&format!("limits.{name}").as_str()), "{name}");
         }

@@ -1,6 +1,7 @@
 //! Loads the configuration file, applies environment overrides and validates the result.
 
 use std::{
+    collections::BTreeSet,
     io,
     path::{Path, PathBuf},
 };
@@ -13,7 +14,9 @@ use figment::{
 };
 
 use super::{
-    Config, drift, location,
+    Config,
+    deprecated::{self, Deprecation},
+    drift, location,
     validate::{self, ValidationError},
 };
 
@@ -69,14 +72,26 @@ pub(crate) fn load(
         location: path.display().to_string(),
         problem: error.to_string(),
     })?;
-    let mut figment = Figment::from(Serialized::defaults(table));
-    for (name, value) in environment {
-        if let Some(variable) = EnvOverride::new(name, &value) {
-            figment = figment.merge(variable);
+    let mut file = Value::serialize(table).map_err(|error| ConfigError::Parse {
+        location: path.display().to_string(),
+        problem: error.to_string(),
+    })?;
+    let file_deprecations = deprecated::translate(&mut file).map_err(|conflict| {
+        let key = if let Deprecation::Key { old, .. } = conflict { old } else { "" };
+        ConfigError::Parse {
+            location: location::locate_key(path, &text, key.split('.')),
+            problem: conflict.conflict_message(),
         }
-    }
-    let mut config: Config =
-        figment.extract().map_err(|error| to_config_error(path, &text, error))?;
+    })?;
+    let locate = |key: &str| {
+        let key = deprecated::key_as_written(key, &file_deprecations);
+        location::locate_key(path, &text, key.split('.'))
+    };
+    let (overrides, env_deprecations) = env_overrides(environment)?;
+    let figment = Figment::from(Serialized::defaults(file));
+    let figment = overrides.into_iter().fold(figment, Figment::merge);
+    let mut config: Config = figment.extract().map_err(|error| to_config_error(error, locate))?;
+    config.deprecations = file_deprecations.iter().cloned().chain(env_deprecations).collect();
     config.explicit_keys =
         drift::BOOTSTRAP_KEYS.iter().copied().filter(|key| figment.contains(key)).collect();
     let base = path.parent().unwrap_or(Path::new("")).to_owned();
@@ -84,10 +99,7 @@ pub(crate) fn load(
     validate::validate(&config).map_err(|problem| {
         // Every validation message starts with the offending key in backticks.
         let key = problem.to_string().split('`').nth(1).unwrap_or_default().to_owned();
-        ConfigError::Invalid {
-            location: location::locate_key(path, &text, key.split('.')),
-            problem,
-        }
+        ConfigError::Invalid { location: locate(&key), problem }
     })?;
     Ok(config)
 }
@@ -111,11 +123,50 @@ impl Config {
     }
 }
 
+/// Returns the name of the environment variable that overrides `key`.
+pub(super) fn variable_name(key: &str) -> String {
+    let suffix = key.replace('.', ENV_SEPARATOR).replace('-', "_").to_ascii_uppercase();
+    format!("{ENV_PREFIX}{suffix}")
+}
+
+/// Returns the overrides in `environment`, translated to the current key names, and the deprecated
+/// names that they used.
+fn env_overrides(
+    environment: impl IntoIterator<Item = (String, String)>,
+) -> Result<(Vec<EnvOverride>, Vec<Deprecation>), ConfigError> {
+    let overrides =
+        environment.into_iter().filter_map(|(name, value)| EnvOverride::new(name, &value));
+    let mut overrides: Vec<_> = overrides.collect();
+    let keys: BTreeSet<_> = overrides.iter().map(|variable| variable.key.clone()).collect();
+    let mut deprecations = Vec::new();
+    for EnvOverride { name, key, table } in &mut overrides {
+        let to_error = |conflict: Deprecation| ConfigError::Parse {
+            location: format!("environment variable {name}"),
+            problem: conflict.conflict_message(),
+        };
+        for deprecation in deprecated::translate(table).map_err(to_error)? {
+            deprecations.push(match deprecation {
+                Deprecation::Key { old, new } if old == key.as_str() => {
+                    let renamed =
+                        Deprecation::Variable { old: name.clone(), new: variable_name(new) };
+                    if keys.contains(new) {
+                        return Err(to_error(renamed));
+                    }
+                    renamed
+                }
+                other => other,
+            });
+        }
+    }
+    Ok((overrides, deprecations))
+}
+
 /// An environment variable that overrides a configuration key.
 struct EnvOverride {
     name: String,
     key: String,
-    value: Value,
+    /// A configuration that contains only this variable's value.
+    table: Value,
 }
 
 impl EnvOverride {
@@ -131,7 +182,8 @@ impl EnvOverride {
         } else {
             value.parse().unwrap_or_else(|never| match never {})
         };
-        Some(Self { name, key, value })
+        let table = figment::util::nest(&key, value);
+        Some(Self { name, key, table })
     }
 }
 
@@ -141,13 +193,12 @@ impl Provider for EnvOverride {
     }
 
     fn data(&self) -> Result<Map<Profile, Dict>, figment::Error> {
-        let nested = figment::util::nest(&self.key, self.value.clone());
-        Ok(Profile::Default.collect(nested.into_dict().unwrap_or_default()))
+        Ok(Profile::Default.collect(self.table.clone().into_dict().unwrap_or_default()))
     }
 }
 
 /// Converts a figment error into a [`ConfigError`] with a location and a readable message.
-fn to_config_error(path: &Path, text: &str, errors: figment::Error) -> ConfigError {
+fn to_config_error(errors: figment::Error, locate: impl Fn(&str) -> String) -> ConfigError {
     // The last error in the iteration is the root cause of the others.
     let count = errors.count();
     let error = errors.clone().into_iter().nth(count - 1).unwrap_or(errors);
@@ -164,7 +215,7 @@ fn to_config_error(path: &Path, text: &str, errors: figment::Error) -> ConfigErr
                 Kind::UnknownField(field, _) if error.path.last() != Some(field) => Some(field),
                 _ => None,
             };
-            location::locate_key(path, text, error.path.iter().chain(unknown).map(String::as_str))
+            locate(&Vec::from_iter(error.path.iter().chain(unknown).cloned()).join("."))
         }
     };
     ConfigError::Parse { location, problem: describe_error(&error) }

@@ -21,12 +21,12 @@ pub(crate) struct MeshSection {
     pub(crate) trusted_networks: Vec<Subnet>,
     /// Private networks in which webhooks, push services and token issuers are allowed, in addition
     /// to the Internet.
-    pub(crate) networks: Vec<Subnet>,
+    pub(crate) allowed_private_networks: Vec<Subnet>,
     /// Maximum hop limit of a web user's message.
-    pub(crate) hops_max: u32,
+    pub(crate) max_hops: u32,
     /// Words that are not allowed in web user names, or in texts that a gateway sends under its own
     /// identity.
-    pub(crate) refused_words: Vec<String>,
+    pub(crate) blocked_words: Vec<String>,
     /// The subscription plans and their limits. Must be the same on every node.
     pub(crate) plans: Vec<Plan>,
     /// External issuers of authentication tokens. Must be the same on every node.
@@ -45,8 +45,8 @@ pub(crate) struct IssuerSection {
     pub(crate) audience: String,
     /// The URL of the issuer's public keys (JWKS).
     #[serde(default)]
-    pub(crate) keys_url: Option<String>,
-    /// File with a shared HS256 secret, as an alternative to `keys-url`.
+    pub(crate) jwks_url: Option<String>,
+    /// File with a shared HS256 secret, as an alternative to `jwks-url`.
     #[serde(default)]
     pub(crate) secret_file: Option<PathBuf>,
 }
@@ -81,9 +81,9 @@ impl Default for MeshSection {
             channel: "LongFast".into(),
             channel_key_file: None,
             trusted_networks: Vec::new(),
-            networks: Vec::new(),
-            hops_max: 7,
-            refused_words: Vec::new(),
+            allowed_private_networks: Vec::new(),
+            max_hops: 7,
+            blocked_words: Vec::new(),
             plans: Vec::new(),
             issuers: Vec::new(),
             billing: BillingSection::default(),

@@ -5,6 +5,7 @@
 //! every key, and a test compares that table with [`Config`].
 
 mod defaults;
+mod deprecated;
 pub(crate) mod drift;
 mod load;
 mod location;
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use crate::frontends::OperatorInfo;
 
 pub(crate) use self::{
+    deprecated::Deprecation,
     load::load,
     mesh::{BillingSection, IssuerSection, MeshSection},
     mosaic::MosaicSection,
@@ -60,6 +62,9 @@ pub(crate) struct Config {
     /// Settings for the health and metrics endpoints.
     #[serde(default)]
     pub(crate) health: HealthSection,
+    /// Access control for the metrics endpoint.
+    #[serde(default)]
+    pub(crate) metrics: MetricsSection,
     /// Settings for obtaining the client listener's certificate with ACME.
     #[serde(default)]
     pub(crate) acme: AcmeSection,
@@ -93,6 +98,9 @@ pub(crate) struct Config {
     /// The keys in [`drift::BOOTSTRAP_KEYS`] that the file or the environment sets explicitly.
     #[serde(skip)]
     pub(crate) explicit_keys: BTreeSet<&'static str>,
+    /// The deprecated names that the file or the environment uses.
+    #[serde(skip)]
+    pub(crate) deprecations: Vec<Deprecation>,
 }
 
 /// The node's identity, data directory and thread count.
@@ -201,10 +209,10 @@ pub(crate) struct ClientSection {
     pub(crate) timestamp_skew: Duration,
     /// Maximum number of concurrent client connections.
     #[serde(default = "defaults::max_connections")]
-    pub(crate) connections_max: usize,
+    pub(crate) max_connections: usize,
     /// Memory budget for all clients together. Defaults to 25% of the process's memory limit.
     #[serde(default)]
-    pub(crate) memory_max: Option<Size>,
+    pub(crate) max_memory: Option<Size>,
     /// Percentage of the worker threads that Mosaic and the mesh gateway may each use.
     #[serde(default = "defaults::frontend_cpu_share")]
     pub(crate) frontend_cpu_share: u8,
@@ -225,8 +233,8 @@ impl ClientSection {
             websocket_url: None,
             trusted_proxies: defaults::trusted_proxies(),
             timestamp_skew: defaults::timestamp_skew(),
-            connections_max: defaults::max_connections(),
-            memory_max: None,
+            max_connections: defaults::max_connections(),
+            max_memory: None,
             frontend_cpu_share: defaults::frontend_cpu_share(),
         }
     }
@@ -303,29 +311,35 @@ pub(crate) struct PushSection {
     /// The operator's email address, given to push services.
     pub(crate) contact: Option<String>,
     /// Private networks in which push services are allowed, in addition to the Internet.
-    pub(crate) networks: Vec<Subnet>,
+    pub(crate) allowed_private_networks: Vec<Subnet>,
 }
 
 impl Default for PushSection {
     fn default() -> Self {
-        Self { enabled: true, contact: None, networks: Vec::new() }
+        Self { enabled: true, contact: None, allowed_private_networks: Vec::new() }
     }
 }
 
 /// Settings for the health and metrics endpoints.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct HealthSection {
     /// A dedicated plain HTTP listen address for health checks and metrics. If unset, the client
     /// listener serves them.
     pub(crate) listen: Option<SocketAddr>,
-    /// Networks that may read the metrics on the client listener.
-    pub(crate) watchers: Vec<Subnet>,
 }
 
-impl Default for HealthSection {
+/// Access control for the metrics endpoint.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub(crate) struct MetricsSection {
+    /// Networks that may read the metrics on the client listener.
+    pub(crate) allowed_cidrs: Vec<Subnet>,
+}
+
+impl Default for MetricsSection {
     fn default() -> Self {
-        Self { listen: None, watchers: Subnet::private() }
+        Self { allowed_cidrs: Subnet::private() }
     }
 }
 
@@ -337,10 +351,10 @@ pub(crate) struct LimitsSection {
     pub(crate) message_size: Size,
     /// Retention time of a message whose sender sets no TTL.
     #[serde(with = "humantime_serde")]
-    pub(crate) ttl_default: Duration,
+    pub(crate) default_ttl: Duration,
     /// Maximum TTL that a sender may request.
     #[serde(with = "humantime_serde")]
-    pub(crate) ttl_max: Duration,
+    pub(crate) max_ttl: Duration,
     /// Sustained rate limit for requests and frames, per device and node.
     pub(crate) requests_per_second: u32,
     /// Burst size of the request rate limit.
@@ -352,7 +366,7 @@ pub(crate) struct LimitsSection {
     /// Percentage of a mailbox that one sender may fill.
     pub(crate) sender_share: u8,
     /// Percentage of a mailbox that all devices less than a day old may fill together.
-    pub(crate) newcomers_share: u8,
+    pub(crate) new_device_share: u8,
     /// Maximum number of messages stored for an unregistered device id.
     pub(crate) unregistered_messages: u32,
     /// Maximum total size of the messages stored for an unregistered device id.
@@ -364,20 +378,20 @@ pub(crate) struct LimitsSection {
     /// Maximum total size of one sender's files, across the cluster. 0 means unlimited.
     pub(crate) sender_files_size: Size,
     /// Percentage of the cluster's disk capacity that devices less than a day old may fill.
-    pub(crate) newcomers_room: u8,
+    pub(crate) new_device_disk_share: u8,
     /// Time for which message ids are remembered to detect duplicates.
     #[serde(with = "humantime_serde")]
     pub(crate) dedup_window: Duration,
     /// Whether file uploads are enabled.
     pub(crate) files: bool,
     /// Whether ephemeral frames, which are never stored, are forwarded.
-    pub(crate) live_frames: bool,
+    pub(crate) ephemeral_frames: bool,
     /// Maximum registrations per hour from one IP address. 0 means unlimited.
     pub(crate) registrations_per_hour: u32,
     /// Burst size of the registration rate limit.
     pub(crate) registrations_burst: u32,
     /// Maximum connections and in-flight requests per IP address and node. 0 means unlimited.
-    pub(crate) connections_by_address: u32,
+    pub(crate) connections_per_address: u32,
     /// Networks in which many users share one IP address.
     pub(crate) shared_networks: Vec<Subnet>,
     /// Networks from which registrations and connections are rejected.
@@ -389,26 +403,26 @@ impl Default for LimitsSection {
         let (policy, quotas) = (ClientPolicy::default(), ClusterSettings::default().shard_quotas());
         Self {
             message_size: Size(policy.max_content_bytes as u64),
-            ttl_default: policy.default_ttl,
-            ttl_max: policy.max_ttl,
+            default_ttl: policy.default_ttl,
+            max_ttl: policy.max_ttl,
             requests_per_second: policy.requests_per_second,
             requests_burst: policy.requests_burst,
             mailbox_messages: policy.max_mailbox_messages,
             mailbox_size: Size(policy.max_mailbox_bytes),
             sender_share: SenderShares::default().sender_percent,
-            newcomers_share: SenderShares::default().new_devices_percent,
+            new_device_share: SenderShares::default().new_devices_percent,
             unregistered_messages: quotas.max_unregistered_messages,
             unregistered_size: Size(quotas.max_unregistered_bytes),
             sender_messages: policy.max_sender_messages,
             sender_size: Size(policy.max_sender_bytes),
             sender_files_size: Size(policy.max_sender_file_bytes),
-            newcomers_room: RuntimeSettings::default().new_device_capacity_percent,
+            new_device_disk_share: RuntimeSettings::default().new_device_capacity_percent,
             dedup_window: policy.dedup_window,
             files: policy.files_enabled,
-            live_frames: policy.ephemeral_frames_enabled,
+            ephemeral_frames: policy.ephemeral_frames_enabled,
             registrations_per_hour: policy.registrations_per_hour,
             registrations_burst: policy.registrations_burst,
-            connections_by_address: policy.max_connections_per_address,
+            connections_per_address: policy.max_connections_per_address,
             shared_networks: Vec::new(),
             banned_networks: Vec::new(),
         }
@@ -421,10 +435,10 @@ impl Config {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let limits = &self.limits;
         let mut settings =
-            ClusterSettings { default_ttl_ms: millis(limits.ttl_default), ..<_>::default() };
+            ClusterSettings { default_ttl_ms: millis(limits.default_ttl), ..<_>::default() };
         settings.client_limits = ClientLimits {
             max_message_bytes: limits.message_size.bytes(),
-            max_ttl_ms: millis(limits.ttl_max),
+            max_ttl_ms: millis(limits.max_ttl),
             requests_per_second: limits.requests_per_second,
             requests_burst: limits.requests_burst,
         };
@@ -432,7 +446,7 @@ impl Config {
         settings.shard_config.max_mailbox_bytes = limits.mailbox_size.bytes();
         settings.shard_config.shares = SenderShares {
             sender_percent: limits.sender_share,
-            new_devices_percent: limits.newcomers_share,
+            new_devices_percent: limits.new_device_share,
         };
         settings.shard_config.dedup_window_ms = millis(limits.dedup_window);
         settings.runtime = RuntimeSettings {
@@ -442,14 +456,14 @@ impl Config {
             stun_urls: Some(self.calls.stun_urls.clone()),
             turn_urls: Some(self.calls.turn_urls.clone()),
             files: limits.files,
-            live_frames: limits.live_frames,
+            ephemeral_frames: limits.ephemeral_frames,
             push: self.push.enabled,
             registrations_per_hour: limits.registrations_per_hour,
             registrations_burst: limits.registrations_burst,
-            connections_by_address: limits.connections_by_address,
+            connections_per_address: limits.connections_per_address,
             shared_networks: limits.shared_networks.clone(),
             banned_networks: limits.banned_networks.clone(),
-            new_device_capacity_percent: limits.newcomers_room,
+            new_device_capacity_percent: limits.new_device_disk_share,
             sender_messages: limits.sender_messages,
             sender_bytes: limits.sender_size.bytes(),
             sender_file_bytes: limits.sender_files_size.bytes(),
@@ -475,17 +489,17 @@ pub(crate) struct ShutdownSection {
     /// Maximum time for a graceful shutdown, including closing client connections, transferring
     /// leadership and the final checkpoint.
     #[serde(with = "humantime_serde")]
-    pub(crate) deadline: Duration,
+    pub(crate) timeout: Duration,
     /// Time to keep serving normally after a shutdown signal. Load balancers that do not check
     /// `/readyz` keep sending clients for a while.
     #[serde(with = "humantime_serde")]
-    pub(crate) notice: Duration,
+    pub(crate) delay: Duration,
 }
 
 impl Default for ShutdownSection {
     fn default() -> Self {
         // Two thirds of Kubernetes' default termination grace period of 30 s.
-        Self { deadline: Duration::from_secs(20), notice: Duration::ZERO }
+        Self { timeout: Duration::from_secs(20), delay: Duration::ZERO }
     }
 }
 
@@ -549,7 +563,7 @@ mod tests {
         assert_eq!(config.cluster.replace_after, Duration::from_secs(600));
         assert_eq!(config.client.listen.to_string(), "0.0.0.0:8443");
         assert_eq!(config.client.registration, RegistrationPolicy::Open);
-        assert_eq!(config.shutdown.deadline, Duration::from_secs(20));
+        assert_eq!(config.shutdown.timeout, Duration::from_secs(20));
     }
 
     #[test]
@@ -575,7 +589,7 @@ mod tests {
                 ("HELIOGRAPH_NODE__ID", "3"),
                 ("HELIOGRAPH_CLIENT__LISTEN", "127.0.0.1:9000"),
                 ("HELIOGRAPH_NODE__DATA_DIR", "/elsewhere"),
-                ("HELIOGRAPH_SHUTDOWN__DEADLINE", "5s"),
+                ("HELIOGRAPH_SHUTDOWN__TIMEOUT", "5s"),
                 ("HELIOGRAPH_LOG__LEVEL", "info,heliograph_cluster=debug"),
                 ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "16MiB"),
                 ("HELIOGRAPH_CLUSTER__ID", "00000000000000000000000000000012"),
@@ -589,7 +603,7 @@ mod tests {
         assert_eq!(config.node.id, 3);
         assert_eq!(config.client.listen.port(), 9000);
         assert_eq!(config.node.data_dir, Path::new("/elsewhere"));
-        assert_eq!(config.shutdown.deadline, Duration::from_secs(5));
+        assert_eq!(config.shutdown.timeout, Duration::from_secs(5));
         assert_eq!(config.log.level, "info,heliograph_cluster=debug");
         assert_eq!(config.storage.log_segment_size, Size::mib(16));
         assert_eq!(config.cluster.id, "00000000000000000000000000000012");
@@ -637,6 +651,143 @@ mod tests {
             let error = load_error(&text);
             assert!(error.contains(expected), "{error}\n(expected: {expected})");
             assert!(error.starts_with("heliograph.toml"), "{error}");
+        }
+    }
+
+    /// Returns a valid value, other than the default, for a renamed key.
+    fn sample_value(key: &str) -> &'static str {
+        match key.rsplit('.').next().unwrap() {
+            "max-connections" | "connections-per-address" | "max-hops" => "3",
+            "new-device-disk-share" | "new-device-share" => "33",
+            "max-memory" | "min-free-disk" => "\"33MiB\"",
+            "allowed-cidrs" | "allowed-private-networks" => "[\"192.0.2.0/24\"]",
+            "ephemeral-frames" => "false",
+            "default-ttl" | "max-ttl" | "key-rotation-interval" => "\"33days\"",
+            "timeout" | "delay" => "\"33s\"",
+            "blocked-words" | "dht-bootstrap-nodes" => "[\"a.example:1\"]",
+            "jwks-url" | "map-attribution" => "\"https://a.example\"",
+            "sample-ratio" => "0.5",
+            _ => panic!("no sample value for {key}"),
+        }
+    }
+
+    /// Returns the minimal file with `value` assigned to each of `keys`.
+    fn config_with(keys: &[&str], value: &str) -> String {
+        let mut sections = BTreeMap::<_, String>::new();
+        for key in keys {
+            let (section, name) = key.rsplit_once('.').unwrap();
+            sections.entry(section).or_default().push_str(&format!("{name} = {value}\n"));
+        }
+        let client = sections.remove("client").unwrap_or_default();
+        let others = sections.iter().map(|(section, lines)| match *section {
+            "mesh.issuers" => format!("[[{section}]]\nissuer = 'a'\naudience = 'b'\n{lines}"),
+            _ => format!("[{section}]\n{lines}"),
+        });
+        minimal_config() + &client + &others.collect::<String>()
+    }
+
+    /// Returns the loaded values, except file paths, and the deprecation warnings.
+    fn values_and_warnings(
+        text: &str,
+        environment: &[(&str, &str)],
+    ) -> (BTreeMap<String, String>, Vec<String>) {
+        let config = load_with(text, environment).unwrap();
+        let mut values = BTreeMap::new();
+        flatten("", &serde_json::to_value(&config).unwrap(), &mut values);
+        values.retain(|key, _| !key.ends_with("-file") && !key.ends_with("-dir"));
+        (values, config.deprecations.iter().map(ToString::to_string).collect())
+    }
+
+    #[test]
+    fn deprecated_keys_work_with_warning_unless_replacement_is_set() {
+        let (defaults, _) = values_and_warnings(&minimal_config(), &[]);
+        for &(old, new) in deprecated::RENAMED_KEYS {
+            let value = sample_value(new);
+            let (expected, warnings) = values_and_warnings(&config_with(&[new], value), &[]);
+            assert!(expected != defaults && warnings.is_empty(), "{new}: {warnings:?}");
+            let warning = format!("configuration key `{old}` is deprecated; use `{new}`");
+            let actual = values_and_warnings(&config_with(&[old], value), &[]);
+            assert_eq!(actual, (expected, vec![warning]));
+            let error = load_error(&config_with(&[old, new], value));
+            let conflict = format!("`{old}` and its replacement `{new}` are both set");
+            assert!(error.starts_with("heliograph.toml:") && error.contains(&conflict), "{error}");
+        }
+    }
+
+    #[test]
+    fn deprecated_variables_work_with_warning_unless_replacement_is_set() {
+        let file = minimal_config();
+        // A variable cannot address one key in an array of tables.
+        let keys = deprecated::RENAMED_KEYS.iter().filter(|(old, _)| !old.contains("issuers"));
+        for &(old, new) in keys {
+            let value = sample_value(new);
+            let (expected, _) = values_and_warnings(&config_with(&[new], value), &[]);
+            let [old, new] = [old, new].map(load::variable_name);
+            assert_eq!(values_and_warnings(&file, &[(&new, value)]), (expected.clone(), vec![]));
+            let warning = format!("environment variable `{old}` is deprecated; use `{new}`");
+            assert_eq!(values_and_warnings(&file, &[(&old, value)]), (expected, vec![warning]));
+            let error = load_with(&file, &[(&old, value), (&new, value)]).unwrap_err();
+            let conflict = format!("`{old}` and its replacement `{new}` are both set");
+            assert!(error.contains(&conflict), "{error}");
+        }
+        let issuers = "[{issuer=\"a\",audience=\"b\",keys-url=\"https://a.example\"}]";
+        let config = load_with(&file, &[("HELIOGRAPH_MESH__ISSUERS", issuers)]).unwrap();
+        assert_eq!(config.mesh.issuers[0].jwks_url.as_deref(), Some("https://a.example"));
+        assert_eq!(config.deprecations.len(), 1);
+    }
+
+    #[test]
+    fn variable_overrides_file_across_deprecated_and_current_names() {
+        let names = ["shutdown.deadline", "shutdown.timeout"];
+        for (key, variable) in [(names[0], names[1]), (names[1], names[0])] {
+            let variable = load::variable_name(variable);
+            let config = load_with(&config_with(&[key], "'5s'"), &[(&variable, "7s")]).unwrap();
+            assert_eq!(config.shutdown.timeout, Duration::from_secs(7));
+        }
+    }
+
+    #[test]
+    fn deprecated_values_work_with_warning() {
+        for &(key, old, new) in deprecated::RENAMED_VALUES {
+            let file = |value| config_with(&[key], &format!("'{value}'"));
+            let (values, _) = values_and_warnings(&file(new), &[]);
+            let warning = format!("the value \"{old}\" of `{key}` is deprecated; use \"{new}\"");
+            let expected = (values, vec![warning]);
+            assert_eq!(values_and_warnings(&file(old), &[]), expected);
+            let variable = load::variable_name(key);
+            assert_eq!(values_and_warnings(&minimal_config(), &[(&variable, old)]), expected);
+        }
+        let text =
+            minimal_config().replace(NODE, &format!("ignore-drift = ['limits.ttl-max']\n{NODE}"));
+        assert_eq!(load_with(&text, &[]).unwrap().cluster.ignore_drift, ["limits.max-ttl"]);
+    }
+
+    #[test]
+    fn error_in_deprecated_key_points_to_its_line() {
+        for value in ["'0s'", "5"] {
+            let text = config_with(&["shutdown.deadline"], value);
+            let error = load_error(&text);
+            let location = format!("heliograph.toml:{}:1: ", text.lines().count());
+            assert!(error.starts_with(&location), "{error}");
+        }
+    }
+
+    #[test]
+    fn renamed_limits_match_renamed_cluster_settings() {
+        for (old, new) in deprecated::RENAMED_KEYS {
+            if let Some(old) = old.strip_prefix("limits.") {
+                let replacement = heliograph_cluster_api::Setting::replacement_for(old);
+                assert_eq!(replacement, new.strip_prefix("limits."));
+            }
+        }
+    }
+
+    #[test]
+    fn upgrade_notes_list_every_deprecated_name() {
+        let notes = include_str!("../../../docs/upgrade-notes.md");
+        let settings = heliograph_cluster_api::Setting::RENAMED;
+        for (old, new) in deprecated::RENAMED_KEYS.iter().chain(settings) {
+            assert!(notes.contains(&format!("| `{old}` | `{new}` |")), "{old}");
         }
     }
 
@@ -716,20 +867,20 @@ mod tests {
                 "`storage.state-cache-size` must",
             ),
             (
-                minimal_config() + "[shutdown]\ndeadline = \"0s\"\n",
-                "`shutdown.deadline` must be from \"1s\"",
+                minimal_config() + "[shutdown]\ntimeout = \"0s\"\n",
+                "`shutdown.timeout` must be from \"1s\"",
             ),
             (
                 minimal_config() + "[limits]\nmessage-size = \"1025KiB\"\n",
                 "`limits.message-size` must be from",
             ),
             (
-                minimal_config() + "[limits]\nttl-default = \"91days\"\n",
-                "must be from 1s to `ttl-max`",
+                minimal_config() + "[limits]\ndefault-ttl = \"91days\"\n",
+                "must be from 1s to `max-ttl`",
             ),
             (
-                minimal_config() + "connections-max = 0\n",
-                "`client.connections-max` must be at least 1",
+                minimal_config() + "max-connections = 0\n",
+                "`client.max-connections` must be at least 1",
             ),
             (
                 minimal_config() + "[calls]\nstun-urls = [\"t:1\"]\n",

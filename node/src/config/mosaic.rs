@@ -23,7 +23,7 @@ pub(crate) struct MosaicSection {
     /// The public Mosaic URLs of the cluster. Must be the same on every node.
     pub(crate) urls: Vec<String>,
     /// Bootstrap nodes of the BitTorrent DHT. The DHT is not used if empty.
-    pub(crate) dht: Vec<String>,
+    pub(crate) dht_bootstrap_nodes: Vec<String>,
     /// The disk usage, in percent, at which Mosaic begins to reject new data.
     pub(crate) disk_share: u8,
     /// The quota for all anonymous data in the cluster.
@@ -42,7 +42,7 @@ impl Default for MosaicSection {
             users: UserPolicy::default(),
             inbox: InboxPolicy::default(),
             urls: Vec::new(),
-            dht: Vec::new(),
+            dht_bootstrap_nodes: Vec::new(),
             disk_share: limits.disk_percent,
             anonymous_size: Size(limits.anonymous_bytes),
             anonymous_retention: limits.anonymous_retention,
@@ -64,7 +64,7 @@ impl MosaicSection {
     /// for all users.
     pub(super) fn has_ineffective_inbox_policy(&self) -> bool {
         self.inbox != InboxPolicy::Public
-            && self.users == UserPolicy::Everybody
+            && self.users == UserPolicy::Everyone
             && self.roles.contains(&ServerRole::Outbox)
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct StorageSection {
     pub(crate) snapshot_log_size: Size,
     /// Minimum free disk space. Below it, the node rejects new messages and gives up its
     /// leaderships.
-    pub(crate) disk_free_min: Size,
+    pub(crate) min_free_disk: Size,
     /// Interval between scrubs, which read all stored data to detect corruption.
     #[serde(with = "humantime_serde")]
     pub(crate) scrub_interval: Duration,
@@ -34,7 +34,7 @@ pub(crate) struct StorageSection {
     pub(crate) scrub_rate: Size,
     /// Interval at which the storage encryption key is replaced and the old key is destroyed.
     #[serde(with = "humantime_serde")]
-    pub(crate) key_epoch: Duration,
+    pub(crate) key_rotation_interval: Duration,
     /// Directory of the storage keys. Defaults to a subdirectory of the data directory.
     pub(crate) key_dir: Option<PathBuf>,
 }
@@ -52,12 +52,12 @@ impl Default for StorageSection {
             snapshot_log_size: Size(checkpoint.snapshot_log_bytes),
             // Leaves space for writes in progress when the limit is reached: several log segments,
             // one or two snapshots and a checkpoint.
-            disk_free_min: Size::mib(512),
+            min_free_disk: Size::mib(512),
             scrub_interval: scrub.interval,
             scrub_rate: Size(scrub.bytes_per_second),
             // Daily rotation makes messages acknowledged yesterday unrecoverable. Pending messages
             // are re-encrypted once a day.
-            key_epoch: Duration::from_secs(24 * 60 * 60),
+            key_rotation_interval: Duration::from_secs(24 * 60 * 60),
             key_dir: None,
         }
     }

@@ -44,13 +44,13 @@ pub(crate) struct TracesSection {
     /// The URL of an OTLP/HTTP collector. Tracing is disabled if unset.
     pub(crate) collector_url: Option<String>,
     /// Fraction of messages to trace, from 0 to 1. Must be the same on every node.
-    pub(crate) ratio: f64,
+    pub(crate) sample_ratio: f64,
 }
 
 impl Default for TracesSection {
     fn default() -> Self {
         // Sampling 1% still yields hundreds of traces per second on a busy cluster.
-        Self { collector_url: None, ratio: 0.01 }
+        Self { collector_url: None, sample_ratio: 0.01 }
     }
 }
 

@@ -32,12 +32,12 @@ const MIN_CLIENT_MEMORY: Size = Size(heliograph_server::MIN_MEMORY_BYTES as u64)
 /// Maximum retention of anonymous data. Timers cannot overflow at 10 years, and no operator needs
 /// more.
 const MAX_RETENTION: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
-/// Maximum shutdown deadline. The supervisor's own timeout (90 s in systemd) usually expires first.
+/// Maximum shutdown timeout. The supervisor's own timeout (90 s in systemd) usually expires first.
 const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum key rotation interval. With a longer one, deleted data would stay recoverable for too
 /// long.
-const MAX_KEY_EPOCH: Duration = Duration::from_secs(90 * 86_400);
+const MAX_KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(90 * 86_400);
 
 /// Maximum scrub interval. A longer one risks a second corruption before the first is repaired.
 const MAX_SCRUB_INTERVAL: Duration = Duration::from_secs(30 * 86_400);
@@ -163,7 +163,7 @@ pub(crate) enum ValidationError {
         max_seconds: u64,
     },
     /// The connection limit is zero.
-    #[error("`client.connections-max` must be at least 1")]
+    #[error("`client.max-connections` must be at least 1")]
     Connections,
     /// A percentage is out of range.
     #[error("`{key}` is {value}, but must be a percentage from {min} to 100")]
@@ -184,7 +184,7 @@ pub(crate) enum ValidationError {
     )]
     CollectorUrl,
     /// The trace sampling ratio is out of range.
-    #[error("`traces.ratio` must be between 0 and 1 (the fraction of messages to trace)")]
+    #[error("`traces.sample-ratio` must be between 0 and 1 (the fraction of messages to trace)")]
     TracesRatio,
     /// The ACME directory URL is not HTTPS.
     #[error("`acme.directory` must begin with \"https://\"")]
@@ -210,7 +210,7 @@ pub(crate) enum ValidationError {
     /// The Mosaic inbox policy would have no effect.
     #[error(
         "`mosaic.inbox` must be \"public\" if the server is an outbox for all users; set \
-         `mosaic.users = \"added\"`, or remove \"outbox\" from `mosaic.roles`"
+         `mosaic.users = \"allowlist\"`, or remove \"outbox\" from `mosaic.roles`"
     )]
     MosaicInbox,
     /// A Mosaic URL is invalid, or the URLs are too long to publish.
@@ -355,20 +355,24 @@ fn validate_limits(config: &Config) -> Result<(), ValidationError> {
         return Err(ValidationError::SizeOutOfRange { key: "storage.scrub-rate", min, max });
     }
     let (min, max) = (Size(0), Size::mib(1 << 20));
-    if !(min..=max).contains(&config.storage.disk_free_min) {
-        return Err(ValidationError::SizeOutOfRange { key: "storage.disk-free-min", min, max });
+    if !(min..=max).contains(&config.storage.min_free_disk) {
+        return Err(ValidationError::SizeOutOfRange { key: "storage.min-free-disk", min, max });
     }
     let (min, max) = (MIN_CLIENT_MEMORY, Size::mib(1 << 20));
-    if config.client.memory_max.is_some_and(|size| !(min..=max).contains(&size)) {
-        return Err(ValidationError::SizeOutOfRange { key: "client.memory-max", min, max });
+    if config.client.max_memory.is_some_and(|size| !(min..=max).contains(&size)) {
+        return Err(ValidationError::SizeOutOfRange { key: "client.max-memory", min, max });
     }
     for (key, value, max_duration) in [
         ("mosaic.anonymous-retention", config.mosaic.anonymous_retention, MAX_RETENTION),
         ("storage.checkpoint-age", config.storage.checkpoint_age, Duration::from_secs(3600)),
         ("storage.snapshot-age", config.storage.snapshot_age, Duration::from_secs(86_400)),
         ("storage.scrub-interval", config.storage.scrub_interval, MAX_SCRUB_INTERVAL),
-        ("shutdown.deadline", config.shutdown.deadline, MAX_SHUTDOWN_TIMEOUT),
-        ("storage.key-epoch", config.storage.key_epoch, MAX_KEY_EPOCH),
+        ("shutdown.timeout", config.shutdown.timeout, MAX_SHUTDOWN_TIMEOUT),
+        (
+            "storage.key-rotation-interval",
+            config.storage.key_rotation_interval,
+            MAX_KEY_ROTATION_INTERVAL,
+        ),
     ] {
         if !(Duration::from_secs(1)..=max_duration).contains(&value) {
             return Err(ValidationError::DurationOutOfRange {
@@ -377,9 +381,9 @@ fn validate_limits(config: &Config) -> Result<(), ValidationError> {
             });
         }
     }
-    if config.shutdown.notice > MAX_SHUTDOWN_TIMEOUT {
+    if config.shutdown.delay > MAX_SHUTDOWN_TIMEOUT {
         let max_seconds = MAX_SHUTDOWN_TIMEOUT.as_secs();
-        return Err(ValidationError::DurationOutOfRange { key: "shutdown.notice", max_seconds });
+        return Err(ValidationError::DurationOutOfRange { key: "shutdown.delay", max_seconds });
     }
     config.initial_settings().validate().map_err(ValidationError::Limit)?;
     validate_calls(&config.calls)?;
@@ -400,7 +404,7 @@ fn validate_limits(config: &Config) -> Result<(), ValidationError> {
         return Err(ValidationError::MosaicUrls);
     }
     validate_percent("client.frontend-cpu-share", config.client.frontend_cpu_share, 1)?;
-    if config.client.connections_max == 0 {
+    if config.client.max_connections == 0 {
         return Err(ValidationError::Connections);
     }
     validate_traces(&config.traces)?;
@@ -412,7 +416,7 @@ fn validate_traces(traces: &TracesSection) -> Result<(), ValidationError> {
     if !traces.collector_url.iter().all(is_url) {
         return Err(ValidationError::CollectorUrl);
     }
-    if !(0.0..=1.0).contains(&traces.ratio) {
+    if !(0.0..=1.0).contains(&traces.sample_ratio) {
         return Err(ValidationError::TracesRatio);
     }
     Ok(())

@@ -237,8 +237,8 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
     cluster.join_token = load_join_token(config)?;
     cluster.replace_after = config.cluster.replace_after;
     cluster.client_url.clone_from(&config.client.websocket_url);
-    cluster.key_epoch = config.storage.key_epoch;
-    cluster.min_free_disk_bytes = config.storage.disk_free_min.bytes();
+    cluster.key_rotation_interval = config.storage.key_rotation_interval;
+    cluster.min_free_disk_bytes = config.storage.min_free_disk.bytes();
     cluster.scrub.interval = config.storage.scrub_interval;
     cluster.scrub.bytes_per_second = config.storage.scrub_rate.bytes();
     cluster.checkpoint.max_age = config.storage.checkpoint_age;
@@ -251,14 +251,14 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
 pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> server::ServerConfig {
     let client = &config.client;
     let mut client_listener = ListenerConfig::new(client.listen, client_security(config, acme));
-    client_listener.limits.max_connections = client.connections_max;
+    client_listener.limits.max_connections = client.max_connections;
     client_listener.limits.frontend_cpu_percent = client.frontend_cpu_share;
-    if let Some(size) = client.memory_max {
+    if let Some(size) = client.max_memory {
         client_listener.limits.max_memory_bytes =
             usize::try_from(size.bytes()).unwrap_or(usize::MAX);
     }
     client_listener.limits.drain_timeout =
-        ShutdownBudget::new(config.shutdown.deadline).request_drain;
+        ShutdownBudget::new(config.shutdown.timeout).request_drain;
     client_listener.trusted_proxies.clone_from(&client.trusted_proxies);
     let admin_listener = config.admin.token_file.as_ref();
     let admin_listener = admin_listener

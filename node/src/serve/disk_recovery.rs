@@ -34,13 +34,18 @@ const PROBE_BYTES: usize = 64 << 10;
 /// Name of the probe file in the data directory.
 const PROBE_FILE: &str = "probe";
 /// Environment variable that passes the number of consecutive restarts to the new process.
-const RESTART_COUNT_ENV: &str = "HELIOGRAPH_BEGUN_ANEW";
+const RESTART_COUNT_ENV: &str = "HELIOGRAPH_DISK_RESTART_COUNT";
+/// The name of [`RESTART_COUNT_ENV`] in release 0.2. A 0.2 process sets it when it restarts into an
+/// upgraded binary.
+const LEGACY_RESTART_COUNT_ENV: &str = "HELIOGRAPH_BEGUN_ANEW";
 /// Minimum free space, in log segments: one full segment and the next.
 const MIN_FREE_SEGMENTS: u64 = 2;
 
 /// Returns the number of consecutive restarts after disk failures.
 pub(super) fn restart_count(uptime: Duration) -> u32 {
-    let restarts = std::env::var(RESTART_COUNT_ENV).ok().and_then(|text| text.parse().ok());
+    let restarts =
+        std::env::var(RESTART_COUNT_ENV).or_else(|_| std::env::var(LEGACY_RESTART_COUNT_ENV));
+    let restarts = restarts.ok().and_then(|text| text.parse().ok());
     if uptime >= RESTART_COUNT_RESET_AFTER { 0 } else { restarts.unwrap_or(0) }
 }
 
@@ -87,7 +92,7 @@ impl DiskProbe {
         let segments = MIN_FREE_SEGMENTS * storage.log_segment_size.bytes();
         Self {
             dir: config.node.data_dir.clone(),
-            min_free_bytes: storage.disk_free_min.bytes().max(segments),
+            min_free_bytes: storage.min_free_disk.bytes().max(segments),
             backoff: (INITIAL_BACKOFF * 2_u32.saturating_pow(attempts.min(16))).min(MAX_BACKOFF),
         }
     }

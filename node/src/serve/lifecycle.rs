@@ -105,11 +105,11 @@ pub(super) async fn run(
     let cause = serve(&running, config, &mut signals, parent.as_ref(), reload_log_level).await;
     match cause {
         StopCause::ShutdownRequested => {
-            let ShutdownSection { deadline, notice } = config.shutdown;
-            tracing::info!(?notice, ?deadline, "shutting down");
+            let ShutdownSection { timeout, delay } = config.shutdown;
+            tracing::info!(?delay, ?timeout, "shutting down");
             systemd::notify_stopping();
             let stop = async {
-                tokio::time::sleep(notice).await;
+                tokio::time::sleep(delay).await;
                 running.stop(config).await;
             };
             let Some(()) = unless_interrupted(&mut signals, stop).await else {
@@ -229,7 +229,7 @@ async fn serve(
     let mut renewal = next_renewal();
     let mut next_warning = Instant::now() + NOT_READY_LOG_INTERVAL;
     let mut warnings = 0;
-    let budget = components::ShutdownBudget::new(config.shutdown.deadline);
+    let budget = components::ShutdownBudget::new(config.shutdown.timeout);
     let mut is_draining = false;
     let mut drain = None;
     loop {
@@ -322,7 +322,7 @@ impl RunningNode {
     /// in-flight requests and flushes the stores. If the deadline passes, the process exits anyway.
     /// Accepted messages are already on disk.
     async fn stop(self, config: &Config) {
-        let budget = components::ShutdownBudget::new(config.shutdown.deadline);
+        let budget = components::ShutdownBudget::new(config.shutdown.timeout);
         let stop = async {
             // HTTP clients learn of the drain from their next response. The listener stays open for
             // load balancers that have not noticed yet.
@@ -343,9 +343,9 @@ impl RunningNode {
                 let _ = tokio::time::timeout(TRACE_FLUSH_TIMEOUT, trace_exporter).await;
             }
         };
-        if tokio::time::timeout(config.shutdown.deadline, stop).await.is_err() {
+        if tokio::time::timeout(config.shutdown.timeout, stop).await.is_err() {
             tracing::warn!(
-                "shutdown deadline exceeded, exiting anyway; accepted messages are on disk"
+                "shutdown timeout exceeded, exiting anyway; accepted messages are on disk"
             );
         }
     }

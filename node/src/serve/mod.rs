@@ -49,14 +49,25 @@ pub(crate) fn load_config(path: &Path) -> Result<Config, ExitError> {
     config::load(path, environment).or_exit(ExitReason::Configuration)
 }
 
+/// Prints a warning to standard error for each deprecated name in the configuration.
+pub(crate) fn print_deprecations(config: &Config) {
+    for deprecation in &config.deprecations {
+        eprintln!("warning: {deprecation}");
+    }
+}
+
 /// Runs the node until it receives a shutdown signal or fails.
 pub(crate) fn run(args: &ServeArgs) -> Result<(), ExitError> {
     let config = load_config(&args.config)?;
     if args.check {
+        print_deprecations(&config);
         components::validate_files(&config)?;
         return Ok(());
     }
     let level = telemetry::init_logging(&config.log);
+    for deprecation in &config.deprecations {
+        tracing::warn!(%deprecation, "configuration uses a deprecated name");
+    }
     let reload_log_level = || match load_config(&args.config) {
         Ok(config) => level.set(&config.log),
         Err(failure) => {
@@ -65,7 +76,10 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), ExitError> {
     };
     let config = resource_limits::apply_to_config(config).map_err(ExitError::log)?;
     let recorder = telemetry::init_metrics().context("cannot install the metrics recorder")?;
-    metrics::register(crate::clock::since_epoch().as_secs_f64(), config.storage.key_epoch);
+    metrics::register(
+        crate::clock::since_epoch().as_secs_f64(),
+        config.storage.key_rotation_interval,
+    );
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if let Some(count) = config.node.worker_threads {
         runtime.worker_threads(usize::from(count));

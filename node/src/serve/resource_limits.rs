@@ -44,7 +44,7 @@ struct TooFewDescriptors {
 pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
     let capacity = max_client_connections(&config)?;
     let memory = memory_limit();
-    let configured = config.client.connections_max as u64;
+    let configured = config.client.max_connections as u64;
     let memory_capacity =
         memory.map_or(u64::MAX, |bytes| bytes / CLIENT_MEMORY_DIVISOR / CONNECTION_BYTES);
     let connections = configured.min(capacity).min(memory_capacity.max(MIN_CLIENT_CONNECTIONS));
@@ -54,14 +54,14 @@ pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
             configured = configured,
             reserved_descriptors = reserved_descriptors(&config),
             memory_bytes = memory,
-            "connection limit reduced below `client.connections-max`; raise the open file limit \
+            "connection limit reduced below `client.max-connections`; raise the open file limit \
              (`ulimit -n`, `LimitNOFILE=`) or give the node more memory"
         );
     }
-    config.client.connections_max = usize::try_from(connections).unwrap_or(usize::MAX);
+    config.client.max_connections = usize::try_from(connections).unwrap_or(usize::MAX);
     let share =
         memory.map(|bytes| Size((bytes / CLIENT_MEMORY_DIVISOR).max(MIN_CLIENT_MEMORY_BYTES)));
-    config.client.memory_max = config.client.memory_max.or(share);
+    config.client.max_memory = config.client.max_memory.or(share);
     Ok(config)
 }
 

@@ -19,7 +19,7 @@ pub(crate) const CERTIFICATE_EXPIRY_TIME: &str = "heliograph_node_certificate_ex
 pub(crate) const CONFIG_DRIFT: &str = "heliograph_node_config_drift";
 
 /// Gauge of the storage key rotation interval, in seconds.
-pub(crate) const KEY_EPOCH: &str = "heliograph_node_key_rotation_interval_seconds";
+pub(crate) const KEY_ROTATION_INTERVAL: &str = "heliograph_node_key_rotation_interval_seconds";
 
 /// Counter of trace spans that were dropped instead of exported.
 pub(crate) const SPANS_DROPPED_TOTAL: &str = "heliograph_node_spans_dropped_total";
@@ -34,7 +34,10 @@ const METRICS: MetricSet = MetricSet {
         (BUILD_INFO, "Always 1, labeled with the version of the running binary."),
         (START_TIME, "Start time of the process, in Unix seconds."),
         (CONFIG_DRIFT, "Configured values that differ from those the cluster uses, by key."),
-        (KEY_EPOCH, "Configured rotation interval of the storage encryption key, in seconds."),
+        (
+            KEY_ROTATION_INTERVAL,
+            "Configured rotation interval of the storage encryption key, in seconds.",
+        ),
         (CERTIFICATE_EXPIRY_TIME, "Expiry time of each certificate, in Unix seconds."),
     ],
     histograms: &[],
@@ -61,7 +64,7 @@ macro_rules! metric_set {
 
 /// Describes and initializes all metrics, and sets the constant gauges. Frontends register their
 /// own metrics.
-pub(crate) fn register(start_time_seconds: f64, key_epoch: Duration) {
+pub(crate) fn register(start_time_seconds: f64, key_rotation_interval: Duration) {
     use {
         heliograph_cluster as cluster, heliograph_storage as storage,
         heliograph_transport as transport, heliograph_websocket as websocket,
@@ -78,6 +81,6 @@ pub(crate) fn register(start_time_seconds: f64, key_epoch: Duration) {
     sets.iter().for_each(MetricSet::register);
     metrics::gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     metrics::gauge!(START_TIME).set(start_time_seconds);
-    metrics::gauge!(KEY_EPOCH).set(key_epoch.as_secs_f64());
+    metrics::gauge!(KEY_ROTATION_INTERVAL).set(key_rotation_interval.as_secs_f64());
     Collector::default().describe();
 }

@@ -60,7 +60,7 @@ pub(crate) fn spawn_exporter(
     exporter.set_resource(&resource.build());
     let (queue, spans) = mpsc::channel(MAX_QUEUED_SPANS);
     let task = tokio::spawn(run_exporter(exporter, spans, shutdown));
-    Ok(Some((Tracer::new(config.ratio, Arc::new(OtlpSink { node, queue })), task)))
+    Ok(Some((Tracer::new(config.sample_ratio, Arc::new(OtlpSink { node, queue })), task)))
 }
 
 struct OtlpSink {

@@ -345,8 +345,7 @@ pub(crate) fn init_tls(dir: &Path) {
 }
 
 /// All devices of tests are new, and come from here; the disk is as full as a developer's.
-pub(crate) const LIMITS_CONFIG: &str =
-    "[limits]\nnewcomers-room = 100\nregistrations-per-hour = 0\nconnections-by-address = 0\n";
+pub(crate) const LIMITS_CONFIG: &str = "[limits]\nnew-device-disk-share = 100\nregistrations-per-hour = 0\nconnections-per-address = 0\n";
 
 /// Writes that node's configuration, with its data in `DIR/data`: `cluster` are keys of its section, `more`
 /// all sections that say something.

@@ -95,7 +95,7 @@ impl BlobUploader {
             .map_err(to_outcome)?
             .unwrap_or(ANONYMOUS_OWNER);
         if owner == ANONYMOUS_OWNER
-            && (self.user_policy == UserPolicy::Added || !self.has_public_blobs)
+            && (self.user_policy == UserPolicy::Allowlist || !self.has_public_blobs)
         {
             return Err(ResultCode::REQUIRES_AUTHENTICATION);
         }

@@ -13,9 +13,12 @@ use crate::{
 /// Starts a server for user 1 and publishes three records that notify that user. User 1 writes the
 /// first, and an outside user writes the other two.
 async fn start_with_replies(inbox: InboxPolicy) -> (TestNode, Vec<Record>) {
-    let node =
-        TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Added, inbox, ..config })
-            .await;
+    let node = TestNode::start_with(|config| MosaicConfig {
+        users: UserPolicy::Allowlist,
+        inbox,
+        ..config
+    })
+    .await;
     node.admin_request(&format!("PUT users/{}", user_key(1).public_key()), "").await;
     let (connection, tags) = (node.connect(None).await, &Tag::notify(&user_key(1).public_key()));
     let mut records = Vec::new();

@@ -26,7 +26,8 @@ async fn find_by_tags(node: &TestNode, reader: u8, tags: &[u8]) -> Vec<Record> {
 async fn private_message_reaches_all_twelve_recipients() {
     // Only the last recipient is a user of this server.
     let node =
-        TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Added, ..config }).await;
+        TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Allowlist, ..config })
+            .await;
     node.admin_request(&format!("PUT users/{}", user_key(111).public_key()), "").await;
     let message = RecordDraft {
         kind: DIRECT_MESSAGE,

@@ -8,7 +8,8 @@ use crate::{TestNode, draft, http_request, submit, user_key, with_timeout};
 #[tokio::test]
 async fn server_accepts_only_records_by_or_for_its_users() {
     let node =
-        TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Added, ..config }).await;
+        TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Allowlist, ..config })
+            .await;
     let (member, outsider) = (user_key(1), user_key(2));
     let path = format!("/admin/v1/mosaic/users/{}", member.public_key());
     let admin_request = async |request: &str| {

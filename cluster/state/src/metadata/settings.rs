@@ -38,20 +38,20 @@ const STUN_URLS: (&str, &str) = ("stun-urls", "addresses such as stun:turn.examp
 const TURN_URLS: (&str, &str) = ("turn-urls", "addresses such as turn:turn.example.org:3478");
 const BANNED_NETWORKS: (&str, &str) = ("banned-networks", "at most 1000 networks");
 const SHARED_NETWORKS: (&str, &str) = ("shared-networks", "at most 100 networks");
-const TTL_MAX: (&str, &str) = ("ttl-max", "from 1m to 366days");
-const TTL_DEFAULT: (&str, &str) = ("ttl-default", "from 1s to `ttl-max`");
-const DEVICE_RATE: (&str, &str) = ("device-rate", "from 1KiB, or none");
-const LINK_RATE: (&str, &str) = ("link-rate", "from 1KiB, or none");
+const TTL_MAX: (&str, &str) = ("max-ttl", "from 1m to 366days");
+const TTL_DEFAULT: (&str, &str) = ("default-ttl", "from 1s to `max-ttl`");
+const DEVICE_RATE: (&str, &str) = ("device-bandwidth", "from 1KiB, or none");
+const LINK_RATE: (&str, &str) = ("connection-bandwidth", "from 1KiB, or none");
 const REGISTRATIONS_PER_HOUR: (&str, &str) = ("registrations-per-hour", "up to 1000000, or none");
 const SENDER_SHARE: (&str, &str) = ("sender-share", "from 1 to 100");
-const NEWCOMERS_SHARE: (&str, &str) = ("newcomers-share", "from 1 to 100");
+const NEWCOMERS_SHARE: (&str, &str) = ("new-device-share", "from 1 to 100");
 const MAILBOX_MESSAGES: (&str, &str) = ("mailbox-messages", "from 100 to 100000");
 const MAILBOX_SIZE: (&str, &str) = ("mailbox-size", "from 1MiB to 1GiB");
 const UNREGISTERED_MESSAGES: (&str, &str) = ("unregistered-messages", "from 1 to 10000");
 const UNREGISTERED_SIZE: (&str, &str) = ("unregistered-size", "from 1KiB to 64MiB");
 const DEDUP_WINDOW: (&str, &str) = ("dedup-window", "from 1m to 1day");
-const NEWCOMERS_ROOM: (&str, &str) = ("newcomers-room", "from 1 to 100");
-const CONNECTIONS_BY_ADDRESS: (&str, &str) = ("connections-by-address", "up to 1000000, or none");
+const NEWCOMERS_ROOM: (&str, &str) = ("new-device-disk-share", "from 1 to 100");
+const CONNECTIONS_BY_ADDRESS: (&str, &str) = ("connections-per-address", "up to 1000000, or none");
 
 /// Cluster-wide settings, replicated to every node through the metadata group.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,23 +123,23 @@ impl ClusterSettings {
         let (client_limits, runtime) = (&mut self.client_limits, &mut self.runtime);
         match setting {
             Setting::MessageBytes(bytes) => client_limits.max_message_bytes = bytes,
-            Setting::TtlDefaultMs(ms) => self.default_ttl_ms = ms,
-            Setting::TtlMaxMs(ms) => client_limits.max_ttl_ms = ms,
+            Setting::DefaultTtlMs(ms) => self.default_ttl_ms = ms,
+            Setting::MaxTtlMs(ms) => client_limits.max_ttl_ms = ms,
             Setting::RequestsPerSecond(count) => client_limits.requests_per_second = count,
             Setting::RequestsBurst(count) => client_limits.requests_burst = count,
             Setting::Registration(admission) => runtime.registration = Some(admission),
             Setting::Files(enabled) => runtime.files = enabled,
-            Setting::LiveFrames(enabled) => runtime.live_frames = enabled,
+            Setting::EphemeralFrames(enabled) => runtime.ephemeral_frames = enabled,
             Setting::Push(enabled) => runtime.push = enabled,
-            Setting::DeviceRate(bytes) => runtime.device_rate = bytes,
-            Setting::LinkRate(bytes) => runtime.link_rate = bytes,
+            Setting::DeviceBandwidth(bytes) => runtime.device_rate = bytes,
+            Setting::ConnectionBandwidth(bytes) => runtime.link_rate = bytes,
             Setting::RegistrationsPerHour(count) => runtime.registrations_per_hour = count,
             Setting::RegistrationsBurst(count) => runtime.registrations_burst = count,
-            Setting::ConnectionsByAddress(count) => runtime.connections_by_address = count,
+            Setting::ConnectionsPerAddress(count) => runtime.connections_per_address = count,
             Setting::MailboxMessages(count) => self.shard_quotas_mut().max_mailbox_messages = count,
             Setting::MailboxBytes(bytes) => self.shard_quotas_mut().max_mailbox_bytes = bytes,
             Setting::SenderShare(share) => self.shard_quotas_mut().shares.sender_percent = share,
-            Setting::NewcomersShare(share) => {
+            Setting::NewDeviceShare(share) => {
                 self.shard_quotas_mut().shares.new_devices_percent = share
             }
             Setting::UnregisteredMessages(count) => {
@@ -151,7 +151,7 @@ impl ClusterSettings {
             Setting::SenderMessages(count) => runtime.sender_messages = count,
             Setting::SenderBytes(bytes) => runtime.sender_bytes = bytes,
             Setting::SenderFileBytes(bytes) => runtime.sender_file_bytes = bytes,
-            Setting::NewcomersRoom(share) => runtime.new_device_capacity_percent = share,
+            Setting::NewDeviceDiskShare(share) => runtime.new_device_capacity_percent = share,
             Setting::SharedNetworks(networks) => runtime.shared_networks = networks,
             Setting::BannedNetworks(networks) => runtime.banned_networks = networks,
             Setting::TimestampSkewMs(ms) => runtime.timestamp_skew_ms = Some(ms),
@@ -168,29 +168,29 @@ impl ClusterSettings {
             (&self.client_limits, &self.runtime, self.shard_quotas());
         vec![
             Setting::MessageBytes(client_limits.max_message_bytes),
-            Setting::TtlDefaultMs(self.default_ttl_ms),
-            Setting::TtlMaxMs(client_limits.max_ttl_ms),
+            Setting::DefaultTtlMs(self.default_ttl_ms),
+            Setting::MaxTtlMs(client_limits.max_ttl_ms),
             Setting::RequestsPerSecond(client_limits.requests_per_second),
             Setting::RequestsBurst(client_limits.requests_burst),
             Setting::Registration(runtime.registration.unwrap_or_default()),
             Setting::Files(runtime.files),
-            Setting::LiveFrames(runtime.live_frames),
+            Setting::EphemeralFrames(runtime.ephemeral_frames),
             Setting::Push(runtime.push),
-            Setting::DeviceRate(runtime.device_rate),
-            Setting::LinkRate(runtime.link_rate),
+            Setting::DeviceBandwidth(runtime.device_rate),
+            Setting::ConnectionBandwidth(runtime.link_rate),
             Setting::RegistrationsPerHour(runtime.registrations_per_hour),
             Setting::RegistrationsBurst(runtime.registrations_burst),
-            Setting::ConnectionsByAddress(runtime.connections_by_address),
+            Setting::ConnectionsPerAddress(runtime.connections_per_address),
             Setting::MailboxMessages(shard_quotas.max_mailbox_messages),
             Setting::MailboxBytes(shard_quotas.max_mailbox_bytes),
             Setting::SenderShare(shard_quotas.shares.sender_percent),
-            Setting::NewcomersShare(shard_quotas.shares.new_devices_percent),
+            Setting::NewDeviceShare(shard_quotas.shares.new_devices_percent),
             Setting::UnregisteredMessages(shard_quotas.max_unregistered_messages),
             Setting::UnregisteredBytes(shard_quotas.max_unregistered_bytes),
             Setting::SenderMessages(runtime.sender_messages),
             Setting::SenderBytes(runtime.sender_bytes),
             Setting::SenderFileBytes(runtime.sender_file_bytes),
-            Setting::NewcomersRoom(runtime.new_device_capacity_percent),
+            Setting::NewDeviceDiskShare(runtime.new_device_capacity_percent),
             Setting::SharedNetworks(runtime.shared_networks.clone()),
             Setting::BannedNetworks(runtime.banned_networks.clone()),
             Setting::TimestampSkewMs(runtime.timestamp_skew_ms()),
@@ -258,7 +258,7 @@ impl ClusterSettings {
                 0,
             ),
             // No listener accepts more than 1,000,000 connections.
-            (CONNECTIONS_BY_ADDRESS, runtime.connections_by_address.into(), 0, 1_000_000),
+            (CONNECTIONS_BY_ADDRESS, runtime.connections_per_address.into(), 0, 1_000_000),
         ];
         match checks.iter().find(|(_, value, min, max)| !(min..=max).contains(&value)) {
             Some(&((setting, bounds), ..)) => Err(SettingError { setting, bounds }),
@@ -284,13 +284,13 @@ impl From<&ClusterSettings> for ClientPolicy {
             max_mailbox_bytes: shard_quotas.max_mailbox_bytes,
             registration: runtime.registration.unwrap_or_default(),
             files_enabled: runtime.files,
-            ephemeral_frames_enabled: runtime.live_frames,
+            ephemeral_frames_enabled: runtime.ephemeral_frames,
             push_enabled: runtime.push,
             device_rate: runtime.device_rate,
             link_rate: runtime.link_rate,
             registrations_per_hour: runtime.registrations_per_hour,
             registrations_burst: runtime.registrations_burst,
-            max_connections_per_address: runtime.connections_by_address,
+            max_connections_per_address: runtime.connections_per_address,
             max_sender_messages: runtime.sender_messages,
             max_sender_bytes: runtime.sender_bytes,
             max_sender_file_bytes: runtime.sender_file_bytes,
@@ -339,7 +339,8 @@ pub struct RuntimeSettings {
     /// Whether file uploads are enabled.
     pub files: bool,
     /// Whether ephemeral frames, which are never stored, are relayed.
-    pub live_frames: bool,
+    #[serde(rename = "live_frames")]
+    pub ephemeral_frames: bool,
     /// Whether push notifications to offline devices are enabled.
     pub push: bool,
     /// Bandwidth limit of one device on one node, in bytes per second in each direction. 0 means no
@@ -352,7 +353,8 @@ pub struct RuntimeSettings {
     /// Burst limit for registrations. See [`ClientPolicy::registrations_burst`].
     pub registrations_burst: u32,
     /// Connection limit per client address. See [`ClientPolicy::max_connections_per_address`].
-    pub connections_by_address: u32,
+    #[serde(rename = "connections_by_address")]
+    pub connections_per_address: u32,
     /// Mailbox quotas that shards enforce, or `None` to use the values from bootstrap.
     pub shard_quotas: Option<ShardQuotas>,
     /// Maximum number of pending messages per sender. See [`ClientPolicy::max_sender_messages`].
@@ -396,13 +398,13 @@ impl Default for RuntimeSettings {
         Self {
             registration: None,
             files: policy.files_enabled,
-            live_frames: policy.ephemeral_frames_enabled,
+            ephemeral_frames: policy.ephemeral_frames_enabled,
             push: policy.push_enabled,
             device_rate: policy.device_rate,
             link_rate: policy.link_rate,
             registrations_per_hour: policy.registrations_per_hour,
             registrations_burst: policy.registrations_burst,
-            connections_by_address: policy.max_connections_per_address,
+            connections_per_address: policy.max_connections_per_address,
             shard_quotas: None,
             sender_messages: policy.max_sender_messages,
             sender_bytes: policy.max_sender_bytes,
@@ -489,18 +491,18 @@ mod tests {
         assert_eq!(ClusterSettings::default().validate(), Ok(()));
         assert_eq!(validate_with(Setting::MessageBytes(1024)), Ok(()));
         assert_eq!(validate_with(Setting::MessageBytes((1 << 20) + 1)), Err("message-size"));
-        assert_eq!(validate_with(Setting::TtlDefaultMs(91 * 86_400_000)), Err("ttl-default"));
-        assert_eq!(validate_with(Setting::TtlMaxMs(366 * 86_400_000)), Ok(()));
-        assert_eq!(validate_with(Setting::TtlMaxMs(367 * 86_400_000)), Err("ttl-max"));
+        assert_eq!(validate_with(Setting::DefaultTtlMs(91 * 86_400_000)), Err("default-ttl"));
+        assert_eq!(validate_with(Setting::MaxTtlMs(366 * 86_400_000)), Ok(()));
+        assert_eq!(validate_with(Setting::MaxTtlMs(367 * 86_400_000)), Err("max-ttl"));
         assert_eq!(
-            validate_with(Setting::TtlMaxMs(86_400_000)),
-            Err("ttl-default"),
-            "ttl-default must be lowered before ttl-max"
+            validate_with(Setting::MaxTtlMs(86_400_000)),
+            Err("default-ttl"),
+            "default-ttl must be lowered before max-ttl"
         );
         assert_eq!(validate_with(Setting::RequestsPerSecond(0)), Err("requests-per-second"));
         assert_eq!(validate_with(Setting::RequestsBurst(0)), Err("requests-burst"));
-        assert_eq!(validate_with(Setting::DeviceRate(0)), Ok(()));
-        assert_eq!(validate_with(Setting::DeviceRate(1)), Err("device-rate"));
+        assert_eq!(validate_with(Setting::DeviceBandwidth(0)), Ok(()));
+        assert_eq!(validate_with(Setting::DeviceBandwidth(1)), Err("device-bandwidth"));
         assert_eq!(validate_with(Setting::SenderShare(0)), Err("sender-share"));
         assert_eq!(validate_with(Setting::MailboxMessages(99)), Err("mailbox-messages"));
         let networks = vec!["192.0.2.1".parse().unwrap(); 101];
@@ -520,23 +522,23 @@ mod tests {
         for (name, text) in [
             ("registration", "closed"),
             ("files", "off"),
-            ("live-frames", "off"),
+            ("ephemeral-frames", "off"),
             ("push", "off"),
-            ("device-rate", "5KiB"),
-            ("link-rate", "6KiB"),
+            ("device-bandwidth", "5KiB"),
+            ("connection-bandwidth", "6KiB"),
             ("registrations-per-hour", "7"),
             ("registrations-burst", "8"),
-            ("connections-by-address", "9"),
+            ("connections-per-address", "9"),
             ("mailbox-messages", "110"),
             ("mailbox-size", "11MiB"),
             ("sender-share", "12"),
-            ("newcomers-share", "13"),
+            ("new-device-share", "13"),
             ("unregistered-messages", "14"),
             ("unregistered-size", "15KiB"),
             ("sender-messages", "160"),
             ("sender-size", "17MiB"),
             ("sender-files-size", "19MiB"),
-            ("newcomers-room", "18"),
+            ("new-device-disk-share", "18"),
             ("shared-networks", "192.0.2.0/24"),
             ("banned-networks", "198.51.100.0/24"),
             ("timestamp-skew", "20s"),

@@ -167,8 +167,8 @@ fn is_baseline_setting(setting: &Setting) -> bool {
     matches!(
         setting,
         Setting::MessageBytes(_)
-            | Setting::TtlDefaultMs(_)
-            | Setting::TtlMaxMs(_)
+            | Setting::DefaultTtlMs(_)
+            | Setting::MaxTtlMs(_)
             | Setting::RequestsPerSecond(_)
             | Setting::RequestsBurst(_)
     )

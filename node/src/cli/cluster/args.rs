@@ -189,7 +189,10 @@ pub(super) struct SetArgs {
 
 /// Returns a parser that accepts the name of any setting and lists the descriptions in the help.
 fn setting_names() -> PossibleValuesParser {
-    Setting::ALL.iter().map(|(name, about)| PossibleValue::new(*name).help(about.trim())).into()
+    let current =
+        Setting::ALL.iter().map(|(name, about)| PossibleValue::new(*name).help(about.trim()));
+    let deprecated = Setting::RENAMED.iter().map(|(name, _)| PossibleValue::new(*name).hide(true));
+    current.chain(deprecated).into()
 }
 
 impl SetArgs {

@@ -131,6 +131,9 @@ async fn join(args: &JoinArgs) -> Result<(), ExitError> {
 }
 
 async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
+    if let Some(new) = heliograph_cluster_api::Setting::replacement_for(&args.setting) {
+        eprintln!("warning: setting `{}` is deprecated; use `{new}`", args.setting);
+    }
     let setting = args.parse().or_exit(ExitReason::Configuration)?;
     ClusterClient::from_args(&args.admin)?.update_setting(setting).await?;
     print_done(args.admin.output, "the setting takes effect on all nodes within 1 second");

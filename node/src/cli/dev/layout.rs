@@ -28,9 +28,9 @@ use crate::{
     clock, cluster_id,
     config::{
         AcmeSection, AdminSection, CallsSection, ClientSection, ClientTls, ClusterSection, Config,
-        HealthSection, LimitsSection, LogSection, MemberSection, MeshSection, MosaicSection,
-        NodeSection, PeerSection, PushSection, ShutdownSection, Size, StorageSection,
-        TracesSection,
+        HealthSection, LimitsSection, LogSection, MemberSection, MeshSection, MetricsSection,
+        MosaicSection, NodeSection, PeerSection, PushSection, ShutdownSection, Size,
+        StorageSection, TracesSection,
     },
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::OperatorInfo,
@@ -301,6 +301,7 @@ impl DevLayout {
             admin: AdminSection { listen: node.admin, token_file: Some(self.token_path()) },
             acme: AcmeSection::default(),
             health: HealthSection::default(),
+            metrics: MetricsSection::default(),
             calls: CallsSection::default(),
             mesh: MeshSection {
                 listen: Some(node.mqtt),
@@ -312,12 +313,12 @@ impl DevLayout {
             // All local clients are trusted, so disable the abuse limits.
             limits: LimitsSection {
                 sender_share: 100,
-                newcomers_share: 100,
-                newcomers_room: 100,
+                new_device_share: 100,
+                new_device_disk_share: 100,
                 sender_messages: 0,
                 sender_size: Size(0),
                 registrations_per_hour: 0,
-                connections_by_address: 0,
+                connections_per_address: 0,
                 shared_networks: Subnet::LOOPBACK.to_vec(),
                 ..LimitsSection::default()
             },
@@ -325,7 +326,8 @@ impl DevLayout {
             operator: OperatorInfo::default(),
             log: LogSection::default(),
             traces: TracesSection::default(),
-            shutdown: ShutdownSection { deadline: NODE_SHUTDOWN_TIMEOUT, ..Default::default() },
+            shutdown: ShutdownSection { timeout: NODE_SHUTDOWN_TIMEOUT, ..Default::default() },
+            deprecations: Vec::new(),
             explicit_keys: BTreeSet::new(),
         }
     }

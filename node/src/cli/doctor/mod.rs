@@ -98,6 +98,10 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
     match serve::load_config(&args.config) {
         Ok(config) => {
             report(check_config(&args.config, &config));
+            for deprecation in &config.deprecations {
+                let advice = "rename it when you no longer need to roll back to release 0.2";
+                report(Finding::warning("configuration", deprecation.to_string(), advice));
+            }
             check_drift(&config).into_iter().for_each(&mut report);
             check_certificates(&config).into_iter().for_each(&mut report);
             system::run_checks(&config).into_iter().for_each(&mut report);

@@ -72,7 +72,7 @@ fn check_disk(config: &Config) -> Finding {
             return Finding::error(CHECK, format!("cannot write to {path}: {error}"), advice);
         }
     };
-    let min_free = config.storage.disk_free_min.bytes();
+    let min_free = config.storage.min_free_disk.bytes();
     let message = format!("{} free in {path}, fsync takes {fsync_latency:.1?}", HumanBytes(free));
     match () {
         () if free < min_free => Finding::error(
@@ -116,11 +116,11 @@ fn measure_fsync_latency(dir: &Path) -> io::Result<Duration> {
 fn check_open_files(config: &Config) -> Finding {
     const CHECK: &str = "open files";
     match serve::max_client_connections(config) {
-        Ok(capacity) if capacity < config.client.connections_max as u64 => Finding::warning(
+        Ok(capacity) if capacity < config.client.max_connections as u64 => Finding::warning(
             CHECK,
             format!(
                 "the limit allows only {capacity} of the {} configured connections",
-                config.client.connections_max
+                config.client.max_connections
             ),
             "raise the hard limit for the node process (`ulimit -Hn`, or `LimitNOFILE=` in a \
              systemd unit; the packaged unit already sets it)",

@@ -129,7 +129,7 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
                 }
                 ("added", false) => {}
                 _ => outln!(
-                    "the server is open to all users; set `mosaic.users = \"added\"` to \
+                    "the server is open to all users; set `mosaic.users = \"allowlist\"` to \
                      restrict it to the listed users"
                 ),
             }

@@ -114,7 +114,7 @@ pub(super) enum MosaicCommand {
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Manage the server's users, for clusters where `mosaic.users` is "added"
+    /// Manage the server's users, for clusters where `mosaic.users` is "allowlist"
     #[command(subcommand)]
     User(UserCommand),
     /// Hide a user's records, a single record or a blob from all readers

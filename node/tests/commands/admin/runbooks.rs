@@ -210,7 +210,7 @@ fn send_partial_requests(client: &HttpClient, key: &str) -> Vec<TcpStream> {
 #[test]
 fn raising_client_memory_limit_stops_rejections() {
     const REJECTIONS_METRIC: &str = "heliograph_server_client_memory_rejections_total";
-    let node = SingleNode::start("memory-max = \"16MiB\"");
+    let node = SingleNode::start("max-memory = \"16MiB\"");
     let alice = node.client.register("alice");
     let requests = send_partial_requests(&node.client, &alice);
     wait_until(
@@ -220,7 +220,7 @@ fn raising_client_memory_limit_stops_rejections() {
     );
     drop(requests);
 
-    let node = node.restart("memory-max = \"256MiB\"");
+    let node = node.restart("max-memory = \"256MiB\"");
     let mut requests = send_partial_requests(&node.client, &alice);
     let held = || metric(&node.client, "heliograph_server_client_memory_bytes", &[]);
     wait_until("they hold more than there was", held, |bytes| *bytes > f64::from(16 << 20));
@@ -233,7 +233,7 @@ fn raising_client_memory_limit_stops_rejections() {
 
 #[test]
 fn old_keys_are_destroyed_after_key_directory_repair() {
-    let node = SingleNode::start("[storage]\nkey-epoch = \"2s\"");
+    let node = SingleNode::start("[storage]\nkey-rotation-interval = \"2s\"");
     let epoch = metric(&node.client, "heliograph_node_key_rotation_interval_seconds", &[]);
     let epochs = || metric(&node.client, "heliograph_storage_oldest_key_age_seconds", &[]) / epoch;
     // A link to a directory in its place keeps even root from overwriting the newest key.

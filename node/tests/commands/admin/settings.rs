@@ -56,10 +56,15 @@ fn cluster_settings_take_effect_at_runtime() {
     assert!(pending.as_array().unwrap().len() >= 100, "what was accepted stays: {pending}");
 
     // They are shown as they were set, and wrong ones are refused with what they may be.
+    let deprecated = run_cluster(dir.path(), &["set", "ttl-max", "100days"]);
+    let warning = utf8(&deprecated.stderr);
+    assert!(deprecated.status.success(), "{warning}");
+    assert!(warning.contains("setting `ttl-max` is deprecated; use `max-ttl`"), "{warning}");
     set(dir.path(), "shared-networks", "203.0.113.0/24,198.51.100.7");
     let output = run_cluster(dir.path(), &["settings", "--output", "json"]);
     let output: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!((&output["files"], &output["mailbox-messages"]), (&json!("off"), &json!("100")));
+    assert_eq!(output["max-ttl"], "100days");
     assert_eq!(output["shared-networks"], "203.0.113.0/24,198.51.100.7/32");
     let human_output = utf8(&run_cluster(dir.path(), &["settings"]).stdout);
     assert!(human_output.contains("Allow file uploads"), "{human_output}");

@@ -22,12 +22,12 @@ use crate::{
 
 /// Of all nodes: so short that the test sees the end of some.
 const SETTINGS: [(&str, &str); 5] = [
-    ("HELIOGRAPH_TRACES__RATIO", "1.0"),
+    ("HELIOGRAPH_TRACES__SAMPLE_RATIO", "1.0"),
     ("HELIOGRAPH_LOG__LEVEL", "trace"),
-    ("HELIOGRAPH_STORAGE__KEY_EPOCH", "8s"),
+    ("HELIOGRAPH_STORAGE__KEY_ROTATION_INTERVAL", "8s"),
     ("HELIOGRAPH_STORAGE__LOG_SEGMENT_SIZE", "1MiB"),
     // Where the test has a push service.
-    ("HELIOGRAPH_PUSH__NETWORKS", "[\"127.0.0.0/8\"]"),
+    ("HELIOGRAPH_PUSH__ALLOWED_PRIVATE_NETWORKS", "[\"127.0.0.0/8\"]"),
 ];
 
 /// What a thief finds who comes while the node does nothing.

@@ -69,7 +69,7 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
     let (source, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let dht = mainline::Testnet::builder(5).build().unwrap();
     let settings = [
-        ("HELIOGRAPH_MOSAIC__DHT", &*format!("{:?}", dht.bootstrap)),
+        ("HELIOGRAPH_MOSAIC__DHT_BOOTSTRAP_NODES", &*format!("{:?}", dht.bootstrap)),
         ("HELIOGRAPH_MOSAIC__URLS", r#"["mosaic://relay.example.org"]"#),
     ];
     let mut clusters = [

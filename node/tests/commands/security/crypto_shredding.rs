@@ -18,7 +18,7 @@ use rustix::process::Signal;
 use crate::support;
 
 /// Short enough for a test, long enough to send and copy within one.
-const KEY_EPOCH: &str = "6s";
+const KEY_ROTATION_INTERVAL: &str = "6s";
 /// In each body, and nowhere else.
 const CANARY: &str = "0f1e2d3c-only-the-recipient-may-read-this";
 
@@ -47,7 +47,7 @@ impl SingleNode {
         let http = support::free_port();
         let sections = format!(
             "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n\n\
-             [storage]\nkey-epoch = \"{KEY_EPOCH}\"\nlog-segment-size = \"1MiB\"\n"
+             [storage]\nkey-rotation-interval = \"{KEY_ROTATION_INTERVAL}\"\nlog-segment-size = \"1MiB\"\n"
         );
         let child = support::spawn_single_node(dir.path(), "replicas = 1\nshards = 2", &sections);
         let node = Self { child, url: format!("http://127.0.0.1:{http}"), dir };
@@ -218,7 +218,7 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
         if is_destroyed { Ok(()) } else { Err(remaining) }
     });
     let elapsed = acked_at.elapsed();
-    eprintln!("key epoch {KEY_EPOCH}: forgotten {elapsed:?} after the acknowledgement");
+    eprintln!("key epoch {KEY_ROTATION_INTERVAL}: forgotten {elapsed:?} after the acknowledgement");
 
     let live = copies.path().join("live");
     node.copy_to(&live);

@@ -14,7 +14,7 @@ fn sighup_reloads_log_level_and_enables_trace_ids() {
     let [port, unused_port] = [(); 2].map(|()| support::free_port());
     let sections = format!(
         "[client]\nlisten = \"127.0.0.1:{port}\"\ntls = \"off\"\n\
-         [traces]\ncollector-url = \"http://127.0.0.1:{unused_port}\"\nratio = 1.0\n\
+         [traces]\ncollector-url = \"http://127.0.0.1:{unused_port}\"\nsample-ratio = 1.0\n\
          [log]\nformat = \"json\"\n"
     );
     let node =

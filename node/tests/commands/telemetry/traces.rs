@@ -61,7 +61,7 @@ fn message_produces_one_trace_across_all_nodes() {
     let (url, receiver) = start_collector();
     let dir = tempfile::tempdir().unwrap();
     let settings =
-        [("HELIOGRAPH_TRACES__COLLECTOR_URL", &*url), ("HELIOGRAPH_TRACES__RATIO", "1.0")];
+        [("HELIOGRAPH_TRACES__COLLECTOR_URL", &*url), ("HELIOGRAPH_TRACES__SAMPLE_RATIO", "1.0")];
     let mut dev = DevCluster::start_with_env(dir.path(), 3, &settings);
     let nodes = dev.wait_until_ready();
     let clients: Vec<_> = nodes.iter().map(|node| HttpClient::new(&node.url)).collect();

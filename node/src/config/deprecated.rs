@@ -1,0 +1,174 @@
+//! Deprecated names of configuration keys and values.
+//!
+//! The file and each environment variable are translated to the current names before they are
+//! merged. A variable therefore overrides the file even if only one of them uses a deprecated name.
+
+use std::fmt;
+
+use figment::value::{Dict, Value};
+
+/// Keys that were renamed after release 0.2, as `(deprecated, current)`.
+///
+/// A key in an array of tables, such as `mesh.issuers`, is renamed in every table.
+pub(super) const RENAMED_KEYS: &[(&str, &str)] = &[
+    ("client.connections-max", "client.max-connections"),
+    ("client.memory-max", "client.max-memory"),
+    ("health.watchers", "metrics.allowed-cidrs"),
+    ("limits.connections-by-address", "limits.connections-per-address"),
+    ("limits.live-frames", "limits.ephemeral-frames"),
+    ("limits.newcomers-room", "limits.new-device-disk-share"),
+    ("limits.newcomers-share", "limits.new-device-share"),
+    ("limits.ttl-default", "limits.default-ttl"),
+    ("limits.ttl-max", "limits.max-ttl"),
+    ("mesh.hops-max", "mesh.max-hops"),
+    ("mesh.issuers.keys-url", "mesh.issuers.jwks-url"),
+    ("mesh.networks", "mesh.allowed-private-networks"),
+    ("mesh.refused-words", "mesh.blocked-words"),
+    ("mosaic.dht", "mosaic.dht-bootstrap-nodes"),
+    ("operator.map-credit", "operator.map-attribution"),
+    ("push.networks", "push.allowed-private-networks"),
+    ("shutdown.deadline", "shutdown.timeout"),
+    ("shutdown.notice", "shutdown.delay"),
+    ("storage.disk-free-min", "storage.min-free-disk"),
+    ("storage.key-epoch", "storage.key-rotation-interval"),
+    ("traces.ratio", "traces.sample-ratio"),
+];
+
+/// Values that were renamed after release 0.2, as `(key, deprecated, current)`.
+pub(super) const RENAMED_VALUES: &[(&str, &str, &str)] =
+    &[("mosaic.users", "added", "allowlist"), ("mosaic.users", "everybody", "everyone")];
+
+/// The key whose values are the names of other keys.
+const IGNORE_DRIFT: &str = "cluster.ignore-drift";
+
+/// A use of a deprecated name. Displays as a warning that names the replacement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Deprecation {
+    /// A deprecated key in the file.
+    Key { old: &'static str, new: &'static str },
+    /// A deprecated environment variable.
+    Variable { old: String, new: String },
+    /// A deprecated value of `key`.
+    Value { key: &'static str, old: &'static str, new: &'static str },
+}
+
+impl Deprecation {
+    /// Returns the error message for a configuration that also sets the replacement.
+    pub(super) fn conflict_message(&self) -> String {
+        let (old, new) = match self {
+            Self::Key { old, new } | Self::Value { old, new, .. } => (*old, *new),
+            Self::Variable { old, new } => (old.as_str(), new.as_str()),
+        };
+        format!("`{old}` and its replacement `{new}` are both set; remove `{old}`")
+    }
+}
+
+impl fmt::Display for Deprecation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Key { old, new } => {
+                write!(f, "configuration key `{old}` is deprecated; use `{new}`")
+            }
+            Self::Variable { old, new } => {
+                write!(f, "environment variable `{old}` is deprecated; use `{new}`")
+            }
+            Self::Value { key, old, new } => {
+                write!(f, "the value \"{old}\" of `{key}` is deprecated; use \"{new}\"")
+            }
+        }
+    }
+}
+
+/// Replaces the deprecated keys and values in `config` and returns the replacements made.
+///
+/// # Errors
+/// Returns the first deprecated key whose replacement is set as well.
+pub(super) fn translate(config: &mut Value) -> Result<Vec<Deprecation>, Deprecation> {
+    let mut found = Vec::new();
+    for &(old, new) in RENAMED_KEYS {
+        match rename_key(config, old, new) {
+            Ok(true) => found.push(Deprecation::Key { old, new }),
+            Ok(false) => {}
+            Err(BothSet) => return Err(Deprecation::Key { old, new }),
+        }
+    }
+    let key_names = RENAMED_KEYS.iter().map(|&(old, new)| (IGNORE_DRIFT, old, new));
+    for (key, old, new) in RENAMED_VALUES.iter().copied().chain(key_names) {
+        if find_mut(config, key).is_some_and(|value| replace_value(value, old, new)) {
+            found.push(Deprecation::Value { key, old, new });
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the name that the file uses for `key`, so that an error can point to the right line.
+pub(super) fn key_as_written(key: &str, deprecations: &[Deprecation]) -> String {
+    let renamed = deprecations.iter().find_map(|deprecation| match deprecation {
+        Deprecation::Key { old, new } => key.strip_prefix(new).map(|rest| format!("{old}{rest}")),
+        _ => None,
+    });
+    renamed.unwrap_or_else(|| key.to_owned())
+}
+
+/// A deprecated key and its replacement are both set.
+struct BothSet;
+
+/// Moves the value at the dotted path `old` to `new`. Returns `true` if there was a value.
+fn rename_key(parent: &mut Value, old: &str, new: &str) -> Result<bool, BothSet> {
+    let table = match parent {
+        Value::Dict(_, table) => table,
+        Value::Array(_, items) => {
+            return items
+                .iter_mut()
+                .try_fold(false, |found, item| Ok(rename_key(item, old, new)? || found));
+        }
+        _ => return Ok(false),
+    };
+    let (value, target, key) = match (old.split_once('.'), new.split_once('.')) {
+        (Some((from, old)), Some((to, new))) if from == to => {
+            return table.get_mut(from).map_or(Ok(false), |child| rename_key(child, old, new));
+        }
+        (Some((from, old)), Some((to, new))) => {
+            let value = table.get_mut(from).and_then(as_table).and_then(|from| from.remove(old));
+            let Some(value) = value else { return Ok(false) };
+            let section = table.entry(to.to_owned()).or_insert_with(|| Dict::new().into());
+            // If the section is not a table, parsing reports the error later.
+            let Some(section) = as_table(section) else { return Ok(true) };
+            (value, section, new)
+        }
+        _ => {
+            let Some(value) = table.remove(old) else { return Ok(false) };
+            (value, table, new)
+        }
+    };
+    target.insert(key.to_owned(), value).map_or(Ok(true), |_| Err(BothSet))
+}
+
+/// Replaces the string `old` in a value or an array. Returns `true` if it was found.
+fn replace_value(value: &mut Value, old: &str, new: &str) -> bool {
+    match value {
+        Value::String(_, text) if text == old => {
+            new.clone_into(text);
+            true
+        }
+        Value::Array(_, items) => {
+            let mut found = false;
+            for item in items {
+                found |= replace_value(item, old, new);
+            }
+            found
+        }
+        _ => false,
+    }
+}
+
+fn find_mut<'a>(config: &'a mut Value, key: &str) -> Option<&'a mut Value> {
+    key.split('.').try_fold(config, |value, name| as_table(value)?.get_mut(name))
+}
+
+fn as_table(value: &mut Value) -> Option<&mut Dict> {
+    match value {
+        Value::Dict(_, table) => Some(table),
+        _ => None,
+    }
+}
