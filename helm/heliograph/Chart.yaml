@@ -1,8 +1,8 @@
 apiVersion: v2
 name: heliograph
-description: A relay for sealed messages, on a cluster that loses none
+description: A clustered, end-to-end encrypted, store-and-forward message relay
 type: application
 version: 0.2.0
 appVersion: "0.2.0"
-# From 1.28 on a pod knows its own number, and pods can be numbered from 1.
+# The chart needs the pod index label and StatefulSet start ordinals, available since 1.28.
 kubeVersion: ">=1.28.0-0"

@@ -2,88 +2,102 @@
 # change them in an existing cluster. Nodes report a value that is set here but not in force as
 # configuration drift, with the command that fixes it. See docs/operations.md, Configuration drift.
 
-# The image: built from helm/Dockerfile.
+# The container image, built from helm/Dockerfile.
 image:
   repository: heliograph
-  # The chart's appVersion when empty.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# The nodes of the cluster, each a pod with a volume of its own. Once it has formed, more of them need a token to join, and
-# those that go are to be emptied first: docs/operations.md.
+# Number of nodes. Each node is a pod with its own volume. After the cluster is formed, a new node
+# needs a join token, and a node must be removed from the cluster before you scale down. See
+# docs/operations.md, Kubernetes.
 nodes: 3
-# Those that `heliograph cluster remove` has emptied, e.g. [4, 5]: a lower `nodes` ends no pod that is not named here.
+# Ids of the nodes that you removed with `heliograph cluster remove`, for example [4, 5]. The chart
+# rejects a lower `nodes` value unless every pod that it would delete is listed here.
 removedNodes: []
-# The secret with the tokens to join, also for who lost a disk, each under its node's number. It need not be there before the first
-# of them is.
+# Secret with join tokens for new nodes and for nodes that lost their disk. Each key is a node id.
+# The Secret does not have to exist until the first token is needed.
 joinSecretName: heliograph-join
-# Initial. How many nodes store each mailbox: 1 (for trying out), 3 or 5. To change it, restore a
-# backup into a new cluster.
+# Initial. Number of nodes that store each mailbox: 1 (for evaluation), 3 or 5. To change it,
+# restore a backup into a new cluster.
 replicas: 3
-# Initial. How many shards the mailboxes are spread over. It cannot be changed later.
+# Initial. Number of shards that the mailboxes are spread over. It cannot be changed later.
 shards: 16
-# Where nodes stand, in turn: of three zones node 4 is in the first again. Replicas are spread over them. Each has a storage
-# class whose volumes are there alone, e.g. { name: eu-west-1a, storageClass: disks-1a }. A node's zone does not change.
+# Availability zones to spread replicas across. Nodes are assigned round-robin: with three zones,
+# node 4 is in the first zone. Each zone needs a storage class that creates volumes only in that
+# zone, for example { name: eu-west-1a, storageClass: disks-1a }. A node cannot change its zone.
 zones: []
 
-# 32 hexadecimal digits: the id in the cluster.toml that `heliograph init-tls` wrote. Required.
+# Required. The cluster id (32 hexadecimal digits) from the cluster.toml that `heliograph init-tls`
+# created.
 clusterId: ""
 
 tls:
-  # The secret with the files of `heliograph init-tls`: cluster-ca.crt, client-ca.crt, and node-N.crt, node-N.key,
-  # node-N-https.crt, node-N-https.key for N from 1 to `nodes`. docs/operations.md says how to make it.
+  # Secret with the files that `heliograph init-tls` created: cluster-ca.crt, client-ca.crt and, for
+  # each node N, node-N.crt, node-N.key, node-N-https.crt and node-N-https.key. See
+  # docs/operations.md, Kubernetes.
   secretName: heliograph-tls
 
 client:
-  # Initial. Who may register a device: open (if empty), signed, invite or closed. In an existing
-  # cluster, run `heliograph cluster set registration`.
+  # Initial. Registration policy for new devices: open (if empty), signed, invite or closed. In an
+  # existing cluster, run `heliograph cluster set registration`.
   registration: ""
-  # Initial. pong (if empty), or explicit behind a proxy that answers WebSocket Pings itself. In an
-  # existing cluster, run `heliograph cluster set acknowledgement`.
+  # Initial. Acknowledgement mode for WebSocket clients: pong (if empty), or explicit behind a proxy
+  # that responds to Pings itself. In an existing cluster, run
+  # `heliograph cluster set acknowledgement`.
   acknowledgement: ""
-  # Where clients reach the cluster, e.g. https://relay.example.org.
+  # Public URL of the cluster, for example https://relay.example.org.
   publicUrl: ""
-  # A secret of the type kubernetes.io/tls, such as cert-manager keeps: the client port's certificate in all pods, in place
-  # of those of `init-tls`. Nodes read it again by themselves, minutes after it was renewed.
+  # Secret of type kubernetes.io/tls, for example from cert-manager. If set, all pods serve this
+  # certificate to clients instead of the certificates from `init-tls`. Nodes reload it within
+  # minutes of a renewal.
   tlsSecretName: ""
-  # Networks of proxies in front of the nodes, e.g. 10.0.0.0/8: they are believed who a client is, by whom limits count.
+  # Networks of the reverse proxies whose forwarding headers are trusted, for example [10.0.0.0/8].
+  # Per-address limits then apply to the client address that the proxy reports.
   trustedProxies: []
-  connectionsMax: 50000
+  # Maximum number of concurrent client connections per node.
+  maxConnections: 50000
 
-# The client port's certificate from an authority such as Let's Encrypt, which nodes get and renew by themselves.
+# Obtains and renews the client certificate from an ACME certificate authority (CA), such as Let's
+# Encrypt.
 acme:
-  # e.g. relay.example.org, whose port 443 leads to the nodes, with TLS as it came. You agree to the authority's terms.
+  # DNS names for the certificate, for example [relay.example.org]. Port 443 of each name must reach
+  # the nodes with TLS passthrough. By setting a name, you accept the CA's terms of service.
   names: []
-  # An e-mail address that it may write to.
+  # Contact email address for the CA.
   contact: ""
-  # Let's Encrypt when empty.
+  # URL of the ACME directory. Defaults to Let's Encrypt.
   directory: ""
-  # Have it look at port 80 instead, which the Service gets then: where 443 is behind a proxy that ends TLS.
+  # Use HTTP-01 challenges, and add port 80 to the Service. Enable this if a proxy terminates TLS on
+  # port 443.
   http: false
 
-# Who runs this, as the page at the cluster's address tells.
+# Information about the operator, shown in the web app.
 operator:
   name: ""
-  # An e-mail address, or a page.
+  # An email address, or the URL of a contact page.
   contact: ""
-  # Terms of use: a page, or a text.
+  # Terms of service, as a URL or as plain text.
   terms: ""
-  # Where the tiles of a map are, e.g. https://tiles.example.org/{z}/{x}/{y}.png, and whose map it is: then the page for
-  # radios has one. That server sees who looks at it.
+  # URL template for map tiles, for example https://tiles.example.org/{z}/{x}/{y}.png. If set, the
+  # Meshtastic page shows a map. The tile server sees the IP address of everyone who opens the map.
   mapTiles: ""
-  mapCredit: ""
+  # Attribution shown next to the map, as required by the tile server's terms.
+  mapAttribution: ""
 
-# How phones that sleep are woken.
+# Push notifications, which wake sleeping devices.
 push:
   # Initial. true (if null) or false. In an existing cluster, run `heliograph cluster set push`.
   enabled: null
-  # An e-mail address at which push services reach you; client.publicUrl when empty.
+  # Contact email address for push services. Defaults to client.publicUrl.
   contact: ""
-  # Networks of yours in which push services may be, e.g. 10.0.0.0/8.
-  networks: []
+  # Private networks in which push services are allowed, in addition to the Internet, for example
+  # [10.0.0.0/8].
+  allowedPrivateNetworks: []
 
-# What calls need behind home routers.
+# STUN and TURN servers that let calls traverse NAT.
 calls:
   # Initial. A list such as [stun:turn.example.org:3478]. In an existing cluster, run
   # `heliograph cluster set stun-urls`.
@@ -91,159 +105,181 @@ calls:
   # Initial. A list such as [turn:turn.example.org:3478]. In an existing cluster, run
   # `heliograph cluster set turn-urls`.
   turnUrls: null
-  # The secret with the key `turn-secret`, which the TURN servers have as well. Needed with turnUrls.
+  # Secret whose key `turn-secret` is shared with the TURN servers. Required with turnUrls.
   turnSecretName: ""
 
-# People write to Meshtastic radios from any browser: docs/operations.md, "Radios".
+# The Meshtastic frontend, which lets web users send messages to radios. See docs/operations.md,
+# Radios.
 mesh:
   enabled: false
-  # Where radios come in by MQTT. From private addresses plain text is taken as well as TLS.
+  # The Service for MQTT connections from gateway radios. Connections from private addresses may
+  # use plaintext instead of TLS.
   service:
     type: ClusterIP
     port: 8883
     annotations: {}
-  # The name of the mesh's primary channel, as radios have it.
+  # Name of the mesh's primary channel, as configured on the radios.
   channel: LongFast
-  # The secret with the key `channel-key`: the channel's, in Base64 as radios show it. When empty the one that they come with.
+  # Secret whose key `channel-key` holds the channel key in Base64. Defaults to Meshtastic's public
+  # default key.
   channelSecretName: ""
-  # Networks from which radios may come in without a password, e.g. 10.0.0.0/8.
+  # Networks from which gateways may connect without a password, for example [10.0.0.0/8].
   trustedNetworks: []
-  # Networks of yours in which webhooks, push services and issuers may be, beside the Internet.
-  networks: []
-  # Over how many radios a web user's message goes at most, up to 7: each of them takes the air for it.
-  hopsMax: 7
-  # Words that no text has which a gateway sends in its own name, and no web user's name.
-  refusedWords: []
-  # What web users may do, the first plan for all who have none, e.g.
-  # [{ name: free, messages: 0, answers: 5 }, { name: wanderer, messages: 50, price: "4.99" },
-  #  { name: guardian, messages: 500, nodes: 5, price: "12" }, { name: sanctuary, api: true, price: "50" }]
+  # Private networks in which webhooks, push services and token issuers are allowed, in addition to
+  # the Internet.
+  allowedPrivateNetworks: []
+  # Maximum hop limit of a web user's message, up to 7. Each hop uses airtime.
+  maxHops: 7
+  # Words that are not allowed in web user names, or in texts that a gateway sends under its own
+  # identity.
+  blockedWords: []
+  # Subscription plans and their limits. The first plan applies to accounts without one. Example:
+  # [{ name: free, messages: 0, answers: 5 }, { name: basic, messages: 50, price: "4.99" },
+  #  { name: plus, messages: 500, nodes: 5, price: "12" }, { name: pro, api: true, price: "50" }]
   plans: []
-  # Who else says who a web user is, e.g. { issuer: https://id.example.org, audience: heliograph,
-  # keysUrl: https://id.example.org/jwks.json }; in place of keysUrl secretName, a secret with the key `secret`.
+  # External issuers of authentication tokens, such as OpenID Connect providers. Example:
+  # [{ issuer: https://id.example.org, audience: heliograph, jwksUrl: https://id.example.org/jwks }]
+  # For HS256 tokens, replace jwksUrl with secretName: a Secret with the key `secret`.
   issuers: []
   billing:
-    # A BTCPay server where plans are paid, e.g. https://pay.example.org.
+    # URL of the BTCPay server that handles payments for plans, for example https://pay.example.org.
     url: ""
-    # The store's id there.
+    # The BTCPay store id.
     store: ""
     currency: USD
-    # The secret with the keys `api-key` and `webhook-secret`. Needed with url.
+    # Secret with the keys `api-key` and `webhook-secret`. Required with url.
     secretName: ""
 
-# People publish signed records and read those of others: docs/reference/mosaic.md.
+# The Mosaic frontend, which stores and serves signed records. See docs/reference/mosaic.md.
 mosaic:
   enabled: false
-  # What the cluster is to its users.
+  # The Mosaic roles that the cluster provides.
   roles: ["outbox", "inbox", "encryption"]
-  # Who they are: everybody, or those whom `heliograph mosaic user add` names ("added").
-  users: everybody
-  # Who reads what strangers answer them: public, moderated or private.
+  # The users that the cluster hosts: everyone, or allowlist for only the users added with
+  # `heliograph mosaic user add`.
+  users: everyone
+  # Read policy for replies from non-users: public, moderated or private.
   inbox: public
-  # How clients reach the cluster from the Internet, such as mosaic://relay.example.org:1320.
+  # Public Mosaic URLs of the cluster, for example [mosaic://relay.example.org:1320].
   urls: []
-  # Nodes through which it gets into the DHT of BitTorrent, to tell that: docs/reference/mosaic.md. Without any it stays out.
-  dht: []
+  # Bootstrap nodes of the BitTorrent DHT, in which the cluster publishes its URLs. The DHT is not
+  # used if the list is empty.
+  dhtBootstrapNodes: []
   # Disk usage, in percent, at which Mosaic begins to reject new data.
   diskShare: 60
   # Quota and retention for anonymous blobs and author-only records.
   anonymousSize: 1GiB
   anonymousRetention: 30days
-  # Where clients come in, by QUIC and by TCP.
+  # The Service for Mosaic clients, over QUIC and TCP.
   service:
     type: ClusterIP
     port: 1320
     annotations: {}
 
-# Commands such as `heliograph cluster status`, and the console.
+# The admin API, used by the web console and by commands such as `heliograph cluster status`.
 admin:
-  # The secret with the key `token`: 32 characters or more. Without it the port for them stays closed.
+  # Secret whose key `token` holds the admin token, at least 32 characters long. The admin API is
+  # disabled if this is empty.
   secretName: ""
   service:
-    # Other pods get in, too, by HTTPS. Otherwise it is open within each pod alone, where `kubectl exec` and
-    # `kubectl port-forward` reach it; then commands need no certificate.
+    # Expose the admin API to other pods over HTTPS. If false, it listens on loopback without TLS,
+    # and you reach it with `kubectl exec` or `kubectl port-forward`.
     enabled: false
     port: 7401
 
-# A backup of the running cluster, now and again: docs/operations.md, Backup and restore.
+# Scheduled backups of the running cluster. See docs/operations.md, Backup and restore.
 backup:
-  # When, as in "30 2 * * *" (UTC as a rule); never when empty. Needs admin.service.enabled; with client.tlsSecretName
-  # that secret has the `ca.crt` of a certificate that names the pods.
+  # Cron schedule, usually in UTC, for example "30 2 * * *". Backups are disabled if this is empty.
+  # Requires admin.service.enabled. If client.tlsSecretName is set, that Secret must contain
+  # `ca.crt`, and its certificate must be valid for the DNS names of the pods.
   schedule: ""
-  # Where to, as in s3://bucket/folder.
-  into: ""
-  # How many stay there. Older ones are removed, and their keys destroyed.
+  # Object store location for the backups, for example s3://bucket/folder.
+  destination: ""
+  # Number of backups to keep. Older backups are deleted, and their keys are destroyed.
   keep: 14
-  # The secret with the object store's AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION or AWS_ENDPOINT_URL.
+  # Secret with the object store's AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and AWS_REGION or
+  # AWS_ENDPOINT_URL.
   secretName: ""
-  # A volume claim for the keys that backups are sealed with. Whoever reads the object store must not have them.
+  # PersistentVolumeClaim that stores the encryption keys of the backups. Users who can read the
+  # object store must not have access to it.
   keysClaimName: ""
 
-# A new cluster out of a backup, with `helm install`: docs/operations.md, Kubernetes.
+# Restores a backup into a new cluster during `helm install`. See docs/operations.md, Kubernetes.
 restore:
-  # s3://bucket/folder/time, or a folder on the volume of claimName. Empty it as soon as all pods are ready.
+  # The backup to restore: s3://bucket/folder/time, or a directory on the volume in claimName. Clear
+  # this value as soon as all pods are ready.
   from: ""
-  # The secret with the files of this backup's keys.
+  # Secret with the key files of this backup.
   keysSecretName: ""
-  # For an object store: a secret like that of backup.secretName.
+  # To restore from an object store: a Secret with the same keys as backup.secretName.
   secretName: ""
-  # In place of one: a volume claim that all pods can read at once, as the user 10001.
+  # To restore from a volume: a PersistentVolumeClaim that all pods can read at the same time, as
+  # user 10001.
   claimName: ""
 
 log:
   level: info,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api::management=off,openraft::core::heartbeat=off
   format: json
 
-# Where the time of single messages goes: docs/operations.md, Traces.
+# OpenTelemetry tracing of individual messages. See docs/operations.md, Traces.
 traces:
+  # URL of an OTLP/HTTP collector. Tracing is disabled if this is empty.
   collectorUrl: ""
-  ratio: 0.01
+  # Fraction of messages to trace, from 0 to 1.
+  sampleRatio: 0.01
 
+# The Service for HTTPS and WebSocket clients.
 service:
   type: ClusterIP
   port: 8443
   annotations: {}
 
-# Clients come by a proxy of the cluster's, to the host of client.publicUrl. It speaks HTTPS to the nodes.
+# An Ingress for the host in client.publicUrl. The controller must connect to the nodes over HTTPS.
 ingress:
   enabled: false
-  # The cluster's default when empty.
+  # Defaults to the Kubernetes cluster's default ingress class.
   className: ""
-  # The certificate that clients see.
+  # Secret with the certificate that the Ingress serves to clients.
   tlsSecretName: ""
-  # What tells your controller that nodes speak HTTPS, e.g. nginx.ingress.kubernetes.io/backend-protocol: HTTPS.
+  # Annotations that make your controller use HTTPS for the backend, for example
+  # nginx.ingress.kubernetes.io/backend-protocol: HTTPS.
   annotations: {}
 
-# The same by the Gateway API, also for radios and Mosaic, with a Gateway that you have.
+# Gateway API routes for clients, radios and Mosaic, attached to an existing Gateway.
 gateway:
   enabled: false
+  # Name of the Gateway.
   name: ""
-  # The release's when empty.
+  # Namespace of the Gateway. Defaults to the release's namespace.
   namespace: ""
-  # HTTPRoute: the Gateway ends TLS and speaks HTTPS to the nodes. TLSRoute: it passes TLS on as it came, and clients see the
-  # nodes' certificate; all of them come from the Gateway's address then, and share its limits: docs/operations.md.
+  # With HTTPRoute, the Gateway terminates TLS and connects to the nodes over HTTPS. With TLSRoute,
+  # it passes TLS through, and clients see the nodes' certificate. All clients then have the
+  # Gateway's IP address and share its per-address limits. See docs/operations.md, Kubernetes.
   kind: HTTPRoute
-  # For HTTPRoute: a ConfigMap with the key `ca.crt`, the client-ca.crt of `init-tls`. Without it a public authority has to
-  # have signed the nodes' certificate.
+  # For HTTPRoute: a ConfigMap whose key `ca.crt` holds the client-ca.crt from `init-tls`. If this
+  # is empty, the nodes' certificate must be signed by a public CA.
   caConfigMapName: ""
 
-# Who may speak to the pods: peers alone to peers, everybody to the ports for clients.
+# A NetworkPolicy that restricts the peer, health and admin ports. Client ports stay open to all.
 networkPolicy:
-  # Needs a network that knows them.
+  # Requires a network plugin that enforces NetworkPolicies.
   enabled: false
-  # Labels of the namespace from which health and metrics are read, e.g. { kubernetes.io/metadata.name: monitoring }; the
-  # release's own when empty.
+  # Labels of the namespace that may read health checks and metrics, for example
+  # { kubernetes.io/metadata.name: monitoring }. Defaults to the release's namespace.
   healthNamespace: {}
-  # The same for operators, with admin.service.enabled.
+  # Labels of the namespace that may use the admin API, if admin.service.enabled is true. Defaults
+  # to the release's namespace.
   adminNamespace: {}
 
-# What the addresses of pods end in.
+# DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
 
-# A volume stays when its pod goes, and when the release does. Remove it by hand.
+# Volumes are kept when a pod is deleted or the release is uninstalled. Delete them manually.
 persistence:
-  # Of new volumes. How those that are there grow: docs/operations.md, Kubernetes.
+  # Size of new volumes. To expand existing volumes, see docs/operations.md, Kubernetes.
   size: 50Gi
-  # The cluster's default when empty. Local disks serve best: replication is ours.
+  # Defaults to the Kubernetes cluster's default storage class. Local disks work best, because
+  # Heliograph replicates the data itself.
   storageClass: ""
 
 resources:
@@ -253,38 +289,43 @@ resources:
   limits:
     memory: 4Gi
 
-# How long a pod that is to end goes on as before. Services hear of its end late, load balancers of clouds later still: take
-# as long as yours needs to give up a host that fails its checks.
-shutdownNoticeSeconds: 5
-# How long a clean shutdown may take after that; Kubernetes kills ten seconds later.
-shutdownSeconds: 20
+# Time for which a terminating pod keeps serving normally, because Services and cloud load balancers
+# keep sending clients to it for a while. Set it to the time that your load balancer needs to remove
+# a host that fails its health checks.
+shutdownDelaySeconds: 5
+# Maximum time for the graceful shutdown after the delay. Kubernetes kills the pod 10 seconds later.
+shutdownTimeoutSeconds: 20
 
-# Spread over zones where nodes have the label; over hosts always, unless this is "preferred".
+# Whether running each pod on a different host is "required" or only "preferred". Pods are also
+# spread across zones if the hosts have a zone label.
 hostAntiAffinity: required
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 podAnnotations: {}
-# More variables for the nodes. Each key of the configuration has one, also those that have no value here, e.g.
-# { name: HELIOGRAPH_LIMITS__MAILBOX_SIZE, value: 128MiB }. All `limits` keys are initial values.
+# Additional environment variables for the nodes. Use them to set any configuration key, including
+# keys without a chart value, for example { name: HELIOGRAPH_LIMITS__MAILBOX_SIZE, value: 128MiB }.
+# All `limits` keys are initial values.
 extraEnv: []
 
 serviceAccount:
-  # Made by the chart when empty. It has no rights.
+  # Name of an existing ServiceAccount. If this is empty, the chart creates one without permissions.
   name: ""
 
 serviceMonitor:
-  # Needs the Prometheus operator.
+  # Requires the Prometheus Operator.
   enabled: false
   interval: 15s
   labels: {}
 
 alerts:
-  # Needs the Prometheus operator. Without it Prometheus reads the files in `alerts/` itself.
+  # Creates a PrometheusRule, which requires the Prometheus Operator. Without the operator, load the
+  # rule files in `alerts/` into Prometheus.
   enabled: false
   labels: {}
 
 dashboards:
-  # Needs Grafana's sidecar, which takes ConfigMaps with this label. Without it import the files in `dashboards/`.
+  # Creates ConfigMaps with these labels for Grafana's dashboard sidecar. Without the sidecar,
+  # import the files in `dashboards/`.
   enabled: false
   labels: { grafana_dashboard: "1" }

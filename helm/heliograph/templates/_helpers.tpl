@@ -6,19 +6,19 @@
 {{- end -}}
 {{- end -}}
 
-{{- define "heliograph.selector" -}}
+{{- define "heliograph.selectorLabels" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
 {{- define "heliograph.labels" -}}
-{{ include "heliograph.selector" . }}
+{{ include "heliograph.selectorLabels" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- end -}}
 
-{{- define "heliograph.serviceAccount" -}}
+{{- define "heliograph.serviceAccountName" -}}
 {{- .Values.serviceAccount.name | default (include "heliograph.fullname" .) -}}
 {{- end -}}
 
@@ -26,33 +26,36 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote -}}
 {{- end -}}
 
-{{- /* What the names of all pods end in. */ -}}
-{{- define "heliograph.peers" -}}
+{{- /* The DNS domain of the pods, which is the name of the headless Service. */ -}}
+{{- define "heliograph.peerDomain" -}}
 {{ include "heliograph.fullname" . }}-peers.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
-{{- /* The entry of `zones` for a node, as JSON, given the root and the node. */ -}}
-{{- define "heliograph.zone" -}}
+{{- /* A node's entry in `zones`, as JSON. Takes a list of the root context and the node id. */ -}}
+{{- define "heliograph.nodeZone" -}}
 {{- $zones := (index . 0).Values.zones -}}
 {{- index $zones (mod (sub (index . 1) 1) (len $zones)) | toJson -}}
 {{- end -}}
 
-{{- /* The host that clients know. */ -}}
-{{- define "heliograph.host" -}}
+{{- /* The host name in client.publicUrl. */ -}}
+{{- define "heliograph.publicHost" -}}
 {{- (urlParse .Values.client.publicUrl).hostname -}}
 {{- end -}}
 
-{{- /* The version of a route, given the root and its kind: v1, unless the cluster has an older Gateway API. */ -}}
-{{- define "heliograph.route" -}}
+{{- /*
+The apiVersion of a route: v1, unless the cluster supports only v1alpha2. Takes a list of the root
+context and the route's kind.
+*/ -}}
+{{- define "heliograph.routeApiVersion" -}}
 {{- $group := "gateway.networking.k8s.io" -}}
-{{- $old := printf "%s/v1alpha2/%s" $group (index . 1) -}}
-{{- $new := printf "%s/v1/%s" $group (index . 1) -}}
-{{- $known := (index . 0).Capabilities.APIVersions -}}
-{{- if and ($known.Has $old) (not ($known.Has $new)) }}{{ $group }}/v1alpha2{{ else }}{{ $group }}/v1{{ end -}}
+{{- $alpha := printf "%s/v1alpha2/%s" $group (index . 1) -}}
+{{- $stable := printf "%s/v1/%s" $group (index . 1) -}}
+{{- $available := (index . 0).Capabilities.APIVersions -}}
+{{- if and ($available.Has $alpha) (not ($available.Has $stable)) }}{{ $group }}/v1alpha2{{ else }}{{ $group }}/v1{{ end -}}
 {{- end -}}
 
-{{- /* The Gateway that routes belong to. */ -}}
-{{- define "heliograph.gateway" -}}
+{{- /* The `parentRefs` entry that attaches a route to the Gateway. */ -}}
+{{- define "heliograph.gatewayParentRef" -}}
 - name: {{ .Values.gateway.name }}
   {{- with .Values.gateway.namespace }}
   namespace: {{ . }}

@@ -1,7 +1,7 @@
-{{- with .Values.backup }}
+{{- with (include "heliograph.values" . | fromJson).backup }}
 {{- if .schedule }}
 {{- $name := include "heliograph.fullname" $ }}
-# Takes a backup of the running cluster, now and again: `heliograph backup`.
+# Backs up the running cluster on a schedule with `heliograph backup`.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -10,16 +10,16 @@ metadata:
     {{- include "heliograph.labels" $ | nindent 4 }}
 spec:
   schedule: {{ .schedule | quote }}
-  # Two at once would only be slower.
+  # Concurrent backups would only slow each other down.
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
       backoffLimit: 3
-      # One that hangs must not keep the next ones away.
+      # A backup that hangs must not block later backups.
       activeDeadlineSeconds: 21600
       template:
         metadata:
-          # Not those of the nodes, or it would be taken for one.
+          # These labels must not match the nodes' selector.
           labels:
             app.kubernetes.io/name: {{ $.Chart.Name }}-backup
             app.kubernetes.io/instance: {{ $.Release.Name }}
@@ -50,10 +50,10 @@ spec:
             - name: backup
               image: {{ include "heliograph.image" $ }}
               imagePullPolicy: {{ $.Values.image.pullPolicy }}
-              args: ["backup", "--into", {{ .into | quote }}, "--keep", {{ int .keep | quote }}, "--keys", "/keys/backups", "--scratch", "/scratch"]
+              args: ["backup", "--into", {{ .destination | quote }}, "--keep", {{ int .keep | quote }}, "--keys", "/keys/backups", "--scratch", "/scratch"]
               env:
                 - name: HELIOGRAPH_ADMIN_URL
-                  value: {{ include "heliograph.operators" $ }}
+                  value: {{ include "heliograph.adminUrls" $ }}
                 - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /admin/token }
                 - { name: HELIOGRAPH_ADMIN_CA_FILE, value: /tls/ca.crt }
               envFrom:
@@ -87,12 +87,12 @@ spec:
 {{- end }}
 {{- end }}
 
-{{- /* The operators' ports of all nodes: one is enough. */ -}}
-{{- define "heliograph.operators" -}}
+{{- /* The admin API URLs of all nodes. The backup needs only one of them to respond. */ -}}
+{{- define "heliograph.adminUrls" -}}
 {{- $root := . -}}
 {{- $urls := list -}}
 {{- range $node := untilStep 1 (int (add1 (int .Values.nodes))) 1 -}}
-{{- $urls = append $urls (printf "https://%s-%d.%s:7401" (include "heliograph.fullname" $root) (int $node) (include "heliograph.peers" $root)) -}}
+{{- $urls = append $urls (printf "https://%s-%d.%s:7401" (include "heliograph.fullname" $root) (int $node) (include "heliograph.peerDomain" $root)) -}}
 {{- end -}}
 {{- join "," $urls | quote -}}
 {{- end -}}

@@ -1,14 +1,27 @@
-{{- $name := include "heliograph.fullname" . -}}
-{{- include "heliograph.check" . -}}
+{{- include "heliograph.validateValues" . -}}
+{{- $config := include "heliograph.config" . -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ $name }}
+  name: {{ include "heliograph.fullname" . }}
   labels:
     {{- include "heliograph.labels" . | nindent 4 }}
 data:
-  # The same for all pods; the pod's number comes in as HELIOGRAPH_NODE__ID.
+  # All pods share this file. Each pod gets its node id from HELIOGRAPH_NODE__ID.
+  config.toml: |
+    {{- $config }}
+  # The same configuration for pods that still run release 0.2 during a rolling upgrade.
   heliograph.toml: |
+    {{- include "heliograph.legacyConfig" $config }}
+
+{{- /* The nodes' configuration file, indented for the ConfigMap. */ -}}
+{{- define "heliograph.config" -}}
+{{- $values := include "heliograph.values" . | fromJson -}}
+{{- include "heliograph.configBody" (dict "Values" $values "Chart" .Chart "Release" .Release) -}}
+{{- end -}}
+
+{{- define "heliograph.configBody" -}}
+{{- $name := include "heliograph.fullname" . }}
     [node]
     data-dir = "/var/lib/heliograph"
 
@@ -18,7 +31,7 @@ data:
     replicas = {{ int .Values.replicas }}
     members = [
     {{- range $i := untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
-      { id = {{ $i }}, address = "{{ $name }}-{{ $i }}.{{ include "heliograph.peers" $ }}:7400"{{ if $.Values.zones }}, zone = {{ (include "heliograph.zone" (list $ $i) | fromJson).name | quote }}{{ end }} },
+      { id = {{ $i }}, address = "{{ $name }}-{{ $i }}.{{ include "heliograph.peerDomain" $ }}:7400"{{ if $.Values.zones }}, zone = {{ (include "heliograph.nodeZone" (list $ $i) | fromJson).name | quote }}{{ end }} },
     {{- end }}
     ]
 
@@ -30,8 +43,10 @@ data:
 
     [health]
     listen = "0.0.0.0:7402"
-    # Clients of a Service may come from a private address, wherever they are.
-    watchers = []
+
+    [metrics]
+    # Behind a Service, external clients can appear to have a private address.
+    allowed-cidrs = []
 
     [client]
     listen = "0.0.0.0:8443"
@@ -45,7 +60,7 @@ data:
     {{- with .Values.client.acknowledgement }}
     acknowledgement = {{ . | quote }}
     {{- end }}
-    connections-max = {{ int .Values.client.connectionsMax }}
+    max-connections = {{ int .Values.client.maxConnections }}
     {{- with .Values.client.publicUrl }}
     public-url = {{ . | quote }}
     {{- end }}
@@ -80,15 +95,15 @@ data:
     {{- with .Values.operator.mapTiles }}
     map-tiles = {{ . | quote }}
     {{- end }}
-    {{- with .Values.operator.mapCredit }}
-    map-credit = {{ . | quote }}
+    {{- with .Values.operator.mapAttribution }}
+    map-attribution = {{ . | quote }}
     {{- end }}
 
     [push]
     {{- if kindIs "bool" .Values.push.enabled }}
     enabled = {{ .Values.push.enabled }}
     {{- end }}
-    networks = {{ toJson .Values.push.networks }}
+    allowed-private-networks = {{ toJson .Values.push.allowedPrivateNetworks }}
     {{- with .Values.push.contact }}
     contact = {{ . | quote }}
     {{- end }}
@@ -111,7 +126,7 @@ data:
     users = {{ .Values.mosaic.users | quote }}
     inbox = {{ .Values.mosaic.inbox | quote }}
     urls = {{ toJson .Values.mosaic.urls }}
-    dht = {{ toJson .Values.mosaic.dht }}
+    dht-bootstrap-nodes = {{ toJson .Values.mosaic.dhtBootstrapNodes }}
     disk-share = {{ int .Values.mosaic.diskShare }}
     anonymous-size = {{ .Values.mosaic.anonymousSize | quote }}
     anonymous-retention = {{ .Values.mosaic.anonymousRetention | quote }}
@@ -125,9 +140,9 @@ data:
     channel-key-file = "/etc/heliograph/mesh/channel-key"
     {{- end }}
     trusted-networks = {{ toJson .Values.mesh.trustedNetworks }}
-    networks = {{ toJson .Values.mesh.networks }}
-    hops-max = {{ int .Values.mesh.hopsMax }}
-    refused-words = {{ toJson .Values.mesh.refusedWords }}
+    allowed-private-networks = {{ toJson .Values.mesh.allowedPrivateNetworks }}
+    max-hops = {{ int .Values.mesh.maxHops }}
+    blocked-words = {{ toJson .Values.mesh.blockedWords }}
 
     [mesh.billing]
     {{- with .Values.mesh.billing.url }}
@@ -149,8 +164,8 @@ data:
     [[mesh.issuers]]
     issuer = {{ .issuer | quote }}
     audience = {{ .audience | quote }}
-    {{- with .keysUrl }}
-    keys-url = {{ . | quote }}
+    {{- with .jwksUrl }}
+    jwks-url = {{ . | quote }}
     {{- end }}
     {{- with .secretName }}
     secret-file = "/etc/heliograph/mesh/issuers/{{ . }}"
@@ -173,9 +188,10 @@ data:
 
     [traces]
     collector-url = {{ . | quote }}
-    ratio = {{ $.Values.traces.ratio }}
+    sample-ratio = {{ $.Values.traces.sampleRatio }}
     {{- end }}
 
     [shutdown]
-    deadline = "{{ int .Values.shutdownSeconds }}s"
-    notice = "{{ int .Values.shutdownNoticeSeconds }}s"
+    timeout = "{{ int .Values.shutdownTimeoutSeconds }}s"
+    delay = "{{ int .Values.shutdownDelaySeconds }}s"
+{{- end }}

@@ -1,8 +1,8 @@
 {{- if .Values.gateway.enabled -}}
 {{- $name := include "heliograph.fullname" . -}}
-{{- $host := include "heliograph.host" . -}}
+{{- $host := include "heliograph.publicHost" . -}}
 {{- $kind := .Values.gateway.kind -}}
-apiVersion: {{ include "heliograph.route" (list . $kind) }}
+apiVersion: {{ include "heliograph.routeApiVersion" (list . $kind) }}
 kind: {{ $kind }}
 metadata:
   name: {{ $name }}
@@ -10,14 +10,14 @@ metadata:
     {{- include "heliograph.labels" . | nindent 4 }}
 spec:
   parentRefs:
-    {{- include "heliograph.gateway" . | nindent 4 }}
+    {{- include "heliograph.gatewayParentRef" . | nindent 4 }}
   hostnames: [{{ $host | quote }}]
   rules:
     - backendRefs:
         - { name: {{ $name }}, port: {{ int .Values.service.port }} }
 {{- if eq $kind "HTTPRoute" }}
 ---
-# Nodes speak HTTPS alone.
+# Nodes accept only HTTPS.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata:
@@ -37,7 +37,7 @@ spec:
     wellKnownCACertificates: System
     {{- end }}
 {{- end }}
-{{- /* Each has a listener of its own at the Gateway, of the same name. */ -}}
+{{- /* Each route attaches to the Gateway listener with the same name. */ -}}
 {{- $routes := list -}}
 {{- if .Values.mesh.enabled -}}
 {{- $routes = append $routes (list "TCPRoute" "mqtt" "mqtt" .Values.mesh.service.port) -}}
@@ -48,7 +48,7 @@ spec:
 {{- end -}}
 {{- range $routes }}
 ---
-apiVersion: {{ include "heliograph.route" (list $ (index . 0)) }}
+apiVersion: {{ include "heliograph.routeApiVersion" (list $ (index . 0)) }}
 kind: {{ index . 0 }}
 metadata:
   name: {{ $name }}-{{ index . 1 }}
@@ -56,7 +56,7 @@ metadata:
     {{- include "heliograph.labels" $ | nindent 4 }}
 spec:
   parentRefs:
-    {{- include "heliograph.gateway" $ | nindent 4 }}
+    {{- include "heliograph.gatewayParentRef" $ | nindent 4 }}
       sectionName: {{ index . 1 }}
   rules:
     - backendRefs:

@@ -1,5 +1,5 @@
 {{- if .Values.ingress.enabled -}}
-{{- $host := include "heliograph.host" . -}}
+{{- $host := include "heliograph.publicHost" . -}}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:

@@ -8,18 +8,18 @@ metadata:
 spec:
   podSelector:
     matchLabels:
-      {{- include "heliograph.selector" . | nindent 6 }}
-  # Nodes call push services, webhooks and the like: where they go is not bounded.
+      {{- include "heliograph.selectorLabels" . | nindent 6 }}
+  # Egress is not restricted, because nodes call push services and webhooks at any address.
   policyTypes: ["Ingress"]
   ingress:
     - from:
         - podSelector:
             matchLabels:
-              {{- include "heliograph.selector" . | nindent 14 }}
+              {{- include "heliograph.selectorLabels" . | nindent 14 }}
       ports:
         - { port: 7400, protocol: UDP }
         - { port: 7400, protocol: TCP }
-    # Clients, from everywhere.
+    # Client ports accept connections from any address.
     - ports:
         - { port: 8443, protocol: TCP }
         {{- if and .Values.acme.names .Values.acme.http }}
@@ -32,14 +32,14 @@ spec:
         - { port: 1320, protocol: UDP }
         - { port: 1320, protocol: TCP }
         {{- end }}
-    # The kubelet's probes come from the pod's own host, which is always let in.
+    # Kubelet probes need no rule, because traffic from the pod's own host is always allowed.
     - from:
-        {{- include "heliograph.namespace" .Values.networkPolicy.healthNamespace | nindent 8 }}
+        {{- include "heliograph.namespacePeer" .Values.networkPolicy.healthNamespace | nindent 8 }}
       ports:
         - { port: 7402, protocol: TCP }
     {{- if .Values.admin.service.enabled }}
     - from:
-        {{- include "heliograph.namespace" .Values.networkPolicy.adminNamespace | nindent 8 }}
+        {{- include "heliograph.namespacePeer" .Values.networkPolicy.adminNamespace | nindent 8 }}
         {{- if .Values.backup.schedule }}
         - podSelector:
             matchLabels:
@@ -51,8 +51,8 @@ spec:
     {{- end }}
 {{- end }}
 
-{{- /* All pods of the namespace with these labels; without any, of the release's own. */ -}}
-{{- define "heliograph.namespace" -}}
+{{- /* Selects all pods in the namespace with the given labels, or else in the release's namespace. */ -}}
+{{- define "heliograph.namespacePeer" -}}
 {{- if . -}}
 - namespaceSelector:
     matchLabels:

@@ -5,8 +5,8 @@ metadata:
   labels:
     {{- include "heliograph.labels" . | nindent 4 }}
 spec:
-  # One at a time, whatever the number of nodes: two may hold the majority of a shard.
+  # Always 1, because in a cluster of any size two nodes may form a shard's quorum.
   maxUnavailable: 1
   selector:
     matchLabels:
-      {{- include "heliograph.selector" . | nindent 6 }}
+      {{- include "heliograph.selectorLabels" . | nindent 6 }}

@@ -11,7 +11,7 @@ metadata:
 spec:
   selector:
     matchLabels:
-      {{- include "heliograph.selector" . | nindent 6 }}
+      {{- include "heliograph.selectorLabels" . | nindent 6 }}
       heliograph/service: peers
   endpoints:
     - port: health

@@ -1,5 +1,5 @@
 {{- $name := include "heliograph.fullname" . -}}
-# Where clients go: any node serves any client.
+# The Service for clients. Any node can serve any client.
 apiVersion: v1
 kind: Service
 metadata:
@@ -14,11 +14,11 @@ metadata:
 spec:
   type: {{ .Values.service.type }}
   {{- if ne .Values.service.type "ClusterIP" }}
-  # Clients keep their own addresses, by which limits count.
+  # Preserve client IP addresses for the per-address limits.
   externalTrafficPolicy: Local
   {{- end }}
   selector:
-    {{- include "heliograph.selector" . | nindent 4 }}
+    {{- include "heliograph.selectorLabels" . | nindent 4 }}
   ports:
     - { name: https, port: {{ int .Values.service.port }}, targetPort: https, protocol: TCP }
     {{- if and .Values.acme.names .Values.acme.http }}
@@ -26,7 +26,7 @@ spec:
     {{- end }}
 {{- if .Values.admin.service.enabled }}
 ---
-# Where operators go: any node answers for all, also while it is not ready.
+# The Service for the admin API. Any node responds for the whole cluster, even if it is not ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -38,14 +38,14 @@ spec:
   type: ClusterIP
   publishNotReadyAddresses: true
   selector:
-    {{- include "heliograph.selector" . | nindent 4 }}
+    {{- include "heliograph.selectorLabels" . | nindent 4 }}
   ports:
     - { name: admin, port: {{ int .Values.admin.service.port }}, targetPort: admin, protocol: TCP }
 {{- end }}
 {{- with .Values.mesh }}
 {{- if .enabled }}
 ---
-# Where radios go.
+# The Service for MQTT connections from gateway radios.
 apiVersion: v1
 kind: Service
 metadata:
@@ -60,11 +60,11 @@ metadata:
 spec:
   type: {{ .service.type }}
   {{- if ne .service.type "ClusterIP" }}
-  # Who may speak plain text, or come without a password, is decided by the radio's own address.
+  # Preserve the radio's IP address, which decides whether it needs TLS and a password.
   externalTrafficPolicy: Local
   {{- end }}
   selector:
-    {{- include "heliograph.selector" $ | nindent 4 }}
+    {{- include "heliograph.selectorLabels" $ | nindent 4 }}
   ports:
     - { name: mqtt, port: {{ int .service.port }}, targetPort: mqtt, protocol: TCP }
 {{- end }}
@@ -72,7 +72,7 @@ spec:
 {{- with .Values.mosaic }}
 {{- if .enabled }}
 ---
-# Where Mosaic clients go.
+# The Service for Mosaic clients.
 apiVersion: v1
 kind: Service
 metadata:
@@ -87,18 +87,19 @@ metadata:
 spec:
   type: {{ .service.type }}
   {{- if ne .service.type "ClusterIP" }}
-  # Clients keep their own addresses, by which limits count.
+  # Preserve client IP addresses for the per-address limits.
   externalTrafficPolicy: Local
   {{- end }}
   selector:
-    {{- include "heliograph.selector" $ | nindent 4 }}
+    {{- include "heliograph.selectorLabels" $ | nindent 4 }}
   ports:
     - { name: mosaic, port: {{ int .service.port }}, targetPort: mosaic, protocol: UDP }
     - { name: mosaic-tcp, port: {{ int .service.port }}, targetPort: mosaic-tcp, protocol: TCP }
 {{- end }}
 {{- end }}
 ---
-# The pods' own names, also while they are not ready: peers must find each other to become so.
+# The headless Service that gives each pod a DNS name. It includes pods that are not ready, because
+# nodes must reach each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -110,7 +111,7 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
-    {{- include "heliograph.selector" . | nindent 4 }}
+    {{- include "heliograph.selectorLabels" . | nindent 4 }}
   ports:
     - { name: peers-quic, port: 7400, targetPort: peers-quic, protocol: UDP }
     - { name: health, port: 7402, targetPort: health, protocol: TCP }

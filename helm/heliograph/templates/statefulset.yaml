@@ -1,4 +1,5 @@
 {{- $name := include "heliograph.fullname" . -}}
+{{- $values := include "heliograph.values" . | fromJson -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -7,21 +8,21 @@ metadata:
     {{- include "heliograph.labels" . | nindent 4 }}
 spec:
   replicas: {{ int .Values.nodes }}
-  # Node ids begin with 1: the pod's number is the node's id.
+  # A pod's ordinal is its node id, and node ids start at 1.
   ordinals:
     start: 1
   serviceName: {{ $name }}-peers
-  # A cluster forms only when all first members are there.
+  # A new cluster forms only when all initial members are running.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
-  # A node that comes back without its disk is refused.
+  # The cluster rejects a node that restarts with an empty disk.
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
     whenScaled: Retain
   selector:
     matchLabels:
-      {{- include "heliograph.selector" . | nindent 6 }}
+      {{- include "heliograph.selectorLabels" . | nindent 6 }}
   template:
     metadata:
       labels:
@@ -32,11 +33,11 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      serviceAccountName: {{ include "heliograph.serviceAccount" . }}
+      serviceAccountName: {{ include "heliograph.serviceAccountName" . }}
       automountServiceAccountToken: false
-      # HELIOGRAPH_… variables are overrides of the configuration.
+      # Service links would add HELIOGRAPH_* variables, a prefix that is reserved for configuration.
       enableServiceLinks: false
-      terminationGracePeriodSeconds: {{ add (int .Values.shutdownSeconds) (int .Values.shutdownNoticeSeconds) 10 }}
+      terminationGracePeriodSeconds: {{ add (int $values.shutdownTimeoutSeconds) (int $values.shutdownDelaySeconds) 10 }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
@@ -59,7 +60,7 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels:
-                  {{- include "heliograph.selector" . | nindent 18 }}
+                  {{- include "heliograph.selectorLabels" . | nindent 18 }}
           {{- else }}
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
@@ -67,7 +68,7 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels:
-                    {{- include "heliograph.selector" . | nindent 20 }}
+                    {{- include "heliograph.selectorLabels" . | nindent 20 }}
           {{- end }}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -75,7 +76,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
-              {{- include "heliograph.selector" . | nindent 14 }}
+              {{- include "heliograph.selectorLabels" . | nindent 14 }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -85,7 +86,7 @@ spec:
         seccompProfile:
           type: RuntimeDefault
       {{- if .Values.restore.from }}
-      # It refuses a volume that holds data.
+      # The restore fails if the volume already contains data.
       initContainers:
         - name: restore
           {{- $from := printf "%s%s" (ternary "" "/restore/from/" (empty .Values.restore.claimName)) .Values.restore.from }}
@@ -94,7 +95,7 @@ spec:
           envFrom:
             - secretRef: { name: {{ . | quote }} }
           {{- end }}
-          {{- include "heliograph.node" . | nindent 10 }}
+          {{- include "heliograph.nodeContainer" . | nindent 10 }}
             - { name: restore-keys, mountPath: /restore/keys, readOnly: true }
             - { name: restore-scratch, mountPath: /restore/scratch }
             {{- if .Values.restore.claimName }}
@@ -122,7 +123,7 @@ spec:
             - { name: mosaic, containerPort: 1320, protocol: UDP }
             - { name: mosaic-tcp, containerPort: 1320, protocol: TCP }
             {{- end }}
-          # Opening a large log takes its time.
+          # Allow 10 minutes for startup, because opening a large Raft log is slow.
           startupProbe:
             httpGet: { path: /livez, port: health }
             periodSeconds: 5
@@ -142,7 +143,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          {{- include "heliograph.node" . | nindent 10 }}
+          {{- include "heliograph.nodeContainer" . | nindent 10 }}
       volumes:
         - name: config
           configMap:
@@ -156,7 +157,7 @@ spec:
           secret:
             secretName: {{ . }}
             defaultMode: 0440
-            # It may come when it is needed, and go after that.
+            # The Secret needs to exist only while a node joins.
             optional: true
         {{- end }}
         {{- with .Values.client.tlsSecretName }}
@@ -218,7 +219,7 @@ spec:
     - metadata:
         name: data
         labels:
-          {{- include "heliograph.selector" . | nindent 10 }}
+          {{- include "heliograph.selectorLabels" . | nindent 10 }}
       spec:
         accessModes: ["ReadWriteOnce"]
         {{- with .Values.persistence.storageClass }}
@@ -228,8 +229,11 @@ spec:
           requests:
             storage: {{ .Values.persistence.size }}
 
-{{- /* What each container has that reads the node's configuration. The mounts come last: more may follow. */ -}}
-{{- define "heliograph.node" -}}
+{{- /*
+The fields shared by all containers that read the node's configuration. `volumeMounts` comes last, so
+that the caller can append mounts.
+*/ -}}
+{{- define "heliograph.nodeContainer" -}}
 {{- $name := include "heliograph.fullname" . -}}
 image: {{ include "heliograph.image" . }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -239,14 +243,15 @@ env:
       fieldRef:
         fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
   {{- if .Values.joinSecretName }}
-  # Looked for by a node without a disk alone.
+  # Only a node with an empty disk reads the join token.
   - { name: HELIOGRAPH_NODE__JOIN_TOKEN_FILE, value: /etc/heliograph/join/$(HELIOGRAPH_NODE__ID) }
   {{- end }}
   {{- if .Values.admin.secretName }}
-  # For commands within the pod. Off loopback the port speaks HTTPS, and has the certificate of a name.
+  # Defaults for CLI commands in the pod. An exposed admin API uses HTTPS, so its URL must contain a
+  # name that the certificate is valid for.
   {{- if .Values.admin.service.enabled }}
   - name: HELIOGRAPH_ADMIN_URL
-    value: https://{{ $name }}-$(HELIOGRAPH_NODE__ID).{{ include "heliograph.peers" . }}:7401
+    value: https://{{ $name }}-$(HELIOGRAPH_NODE__ID).{{ include "heliograph.peerDomain" . }}:7401
   {{- else }}
   - { name: HELIOGRAPH_ADMIN_URL, value: "http://127.0.0.1:7401" }
   {{- end }}
@@ -264,9 +269,9 @@ securityContext:
     drop: ["ALL"]
 volumeMounts:
   - { name: data, mountPath: /var/lib/heliograph }
-  - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: heliograph.toml, readOnly: true }
-  # Of the secret each container sees its own files alone. Files that are mounted so stay as they were when the pod
-  # started: after `init-tls --renew`, and once the secret has the new ones, restart the pods. SIGHUP is not enough.
+  - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: config.toml, readOnly: true }
+  # Each pod mounts only its own files from the Secret. Kubernetes does not update subPath mounts, so
+  # after `init-tls --renew`, update the Secret and restart the pods. SIGHUP is not enough.
   - { name: tls, mountPath: /etc/heliograph/tls/cluster-ca.crt, subPath: cluster-ca.crt, readOnly: true }
   - { name: tls, mountPath: /etc/heliograph/tls/node.crt, subPathExpr: node-$(HELIOGRAPH_NODE__ID).crt, readOnly: true }
   - { name: tls, mountPath: /etc/heliograph/tls/node.key, subPathExpr: node-$(HELIOGRAPH_NODE__ID).key, readOnly: true }
@@ -277,7 +282,7 @@ volumeMounts:
   - { name: tls, mountPath: /etc/heliograph/client/tls.key, subPathExpr: node-$(HELIOGRAPH_NODE__ID)-https.key, readOnly: true }
   {{- end }}
   {{- if and .Values.admin.service.enabled (not .Values.client.tlsSecretName) }}
-  # By it commands within the pod know their node.
+  # CLI commands in the pod use this CA to verify the node's certificate.
   - { name: tls, mountPath: /etc/heliograph/client/ca.crt, subPath: client-ca.crt, readOnly: true }
   {{- end }}
   {{- if .Values.joinSecretName }}

@@ -12,6 +12,8 @@ use std::{
 
 use serde_json::{Value, json};
 
+use crate::helm_values::{renamed_values, value_path};
+
 const CHART_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../helm/heliograph");
 const PYTHON_PACKAGES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/interop/python");
 /// The oldest Kubernetes that the chart is for, and the newest that the check knows.
@@ -70,7 +72,7 @@ fn all_features_values() -> Value {
         "admin": { "secretName": "admin", "service": { "enabled": true } },
         "backup": {
             "schedule": "30 2 * * *",
-            "into": "s3://backups/relay",
+            "destination": "s3://backups/relay",
             "secretName": "store",
             "keysClaimName": "backup-keys",
         },
@@ -174,21 +176,21 @@ fn chart_rejects_invalid_values() {
     let names = json!({ "names": ["relay.example.org"] });
     let exposed_admin = json!({ "secretName": "admin", "service": { "enabled": true } });
     for (values, expected) in [
-        (json!({ "nodes": 2 }), "raise nodes, or lower replicas"),
+        (json!({ "nodes": 2 }), "increase nodes or decrease replicas"),
         (json!({ "nodes": 4, "replicas": 4 }), "must be 1, 3 or 5"),
-        (json!({ "calls": turn }), "name the secret that the TURN servers have"),
+        (json!({ "calls": turn }), "requires calls.turnSecretName"),
         (
             json!({ "mesh": { "billing": { "url": "https://a.example" } } }),
             "mesh.billing.secretName",
         ),
-        (json!({ "client": with_tls_secret, "acme": names }), "leave one of them empty"),
-        (json!({ "admin": { "service": { "enabled": true } } }), "needs admin.secretName"),
-        (json!({ "admin": exposed_admin, "acme": names }), "leave admin.service.enabled false"),
+        (json!({ "client": with_tls_secret, "acme": names }), "set only one of them"),
+        (json!({ "admin": { "service": { "enabled": true } } }), "requires admin.secretName"),
+        (json!({ "admin": exposed_admin, "acme": names }), "set admin.service.enabled to false"),
         (json!({ "backup": { "schedule": "@daily" } }), "backup.keysClaimName"),
-        (json!({ "ingress": { "enabled": true } }), "set the address that clients use"),
+        (json!({ "ingress": { "enabled": true } }), "set it to the URL that clients use"),
         (json!({ "ingress": { "enabled": true }, "client": proxied }), "client.trustedProxies"),
-        (json!({ "gateway": { "enabled": true }, "client": proxied }), "name the Gateway"),
-        (json!({ "restore": { "from": "s3://a/b" } }), "needs restore.keysSecretName"),
+        (json!({ "gateway": { "enabled": true }, "client": proxied }), "requires gateway.name"),
+        (json!({ "restore": { "from": "s3://a/b" } }), "requires restore.keysSecretName"),
         (json!({ "restore": { "from": "a", "keysSecretName": "k" } }), "restore.claimName"),
         (json!({ "zones": [{ "name": "east" }] }), "storageClass is required"),
         (json!({ "colour": "red" }), "colour is not allowed"),
@@ -204,7 +206,7 @@ fn chart_rejects_invalid_values() {
             return;
         };
         assert!(
-            combined_output(&output).contains("take the id from the cluster.toml"),
+            combined_output(&output).contains("copy the id from the cluster.toml"),
             "{}",
             combined_output(&output)
         );
@@ -237,7 +239,7 @@ fn chart_rejects_restore_on_upgrade() {
         return;
     };
     assert!(
-        combined_output(&output).contains("for `helm install` alone"),
+        combined_output(&output).contains("can only be used with `helm install`"),
         "{}",
         combined_output(&output)
     );
@@ -278,7 +280,7 @@ fn chart_rejects_scale_down_without_removed_nodes() {
         ("nodes=4", Some("cluster remove 5")),
         ("nodes=3,removedNodes={5}", Some("cluster remove 4")),
         ("nodes=3,removedNodes={4,5}", None),
-        ("nodes=5,removedNodes={5}", Some("take it out there")),
+        ("nodes=5,removedNodes={5}", Some("delete it from removedNodes")),
     ] {
         let values = format!("clusterId={},{values}", "ab".repeat(16));
         let command = ["template", "heliograph", CHART_DIR, "-n", "relay", "--set", &values];
@@ -343,6 +345,61 @@ fn chart_writes_cluster_settings_only_when_set() {
         for key in ["registration", "acknowledgement", "enabled", "stun-urls", "turn-urls"] {
             assert_eq!(rendered.contains(&format!("    {key} = ")), is_written, "{key}");
         }
+    }
+}
+
+#[test]
+fn deprecated_values_work_unless_replacement_is_set() {
+    let mut current = all_features_values();
+    current["traces"] = json!({ "collectorUrl": "http://collector:4318" });
+    current["dashboards"] = json!({});
+    let mut deprecated = current.clone();
+    let set = |values: &mut Value, path: Vec<&str>, value: &Value| {
+        *path.into_iter().fold(values, |parent, key| &mut parent[key]) = value.clone();
+    };
+    deprecated["backup"].as_object_mut().unwrap().remove("destination");
+    for renamed in renamed_values() {
+        let (old, new) = (value_path(&renamed, "old"), value_path(&renamed, "new"));
+        let value = match &renamed["default"] {
+            Value::String(_) => json!("s3://other"),
+            Value::Array(_) if new.contains(&"allowedPrivateNetworks") => json!(["192.0.2.0/24"]),
+            Value::Array(_) => json!(["a.example:1"]),
+            _ => json!(1),
+        };
+        let conflict =
+            format!("{} and its replacement {} are both set", old.join("."), new.join("."));
+        let mut both = json!({});
+        set(&mut both, old.clone(), &value);
+        set(&mut both, new.clone(), &value);
+        let Some(rendered) = render_chart(&both) else { return };
+        let error = rendered.unwrap_err();
+        assert!(error.contains(&conflict), "{error}");
+        set(&mut deprecated, old, &value);
+        set(&mut current, new, &value);
+    }
+    for (values, url_key, users) in
+        [(&mut deprecated, "keysUrl", "added"), (&mut current, "jwksUrl", "allowlist")]
+    {
+        values["mesh"]["issuers"] =
+            json!([{ "issuer": "a", "audience": "b", url_key: "https://a.example" }]);
+        values["mosaic"]["users"] = json!(users);
+    }
+    let expected = render_chart(&current).unwrap().unwrap();
+    assert_eq!(render_chart(&deprecated).unwrap().unwrap(), expected);
+    let everybody = json!({ "mosaic": { "enabled": true, "users": "everybody" } });
+    assert!(render_chart(&everybody).unwrap().unwrap().contains("users = \"everyone\""));
+}
+
+/// Pods of release 0.2 read `heliograph.toml` if they restart during a rolling upgrade.
+#[test]
+fn config_map_keeps_file_with_old_key_names() {
+    let Some(rendered) = render_chart(&all_features_values()) else { return };
+    let rendered = rendered.unwrap();
+    let (_, legacy) = rendered.split_once("  heliograph.toml: |\n").unwrap();
+    let legacy: toml::Table = legacy.split("\n---").next().unwrap().parse().unwrap();
+    assert!(!legacy.contains_key("metrics"));
+    for (section, key) in [("health", "watchers"), ("mesh", "hops-max"), ("shutdown", "notice")] {
+        assert!(legacy[section].get(key).is_some(), "{section}.{key}");
     }
 }
 

@@ -11,6 +11,8 @@ use crate::helm_template::render;
 const VALUES: &str = include_str!("../../../helm/heliograph/values.yaml");
 const SCHEMA: &str = include_str!("../../../helm/heliograph/values.schema.json");
 const CONFIGMAP_TEMPLATE: &str = include_str!("../../../helm/heliograph/templates/configmap.yaml");
+const DEPRECATED_TEMPLATE: &str =
+    include_str!("../../../helm/heliograph/templates/_deprecated.tpl");
 const CHART_YAML: &str = include_str!("../../../helm/heliograph/Chart.yaml");
 const OPERATIONS_GUIDE: &str = include_str!("../../../docs/operations.md");
 
@@ -52,7 +54,32 @@ fn values_and_schema_have_same_keys() {
     // Free in the schema: what Kubernetes takes there.
     let mut values = keys(&values(), false);
     values.retain(|key| !key.starts_with("resources."));
+    for renamed in renamed_values() {
+        let old = value_path(&renamed, "old").join(".");
+        assert!(schema.remove(&old), "the schema should accept {old}");
+    }
     assert_eq!(values, schema);
+}
+
+/// Returns the rows of the chart's table of renamed values.
+pub(crate) fn renamed_values() -> Vec<Value> {
+    let rows = DEPRECATED_TEMPLATE.lines().filter_map(|line| line.strip_prefix("- "));
+    rows.map(|row| serde_json::from_str(row).unwrap()).collect()
+}
+
+/// Returns the path of a renamed value under its `"old"` or `"new"` name.
+pub(crate) fn value_path<'a>(renamed: &'a Value, name: &str) -> Vec<&'a str> {
+    let path = ["parent", name].map(|field| renamed[field].as_str().unwrap());
+    path.into_iter().filter(|part| !part.is_empty()).collect()
+}
+
+#[test]
+fn renamed_values_table_matches_defaults() {
+    let values = values();
+    for renamed in renamed_values() {
+        let default = value_path(&renamed, "new").iter().fold(&values, |parent, key| &parent[key]);
+        assert_eq!(*default, renamed["default"], "{renamed}");
+    }
 }
 
 fn heliograph(dir: &Path, args: &[&str]) {
@@ -93,6 +120,8 @@ fn assert_config_valid(dir: &TempDir, values: &Value) {
     let cluster_toml = fs::read_to_string(dir.path().join("tls/cluster.toml")).unwrap();
     let cluster_toml = cluster_toml.replace("[cluster]", "[cluster]\nreplicas = 1");
     let template = &CONFIGMAP_TEMPLATE[CONFIGMAP_TEMPLATE.find("    [peer]").unwrap()..];
+    // Leave out the end of the enclosing `define`.
+    let template = template.strip_suffix("{{- end }}\n").unwrap();
     let sections = render(template, values).replace("/etc/heliograph/", "");
     let config = format!("{cluster_toml}\n[node]\nid = 1\ndata-dir = \"data\"\n{sections}");
     fs::write(dir.path().join("heliograph.toml"), config).unwrap();
@@ -113,18 +142,18 @@ fn rendered_config_passes_serve_check() {
         ("/operator/contact", json!("admin@example.org")),
         ("/operator/terms", json!("https://example.org/terms")),
         ("/operator/mapTiles", json!("https://tiles.example.org/{z}/{x}/{y}.png")),
-        ("/operator/mapCredit", json!("© OpenStreetMap contributors")),
+        ("/operator/mapAttribution", json!("© OpenStreetMap contributors")),
         ("/push/contact", json!("admin@example.org")),
-        ("/push/networks", json!(["10.0.0.0/8"])),
+        ("/push/allowedPrivateNetworks", json!(["10.0.0.0/8"])),
         ("/calls/stunUrls", json!(["stun:turn.example.org:3478"])),
         ("/calls/turnUrls", json!(["turn:turn.example.org:3478"])),
         ("/calls/turnSecretName", json!("turn")),
         ("/mesh/enabled", json!(true)),
         ("/mesh/channelSecretName", json!("channel")),
         ("/mesh/trustedNetworks", json!(["10.0.0.0/8"])),
-        ("/mesh/networks", json!(["10.0.0.0/8"])),
-        ("/mesh/hopsMax", json!(3)),
-        ("/mesh/refusedWords", json!(["casino"])),
+        ("/mesh/allowedPrivateNetworks", json!(["10.0.0.0/8"])),
+        ("/mesh/maxHops", json!(3)),
+        ("/mesh/blockedWords", json!(["casino"])),
         ("/mesh/billing/url", json!("https://pay.example.org")),
         ("/mesh/billing/secretName", json!("btcpay")),
         ("/mosaic/enabled", json!(true)),
@@ -137,7 +166,7 @@ fn rendered_config_passes_serve_check() {
     let paid = json!({ "name": "club", "members": 9, "api": true, "price": "4.99" });
     values["mesh"]["plans"] = json!([plan, paid]);
     values["mesh"]["issuers"] = json!([
-        { "issuer": "https://id.example.org", "audience": "a", "keysUrl": "https://id.example.org/k" },
+        { "issuer": "https://id.example.org", "audience": "a", "jwksUrl": "https://id.example.org/k" },
         { "issuer": "school", "audience": "a", "secretName": "school" },
     ]);
     assert_config_valid(&dir, &values);

@@ -1,18 +1,21 @@
-{{- /* Certificates of public authorities name no single node, and uninvited devices do not register: no test then. */ -}}
+{{- /*
+The test connects to each pod by name and registers a device. It is omitted if the certificate does
+not cover the pod names, or if registration is restricted.
+*/ -}}
 {{- if not (or .Values.client.tlsSecretName .Values.acme.names (has .Values.client.registration (list "invite" "closed"))) -}}
 {{- $name := include "heliograph.fullname" . -}}
-# `helm test` sends a message through each node, and fetches them all through the first.
+# `helm test` sends a message through each node, and receives all of them through node 1.
 apiVersion: v1
 kind: Pod
 metadata:
   name: {{ $name }}-test
-  # Not those of the nodes, or it would be taken for one.
+  # These labels must not match the nodes' selector.
   labels:
     app.kubernetes.io/name: {{ .Chart.Name }}-test
     app.kubernetes.io/instance: {{ .Release.Name }}
   annotations:
     helm.sh/hook: test
-    # It stays until the next one: `kubectl logs` tells what went wrong.
+    # Keep the pod until the next test, so that `kubectl logs` can show why it failed.
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
   restartPolicy: Never
@@ -37,17 +40,17 @@ spec:
     fsGroup: 10001
     seccompProfile:
       type: RuntimeDefault
-  # There is no shell in the image: each container is one command, and they run in this order.
+  # The image has no shell, so each command runs in its own container, in this order.
   initContainers:
     {{- range $node := untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
     - name: send-{{ $node }}
-      args: ["send", {{ include "heliograph.tester" (list $ $node) }}, "--to", "test-$(POD)", "--unsealed", "--text", "through node {{ $node }}"]
-      {{- include "heliograph.test" $ | nindent 6 }}
+      args: ["send", {{ include "heliograph.testClientArgs" (list $ $node) }}, "--to", "test-$(POD)", "--unsealed", "--text", "through node {{ $node }}"]
+      {{- include "heliograph.testContainer" $ | nindent 6 }}
     {{- end }}
   containers:
     - name: receive
-      args: ["receive", {{ include "heliograph.tester" (list $ 1) }}, "--ack", "--wait", "10s"]
-      {{- include "heliograph.test" . | nindent 6 }}
+      args: ["receive", {{ include "heliograph.testClientArgs" (list $ 1) }}, "--ack", "--wait", "10s"]
+      {{- include "heliograph.testContainer" . | nindent 6 }}
   volumes:
     - name: keys
       emptyDir: {}
@@ -56,19 +59,22 @@ spec:
         secretName: {{ .Values.tls.secretName }}
         defaultMode: 0440
         items: [{ key: client-ca.crt, path: client-ca.crt }]
-        # Without it the command says what it lacks, and the pod does not wait for ever.
+        # If the Secret is missing, the command fails with an error instead of the pod waiting forever.
         optional: true
 {{- end }}
 
-{{- /* Who speaks to which node, given the root and the node. Each run is a new device: its key is gone with the pod. */ -}}
-{{- define "heliograph.tester" -}}
+{{- /*
+The arguments that connect the test device to a node. Takes a list of the root context and the node
+id. Each run registers a new device, because the key is deleted with the pod.
+*/ -}}
+{{- define "heliograph.testClientArgs" -}}
 {{- $root := index . 0 -}}
-{{- $url := printf "https://%s-%d.%s:8443" (include "heliograph.fullname" $root) (int (index . 1)) (include "heliograph.peers" $root) -}}
+{{- $url := printf "https://%s-%d.%s:8443" (include "heliograph.fullname" $root) (int (index . 1)) (include "heliograph.peerDomain" $root) -}}
 "--url", {{ $url | quote }}, "--ca-file", "/tls/client-ca.crt", "--device", "test-$(POD)", "--key-file", "/keys/device"
-{{- with $root.Values.client.publicUrl }}, "--gateway-name", {{ include "heliograph.host" $root | quote }}{{ end }}
+{{- with $root.Values.client.publicUrl }}, "--gateway-name", {{ include "heliograph.publicHost" $root | quote }}{{ end }}
 {{- end -}}
 
-{{- define "heliograph.test" -}}
+{{- define "heliograph.testContainer" -}}
 image: {{ include "heliograph.image" . }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 env:
