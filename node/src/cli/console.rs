@@ -4,6 +4,7 @@ use std::{fmt, io::Write as _, time::Duration};
 
 use clap::ValueEnum;
 use indicatif::{ProgressBar, ProgressStyle};
+use qrcodegen::QrCode;
 
 /// Interval between redraws of a progress bar.
 const PROGRESS_TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -64,6 +65,27 @@ pub(crate) fn progress_bar(template: &str, length: u64) -> ProgressBar {
 /// sequences.
 pub(crate) fn sanitize(text: &str) -> String {
     text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect()
+}
+
+/// Renders a QR code with half-block characters, dark on light regardless of the terminal's colors.
+pub(crate) fn render_qr_code(code: &QrCode) -> String {
+    /// Width of the light border around the QR code, in modules.
+    const QUIET_ZONE: i32 = 2;
+    let range = || -QUIET_ZONE..code.size() + QUIET_ZONE;
+    let mut text = String::new();
+    for y in range().step_by(2) {
+        text.push_str("\u{1b}[30;107m");
+        for x in range() {
+            text.push(match (code.get_module(x, y), code.get_module(x, y + 1)) {
+                (true, true) => '█',
+                (true, false) => '▀',
+                (false, true) => '▄',
+                (false, false) => ' ',
+            });
+        }
+        text.push_str("\u{1b}[0m\n");
+    }
+    text
 }
 
 pub(crate) use outln;

@@ -15,6 +15,7 @@ pub(crate) mod init_tls;
 pub(crate) mod mesh;
 pub(crate) mod mosaic;
 pub(crate) mod radio;
+mod runtime;
 pub(crate) mod state_digest;
 pub(crate) mod verify;
 
@@ -29,13 +30,13 @@ use crate::{
         devices::DevicesArgs,
         doctor::DoctorArgs,
         generate::{CompletionsArgs, ManPagesArgs},
+        init_tls::InitTlsArgs,
         mesh::MeshArgs,
         mosaic::MosaicArgs,
         radio::RadioArgs,
         state_digest::StateDigestArgs,
         verify::VerifyArgs,
     },
-    pki::InitTlsArgs,
     serve::ServeArgs,
 };
 

@@ -34,7 +34,7 @@ pub(crate) use self::{
     mesh::{BillingSection, IssuerSection, MeshSection},
     mosaic::MosaicSection,
     storage::StorageSection,
-    telemetry::{LogFormat, LogSection, TracesSection},
+    telemetry::{LogFormat, LogSection, TracesSection, parse_log_filter},
     validate::is_host,
 };
 

@@ -1,6 +1,8 @@
 //! The `[log]` and `[traces]` configuration sections.
 
 use serde::{Deserialize, Serialize};
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::filter::Targets;
 
 /// Logging settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -63,4 +65,16 @@ pub(crate) enum LogFormat {
     Text,
     /// One JSON object per line.
     Json,
+}
+
+/// Parses a log filter. Returns `None` if it is invalid.
+pub(crate) fn parse_log_filter(level: &str) -> Option<Targets> {
+    // Reject unknown words. They would be parsed as module names and disable all other logging.
+    let is_valid = |part: &str| {
+        part.contains('=') || part.starts_with("heliograph") || part.parse::<LevelFilter>().is_ok()
+    };
+    if level.trim().is_empty() || !level.split(',').all(is_valid) {
+        return None;
+    }
+    level.parse().ok()
 }

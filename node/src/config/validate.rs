@@ -408,7 +408,7 @@ fn validate_limits(config: &Config) -> Result<(), ValidationError> {
         return Err(ValidationError::Connections);
     }
     validate_traces(&config.traces)?;
-    crate::telemetry::parse_log_filter(&config.log.level).map(drop).ok_or(ValidationError::LogLevel)
+    super::parse_log_filter(&config.log.level).map(drop).ok_or(ValidationError::LogLevel)
 }
 
 fn validate_traces(traces: &TracesSection) -> Result<(), ValidationError> {

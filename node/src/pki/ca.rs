@@ -8,7 +8,7 @@ use rcgen::{
 };
 
 use super::certificate;
-use crate::{cli::init_tls::renewal, clock::SECS_PER_DAY};
+use crate::clock::SECS_PER_DAY;
 
 /// Lifetime of a CA, in days. It is long because replacing a CA affects every node.
 const CA_VALIDITY_DAYS: u64 = 3_650;
@@ -72,7 +72,7 @@ impl CertificateAuthority {
     pub(crate) fn load(pair: &CertifiedKeyPem) -> Result<Self, rcgen::Error> {
         let key = KeyPair::from_pem(&pair.key)?;
         let not_after = certificate::earliest_expiry(
-            renewal::first_pem_certificate(&pair.certificate).as_bytes(),
+            certificate::first_pem_certificate(&pair.certificate).as_bytes(),
         );
         let not_after = not_after.map_err(|_| rcgen::Error::CouldNotParseCertificate)?;
         let issuer = Issuer::from_ca_cert_pem(&pair.certificate, key)?;

@@ -9,10 +9,19 @@ use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 /// during holidays.
 pub(crate) const EXPIRY_WARNING_DAYS: u64 = 30;
 
+/// The line that ends each certificate in a PEM file.
+const PEM_END_MARKER: &str = "-----END CERTIFICATE-----";
+
 /// Error returned when PEM data contains no valid certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no valid PEM certificate found")]
 pub(crate) struct ParseCertificateError;
+
+/// Returns the first certificate in a PEM file.
+pub(crate) fn first_pem_certificate(pem: &str) -> String {
+    let end = pem.find(PEM_END_MARKER).map_or(pem.len(), |offset| offset + PEM_END_MARKER.len());
+    format!("{}\n", &pem[..end])
+}
 
 /// Returns the earliest expiry of the certificates in `pem`, in Unix seconds.
 pub(crate) fn earliest_expiry(pem: &[u8]) -> Result<u64, ParseCertificateError> {

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::NodeSpec;
+use super::node_spec::NodeSpec;
 use crate::{
     cluster_id,
     config::{Config, DEFAULT_PEER_PORT},

@@ -8,14 +8,13 @@ use std::{io::IsTerminal as _, time::Duration};
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio_util::sync::CancellationToken;
-use tracing::level_filters::LevelFilter;
 use tracing_subscriber::{
     Layer as _, Registry, filter::Targets, layer::SubscriberExt as _, reload,
     util::SubscriberInitExt as _,
 };
 
 use crate::{
-    config::{LogFormat, LogSection},
+    config::{LogFormat, LogSection, parse_log_filter},
     frontends::LONG_DURATION_HISTOGRAMS,
 };
 
@@ -48,18 +47,6 @@ const SIZE_BUCKETS: [f64; 10] = [
 /// Default histogram buckets, for counts such as batch sizes.
 const COUNT_BUCKETS: [f64; 11] =
     [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0];
-
-/// Parses a log filter. Returns `None` if it is invalid.
-pub(crate) fn parse_log_filter(level: &str) -> Option<Targets> {
-    // Reject unknown words. They would be parsed as module names and disable all other logging.
-    let is_valid = |part: &str| {
-        part.contains('=') || part.starts_with("heliograph") || part.parse::<LevelFilter>().is_ok()
-    };
-    if level.trim().is_empty() || !level.split(',').all(is_valid) {
-        return None;
-    }
-    level.parse().ok()
-}
 
 /// A handle for changing the log filter at run time.
 pub(crate) struct LogLevelHandle(reload::Handle<Targets, Registry>);

@@ -22,8 +22,9 @@ use super::{
 };
 use crate::{
     cli::{
-        cluster::{ClusterClient, block_on},
+        cluster::ClusterClient,
         console::{self, OutputFormat, outln},
+        runtime::block_on,
     },
     clock,
     exit::{ExitError, ExitReason, OrExit as _},

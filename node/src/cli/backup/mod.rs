@@ -5,17 +5,13 @@
 //! - [`s3`]: transfers to and from an S3-compatible object store.
 //! - [`retention`]: timestamped backups, and deletion of the oldest ones.
 //! - [`create`]: backs up a running cluster through the admin API.
-//! - [`mod@restore`]: restores one node of a new cluster from a backup, offline.
+//! - [`restore`]: restores one node of a new cluster from a backup, offline.
 
 mod args;
-mod create;
+pub(crate) mod create;
 mod directory;
-mod restore;
+pub(crate) mod restore;
 mod retention;
 mod s3;
 
-pub(crate) use self::{
-    args::{BackupArgs, RestoreArgs},
-    create::run as take,
-    restore::run as restore,
-};
+pub(crate) use self::args::{BackupArgs, RestoreArgs};

@@ -11,8 +11,8 @@ use tempfile::TempDir;
 use super::{args::RestoreArgs, directory, retention::BackupRepository, s3::S3Location};
 use crate::{
     cli::{
-        cluster::block_on,
         console::{self, OutputFormat, outln},
+        runtime::block_on,
     },
     config::Config,
     exit::{ExitError, ExitReason, OrExit as _},

@@ -1,186 +1,32 @@
-//! `heliograph contact` and the local contact store.
-//!
-//! Each contact is a `*.contact` file next to the device key. The file holds a contact link, which
-//! users exchange outside the relay. The device's own contact is stored there too, so that it can
-//! be copied to other devices.
+//! `heliograph contact`: manages a device's contacts and allowed senders.
 
 use std::{
-    ffi::OsStr,
-    fs, io,
-    io::IsTerminal as _,
-    path::{Path, PathBuf},
+    io::{self, IsTerminal as _},
+    path::Path,
     time::Duration,
 };
 
-use anyhow::{Context as _, bail};
-use heliograph_client::{Client, ClientError, Contact, DeviceEncryptionKey, DeviceKey};
+use anyhow::Context as _;
+use heliograph_client::{Client, ClientError, Contact, DeviceEncryptionKey};
 use heliograph_cluster_api::{ContactState, model::DeviceId};
 use qrcodegen::{QrCode, QrCodeEcc};
 use serde_json::json;
 
 use super::{
     args::{ContactArgs, ContactCommand, GatewayArgs, LocalDeviceArgs},
-    block_on, link,
+    contact_store::{self, ContactStore, read_contact},
     session::{DeviceSession, call_with_retry},
 };
 use crate::{
-    cli::console::{OutputFormat, outln, print_done},
+    cli::{
+        console::{OutputFormat, outln, print_done, render_qr_code},
+        runtime::block_on,
+    },
     exit::{ExitError, ExitReason, OrExit as _},
-    fs_util::{self, FileMode},
 };
 
-/// The file name extension of contact files.
-const EXTENSION: &str = "contact";
 /// Maximum time for a request to the cluster, including retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The contact files of a device.
-#[derive(Debug, Clone)]
-pub(super) struct ContactStore {
-    dir: PathBuf,
-    /// The path of the device's own contact file.
-    own_path: PathBuf,
-    key_file: PathBuf,
-}
-
-impl ContactStore {
-    /// Returns the contact store in the directory that contains `key_file`.
-    pub(super) fn for_key_file(key_file: &Path) -> anyhow::Result<Self> {
-        let own_path = key_file.with_extension(EXTENSION);
-        if own_path == key_file {
-            bail!(
-                "{}: the .{EXTENSION} extension is reserved for contacts; choose another name \
-                 for the key file",
-                own_path.display()
-            );
-        }
-        let dir = key_file.parent().filter(|dir| !dir.as_os_str().is_empty());
-        let dir = dir.unwrap_or(Path::new(".")).to_owned();
-        Ok(Self { dir, own_path, key_file: key_file.to_owned() })
-    }
-
-    /// Loads the key that decrypts copies of messages addressed to a linked device.
-    pub(super) fn linked_device_key(
-        &self,
-        device: &DeviceId,
-    ) -> Result<DeviceEncryptionKey, String> {
-        link::load_linked_key(&self.key_file, device)
-    }
-
-    /// Writes the device's own contact file, unless that file holds another device's contact.
-    pub(super) fn save_own(&self, contact: &Contact) {
-        let should_write = match read_contact(&self.own_path) {
-            Ok(Some(existing)) => existing.device == contact.device && existing != *contact,
-            Ok(None) => true,
-            Err(_) => false,
-        };
-        if should_write {
-            // Ignore write errors, because `contact show` can print the contact without the file.
-            let _ = fs_util::write_atomic(
-                &self.own_path,
-                format!("{contact}\n").as_bytes(),
-                FileMode::Public,
-            );
-        }
-    }
-
-    /// Returns all contacts and their file paths, sorted by device id.
-    fn list(&self) -> anyhow::Result<Vec<(PathBuf, Contact)>> {
-        let list_paths = || -> io::Result<Vec<PathBuf>> {
-            fs::read_dir(&self.dir)?.map(|entry| entry.map(|entry| entry.path())).collect()
-        };
-        let paths = list_paths().with_context(|| format!("cannot read {}", self.dir.display()))?;
-        let mut contacts = Vec::new();
-        for path in paths.into_iter().filter(|path| path.extension() == Some(OsStr::new(EXTENSION)))
-        {
-            contacts.extend(read_contact(&path)?.map(|contact| (path, contact)));
-        }
-        contacts.sort_by(|(_, a), (_, b)| a.device.cmp(&b.device));
-        Ok(contacts)
-    }
-
-    /// Returns the contact for `device`, if one is stored.
-    ///
-    /// # Errors
-    /// Fails if a contact file cannot be read, or if two files have different keys for `device`.
-    pub(super) fn find(&self, device: &DeviceId) -> anyhow::Result<Option<Contact>> {
-        Ok(self.find_file(device)?.map(|(_, contact)| contact))
-    }
-
-    fn find_file(&self, device: &DeviceId) -> anyhow::Result<Option<(PathBuf, Contact)>> {
-        let mut found: Option<(PathBuf, Contact)> = None;
-        for (path, contact) in
-            self.list()?.into_iter().filter(|(_, contact)| contact.device == *device)
-        {
-            if let Some((other, existing)) = &found
-                && existing.key != contact.key
-            {
-                bail!(
-                    "{} and {} contain different keys for {:?}: ask the device's owner which \
-                     key is correct, and delete the other file",
-                    other.display(),
-                    path.display(),
-                    device.as_str()
-                );
-            }
-            found = Some((path, contact));
-        }
-        Ok(found)
-    }
-
-    fn add(&self, contact: &Contact) -> anyhow::Result<()> {
-        if let Some((file, existing)) = self.find_file(&contact.device)? {
-            if existing == *contact {
-                return Ok(());
-            }
-            bail!(
-                "{} contains a different key for {:?}: if the owner confirms that the key has \
-                 changed, delete that file and add the contact again",
-                file.display(),
-                contact.device.as_str()
-            );
-        }
-        let is_safe = |character: char| character.is_alphanumeric() || "-_+.".contains(character);
-        let name: String =
-            contact.device.as_str().chars().map(|c| if is_safe(c) { c } else { '_' }).collect();
-        let name = match name.trim_start_matches('.') {
-            "" => "_",
-            name => name,
-        };
-        for number in 0.. {
-            let number = if number == 0 { String::new() } else { format!("-{number}") };
-            let path = self.dir.join(format!("{name}{number}.{EXTENSION}"));
-            match fs_util::create_new(&path, format!("{contact}\n").as_bytes(), FileMode::Public) {
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                result => {
-                    result.with_context(|| format!("cannot write {}", path.display()))?;
-                    return Ok(());
-                }
-            }
-        }
-        unreachable!("an unused file name is found before the counter overflows")
-    }
-}
-
-/// Reads a contact file. Returns `None` if the file does not exist.
-fn read_contact(path: &Path) -> anyhow::Result<Option<Contact>> {
-    match fs::read_to_string(path) {
-        Ok(text) => text.parse().map(Some).with_context(|| path.display().to_string()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
-    }
-}
-
-/// Returns the device's encryption key and contact store.
-pub(super) fn open(
-    device: &DeviceId,
-    key: &DeviceKey,
-    key_file: &Path,
-) -> Result<(DeviceEncryptionKey, ContactStore), ExitError> {
-    let encryption_key = DeviceEncryptionKey::new(device.clone(), key);
-    let contacts = ContactStore::for_key_file(key_file).or_exit(ExitReason::Configuration)?;
-    Ok((encryption_key, contacts))
-}
 
 /// Runs `heliograph contact`.
 pub(crate) fn run(args: &ContactArgs) -> Result<(), ExitError> {
@@ -260,7 +106,7 @@ fn open_local(
     device_args: &LocalDeviceArgs,
 ) -> Result<(DeviceEncryptionKey, ContactStore), ExitError> {
     let (device, key) = (device_args.device.id()?, device_args.device.load_key()?);
-    open(&device, &key, &device_args.device.key_file)
+    contact_store::open(&device, &key, &device_args.device.key_file)
 }
 
 fn to_json(contact: &Contact) -> serde_json::Value {
@@ -280,81 +126,6 @@ fn print_contact(contact: &Contact, output: OutputFormat) {
         outln!(
             "Share this contact in person or over a trusted channel. An attacker who replaces \
              it in transit can read the messages sent to you."
-        );
-    }
-}
-
-/// Renders a QR code with half-block characters, dark on light regardless of the terminal's colors.
-pub(super) fn render_qr_code(code: &QrCode) -> String {
-    /// Width of the light border around the QR code, in modules.
-    const QUIET_ZONE: i32 = 2;
-    let range = || -QUIET_ZONE..code.size() + QUIET_ZONE;
-    let mut text = String::new();
-    for y in range().step_by(2) {
-        text.push_str("\u{1b}[30;107m");
-        for x in range() {
-            text.push(match (code.get_module(x, y), code.get_module(x, y + 1)) {
-                (true, true) => '█',
-                (true, false) => '▀',
-                (false, true) => '▄',
-                (false, false) => ' ',
-            });
-        }
-        text.push_str("\u{1b}[0m\n");
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn contact(name: &str, key: u8) -> Contact {
-        Contact { device: DeviceId::new(name).unwrap(), key: [key; 32] }
-    }
-
-    #[test]
-    fn contacts_are_found_by_id_and_conflicting_keys_fail() {
-        let dir = tempfile::tempdir().unwrap();
-        let key_file = dir.path().join("alice.key");
-        let contacts = ContactStore::for_key_file(&key_file).unwrap();
-        contacts.save_own(&contact("alice", 1));
-        assert_eq!(
-            read_contact(&dir.path().join("alice.contact")).unwrap(),
-            Some(contact("alice", 1))
-        );
-        for name in ["bob", "../bob", "b/ob", "..."] {
-            contacts.add(&contact(name, 2)).unwrap();
-            contacts.add(&contact(name, 2)).unwrap();
-            assert_eq!(
-                contacts.find(&DeviceId::new(name).unwrap()).unwrap(),
-                Some(contact(name, 2))
-            );
-        }
-        assert_eq!(contacts.list().unwrap().len(), 5);
-        assert!(
-            contacts
-                .add(&contact("bob", 3))
-                .unwrap_err()
-                .to_string()
-                .contains("a different key for")
-        );
-        fs::write(dir.path().join("forged.contact"), contact("bob", 3).to_string()).unwrap();
-        let error = contacts.find(&DeviceId::new("bob").unwrap()).unwrap_err().to_string();
-        assert!(error.contains("forged.contact") && error.contains("different keys"), "{error}");
-    }
-
-    #[test]
-    fn save_own_does_not_overwrite_other_contact() {
-        let dir = tempfile::tempdir().unwrap();
-        let (file, bob) = (dir.path().join("device.contact"), contact("bob", 2));
-        fs::write(&file, bob.to_string()).unwrap();
-        let contacts = ContactStore::for_key_file(&dir.path().join("device.key")).unwrap();
-        contacts.save_own(&contact("alice", 1));
-        assert_eq!(contacts.find(&bob.device).unwrap(), Some(bob));
-        assert!(
-            ContactStore::for_key_file(&file).is_err(),
-            "a key file with the contact extension should be rejected"
         );
     }
 }

@@ -13,11 +13,14 @@ use serde_json::json;
 
 use super::{
     args::{FileArgs, FileCommand, FileGetArgs, FileSendArgs},
-    block_on, output,
+    output,
     session::{DeviceSession, call_with_retry},
 };
 use crate::{
-    cli::console::{OutputFormat, outln, progress_bar},
+    cli::{
+        console::{OutputFormat, outln, progress_bar},
+        runtime::block_on,
+    },
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
 };

@@ -2,11 +2,7 @@
 //!
 //! Each linked device's decryption key is stored in a separate file next to this device's key.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
@@ -19,12 +15,14 @@ use zeroize::Zeroizing;
 
 use super::{
     args::GatewayArgs,
-    block_on,
-    contact::render_qr_code,
+    contact_store::linked_key_path,
     session::{DeviceSession, call_with_retry},
 };
 use crate::{
-    cli::console::{OutputFormat, outln, print_done},
+    cli::{
+        console::{OutputFormat, outln, print_done, render_qr_code},
+        runtime::block_on,
+    },
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
 };
@@ -185,30 +183,4 @@ async fn unlink(gateway: &GatewayArgs, other: DeviceId) -> Result<(), ExitError>
         .await?;
     print_done(gateway.output, "unlinked the devices");
     Ok(())
-}
-
-/// Returns the path of the file that holds a linked device's key.
-fn linked_key_path(key_file: &Path, device: &DeviceId) -> PathBuf {
-    let name = blake3::hash(device.as_str().as_bytes()).to_hex();
-    key_file.with_extension(format!("{}.linked", &name[..16]))
-}
-
-/// Loads the key that decrypts copies of messages addressed to a linked device.
-pub(super) fn load_linked_key(
-    key_file: &Path,
-    device: &DeviceId,
-) -> Result<DeviceEncryptionKey, String> {
-    let path = linked_key_path(key_file, device);
-    let text = match fs::read_to_string(&path).map(Zeroizing::new) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err("the key of the linked device is missing: link the devices again".into());
-        }
-        Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
-    };
-    let mut private = Zeroizing::new([0; 32]);
-    let decoded = hex::decode_to_slice(text.trim(), private.as_mut()).ok();
-    let key =
-        decoded.and_then(|()| DeviceEncryptionKey::from_private(device.clone(), &private).ok());
-    key.ok_or_else(|| format!("{} does not contain a valid key", path.display()))
 }

@@ -2,7 +2,8 @@
 //!
 //! - [`args`]: command-line arguments.
 //! - [`session`]: loads the device key and API key from files, and registers the device if needed.
-//! - [`contact`]: stores the public keys of other devices.
+//! - [`contact`]: manages contacts and allowed senders.
+//! - [`contact_store`]: stores the keys of other devices.
 //! - [`send`], [`receive`], [`mod@file`]: transfer messages and files.
 //! - [`recovery_code`]: creates and uses recovery codes for a lost device.
 //! - [`link`]: links devices that belong to the same user.
@@ -10,6 +11,7 @@
 
 mod args;
 pub(crate) mod contact;
+mod contact_store;
 pub(crate) mod file;
 pub(crate) mod link;
 mod output;
@@ -18,7 +20,7 @@ pub(crate) mod recovery_code;
 pub(crate) mod send;
 mod session;
 
-use std::{fs, future::Future};
+use std::fs;
 
 use anyhow::Context as _;
 use heliograph_client::{Client, ClientConfig, ClientError};
@@ -53,13 +55,4 @@ fn remote_error(clients: &[Client], error: ClientError) -> ExitError {
     let urls: Vec<String> = clients.iter().map(|client| client.endpoint().to_string()).collect();
     let context = format!("request to {} failed", urls.join(", "));
     ExitError::new(ExitReason::Remote, anyhow::Error::new(error).context(context))
-}
-
-/// Runs a client command to completion on a single-threaded runtime.
-fn block_on(future: impl Future<Output = Result<(), ExitError>>) -> Result<(), ExitError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("cannot start the Tokio runtime")?;
-    runtime.block_on(future)
 }

@@ -13,7 +13,7 @@ use heliograph_client::{
 use indicatif::HumanBytes;
 use serde_json::json;
 
-use super::contact::ContactStore;
+use super::contact_store::ContactStore;
 use crate::cli::console::OutputFormat;
 
 /// Prints a confirmation that the cluster accepted a message.

@@ -11,12 +11,15 @@ use heliograph_cluster_api::model::Priority;
 
 use super::{
     args::ReceiveArgs,
-    block_on,
-    contact::ContactStore,
+    contact_store::ContactStore,
     output, remote_error,
     session::{DeviceSession, is_unauthenticated},
 };
-use crate::{cli::console, exit::ExitError, signals::Signals};
+use crate::{
+    cli::{console, runtime::block_on},
+    exit::ExitError,
+    signals::Signals,
+};
 
 /// Maximum number of messages to fetch per request.
 const PAGE_SIZE: usize = 100;

@@ -11,11 +11,13 @@ use serde_json::json;
 
 use super::{
     args::GatewayArgs,
-    block_on,
     session::{DeviceSession, call_with_retry},
 };
 use crate::{
-    cli::console::{OutputFormat, outln, print_stderr},
+    cli::{
+        console::{OutputFormat, outln, print_stderr},
+        runtime::block_on,
+    },
     exit::{ExitError, ExitReason, OrExit as _},
 };
 

@@ -12,10 +12,13 @@ use tokio::time::Instant;
 
 use super::{
     args::SendArgs,
-    block_on, output, remote_error,
+    output, remote_error,
     session::{DeviceSession, is_unauthenticated},
 };
-use crate::exit::{ExitError, ExitReason, OrExit as _};
+use crate::{
+    cli::runtime::block_on,
+    exit::{ExitError, ExitReason, OrExit as _},
+};
 
 /// An error for message content that cannot be sent.
 #[derive(Debug, thiserror::Error)]

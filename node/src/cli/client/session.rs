@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::{
     args::GatewayArgs,
-    contact::{self, ContactStore},
+    contact_store::{self, ContactStore},
     remote_error,
 };
 use crate::{
@@ -84,7 +84,7 @@ impl DeviceSession {
     fn new(args: &GatewayArgs) -> Result<Self, ExitError> {
         let (device, key, key_file) =
             (args.device.id()?, args.device.load_key()?, &args.device.key_file);
-        let (encryption_key, contacts) = contact::open(&device, &key, key_file)?;
+        let (encryption_key, contacts) = contact_store::open(&device, &key, key_file)?;
         let (clients, api_key_path) = (super::build_clients(args)?, api_key_path_for(key_file));
         Ok(Self { clients, device, encryption_key, contacts, key, api_key_path })
     }

@@ -6,7 +6,7 @@
 //! - [`dead_letters`]: lists, retries and drops dead letters.
 //! - [`certificates`]: shows certificate expiry and configures automatic renewal.
 //! - [`audit`]: shows the audit log.
-//! - [`mod@top`]: refreshes the status continuously.
+//! - [`top`]: refreshes the status continuously.
 //! - [`wait_condition`], [`wait`]: implement `--wait`.
 //! - [`salvage`]: recovers messages from diverged replicas.
 //! - [`recover_quorum`]: recovers from a permanent loss of quorum, offline.
@@ -19,11 +19,9 @@ mod dead_letters;
 mod recover_quorum;
 mod render;
 mod salvage;
-mod top;
+pub(crate) mod top;
 mod wait;
 mod wait_condition;
-
-use std::future::Future;
 
 use anyhow::Context as _;
 use heliograph_client::{NodeChange, NodeChangeOutcome};
@@ -35,14 +33,16 @@ use serde_json::json;
 pub(crate) use self::{
     args::{AdminArgs, ClusterArgs},
     client::ClusterClient,
-    top::run as top,
 };
 use self::{
     args::{ClockCommand, ClusterCommand, JoinArgs, NodeChangeArgs, RebalanceArgs, SetArgs},
     wait_condition::WaitCondition,
 };
 use crate::{
-    cli::console::{OutputFormat, outln, print_done},
+    cli::{
+        console::{OutputFormat, outln, print_done},
+        runtime::block_on,
+    },
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
     signals::Signals,
@@ -257,14 +257,4 @@ fn print_change(
              start the node."
         );
     }
-}
-
-pub(crate) fn block_on<T>(
-    future: impl Future<Output = Result<T, ExitError>>,
-) -> Result<T, ExitError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("cannot start the Tokio runtime")?;
-    runtime.block_on(future)
 }

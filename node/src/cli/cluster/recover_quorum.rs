@@ -3,9 +3,12 @@
 
 use std::path::PathBuf;
 
-use super::{args::RecoverQuorumArgs, block_on, render::format_table};
+use super::{args::RecoverQuorumArgs, render::format_table};
 use crate::{
-    cli::console::{OutputFormat, outln},
+    cli::{
+        console::{OutputFormat, outln},
+        runtime::block_on,
+    },
     config::StorageSection,
     data_dir::DataDir,
     exit::{ExitError, ExitReason, OrExit as _},

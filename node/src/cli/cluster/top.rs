@@ -5,8 +5,13 @@ use std::{io::Write as _, time::Duration};
 use anyhow::Context as _;
 use rustix::termios::tcgetwinsize;
 
-use super::{args::AdminArgs, block_on, client::ClusterClient, print_status, render};
-use crate::{cli::console::OutputFormat, clock, exit::ExitError, signals::Signals};
+use super::{args::AdminArgs, client::ClusterClient, print_status, render};
+use crate::{
+    cli::{console::OutputFormat, runtime::block_on},
+    clock,
+    exit::ExitError,
+    signals::Signals,
+};
 
 /// Interval between status requests.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);

@@ -4,7 +4,6 @@
 //! - [`args`]: command-line arguments.
 //! - [`layout`]: the files and saved state in the data directory.
 //! - [`ports`]: finds free loopback ports.
-//! - [`port_check`]: reports ports that are in use before any node starts.
 //! - [`node_process`]: one `heliograph serve` child process.
 //! - [`readiness`]: waits until all nodes are ready.
 //! - [`supervisor`]: starts, monitors and stops the nodes.
@@ -18,7 +17,6 @@ mod args;
 mod layout;
 mod manifest;
 mod node_process;
-mod port_check;
 mod ports;
 mod quickstart;
 mod readiness;
@@ -53,7 +51,10 @@ pub(crate) enum DevError {
 pub(crate) fn run(args: &DevArgs) -> Result<(), ExitError> {
     let _lock = acquire_lock(args)?;
     let layout = DevLayout::open(args)?;
-    port_check::ensure_ports_free(&layout)?;
+    for node in &layout.nodes {
+        ports::ensure_free(node.id, node.http, node.peer, node.admin)
+            .or_exit(ExitReason::AddressInUse)?;
+    }
     layout.write_configs()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)

@@ -1,4 +1,4 @@
-//! Finds free loopback ports.
+//! Finds free loopback ports, and checks that a node's ports are free before it starts.
 
 use std::{
     io,
@@ -15,6 +15,70 @@ const ATTEMPTS_PER_PORT: usize = 200;
 /// Size of the block of ports that a process tries first. The block depends on the process id, so
 /// clusters that start at the same time rarely pick the same port.
 const PORTS_PER_BLOCK: u16 = 48;
+
+/// An error for a port that another process is using.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub(super) enum PortInUseError {
+    /// A node's HTTP port is in use.
+    #[error("cannot bind HTTP port {} for node {node} ({source}); stop the process that uses it, or \
+         choose other ports with --http-port", .address.port())]
+    Http {
+        /// The node id.
+        node: u16,
+        /// The address that could not be bound.
+        address: SocketAddr,
+        /// The error returned by `bind`.
+        source: io::Error,
+    },
+    /// A node's admin port is in use.
+    #[error("cannot bind admin port {} for node {node} ({source}); stop the process that uses it, \
+         which may be a node from an earlier run", .address.port())]
+    Admin {
+        /// The node id.
+        node: u16,
+        /// The address that could not be bound.
+        address: SocketAddr,
+        /// The error returned by `bind`.
+        source: io::Error,
+    },
+    /// A node's peer port is in use.
+    #[error("cannot bind peer port {} for node {node} ({source}); stop the process that uses it, \
+         which may be a node from an earlier run", .address.port())]
+    Peer {
+        /// The node id.
+        node: u16,
+        /// The address that could not be bound.
+        address: SocketAddr,
+        /// The error returned by `bind`.
+        source: io::Error,
+    },
+}
+
+/// Returns an error if the HTTP, peer or admin port of `node` is in use.
+pub(super) fn ensure_free(
+    node: u16,
+    http: SocketAddr,
+    peer: SocketAddr,
+    admin: SocketAddr,
+) -> Result<(), PortInUseError> {
+    TcpListener::bind(http).map_err(|source| PortInUseError::Http {
+        node,
+        address: http,
+        source,
+    })?;
+    bind_tcp_and_udp(peer).map_err(|source| PortInUseError::Peer {
+        node,
+        address: peer,
+        source,
+    })?;
+    TcpListener::bind(admin).map_err(|source| PortInUseError::Admin {
+        node,
+        address: admin,
+        source,
+    })?;
+    Ok(())
+}
 
 /// Picks `count` ports that are free for UDP and TCP.
 pub(super) fn pick_free(count: u16) -> Option<Vec<u16>> {
@@ -44,7 +108,7 @@ pub(super) fn pick_free(count: u16) -> Option<Vec<u16>> {
 }
 
 /// Binds `address` for TCP and UDP and releases it again. Fails if either port is in use.
-pub(super) fn bind_tcp_and_udp(address: SocketAddr) -> io::Result<()> {
+fn bind_tcp_and_udp(address: SocketAddr) -> io::Result<()> {
     let _tcp = TcpListener::bind(address)?;
     UdpSocket::bind(address).map(drop)
 }

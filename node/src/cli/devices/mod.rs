@@ -16,8 +16,9 @@ use self::args::{
 };
 use crate::{
     cli::{
-        cluster::{AdminArgs, ClusterClient, block_on},
+        cluster::{AdminArgs, ClusterClient},
         console::{OutputFormat, format_duration, outln, print_done},
+        runtime::block_on,
     },
     clock,
     exit::ExitError,

@@ -14,7 +14,7 @@ use heliograph_transport::{
 
 use super::{Finding, Severity};
 use crate::{
-    cli::cluster::block_on,
+    cli::runtime::block_on,
     config::Config,
     data_dir::{DataDir, DataDirError},
     pki::cluster_file::ClusterFile,

@@ -1,8 +1,10 @@
 //! `heliograph init-tls`: generates a cluster's certificate authorities, certificates and node
 //! configurations.
 
-pub(crate) mod args;
-pub(crate) mod renewal;
+mod args;
+mod renewal;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::BTreeSet,
@@ -13,13 +15,14 @@ use std::{
 
 use heliograph_transport::{NodeId, identity::node_dns_name};
 
+pub(crate) use self::args::InitTlsArgs;
 use crate::{
     cli::console::outln,
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
     pki::{
-        InitTlsArgs, NodeSpec,
+        NodeSpec,
         ca::{CertificateAuthority, CertifiedKeyPem, Validity},
         certificate::{self, ParseCertificateError},
         cluster_file::{ClusterFile, ClusterFileError, peer_address},

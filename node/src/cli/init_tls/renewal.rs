@@ -19,9 +19,6 @@ use crate::{
     },
 };
 
-/// The line that ends each certificate in a PEM file.
-const PEM_END_MARKER: &str = "-----END CERTIFICATE-----";
-
 /// Renews the certificates of every node in `dir`, keeping their host names. Returns the node ids.
 pub(crate) fn renew(dir: &Path, validity: Validity) -> Result<Vec<u16>, InitTlsError> {
     let ids = list_node_ids(dir)?;
@@ -56,17 +53,11 @@ pub(crate) fn rotate_cas(dir: &Path, now: Duration) -> Result<(), InitTlsError> 
 pub(crate) fn retire_old_cas(dir: &Path) -> Result<(), InitTlsError> {
     for file in [CLUSTER_CA, CLIENT_CA] {
         let path = dir.join(format!("{file}.crt"));
-        let current = first_pem_certificate(&read_file(&path)?);
+        let current = certificate::first_pem_certificate(&read_file(&path)?);
         fs_util::write_atomic(&path, current.as_bytes(), FileMode::Public)
             .map_err(io_error(&path))?;
     }
     Ok(())
-}
-
-/// Returns the first certificate in a PEM file.
-pub(crate) fn first_pem_certificate(pem: &str) -> String {
-    let end = pem.find(PEM_END_MARKER).map_or(pem.len(), |offset| offset + PEM_END_MARKER.len());
-    format!("{}\n", &pem[..end])
 }
 
 /// Returns the sorted ids of the nodes that have a certificate in `dir`.

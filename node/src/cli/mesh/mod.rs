@@ -12,8 +12,9 @@ use self::args::{
 };
 use crate::{
     cli::{
-        cluster::{ClusterClient, block_on},
+        cluster::ClusterClient,
         console::{OutputFormat, format_duration, outln, print_done},
+        runtime::block_on,
     },
     clock,
     exit::ExitError,

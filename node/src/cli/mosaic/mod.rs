@@ -27,6 +27,7 @@ use crate::{
     cli::{
         cluster::ClusterClient,
         console::{OutputFormat, outln, print_done, sanitize},
+        runtime::block_on,
     },
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
@@ -41,11 +42,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `heliograph mosaic`.
 pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("cannot start the Tokio runtime")?;
-    runtime.block_on(async {
+    block_on(async {
         match &args.command {
             MosaicCommand::Key { key_file } => {
                 outln!("{}", load_or_create_secret_key(key_file)?.public_key());

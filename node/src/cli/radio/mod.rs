@@ -16,7 +16,10 @@ pub(crate) use args::RadioArgs;
 
 use self::setup::RadioSetup;
 use crate::{
-    cli::console::{outln, sanitize},
+    cli::{
+        console::{outln, sanitize},
+        runtime::block_on,
+    },
     exit::{ExitError, ExitReason, OrExit as _},
     signals::Signals,
 };
@@ -28,11 +31,7 @@ const MAX_QUEUED_LINES: usize = 16;
 
 /// Runs `heliograph radio`.
 pub(crate) fn run(args: &RadioArgs) -> Result<(), ExitError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("cannot start the Tokio runtime")?;
-    runtime.block_on(async {
+    block_on(async {
         let mut signals = Signals::listen().context("cannot install signal handlers")?;
         tokio::select! {
             biased; // Ctrl-C is the normal way to stop the radio.

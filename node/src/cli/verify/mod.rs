@@ -6,11 +6,9 @@
 //! - [`args`]: command-line arguments.
 //! - [`report`]: formats the findings as text or JSON.
 //! - [`consistency`]: checks the log, state store and snapshots against each other.
-//! - [`progress`]: the progress bar.
 
 mod args;
 mod consistency;
-mod progress;
 mod report;
 
 use std::{
@@ -25,12 +23,10 @@ use heliograph_storage::{
     Error, GroupId, Keyring, LogExpectations, RecoveryReport, SledConfig, SnapshotReport,
     StateInspection, inspect_log, inspect_snapshots, inspect_state,
 };
+use indicatif::{ProgressBar, ProgressStyle};
 
 pub(crate) use self::args::VerifyArgs;
-use self::{
-    progress::Progress,
-    report::{Finding, Report},
-};
+use self::report::{Finding, Report};
 use crate::{
     cli::console::{OutputFormat, outln},
     data_dir::{self, DataDirError},
@@ -254,4 +250,35 @@ fn copy_to_temp_dir(
         }
     }
     Ok(temp_dir)
+}
+
+/// A progress bar on standard error, hidden if that is not a terminal.
+struct Progress(ProgressBar);
+
+impl Progress {
+    /// Creates a progress bar for reading `files`. The state store counts twice, because it is
+    /// copied and then read.
+    fn new(files: &BTreeMap<PathBuf, u64>) -> Self {
+        let bytes = |(path, bytes): (&PathBuf, &u64)| match path.starts_with("state") {
+            true => bytes * 2,
+            false => *bytes,
+        };
+        let bar = ProgressBar::new(files.iter().map(bytes).sum());
+        let style = "{bar:40} {bytes}/{total_bytes} {bytes_per_sec} {eta}";
+        bar.set_style(
+            ProgressStyle::with_template(style)
+                .expect("the progress bar template is a valid constant"),
+        );
+        Self(bar)
+    }
+
+    /// Advances the progress bar by `bytes`.
+    fn advance(&self, bytes: u64) {
+        self.0.inc(bytes);
+    }
+
+    /// Clears the progress bar from the terminal.
+    fn finish(&self) {
+        self.0.finish_and_clear();
+    }
 }
