@@ -233,7 +233,7 @@ pub const GAUGES: &[(&str, &str)] = &[
     (
         PENDING_ISSUES,
         "Issues that need an operator, on this node or in shards that it leads, by reason: \
-         message-refused, message-faulty, disk-space. `heliograph cluster stuck` lists them",
+         message-refused, message-faulty, disk-space. `heliograph cluster dead-letters list` lists them",
     ),
 ];
 /// Names and descriptions of all histograms.

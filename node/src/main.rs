@@ -25,10 +25,8 @@ mod telemetry;
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 use crate::{
-    cli::{Cli, Command, dev::DevArgs},
+    cli::{Command, dev::DevArgs},
     exit::ExitError,
 };
 
@@ -38,7 +36,7 @@ use crate::{
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = cli::parse();
     // Default to `dev`, so that a plain `cargo run` works as the README describes.
     let command = cli.command.unwrap_or_else(|| Command::Dev(DevArgs::default()));
     match run(command) {

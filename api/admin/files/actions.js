@@ -72,7 +72,7 @@ const ACTIONS = {
     title: message === "all" ? "Retry all dead letters?" : `Retry message ${message}?`,
     description: "Retry after you have fixed the cause. A message that fails again returns to this list.",
     path: `stuck/${message}/repeat`,
-    command: `heliograph cluster stuck --repeat ${message}`,
+    command: `heliograph cluster dead-letters retry ${message}`,
     successMessage: "The retry has started.",
   }),
   drop: ({ message }) => ({
@@ -80,7 +80,7 @@ const ACTIONS = {
     title: `Drop message ${message}?`,
     description: "The message is deleted permanently. Its target entity will never receive it.",
     path: `stuck/${message}/drop`,
-    command: `heliograph cluster stuck --drop ${message}`,
+    command: `heliograph cluster dead-letters drop ${message}`,
     successMessage: `Message ${message} was dropped.`,
   }),
 };

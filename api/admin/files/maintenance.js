@@ -13,7 +13,7 @@ const RENEW_STEPS = [
 ];
 const REPLACE_CA_STEP = {
   instruction: "Follow the three steps under “Certificates” in docs/operations.md. The first step is:",
-  command: "heliograph init-tls --dir tls --new-authorities",
+  command: "heliograph init-tls --dir tls --rotate-ca",
 };
 // For each kind of certificate: how many days before expiry it is reported, and how to renew it.
 // ACME certificates are renewed with a third of their lifetime left, which can be under 30 days.

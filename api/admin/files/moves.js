@@ -7,7 +7,7 @@ import { count, nodes } from "./format.js";
 const MAX_ROWS = 32;
 
 function describe({ group, adding, removing, behind_entries }, groups) {
-  const name = groups.find(({ id }) => id === group)?.name.replace(/^meta$/, "metadata") ?? `group ${group}`;
+  const name = groups.find(({ id }) => id === group)?.name ?? `group ${group}`;
   const [to, from] = [adding, removing].map((replicas) => replicas.map(({ node }) => node));
   const isReseed = to.length && to.every((node) => from.includes(node));
   const path = [from.length && `from ${nodes(from)}`, to.length && `to ${nodes(to)}`].filter(Boolean).join(" ");

@@ -58,8 +58,8 @@ impl CaStore {
     }
 
     pub(crate) async fn store(&self, ctx: &mut RequestContext) -> Result<HttpResponse, Problem> {
-        let hint = "Send {\"certificate\": PEM, \"key\": PEM}, or run `heliograph cluster certificates \
-             --keep`.";
+        let hint = "Send {\"certificate\": PEM, \"key\": PEM}, or run `heliograph cluster certificates` \
+             with `--store-ca`.";
         let ca: ClusterCa = ctx.json(hint).await?;
         self.put(Some(&ca)).await
     }

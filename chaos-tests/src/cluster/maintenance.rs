@@ -56,6 +56,7 @@ impl LocalCluster {
         let cert_files = self.nodes().iter().map(|node| node.data_dir.join("node.pem"));
         cert_files.filter(|path| path.exists()).try_for_each(fs::remove_file)?;
         // Nodes look at once when the authority changes.
+        // The initial binary may be release 0.2, so use the flags that both releases accept.
         self.run_cluster_command(&["certificates", "--forget"]).await?;
         self.run_cluster_command(&["certificates", "--keep", &tls_dir.to_string_lossy()]).await?;
         let deadline = Instant::now() + OPERATION_TIMEOUT;

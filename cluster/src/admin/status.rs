@@ -507,10 +507,10 @@ mod tests {
             assert_eq!(healthy_voters(&status)[1], [1, 2], "{expected}");
             assert_eq!(status.reasons[0], format!("node 3 is unhealthy in {expected}"));
         };
-        check(|report| report.disk_failed = true, "meta, shard 0: the disk has failed");
+        check(|report| report.disk_failed = true, "metadata, shard 0: the disk has failed");
         check(
             |report| report.sync_pending = true,
-            "meta, shard 0: a disk sync has not returned yet",
+            "metadata, shard 0: a disk sync has not returned yet",
         );
         check(|report| report.corrupt_groups = vec![1], "shard 0: a replica is corrupt");
         check(|report| report.groups.truncate(1), "shard 0: a replica is not running");

@@ -33,7 +33,7 @@ pub struct ReplicaDigest {
 /// Returns a group's display name, such as `shard 3`.
 pub fn group_name(group: GroupId) -> String {
     match group.0.checked_sub(1) {
-        None => "meta".to_owned(),
+        None => "metadata".to_owned(),
         Some(_) if STORAGE_ID_GROUPS.contains(&group) => "the storage id".to_owned(),
         Some(_) if QUARANTINE_GROUPS.contains(&group.0) => "a quarantined copy".to_owned(),
         Some(_) if is_reserved(group) => "the progress counters".to_owned(),

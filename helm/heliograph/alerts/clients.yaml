@@ -61,7 +61,7 @@ groups:
         annotations:
           summary: A new phone needs an operator's approval to take over its old device id
           runbook: docs/runbooks.md#heliographtakeoverrequestspending
-          action: Run `heliograph devices waiting`, and approve the requests that you can verify.
+          action: Run `heliograph devices takeovers`, and approve the requests that you can verify.
       # The second ACME attempt comes after 2 minutes and may succeed.
       - alert: HeliographCertificateMissing
         expr: heliograph_cluster_alarms{kind="certificate-missing"} > 0

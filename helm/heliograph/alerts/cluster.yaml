@@ -131,7 +131,7 @@ groups:
         annotations:
           summary: Messages between entities keep failing and were dead-lettered
           runbook: docs/runbooks.md#heliographdeadletters
-          action: Run `heliograph cluster stuck` to list them, then retry or drop them.
+          action: Run `heliograph cluster dead-letters list` to list them, then retry or drop them.
       # Only backups with `--into` set this metric, because a one-off backup implies no schedule.
       - alert: HeliographBackupMissing
         expr: max by (namespace, job) (heliograph_admin_last_backup_time_seconds) > 0 < time() - 2 * 86400

@@ -51,6 +51,30 @@ pub(crate) fn format_duration(seconds: u64) -> String {
     text.split(' ').take(2).collect::<Vec<_>>().join(" ")
 }
 
+/// Quotes `value` as one word for a POSIX shell.
+pub(crate) fn shell_quote(value: &str) -> String {
+    format!("'{}'", value.replace('\'', r"'\''"))
+}
+
+/// Quotes `value` for a POSIX shell, unless it has only characters that are safe without quotes.
+pub(crate) fn shell_word(value: &str) -> String {
+    let is_safe = |char: char| char.is_ascii_alphanumeric() || "-_.,:/@".contains(char);
+    if !value.is_empty() && value.chars().all(is_safe) {
+        value.to_owned()
+    } else {
+        shell_quote(value)
+    }
+}
+
+/// Formats a count with a noun in the singular or plural, such as `1 message` or `2 copies`.
+pub(crate) fn plural(count: impl fmt::Display, noun: &str) -> String {
+    match (count.to_string().as_str(), noun.strip_suffix("py")) {
+        ("1", _) => format!("1 {noun}"),
+        (count, Some(stem)) => format!("{count} {stem}pies"),
+        (count, None) => format!("{count} {noun}s"),
+    }
+}
+
 /// Creates a progress bar with `length` steps that redraws periodically. The bar is shown only on a
 /// terminal.
 pub(crate) fn progress_bar(template: &str, length: u64) -> ProgressBar {
@@ -93,6 +117,21 @@ pub(crate) use outln;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn plural_agrees_with_count() {
+        assert_eq!(
+            [0, 1, 2].map(|n| plural(n, "API key")),
+            ["0 API keys", "1 API key", "2 API keys"]
+        );
+        assert_eq!(plural(2, "copy"), "2 copies");
+    }
+
+    #[test]
+    fn shell_word_quotes_only_unsafe_values() {
+        assert_eq!(shell_word("https://a:1,https://b"), "https://a:1,https://b");
+        assert_eq!(shell_word("bob's $key"), r"'bob'\''s $key'");
+    }
 
     #[test]
     fn sanitize_replaces_control_characters() {

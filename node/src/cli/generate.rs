@@ -3,11 +3,11 @@
 use std::{io, path::PathBuf};
 
 use anyhow::Context as _;
-use clap::{Args, CommandFactory as _};
+use clap::Args;
 use clap_complete::Shell;
 
 use crate::{
-    cli::Cli,
+    cli::command,
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
@@ -15,8 +15,6 @@ use crate::{
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {
     /// Shell to generate completions for
-    ///
-    /// Example: `heliograph completions bash > /etc/bash_completion.d/heliograph`
     shell: Shell,
 }
 
@@ -30,7 +28,7 @@ pub(crate) struct ManPagesArgs {
 /// Prints the completion script for the selected shell.
 pub(crate) fn print_completions(args: &CompletionsArgs) -> Result<(), ExitError> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "heliograph", &mut script);
+    clap_complete::generate(args.shell, &mut command(), "heliograph", &mut script);
     match io::Write::write_all(&mut io::stdout(), &script) {
         // A broken pipe only means that the reader, such as `head`, exited early.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -42,7 +40,7 @@ pub(crate) fn print_completions(args: &CompletionsArgs) -> Result<(), ExitError>
 
 /// Writes one man page per command to the output directory.
 pub(crate) fn write_man_pages(args: &ManPagesArgs) -> Result<(), ExitError> {
-    clap_mangen::generate_to(Cli::command(), &args.dir)
+    clap_mangen::generate_to(command(), &args.dir)
         .with_context(|| format!("cannot write the man pages to {}", args.dir.display()))
         .or_exit(ExitReason::Configuration)
 }

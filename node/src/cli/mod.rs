@@ -1,16 +1,18 @@
 //! The command-line interface.
 //!
 //! This module lists the top-level commands. Each command's arguments are defined in its own
-//! module.
+//! module. [`help`] holds the examples, and [`deprecated`] the spellings of release 0.2.
 
 pub(crate) mod backup;
 pub(crate) mod client;
 pub(crate) mod cluster;
 mod console;
+mod deprecated;
 pub(crate) mod dev;
 pub(crate) mod devices;
 pub(crate) mod doctor;
 pub(crate) mod generate;
+mod help;
 pub(crate) mod init_tls;
 pub(crate) mod mesh;
 pub(crate) mod mosaic;
@@ -19,7 +21,9 @@ mod runtime;
 pub(crate) mod state_digest;
 pub(crate) mod verify;
 
-use clap::{Parser, Subcommand};
+use std::env;
+
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::{
     cli::{
@@ -49,7 +53,7 @@ const VERSION: &str = if cfg!(feature = "injected-bugs") {
 
 /// Clustered store-and-forward relay for end-to-end encrypted messages
 #[derive(Debug, Parser)]
-#[command(name = "heliograph", version = VERSION, about, max_term_width = 100)]
+#[command(name = "heliograph", version = VERSION, max_term_width = 100)]
 pub(crate) struct Cli {
     /// The command to run. Defaults to `dev`.
     #[command(subcommand)]
@@ -115,15 +119,31 @@ pub(crate) struct TopArgs {
     pub(crate) admin: AdminArgs,
 }
 
+/// Returns the definition of the command line, including the complete help.
+fn command() -> clap::Command {
+    help::extend(Cli::command())
+}
+
+/// Parses the process's arguments, and warns if they use a deprecated spelling. Exits after a usage
+/// error, `--help` or `--version`.
+pub(crate) fn parse() -> Cli {
+    let mut args = env::args_os();
+    let program = args.next();
+    let mut args = args.collect();
+    if let Some(rename) = deprecated::rewrite(&mut args) {
+        console::print_stderr(format_args!("{rename}"));
+    }
+    let matches = command().get_matches_from(program.into_iter().chain(args));
+    Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+}
+
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]
     fn clap_definition_is_valid() {
-        Cli::command().debug_assert();
+        command().debug_assert();
     }
 
     #[test]

@@ -81,8 +81,7 @@ pub(crate) enum ValidationError {
     /// This node is not an initial member, has not joined, and has no join token.
     #[error(
         "`node.id` is {id}, which is not in `cluster.members`; to join the cluster, set \
-         `node.join-token-file` to a file with the token printed by `heliograph cluster join \
-         {id}`"
+         `node.join-token-file` to a file with the token printed by `heliograph cluster join`"
     )]
     NotMember {
         /// The configured node id.

@@ -139,7 +139,7 @@ fn web_app_exchanges_messages_with_radio() {
     let mut dev = DevCluster::start_with_env(dir.path(), 3, &[tiles]);
     let nodes = dev.wait_until_ready();
     let (name, reply) = ("Alp Hut", "Kommt herauf!");
-    let _radio = TestProcess::spawn(&["radio", "--name", name, "--answer", reply], dir.path());
+    let _radio = TestProcess::spawn(&["radio", "--name", name, "--auto-reply", reply], dir.path());
     let args = [&nodes[0].url, name, reply];
     let packages_dir = "node_modules/playwright-core";
     let output = run_script("node", "web_messages.js", packages_dir, &args, Path::new(""));

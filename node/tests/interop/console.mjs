@@ -34,7 +34,7 @@ function cluster(size, down = []) {
   const held = [1, 2, 3].map((id) => ({ node: id, incarnation: 0 }));
   const live = [1, 2, 3].filter((id) => !down.includes(id));
   const leader = live.length > 1 ? live[0] : null;
-  const group = (id) => ({ id, name: id ? `shard ${id - 1}` : "meta", leader, held, target: held, live, damaged: [] });
+  const group = (id) => ({ id, name: id ? `shard ${id - 1}` : "metadata", leader, held, target: held, live, damaged: [] });
   const answered_by = ids.find((id) => !down.includes(id));
   return { answered_by, nodes: ids.map(node), groups: [0, 1, 2].map(group), moves: [] };
 }

@@ -92,7 +92,7 @@ impl DeviceAdminService {
 
     async fn require_device(&self, device: &DeviceId) -> Result<DeviceInfo, Problem> {
         let not_found = || {
-            let detail = "No device with this id is registered. Run `heliograph devices list --names` to \
+            let detail = "No device with this id is registered. Run `heliograph devices list --show-ids` to \
                  see device ids next to their pseudonyms.";
             Problem::from(codes::NOT_FOUND).detail(detail)
         };

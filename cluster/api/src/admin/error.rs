@@ -90,7 +90,7 @@ pub enum AdminError {
     },
     /// The dead letter does not exist. It may already have been retried or dropped.
     #[error(
-        "dead letter {0} does not exist: list the dead letters with `heliograph cluster stuck`"
+        "dead letter {0} does not exist: list the dead letters with `heliograph cluster dead-letters list`"
     )]
     UnknownDeadLetter(DeadLetterId),
     /// No reachable node has a copy of one of the Raft group's blobs.
@@ -134,7 +134,7 @@ pub enum AdminError {
     )]
     UnknownRelease(NodeNumber),
     /// The maximum number of devices with a quota override is reached.
-    #[error("the limit of 1000 devices with a quota override is reached: reset one with --default")]
+    #[error("the limit of 1000 devices with a quota override is reached: reset one with --reset")]
     TooManyQuotas,
     /// A setting's value is out of range.
     #[error(transparent)]

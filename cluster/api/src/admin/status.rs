@@ -206,7 +206,7 @@ impl fmt::Display for Liveness {
 pub struct GroupStatus {
     /// The Raft group id: 0 for the metadata group, `shard + 1` for a shard.
     pub id: u32,
-    /// The group's display name, such as `"meta"` or `"shard 3"`.
+    /// The group's display name, such as `"metadata"` or `"shard 3"`.
     pub name: String,
     /// The group's active leader, if it has one.
     pub leader: Option<NodeNumber>,

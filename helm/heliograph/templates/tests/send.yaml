@@ -44,7 +44,7 @@ spec:
   initContainers:
     {{- range $node := untilStep 1 (int (add1 (int .Values.nodes))) 1 }}
     - name: send-{{ $node }}
-      args: ["send", {{ include "heliograph.testClientArgs" (list $ $node) }}, "--to", "test-$(POD)", "--unsealed", "--text", "through node {{ $node }}"]
+      args: ["send", {{ include "heliograph.testClientArgs" (list $ $node) }}, "--to", "test-$(POD)", "--unencrypted", "--text", "through node {{ $node }}"]
       {{- include "heliograph.testContainer" $ | nindent 6 }}
     {{- end }}
   containers:

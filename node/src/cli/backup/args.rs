@@ -22,7 +22,7 @@ pub(crate) struct BackupArgs {
     ///
     /// For S3, the credentials, region and endpoint (`AWS_ENDPOINT_URL`) are read from the
     /// environment.
-    #[arg(long, value_name = "PLACE", conflicts_with = "to")]
+    #[arg(long, value_name = "LOCATION", conflicts_with = "to")]
     pub(crate) into: Option<PathBuf>,
     /// Number of backups to keep in the --into location; older backups and their keys are deleted
     #[arg(long, value_name = "COUNT", requires = "into", value_parser = clap::value_parser!(u16).range(1..))]
@@ -52,7 +52,7 @@ pub(crate) struct BackupArgs {
 )]
 pub(crate) struct RestoreArgs {
     /// Backup to restore: a directory or `s3://BUCKET/FOLDER/TIME`
-    #[arg(long, value_name = "PLACE")]
+    #[arg(long, value_name = "LOCATION")]
     pub(crate) from: PathBuf,
     /// Directory to download an S3 backup to (default: the system's temporary directory)
     #[arg(long, value_name = "DIR")]

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     cli::{
         cluster::ClusterClient,
-        console::{self, OutputFormat, outln},
+        console::{self, OutputFormat, outln, plural},
         runtime::block_on,
     },
     clock,
@@ -80,12 +80,12 @@ pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
         OutputFormat::Text => {
             let total = manifest.total;
             outln!(
-                "backup {} of cluster {}: {} shards, {} devices, {} messages in {}",
+                "backup {} of cluster {}: {}, {}, {} in {}",
                 manifest.backup_id,
                 manifest.cluster_id,
-                manifest.shards,
-                total.devices,
-                total.messages,
+                plural(manifest.shards, "shard"),
+                plural(total.devices, "device"),
+                plural(total.messages, "message"),
                 location
             );
             outln!("\n{}", manifest.notice);

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use super::{args::RestoreArgs, directory, retention::BackupRepository, s3::S3Location};
 use crate::{
     cli::{
-        console::{self, OutputFormat, outln},
+        console::{self, OutputFormat, outln, plural},
         runtime::block_on,
     },
     config::Config,
@@ -124,11 +124,11 @@ fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -
         (format_timestamp(manifest.started_ms), format_timestamp(manifest.finished_ms));
     format!(
         "Restored node {} of cluster {} with {} groups from backup {}.\nThe backup was taken \
-         from cluster {} at {started}.\nMessages: {} on this node, {} in all {} shards.\n\nMAY \
-         BE DELIVERED AGAIN: up to {} messages, if they were acknowledged after \
+         from cluster {} at {started}.\nMessages: {} on this node, {} in {}.\n\nMAY \
+         BE DELIVERED AGAIN: up to {}, if acknowledged after \
          {started}.\nMISSING: messages accepted and devices registered after {finished}, and \
          some from\nwhile the backup was running. Senders do not resend messages that were \
-         accepted.\nVALID AGAIN: up to {} API keys, if they were revoked after \
+         accepted.\nVALID AGAIN: up to {}, if revoked after \
          {started}.\n\nRestore every initial member (nodes {}) from this backup, then start \
          them all.\nMake sure that the nodes of the old cluster no longer serve clients.",
         summary.node,
@@ -138,9 +138,9 @@ fn text_report(manifest: &Manifest, summary: &RestoreSummary, config: &Config) -
         manifest.cluster_id,
         summary.local_messages,
         total.messages,
-        manifest.shards,
-        total.messages,
-        total.api_keys,
+        plural(manifest.shards, "shard"),
+        plural(total.messages, "message"),
+        plural(total.api_keys, "API key"),
         members.join(", "),
     )
 }

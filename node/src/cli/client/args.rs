@@ -11,7 +11,7 @@ use heliograph_cluster_api::{
 };
 
 use crate::{
-    cli::console::OutputFormat,
+    cli::console::{OutputFormat, shell_word},
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
@@ -68,6 +68,22 @@ pub(crate) struct GatewayArgs {
     pub(crate) output: OutputFormat,
 }
 
+impl GatewayArgs {
+    /// Formats the device and connection options for use in another shell command.
+    pub(super) fn to_shell_flags(&self) -> String {
+        let flags = [
+            ("url", Some(self.url.join(","))),
+            ("device", Some(self.device.device.clone())),
+            ("key-file", Some(self.device.key_file.display().to_string())),
+            ("ca-file", self.ca_file.as_ref().map(|path| path.display().to_string())),
+            ("gateway-name", self.gateway_name.clone()),
+        ];
+        let format =
+            |(name, value): (_, Option<String>)| Some(format!("--{name}={}", shell_word(&value?)));
+        flags.into_iter().filter_map(format).collect::<Vec<_>>().join(" ")
+    }
+}
+
 /// Arguments of `send`.
 #[derive(Debug, Args)]
 #[command(
@@ -83,7 +99,7 @@ pub(crate) struct SendArgs {
     pub(crate) to: String,
     /// Send the message unencrypted, so that the relay can read it
     #[arg(long)]
-    pub(crate) unsealed: bool,
+    pub(crate) unencrypted: bool,
     /// Message text
     #[arg(long, value_name = "TEXT", conflicts_with = "file")]
     pub(crate) text: Option<String>,
@@ -97,13 +113,13 @@ pub(crate) struct SendArgs {
     #[arg(long, value_name = "ID")]
     pub(crate) message_id: Option<String>,
     /// Time after which an unacknowledged message expires, such as 2h (default: set by the cluster)
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(crate) ttl: Option<Duration>,
     /// Request a receipt when the message is acknowledged or expires
     #[arg(long)]
     pub(crate) receipt: bool,
     /// Maximum time to keep retrying, such as 30s
-    #[arg(long, value_name = "TIME", default_value = "30s",
+    #[arg(long, value_name = "DURATION", default_value = "30s",
         value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
 }
@@ -125,7 +141,7 @@ pub(crate) struct ReceiveArgs {
     #[arg(long, requires = "ack")]
     pub(crate) discard: bool,
     /// Maximum time to wait for the first message, up to 60s
-    #[arg(long, value_name = "TIME", default_value = "0s", conflicts_with = "follow",
+    #[arg(long, value_name = "DURATION", default_value = "0s", conflicts_with = "follow",
         value_parser = humantime::parse_duration)]
     pub(crate) wait: Duration,
 }
@@ -182,12 +198,12 @@ pub(crate) struct FileSendArgs {
     pub(crate) to: String,
     /// Send the file unencrypted, so that the relay can read it
     #[arg(long)]
-    pub(crate) unsealed: bool,
+    pub(crate) unencrypted: bool,
     /// Path of the file to send
     #[arg(value_name = "FILE")]
     pub(crate) path: PathBuf,
     /// Maximum time to keep retrying each chunk, such as 20m
-    #[arg(long, value_name = "TIME", default_value = "20m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "20m", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
 }
 
@@ -196,7 +212,7 @@ pub(crate) struct FileSendArgs {
 #[command(
     after_help = "Each contact is stored as NAME.contact next to the device's key file, so you can also \
          add a contact by copying its file there. Public keys are never fetched from the relay, \
-         because the relay could substitute its own.\n\nThe policy, approve, block and forget \
+         because the relay could substitute its own.\n\nThe policy, approve, block and reset \
          commands control which senders the device accepts. Those settings are stored in the \
          cluster."
 )]
@@ -213,13 +229,13 @@ pub(crate) enum ContactCommand {
     Show {
         /// Options that identify the local device.
         #[command(flatten)]
-        who: LocalDeviceArgs,
+        local: LocalDeviceArgs,
     },
     /// Add another device's contact
     Add {
         /// Options that identify the local device.
         #[command(flatten)]
-        who: LocalDeviceArgs,
+        local: LocalDeviceArgs,
         /// Link printed by `contact show` on the other device, or a file that contains the link
         #[arg(value_name = "LINK")]
         contact: String,
@@ -228,7 +244,7 @@ pub(crate) enum ContactCommand {
     List {
         /// Options that identify the local device.
         #[command(flatten)]
-        who: LocalDeviceArgs,
+        local: LocalDeviceArgs,
     },
     /// Set which senders this device accepts messages, files and calls from
     Policy {
@@ -258,7 +274,7 @@ pub(crate) enum ContactCommand {
         id: String,
     },
     /// Remove a sender from the approved and blocked lists
-    Forget {
+    Reset {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
@@ -272,19 +288,19 @@ pub(crate) enum ContactCommand {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SenderPolicyArg {
     /// Accept all senders
-    Everybody,
+    Everyone,
     /// Accept devices that this device sends a message to from now on
-    Known,
+    Contacted,
     /// Accept only approved senders
-    Listed,
+    Approved,
 }
 
 impl From<SenderPolicyArg> for AcceptPolicy {
     fn from(policy: SenderPolicyArg) -> Self {
         match policy {
-            SenderPolicyArg::Everybody => Self::Everyone,
-            SenderPolicyArg::Known => Self::Contacted,
-            SenderPolicyArg::Listed => Self::Listed,
+            SenderPolicyArg::Everyone => Self::Everyone,
+            SenderPolicyArg::Contacted => Self::Contacted,
+            SenderPolicyArg::Approved => Self::Listed,
         }
     }
 }
@@ -313,6 +329,6 @@ pub(crate) struct FileGetArgs {
     #[arg(value_name = "FILE")]
     pub(crate) path: PathBuf,
     /// Maximum time to keep retrying each chunk, such as 20m
-    #[arg(long, value_name = "TIME", default_value = "20m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "20m", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
 }

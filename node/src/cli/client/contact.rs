@@ -31,12 +31,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Runs `heliograph contact`.
 pub(crate) fn run(args: &ContactArgs) -> Result<(), ExitError> {
     match &args.command {
-        ContactCommand::Show { who: device_args } => {
+        ContactCommand::Show { local: device_args } => {
             let (encryption_key, contacts) = open_local(device_args)?;
             contacts.save_own(&encryption_key.contact());
             print_contact(&encryption_key.contact(), device_args.output);
         }
-        ContactCommand::Add { who: device_args, contact } => {
+        ContactCommand::Add { local: device_args, contact } => {
             let (_, contacts) = open_local(device_args)?;
             let link = match read_contact(Path::new(contact)) {
                 Ok(Some(contact)) => Ok(contact),
@@ -54,7 +54,7 @@ pub(crate) fn run(args: &ContactArgs) -> Result<(), ExitError> {
                 OutputFormat::Json => outln!("{}", to_json(&contact)),
             }
         }
-        ContactCommand::List { who: device_args } => {
+        ContactCommand::List { local: device_args } => {
             let (_, contacts) = open_local(device_args)?;
             for (_, contact) in contacts.list().or_exit(ExitReason::Configuration)? {
                 match device_args.output {
@@ -73,7 +73,7 @@ pub(crate) fn run(args: &ContactArgs) -> Result<(), ExitError> {
         ContactCommand::Block { gateway, id } => {
             return set_contact_state(gateway, id, Some(ContactState::Blocked));
         }
-        ContactCommand::Forget { gateway, id } => return set_contact_state(gateway, id, None),
+        ContactCommand::Reset { gateway, id } => return set_contact_state(gateway, id, None),
     }
     Ok(())
 }

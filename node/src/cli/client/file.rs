@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, progress_bar},
+        console::{OutputFormat, outln, plural, progress_bar},
         runtime::block_on,
     },
     clock,
@@ -57,7 +57,7 @@ async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
         .or_exit(ExitReason::Configuration)?;
     let name = args.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut session = DeviceSession::open(&args.gateway).await?;
-    let (mut content, bytes, name): (Box<dyn Read>, _, _) = match args.unsealed {
+    let (mut content, bytes, name): (Box<dyn Read>, _, _) = match args.unencrypted {
         true => (Box::new(file), bytes, name),
         false => {
             let (encryption_key, contact) =
@@ -166,7 +166,10 @@ async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
             );
         }
         (OutputFormat::Text, None) => {
-            outln!("{path}: {bytes} bytes (not encrypted, so the sender is not verified)")
+            outln!(
+                "{path}: {} (not encrypted, so the sender is not verified)",
+                plural(bytes, "byte")
+            )
         }
     }
     Ok(())

@@ -52,17 +52,17 @@ pub(crate) struct LinkArgs {
 #[derive(Debug, Subcommand)]
 enum LinkCommand {
     /// Print a link code and wait for the other device to use it
-    Show {
+    Offer {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
     },
     /// Link to another device by using its link code
-    Read {
+    Accept {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
-        /// Link code printed by `link show` on the other device
+        /// Link code printed by `link offer` on the other device
         #[arg(value_name = "CODE")]
         code: String,
     },
@@ -73,7 +73,7 @@ enum LinkCommand {
         gateway: GatewayArgs,
     },
     /// Unlink a device, in both directions
-    End {
+    Remove {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
@@ -86,13 +86,13 @@ enum LinkCommand {
 /// Runs `heliograph link`.
 pub(crate) fn run(args: &LinkArgs) -> Result<(), ExitError> {
     match &args.command {
-        LinkCommand::Show { gateway } => block_on(offer_link(gateway)),
-        LinkCommand::Read { gateway, code } => {
+        LinkCommand::Offer { gateway } => block_on(offer_link(gateway)),
+        LinkCommand::Accept { gateway, code } => {
             let code = code.parse::<LinkCode>().or_exit(ExitReason::Configuration)?;
             block_on(accept_link(gateway, code))
         }
         LinkCommand::List { gateway } => block_on(list(gateway)),
-        LinkCommand::End { gateway, id } => {
+        LinkCommand::Remove { gateway, id } => {
             let other = DeviceId::new(id).with_context(|| format!("{id:?}"));
             block_on(unlink(gateway, other.or_exit(ExitReason::Configuration)?))
         }
@@ -112,7 +112,7 @@ async fn offer_link(gateway: &GatewayArgs) -> Result<(), ExitError> {
                 outln!("\n{}", render_qr_code(&qr_code));
             }
             outln!(
-                "Pass this code to `heliograph link read` on the other device within 10 minutes."
+                "Pass this code to `heliograph link accept` on the other device within 10 minutes."
             );
         }
         OutputFormat::Json => outln!("{}", json!({ "code": code.to_string() })),

@@ -13,7 +13,7 @@ use heliograph_client::{
 use indicatif::HumanBytes;
 use serde_json::json;
 
-use super::contact_store::ContactStore;
+use super::{args::GatewayArgs, contact_store::ContactStore};
 use crate::cli::console::OutputFormat;
 
 /// Prints a confirmation that the cluster accepted a message.
@@ -57,7 +57,7 @@ enum EncryptionStatus {
 /// Decrypts and prints a message. Returns `false` if the message cannot be decrypted yet and should
 /// stay unacknowledged.
 pub(super) fn print_received(
-    output: OutputFormat,
+    gateway: &GatewayArgs,
     (encryption_key, contacts): (&DeviceEncryptionKey, &ContactStore),
     message: &ReceivedMessage,
 ) -> io::Result<bool> {
@@ -70,8 +70,8 @@ pub(super) fn print_received(
         }
         Err(reason) => EncryptionStatus::Undecryptable(reason),
     };
-    write_line(&match output {
-        OutputFormat::Text => format_received(&message, &status),
+    write_line(&match gateway.output {
+        OutputFormat::Text => format_received(&message, &status, &gateway.to_shell_flags()),
         OutputFormat::Json => format_received_json(&message, &status),
     })?;
     Ok(!matches!(status, EncryptionStatus::Undecryptable(_)))
@@ -125,11 +125,11 @@ pub(super) fn print_skipped(
     })
 }
 
-fn format_received(message: &ReceivedMessage, status: &EncryptionStatus) -> String {
+fn format_received(message: &ReceivedMessage, status: &EncryptionStatus, flags: &str) -> String {
     let (priority, seq) = (message.priority.name(), message.seq);
     let content = match (&message.report, &message.file, status) {
         (Some(report), ..) => format_report(report),
-        (None, Some(file), _) => format_file_notice(file),
+        (None, Some(file), _) => format_file_notice(file, flags),
         _ if message.content_lost => {
             "(the server lost the content: ask the sender to send it again)".to_owned()
         }
@@ -154,18 +154,19 @@ fn format_report(DeliveryReport { receipt_for, status, .. }: &DeliveryReport) ->
     format!("your message {:?}: {}", receipt_for.as_str(), to_printable(status.as_bytes()))
 }
 
-fn format_file_notice(file: &FileNotification) -> String {
+fn format_file_notice(file: &FileNotification, flags: &str) -> String {
     let size = HumanBytes(file.size);
     let name = match file.file_name.as_str() {
         "" => String::new(),
         name => format!(" {name:?}"),
     };
-    // Users paste this command into a shell, so print only alphanumeric ids.
-    let id = match file.file_id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-        true => &file.file_id,
-        false => "(invalid file id)",
-    };
-    format!("a file{name} ({size}): heliograph file get {id} FILE")
+    // Users paste this command into a shell, so print only alphanumeric ids. The path does not use
+    // the file name, because the sender could choose a name such as `bob.contact`.
+    let id = &file.file_id;
+    if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        return format!("a file{name} ({size}) with an invalid id");
+    }
+    format!("a file{name} ({size}): heliograph file get {flags} {id} file-{id:.8}")
 }
 
 /// Formats seconds since the Unix epoch as an RFC 3339 timestamp.
@@ -233,6 +234,8 @@ fn write_line(text: &str) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    const FLAGS: &str = "--device=bob";
+
     fn message(content: &[u8]) -> ReceivedMessage {
         serde_json::from_value(json!({
             "message_id": "m1",
@@ -249,17 +252,21 @@ mod tests {
     #[test]
     fn text_output_formats_message_as_one_line() {
         assert_eq!(
-            format_received(&message("grüß dich\n".as_bytes()), &EncryptionStatus::Decrypted),
+            format_received(
+                &message("grüß dich\n".as_bytes()),
+                &EncryptionStatus::Decrypted,
+                FLAGS
+            ),
             "2023-11-14T22:13:20Z high #7 from \"alice\": grüß dich"
         );
-        let plaintext = format_received(&message(b"hello"), &EncryptionStatus::Plaintext);
+        let plaintext = format_received(&message(b"hello"), &EncryptionStatus::Plaintext, FLAGS);
         assert!(plaintext.ends_with("from \"alice\": (not encrypted) hello"), "{plaintext}");
     }
 
     #[test]
     fn unprintable_content_is_base64_encoded() {
         for content in [&b"\x1b[2J"[..], b"\xff\xfe", b"a\rb"] {
-            let text = format_received(&message(content), &EncryptionStatus::Decrypted);
+            let text = format_received(&message(content), &EncryptionStatus::Decrypted, FLAGS);
             assert!(text.contains("from \"alice\": base64:"), "{text}");
         }
     }
@@ -271,8 +278,11 @@ mod tests {
             "file_id": "ab12", "size": 2048, "file_name": "sea\u{1b}.jpg",
         }))
         .unwrap();
-        let text = format_received(&notice, &EncryptionStatus::Plaintext);
-        assert!(text.ends_with("(2.00 KiB): heliograph file get ab12 FILE"), "{text}");
+        let text = format_received(&notice, &EncryptionStatus::Plaintext, FLAGS);
+        assert!(
+            text.ends_with("(2.00 KiB): heliograph file get --device=bob ab12 file-ab12"),
+            "{text}"
+        );
         assert!(!text.contains('\u{1b}'));
         assert!(
             format_received_json(&notice, &EncryptionStatus::Plaintext)

@@ -90,7 +90,7 @@ async fn fetch_pending(
         let page = fetch_page(session, options).await?;
         let mut acks = Vec::new();
         for message in &page {
-            if output::print_received(args.gateway.output, decryption_keys(session), message)?
+            if output::print_received(&args.gateway, decryption_keys(session), message)?
                 || args.discard
             {
                 acks.push(message.ack());
@@ -184,7 +184,7 @@ async fn print_events(
                 // The server redelivers unacknowledged messages after a reconnect, so skip those
                 // already printed.
                 let is_read = match seen.is_new(&message) {
-                    true => output::print_received(args.gateway.output, keys, &message)?,
+                    true => output::print_received(&args.gateway, keys, &message)?,
                     false => output::is_readable(keys, &message),
                 };
                 if args.ack

@@ -36,7 +36,7 @@ pub(crate) struct RecoveryArgs {
 #[derive(Debug, Subcommand)]
 enum RecoveryCommand {
     /// Create and print a recovery code for this device
-    Make {
+    Create {
         /// Options for the local device and the nodes to connect to.
         #[command(flatten)]
         gateway: GatewayArgs,
@@ -59,7 +59,7 @@ enum RecoveryCommand {
 /// Runs `heliograph recovery`.
 pub(crate) fn run(args: &RecoveryArgs) -> Result<(), ExitError> {
     match &args.command {
-        RecoveryCommand::Make { gateway, old } => {
+        RecoveryCommand::Create { gateway, old } => {
             let old = old.as_deref().map(parse_code).transpose()?;
             block_on(create_code(gateway, old.as_ref()))
         }
@@ -78,7 +78,7 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<(), ExitError> {
 
 fn parse_code(text: &str) -> Result<RecoveryCode, ExitError> {
     let hint = "invalid recovery code: expected the 32 hexadecimal digits printed by `heliograph \
-         recovery make`";
+         recovery create`";
     RecoveryCode::from_text(text).context(hint).or_exit(ExitReason::Configuration)
 }
 
@@ -112,7 +112,7 @@ async fn recover_device(gateway: &GatewayArgs, code: RecoveryCode) -> Result<(),
     match gateway.output {
         OutputFormat::Text => outln!(
             "Recovered device {name:?}. The recovery code is no longer valid: create a new one \
-             with `heliograph recovery make`. Your contacts will encrypt for the old key until \
+             with `heliograph recovery create`. Your contacts will encrypt for the old key until \
              you give them the output of `heliograph contact show`."
         ),
         OutputFormat::Json => outln!("{}", json!({ "device_id": name, "outcome": "done" })),

@@ -34,7 +34,7 @@ pub(crate) fn run(args: &SendArgs) -> Result<(), ExitError> {
     let mut message = build_message(args)?;
     block_on(async {
         let mut session = DeviceSession::open(&args.gateway).await?;
-        if !args.unsealed {
+        if !args.unencrypted {
             let contact = session.find_contact(&message.recipient)?;
             let encrypted = session.encryption_key.encrypt(
                 &contact,

@@ -97,7 +97,7 @@ impl DeviceSession {
             anyhow::anyhow!(
                 "cannot encrypt for {name:?}, which is not a contact. Ask the recipient to run \
                  `heliograph contact show`, and pass the output to `heliograph contact add`. To \
-                 send without encryption, use --unsealed"
+                 send without encryption, use --unencrypted"
             )
         };
         contact.ok_or_else(not_found).or_exit(ExitReason::Configuration)

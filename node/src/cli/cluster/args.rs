@@ -42,8 +42,8 @@ pub(super) enum ClusterCommand {
     Set(SetArgs),
     /// List the cluster settings and their current values
     Settings(StatusArgs),
-    /// List, retry or drop dead letters, and show other issues that need an operator
-    Stuck(DeadLettersArgs),
+    /// List, retry or drop dead letters
+    DeadLetters(DeadLettersArgs),
     /// Accept the loss of blobs that no replica has, and clear the alarm
     AcceptBlobLoss(AcceptBlobLossArgs),
     /// Recover the messages from a node's diverged replicas, or discard the copies
@@ -163,11 +163,11 @@ pub(super) struct CertificatesArgs {
     /// Enable automatic renewal by storing the CA that `init-tls` created in DIR in the cluster
     ///
     /// An attacker who compromises a node can then issue node certificates.
-    #[arg(long, value_name = "DIR", conflicts_with = "forget")]
-    pub(super) keep: Option<PathBuf>,
+    #[arg(long, value_name = "DIR", conflicts_with = "delete_ca")]
+    pub(super) store_ca: Option<PathBuf>,
     /// Disable automatic renewal by deleting the CA from the cluster
     #[arg(long)]
-    pub(super) forget: bool,
+    pub(super) delete_ca: bool,
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
@@ -203,7 +203,7 @@ impl SetArgs {
     }
 }
 
-/// Arguments of `cluster stuck`.
+/// Arguments of `cluster dead-letters`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "A dead letter is an internal message between entities (accounts, orders, files) that \
@@ -211,15 +211,34 @@ impl SetArgs {
          docs/operations.md, Dead letters."
 )]
 pub(super) struct DeadLettersArgs {
-    /// Id of a dead letter to retry after you have fixed the cause, or `all`
-    #[arg(long, value_name = "MESSAGE|all", conflicts_with = "drop")]
-    pub(super) repeat: Option<DeadLetterSelector>,
-    /// Id of a dead letter to delete permanently, without delivering it
-    #[arg(long, value_name = "MESSAGE")]
-    pub(super) drop: Option<DeadLetterId>,
-    /// Options for connecting to the admin API.
-    #[command(flatten)]
-    pub(super) admin: AdminArgs,
+    /// The subcommand to run.
+    #[command(subcommand)]
+    pub(super) command: DeadLettersCommand,
+}
+
+/// The subcommands of `cluster dead-letters`.
+#[derive(Debug, Subcommand)]
+pub(super) enum DeadLettersCommand {
+    /// List dead letters, and nodes that are low on disk space
+    List(StatusArgs),
+    /// Deliver dead letters again, after you have fixed the cause
+    Retry {
+        /// Id of a dead letter, as shown by `dead-letters list`, or `all`
+        #[arg(value_name = "ID")]
+        selector: DeadLetterSelector,
+        /// Options for connecting to the admin API.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Delete a dead letter permanently, without delivering it
+    Drop {
+        /// Id of a dead letter, as shown by `dead-letters list`
+        #[arg(value_name = "ID")]
+        id: DeadLetterId,
+        /// Options for connecting to the admin API.
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
 }
 
 /// Selects one dead letter by id, or all dead letters if the id is `None`.

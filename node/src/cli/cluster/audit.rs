@@ -16,7 +16,8 @@ pub(super) async fn run(args: &StatusArgs) -> Result<(), ExitError> {
     match args.admin.output {
         OutputFormat::Text if entries.is_empty() => outln!("the audit log is empty"),
         OutputFormat::Text => {
-            let mut rows = vec![["WHEN", "WHAT", "NODE", "ANSWER"].map(str::to_owned).to_vec()];
+            let mut rows =
+                vec![["TIME", "ACTION", "NODE", "HTTP STATUS"].map(str::to_owned).to_vec()];
             rows.extend(entries.iter().map(|entry| {
                 let time =
                     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(entry.time));

@@ -25,7 +25,7 @@ use crate::{
 pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let output = args.admin.output;
-    if let Some(dir) = &args.keep {
+    if let Some(dir) = &args.store_ca {
         let CertifiedKeyPem { certificate, key } =
             load_cluster_ca(dir).or_exit(ExitReason::Configuration)?;
         client.store_ca(&certificate, &key).await?;
@@ -35,12 +35,12 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
         );
         return Ok(());
     }
-    if args.forget {
+    if args.delete_ca {
         client.delete_ca().await?;
         print_done(
             output,
             "automatic renewal is disabled; renew the certificates with `heliograph init-tls \
-             --renew`",
+             --dir . --renew` in the directory that holds the CA",
         );
         return Ok(());
     }
@@ -48,7 +48,7 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
     match output {
         OutputFormat::Text => {
             let now = clock::since_epoch().as_secs();
-            let mut rows = vec![["NODE", "CERTIFICATE", "END"].map(str::to_owned).to_vec()];
+            let mut rows = vec![["NODE", "CERTIFICATE", "EXPIRY"].map(str::to_owned).to_vec()];
             for node in &status.nodes {
                 let row = |kind, expiry| vec![node.id.to_string(), kind, expiry];
                 let certificates = node.certificates.iter();
@@ -65,8 +65,9 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
                 match has_ca {
                     true => "nodes renew their peer certificates automatically",
                     false =>
-                        "renew the certificates with `heliograph init-tls --renew`, or use \
-                         --keep to renew peer certificates automatically",
+                        "renew the certificates with `heliograph init-tls --dir . --renew` in the \
+                         directory that holds the CA, or use \
+                         --store-ca to renew peer certificates automatically",
                 }
             );
         }

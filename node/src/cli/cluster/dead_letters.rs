@@ -6,24 +6,29 @@ use anyhow::Context as _;
 use heliograph_cluster_api::admin::{DeadLetter, DeadLetterAction, PendingIssues};
 use serde_json::json;
 
-use super::{args::DeadLettersArgs, client::ClusterClient, render::format_table};
+use super::{args::DeadLettersCommand, client::ClusterClient, render::format_table};
 use crate::{
-    cli::console::{OutputFormat, outln},
+    cli::console::{OutputFormat, outln, plural},
     clock,
     exit::ExitError,
 };
 
-/// Retries or drops the selected dead letters, or lists the pending issues if none are selected.
-pub(super) async fn run(args: &DeadLettersArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(&args.admin)?;
-    let (id, action, verb) = match (args.repeat, args.drop) {
-        (Some(selector), _) => (selector.0, DeadLetterAction::Retry, "retried"),
-        (None, Some(id)) => (Some(id), DeadLetterAction::Drop, "dropped"),
-        (None, None) => return list(&client, args.admin.output).await,
+/// Runs `heliograph cluster dead-letters`.
+pub(super) async fn run(command: &DeadLettersCommand) -> Result<(), ExitError> {
+    let (admin, id, action, verb) = match command {
+        DeadLettersCommand::List(args) => {
+            return list(&ClusterClient::from_args(&args.admin)?, args.admin.output).await;
+        }
+        DeadLettersCommand::Retry { selector, admin } => {
+            (admin, selector.0, DeadLetterAction::Retry, "retried")
+        }
+        DeadLettersCommand::Drop { id, admin } => {
+            (admin, Some(*id), DeadLetterAction::Drop, "dropped")
+        }
     };
-    let count = client.resolve_dead_letters(id, action).await?;
-    match args.admin.output {
-        OutputFormat::Text => outln!("done: {count} dead letters {verb}"),
+    let count = ClusterClient::from_args(admin)?.resolve_dead_letters(id, action).await?;
+    match admin.output {
+        OutputFormat::Text => outln!("done: {} {verb}", plural(count, "dead letter")),
         OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "count": count })),
     }
     Ok(())
@@ -46,7 +51,7 @@ async fn list(client: &ClusterClient, output: OutputFormat) -> Result<(), ExitEr
 fn format_issues(issues: &PendingIssues, now_ms: u64) -> String {
     let mut lines = Vec::new();
     if !issues.dead_letters.is_empty() {
-        let header = ["MESSAGE", "KIND", "REASON", "SINCE", "TRIED", "WHY"];
+        let header = ["ID", "KIND", "REASON", "AGE", "ATTEMPTS", "ERROR"];
         let mut rows = vec![header.map(str::to_owned).to_vec()];
         rows.extend(
             issues.dead_letters.iter().map(|dead_letter| dead_letter_row(dead_letter, now_ms)),
@@ -54,7 +59,7 @@ fn format_issues(issues: &PendingIssues, now_ms: u64) -> String {
         lines.push(format_table(&rows).trim_end().to_owned());
     }
     if issues.omitted > 0 {
-        lines.push(format!("and {} more dead letters", issues.omitted));
+        lines.push(format!("and {}", plural(issues.omitted, "more dead letter")));
     }
     for node in &issues.low_disk_nodes {
         lines.push(format!("node {node} is low on disk space: free up space or enlarge the disk"));
@@ -76,7 +81,7 @@ fn dead_letter_row(dead_letter: &DeadLetter, now_ms: u64) -> Vec<String> {
         dead_letter.kind.to_string(),
         dead_letter.reason.to_string(),
         humantime::format_duration(Duration::from_secs(seconds)).to_string(),
-        format!("{} times", dead_letter.attempts),
+        dead_letter.attempts.to_string(),
         dead_letter.error.clone(),
     ]
 }
@@ -109,8 +114,8 @@ mod tests {
         };
         assert_eq!(
             format_issues(&issues, 62_500),
-            "MESSAGE  KIND  REASON           SINCE  TRIED    WHY\n3-17     1     \
-             message-refused  1m 1s  6 times  the account is closed\nand 2 more dead \
+            "ID    KIND  REASON           AGE    ATTEMPTS  ERROR\n3-17  1     \
+             message-refused  1m 1s  6         the account is closed\nand 2 more dead \
              letters\nnode 4 is low on disk space: free up space or enlarge the disk\ncannot \
              check shards that have no leader: 0, 5"
         );

@@ -40,7 +40,7 @@ use self::{
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, print_done},
+        console::{OutputFormat, outln, plural, print_done},
         runtime::block_on,
     },
     clock,
@@ -57,7 +57,7 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
         ClusterCommand::FinishUpgrade(args) => block_on(finish_upgrade(&args.admin)),
         ClusterCommand::Set(args) => block_on(update_setting(args)),
         ClusterCommand::Settings(args) => block_on(show_settings(&args.admin)),
-        ClusterCommand::Stuck(args) => block_on(dead_letters::run(args)),
+        ClusterCommand::DeadLetters(args) => block_on(dead_letters::run(&args.command)),
         ClusterCommand::AcceptBlobLoss(args) => block_on(accept_blob_loss(&args.admin)),
         ClusterCommand::Salvage(args) => block_on(salvage::run(args)),
         ClusterCommand::Certificates(args) => block_on(certificates::run(args)),
@@ -147,7 +147,7 @@ async fn accept_blob_loss(args: &AdminArgs) -> Result<(), ExitError> {
         count += batch;
     }
     match args.output {
-        OutputFormat::Text => outln!("done: accepted the loss of {count} blob(s)"),
+        OutputFormat::Text => outln!("done: accepted the loss of {}", plural(count, "blob")),
         OutputFormat::Json => outln!("{}", json!({ "outcome": "done", "count": count })),
     }
     Ok(())

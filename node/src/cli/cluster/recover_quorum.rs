@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::{args::RecoverQuorumArgs, render::format_table};
 use crate::{
     cli::{
-        console::{OutputFormat, outln},
+        console::{OutputFormat, outln, plural},
         runtime::block_on,
     },
     config::StorageSection,
@@ -111,21 +111,20 @@ fn format_nodes(nodes: &[NodeId]) -> String {
 }
 
 fn format_plan(plan: &RecoveryPlan) -> String {
-    let header =
-        ["GROUP", "KEPT FROM", "UP TO", "SURELY COMMITTED", "SURVIVORS HOLD", "LOST VOTERS"];
+    let header = ["GROUP", "SOURCE", "LAST ENTRY", "APPLIED INDEX", "SURVIVOR LOGS", "LOST VOTERS"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
     rows.extend(plan.lost_groups().map(group_row));
     let intact = plan.groups.len() - plan.lost_groups().count();
     format!(
-        "QUORUM RECOVERY PLAN\n\nSurviving nodes: {}. Permanently removed nodes: {}.\n{} groups \
-         have lost their quorum, {intact} have not.\n\n{}\nIn each group above, data that was \
+        "QUORUM RECOVERY PLAN\n\nSurviving nodes: {}. Permanently removed nodes: {}.\nQuorum is \
+         lost in {} and intact in {intact}.\n\n{}\nIn each group above, data that was \
          accepted after the log position shown (term:index) and\nstored only on lost voters IS \
          LOST. The amount is unknown, because the survivors never\nreceived that data. Clients \
          do not resend messages that were accepted.\nDestroy the disks of the lost nodes. If a \
          lost node starts again, it may serve stale data.\n",
         format_nodes(&plan.survivors),
         format_nodes(&plan.removed),
-        plan.lost_groups().count(),
+        plural(plan.lost_groups().count(), "group"),
         format_table(&rows),
     )
 }

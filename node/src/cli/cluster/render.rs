@@ -8,13 +8,13 @@ use std::{
 use heliograph_cluster_api::{
     Setting,
     admin::{
-        CertificateKind, ClusterStatus, GroupStatus, NodeNumber, NodeStatus, ReplicaStatus,
-        UpgradeStatus,
+        CertificateKind, ClusterStatus, GroupStatus, Liveness, NodeNumber, NodeStatus,
+        ReplicaStatus, UpgradeStatus,
     },
 };
 use indicatif::HumanBytes;
 
-use crate::{clock, pki::certificate::EXPIRY_WARNING_DAYS};
+use crate::{cli::console::plural, clock, pki::certificate::EXPIRY_WARNING_DAYS};
 
 /// Maximum number of groups for which healthy groups are listed too. A longer list would scroll
 /// problems off the screen.
@@ -27,17 +27,21 @@ const MAX_LISTED_HEALTHY_GROUPS: usize = 4;
 /// than the usual warning period.
 const ACME_WARNING_DAYS: u64 = 7;
 
+/// Explains the notation of [`format_replicas`]. It is printed only if the status uses it.
+const INCARNATION_LEGEND: &str = "\nReplicas are listed by node id. 2#1 is incarnation 1 of the \
+    replica on node 2.\nThe incarnation increases when a replica is re-seeded.\n";
+
 /// Formats the full cluster status. `now` is in seconds since the Unix epoch.
 pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
     let mut text = String::new();
     // Writing into a string cannot fail.
     let _ = writeln!(
         text,
-        "cluster {}: {}, {} nodes, {} groups\n",
+        "cluster {}: {}, {}, {}\n",
         status.cluster_id,
         status.health,
-        status.nodes.len(),
-        status.groups.len()
+        plural(status.nodes.len(), "node"),
+        plural(status.groups.len(), "group")
     );
     if !status.reasons.is_empty() {
         text += "Why the cluster is not healthy:\n";
@@ -59,12 +63,15 @@ pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
         text.push('\n');
         text += &format_moves(status);
     }
+    if text.as_bytes().windows(2).any(|pair| pair[0].is_ascii_digit() && pair[1] == b'#') {
+        text += INCARNATION_LEGEND;
+    }
     text
 }
 
 /// Formats the settings as a table of names, values and descriptions.
 pub(super) fn format_settings(settings: &[Setting]) -> String {
-    let mut rows = vec![["SETTING", "VALUE", "WHAT IT IS"].map(str::to_owned).to_vec()];
+    let mut rows = vec![["SETTING", "VALUE", "DESCRIPTION"].map(str::to_owned).to_vec()];
     rows.extend(settings.iter().map(|setting| {
         let description = Setting::ALL.iter().find(|(name, _)| *name == setting.name());
         let description = description.map_or("", |(_, description)| description.trim());
@@ -98,11 +105,11 @@ fn format_nodes(nodes: &[NodeStatus]) -> String {
             "ADDRESS",
             "ZONE",
             "STATE",
-            "LIVE",
-            "LEADS",
-            "HOLDS",
+            "LIVENESS",
+            "LEADERS",
+            "REPLICAS",
             "DISK FREE",
-            "LOG",
+            "LOG SIZE",
             "VERSION",
         ]
         .map(str::to_owned)
@@ -111,12 +118,16 @@ fn format_nodes(nodes: &[NodeStatus]) -> String {
     let bytes = |bytes: Option<u64>| bytes.map_or("-".to_owned(), |b| HumanBytes(b).to_string());
     for node in nodes {
         let silence = node.silent_ms.map_or(String::new(), |ms| format!(" {}s", ms / 1000));
+        let liveness = match node.liveness {
+            Liveness::Gone => "unreachable".to_owned(),
+            liveness => liveness.to_string(),
+        };
         rows.push(vec![
             node.id.to_string(),
             node.address.clone(),
             if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() },
             node.state.to_string(),
-            format!("{}{silence}", node.liveness),
+            format!("{liveness}{silence}"),
             node.leader_count.to_string(),
             node.replica_count.to_string(),
             bytes(node.disk_free_bytes),
@@ -148,7 +159,8 @@ fn format_certificates(nodes: &[NodeStatus], now: u64) -> String {
             (Acme, _) => ": check the node logs for renewal errors",
             (Ca, _) => ": rotate the certificate authority (docs/operations.md, Certificates)",
             (Peer | Client, _) => {
-                ": renew it (use `heliograph init-tls --renew` if init-tls issued it)"
+                ": renew it (if init-tls issued it, run `heliograph init-tls --dir . --renew` in \
+                 the directory that holds the CA)"
             }
         };
         Some(format!(
@@ -163,7 +175,7 @@ fn format_certificates(nodes: &[NodeStatus], now: u64) -> String {
 /// epoch.
 pub(super) fn format_expiry(not_after: u64, now: u64) -> String {
     match not_after.checked_sub(now) {
-        Some(remaining) => format!("expires in {} days", remaining / clock::SECS_PER_DAY),
+        Some(remaining) => format!("expires in {}", plural(remaining / clock::SECS_PER_DAY, "day")),
         None => "expired".to_owned(),
     }
 }
@@ -197,7 +209,7 @@ fn format_groups(groups: &[GroupStatus]) -> String {
     let listed: Vec<_> = groups.iter().filter(|group| show_all || !is_healthy(group)).collect();
     let mut text = String::new();
     if !listed.is_empty() {
-        let header = ["GROUP", "LEADER", "TERM", "COMMITTED", "VOTERS", "ANSWER", "LEARNERS"];
+        let header = ["GROUP", "LEADER", "TERM", "COMMIT INDEX", "VOTERS", "REACHABLE", "LEARNERS"];
         let mut rows = vec![header.map(str::to_owned).to_vec()];
         rows.extend(listed.iter().map(|group| {
             vec![
@@ -228,11 +240,14 @@ fn format_blocked_groups(groups: &[GroupStatus]) -> String {
         *counts.entry((format_node_ids(&missing), format_node_ids(&group.corrupt))).or_default() +=
             1;
     }
-    let line = |((missing, corrupt), count): (&(String, String), &usize)| {
-        format!(
+    let line = |((missing, corrupt), count): (&(String, String), &usize)| match count {
+        1 => format!(
+            "1 group is waiting for node {missing}: its replica on node {corrupt} is corrupt\n"
+        ),
+        _ => format!(
             "{count} groups are waiting for node {missing}: their replicas on node {corrupt} \
              are corrupt\n"
-        )
+        ),
     };
     counts.iter().map(line).collect()
 }
@@ -244,7 +259,8 @@ fn format_node_ids(nodes: &[NodeNumber]) -> String {
 fn format_moves(status: &ClusterStatus) -> String {
     let names: BTreeMap<u32, &str> =
         status.groups.iter().map(|group| (group.id, group.name.as_str())).collect();
-    let mut rows = vec![["MOVING", "TO", "FROM", "ENTRIES BEHIND"].map(str::to_owned).to_vec()];
+    let mut rows =
+        vec![["MOVING GROUP", "TO", "FROM", "ENTRIES BEHIND"].map(str::to_owned).to_vec()];
     rows.extend(status.moves.iter().map(|replica_move| {
         vec![
             names
@@ -261,7 +277,7 @@ fn format_moves(status: &ClusterStatus) -> String {
 fn format_replicas(replicas: &[ReplicaStatus]) -> String {
     let format_replica = |replica: &ReplicaStatus| match replica.incarnation {
         0 => replica.node.to_string(),
-        incarnation => format!("{}.{incarnation}", replica.node),
+        incarnation => format!("{}#{incarnation}", replica.node),
     };
     match replicas {
         [] => "-".to_owned(),
@@ -309,7 +325,7 @@ mod tests {
         serde_json::from_value(json!({
             "cluster_id": "ab", "topology_version": 1, "answered_by": 1, "health": "degraded",
             "nodes": [node(1, true), node(2, false)],
-            "groups": [group(0, "meta", Some(1), &[1]), group(1, "shard 0", None, &[])],
+            "groups": [group(0, "metadata", Some(1), &[1]), group(1, "shard 0", None, &[])],
             "moves": [{"group": 1, "adding": [{"node": 3, "incarnation": 0}], "removing": [],
                 "behind_entries": 12}],
         }))
@@ -321,18 +337,21 @@ mod tests {
         let expected = "\
 cluster ab: degraded, 2 nodes, 2 groups
 
-NODE  ADDRESS                   ZONE  STATE   LIVE      LEADS  HOLDS  DISK FREE  LOG  VERSION
-1     relay-1.example.org:7400  -     active  live      2      2      1.00 GiB   -    0.1.0
-2     relay-2.example.org:7400  -     active  gone 65s  2      2      1.00 GiB   -    -
+NODE  ADDRESS                   ZONE  STATE   LIVENESS         LEADERS  REPLICAS  DISK FREE  LOG SIZE  VERSION
+1     relay-1.example.org:7400  -     active  live             2        2         1.00 GiB   -         0.1.0
+2     relay-2.example.org:7400  -     active  unreachable 65s  2        2         1.00 GiB   -         -
 node 2 is not ready: no response
 
-GROUP    LEADER  TERM  COMMITTED  VOTERS  ANSWER  LEARNERS
-meta     1       4     77         1,2.3   1 of 2  -
-shard 0  none    4     77         1,2.3   0 of 2  -
+GROUP     LEADER  TERM  COMMIT INDEX  VOTERS  REACHABLE  LEARNERS
+metadata  1       4     77            1,2#3   1 of 2     -
+shard 0   none    4     77            1,2#3   0 of 2     -
 0 of 2 groups have a leader and all voters
 
-MOVING   TO  FROM  ENTRIES BEHIND
-shard 0  3   -     12
+MOVING GROUP  TO  FROM  ENTRIES BEHIND
+shard 0       3   -     12
+
+Replicas are listed by node id. 2#1 is incarnation 1 of the replica on node 2.
+The incarnation increases when a replica is re-seeded.
 ";
         assert_eq!(format_status(&sample_status(), 0), expected);
     }
@@ -365,7 +384,7 @@ shard 0  3   -     12
         ));
         assert!(output_contains(
             21,
-            "expires in 29 days: renew it (use `heliograph init-tls --renew`"
+            "expires in 29 days: renew it (if init-tls issued it, run `heliograph init-tls"
         ));
         assert!(output_contains(26, "node 1, expired: check the node logs"));
     }
@@ -387,7 +406,7 @@ shard 0  3   -     12
 
     #[test]
     fn status_shows_why_node_cannot_leave() {
-        use heliograph_cluster_api::admin::{Liveness, NodeState};
+        use heliograph_cluster_api::admin::NodeState;
         let mut sample = sample_status();
         sample.nodes[0].state = NodeState::Leaving;
         let output_contains =

@@ -5,7 +5,7 @@ use heliograph_cluster_api::admin::{SalvageAction, SalvageReport};
 
 use super::{args::SalvageArgs, client::ClusterClient};
 use crate::{
-    cli::console::{OutputFormat, outln},
+    cli::console::{OutputFormat, outln, plural},
     exit::{ExitError, ExitReason},
 };
 
@@ -25,9 +25,9 @@ pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
     }
     if report.rejected > 0 {
         let error = anyhow!(
-            "{} messages were rejected and stay in the copy. A mailbox may be full, unregistered \
+            "could not salvage {}, which the copy still holds. A mailbox may be full, unregistered \
              or closed to the sender. Run the command again later",
-            report.rejected
+            plural(report.rejected, "rejected message")
         );
         return Err(ExitError::new(ExitReason::Cluster, error));
     }
@@ -40,10 +40,11 @@ fn format_report(node: u16, action: SalvageAction, report: &SalvageReport) -> St
         _ if copies == 0 => format!("Node {node} has no quarantined copies."),
         SalvageAction::Replay => {
             let mut text = format!(
-                "Salvaged {salvaged} messages ({already_present} already present, {expired} \
+                "Salvaged {} ({already_present} already present, {expired} \
                  expired, {rejected} rejected).\nOnly messages are salvaged. Repeat any key \
                  revocation, ban or setting change from the affected period, and ask users to \
-                 do the same."
+                 do the same.",
+                plural(salvaged, "message")
             );
             if rejected == 0 {
                 text += &format!(
@@ -53,6 +54,6 @@ fn format_report(node: u16, action: SalvageAction, report: &SalvageReport) -> St
             }
             text
         }
-        _ => format!("Deleted {copies} quarantined copies on node {node}."),
+        _ => format!("Deleted {} on node {node}.", plural(copies, "quarantined copy")),
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct DevArgs {
     #[arg(long, value_name = "DIR", default_value = "heliograph-data")]
     pub(crate) data_dir: PathBuf,
     /// Loopback HTTP port of the first node; the other nodes use the following ports
-    #[arg(long, value_name = "P", default_value_t = 8080,
+    #[arg(long, value_name = "PORT", default_value_t = 8080,
         value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) http_port: u16,
 }

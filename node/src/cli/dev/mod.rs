@@ -3,7 +3,7 @@
 //!
 //! - [`args`]: command-line arguments.
 //! - [`layout`]: the files and saved state in the data directory.
-//! - [`ports`]: finds free loopback ports.
+//! - [`ports`]: finds free loopback ports and reports ports that are in use.
 //! - [`node_process`]: one `heliograph serve` child process.
 //! - [`readiness`]: waits until all nodes are ready.
 //! - [`supervisor`]: starts, monitors and stops the nodes.

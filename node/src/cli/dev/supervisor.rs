@@ -25,7 +25,7 @@ use super::{
     readiness::{self, Readiness},
 };
 use crate::{
-    cli::console::{self, outln},
+    cli::console::{self, outln, plural},
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
     signals::Signals,
@@ -129,7 +129,11 @@ pub(super) async fn run(layout: &DevLayout) -> Result<(), ExitError> {
 
 impl Supervisor<'_> {
     async fn start_and_watch(&mut self, signals: &mut Signals) -> Result<(), ExitError> {
-        outln!("Starting {} nodes in {} …", self.layout.nodes.len(), self.layout.dir.display());
+        outln!(
+            "Starting {} in {} …",
+            plural(self.layout.nodes.len(), "node"),
+            self.layout.dir.display()
+        );
         self.start_missing()?;
         if !self.wait_until_ready(signals).await? {
             return Ok(());
@@ -222,7 +226,7 @@ impl Supervisor<'_> {
         if self.processes.is_empty() {
             return Ok(());
         }
-        outln!("\nStopping {} nodes …", self.processes.len());
+        outln!("\nStopping {} …", plural(self.processes.len(), "node"));
         self.desired_state.send_replace(DesiredState::Terminate);
         let deadline = Instant::now() + STOP_TIMEOUT;
         loop {
@@ -241,7 +245,7 @@ impl Supervisor<'_> {
                 }
                 () = tokio::time::sleep_until(deadline) => {
                     let remaining = self.processes.len();
-                    outln!("killing {remaining} nodes that did not stop within {} s", STOP_TIMEOUT.as_secs());
+                    outln!("killing {} that did not stop within {} s", plural(remaining, "node"), STOP_TIMEOUT.as_secs());
                     self.kill().await;
                     return Ok(());
                 }

@@ -23,11 +23,11 @@ pub(super) enum DevicesCommand {
     /// List invitations
     Invitations(ListArgs),
     /// Revoke an invitation, without affecting devices that already used it
-    Withdraw(RevokeInvitationArgs),
+    RevokeInvitation(RevokeInvitationArgs),
     /// Approve a request to take over a device id with a new key
-    Release(ApproveTakeoverArgs),
+    ApproveTakeover(ApproveTakeoverArgs),
     /// List pending requests to take over a device id
-    Waiting(ListArgs),
+    Takeovers(ListArgs),
     /// List registered devices
     List(DeviceListArgs),
     /// Show a device's status, usage and quotas
@@ -59,7 +59,7 @@ pub(super) struct ImportArgs {
 pub(super) struct DeviceListArgs {
     /// Show device ids in addition to pseudonyms
     #[arg(long)]
-    pub(super) names: bool,
+    pub(super) show_ids: bool,
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
@@ -107,7 +107,7 @@ pub(super) struct QuotaArgs {
     pub(super) rate: Option<QuotaValue<u64>>,
     /// Reset all of this device's quotas to the defaults
     #[arg(long)]
-    pub(super) default: bool,
+    pub(super) reset: bool,
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(super) admin: AdminArgs,
@@ -157,7 +157,7 @@ impl QuotaArgs {
         fn pick<T>(requested: Option<QuotaValue<T>>, current: Option<T>) -> Option<T> {
             requested.map_or(current, |QuotaValue(value)| value)
         }
-        let current = if self.default { Quota::default() } else { quota };
+        let current = if self.reset { Quota::default() } else { quota };
         Quota {
             stored_messages: pick(self.stored_messages, current.stored_messages),
             stored_bytes: pick(self.stored_size, current.stored_bytes),
@@ -176,8 +176,8 @@ pub(super) struct InviteArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) devices: u32,
     /// Time until the invitation expires, such as 12h or 30days
-    #[arg(long = "for", value_name = "TIME", default_value = "7days", value_parser = humantime::parse_duration)]
-    pub(super) time: Duration,
+    #[arg(long, value_name = "DURATION", default_value = "7days", value_parser = humantime::parse_duration)]
+    pub(super) ttl: Duration,
     /// Note to store with the invitation, such as the recipient's name
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub(super) note: String,
@@ -186,7 +186,7 @@ pub(super) struct InviteArgs {
     pub(super) admin: AdminArgs,
 }
 
-/// Arguments of `devices invitations` and `devices waiting`.
+/// Arguments of `devices invitations` and `devices takeovers`.
 #[derive(Debug, Args)]
 pub(super) struct ListArgs {
     /// Options for connecting to the admin API.
@@ -194,7 +194,7 @@ pub(super) struct ListArgs {
     pub(super) admin: AdminArgs,
 }
 
-/// Arguments of `devices withdraw`.
+/// Arguments of `devices revoke-invitation`.
 #[derive(Debug, Args)]
 pub(super) struct RevokeInvitationArgs {
     /// Id of the invitation, as shown by `devices invitations`
@@ -205,7 +205,7 @@ pub(super) struct RevokeInvitationArgs {
     pub(super) admin: AdminArgs,
 }
 
-/// Arguments of `devices release`.
+/// Arguments of `devices approve-takeover`.
 #[derive(Debug, Args)]
 pub(super) struct ApproveTakeoverArgs {
     /// Takeover code shown on the new device, such as 1234-5678

@@ -28,7 +28,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 #[non_exhaustive]
 enum ImportError {
     /// The given number of devices were not imported. The details have already been printed.
-    #[error("{0} devices were rejected: see the lines above")]
+    #[error("rejected {0} of the devices: see the lines above")]
     Rejected(usize),
 }
 

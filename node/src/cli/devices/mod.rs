@@ -17,7 +17,7 @@ use self::args::{
 use crate::{
     cli::{
         cluster::{AdminArgs, ClusterClient},
-        console::{OutputFormat, format_duration, outln, print_done},
+        console::{OutputFormat, format_duration, outln, plural, print_done},
         runtime::block_on,
     },
     clock,
@@ -32,9 +32,9 @@ pub(crate) fn run(args: &DevicesArgs) -> Result<(), ExitError> {
     match &args.command {
         DevicesCommand::Invite(args) => block_on(create_invitation(args)),
         DevicesCommand::Invitations(args) => block_on(list_invitations(&args.admin)),
-        DevicesCommand::Withdraw(args) => block_on(revoke_invitation(args)),
-        DevicesCommand::Release(args) => block_on(approve_takeover(args)),
-        DevicesCommand::Waiting(args) => block_on(list_takeover_requests(&args.admin)),
+        DevicesCommand::RevokeInvitation(args) => block_on(revoke_invitation(args)),
+        DevicesCommand::ApproveTakeover(args) => block_on(approve_takeover(args)),
+        DevicesCommand::Takeovers(args) => block_on(list_takeover_requests(&args.admin)),
         DevicesCommand::List(args) => block_on(list_devices(args)),
         DevicesCommand::Show(args) => block_on(show_device(args)),
         DevicesCommand::Quota(args) => block_on(set_quota(args)),
@@ -46,7 +46,7 @@ pub(crate) fn run(args: &DevicesArgs) -> Result<(), ExitError> {
 
 async fn create_invitation(args: &InviteArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    let (token, invitation) = client.create_invitation(args.devices, args.time, &args.note).await?;
+    let (token, invitation) = client.create_invitation(args.devices, args.ttl, &args.note).await?;
     let base = invitation.gateway.as_deref().unwrap_or(PLACEHOLDER_URL).trim_end_matches('/');
     let address = format!("{base}/invited/{token}");
     if args.admin.output == OutputFormat::Json {
@@ -78,7 +78,7 @@ async fn list_invitations(args: &AdminArgs) -> Result<(), ExitError> {
         outln!("no invitations");
         return Ok(());
     }
-    outln!("{:<32}  {:>11}  {:<12}  NOTE", "ID", "REGISTERED", "ENDS IN");
+    outln!("{:<32}  {:>11}  {:<12}  NOTE", "ID", "REGISTERED", "EXPIRES IN");
     for invitation in &invitations {
         let registered = format!("{} of {}", invitation.registered, invitation.devices);
         outln!(
@@ -116,7 +116,7 @@ async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
         outln!("no pending takeover requests");
         return Ok(());
     }
-    outln!("{:<9}  {:<10}  DEVICE", "CODE", "WAITS FOR");
+    outln!("{:<9}  {:<10}  DEVICE", "CODE", "AGE");
     let now = clock::since_epoch().as_secs();
     for request in &requests {
         let waited = format_duration(now.saturating_sub(request.since));
@@ -129,15 +129,15 @@ async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
 async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
     let (client, mut cursor, mut count) = (ClusterClient::from_args(&args.admin)?, None, 0);
     loop {
-        let page = client.devices(args.names, cursor.as_deref()).await?;
+        let page = client.devices(args.show_ids, cursor.as_deref()).await?;
         if args.admin.output == OutputFormat::Text && count == 0 && !page.devices.is_empty() {
             outln!(
                 "{:<12}  {:<15}  {:>4}  {:>17}  {:>17}  {:>17}  {:<9}  DEVICE",
                 "PSEUDONYM",
                 "REGISTERED",
                 "KEYS",
-                "WAITING",
-                "FOR OTHERS",
+                "MAILBOX",
+                "OUTGOING",
                 "FILES",
                 "STATE"
             );
@@ -188,7 +188,7 @@ async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {
 fn format_quota_overrides(quota: &Quota) -> Vec<(&'static str, String)> {
     let messages = |limit: u32| match limit {
         0 => "unlimited messages".to_owned(),
-        limit => format!("up to {limit} messages"),
+        limit => format!("up to {}", plural(limit, "message")),
     };
     let sizes = |limit: u64| match limit {
         0 => "unlimited size".to_owned(),
@@ -232,8 +232,9 @@ async fn set_banned(args: &DeviceArgs, is_banned: bool) -> Result<(), ExitError>
         (false, ..) => "the device may register again".to_owned(),
         (true, 0, 0) => "banned the device and revoked its API keys".to_owned(),
         (true, messages, files) => format!(
-            "banned the device, revoked its API keys, and dropped {messages} messages and \
-             {files} files that it sent"
+            "banned the device, revoked its API keys, and dropped {} and {} that it sent",
+            plural(messages, "message"),
+            plural(files, "file")
         ),
     };
     match args.admin.output {
@@ -266,7 +267,7 @@ fn state_label(device: &AdminDeviceInfo) -> &'static str {
         AdminDeviceInfo { banned: true, .. } => "banned",
         AdminDeviceInfo { connected: true, .. } => "connected",
         AdminDeviceInfo { unused: true, .. } => "unused",
-        _ => "away",
+        _ => "offline",
     }
 }
 
@@ -278,7 +279,7 @@ fn format_age(device: &AdminDeviceInfo) -> String {
 fn format_count_and_size(count: u64, bytes: u64) -> String {
     match count {
         0 => "–".to_owned(),
-        count => format!("{count}, {}", HumanBytes(bytes)),
+        count => format!("{count} ({})", HumanBytes(bytes)),
     }
 }
 

@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::{
-    cli::console::{OutputFormat, outln},
+    cli::console::{OutputFormat, outln, plural},
     clock,
     config::{Config, drift::EffectiveConfig},
     exit::{ExitError, ExitReason},
@@ -177,7 +177,7 @@ fn check_certificates(config: &Config) -> Vec<Finding> {
             _ => "client",
         };
         let days = not_after.saturating_sub(now) / clock::SECS_PER_DAY;
-        let message = format!("{label}: expires in {days} days ({})", path.display());
+        let message = format!("{label}: expires in {} ({})", plural(days, "day"), path.display());
         let advice = "renew the certificate: see docs/operations.md, Certificates";
         match () {
             () if not_after <= now => {

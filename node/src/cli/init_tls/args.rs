@@ -12,8 +12,8 @@ use crate::pki::{NodeSpec, ca::LEAF_VALIDITY_DAYS};
     "node",
     "add_node",
     "renew",
-    "new_authorities",
-    "retire_authorities",
+    "rotate_ca",
+    "retire_old_ca",
 ]))]
 pub(crate) struct InitTlsArgs {
     /// Directory for the certificates, keys and configuration files
@@ -33,10 +33,10 @@ pub(crate) struct InitTlsArgs {
     pub(crate) renew: bool,
     /// Start a CA rotation: create new CAs and keep trusting the old ones
     #[arg(long)]
-    pub(crate) new_authorities: bool,
+    pub(crate) rotate_ca: bool,
     /// Finish a CA rotation: stop trusting the old CAs
     #[arg(long)]
-    pub(crate) retire_authorities: bool,
+    pub(crate) retire_old_ca: bool,
     /// Validity of the peer and HTTPS certificates, in days
     #[arg(
         long,

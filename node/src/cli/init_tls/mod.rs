@@ -17,7 +17,7 @@ use heliograph_transport::{NodeId, identity::node_dns_name};
 
 pub(crate) use self::args::InitTlsArgs;
 use crate::{
-    cli::console::outln,
+    cli::console::{outln, plural, shell_word},
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
@@ -93,10 +93,10 @@ fn execute(args: &InitTlsArgs) -> Result<(), InitTlsError> {
     let validity = Validity { start: clock::since_epoch(), days: args.days };
     if args.renew {
         renewal::print_renewed(dir, &renewal::renew(dir, validity)?);
-    } else if args.new_authorities {
+    } else if args.rotate_ca {
         renewal::rotate_cas(dir, validity.start)?;
         renewal::print_rotated(dir);
-    } else if args.retire_authorities {
+    } else if args.retire_old_ca {
         renewal::retire_old_cas(dir)?;
         renewal::print_retired(dir);
     } else if args.add_node.is_empty() {
@@ -297,16 +297,29 @@ fn print_created(dir: &Path, nodes: &[NodeSpec], days: u64) {
     );
     outln!("     sudo mv /etc/heliograph/node-{id}.toml /etc/heliograph/heliograph.toml");
     outln!("     sudo systemctl start heliograph");
-    outln!("\nThe node certificates are valid for {days} days, and the CAs for 10 years.");
-    outln!("Renew them with `heliograph init-tls --dir {path} --renew`. No restart is needed.");
+    outln!(
+        "\nThe node certificates are valid for {}, and the CAs for 10 years.",
+        plural(days, "day")
+    );
+    outln!(
+        "Renew them with `heliograph init-tls --dir {} --renew`. No restart is needed.",
+        shell_word(&dir.to_string_lossy())
+    );
 }
 
 fn print_added(dir: &Path, nodes: &[NodeSpec]) {
     outln!("Created in {}:", dir.display());
     print_nodes(nodes);
-    outln!("\nNext, add each node to the cluster. The other nodes need no configuration change:");
+    outln!(
+        "\nNext, run this as root on a current member. From another machine, add --url and \
+         --token-file.\nThe current members need no configuration change."
+    );
     for node in nodes {
-        outln!("  heliograph cluster join {} --address {} …", node.id, peer_address(node));
+        outln!(
+            "  heliograph cluster join {} --address {}",
+            node.id,
+            shell_word(&peer_address(node))
+        );
     }
 }
 

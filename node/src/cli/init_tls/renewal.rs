@@ -10,7 +10,7 @@ use super::{
     sign_with_existing_cas,
 };
 use crate::{
-    cli::console::outln,
+    cli::console::{outln, plural, shell_word},
     fs_util::{self, FileMode},
     pki::{
         NodeSpec,
@@ -83,9 +83,9 @@ fn replace_pair(dir: &Path, name: &str, pair: &CertifiedKeyPem) -> Result<(), In
 
 pub(crate) fn print_renewed(dir: &Path, nodes: &[u16]) {
     outln!(
-        "Renewed the peer and HTTPS certificates in {} for {} nodes.",
+        "Renewed the peer and HTTPS certificates in {} for {}.",
         dir.display(),
-        nodes.len()
+        plural(nodes.len(), "node")
     );
     outln!(
         "\nNext, for one node at a time, copy the .crt and .key files of node-ID and \
@@ -105,11 +105,9 @@ pub(crate) fn print_rotated(dir: &Path) {
         "  1. copy cluster-ca.crt to every node and send it SIGHUP; give client-ca.crt to \
          clients"
     );
-    outln!(
-        "  2. run `heliograph init-tls --dir {} --renew` and follow its instructions",
-        dir.display()
-    );
-    outln!("  3. run `heliograph init-tls --dir {} --retire-authorities`", dir.display());
+    let dir = shell_word(&dir.to_string_lossy());
+    outln!("  2. run `heliograph init-tls --dir {dir} --renew` and follow its instructions");
+    outln!("  3. run `heliograph init-tls --dir {dir} --retire-old-ca`");
 }
 
 pub(crate) fn print_retired(dir: &Path) {

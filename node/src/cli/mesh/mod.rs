@@ -13,7 +13,7 @@ use self::args::{
 use crate::{
     cli::{
         cluster::ClusterClient,
-        console::{OutputFormat, format_duration, outln, print_done},
+        console::{OutputFormat, format_duration, outln, print_done, shell_quote},
         runtime::block_on,
     },
     clock,
@@ -87,11 +87,6 @@ async fn add_gateway(args: &GatewayArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Quotes a value as one shell word. Node ids start with `!`, which shells would otherwise expand.
-fn shell_quote(value: &str) -> String {
-    format!("'{}'", value.replace('\'', r"'\''"))
-}
-
 /// Returns the settings for a gateway radio, named as in the Meshtastic CLI.
 fn radio_settings(access: &GatewayCredentials) -> [(&'static str, String); 11] {
     let host = access.host.as_deref().unwrap_or(PLACEHOLDER_HOST);
@@ -127,11 +122,11 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
     outln!(
         "{:<9}  {:<15}  {:>7}  {:<12}  {:>6}  {:>11}",
         "GATEWAY",
-        "SIGNED IN",
-        "WAITING",
-        "SINCE",
+        "LAST LOGIN",
+        "QUEUED",
+        "OLDEST",
         "RADIOS",
-        "AIR IN 1 H"
+        "AIRTIME/H"
     );
     let now = clock::since_epoch().as_secs();
     for gateway in &gateways {
@@ -160,7 +155,7 @@ async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
         outln!("all orders are settled");
         return Ok(());
     }
-    outln!("{:<32}  {:<5}  {:<12}  {:>15}  INVOICE", "ORDER", "STATE", "MADE", "AMOUNT");
+    outln!("{:<32}  {:<5}  {:<12}  {:>15}  INVOICE", "ORDER", "STATE", "CREATED", "AMOUNT");
     let now = clock::since_epoch().as_secs();
     for order in &orders {
         let created = format!("{} ago", format_duration(now.saturating_sub(order.created)));
@@ -186,7 +181,7 @@ async fn list_failing_webhooks(args: &ListArgs) -> Result<(), ExitError> {
         outln!("no failing webhooks");
         return Ok(());
     }
-    outln!("{:<16}  {:<43}  {:>8}  {:<12}  HOST", "WEBHOOK", "ACCOUNT", "FAILURES", "NEXT");
+    outln!("{:<16}  {:<43}  {:>8}  {:<12}  HOST", "WEBHOOK", "ACCOUNT", "FAILURES", "NEXT RETRY");
     let now = clock::since_epoch().as_secs();
     for webhook in &webhooks {
         let next =

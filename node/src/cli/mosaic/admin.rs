@@ -103,7 +103,7 @@ pub(super) async fn print_moderation_log(admin: &AdminArgs) -> Result<(), ExitEr
 /// Adds, removes or lists the users of this Mosaic server.
 pub(super) async fn run_user_command(command: &UserCommand) -> Result<(), ExitError> {
     match command {
-        UserCommand::Add { term: ttl, key, admin } => {
+        UserCommand::Add { ttl, key, admin } => {
             let until = ttl.map(|ttl| clock::since_epoch().saturating_add(ttl).as_secs());
             ClusterClient::from_args(admin)?.add_mosaic_user(&key.to_string(), until).await?;
             print_done(admin.output, "added");

@@ -56,7 +56,7 @@ pub(super) enum MosaicCommand {
         limit: u16,
         /// Public keys of users (mopub0…) or record ids (moref0…)
         #[arg(value_name = "KEY", required = true)]
-        what: Vec<String>,
+        keys: Vec<String>,
     },
     /// Print users' new records as they are published, until Ctrl-C
     Follow {
@@ -77,7 +77,7 @@ pub(super) enum MosaicCommand {
         key_file: Option<PathBuf>,
         /// Comma-separated roles to announce for the server: outbox, inbox, encryption
         #[arg(
-            long = "as",
+            long,
             value_name = "ROLE",
             value_delimiter = ',',
             default_value = "outbox,inbox,encryption"
@@ -97,12 +97,12 @@ pub(super) enum MosaicCommand {
         key_file: PathBuf,
         /// Remove everything that you published with a timestamp up to now
         #[arg(long, conflicts_with_all = ["records", "blobs"])]
-        everything: bool,
+        all: bool,
         /// Hash of a blob that you uploaded, as 64 hexadecimal digits (repeatable)
         #[arg(long = "blob", value_name = "HASH", value_parser = parse_blob_hash)]
         blobs: Vec<Reference>,
         /// Ids or addresses of up to 100 records (moref0…)
-        #[arg(value_name = "ID", required_unless_present_any = ["everything", "blobs"])]
+        #[arg(value_name = "ID", required_unless_present_any = ["all", "blobs"])]
         records: Vec<Reference>,
     },
     /// Publish records exported with `read --output json`, for example to move to another server
@@ -133,7 +133,7 @@ pub(super) enum MosaicCommand {
         admin: AdminArgs,
     },
     /// Unhide a user, record or blob; deleted data is not restored
-    Show {
+    Unhide {
         /// Public key of a user (mopub0…), record id (moref0…) or blob hash
         #[arg(value_name = "KEY")]
         key: String,
@@ -148,7 +148,7 @@ pub(super) enum MosaicCommand {
         admin: AdminArgs,
     },
     /// List replies that await moderation, for clusters where `mosaic.inbox` is "moderated"
-    Unapproved {
+    Pending {
         /// Options for connecting to the admin API.
         #[command(flatten)]
         admin: AdminArgs,
@@ -218,7 +218,7 @@ pub(super) struct SelectorArgs {
     #[arg(long, value_name = "KIND")]
     pub(super) kind: Option<String>,
     /// Minimum time since the server received the data, such as 30d
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) older_than: Option<Duration>,
 }
 
@@ -228,8 +228,8 @@ pub(super) enum UserCommand {
     /// Add a user, so that the server accepts records from and for them
     Add {
         /// Time until the user's access expires, such as 30d (default: never)
-        #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration)]
-        term: Option<Duration>,
+        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        ttl: Option<Duration>,
         /// Public key of the user (mopub0…)
         #[arg(value_name = "KEY")]
         key: PublicKey,

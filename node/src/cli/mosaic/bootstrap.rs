@@ -52,7 +52,7 @@ pub(super) async fn publish_server_list(
         ResultCode::ACCEPTED => {}
         ResultCode::UNAUTHORIZED => {
             let reason =
-                "the server does not host you in all of these roles: select the roles with --as";
+                "the server does not host you in all of these roles: select the roles with --roles";
             return Err(ExitError::new(ExitReason::Remote, anyhow!(reason)));
         }
         ResultCode::DUPLICATE => {

@@ -52,7 +52,7 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
                 let key = load_or_create_secret_key(key_file)?;
                 publish(server, &key, notify, reply_to.as_ref(), text).await
             }
-            MosaicCommand::Read { server, limit, what: keys } => read(server, *limit, keys).await,
+            MosaicCommand::Read { server, limit, keys } => read(server, *limit, keys).await,
             MosaicCommand::Follow { server, users } => {
                 let mut signals = Signals::listen().context("cannot install signal handlers")?;
                 tokio::select! {
@@ -66,13 +66,13 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
                 print_done(admin.output, if *remove { "removed" } else { "hidden" });
                 Ok(())
             }
-            MosaicCommand::Show { key, admin } => {
+            MosaicCommand::Unhide { key, admin } => {
                 ClusterClient::from_args(admin)?.unhide_records(key).await?;
-                print_done(admin.output, "shown");
+                print_done(admin.output, "unhidden");
                 Ok(())
             }
             MosaicCommand::Hidden { admin } => admin::list_hidden(admin).await,
-            MosaicCommand::Unapproved { admin } => admin::list_unapproved(admin).await,
+            MosaicCommand::Pending { admin } => admin::list_unapproved(admin).await,
             MosaicCommand::Approve { records, admin } => {
                 admin::moderate(admin, records, true).await
             }
@@ -97,7 +97,7 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
                     (None, None) => unreachable!("clap requires either --key-file or a key"),
                 }
             }
-            MosaicCommand::Remove { server, key_file, everything: _, blobs, records } => {
+            MosaicCommand::Remove { server, key_file, all: _, blobs, records } => {
                 records::remove(
                     server,
                     &load_secret_key(key_file)?,
@@ -164,7 +164,7 @@ async fn publish(
         return rejection_error(outcome);
     }
     match server.output {
-        OutputFormat::Text => outln!("{}: accepted, stored on a majority of replicas", record.id()),
+        OutputFormat::Text => outln!("{}: accepted", record.id()),
         OutputFormat::Json => {
             outln!("{}", json!({ "id": record.id().to_string(), "status": "accepted" }))
         }

@@ -18,7 +18,7 @@ use super::{
     rejection_error, submit,
 };
 use crate::{
-    cli::console::{OutputFormat, outln, print_done, print_stderr, progress_bar},
+    cli::console::{OutputFormat, outln, plural, print_done, print_stderr, progress_bar},
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
@@ -102,20 +102,23 @@ pub(super) async fn import(server: &ServerArgs, file: &Path) -> Result<(), ExitE
     bar.finish_and_clear();
     connection.close().await;
     match server.output {
-        OutputFormat::Text => outln!("imported {accepted} records"),
+        OutputFormat::Text => outln!("imported {}", plural(accepted, "record")),
         OutputFormat::Json => {
             outln!("{}", serde_json::json!({ "taken": accepted, "refused": rejected }))
         }
     }
     match rejected {
         0 => Ok(()),
-        count => Err(ExitError::new(ExitReason::Remote, anyhow!("{count} records were rejected"))),
+        count => Err(ExitError::new(
+            ExitReason::Remote,
+            anyhow!("the server rejected {}", plural(count, "record")),
+        )),
     }
 }
 
 fn parse_line(line: &str) -> anyhow::Result<Record> {
     let ExportLine { record } = serde_json::from_str(line)
-        .context("expected a line from `heliograph mosaic read --output json`")?;
+        .context("expected a line printed by `heliograph mosaic read` with `--output json`")?;
     let bytes = STANDARD.decode(record).context("the `record` field is not valid Base64")?;
     Ok(Record::verify(Bytes::from(bytes))?)
 }

@@ -10,7 +10,7 @@ use super::args::SelectorArgs;
 use crate::{
     cli::{
         cluster::{AdminArgs, ClusterClient},
-        console::{OutputFormat, outln},
+        console::{OutputFormat, outln, plural},
     },
     exit::ExitError,
 };
@@ -94,7 +94,7 @@ fn print_usage(output: OutputFormat, mut rows: Vec<MosaicUsage>, top: usize, lab
         outln!("{key:<58}  {kind:<16}  {items:>8}  {:>11}", HumanBytes(bytes).to_string());
     }
     if omitted > 0 {
-        outln!("({omitted} smaller rows are not shown)");
+        outln!("({} not shown)", plural(omitted, "smaller row"));
     }
-    outln!("{label}: {items} {}, {}", if items == 1 { "item" } else { "items" }, HumanBytes(bytes));
+    outln!("{label}: {}, {}", plural(items, "item"), HumanBytes(bytes));
 }

@@ -16,7 +16,7 @@ pub(crate) struct RadioArgs {
     pub(super) nodes: usize,
     /// Text to send as an automatic reply to every message
     #[arg(long, value_name = "TEXT")]
-    pub(super) answer: Option<String>,
+    pub(super) auto_reply: Option<String>,
     /// Comma-separated MQTT URLs, tried in order, such as mqtt://127.0.0.1:1883 (default: the nodes
     /// of `heliograph dev`)
     #[arg(long, value_name = "URL", value_delimiter = ',')]

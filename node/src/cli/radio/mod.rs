@@ -69,7 +69,7 @@ async fn simulate(args: &RadioArgs) -> Result<(), ExitError> {
     print_banner(args, &setup, radio.node_numbers());
     let upstream = if args.listen.is_some() { "bridge" } else { "node" };
     let mut console = RadioConsole {
-        auto_reply: args.answer.clone(),
+        auto_reply: args.auto_reply.clone(),
         last_sender: None,
         upstream,
         is_online: false,
@@ -109,7 +109,7 @@ fn print_banner(args: &RadioArgs, setup: &RadioSetup, numbers: &[NodeNum]) {
         );
     }
     outln!();
-    match &args.answer {
+    match &args.auto_reply {
         Some(_) => {
             outln!(
                 "The radio replies to each message automatically. Lines that you type go to the \

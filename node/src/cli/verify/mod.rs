@@ -28,7 +28,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 pub(crate) use self::args::VerifyArgs;
 use self::report::{Finding, Report};
 use crate::{
-    cli::console::{OutputFormat, outln},
+    cli::console::{OutputFormat, outln, plural},
     data_dir::{self, DataDirError},
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util, serve,
@@ -42,7 +42,7 @@ enum VerifyError {
     #[error("{0} is not a node's data directory: it has no `lock` file")]
     NotADataDir(PathBuf),
     /// Corruption was found. The details have already been printed.
-    #[error("found corruption in {count} places: see the report above")]
+    #[error("found corruption in {}: see the report above", plural(count, "place"))]
     Corrupt {
         /// The number of findings.
         count: usize,

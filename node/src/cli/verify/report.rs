@@ -14,6 +14,8 @@ use serde::Serialize;
 
 use crate::data_dir::DataDirError;
 
+use crate::cli::console::plural;
+
 /// The remedy for a corrupt state store, which the node rebuilds at startup.
 const REBUILD_REMEDY: &str = "start the node, which moves state/ aside and rebuilds it from the snapshots and the log; \
      check this disk";
@@ -215,7 +217,7 @@ impl Report {
         }
         let _ = match self.findings.len() {
             0 => write!(text, "\nNo corruption found.\n"),
-            count => write!(text, "\nFound corruption in {count} places.\n"),
+            count => write!(text, "\nFound corruption in {}.\n", plural(count, "place")),
         };
         text
     }

@@ -48,17 +48,19 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     assert!(human_output.contains(&format!("healthy, 3 nodes, {GROUPS} groups")), "{human_output}");
 
     // Nothing waits for a person, and there is nothing to decide about.
-    let dead_letters = json(&run_cluster(dir.path(), &["stuck", "--output", "json"]));
+    let dead_letters =
+        json(&run_cluster(dir.path(), &["dead-letters", "list", "--output", "json"]));
     assert_eq!(
         (&dead_letters["messages"], &dead_letters["unheard"]),
         (&json!([]), &json!([])),
         "{dead_letters}"
     );
-    let human_output = utf8(&run_cluster(dir.path(), &["stuck"]).stdout);
+    let human_output = utf8(&run_cluster(dir.path(), &["dead-letters", "list"]).stdout);
     assert_eq!(human_output, "no dead letters or other pending issues\n");
-    let retried = json(&run_cluster(dir.path(), &["stuck", "--repeat", "all", "--output", "json"]));
+    let retried =
+        json(&run_cluster(dir.path(), &["dead-letters", "retry", "all", "--output", "json"]));
     assert_eq!(retried["count"], 0);
-    let dropped = run_cluster(dir.path(), &["stuck", "--drop", "0-17"]);
+    let dropped = run_cluster(dir.path(), &["dead-letters", "drop", "0-17"]);
     assert_eq!(dropped.status.code(), Some(8));
     assert!(utf8(&dropped.stderr).contains("dead letter 0-17 does not exist"));
 

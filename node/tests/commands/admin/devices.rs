@@ -59,7 +59,7 @@ fn invite_mode_registers_only_invited_devices() {
         let key = dir.path().join(format!("{device}.key"));
         let args = ["send", "--url", url, "--device", device, "--key-file", key.to_str().unwrap()];
         support::heliograph(
-            &[&args[..], &["--to", "bob", "--unsealed", "--text", "hello"]].concat(),
+            &[&args[..], &["--to", "bob", "--unencrypted", "--text", "hello"]].concat(),
         )
     };
     let sent = send(address, "alice");
@@ -78,8 +78,8 @@ fn invite_mode_registers_only_invited_devices() {
         human_output.contains("1 of 2") && human_output.contains("the school"),
         "{human_output}"
     );
-    assert!(devices(&["withdraw", id]).status.success());
-    let withdrawn_again = devices(&["withdraw", id]);
+    assert!(devices(&["revoke-invitation", id]).status.success());
+    let withdrawn_again = devices(&["revoke-invitation", id]);
     assert!(
         utf8(&withdrawn_again.stderr).contains("Invitation not found"),
         "{}",
@@ -93,7 +93,7 @@ fn operator_releases_device_id_to_new_key() {
     let AdminNode { dir, http, .. } = &node;
     let devices = |args: &[&str]| node.devices(args);
     // Until all of the cluster knows what it takes.
-    support::eventually(60, || match devices(&["waiting"]) {
+    support::eventually(60, || match devices(&["takeovers"]) {
         requests if utf8(&requests.stdout) == "no pending takeover requests\n" => Ok(()),
         requests => Err(requests),
     });
@@ -103,7 +103,7 @@ fn operator_releases_device_id_to_new_key() {
         let args =
             ["send", "--url", &url, "--device", "alice", "--key-file", key.to_str().unwrap()];
         support::heliograph(
-            &[&args[..], &["--to", "bob", "--unsealed", "--text", "hello"]].concat(),
+            &[&args[..], &["--to", "bob", "--unencrypted", "--text", "hello"]].concat(),
         )
     };
     let sent = support::eventually(30, || {
@@ -114,15 +114,15 @@ fn operator_releases_device_id_to_new_key() {
     let rejected = utf8(&send("new.key").stderr);
     let code = rejected.split([' ', ',']).find(|word| word.len() == 9 && word.contains('-'));
     let code = code.unwrap_or_else(|| panic!("no code: {rejected}"));
-    let requests = utf8(&devices(&["waiting"]).stdout);
+    let requests = utf8(&devices(&["takeovers"]).stdout);
     assert!(requests.contains(code) && requests.contains("alice"), "{requests}");
-    let wrong_device = devices(&["release", code, "--device", "bob"]);
+    let wrong_device = devices(&["approve-takeover", code, "--device", "bob"]);
     assert!(
         utf8(&wrong_device.stderr).contains("different device id"),
         "{}",
         utf8(&wrong_device.stderr)
     );
-    let released = devices(&["release", code, "--device", "alice"]);
+    let released = devices(&["approve-takeover", code, "--device", "alice"]);
     assert!(released.status.success(), "{}", utf8(&released.stderr));
     let sent = send("new.key");
     assert!(sent.status.success(), "{}", utf8(&sent.stderr));
@@ -136,7 +136,9 @@ fn operator_lists_bans_and_unbans_devices() {
     let send = |device: &str| {
         let key = node.dir.path().join(format!("{device}.key"));
         let args = ["send", "--url", &url, "--device", device, "--key-file", key.to_str().unwrap()];
-        support::heliograph(&[&args[..], &["--to", "bob", "--unsealed", "--text", "hi"]].concat())
+        support::heliograph(
+            &[&args[..], &["--to", "bob", "--unencrypted", "--text", "hi"]].concat(),
+        )
     };
     support::eventually(60, || {
         let listed = node.devices(&["list"]);
@@ -145,7 +147,7 @@ fn operator_lists_bans_and_unbans_devices() {
     assert!(send("alice").status.success() && send("mallory").status.success());
     let listed = utf8(&node.devices(&["list"]).stdout);
     assert!(listed.lines().count() == 3 && !listed.contains("alice"), "{listed}");
-    let named = utf8(&node.devices(&["list", "--names"]).stdout);
+    let named = utf8(&node.devices(&["list", "--show-ids"]).stdout);
     assert!(named.contains("\"alice\"") && named.contains("\"mallory\""), "{named}");
     let banned = utf8(&node.devices(&["ban", "mallory"]).stdout);
     assert!(banned.contains("dropped 1 messages and 0 files"), "{banned}");
@@ -164,7 +166,9 @@ fn import_reserves_device_ids_for_their_keys() {
     let send = |device: &str, key: &str| {
         let key = node.dir.path().join(key);
         let args = ["send", "--url", &url, "--device", device, "--key-file", key.to_str().unwrap()];
-        support::heliograph(&[&args[..], &["--to", "bob", "--unsealed", "--text", "hi"]].concat())
+        support::heliograph(
+            &[&args[..], &["--to", "bob", "--unencrypted", "--text", "hi"]].concat(),
+        )
     };
     let sent = support::eventually(60, || match send("carol", "carol.key") {
         sent if sent.status.success() => Ok(sent),

@@ -138,7 +138,7 @@ fn sender_quota_is_cluster_wide_and_can_be_overridden() {
         output.contains("unlimited messages") && output.contains("1MiB per second"),
         "{output}"
     );
-    assert!(devices(&["quota", "alice", "--default"]).contains("uses the default quotas"));
+    assert!(devices(&["quota", "alice", "--reset"]).contains("uses the default quotas"));
     support::eventually(20, || match send(&recipients[0]) {
         (429, _) => Ok(()),
         other => Err(other),

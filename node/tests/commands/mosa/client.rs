@@ -146,18 +146,18 @@ fn contact_policy_controls_accepted_senders() {
         let output = client.args(&args[1..]).stdin(Stdio::null()).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     };
-    contact(&["policy", "listed"]);
-    let rejected = node.send(&["--unsealed", "--text", "one"]);
+    contact(&["policy", "approved"]);
+    let rejected = node.send(&["--unencrypted", "--text", "one"]);
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("not_accepted"), "{rejected:?}");
     for (action, is_accepted) in
-        [("approve", true), ("block", false), ("approve", true), ("forget", false)]
+        [("approve", true), ("block", false), ("approve", true), ("reset", false)]
     {
         contact(&[action, "alice"]);
-        let sent = node.send(&["--unsealed", "--text", action]);
+        let sent = node.send(&["--unencrypted", "--text", action]);
         assert_eq!(sent.status.success(), is_accepted, "{action}: {sent:?}");
     }
-    contact(&["policy", "everybody"]);
-    assert!(node.send(&["--unsealed", "--text", "two"]).status.success());
+    contact(&["policy", "everyone"]);
+    assert!(node.send(&["--unencrypted", "--text", "two"]).status.success());
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn plain_and_encrypted_files_round_trip() {
     let sent = support::eventually(30, || {
         // Once all of the cluster knows files.
         let sent =
-            run("file send", "alice", &["--unsealed", "--to", "bob", from.to_str().unwrap()]);
+            run("file send", "alice", &["--unencrypted", "--to", "bob", from.to_str().unwrap()]);
         if sent.status.success() { Ok(sent) } else { Err(sent) }
     });
     let sent: Value = serde_json::from_slice(&sent.stdout).unwrap();

@@ -31,7 +31,7 @@ impl Gateway {
         };
         // Until the cluster is formed and all of it knows senders.
         support::eventually(60, || {
-            let output = gateway.run("alice", "old", &["contact", "policy"], &["everybody"]);
+            let output = gateway.run("alice", "old", &["contact", "policy"], &["everyone"]);
             if output.status.success() { Ok(()) } else { Err(output) }
         });
         gateway
@@ -67,9 +67,14 @@ impl Gateway {
 #[test]
 fn recovery_code_moves_device_id_to_new_key_once() {
     let gateway = Gateway::start();
-    let created = gateway.run_json("alice", "old", &["recovery", "make"], &[]);
+    let created = gateway.run_json("alice", "old", &["recovery", "create"], &[]);
     let recovery_code = created[0]["recovery_code"].as_str().unwrap();
-    gateway.run_json("bob", "bob", &["send"], &["--to", "alice", "--unsealed", "--text", "waits"]);
+    gateway.run_json(
+        "bob",
+        "bob",
+        &["send"],
+        &["--to", "alice", "--unencrypted", "--text", "waits"],
+    );
     let invalid = format!("{}-0000", &recovery_code[..recovery_code.len() - 5]);
     let invalid = utf8(&gateway.run("alice", "new", &["recovery", "use"], &[&invalid]).stderr);
     assert!(invalid.contains("recovery_invalid"), "{invalid}");
@@ -86,15 +91,15 @@ fn recovery_code_moves_device_id_to_new_key_once() {
 #[test]
 fn linked_device_receives_copies_until_unlinked() {
     let gateway = Gateway::start();
-    let mut link_show = gateway.command("alice", "old", &["link", "show"], &[]);
-    let mut link_show = link_show.stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(link_show.stdout.take().unwrap()).lines();
+    let mut link_offer = gateway.command("alice", "old", &["link", "offer"], &[]);
+    let mut link_offer = link_offer.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(link_offer.stdout.take().unwrap()).lines();
     let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
     let code = next()["code"].as_str().unwrap().to_owned();
-    let read = gateway.run_json("tablet", "tablet", &["link", "read"], &[&code]);
+    let read = gateway.run_json("tablet", "tablet", &["link", "accept"], &[&code]);
     assert_eq!(read[0]["device_id"], "alice");
     assert_eq!(next()["device_id"], "tablet");
-    assert!(link_show.wait().unwrap().success());
+    assert!(link_offer.wait().unwrap().success());
 
     // Bob seals for the phone alone, whose contact lies beside his.
     gateway.run_json("bob", "bob", &["receive"], &[]);
@@ -111,7 +116,7 @@ fn linked_device_receives_copies_until_unlinked() {
     );
 
     assert_eq!(gateway.run_json("alice", "old", &["link", "list"], &[])[0]["device_id"], "tablet");
-    gateway.run_json("tablet", "tablet", &["link", "end"], &["alice"]);
+    gateway.run_json("tablet", "tablet", &["link", "remove"], &["alice"]);
     assert!(gateway.run_json("alice", "old", &["link", "list"], &[]).is_empty());
     gateway.run_json("bob", "bob", &["send"], &["--to", "alice", "--text", "again"]);
     assert_eq!(gateway.run_json("alice", "old", &["receive"], &[]).len(), 1);

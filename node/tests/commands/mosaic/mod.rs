@@ -98,9 +98,9 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
     assert_eq!(exported.lines().count(), 2, "{exported}{error}");
     std::fs::write(file, &exported).unwrap();
 
-    let (code, _, error) = mosaic(source, "remove --everything --key-file", &["mistyped"]);
+    let (code, _, error) = mosaic(source, "remove --all --key-file", &["mistyped"]);
     assert!(code == Some(3) && error.contains("mistyped"), "nobody new is made: {error}");
-    let removed = mosaic(source, "remove --everything --key-file", &[key]);
+    let removed = mosaic(source, "remove --all --key-file", &[key]);
     assert_eq!(removed.0, Some(0), "{removed:?}");
     assert_eq!(read(source).1, "");
     let (code, _, error) = mosaic(source, "import", &[file]);

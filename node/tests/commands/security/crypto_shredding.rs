@@ -80,7 +80,7 @@ impl SingleNode {
 
     fn send(&self, to: &str, number: usize) {
         let body = message_body(number);
-        self.run_client("send", "alice", &["--unsealed", "--to", to, "--text", &body]);
+        self.run_client("send", "alice", &["--unencrypted", "--to", to, "--text", &body]);
     }
 
     fn receive(&self, device: &str, args: &[&str]) -> usize {

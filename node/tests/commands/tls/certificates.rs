@@ -30,7 +30,7 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
     let connects_before = connects(&nodes);
 
     // New authorities beside the old ones, certificates by the new ones, the old ones go.
-    for step in ["--new-authorities", "--renew", "--retire-authorities"] {
+    for step in ["--rotate-ca", "--renew", "--retire-old-ca"] {
         init_tls(dir.path(), &[step]);
         for node in &nodes {
             node.reload();
@@ -61,8 +61,8 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
         assert!(output.status.success(), "{output:?}");
         utf8(&output.stdout)
     };
-    assert!(cluster(&["certificates"]).contains("use --keep to renew"));
-    cluster(&["certificates", "--keep", tls.to_str().unwrap()]);
+    assert!(cluster(&["certificates"]).contains("use --store-ca to renew"));
+    cluster(&["certificates", "--store-ca", tls.to_str().unwrap()]);
     for node in &nodes {
         support::eventually(30, || match node.days_left("peer") {
             days if days > 390.0 => Ok(()),
@@ -84,7 +84,7 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
 
     // Other files are found without a signal. Nodes look each minute, and at once when the authority changes.
     init_tls(dir.path(), &["--renew"]);
-    cluster(&["certificates", "--forget"]);
+    cluster(&["certificates", "--delete-ca"]);
     support::eventually(90, || match nodes[0].days_left("client") {
         days if days > 390.0 => Ok(()),
         days => Err(days),

@@ -1,7 +1,7 @@
 //! Requests to take over a device id that is bound to another key, for example after a phone reset.
 //!
 //! The phone displays a short release code. An operator approves the request with
-//! `heliograph devices release CODE`.
+//! `heliograph devices approve-takeover CODE`.
 
 mod entity;
 mod routes;

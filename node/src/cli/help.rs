@@ -1,0 +1,288 @@
+//! The parts of `--help` that clap does not generate: command groups and examples.
+
+use std::fmt::Write as _;
+
+use clap::{Command, builder::StyledStr};
+
+/// The top-level commands by audience, in the order in which the help lists them.
+const GROUPS: [(&str, &[&str]); 4] = [
+    ("Run a cluster", &["dev", "serve", "init-tls", "doctor"]),
+    ("Operate a cluster", &["cluster", "top", "devices", "mesh", "backup", "restore", "verify"]),
+    (
+        "Use a cluster as a client",
+        &["send", "receive", "file", "contact", "link", "recovery", "mosaic", "radio"],
+    ),
+    ("Other commands", &["completions", "help"]),
+];
+
+/// Maximum number of examples for a command that has subcommands. Each subcommand shows its own.
+const MAX_PARENT_EXAMPLES: usize = 3;
+
+/// Example command lines, without the program name. A command shows the lines that start with its
+/// name, so the most common subcommands come first.
+const EXAMPLES: &[&str] = &[
+    "dev",
+    "dev --nodes 5 --data-dir /tmp/heliograph --http-port 9080",
+    "serve --config /etc/heliograph/heliograph.toml",
+    "serve --config node-1.toml --check",
+    "init-tls --dir tls --node 1=a.example.org --node 2=b.example.org --node 3=c.example.org",
+    "init-tls --dir tls --add-node 4=d.example.org",
+    "init-tls --dir tls --renew",
+    "doctor",
+    "doctor --config node-1.toml",
+    "cluster status",
+    "cluster status --data-dir heliograph-data",
+    "cluster status --url http://127.0.0.1:7401 --token-file admin-token --output json",
+    "cluster drain 2 --wait",
+    "cluster set message-size 32KiB",
+    "cluster settings",
+    "cluster join 4 --address d.example.org:7400",
+    "cluster replace 2",
+    "cluster undrain 2 --wait",
+    "cluster remove 4 --wait",
+    "cluster dead-letters list",
+    "cluster dead-letters retry all",
+    "cluster dead-letters retry 3-17",
+    "cluster dead-letters drop 3-17",
+    "cluster accept-blob-loss --yes-lose-data",
+    "cluster salvage 2",
+    "cluster salvage 2 --discard",
+    "cluster certificates",
+    "cluster certificates --store-ca tls",
+    "cluster clock confirm",
+    "cluster clock reset",
+    "cluster audit",
+    "cluster rebalance --wait",
+    "cluster finish-upgrade",
+    "cluster recover --data-dir /mnt/node-1 --data-dir /mnt/node-4",
+    "top",
+    "top --data-dir heliograph-data",
+    "devices list --show-ids",
+    "devices show alice",
+    "devices invite --devices 30 --ttl 14days --note 'field team'",
+    "devices invitations",
+    "devices revoke-invitation 5f0c6e1d9a7b4c2e8d3f1a6b0c9e7d42",
+    "devices takeovers",
+    "devices approve-takeover 1234-5678 --device alice",
+    "devices quota alice --mailbox-size 64MiB",
+    "devices quota alice --reset",
+    "devices ban mallory",
+    "devices unban mallory",
+    "devices import devices.csv",
+    "mesh gateway add '!a1b2c3d4'",
+    "mesh gateway list",
+    "mesh gateway pause '!a1b2c3d4'",
+    "mesh gateway resume '!a1b2c3d4'",
+    "mesh gateway remove '!a1b2c3d4'",
+    "mesh grant --account ACCOUNT --plan supporter --months 12",
+    "mesh refund --account ACCOUNT --messages 5",
+    "mesh message --account ACCOUNT MESSAGE",
+    "mesh orders",
+    "mesh webhooks",
+    "backup --to backup-1 --keys backup-1-keys",
+    "backup --into s3://backups/relay --keep 14 --keys /var/lib/heliograph-backup",
+    "restore --from backup-1 --keys backup-1-keys --config node-1.toml",
+    "verify /var/lib/heliograph",
+    "send {device} --to bob --text hello",
+    "send {device} --to bob --text hello --unencrypted",
+    "receive {device} --ack",
+    "receive {device} --ack --follow",
+    "file send {device} --to bob photo.jpg",
+    "file get {device} FILE_ID photo.jpg",
+    "contact show --device alice --key-file alice.key",
+    "contact add --device alice --key-file alice.key bob.contact",
+    "contact list --device alice --key-file alice.key",
+    "contact policy {device} approved",
+    "contact approve {device} bob",
+    "contact block {device} mallory",
+    "contact reset {device} mallory",
+    "link offer {device}",
+    "link accept --url http://127.0.0.1:8080 --device tablet --key-file tablet.key CODE",
+    "link list {device}",
+    "link remove {device} tablet",
+    "recovery create {device}",
+    "recovery use --url http://127.0.0.1:8080 --device alice --key-file new.key",
+    "mosaic key --key-file me.key",
+    "mosaic publish --key-file me.key 'Hello, world'",
+    "mosaic read --limit 5 {user}",
+    "mosaic follow {user}",
+    "mosaic bootstrap {user}",
+    "mosaic bootstrap --key-file me.key --roles outbox",
+    "mosaic remove --key-file me.key {record}",
+    "mosaic import records.jsonl",
+    "mosaic user add --ttl 30d {user}",
+    "mosaic user remove {user}",
+    "mosaic user list",
+    "mosaic hide --reason spam {user}",
+    "mosaic unhide {user}",
+    "mosaic hidden",
+    "mosaic pending",
+    "mosaic approve {record}",
+    "mosaic decline {record}",
+    "mosaic usage --top 10",
+    "mosaic prune --key anonymous --older-than 30d --dry-run",
+    "mosaic log",
+    "radio",
+    "radio --name Echo --auto-reply 'Got it'",
+    "completions bash > /etc/bash_completion.d/heliograph",
+    "manual man",
+    "state-digest /var/lib/heliograph",
+];
+
+/// Long arguments that several [`EXAMPLES`] share.
+const SUBSTITUTIONS: [(&str, &str); 3] = [
+    ("{device}", "--url http://127.0.0.1:8080 --device alice --key-file alice.key"),
+    ("{user}", "mopub03kj4afafdba8diu5oxd96dz6orrqt5nfgbmi473go6ju8s64z36y"),
+    (
+        "{record}",
+        "moref0hzm55an6frqwyyyyyyyoyyeyd1feta67qor9dfx7kmp14xf4mi3cw3ajzhq3ero56p4eoypwb7zia",
+    ),
+];
+
+/// Adds the command groups and the examples to the top-level command.
+pub(super) fn extend(root: Command) -> Command {
+    let template = root_template(&root);
+    add_examples(root, &[]).help_template(template)
+}
+
+/// Returns a help template that lists the top-level commands under the headings of [`GROUPS`].
+fn root_template(root: &Command) -> String {
+    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let names = GROUPS.iter().flat_map(|(_, names)| *names);
+    let width = names.map(|name| name.len()).max().unwrap_or(0);
+    let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    // Writing into a string cannot fail.
+    for (heading, names) in GROUPS {
+        let _ = writeln!(template, "\n{header}{heading}:{header:#}");
+        for name in names {
+            // clap adds the `help` command only when it parses the command line.
+            let about = root.find_subcommand(name).and_then(Command::get_about);
+            let about = about.map_or("Print the help of a command".into(), StyledStr::to_string);
+            let _ = writeln!(template, "  {literal}{name:width$}{literal:#}  {about}");
+        }
+    }
+    format!("{template}\n{header}Options:{header:#}\n{{options}}{{after-help}}")
+}
+
+/// Appends examples to the help of `command`, which is found at `path`, and of its subcommands.
+fn add_examples(command: Command, path: &[&str]) -> Command {
+    let header = *command.get_styles().get_header();
+    let mut text = command.get_after_help().map(|text| format!("{text}\n\n")).unwrap_or_default();
+    let _ = write!(text, "{header}Examples:{header:#}");
+    for example in examples_for(path, command.has_subcommands()) {
+        let _ = write!(text, "\n  heliograph {example}");
+    }
+    command.after_help(text).mut_subcommands(|subcommand| {
+        let name = subcommand.get_name().to_owned();
+        add_examples(subcommand, &[path, &[name.as_str()]].concat())
+    })
+}
+
+/// Returns the examples for the command at `path`. A parent command gets one example for each of
+/// its first subcommands.
+fn examples_for(path: &[&str], is_parent: bool) -> Vec<String> {
+    let mut lines = EXAMPLES.to_vec();
+    lines.retain(|line| line.split(' ').take(path.len()).eq(path.iter().copied()));
+    if is_parent {
+        lines.dedup_by_key(|line| line.split(' ').nth(path.len()));
+        lines.truncate(MAX_PARENT_EXAMPLES);
+    }
+    let expand = |line: &str| {
+        SUBSTITUTIONS.iter().fold(line.to_owned(), |line, (name, text)| line.replace(name, text))
+    };
+    lines.into_iter().map(expand).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeSet, fs, path::Path};
+
+    use clap::error::ErrorKind;
+
+    use super::*;
+    use crate::cli::command;
+
+    /// Splits a command line into words. Supports single quotes, and stops at a redirection.
+    fn split(line: &str) -> Vec<&str> {
+        let parts = line.split('\'').enumerate().flat_map(|(index, part)| match index % 2 {
+            0 => part.split_whitespace().collect(),
+            _ => vec![part],
+        });
+        parts.take_while(|word| *word != ">").collect()
+    }
+
+    #[test]
+    fn every_command_has_examples_that_parse() {
+        let (root, mut parser) = (command(), command());
+        let mut pending = vec![("heliograph".to_owned(), &root)];
+        while let Some((path, command)) = pending.pop() {
+            let help = command.get_after_help().unwrap().to_string();
+            let examples: Vec<_> = help.split_once("Examples:\n").expect(&path).1.lines().collect();
+            for example in examples {
+                assert!(example.trim().starts_with(&path), "{path}: {example}");
+                if let Err(error) = parser.try_get_matches_from_mut(split(example)) {
+                    panic!("{example}: {error}");
+                }
+            }
+            let subcommands = command.get_subcommands();
+            pending.extend(subcommands.map(|sub| (format!("{path} {}", sub.get_name()), sub)));
+        }
+    }
+
+    #[test]
+    fn every_visible_command_is_in_one_group() {
+        let mut root = command();
+        root.build();
+        let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.to_vec()).collect();
+        grouped.sort_unstable();
+        assert_eq!(grouped, Vec::from_iter(BTreeSet::from_iter(visible.map(Command::get_name))));
+    }
+
+    /// Returns the `heliograph` commands that the source files under `dir` quote in backticks,
+    /// outside comments.
+    fn quoted_commands(dir: &Path) -> Vec<String> {
+        let mut commands = Vec::new();
+        for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+            let name = path.file_name().unwrap().to_string_lossy();
+            if path.is_dir() && !["target", "tests", "node_modules"].contains(&&*name) {
+                commands.extend(quoted_commands(&path));
+            } else if name.ends_with(".rs") {
+                let text = fs::read_to_string(&path).unwrap();
+                let lines = text.lines().map(str::trim).take_while(|line| *line != "mod tests {");
+                let code = lines.filter(|line| !line.starts_with("//")).collect::<Vec<_>>();
+                let code = code.join("\n").replace("\\\n", "");
+                let quotes = code.split("`heliograph ").skip(1);
+                commands.extend(quotes.map(|rest| rest.split('`').next().unwrap().to_owned()));
+            }
+        }
+        commands
+    }
+
+    /// A message may refer to a command by its name alone. If it gives any argument, it must give
+    /// all required arguments.
+    #[test]
+    fn commands_quoted_in_messages_parse() {
+        let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let dirs = ["api", "cluster", "node", "storage", "transport"];
+        let lines: Vec<_> =
+            dirs.iter().flat_map(|dir| quoted_commands(&workspace.join(dir))).collect();
+        assert!(lines.len() > 50, "found only {lines:?}");
+        let (root, mut parser) = (command(), command().no_binary_name(true));
+        let mut failures = Vec::new();
+        for line in &lines {
+            // Format arguments get a value that most parsers accept.
+            let fill = |word| if str::contains(word, '{') { "1" } else { word };
+            let words: Vec<_> = split(line).into_iter().map(fill).collect();
+            let is_name = words.iter().try_fold(&root, |parent, word| parent.find_subcommand(word));
+            match parser.try_get_matches_from_mut(&words).map_err(|error| error.kind()) {
+                Ok(_) => {}
+                Err(_) if is_name.is_some() => {}
+                Err(ErrorKind::InvalidValue | ErrorKind::InvalidSubcommand)
+                    if line.ends_with('}') => {}
+                Err(kind) => failures.push(format!("heliograph {line}: {kind}")),
+            }
+        }
+        assert!(failures.is_empty(), "{failures:#?}");
+    }
+}
