@@ -54,11 +54,27 @@ pub struct Args {
     pub(crate) backlog_mib: u64,
     /// Also exchange texts under this radio's own identity, to reach radios that ignore MQTT
     /// traffic. The operators of the bridge and the relay can read these texts
-    #[arg(long, env = "HELIOGRAPH_IN_CLEAR", value_parser = BoolishValueParser::new())]
-    pub(crate) in_clear: bool,
+    #[arg(long, env = "HELIOGRAPH_PLAINTEXT", value_parser = BoolishValueParser::new())]
+    plaintext: bool,
+    /// Deprecated name of --plaintext
+    #[arg(long, hide = true, env = "HELIOGRAPH_IN_CLEAR", value_parser = BoolishValueParser::new())]
+    in_clear: bool,
     /// PEM file of certificate authorities to trust instead of the public root certificates
     #[arg(long, value_name = "FILE", env = "HELIOGRAPH_CA_FILE")]
     pub(crate) ca_file: Option<PathBuf>,
+}
+
+impl Args {
+    /// Returns `true` if plaintext mode is on. Logs a warning if the deprecated name turned it on.
+    pub(crate) fn resolve_plaintext(&self) -> bool {
+        if self.in_clear {
+            tracing::warn!(
+                "--in-clear and HELIOGRAPH_IN_CLEAR are deprecated; use --plaintext or \
+                 HELIOGRAPH_PLAINTEXT instead"
+            );
+        }
+        self.plaintext || self.in_clear
+    }
 }
 
 #[cfg(test)]
@@ -82,10 +98,12 @@ mod tests {
 
     #[test]
     fn plaintext_mode_is_off_by_default() {
-        assert!(!Args::try_parse_from(&ARGV[..4]).unwrap().in_clear);
+        assert!(!Args::try_parse_from(&ARGV[..4]).unwrap().resolve_plaintext());
         let mut argv = ARGV;
-        argv[4] = "--in-clear";
-        assert!(Args::try_parse_from(argv).unwrap().in_clear);
+        for flag in ["--plaintext", "--in-clear"] {
+            argv[4] = flag;
+            assert!(Args::try_parse_from(argv).unwrap().resolve_plaintext(), "{flag}");
+        }
     }
 
     #[test]

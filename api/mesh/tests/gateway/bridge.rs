@@ -73,7 +73,7 @@ async fn bridged_radio_exchanges_messages_with_web_user() {
 async fn radio_ignoring_mqtt_is_reached_by_plaintext() {
     let node = MeshTestNode::start(&fake_cluster());
     let config = RadioSimConfig { nodes: 2, ignores_mqtt: true, ..RadioSimConfig::default() };
-    let mut bridged = BridgedRadio::new(config, &node, &["--in-clear"]).await;
+    let mut bridged = BridgedRadio::new(config, &node, &["--plaintext"]).await;
     let [gateway, target] = [bridged.radio.node_numbers()[0], bridged.radio.node_numbers()[1]];
     let alice = TestSender::register(node.client_addr, 1).await;
     let find = async {

@@ -150,7 +150,7 @@ fn operator_lists_bans_and_unbans_devices() {
     let named = utf8(&node.devices(&["list", "--show-ids"]).stdout);
     assert!(named.contains("\"alice\"") && named.contains("\"mallory\""), "{named}");
     let banned = utf8(&node.devices(&["ban", "mallory"]).stdout);
-    assert!(banned.contains("dropped 1 messages and 0 files"), "{banned}");
+    assert!(banned.contains("dropped 1 message and 0 files"), "{banned}");
     assert!(utf8(&send("mallory").stderr).contains("device_banned"));
     assert!(utf8(&node.devices(&["show", "mallory"]).stdout).contains("banned"));
     assert!(node.devices(&["unban", "mallory"]).status.success());

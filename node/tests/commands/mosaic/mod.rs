@@ -104,7 +104,7 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
     assert_eq!(removed.0, Some(0), "{removed:?}");
     assert_eq!(read(source).1, "");
     let (code, _, error) = mosaic(source, "import", &[file]);
-    assert!(code == Some(8) && error.contains("2 records were rejected"), "{error}");
+    assert!(code == Some(8) && error.contains("rejected 2 records"), "{error}");
     let (code, output, error) = mosaic(target, "import", &[file]);
     assert!(code == Some(0) && output.contains("imported 2 records"), "{output}{error}");
     assert_eq!(read(target).1, exported);

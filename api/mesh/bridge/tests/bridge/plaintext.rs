@@ -59,7 +59,7 @@ async fn node_ignoring_mqtt_is_reached_in_plaintext_mode() {
     let config = RadioSimConfig { nodes: 2, ignores_mqtt: true, ..RadioSimConfig::default() };
     let mut radio = listen(config, &SEED, listener).unwrap();
     let [gateway, target] = [radio.node_numbers()[0], radio.node_numbers()[1]];
-    let bridge = BridgeProcess::start(dir.path(), &address, &relay.url(), &["--in-clear"]);
+    let bridge = BridgeProcess::start(dir.path(), &address, &relay.url(), &["--plaintext"]);
     let filters = [ENVELOPE_FILTER, "mesh/outbound/+"];
     let mut conn = relay.accept_with_filters(&gateway.to_string(), &filters).await;
 
