@@ -293,7 +293,7 @@ fn sole_survivor_serves_after_quorum_recovery() {
     let stdout = utf8(&unconfirmed.stdout);
     assert!(stdout.contains("Surviving nodes: 3. Permanently removed nodes: 1,2."), "{stdout}");
     assert!(
-        stdout.contains(&format!("{GROUPS} groups have lost their quorum, 0 have not.")),
+        stdout.contains(&format!("Quorum is lost in {GROUPS} groups and intact in 0.")),
         "{stdout}"
     );
     assert!(stdout.contains("IS LOST"), "{stdout}");

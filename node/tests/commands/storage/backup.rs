@@ -278,7 +278,11 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
         let output = store.run("S3RVER", &with_keys);
         let output = (utf8(&output.stdout), utf8(&output.stderr));
         assert!(
-            output.0.contains(&format!("{} messages in s3://backups/", number + 1)),
+            output.0.contains(&format!(
+                "{} message{} in s3://backups/",
+                number + 1,
+                if number == 0 { "" } else { "s" }
+            )),
             "{output:?}"
         );
     }

@@ -100,7 +100,10 @@ fn verify_detects_corruption_without_modifying_data() {
     assert_eq!(human_output.status.code(), Some(9));
     assert!(utf8(&human_output.stdout).contains("CORRUPT"), "{human_output:?}");
     assert!(
-        utf8(&human_output.stderr).contains("places: see the report above"),
+        ["1 place", "places"]
+            .iter()
+            .any(|count| utf8(&human_output.stderr)
+                .contains(&format!("{count}: see the report above"))),
         "{human_output:?}"
     );
     restore_files(&original);
