@@ -4,6 +4,7 @@
 
 mod alerts;
 mod dependencies;
+mod document_paths;
 mod feature_unification;
 mod helm_chart;
 mod helm_template;
