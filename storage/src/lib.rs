@@ -41,7 +41,7 @@ pub use log::{
     memory::{MemoryLog, MemoryLogDisk, WriteNotifier},
     store::{GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback},
 };
-pub use rows::{MemoryRows, RowsRead, RowsWrite};
+pub use rows::{MAX_VALUE_BYTES, MemoryRows, RowsRead, RowsWrite};
 pub use scrub::ScrubStep;
 pub use snapshot::{
     FileSnapshots, MAX_SNAPSHOT_CHUNK_BYTES, MemorySnapshotDisk, MemorySnapshots, SnapshotInfo,
@@ -49,9 +49,9 @@ pub use snapshot::{
 };
 pub use state::{
     CrashOutcome, GroupReadGuard, GroupState, GroupStateReport, GroupWriteGuard, Lookup,
-    MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, MemoryStateDisk, MemoryStore,
-    PendingCheckpoint, SledConfig, SledStore, StateInspection, StateOpenOutcome, StateStore,
-    StoreKeyRange, inspect_state, log_expectations,
+    MAX_BATCH_BYTES, MAX_KEY_BYTES, MemoryStateDisk, MemoryStore, PendingCheckpoint, SledConfig,
+    SledStore, StateInspection, StateOpenOutcome, StateStore, StoreKeyRange, inspect_state,
+    log_expectations,
 };
 
 use serde::{Deserialize, Serialize};

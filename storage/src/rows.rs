@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 
-use crate::{Error, MAX_VALUE_BYTES};
+use crate::Error;
+
+/// Maximum size of a row's value in bytes.
+pub const MAX_VALUE_BYTES: usize = 64 * 1024;
 
 /// Read access to the rows of one group.
 pub trait RowsRead {

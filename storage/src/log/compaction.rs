@@ -11,7 +11,8 @@ use bytes::Bytes;
 use super::{
     config::SegmentLogConfig,
     format::{RECORD_HEADER_BYTES, align_up, body},
-    recovery::{replay::segment_path, report::Corruption},
+    report::Corruption,
+    segment::segment_path,
     shared::{Inner, ReadSpan, Shared},
     written_group::EntryLocation,
 };

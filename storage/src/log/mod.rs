@@ -6,6 +6,7 @@
 //!
 //! - `format`: encoding of segments and records.
 //! - `recovery`: opens or inspects a log by scanning and replaying its segments.
+//! - `report`: the result of recovery, including the locations of corrupt data.
 //! - `sync_watermark`: distinguishes torn writes from corruption.
 //! - `segment_index`: index files that let startup skip reading sealed segments.
 //! - `visible_group`, `written_group`: each group's state with and without queued writes.
@@ -23,6 +24,7 @@ mod format;
 pub(crate) mod memory;
 mod reader;
 mod recovery;
+mod report;
 mod scrub;
 mod segment;
 mod segment_index;
@@ -51,10 +53,8 @@ pub use config::{
     DEFAULT_SEGMENT_BYTES, LogExpectations, MAX_APPEND_BYTES, MAX_SEGMENT_BYTES, MAX_VOTE_BYTES,
     MIN_SEGMENT_BYTES, SegmentLogConfig,
 };
-pub use recovery::{
-    inspect::inspect_log,
-    report::{Corruption, RecoveryReport, TornWrite},
-};
+pub use recovery::inspect::inspect_log;
+pub use report::{Corruption, RecoveryReport, TornWrite};
 
 use self::{
     disk::{Disk, DiskFile, RealDisk},

@@ -13,7 +13,8 @@ use super::{
         CrcChain, LOG_GROUP, RECORD_ALIGNMENT, RECORD_HEADER_BYTES, Record, RecordKind,
         SEGMENT_HEADER_BYTES, SegmentHeader, body, decode_record, peek_record_len, u32_at,
     },
-    recovery::{replay::segment_path, report::Corruption},
+    report::Corruption,
+    segment::segment_path,
     shared::Shared,
 };
 use crate::{Error, GroupId, ScrubStep, error::io_error, metrics};

@@ -1,8 +1,16 @@
-//! Handles to the segment files of an open log.
+//! Paths of and handles to the segment files of a log.
 
-use std::sync::Arc;
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use super::{disk::DiskFile, format::CrcChain, sync_watermark::SyncedOffset};
+
+/// Returns the path of the segment with this sequence number.
+pub(super) fn segment_path(dir: &Path, sequence: u64) -> PathBuf {
+    dir.join(format!("{sequence:016x}.log"))
+}
 
 /// A segment file.
 #[derive(Clone)]

@@ -18,7 +18,7 @@ use super::{
         LOG_GROUP, RECORD_HEADER_BYTES, align_up,
         body::{self, ENTRIES_HEADER_BYTES, ENTRY_HEADER_BYTES},
     },
-    recovery::report::Corruption,
+    report::Corruption,
     segment::Segment,
     sync_watermark::SyncWatermark,
     visible_group::VisibleGroup,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::{recovery::report::Corruption, written_group::WrittenGroup};
+use super::{report::Corruption, written_group::WrittenGroup};
 use crate::{GroupLogState, LogEntry, LogPosition};
 
 /// Estimated memory used by a cached entry in addition to its payload.

@@ -14,8 +14,8 @@ use super::{
     compaction::{Compaction, EntryFilter, Relocation},
     disk::Disk,
     format::{LOG_GROUP, RECORD_HEADER_BYTES, RecordHeader, RecordKind, body},
-    recovery::{open::roll_segment, replay::segment_path},
-    segment::{ActiveSegment, Segment},
+    recovery::open::roll_segment,
+    segment::{ActiveSegment, Segment, segment_path},
     shared::{
         Inner, Phase, QueuedWrite, Shared, WriteOp, WriterState, entry_locations, record_bytes,
     },

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{
     format::body::{ENTRY_HEADER_BYTES, GroupSummary},
-    recovery::report::Corruption,
+    report::Corruption,
 };
 use crate::{GroupId, GroupLogState, LogPosition};
 

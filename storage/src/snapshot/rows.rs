@@ -5,8 +5,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::block::{BlockReader, BlockWriter};
 use crate::{
-    Error, GroupId,
-    state::{MAX_KEY_BYTES, MAX_VALUE_BYTES, RowSource},
+    Error, GroupId, MAX_VALUE_BYTES,
+    state::{MAX_KEY_BYTES, RowSource},
 };
 
 /// The first bytes of every snapshot.

@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc};
 use bytes::Bytes;
 
 use super::*;
-use crate::{Error, StoreHealth};
+use crate::{Error, MAX_VALUE_BYTES, StoreHealth};
 
 /// A test disk whose state store can be closed and reopened.
 pub(crate) trait TestDisk {

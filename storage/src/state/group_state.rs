@@ -22,7 +22,9 @@ use super::{
     guards::{GroupReadGuard, GroupWriteGuard},
     keys::{Generation, GroupMetaRow, PREFIX_BYTES, StoreKeyRange, successor},
     memtable::{
-        Memtable, frozen::PendingCheckpoint, negative_cache::NegativeCache, set::MemtableSet,
+        Memtable,
+        negative_cache::NegativeCache,
+        set::{MemtableSet, PendingCheckpoint},
     },
     scrub::RowScrub,
     store::StateStore,

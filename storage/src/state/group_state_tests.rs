@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{contract_tests::bytes, *};
-use crate::{Error, GroupId, RowsRead, RowsWrite};
+use crate::{Error, GroupId, MAX_VALUE_BYTES, RowsRead, RowsWrite};
 
 const GROUP: GroupId = GroupId(3);
 

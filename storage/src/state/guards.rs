@@ -6,14 +6,15 @@ use bytes::Bytes;
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 
 use super::{
-    keys::{PREFIX_BYTES, StoreKeyRange, successor},
+    keys::{MAX_KEY_BYTES, PREFIX_BYTES, StoreKeyRange, successor},
     memtable::{
-        Memtable, MemtableEntry, RowKey, frozen::PendingCheckpoint, negative_cache::NegativeCache,
-        set::MemtableSet,
+        Memtable, MemtableEntry, RowKey,
+        negative_cache::NegativeCache,
+        set::{MemtableSet, PendingCheckpoint},
     },
-    store::{Lookup, MAX_KEY_BYTES, MAX_VALUE_BYTES, StateStore},
+    store::{Lookup, StateStore},
 };
-use crate::{Error, RowsRead, RowsWrite};
+use crate::{Error, MAX_VALUE_BYTES, RowsRead, RowsWrite};
 
 /// Minimum rows that a scan fetches from the store at once, so that a few memtable tombstones do
 /// not force a second fetch.

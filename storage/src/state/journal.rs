@@ -24,12 +24,10 @@ use std::{
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{
-    digest::Digest,
-    disk_file::DiskFile,
-    store::{MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES},
+    digest::Digest, disk_file::DiskFile, keys::MAX_KEY_BYTES, store::MAX_BATCH_BYTES,
     value_codec::MAX_ENCODING_OVERHEAD_BYTES,
 };
-use crate::{Error, error::io_error};
+use crate::{Error, MAX_VALUE_BYTES, error::io_error};
 
 pub(super) const JOURNAL_FILE: &str = "checkpoint.journal";
 

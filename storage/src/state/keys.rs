@@ -16,8 +16,12 @@ use std::path::PathBuf;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{digest::Digest, store::MAX_KEY_BYTES};
+use super::digest::Digest;
 use crate::{Error, GroupId};
+
+/// Maximum key length in bytes, including the generation prefix. Real keys (a slot, a row type, a
+/// 16-byte hash and numbers) are much shorter.
+pub const MAX_KEY_BYTES: usize = 1024;
 
 /// Number of counter bits in a generation. A generation is reused only after 4,095 snapshot
 /// installs, and each install clears its target first.

@@ -25,6 +25,7 @@ mod journal;
 mod keys;
 mod memory_store;
 mod memtable;
+mod page;
 mod scrub;
 mod sled_store;
 mod store;
@@ -38,7 +39,6 @@ mod contract_tests;
 mod group_state_tests;
 #[cfg(test)]
 mod model_tests;
-mod pages;
 #[cfg(test)]
 mod scrub_tests;
 
@@ -49,14 +49,14 @@ pub use guards::{GroupReadGuard, GroupWriteGuard};
 pub use inspect::{GroupStateReport, StateInspection, inspect_state};
 #[cfg(any(test, fuzzing))]
 pub(crate) use journal::fuzz as fuzz_journal;
-pub use keys::StoreKeyRange;
+pub use keys::{MAX_KEY_BYTES, StoreKeyRange};
 pub use memory_store::{CrashOutcome, MemoryStateDisk, MemoryStore};
-pub use memtable::frozen::PendingCheckpoint;
+pub use memtable::set::PendingCheckpoint;
 #[cfg(any(test, fuzzing))]
-pub(crate) use pages::page::fuzz as fuzz_page;
+pub(crate) use page::fuzz as fuzz_page;
 pub use sled_store::{
     SledStore,
     config::{SledConfig, StateOpenOutcome},
 };
-pub use store::{Lookup, MAX_BATCH_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, StateStore};
+pub use store::{Lookup, MAX_BATCH_BYTES, StateStore};
 pub use verify::log_expectations;

@@ -2,15 +2,8 @@
 
 use bytes::Bytes;
 
-use super::keys::{StoreKeyRange, successor};
-use crate::{Error, StoreHealth};
-
-/// Maximum key length in bytes, including the generation prefix. Real keys (a slot, a row type, a
-/// 16-byte hash and numbers) are much shorter.
-pub const MAX_KEY_BYTES: usize = 1024;
-
-/// Maximum size of a row's value in bytes.
-pub const MAX_VALUE_BYTES: usize = 64 * 1024;
+use super::keys::{MAX_KEY_BYTES, StoreKeyRange, successor};
+use crate::{Error, StoreHealth, rows::MAX_VALUE_BYTES};
 
 /// Maximum total size of the keys and values in a batch. Each checkpoint is one batch, but
 /// memtables are limited to tens of MiB, so only a bug can reach this.

@@ -2,13 +2,14 @@
 
 use std::{fs::OpenOptions, io, path::Path, sync::Arc};
 
-use super::{open::inspect_segments, report::RecoveryReport};
+use super::open::inspect_segments;
 use crate::{
     Error, Keyring,
     file_cache::{FileCache, LazyFile},
     log::{
         config::LogExpectations,
         disk::{Disk, DiskFile, RealDisk},
+        report::RecoveryReport,
     },
 };
 

@@ -6,7 +6,6 @@
 pub(crate) mod inspect;
 pub(crate) mod open;
 pub(crate) mod replay;
-pub(crate) mod report;
 pub(crate) mod scan;
 
 use std::{collections::BTreeSet, path::Path};
@@ -14,13 +13,13 @@ use std::{collections::BTreeSet, path::Path};
 use super::{
     disk::Disk,
     format::{HeaderError, RecordHeader, RecordKind, SEGMENT_HEADER_BYTES, SegmentHeader},
-    segment::Segment,
+    report::TornWrite,
+    segment::{Segment, segment_path},
     segment_index::{INDEX_SUFFIX, SegmentFingerprint, SegmentIndex, index_path},
     sync_watermark::SyncedOffset,
 };
 use crate::{Error, error::io_error};
-use replay::{RecordData, Replay, segment_path};
-use report::TornWrite;
+use replay::{RecordData, Replay};
 use scan::{ScanItem, scan};
 
 const SEGMENT_SUFFIX: &str = ".log";

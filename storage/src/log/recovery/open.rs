@@ -8,8 +8,7 @@ use std::{
 
 use super::{
     DirListing, REASON_MISSING_FILE, Recovered, UnconfirmedRecord, recover,
-    replay::{RecordData, Replay, ReplayOutput, segment_path},
-    report::RecoveryReport,
+    replay::{RecordData, Replay, ReplayOutput},
     scan::scan,
 };
 use crate::{
@@ -24,7 +23,8 @@ use crate::{
             SegmentHeader,
             body::{self, GroupSummary},
         },
-        segment::{ActiveSegment, Segment},
+        report::RecoveryReport,
+        segment::{ActiveSegment, Segment, segment_path},
         segment_index::index_path,
         sync_watermark::SyncWatermark,
         written_group::{SegmentUsage, WrittenGroup},

@@ -12,7 +12,6 @@ use std::{
 
 use bytes::Bytes;
 
-use super::report::Corruption;
 use crate::{
     GroupId,
     encryption::KeyView,
@@ -22,6 +21,8 @@ use crate::{
             LOG_GROUP, RECORD_HEADER_BYTES, RecordHeader, RecordKind,
             body::{self, EntryHeader, GroupSummary},
         },
+        report::Corruption,
+        segment::segment_path,
         segment_index,
         written_group::{EntryLocation, SegmentUsage, WrittenGroup},
     },
@@ -85,11 +86,6 @@ pub(crate) struct ReplayOutput {
     pub(crate) missing_keys: usize,
     /// Number of records replayed.
     pub(crate) records: u64,
-}
-
-/// Returns the path of the segment with this sequence number.
-pub(crate) fn segment_path(dir: &Path, sequence: u64) -> PathBuf {
-    dir.join(format!("{sequence:016x}.log"))
 }
 
 impl Replay {

@@ -17,7 +17,7 @@ use crate::{
             CrcChain, RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader, decode_record,
             peek_record_len,
         },
-        recovery::replay::segment_path,
+        segment::segment_path,
         shared::Shared,
     },
 };

@@ -25,7 +25,8 @@ use crate::{
             CrcChain, FORMAT_VERSION, RecordHeader, RecordKind, SegmentHeader,
             body::{self, GroupSummary},
         },
-        recovery::{replay::segment_path, scan::scan},
+        recovery::scan::scan,
+        segment::segment_path,
     },
 };
 

@@ -17,7 +17,7 @@ use crate::{
     SegmentLog,
     log::{
         format::{CrcChain, Record, RecordHeader, RecordKind, SegmentHeader, decode_record},
-        recovery::replay::segment_path,
+        segment::segment_path,
     },
 };
 

@@ -23,7 +23,8 @@ use crate::{
         LogExpectations, RecoveryReport, SegmentLog,
         clock::now,
         config::MIN_SEGMENT_BYTES,
-        recovery::{open::inspect_segments, replay::segment_path},
+        recovery::open::inspect_segments,
+        segment::segment_path,
         segment_index::{INDEX_SUFFIX, index_path},
     },
 };

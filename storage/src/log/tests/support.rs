@@ -135,7 +135,7 @@ pub(crate) fn read_group(log: &dyn LogStore, group: GroupId) -> Result<GroupCont
         let read = block_on(log.read(group, next..u64::MAX, 4 << 10))?;
         match read.last() {
             Some(last) => next = last.position.index.saturating_add(1),
-            None => return Ok(GroupContents { state: state, entries }),
+            None => return Ok(GroupContents { state, entries }),
         }
         entries.extend(read);
     }

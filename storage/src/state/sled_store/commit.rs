@@ -2,7 +2,7 @@
 //!
 //! A commit has these steps:
 //!
-//! 1. Write the new pages and large values to value files, and sync them (see `pages::writer`).
+//! 1. Write the new pages and large values to value files, and sync them (see `page_writer`).
 //! 2. Write the index changes to the checkpoint journal, and sync it.
 //! 3. Apply the index changes to sled, page by page.
 //! 4. Flush sled, then call `sync_data()` on its file. sled's flush only calls `sync_file_range`,
@@ -10,7 +10,10 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::{SledStore, reencrypt::ReencryptPass};
+use super::{
+    SledStore,
+    page_writer::{PageWriter, ValueLogWriters},
+};
 use crate::{
     Error,
     state::{
@@ -18,7 +21,6 @@ use crate::{
         disk_file::DiskFile,
         journal::{Change, Journal, JournalEntry},
         keys::GroupMetaRow,
-        pages::writer::{PageWriter, ValueLogWriters},
         store::StateStore,
         value_codec::encode_system_value,
         value_log::FileUsage,
@@ -50,6 +52,17 @@ pub(crate) struct CommitState {
     /// Progress of re-encrypting rows that use older keys.
     pub(crate) reencryption: ReencryptPass,
     pub(crate) files: ValueLogWriters,
+}
+
+/// Progress of one re-encryption pass over all rows.
+#[derive(Debug, Default)]
+pub(crate) struct ReencryptPass {
+    /// Every row is known to use this key or a newer one.
+    pub(super) min_key_id: u32,
+    /// The current pass re-encrypts rows that use a key older than this.
+    pub(super) target_key_id: u32,
+    /// Key of the last page that the pass examined.
+    pub(super) last_page_key: Option<Vec<u8>>,
 }
 
 impl SledStore {

@@ -76,12 +76,12 @@ impl SledStore {
         let result = writer.database.sync_data();
         result.map_err(|error| io_error("fdatasync", &self.path, error))?;
         writer.log_end = scan.end;
-        self.write_manifest(SegmentManifest::new(sequence, scan))
+        self.write_manifest(scan.into_manifest(sequence))
     }
 
     /// Rewrites the manifest after the database was opened or closed.
     pub(crate) fn refresh_manifest(&self, sequence: u64) -> Result<(), Error> {
-        self.write_manifest(SegmentManifest::new(sequence, self.scan_log(0)?))
+        self.write_manifest(self.scan_log(0)?.into_manifest(sequence))
     }
 
     /// Scans sled's log, resuming at `known_end`. Pass 0 if the previous end is unknown.

@@ -26,7 +26,10 @@ use std::{
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
-use super::{index::SEGMENT_BYTES, manifest::SegmentManifest};
+use super::{
+    index::SEGMENT_BYTES,
+    manifest::{SegmentManifest, SegmentSlot},
+};
 
 const SEGMENT_BYTES_U64: u64 = SEGMENT_BYTES as u64;
 const SEGMENT_HEADER_BYTES: usize = 20;
@@ -49,17 +52,6 @@ const READ_CHUNK_BYTES: usize = 256 * 1024;
 
 /// Maximum number of segments scanned in parallel. More threads would only compete for the disk.
 const MAX_THREADS: usize = 4;
-
-/// Contents of one segment-sized slot in sled's file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SegmentSlot {
-    /// The header is all zeros because sled preallocated or cleared the slot.
-    Blank,
-    /// A segment that starts at this log sequence number.
-    Lsn(u64),
-    /// The slot has an invalid segment header.
-    Corrupt,
-}
 
 /// The segment slots in sled's file and the end of its log.
 #[derive(Debug, PartialEq, Eq)]
@@ -84,6 +76,11 @@ impl LogScan {
             None => 0,
         };
         Ok(Self { slots, end })
+    }
+
+    /// Returns the manifest that records this scan for the commit `sequence`.
+    pub(crate) fn into_manifest(self, sequence: u64) -> SegmentManifest {
+        SegmentManifest { sequence, log_end: self.end, slots: self.slots }
     }
 
     /// Returns `true` if the file is consistent with `manifest` and sled's log has no gap after

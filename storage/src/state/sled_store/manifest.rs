@@ -19,7 +19,6 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::log_scan::{LogScan, SegmentSlot};
 use crate::{Error, error::io_error, state::disk_file::DiskFile};
 
 pub(crate) const MANIFEST_FILE: &str = "segments.record";
@@ -29,6 +28,17 @@ const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 8 + 4 + 8 + 8 + 4;
 const CRC_BYTES: usize = 4;
 const NO_SEGMENT: u64 = u64::MAX;
+
+/// Contents of one segment-sized slot in sled's file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SegmentSlot {
+    /// The header is all zeros because sled preallocated or cleared the slot.
+    Blank,
+    /// A segment that starts at this log sequence number.
+    Lsn(u64),
+    /// The slot has an invalid segment header.
+    Corrupt,
+}
 
 /// sled's segment layout and log end as of the last commit.
 #[derive(Debug, PartialEq, Eq)]
@@ -41,10 +51,6 @@ pub(crate) struct SegmentManifest {
 }
 
 impl SegmentManifest {
-    pub(crate) fn new(sequence: u64, scan: LogScan) -> Self {
-        Self { sequence, log_end: scan.end, slots: scan.slots }
-    }
-
     /// Reads the manifest in `dir`. Returns `None` if it is missing or invalid.
     pub(crate) fn read(dir: &Path) -> Result<Option<Self>, Error> {
         let path = dir.join(MANIFEST_FILE);

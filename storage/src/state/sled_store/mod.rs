@@ -11,12 +11,14 @@
 pub(crate) mod commit;
 pub(crate) mod config;
 mod fast_open;
+mod gc;
 pub(crate) mod index;
 mod log_scan;
 mod manifest;
 mod open;
+mod page_reader;
+mod page_writer;
 mod reencrypt;
-mod version;
 
 use std::{
     fs::{self, File},
@@ -33,10 +35,9 @@ use parking_lot::{Mutex, RwLock};
 use super::{
     digest::Digest,
     journal::{Journal, sort_and_dedup},
-    pages::{reader::PageReader, writer::ValueLogWriters},
     store::{Lookup, StateStore, check_batch},
     value_codec::{ValueDecodeError, decode_value},
-    value_log::ValueLog,
+    value_log::{ValueLog, ValuePointer},
     verify,
 };
 use crate::{
@@ -46,15 +47,16 @@ use crate::{
     low_priority::run_low_priority,
     metrics,
 };
-use commit::CommitState;
+use commit::{CommitState, ReencryptPass};
 use config::{SledConfig, StateOpenOutcome};
 use fast_open::PreOpenCheck;
-use index::{PageIndex, close_index};
+use index::{IndexEntry, PageIndex, close_index};
 use manifest::ManifestFile;
 use open::{
     DATABASE_FILE, catch_sled_panic, ensure_not_locked, is_corruption, quarantine, sync_all,
 };
-use reencrypt::ReencryptPass;
+use page_reader::PageReader;
+use page_writer::ValueLogWriters;
 
 const KEY_MISSING: &str = "the storage key of a row is missing";
 
@@ -218,6 +220,20 @@ impl SledStore {
         Error::Corruption { path: self.path.clone(), offset: 0, reason }
     }
 
+    /// Returns a page's encrypted bytes, or `None` if it was moved concurrently.
+    fn read_raw_page(&self, (key, stored): &IndexEntry) -> Result<Option<Vec<u8>>, Error> {
+        match ValuePointer::decode(key, stored) {
+            Some(pointer) => self.read_raw_value(pointer),
+            None => Ok(Some(stored.to_vec())),
+        }
+    }
+
+    /// Returns the encrypted bytes at `pointer`, or `None` if the value file is missing or too
+    /// short.
+    fn read_raw_value(&self, pointer: ValuePointer) -> Result<Option<Vec<u8>>, Error> {
+        self.value_log.read(pointer).map_err(|error| io_error("read", &self.dir, error))
+    }
+
     /// Verifies and decrypts a stored value. `keys` is a key view taken before the value was read.
     pub(super) fn decode_value(
         &self,
@@ -351,7 +367,9 @@ impl Drop for SledStore {
 }
 
 #[cfg(test)]
-use super::{journal::Change, pages::writer::PageWriter};
+use super::journal::Change;
+#[cfg(test)]
+use page_writer::PageWriter;
 
 #[cfg(test)]
 impl SledStore {
@@ -392,10 +410,10 @@ mod tests {
         digest::Digest,
         disk_file::DiskFile,
         journal::{Change, JOURNAL_FILE},
-        pages::page::MAX_INLINE_BYTES,
+        page::MAX_INLINE_BYTES,
         sled_store::{
             commit::COMMIT_STARTED_KEY,
-            version::{VERSION, VERSION_KEY},
+            open::{VERSION, VERSION_KEY},
         },
         value_codec::encode_system_value,
     };
@@ -837,7 +855,7 @@ mod tests {
 }
 
 #[cfg(test)]
-mod reseal_tests;
+mod reencrypt_tests;
 
 #[cfg(test)]
 mod power_tests;

@@ -1,4 +1,5 @@
-//! Helpers for opening a sled database: error classification, lock checks, quarantine and syncing.
+//! Helpers for opening a sled database: the format version check, error classification, lock
+//! checks, quarantine and syncing.
 
 use std::{
     fs::{self, File},
@@ -10,6 +11,7 @@ use std::{
 
 use rustix::io::Errno;
 
+use super::SledStore;
 use crate::{Error, error::io_error, file_lock::lock};
 
 /// Name of sled's main database file.
@@ -18,6 +20,49 @@ pub(crate) const DATABASE_FILE: &str = "db";
 /// Maximum number of unreadable databases kept for inspection. Their data is also in the snapshots
 /// and log.
 const MAX_QUARANTINED: u32 = 2;
+
+/// System key that stores the format version.
+pub(crate) const VERSION_KEY: [u8; 4] = [0; 4];
+
+/// Format version of a store that may contain encrypted pages and values.
+pub(crate) const VERSION: u32 = 10;
+/// Format version of a store without encryption.
+pub(crate) const VERSION_UNENCRYPTED: u32 = 9;
+/// Encrypted format versions from before pages were introduced.
+const LEGACY_ENCRYPTED_VERSIONS: [u32; 3] = [8, 6, 4];
+
+impl SledStore {
+    /// Checks the database's format version, or writes it if the database is new.
+    pub(crate) fn check_version(&self) -> Result<(), Error> {
+        let has_keys = self.keys.status().is_some();
+        let current_version = if has_keys { VERSION } else { VERSION_UNENCRYPTED };
+        let Some(row) = self.get_system(&VERSION_KEY)? else {
+            if self.with_index(|db| Ok(!db.is_empty()))? {
+                return Err(self.corruption_error("the database has data but no format version"));
+            }
+            return self.put_system(&VERSION_KEY, &current_version.to_be_bytes());
+        };
+        let version = <[u8; 4]>::try_from(&row[..]).map(u32::from_be_bytes);
+        let version = version
+            .map_err(|_| self.corruption_error("the format version has an invalid length"))?;
+        let is_encrypted = version == VERSION || LEGACY_ENCRYPTED_VERSIONS.contains(&version);
+        match version {
+            _ if is_encrypted && self.keys.is_new() => {
+                Err(Error::KeysMissing { path: self.dir.clone() })
+            }
+            VERSION => Ok(()),
+            VERSION_UNENCRYPTED if !has_keys => Ok(()),
+            // Mark the database as encrypted, because from now on it cannot be read without keys.
+            VERSION_UNENCRYPTED => self.put_system(&VERSION_KEY, &current_version.to_be_bytes()),
+            // Older formats are never migrated, because the database can be rebuilt from snapshots
+            // and the log.
+            version if version < VERSION => {
+                Err(self.corruption_error("the database has an outdated format version"))
+            }
+            version => Err(Error::UnsupportedVersion { path: self.path.clone(), version }),
+        }
+    }
+}
 
 /// Runs a sled call and converts a panic into an error.
 pub(crate) fn catch_sled_panic<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, Error> {

@@ -1,27 +1,20 @@
 //! Re-encrypts rows that use older storage keys, a few pages at a time.
 
-use super::{SledStore, commit::CommitState};
+use super::{
+    SledStore,
+    commit::{CommitState, ReencryptPass},
+    page_reader::PageReader,
+    page_writer::PageWriter,
+};
 use crate::{
     Error,
     encryption::{EncryptedStore, Encryptor, ReencryptProgress},
-    state::pages::{reader::PageReader, writer::PageWriter},
 };
 
 /// Limits on the rows and bytes examined per step. A step blocks checkpoints for a few
 /// milliseconds.
 const MAX_STEP_ROWS: usize = 512;
 const MAX_STEP_BYTES: usize = 2 * 1024 * 1024;
-
-/// Progress of one re-encryption pass over all rows.
-#[derive(Debug, Default)]
-pub(crate) struct ReencryptPass {
-    /// Every row is known to use this key or a newer one.
-    min_key_id: u32,
-    /// The current pass re-encrypts rows that use a key older than this.
-    target_key_id: u32,
-    /// Key of the last page that the pass examined.
-    last_page_key: Option<Vec<u8>>,
-}
 
 /// Result of one re-encryption step.
 struct StepOutcome {
@@ -41,11 +34,8 @@ impl EncryptedStore for SledStore {
             return Ok(ReencryptProgress::Done);
         }
         if writer.reencryption.target_key_id != target_key_id {
-            writer.reencryption = ReencryptPass {
-                target_key_id: target_key_id,
-                last_page_key: None,
-                ..writer.reencryption
-            };
+            writer.reencryption =
+                ReencryptPass { target_key_id, last_page_key: None, ..writer.reencryption };
         }
         let encryptor = self.keys.encryptor();
         let outcome = self

@@ -12,10 +12,10 @@ use crate::{
         digest::Digest,
         group_state::GroupState,
         journal::Change,
-        pages::page::{MAX_INLINE_BYTES, PageValue},
+        page::{MAX_INLINE_BYTES, PageValue},
         sled_store::{
             commit::COMMIT_STARTED_KEY,
-            version::{VERSION_KEY, VERSION_UNENCRYPTED},
+            open::{VERSION_KEY, VERSION_UNENCRYPTED},
         },
     },
 };

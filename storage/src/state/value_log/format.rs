@@ -17,9 +17,9 @@ use std::{fs::File, io, os::unix::fs::FileExt};
 
 use bytes::{Buf, BufMut};
 
-use crate::state::{
-    store::{MAX_KEY_BYTES, MAX_VALUE_BYTES},
-    value_codec::MAX_ENCODING_OVERHEAD_BYTES,
+use crate::{
+    MAX_VALUE_BYTES,
+    state::{keys::MAX_KEY_BYTES, value_codec::MAX_ENCODING_OVERHEAD_BYTES},
 };
 
 /// Prefix of the checksum input for value pointers.
@@ -138,7 +138,7 @@ impl ValueRecord {
         if fields.get_u32() != record_crc(&header, &key) {
             return Ok(None);
         }
-        let pointer = ValuePointer { file_id: file_id, offset, bytes: value_bytes };
+        let pointer = ValuePointer { file_id, offset, bytes: value_bytes };
         Ok(Some(Self { key, pointer }))
     }
 }

@@ -7,7 +7,6 @@
 
 mod files;
 mod format;
-mod gc;
 mod usage;
 mod writer;
 

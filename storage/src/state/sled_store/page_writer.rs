@@ -9,15 +9,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    page::{self, MAX_INLINE_BYTES, PageRow, PageValue},
-    reader::{LoadedPage, PageReader, VALUE_MISSING},
+    SledStore,
+    page_reader::{LoadedPage, PageReader, VALUE_MISSING},
 };
 use crate::{
     Error,
     encryption::Encryptor,
     state::{
         journal::Change,
-        sled_store::SledStore,
+        page::{self, MAX_INLINE_BYTES, PageRow, PageValue},
         value_codec::{encode_value, encryption_key_id},
         value_log::{FileUsage, ValueLog, ValueLogWriter, ValuePointer},
     },

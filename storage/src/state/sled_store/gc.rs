@@ -1,12 +1,9 @@
 //! Garbage collection of value files, which runs on the committing thread after each commit.
 
-use super::{FileUsage, ValuePointer};
+use super::{SledStore, commit::CommitState, page_reader::PageReader, page_writer::PageWriter};
 use crate::{
     Error, metrics,
-    state::{
-        pages::{reader::PageReader, writer::PageWriter},
-        sled_store::{SledStore, commit::CommitState},
-    },
+    state::value_log::{FileUsage, ValuePointer},
 };
 
 impl SledStore {

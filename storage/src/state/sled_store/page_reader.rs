@@ -6,13 +6,12 @@
 
 use bytes::Bytes;
 
-use super::page::{Page, PageValue};
+use super::{SledStore, index::IndexEntry};
 use crate::{
     Error,
     encryption::KeyView,
-    error::io_error,
     state::{
-        sled_store::{SledStore, index::IndexEntry},
+        page::{Page, PageValue},
         store::Lookup,
         value_log::ValuePointer,
     },
@@ -216,24 +215,5 @@ impl<'a> PageReader<'a> {
                 stored.map(|stored| self.store.decode_value(key, &stored, &self.keys)).transpose()
             }
         }
-    }
-}
-
-impl SledStore {
-    /// Returns a page's encrypted bytes, or `None` if it was moved concurrently.
-    pub(crate) fn read_raw_page(
-        &self,
-        (key, stored): &IndexEntry,
-    ) -> Result<Option<Vec<u8>>, Error> {
-        match ValuePointer::decode(key, stored) {
-            Some(pointer) => self.read_raw_value(pointer),
-            None => Ok(Some(stored.to_vec())),
-        }
-    }
-
-    /// Returns the encrypted bytes at `pointer`, or `None` if the value file is missing or too
-    /// short.
-    pub(crate) fn read_raw_value(&self, pointer: ValuePointer) -> Result<Option<Vec<u8>>, Error> {
-        self.value_log.read(pointer).map_err(|error| io_error("read", &self.dir, error))
     }
 }

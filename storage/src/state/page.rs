@@ -12,7 +12,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::state::{store::MAX_KEY_BYTES, value_log::ValuePointer};
+use super::{keys::MAX_KEY_BYTES, value_log::ValuePointer};
 
 /// Maximum size of a value stored inside a page. Messages are larger, while mailbox, device and
 /// timer rows are smaller.
@@ -335,7 +335,7 @@ mod tests {
         ];
         let content = encode(&rows);
         let hex: String = content.iter().map(|byte| format!("{byte:02x}")).collect();
-        let reference = include_str!("../../../../docs/reference/state-format.md");
+        let reference = include_str!("../../../docs/reference/state-format.md");
         assert!(
             reference.replace(char::is_whitespace, "").contains(&hex),
             "state-format.md should contain {hex}"
