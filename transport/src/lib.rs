@@ -6,6 +6,7 @@
 #[cfg(test)]
 mod allocation_tests;
 mod backoff;
+mod close_code;
 #[cfg(test)]
 mod fixture_tests;
 mod frame;

@@ -3,8 +3,8 @@
 use metrics::{Counter, Gauge, Histogram};
 
 use crate::{
+    close_code::CloseCode,
     network::{CallError, Lane},
-    quic::CloseCode,
 };
 
 const CALL_DURATION: &str = "heliograph_transport_call_duration_seconds";

@@ -2,17 +2,14 @@
 
 use std::{io, net::SocketAddr, sync::Arc};
 
-use quinn::{Connection, Incoming, RecvStream, SendStream};
+use quinn::{Connection, Incoming, RecvStream};
 use rustls_pki_types::CertificateDer;
-use tokio::{
-    net::TcpStream,
-    time::{Duration, Instant, timeout, timeout_at},
-};
+use tokio::time::{Duration, Instant, timeout, timeout_at};
 
 use super::{
     CloseCode, HANDSHAKE_TIMEOUT, Shared,
     hello::{Hello, HelloError, HelloVersion, LinkKind, PREFIX_BYTES},
-    link::lane_count,
+    link::{Established, TripwireSource, lane_count},
     peer::Peer,
     tls,
 };
@@ -20,7 +17,7 @@ use crate::{
     identity::{node_dns_name, node_id_from_certificate},
     network::NodeId,
     protocol::{PeerInfo, ProtocolMismatch},
-    tripwire::{self, Token, TokenRegistration},
+    tripwire::{self, Token},
 };
 
 /// Version byte at the start of each lane. The lane's index follows it.
@@ -29,25 +26,6 @@ const LANE_VERSION: u8 = 1;
 /// Time that a new connection waits for its tripwire before continuing without it. The tripwire is
 /// retried later. If TCP is blocked, each new connection is delayed by this much.
 const TRIPWIRE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// An authenticated connection with all lanes open.
-pub(super) struct Established {
-    pub(super) connection: Connection,
-    pub(super) kind: LinkKind,
-    pub(super) streams: Vec<(SendStream, RecvStream)>,
-    pub(super) info: PeerInfo,
-    /// The source of the tripwire. Only control connections have one.
-    pub(super) tripwire_source: Option<TripwireSource>,
-}
-
-/// Determines which side connects the tripwire.
-pub(super) enum TripwireSource {
-    /// The peer connects the tripwire to this node.
-    Accept(TokenRegistration),
-    /// This node connects the tripwire. Includes the first stream if it connected during the
-    /// handshake.
-    Dial(SocketAddr, Token, Option<TcpStream>),
-}
 
 /// The reason that a connection could not be established.
 #[derive(Debug, thiserror::Error)]

@@ -1,22 +1,19 @@
 //! The [`Network`] implementation over QUIC with mutual TLS, plus a TCP tripwire.
 //!
-//! [`QuicNetwork`] owns the endpoint and the peer table. Each peer has an actor (`peer`) that owns
-//! two connections (`link`). Their lanes are written by `writer` and read by `reader`. `handshake`
-//! establishes connections, and `hello` defines their first frame. The protocol is specified in
+//! [`QuicNetwork`] owns the endpoint and the peer table. Each peer (`peer`) has an actor
+//! (`peer_actor`) that owns two connections (`link`). `handshake` establishes connections, and
+//! `hello` defines their first frame. The protocol is specified in
 //! `docs/reference/node-protocol.md`.
 
-mod close_code;
 mod config;
 mod handshake;
 mod hello;
 mod link;
 mod peer;
-mod pending_calls;
+mod peer_actor;
 mod probe;
-mod reader;
 mod socket;
 mod tls;
-mod writer;
 
 use std::{collections::BTreeMap, future::ready, net::SocketAddr, sync::Arc};
 
@@ -31,15 +28,12 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub use self::config::{BindError, MAX_CALLS_PER_PEER, QuicConfig, QuicLimits};
+pub(crate) use self::config::{IDLE_TIMEOUT, MAX_LANE_FRAMES};
 #[cfg(any(test, fuzzing))]
 pub(crate) use self::hello::fuzz as fuzz_hello;
 #[cfg(test)]
 pub(crate) use self::hello::tests::samples as hello_samples;
 pub use self::probe::{ProbeError, probe};
-pub(crate) use self::{
-    close_code::CloseCode,
-    config::{IDLE_TIMEOUT, MAX_LANE_FRAMES},
-};
 use self::{
     handshake::HandshakeError,
     hello::{Hello, LinkKind},
@@ -47,6 +41,7 @@ use self::{
     peer::{Peer, PeerCommand},
 };
 use crate::{
+    close_code::CloseCode,
     identity::Identity,
     metrics::Metrics,
     network::{BoxFuture, CallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId, NotifyError},
@@ -301,13 +296,13 @@ impl Shared {
             if shared.node < node {
                 for kind in [LinkKind::Control, LinkKind::Bulk] {
                     let (shared, peer) = (Arc::clone(&shared), Arc::clone(&task_peer));
-                    shared.tasks.clone().spawn(peer::dial_loop(shared, peer, kind));
+                    shared.tasks.clone().spawn(peer_actor::dial_loop(shared, peer, kind));
                 }
             } else {
                 let (shared, peer) = (Arc::clone(&shared), Arc::clone(&task_peer));
-                shared.tasks.clone().spawn(peer::dial_back_loop(shared, peer));
+                shared.tasks.clone().spawn(peer_actor::dial_back_loop(shared, peer));
             }
-            peer::run(shared, task_peer, commands, handler).await;
+            peer_actor::run(shared, task_peer, commands, handler).await;
         });
         peer
     }

@@ -8,10 +8,9 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use quinn::{ConnectionError, Endpoint};
 use tokio::time::timeout;
 
-use super::{
-    BindError, CloseCode, HANDSHAKE_TIMEOUT, QuicLimits, close_code::is_handshake_rejection, tls,
-};
+use super::{BindError, CloseCode, HANDSHAKE_TIMEOUT, QuicLimits, tls};
 use crate::{
+    close_code::is_handshake_rejection,
     identity::{Identity, node_dns_name},
     network::NodeId,
     protocol::Capabilities,

@@ -16,8 +16,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::CloseCode;
 use crate::{
+    close_code::CloseCode,
     frame::{FrameHeader, HEADER_BYTES},
     metrics::Metrics,
     network::Lane,
@@ -32,13 +32,13 @@ const TAIL_RESERVE_BYTES: usize = 16 * 1024;
 
 /// The reason that a frame was not queued. `Full` returns the payload.
 #[derive(Debug)]
-pub(super) enum PushError {
+pub(crate) enum PushError {
     Full(Bytes),
     Closed,
 }
 
 /// The bounded send queue of one lane.
-pub(super) struct LaneQueue {
+pub(crate) struct LaneQueue {
     lane: Lane,
     max_frames: usize,
     max_bytes: usize,
@@ -59,19 +59,19 @@ struct State {
 }
 
 impl LaneQueue {
-    pub(super) fn new(lane: Lane, max_frames: usize, max_bytes: usize) -> Self {
+    pub(crate) fn new(lane: Lane, max_frames: usize, max_bytes: usize) -> Self {
         let (state, blocked_bytes) = (Mutex::default(), AtomicUsize::new(0));
         let (not_empty, drained) = (Notify::new(), Notify::new());
         Self { lane, max_frames, max_bytes, state, not_empty, drained, blocked_bytes }
     }
 
-    pub(super) fn lane(&self) -> Lane {
+    pub(crate) fn lane(&self) -> Lane {
         self.lane
     }
 
     /// Queues a frame. An empty queue accepts a frame of any size, so that a low byte limit cannot
     /// block a large frame forever.
-    pub(super) fn push(
+    pub(crate) fn push(
         &self,
         header: FrameHeader,
         payload: Bytes,
@@ -114,7 +114,7 @@ impl LaneQueue {
     /// Returns `false` without waiting if a full queue's worth of large frames is already waiting.
     /// This avoids holding thousands of large responses that cannot be sent in time. Small frames
     /// may always wait.
-    pub(super) async fn push_until(
+    pub(crate) async fn push_until(
         &self,
         header: FrameHeader,
         mut payload: Bytes,
@@ -144,7 +144,7 @@ impl LaneQueue {
     }
 
     /// Closes the queue, drops its frames and rejects new ones.
-    pub(super) fn close(&self, metrics: &Metrics) {
+    pub(crate) fn close(&self, metrics: &Metrics) {
         let dropped = {
             let mut state = self.state.lock();
             let dropped = mem::take(&mut *state);
@@ -197,7 +197,7 @@ impl Drop for BlockedBytesGuard<'_> {
 
 /// Writes a lane until its queue or connection closes. All writers of a connection run in one task,
 /// so that frames from different lanes share packets.
-pub(super) async fn write_loop(
+pub(crate) async fn write_loop(
     queue: &LaneQueue,
     mut stream: SendStream,
     metrics: &Metrics,

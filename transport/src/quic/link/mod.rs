@@ -2,30 +2,33 @@
 //!
 //! The peer's actor owns the link and shares it with senders.
 
-use std::sync::Arc;
+mod pending_calls;
+pub(crate) mod reader;
+mod writer;
+
+use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::{
+    net::TcpStream,
     task::JoinSet,
     time::{Instant, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    CloseCode,
-    hello::LinkKind,
-    pending_calls::{PendingCalls, Reply},
-    reader::{self, InboundContext},
-    writer::{self, LaneQueue, PushError},
-};
+use super::{CloseCode, hello::LinkKind};
 use crate::{
     frame::{FrameHeader, FrameKind},
     metrics::Metrics,
     network::{BoxFuture, CallError, Lane, NodeId, NotifyError, SHARED_LANES},
     protocol::PeerInfo,
+    tripwire::{Token, TokenRegistration},
 };
+use pending_calls::{PendingCalls, Reply};
+use reader::InboundContext;
+use writer::{LaneQueue, PushError};
 
 /// Number of lanes on a control connection: one urgent lane plus the shared lanes.
 const CONTROL_LANES: usize = 1 + SHARED_LANES as usize;
@@ -64,6 +67,25 @@ fn reply_lane_index(kind: LinkKind, index: usize) -> usize {
         LinkKind::Control => index,
         LinkKind::Bulk => 1,
     }
+}
+
+/// An authenticated connection with all lanes open.
+pub(super) struct Established {
+    pub(super) connection: Connection,
+    pub(super) kind: LinkKind,
+    pub(super) streams: Vec<(SendStream, RecvStream)>,
+    pub(super) info: PeerInfo,
+    /// The source of the tripwire. Only control connections have one.
+    pub(super) tripwire_source: Option<TripwireSource>,
+}
+
+/// Determines which side connects the tripwire.
+pub(super) enum TripwireSource {
+    /// The peer connects the tripwire to this node.
+    Accept(TokenRegistration),
+    /// This node connects the tripwire. Includes the first stream if it connected during the
+    /// handshake.
+    Dial(SocketAddr, Token, Option<TcpStream>),
 }
 
 /// An established QUIC connection to a peer.

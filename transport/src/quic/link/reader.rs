@@ -18,8 +18,9 @@ use tokio::{
     time::{Duration, Instant, timeout_at},
 };
 
-use super::{CloseCode, link::Link, pending_calls::Reply};
+use super::{Link, pending_calls::Reply};
 use crate::{
+    close_code::CloseCode,
     frame::{
         Frame, FrameDecoder, FrameError, FrameHeader, FrameKind, REJECT_BUSY, REJECT_DECLINED,
         REJECT_FAILED,
@@ -35,16 +36,16 @@ const READ_BATCH_CHUNKS: usize = 32;
 type ResponseFuture = CatchUnwind<AssertUnwindSafe<BoxFuture<'static, Option<Bytes>>>>;
 
 /// The state needed to serve a peer's requests.
-pub(super) struct InboundContext {
-    pub(super) handler: Arc<dyn Handler>,
+pub(crate) struct InboundContext {
+    pub(crate) handler: Arc<dyn Handler>,
     /// Limits the concurrent calls served for this peer across all of its connections.
-    pub(super) call_permits: Arc<Semaphore>,
-    pub(super) metrics: Arc<Metrics>,
+    pub(crate) call_permits: Arc<Semaphore>,
+    pub(crate) metrics: Arc<Metrics>,
 }
 
 /// Reads the lane at `index` until the connection closes. Returns a close code if the peer violated
 /// the protocol.
-pub(super) async fn read_loop(
+pub(crate) async fn read_loop(
     link: &Arc<Link>,
     index: usize,
     mut stream: RecvStream,

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 /// The peer's reply to a call.
 #[derive(Debug)]
-pub(super) enum Reply {
+pub(crate) enum Reply {
     Response(Bytes),
     Declined,
     Busy,
@@ -17,7 +17,7 @@ pub(super) enum Reply {
 
 /// Table of calls in flight. Its size is bounded by the number of waiting callers.
 #[derive(Default)]
-pub(super) struct PendingCalls {
+pub(crate) struct PendingCalls {
     state: Mutex<State>,
 }
 
@@ -31,7 +31,7 @@ struct State {
 impl PendingCalls {
     /// Allocates a request id and a receiver for the reply. The receiver fails if the connection
     /// closes. Returns `None` if it is already closed.
-    pub(super) fn register(&self) -> Option<(u64, oneshot::Receiver<Reply>)> {
+    pub(crate) fn register(&self) -> Option<(u64, oneshot::Receiver<Reply>)> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         if state.closed {
@@ -44,7 +44,7 @@ impl PendingCalls {
     }
 
     /// Delivers a reply to its caller. Late, duplicate and unsolicited replies are dropped.
-    pub(super) fn complete(&self, id: u64, reply: Reply) {
+    pub(crate) fn complete(&self, id: u64, reply: Reply) {
         let caller = self.state.lock().calls.remove(&id);
         if let Some(caller) = caller {
             // The caller may have just dropped its receiver.
@@ -53,12 +53,12 @@ impl PendingCalls {
     }
 
     /// Removes a call whose caller has stopped waiting.
-    pub(super) fn cancel(&self, id: u64) {
+    pub(crate) fn cancel(&self, id: u64) {
         self.state.lock().calls.remove(&id);
     }
 
     /// Fails all pending calls and rejects new ones.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         let calls = {
             let mut state = self.state.lock();
             state.closed = true;

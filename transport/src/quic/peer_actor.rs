@@ -1,0 +1,370 @@
+//! The actor that manages a peer's connections, and the tasks that dial the peer.
+//!
+//! Only the actor ([`run`]) adds and removes connections and emits peer events, so the events are
+//! ordered. The node with the lower id runs two dial tasks. The other node runs one task that
+//! requests a dial-back.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use tokio::{
+    net::TcpStream,
+    sync::mpsc,
+    time::{Duration, sleep, timeout},
+};
+
+use super::{
+    HANDSHAKE_TIMEOUT, Shared,
+    handshake::{self, HandshakeError},
+    hello::LinkKind,
+    link::{Established, Link, TripwireSource, reader::InboundContext},
+    peer::{Peer, PeerCommand},
+};
+use crate::{
+    backoff::Backoff,
+    close_code::{CloseCode, is_handshake_rejection},
+    network::{Handler, PeerEvent},
+    tripwire::{self, TripwireEnd},
+};
+
+/// Time to keep watching a tripwire after the peer closed the QUIC connection. A process that shuts
+/// down may take 1 s to exit.
+const TRIPWIRE_GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+/// Time that a peer has to dial after it acknowledged a dial-back request. This equals the
+/// handshake timeout.
+const DIAL_BACK_INTERVAL: Duration = HANDSHAKE_TIMEOUT;
+
+/// Runs the peer's actor until the peer is removed.
+pub(super) async fn run(
+    shared: Arc<Shared>,
+    peer: Arc<Peer>,
+    mut commands: mpsc::Receiver<PeerCommand>,
+    handler: Arc<dyn Handler>,
+) {
+    let mut actor =
+        PeerActor { shared: Arc::clone(&shared), peer: Arc::clone(&peer), handler, control_id: 0 };
+    loop {
+        // Check for removal first, because later commands are irrelevant.
+        let command = tokio::select! {
+            biased;
+            () = peer.removed.cancelled() => break,
+            command = commands.recv() => command,
+        };
+        match command {
+            Some(PeerCommand::LinkUp(established)) => actor.on_link_up(established),
+            Some(PeerCommand::LinkDown(link)) => actor.on_link_down(&link),
+            Some(PeerCommand::TripwireBroken(id)) => actor.on_tripwire_broken(id),
+            None => break,
+        }
+    }
+    let code = match shared.shutdown.is_cancelled() {
+        true => CloseCode::Shutdown,
+        false => CloseCode::NotAPeer,
+    };
+    actor.close_link(LinkKind::Bulk, code);
+    if actor.close_link(LinkKind::Control, code) && code == CloseCode::NotAPeer {
+        actor.handler.on_peer_event(PeerEvent::Disconnected(peer.node));
+    }
+}
+
+struct PeerActor {
+    shared: Arc<Shared>,
+    peer: Arc<Peer>,
+    handler: Arc<dyn Handler>,
+    /// Id of the most recent control connection.
+    control_id: u64,
+}
+
+impl PeerActor {
+    fn on_link_up(&mut self, established: Established) {
+        static LINK_IDS: AtomicU64 = AtomicU64::new(1);
+        let Established { connection, kind, streams, info, tripwire_source } = established;
+        let shared = &self.shared;
+        let link = Arc::new(Link::new(
+            LINK_IDS.fetch_add(1, Ordering::Relaxed),
+            self.peer.node,
+            kind,
+            connection,
+            info,
+            shared.lane_limits(),
+            Arc::clone(&shared.metrics),
+        ));
+        let replaced = self.close_link(kind, CloseCode::Replaced);
+        *self.peer.slot(kind).write() = Some(Arc::clone(&link));
+        tracing::info!(
+            peer = self.peer.node.0,
+            connection = kind.name(),
+            protocol = link.info.protocol,
+            build = &*link.info.capabilities.build,
+            "connected to peer"
+        );
+        match kind {
+            LinkKind::Control => {
+                self.control_id = link.id;
+                shared.metrics.control_connects.increment(1);
+                shared.metrics.connected_peers.increment(1.0);
+                if replaced {
+                    self.handler.on_peer_event(PeerEvent::Disconnected(self.peer.node));
+                }
+                self.handler.on_peer_event(PeerEvent::Connected(self.peer.node));
+            }
+            LinkKind::Bulk => shared.metrics.bulk_connects.increment(1),
+        }
+        let service = InboundContext {
+            handler: Arc::clone(&self.handler),
+            call_permits: Arc::clone(&self.peer.call_permits),
+            metrics: Arc::clone(&shared.metrics),
+        };
+        let (peer, task_link) = (Arc::clone(&self.peer), Arc::clone(&link));
+        shared.tasks.spawn(async move {
+            task_link.run(streams, service).await;
+            peer.send(PeerCommand::LinkDown(task_link)).await;
+        });
+        if let Some(tripwire_source) = tripwire_source {
+            let (shared, peer) = (Arc::clone(&self.shared), Arc::clone(&self.peer));
+            self.shared.tasks.spawn(monitor_tripwire(shared, peer, link, tripwire_source));
+        }
+    }
+
+    fn on_link_down(&mut self, link: &Arc<Link>) {
+        let is_current =
+            self.peer.slot(link.kind).read().as_ref().is_some_and(|current| current.id == link.id);
+        if is_current
+            && self.close_link(link.kind, CloseCode::Internal)
+            && link.kind == LinkKind::Control
+        {
+            self.handler.on_peer_event(PeerEvent::Disconnected(self.peer.node));
+        }
+    }
+
+    fn on_tripwire_broken(&mut self, id: u64) {
+        // Ignore the tripwire of an old connection, because the current one belongs to a newer
+        // process.
+        if id != self.control_id {
+            return;
+        }
+        tracing::warn!(peer = self.peer.node.0, "peer process exited");
+        self.shared.metrics.tripwires_broken.increment(1);
+        self.handler.on_peer_event(PeerEvent::TripwireBroken(self.peer.node));
+        self.close_link(LinkKind::Bulk, CloseCode::ProcessExited);
+        if self.close_link(LinkKind::Control, CloseCode::ProcessExited) {
+            self.handler.on_peer_event(PeerEvent::Disconnected(self.peer.node));
+        }
+    }
+
+    /// Removes and closes the connection of the given kind. Returns `true` if there was one.
+    fn close_link(&self, kind: LinkKind, code: CloseCode) -> bool {
+        let Some(link) = self.peer.slot(kind).write().take() else { return false };
+        link.close(code);
+        if kind == LinkKind::Control {
+            self.shared.metrics.connected_peers.decrement(1.0);
+        }
+        true
+    }
+}
+
+/// Dials the peer and redials whenever the connection closes. Runs on the node with the lower id.
+pub(super) async fn dial_loop(shared: Arc<Shared>, peer: Arc<Peer>, kind: LinkKind) {
+    let mut backoff = Backoff::default();
+    while !peer.removed.is_cancelled() {
+        let address = peer.address.lock().clone();
+        let dial = handshake::dial(&shared, &peer, &address, kind);
+        // Restart an interrupted attempt, because its packets may have arrived before the peer was
+        // listening.
+        let Some(result) = run_until_redial(&peer, dial).await else { continue };
+        match result {
+            Ok(established) => {
+                let connection = established.connection.clone();
+                let connected_at = tokio::time::Instant::now();
+                peer.send(PeerCommand::LinkUp(established)).await;
+                tokio::select! {
+                    biased;
+                    () = peer.removed.cancelled() => return,
+                    _ = connection.closed() => {}
+                }
+                drop(connection);
+                backoff.on_disconnect(connected_at.elapsed());
+            }
+            Err(error) => {
+                shared.metrics.dials_failed.increment(1);
+                log_dial_failure(&peer, kind, &error);
+            }
+        }
+        let delay = backoff.next_delay(&mut *shared.rng.lock());
+        run_until_redial(&peer, sleep(delay)).await;
+    }
+}
+
+/// Requests a dial-back while the peer is disconnected. Runs on the node with the higher id.
+///
+/// This speeds up reconnection after an outage, when the peer's backoff is long and each failed
+/// dial takes seconds.
+pub(super) async fn dial_back_loop(shared: Arc<Shared>, peer: Arc<Peer>) {
+    let mut backoff = Backoff::default();
+    while !peer.removed.is_cancelled() {
+        let current_link = peer.control.read().clone();
+        let delay = if let Some(link) = current_link {
+            tokio::select! {
+                biased;
+                () = peer.removed.cancelled() => return,
+                () = link.closed.cancelled() => {}
+            }
+            backoff = Backoff::default();
+            backoff.next_delay(&mut *shared.rng.lock())
+        } else {
+            let address = peer.address.lock().clone();
+            let request = handshake::request_dial_back(&shared, &peer, &address);
+            let Some(result) = run_until_redial(&peer, request).await else { continue };
+            match result {
+                Ok(()) => DIAL_BACK_INTERVAL,
+                Err(error) => {
+                    tracing::debug!(peer = peer.node.0, %error, "dial-back request failed");
+                    backoff.next_delay(&mut *shared.rng.lock())
+                }
+            }
+        };
+        run_until_redial(&peer, sleep(delay)).await;
+    }
+}
+
+/// Runs `future`, or returns `None` if a redial is requested or the peer is removed first.
+async fn run_until_redial<T>(peer: &Peer, future: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        () = peer.removed.cancelled() => None,
+        () = peer.redial.notified() => None,
+        outcome = future => Some(outcome),
+    }
+}
+
+/// Logs a rejected handshake as a warning. An unreachable peer is logged only at debug level.
+fn log_dial_failure(peer: &Peer, kind: LinkKind, error: &HandshakeError) {
+    let (node, connection) = (peer.node.0, kind.name());
+    let is_rejection = match error {
+        HandshakeError::Rejected(_) | HandshakeError::Protocol(_) => true,
+        HandshakeError::Connection(error) => is_handshake_rejection(error),
+        _ => false,
+    };
+    if is_rejection {
+        tracing::warn!(peer = node, connection, %error, "handshake with peer was rejected");
+    } else {
+        tracing::debug!(peer = node, connection, %error, "failed to connect to peer");
+    }
+}
+
+/// Maintains and watches the tripwire of a control connection until that connection closes.
+async fn monitor_tripwire(
+    shared: Arc<Shared>,
+    peer: Arc<Peer>,
+    link: Arc<Link>,
+    mut source: TripwireSource,
+) {
+    let mut backoff = Backoff::default();
+    loop {
+        // Poll the tripwire first, because an existing one can show whether the peer's process
+        // exited.
+        let connected = tokio::select! {
+            biased;
+            connected = connect_tripwire(&mut source, shared.local_addr) => connected,
+            () = link.closed.cancelled() => return,
+        };
+        if let Some(mut stream) = connected {
+            let end = tokio::select! {
+                biased;
+                end = tripwire::wait_for_close(&mut stream) => Some(end),
+                () = link.closed.cancelled() => None,
+            };
+            let end = match end {
+                Some(end) => end,
+                None => close_tripwire(&shared, &mut stream).await,
+            };
+            if end == TripwireEnd::Broken {
+                peer.send(PeerCommand::TripwireBroken(link.id)).await;
+                return;
+            }
+        }
+        if link.closed.is_cancelled() {
+            return;
+        }
+        tracing::debug!(peer = peer.node.0, "tripwire to peer is not connected, retrying");
+        let delay = backoff.next_delay(&mut *shared.rng.lock());
+        tokio::select! {
+            biased;
+            () = link.closed.cancelled() => return,
+            () = sleep(delay) => {}
+        }
+    }
+}
+
+async fn connect_tripwire(source: &mut TripwireSource, local: SocketAddr) -> Option<TcpStream> {
+    match source {
+        TripwireSource::Accept(registration) => registration.accept().await,
+        TripwireSource::Dial(address, token, connected) => match connected.take() {
+            Some(stream) => Some(stream),
+            None => tripwire::dial(*address, local, token).await.ok(),
+        },
+    }
+}
+
+/// Closes a tripwire after its QUIC connection has closed. Unless this node is shutting down, sends
+/// the goodbye byte and watches briefly for the peer's exit.
+async fn close_tripwire(shared: &Shared, stream: &mut TcpStream) -> TripwireEnd {
+    if shared.shutdown.is_cancelled() {
+        return TripwireEnd::Lost;
+    }
+    tripwire::send_bye(stream).await;
+    timeout(TRIPWIRE_GRACE_PERIOD, tripwire::wait_for_close(stream))
+        .await
+        .unwrap_or(TripwireEnd::Lost)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::network::NodeId;
+
+    fn peer() -> Arc<Peer> {
+        Peer::new(NodeId(2), "peer:1".to_owned(), 1, CancellationToken::new()).0
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dial_back_request_interrupts_backoff() {
+        let peer = peer();
+        let delay = Duration::from_secs(2);
+        let start = Instant::now();
+        let (slept, ()) = tokio::join!(run_until_redial(&peer, sleep(delay)), async {
+            peer.on_dial_back_request();
+        });
+        assert!(slept.is_none());
+        assert_eq!(start.elapsed(), Duration::ZERO);
+        assert!(
+            run_until_redial(&peer, sleep(delay)).await.is_some(),
+            "a dial-back request should interrupt only one wait"
+        );
+        assert_eq!(start.elapsed(), delay);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dial_back_request_cancels_pending_dial() {
+        let peer = peer();
+        let attempt = run_until_redial(&peer, std::future::pending::<()>());
+        let (result, ()) = tokio::join!(attempt, async { peer.on_dial_back_request() });
+        assert!(result.is_none(), "the pending dial should be canceled");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn peer_removal_cancels_pending_dial() {
+        let peer = peer();
+        peer.removed.cancel();
+        assert!(run_until_redial(&peer, std::future::pending::<()>()).await.is_none());
+    }
+}
