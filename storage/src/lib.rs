@@ -11,6 +11,43 @@
 //! - [`SnapshotStore`]: files with a group's rows at one applied position, streamed to lagging
 //!   peers.
 //! - [`BlobStore`]: chunks of data that is too large for a row.
+//!
+//! The public modules are [`metrics`], which describes the crate's metrics, and [`injected_bug`],
+//! which holds deliberate bugs for testing the chaos checkers.
+//!
+//! # Example
+//!
+//! Write a row, commit a checkpoint, and read the row after a restart:
+//!
+//! ```
+//! use std::sync::Arc;
+//!
+//! use bytes::Bytes;
+//! use heliograph_storage::{GroupId, GroupState, RowsRead, RowsWrite, SledConfig, SledStore};
+//!
+//! let dir = tempfile::tempdir()?;
+//! let open = || {
+//!     let (store, _) = SledStore::open(&dir.path().join("state"), SledConfig::default())?;
+//!     GroupState::open(Arc::new(store), GroupId(1))
+//! };
+//!
+//! // Writes go to the memtable, together with the position of the applied log entry.
+//! let state = open()?;
+//! let mut rows = state.write();
+//! rows.put(b"greeting", Bytes::from("hello"));
+//! rows.set_applied(Bytes::from("entry 7"));
+//! let checkpoint = rows.freeze().expect("no other checkpoint is pending");
+//! drop(rows);
+//!
+//! // The commit stores the rows and the position atomically.
+//! state.commit(checkpoint)?;
+//! drop(state);
+//!
+//! let state = open()?;
+//! assert_eq!(state.read().get(b"greeting")?, Some(Bytes::from("hello")));
+//! assert_eq!(state.applied(), Some(Bytes::from("entry 7")));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod blobs;
 mod encryption;
